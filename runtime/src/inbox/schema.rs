@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 use sha2::{Digest, Sha256};
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::query::{Query, QueryAs, QueryScalar};
+use sqlx::{AssertSqlSafe, SqlSafeStr, SqlStr};
 use sqlx::{FromRow, Postgres, RawSql};
-use sqlx_core::sql_str::{AssertSqlSafe, SqlSafeStr, SqlStr};
 
 /// Names another one, for installations that share a database. Not an option of the worker: the operator's tool and what
 /// handlers write have to agree with it.

@@ -1,8 +1,8 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use sqlx::{AssertSqlSafe, SqlSafeStr};
 use sqlx::{Sqlite, SqliteConnection};
-use sqlx_core::sql_str::{AssertSqlSafe, SqlSafeStr};
 use sqlx_core::transaction::TransactionManager;
 use uuid::Uuid;
 

@@ -15,8 +15,6 @@ use crate::flow::{Epoch, Tp};
 pub(super) struct Assignment {
     given: BTreeSet<Tp>,
     held: BTreeMap<Tp, Held>,
-    /// The client is leaving its group, and takes nothing any more.
-    closing: bool,
 }
 
 #[derive(Debug)]
@@ -85,16 +83,10 @@ impl Assignment {
         self.given.extend(tps);
     }
 
-    /// Everything is over: what we had been given.
-    fn give_up(&mut self) -> Vec<Tp> {
+    /// Forgets all partitions and returns those that the group had assigned.
+    pub(super) fn clear(&mut self) -> Vec<Tp> {
         self.held.clear();
         std::mem::take(&mut self.given).into_iter().collect()
-    }
-
-    /// The client is about to leave its group: what we had been given.
-    pub(super) fn close(&mut self) -> Vec<Tp> {
-        self.closing = true;
-        self.give_up()
     }
 
     /// Takes partitions in, at their offsets; one that is held already starts again. Those that the group
@@ -148,8 +140,8 @@ impl Assignment {
             }
             self.unassign(consumer, topics, tps)
         } else {
-            self.give_up();
-            self.settled(consumer, consumer.unassign())
+            self.clear();
+            consumer.unassign()
         }
     }
 
@@ -160,7 +152,7 @@ impl Assignment {
         let ours = elements.iter().filter_map(|element| topics.find(element.topic(), element.partition()));
         let returned: Vec<_> = ours.filter(|tp| tps.contains(tp)).map(|tp| (tp, None)).collect();
         self.held.retain(|tp, _| !tps.contains(tp));
-        self.settled(consumer, consumer.incremental_unassign(&list(topics, returned)?))
+        consumer.incremental_unassign(&list(topics, returned)?)
     }
 
     pub(super) fn pause(&mut self, consumer: &Consumer, topics: &Topics, tp: Tp) {
@@ -202,24 +194,7 @@ impl Assignment {
         for held in self.held.values_mut() {
             held.flow = Flow::Coming;
         }
-        self.settled(consumer, consumer.assign(&all))
-    }
-
-    /// Waits until librdkafka knows that the partitions which were taken out have stopped. Taken out again before (to be
-    /// in twice is enough for that), its 2.12.1 ends the process: it would hear of two stops of one start
-    /// (`rktp_started`). Its main thread answers in turn: the first answer comes behind the stop, and the second behind
-    /// the news of it.
-    ///
-    /// A client that is closing takes nothing out again, and must not be asked: once it has left its group, which the
-    /// last partition to go sets off, it never answers (seen in one of 800 stops).
-    fn settled<T>(&self, consumer: &Consumer, changed: KafkaResult<T>) -> KafkaResult<T> {
-        let questions = if self.closing { 0 } else { 2 };
-        for _ in 0..questions {
-            if let Err(error) = consumer.assignment() {
-                tracing::debug!(%error, "the assignment was not told");
-            }
-        }
-        changed
+        consumer.assign(&all)
     }
 }
 
@@ -323,9 +298,9 @@ mod tests {
         assert_eq!(held.held[&TP].flow, Flow::Kept);
     }
 
-    /// librdkafka ends the process if they are taken out before.
+    /// librdkafka before 2.16 aborts here: <https://github.com/confluentinc/librdkafka/issues/5573>.
     #[test]
-    fn partitions_are_taken_out_again_once_they_have_stopped() {
+    fn assignments_can_change_in_quick_succession() {
         let (consumer, mut held) = (client(), Assignment::default());
         held.given(&consumer, &[TP]);
         add(&consumer, &mut held);

@@ -230,7 +230,7 @@ impl Poll {
     fn close(&self, consumer: Arc<Consumer>, end: &End) {
         lock(&self.slot).take();
         // After a fatal error librdkafka takes everything back without a word.
-        let given = consumer.context().assignment(Assignment::close);
+        let given = consumer.context().assignment(Assignment::clear);
         if !given.is_empty() {
             self.tell(Input::Lost(given));
         }

@@ -1,7 +1,7 @@
+use sqlx::SqlSafeStr;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{PgConnection, Postgres};
-use sqlx_core::sql_str::SqlSafeStr;
 
 use crate::flow::Ahead;
 use crate::inbox::claim::Guard;
@@ -19,7 +19,7 @@ pub(super) async fn raise(
 ) -> sqlx::Result<bool> {
     mutant!(GuardOutsideWhere => {
         let anywhere = sql(GUARD).as_str().replace("pg_current_xact_id_if_assigned() =", "'0'::xid8 <");
-        let anywhere = out_of_turn(sqlx_core::sql_str::AssertSqlSafe(anywhere), xid, guard, tracking);
+        let anywhere = out_of_turn(sqlx::AssertSqlSafe(anywhere), xid, guard, tracking);
         let raised = anywhere.execute(&mut *connection).await?.rows_affected() == 1;
         let current: Option<String> =
             sqlx::query_scalar("SELECT pg_current_xact_id_if_assigned()::text").fetch_one(connection).await?;

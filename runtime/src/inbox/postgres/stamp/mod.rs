@@ -4,8 +4,8 @@ mod settings;
 
 use std::time::Duration;
 
+use sqlx::{AssertSqlSafe, SqlSafeStr};
 use sqlx::{PgConnection, Postgres};
-use sqlx_core::sql_str::{AssertSqlSafe, SqlSafeStr};
 use sqlx_core::transaction::TransactionManager;
 
 use self::settings::Acquaintance;
