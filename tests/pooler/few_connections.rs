@@ -14,8 +14,8 @@ use crate::scene::{SOON, Scene, credit, event, event_id};
 /// Fewer than the two services have handlers.
 const SMALL: [&str; 2] = ["pool_mode = transaction", "default_pool_size = 2"];
 
-async fn scene() -> Option<Scene> {
-    let scene = Scene::behind("1.24", &SMALL).await?;
+async fn scene() -> Scene {
+    let scene = Scene::behind("1.24", &SMALL).await;
     // Through the pooler, by all of a deployment at once.
     let pool = scene.pool();
     let migrate = || handstamp::migrate(&pool);
@@ -27,7 +27,7 @@ async fn scene() -> Option<Scene> {
         .execute(&pool)
         .await
         .expect("a table can be made");
-    Some(scene)
+    scene
 }
 
 /// Events `0..count`, each tenth of which comes again, in other partitions.
@@ -66,7 +66,7 @@ fn done_by(worker: &mut Running) -> Vec<((i32, i64), Disposition)> {
 
 #[tokio::test]
 async fn c19_two_services_apply_a_topic_with_duplicates_once() {
-    let Some(scene) = scene().await else { return };
+    let scene = scene().await;
     let start = || Running::start(scene.worker().consume::<credit>(scene.topic.name()));
     let mut workers = [start(), start()];
     for worker in &mut workers {
@@ -96,7 +96,7 @@ async fn credit_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(),
 
 #[tokio::test]
 async fn c19_many_messages_to_a_transaction_are_applied_once() {
-    let Some(scene) = scene().await else { return };
+    let scene = scene().await;
     scene.topic.produce_all(resent(1_000)).await;
     let mut worker = Running::start(scene.worker().consume::<credit_all>(scene.topic.name()));
     worker.until_done(1_100).await;
@@ -116,7 +116,7 @@ async fn credit_by_key(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> 
 #[tokio::test]
 async fn c19_the_order_of_a_key_is_kept() {
     const KEYS: usize = 8;
-    let Some(scene) = scene().await else { return };
+    let scene = scene().await;
     let of = |number: usize| {
         let key = number % KEYS;
         let partition = i32::try_from(key % 4).expect("few");
@@ -138,7 +138,7 @@ async fn c19_the_order_of_a_key_is_kept() {
 /// What other transactions on the same server connections see.
 #[tokio::test]
 async fn c19_no_timeout_of_a_transaction_is_seen_by_others() {
-    let Some(scene) = scene().await else { return };
+    let scene = scene().await;
     scene.topic.produce_all(resent(400)).await;
     let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
     let others = scene.pool();
@@ -186,7 +186,7 @@ async fn late_or_credit(EventId(event): EventId, conn: &mut PgConnection) -> Res
 
 #[tokio::test]
 async fn c19_two_services_take_turns_at_sweeping_and_replay_each_letter_once() {
-    let Some(scene) = scene().await else { return };
+    let scene = scene().await;
     let late = |number: i32| event(&format!("late-{number:02}")).partition(number % 4);
     scene.topic.produce_all((0..40).map(late)).await;
     let start = || {

@@ -8,9 +8,9 @@ use tokio::time::timeout;
 
 use crate::scene::{SOON, Scene, credit, event};
 
-/// What a worker says instead of starting; nothing was applied then. `None` without PgBouncer.
-async fn refusal(version: &'static str, settings: &[&str]) -> Option<String> {
-    let scene = Scene::behind(version, settings).await?;
+/// What a worker says instead of starting; nothing was applied then.
+async fn refusal(version: &'static str, settings: &[&str]) -> String {
+    let scene = Scene::behind(version, settings).await;
     scene.migrate().await;
     scene.topic.produce(event("evt-1")).await;
     let run = scene.worker().consume::<credit>(scene.topic.name()).with_graceful_shutdown(pending()).run();
@@ -20,7 +20,7 @@ async fn refusal(version: &'static str, settings: &[&str]) -> Option<String> {
         other => panic!("not what has to be changed: {other:?}; the pooler: {}", scene.pooler.log()),
     };
     assert_eq!(scene.effects().await, [""; 0]);
-    Some(text)
+    text
 }
 
 fn assert_names_what_to_do(text: &str) {
@@ -34,7 +34,7 @@ fn assert_names_what_to_do(text: &str) {
 #[tokio::test]
 async fn c19_a_version_that_does_not_follow_prepared_statements_is_refused() {
     let settings = ["pool_mode = transaction", "default_pool_size = 3"];
-    let Some(text) = refusal("1.18", &settings).await else { return };
+    let text = refusal("1.18", &settings).await;
     assert_names_what_to_do(&text);
 }
 
@@ -43,30 +43,28 @@ async fn c19_a_version_that_does_not_follow_prepared_statements_is_refused() {
 async fn c19_it_is_refused_whichever_server_connections_it_gives() {
     let settings =
         ["pool_mode = transaction", "default_pool_size = 4", "server_round_robin = 1", "min_pool_size = 4"];
-    let Some(text) = refusal("1.18", &settings).await else { return };
+    let text = refusal("1.18", &settings).await;
     assert_names_what_to_do(&text);
 }
 
 #[tokio::test]
 async fn c19_prepared_statements_that_are_switched_off_are_refused() {
     let settings = ["pool_mode = transaction", "default_pool_size = 3", "max_prepared_statements = 0"];
-    let Some(text) = refusal("1.24", &settings).await else { return };
+    let text = refusal("1.24", &settings).await;
     assert_names_what_to_do(&text);
 }
 
 #[tokio::test]
 async fn c19_a_pooler_with_one_server_connection_that_does_not_follow_them_is_refused_too() {
     let settings = ["pool_mode = transaction", "default_pool_size = 1", "max_prepared_statements = 0"];
-    let Some(text) = refusal("1.24", &settings).await else { return };
+    let text = refusal("1.24", &settings).await;
     assert_names_what_to_do(&text);
 }
 
 #[tokio::test]
 async fn c19_a_pooler_of_single_statements_is_refused() {
     for version in ["1.18", "1.24"] {
-        let Some(text) = refusal(version, &["pool_mode = statement", "default_pool_size = 3"]).await else {
-            return;
-        };
+        let text = refusal(version, &["pool_mode = statement", "default_pool_size = 3"]).await;
         assert!(text.contains("refuses transactions"), "{version}: {text}");
         assert!(text.contains("pool_mode = transaction"), "{version}: {text}");
     }
@@ -75,7 +73,7 @@ async fn c19_a_pooler_of_single_statements_is_refused() {
 #[tokio::test]
 async fn c19_a_pooler_that_refuses_what_connections_say_first_is_named_with_the_setting() {
     let settings = ["pool_mode = transaction", "ignore_startup_parameters ="];
-    let Some(scene) = Scene::behind("1.24", &settings).await else { return };
+    let scene = Scene::behind("1.24", &settings).await;
     let run = scene.worker().consume::<credit>(scene.topic.name()).with_graceful_shutdown(pending()).run();
     let refused = timeout(SOON, run).await.expect("it does not start");
     let text = refused.expect_err("it does not start").to_string();
@@ -88,7 +86,7 @@ async fn c19_a_pooler_that_refuses_what_connections_say_first_is_named_with_the_
 async fn c19_a_pooler_of_sessions_is_as_good_as_none() {
     for version in ["1.18", "1.24"] {
         let settings = ["pool_mode = session", "default_pool_size = 20"];
-        let Some(scene) = Scene::behind(version, &settings).await else { return };
+        let scene = Scene::behind(version, &settings).await;
         scene.migrate().await;
         scene.topic.produce_all([event("evt-1"), event("evt-1")]).await;
         let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));

@@ -17,12 +17,11 @@ pub struct Scene {
 }
 
 impl Scene {
-    /// `None` on a machine that has no PgBouncer, which has been said then. The tables are made past it: not every
-    /// pooler lets a migration through.
-    pub async fn behind(version: &'static str, settings: &[&str]) -> Option<Self> {
-        let pooler = Pooler::launch(version, settings).await?;
+    /// Does not migrate: not every pooler lets a migration through.
+    pub async fn behind(version: &'static str, settings: &[&str]) -> Self {
+        let pooler = Pooler::launch(version, settings).await;
         let database = TestDatabase::behind(&pooler.url()).await;
-        Some(Self { database, topic: TestTopic::create(4).await, group: unique("group"), pooler })
+        Self { database, topic: TestTopic::create(4).await, group: unique("group"), pooler }
     }
 
     pub async fn migrate(&self) {

@@ -9,7 +9,7 @@ use crate::scene::{SOON, Scene, credit};
 #[tokio::test]
 async fn services_that_start_at_once_do_not_wait_for_each_other() {
     let settings = ["pool_mode = transaction", "default_pool_size = 2"];
-    let Some(scene) = Scene::behind("1.24", &settings).await else { return };
+    let scene = Scene::behind("1.24", &settings).await;
     scene.migrate().await;
     let start = || {
         let groups = scene.worker().group(handstamp_tests::unique("group"));
@@ -27,7 +27,7 @@ async fn services_that_start_at_once_do_not_wait_for_each_other() {
 #[tokio::test]
 async fn one_server_connection_is_enough_to_start() {
     let settings = ["pool_mode = transaction", "default_pool_size = 1"];
-    let Some(scene) = Scene::behind("1.24", &settings).await else { return };
+    let scene = Scene::behind("1.24", &settings).await;
     scene.migrate().await;
     let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
     worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;

@@ -1,13 +1,12 @@
 //! A PgBouncer that one test has to itself.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
+use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
-use std::{fs, io};
 
 use sqlx::postgres::PgConnectOptions;
 use tempfile::TempDir;
@@ -15,9 +14,6 @@ use tokio::process::Command;
 use tokio::task::spawn_blocking;
 
 use crate::{ChildProcess, postgres_direct_url};
-
-/// What `tests/pgbouncer` says where there is nothing to get PgBouncer from.
-const NO_PACKAGES: i32 = 77;
 
 /// A PgBouncer in front of the server that the tests share. Ended when dropped.
 #[derive(Debug)]
@@ -28,10 +24,9 @@ pub struct Pooler {
 }
 
 impl Pooler {
-    /// Starts a version with these lines in its configuration, beside what it takes to listen. `None`, and
-    /// loudly so, on a machine without Debian's packages.
-    pub async fn launch(version: &'static str, settings: &[&str]) -> Option<Self> {
-        let mut command = program(version).await?;
+    /// Starts a version with these lines in its configuration, beside what it takes to listen.
+    pub async fn launch(version: &'static str, settings: &[&str]) -> Self {
+        let mut command = program(version).await;
         let files = tempfile::tempdir().expect("a temporary folder");
         // It runs as another user.
         fs::set_permissions(files.path(), fs::Permissions::from_mode(0o755)).expect("the folder is ours");
@@ -44,7 +39,7 @@ impl Pooler {
         command.arg(&file);
         let process = ChildProcess::spawn(command);
         process.wait_for_line("process up", Duration::from_secs(30)).await;
-        Some(Self { process, port, _files: files })
+        Self { process, port, _files: files }
     }
 
     /// The URL of a superuser's connection through it.
@@ -76,20 +71,15 @@ fn configuration(port: u16, users: &Path, settings: &[&str]) -> String {
     text
 }
 
-async fn program(version: &'static str) -> Option<Command> {
+async fn program(version: &'static str) -> Command {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/pgbouncer");
     let run = move || std::process::Command::new(script).args(["program", version]).output();
     let output = spawn_blocking(run).await.expect("no panic").expect("tests/pgbouncer can be run");
     let said = String::from_utf8_lossy(&output.stderr);
-    if output.status.code() == Some(NO_PACKAGES) {
-        // Not a print macro: the harness keeps to itself what a test prints that passes.
-        writeln!(io::stderr(), "{said}").expect("somebody listens");
-        return None;
-    }
     assert!(output.status.success(), "tests/pgbouncer program {version}: {said}");
     let words = String::from_utf8(output.stdout).expect("it prints text");
     let mut words = words.lines();
     let mut command = Command::new(words.next().expect("it prints a command"));
     command.args(words);
-    Some(command)
+    command
 }

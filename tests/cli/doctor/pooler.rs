@@ -3,9 +3,9 @@ use handstamp_tests::{Pooler, TestDatabase};
 use super::Findings;
 use crate::tool::Tool;
 
-/// What is said about PgBouncer, if this machine has it, with the settings.
+/// What is said about PgBouncer with the settings.
 async fn assert_judged(version: &'static str, settings: &[&str], severity: &str, said: &str) {
-    let Some(pooler) = Pooler::launch(version, settings).await else { return };
+    let pooler = Pooler::launch(version, settings).await;
     let database = TestDatabase::behind(&pooler.url()).await;
     handstamp::migrate(&database.direct_pool()).await.expect("the inbox can be made");
     Findings::of(&Tool::on(&database.url()), []).await.assert("pooler", severity, &[said]);
