@@ -1,14 +1,15 @@
 //! The examples, each run as its first lines tell people to.
 
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
-use std::{env, fs};
 
-use handstamp_tests::{ChildProcess, PrivateKafka, Record, Signal, TestDatabase, TestTopic, eventually};
+use handstamp_tests::{
+    ChildProcess, PrivateKafka, Record, Signal, TestDatabase, TestTopic, binary, eventually,
+};
 use tokio::process::Command;
 
-/// Some are built first.
-const SOON: Duration = Duration::from_mins(5);
+const SOON: Duration = Duration::from_mins(1);
 
 /// What each says at the end, and whether it is a service, which goes on until it is told to stop.
 const ENDINGS: [(&str, &str, bool); 11] = [
@@ -32,8 +33,8 @@ fn start(example: &str, kafka: &PrivateKafka, database: &TestDatabase) -> ChildP
     let mut head = text.lines().take_while(|line| line.starts_with("//!"));
     let told = head.find_map(|line| line.split_once("cargo "));
     let (_, arguments) = told.unwrap_or_else(|| panic!("{example} does not say how it is run"));
-    let mut command = Command::new(env::var_os("CARGO").expect("cargo runs tests"));
-    command.args(arguments.trim_end_matches('`').split_whitespace()).current_dir(root);
+    assert_eq!(arguments.trim_end_matches('`'), format!("run --example {example}"));
+    let mut command = Command::new(binary(&format!("examples/{example}")));
     command.env("DATABASE_URL", database.url()).env("KAFKA_BROKERS", kafka.brokers());
     ChildProcess::spawn(command)
 }

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use handstamp::internal::consumers::{self, Registration};
 use handstamp::{Failure, idempotent, migrate};
-use handstamp_tests::{TestDatabase, build_binary, kafka_brokers};
+use handstamp_tests::{TestDatabase, binary, kafka_brokers};
 use serde_json::Value;
 use sqlx::{PgConnection, PgPool};
 use tokio::process::Command;
@@ -143,4 +143,4 @@ pub async fn register(pool: &PgPool, key_definition: &str, group: &str, topic: &
 }
 
 /// The tool.
-pub static BINARY: LazyLock<PathBuf> = LazyLock::new(|| build_binary("handstamp"));
+pub static BINARY: LazyLock<PathBuf> = LazyLock::new(|| binary("handstamp"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp_tests::{
-    ChildProcess, PrivateKafka, Record, Signal, TestDatabase, TestTopic, build_binary, eventually,
+    ChildProcess, PrivateKafka, Record, Signal, TestDatabase, TestTopic, binary, eventually,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -35,7 +35,7 @@ async fn the_service_to_copy_credits_deposits_tells_how_it_is_and_stops_when_tol
     let topic = TestTopic::named(kafka.brokers(), "wallet.deposits");
     topic.make(2).await;
     let (health, metrics) = (port(), port());
-    let mut command = Command::new(build_binary("deposits"));
+    let mut command = Command::new(binary("deposits"));
     command.env("DATABASE_URL", database.url()).env("KAFKA_BROKERS", kafka.brokers());
     command.env("HEALTH_PORT", health.to_string()).env("METRICS_PORT", metrics.to_string());
     let mut service = ChildProcess::spawn(command);

@@ -24,7 +24,7 @@ pub use eventually::eventually;
 pub use instance::{PrivateKafka, PrivatePostgres};
 pub use introduce::introduce;
 pub use pooler::Pooler;
-pub use process::{ChildProcess, Signal, build_binary};
+pub use process::{ChildProcess, Signal, binary};
 pub use project::{Manifest, Project};
 pub use record::Record;
 pub use replay::replay_all;

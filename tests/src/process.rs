@@ -159,20 +159,13 @@ fn keeping(output: Arc<Mutex<String>>) -> impl FnMut(&str) + Send + 'static {
     }
 }
 
-/// Builds a binary of this workspace with the profile of the test that asks, since `cargo test` builds none of other packages and an old one
-/// would tell nothing.
+/// Returns the path of a workspace binary, such as `handstamp` or `examples/charge`. `tests/run` builds these first.
 #[must_use]
-pub fn build_binary(name: &str) -> PathBuf {
-    let mut cargo = std::process::Command::new(env::var_os("CARGO").expect("cargo runs tests"));
-    // With an example Cargo turns on what tests need of dependencies, as it did for the test: nothing is compiled twice.
-    cargo.args(["build", "--locked", "--quiet", "--example", "torture", "--bin", name]);
-    if !cfg!(debug_assertions) {
-        cargo.arg("--release");
-    }
-    let built = cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).status();
-    assert!(built.expect("cargo can be run").success(), "{name} cannot be built");
+pub fn binary(name: &str) -> PathBuf {
     let test = env::current_exe().expect("a process knows its path");
-    test.ancestors().nth(2).expect("tests lie in target/PROFILE/deps").join(name)
+    let path = test.ancestors().nth(2).expect("tests are in target/PROFILE/deps").join(name);
+    assert!(path.exists(), "{} is missing: run the tests with `tests/run`", path.display());
+    path
 }
 
 #[cfg(test)]
