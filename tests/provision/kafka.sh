@@ -51,6 +51,17 @@ log.dirs=$1
 PROPERTIES
 }
 
+# Overrides that turn the single node on port $1 into a node of a cluster. The last value of a property wins.
+kafka_cluster_properties() {
+    cat "$KAFKA_FILES/cluster.properties"
+    echo "node.id=${KAFKA_NODE_ID:?}"
+    if [[ $KAFKA_NODE_ID == 0 ]]; then
+        printf '%s\n' process.roles=controller "listeners=CONTROLLER://127.0.0.1:$1" "controller.quorum.voters=0@127.0.0.1:$1"
+    else
+        printf '%s\n' process.roles=broker "listeners=PLAINTEXT://127.0.0.1:$1" "controller.quorum.voters=0@${KAFKA_CONTROLLER:?}"
+    fi
+}
+
 kafka_pid() { cat "$KAFKA_DIR/pid" 2>/dev/null || true; }
 
 kafka_alive() { runs "$(kafka_pid)" "$KAFKA_DIR/server.properties"; }
@@ -69,11 +80,12 @@ kafka_start() {
     kafka_java
     kafka_fetch
     kafka_properties "$KAFKA_DIR/data" "$(port kafka)" >"$KAFKA_DIR/server.properties"
+    [[ -z ${KAFKA_CLUSTER_ID-} ]] || kafka_cluster_properties "$(port kafka)" >>"$KAFKA_DIR/server.properties"
     if [[ ! -f $KAFKA_DIR/data/meta.properties ]]; then
         mkdir -p "$KAFKA_DIR/data"
         cp "$KAFKA_JARS/bootstrap.checkpoint" "$KAFKA_DIR/data/"
-        printf 'version=1\ncluster.id=%s\nnode.id=1\ndirectory.id=%s\n' "$(kafka_random_id)" "$(kafka_random_id)" \
-            >"$KAFKA_DIR/data/meta.properties"
+        printf 'version=1\ncluster.id=%s\nnode.id=%s\ndirectory.id=%s\n' "${KAFKA_CLUSTER_ID:-$(kafka_random_id)}" \
+            "${KAFKA_NODE_ID:-1}" "$(kafka_random_id)" >"$KAFKA_DIR/data/meta.properties"
     fi
     # A class archive halves the start. The first broker that is stopped in good order writes it.
     if [[ -f $archive ]]; then

@@ -75,7 +75,7 @@ postgres_wrap() {
             *) ln -sfn "$library" "$wrapped/libraries/" ;;
         esac
     done
-    for program in initdb pg_ctl postgres; do
+    for program in initdb pg_basebackup pg_ctl postgres; do
         printf '#!/bin/sh\nLD_LIBRARY_PATH=%s exec %s "$@"\n' "$wrapped/libraries" "$bin/$program" >"$wrapped/$program.new"
         chmod 755 "$wrapped/$program.new"
         mv "$wrapped/$program.new" "$wrapped/$program"
@@ -114,7 +114,11 @@ postgres_start() {
     bin=$(postgres_bin)
     postgres_make_home
     home=$(postgres_home)
-    if [[ ! -f $home/data/PG_VERSION ]]; then
+    if [[ ! -f $home/data/PG_VERSION && -n ${POSTGRES_PRIMARY_PORT-} ]]; then
+        as_owner "$bin/pg_basebackup" --pgdata "$home/data" --host 127.0.0.1 --port "$POSTGRES_PRIMARY_PORT" --username postgres \
+            --write-recovery-conf --checkpoint fast --no-sync >"$STATE/postgres/basebackup.log" 2>&1 ||
+            die_with "$STATE/postgres/basebackup.log" "PostgreSQL: pg_basebackup failed in $home"
+    elif [[ ! -f $home/data/PG_VERSION ]]; then
         # Durable later, not while being made.
         as_owner "$bin/initdb" --pgdata "$home/data" --username postgres --auth trust --encoding UTF8 --locale C \
             --no-sync --no-instructions >"$STATE/postgres/initdb.log" 2>&1 ||

@@ -43,7 +43,8 @@ impl Service for Kafka {
 #[derive(Debug)]
 pub struct Private<S: Service> {
     state: PathBuf,
-    settings: String,
+    /// Environment of `tests/services`.
+    variables: Vec<(&'static str, String)>,
     address: String,
     service: PhantomData<S>,
 }
@@ -58,6 +59,16 @@ impl PrivatePostgres {
     /// Starts one with more flags of `postgres`, such as `-c max_connections=20`.
     pub async fn with_flags(flags: &str) -> Self {
         Self::with(flags).await
+    }
+
+    /// Starts a server that accepts replicas.
+    pub async fn primary() -> Self {
+        Self::node(Vec::new()).await
+    }
+
+    /// Starts an asynchronous streaming replica of the server on this loopback port.
+    pub async fn replica_of(port: u16) -> Self {
+        Self::node(vec![("POSTGRES_PRIMARY_PORT", port.to_string())]).await
     }
 
     /// The URL of a superuser's connection; it stays the same over restarts.
@@ -97,11 +108,21 @@ impl<S: Service> Private<S> {
     }
 
     async fn with(settings: &str) -> Self {
+        Self::with_variables(vec![(S::SETTINGS, settings.to_owned())]).await
+    }
+
+    /// Starts a server that replicates with others. It never runs in a container, which could not reach
+    /// their loopback addresses.
+    pub(crate) async fn node(mut variables: Vec<(&'static str, String)>) -> Self {
+        variables.push(("SERVICES_SOURCE", "local".to_owned()));
+        Self::with_variables(variables).await
+    }
+
+    async fn with_variables(variables: Vec<(&'static str, String)>) -> Self {
         let shared = env::var_os("SERVICES_DIR").map_or_else(|| root().join(".services"), PathBuf::from);
         // Where `tests/services down` looks for what killed tests left behind.
         let state = shared.join("private").join(unique(S::NAME));
-        let mut server =
-            Self { state, settings: settings.to_owned(), address: String::new(), service: PhantomData };
+        let mut server = Self { state, variables, address: String::new(), service: PhantomData };
         server.run("up").await;
         server.address = server.variable(S::ADDRESS).await;
         server
@@ -159,7 +180,8 @@ impl<S: Service> Private<S> {
         command
             .args(["--only", S::NAME, verb])
             .env("SERVICES_DIR", &self.state)
-            .env(S::SETTINGS, &self.settings)
+            .env_remove(S::SETTINGS)
+            .envs(self.variables.iter().cloned())
             // They name the shared servers.
             .env_remove("DATABASE_URL")
             .env_remove("KAFKA_BROKERS");

@@ -3,7 +3,9 @@
 //! Everything here panics when it fails, with the cause: a test has no other use for an error.
 #![allow(clippy::missing_panics_doc, reason = "said once, above")]
 
+mod cluster;
 mod database;
+mod election;
 mod eventually;
 mod instance;
 mod introduce;
@@ -19,6 +21,7 @@ mod worker;
 
 use uuid::Uuid;
 
+pub use cluster::{KafkaCluster, ReplicaState};
 pub use database::TestDatabase;
 pub use eventually::eventually;
 pub use instance::{PrivateKafka, PrivatePostgres};
