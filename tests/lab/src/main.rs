@@ -29,6 +29,8 @@ enum Experiment {
     Mutants(mutants::Arguments),
     /// Real Kafka, real PostgreSQL, and worker processes that are killed, frozen and cut off.
     Faults(faults::Arguments),
+    /// Seeded combinations of handler options, group protocols, backlogs and overlapping faults.
+    Soak(faults::soak::Arguments),
     /// A process for the fault laboratory to break.
     #[command(hide = true)]
     Worker(faults::WorkerArguments),
@@ -41,6 +43,7 @@ fn main() -> ExitCode {
         Experiment::Sim(arguments) => simulate::run(&arguments),
         Experiment::Mutants(arguments) => mutants::run(&arguments),
         Experiment::Faults(arguments) => faults::run(&arguments),
+        Experiment::Soak(arguments) => faults::soak::run(&arguments),
         Experiment::Worker(arguments) => faults::work(&arguments),
         Experiment::Published(experiment) => published::run(&experiment),
     }

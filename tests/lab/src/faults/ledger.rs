@@ -25,6 +25,8 @@ pub struct Book {
     pub unwritten: u64,
     /// Partition and offset of records that were deleted before anybody dealt with them.
     pub gone: BTreeSet<(i32, i64)>,
+    /// Partition, offset and event of records that were applied and then lost to log truncation.
+    pub truncated: BTreeSet<(i32, i64, usize)>,
     /// Whether only the records of an account, whose message key is the same, have to be applied in order.
     pub keyed: bool,
 }
@@ -96,6 +98,13 @@ impl Ledger {
         self.book().gone.extend(offsets.map(|offset| (partition, offset)));
     }
 
+    /// Records that the log now ends at `end`: the broker assigns the offsets from there to new records.
+    pub fn truncate(&self, partition: i32, end: i64) {
+        let mut book = self.book();
+        let lost = book.logs[index(partition)].split_off(usize::try_from(end).expect("offsets fit"));
+        book.truncated.extend((end..).zip(lost).map(|(offset, number)| (partition, offset, number)));
+    }
+
     pub fn not_written(&self) {
         self.book().unwritten += 1;
     }
@@ -126,6 +135,11 @@ impl Ledger {
 }
 
 impl Event {
+    /// A deposit that the handler applies on its first attempt.
+    pub fn valid(account: i64) -> Self {
+        Self { account, amount: 1, fate: Fate::Applied(Trouble::None) }
+    }
+
     /// The payload of its records.
     pub fn payload(&self, number: usize) -> Option<Vec<u8>> {
         let trouble = match self.fate {

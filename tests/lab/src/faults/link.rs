@@ -15,6 +15,7 @@ const COMMIT: &[u8] = b"COMMIT\0";
 #[derive(Debug)]
 pub struct Link {
     port: u16,
+    target: watch::Sender<(String, u16)>,
     flow: watch::Sender<Flow>,
     armed: Arc<Mutex<Option<Armed>>>,
     accepting: JoinHandle<()>,
@@ -64,7 +65,7 @@ struct Pair {
 impl Link {
     /// A link to the server of these options.
     pub async fn to(server: &PgConnectOptions) -> anyhow::Result<Self> {
-        let target = (server.get_host().to_owned(), server.get_port());
+        let (target, current) = watch::channel((server.get_host().to_owned(), server.get_port()));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let port = listener.local_addr()?.port();
         let (flow, watched) = watch::channel(Flow::Passing);
@@ -72,13 +73,16 @@ impl Link {
         let shared = Arc::clone(&armed);
         let accepting = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
+                let target = current.borrow().clone();
                 // The server may be down.
                 let Ok(server) = TcpStream::connect(&target).await else { continue };
+                // Nagle's algorithm would delay requests that span several reads.
+                let _closed = client.set_nodelay(true).and(server.set_nodelay(true));
                 let pair = Pair { client, server, flow: watched.clone(), armed: Arc::clone(&shared) };
                 tokio::spawn(pair.pass());
             }
         });
-        Ok(Self { port, flow, armed, accepting })
+        Ok(Self { port, target, flow, armed, accepting })
     }
 
     /// The address of a database by way of this link.
@@ -86,16 +90,33 @@ impl Link {
         options.host("127.0.0.1").port(self.port).to_url_lossy().into()
     }
 
+    /// The loopback port that the link listens on.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Sends new connections to another server.
+    pub fn redirect(&self, server: &PgConnectOptions) {
+        self.target.send_replace((server.get_host().to_owned(), server.get_port()));
+    }
+
+    /// Stops forwarding and leaves the connections open.
+    pub fn silence(&self) {
+        self.flow.send_replace(Flow::Silent);
+    }
+
     /// Cuts the connection that sends the next COMMIT; whether one was sent in time.
     pub async fn cut(&self, cut: Cut, within: Duration) -> bool {
         let (done, cut_off) = oneshot::channel();
         *lock(&self.armed) = Some(Armed { cut, done });
-        timeout(within, cut_off).await.is_ok_and(|told| told.is_ok())
+        let was_cut = timeout(within, cut_off).await.is_ok_and(|told| told.is_ok());
+        *lock(&self.armed) = None;
+        was_cut
     }
 
     /// Falls silent for a while.
     pub async fn be_silent(&self, span: Duration, old: Old) {
-        self.flow.send_replace(Flow::Silent);
+        self.silence();
         tokio::time::sleep(span).await;
         self.flow.send_replace(match old {
             Old::Resumed => Flow::Passing,

@@ -2,6 +2,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -122,6 +123,23 @@ impl Member {
     /// Whether it has logged this.
     pub fn has_logged(&self, words: &str) -> bool {
         self.process.output().contains(words)
+    }
+
+    /// Counts the ERROR lines in its log that contain `words`.
+    pub fn count_errors(&self, words: &str) -> usize {
+        self.process.output().lines().filter(|line| line.contains("ERROR") && line.contains(words)).count()
+    }
+
+    /// Whether the process has exited, which closes its standard output.
+    pub fn has_exited(&self) -> bool {
+        self.said.has_changed().is_err()
+    }
+
+    /// Waits for the process to exit. Returns its status and the end of its log.
+    pub async fn reap(mut self) -> (ExitStatus, String) {
+        let status = self.process.wait(PATIENCE).await;
+        self.journal.leave(self.number);
+        (status, last_lines(&self.process.output()))
     }
 
     pub fn number(&self) -> ProcessNumber {

@@ -35,6 +35,7 @@ mod report;
 mod results;
 mod row;
 mod rows;
+pub mod soak;
 mod stage;
 mod tally;
 mod trial;

@@ -11,7 +11,7 @@ use super::trial::Trial;
 /// One line of the fault matrix.
 #[derive(Clone, Copy)]
 pub struct Row {
-    /// As in the matrix: F1 to F27.
+    /// As in the matrix: F1 to F30.
     pub id: &'static str,
     /// What is done, in a few words.
     pub what: &'static str,
@@ -155,6 +155,14 @@ pub enum Fault {
     EventsSentAgain,
     /// Handlers that worked longer than a member may go without polling.
     LongHandlers,
+    /// Graceful restarts of one broker of a replicated cluster.
+    RollingRestarts,
+    /// SIGKILL of a partition leader in a replicated cluster.
+    LeaderKills,
+    /// Partitions that lost processed records in an unclean leader election.
+    LogTruncations,
+    /// Promotions of a PostgreSQL replica that lacked committed transactions.
+    ReplicaPromotions,
 }
 
 impl Ask {

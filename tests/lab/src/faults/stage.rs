@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::select;
-use handstamp_tests::{TestDatabase, TestTopic, unique};
+use handstamp_tests::{KafkaCluster, TestDatabase, TestTopic, unique};
 use sqlx::{ConnectOptions, PgConnection};
 use tokio::process::Command;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
@@ -46,6 +46,10 @@ pub struct Setup {
     /// Where the next service reads.
     pub next: Option<String>,
     pub handler: Handler,
+    /// Bootstrap servers and name of an existing topic to use instead of a new one on the arena's broker.
+    pub topic: Option<(String, String)>,
+    /// URL of a PostgreSQL server to use instead of the arena's.
+    pub postgres: Option<String>,
 }
 
 impl Default for Setup {
@@ -59,6 +63,8 @@ impl Default for Setup {
             copying: false,
             next: None,
             handler: Handler::InOrder,
+            topic: None,
+            postgres: None,
         }
     }
 }
@@ -131,6 +137,11 @@ impl Setup {
         self
     }
 
+    /// Creates the topic on a replicated cluster.
+    pub async fn on_cluster(self, cluster: &KafkaCluster) -> Self {
+        Self { topic: Some((cluster.brokers(), cluster.create_topic(self.partitions).await)), ..self }
+    }
+
     /// On a [`Mock`].
     pub fn mocked(self) -> Self {
         Self { mocked: true, ..self.session(mock::SESSION_MS) }
@@ -167,7 +178,7 @@ pub struct Stage {
     setup: Setup,
     brokers: String,
     broken: Option<Broken>,
-    load: Load,
+    load: Option<Load>,
     watch: Watch,
     pause: Arc<Mutex<()>>,
     processes: AtomicU32,
@@ -224,7 +235,7 @@ pub struct Findings {
 impl Stage {
     pub async fn open(arena: &Arena, setup: Setup, random: Random, logs: PathBuf) -> Result<Self> {
         fs::create_dir_all(&logs).with_context(|| format!("making {}", logs.display()))?;
-        let database = TestDatabase::on(arena.postgres.url()).await;
+        let database = TestDatabase::on(setup.postgres.as_deref().unwrap_or(arena.postgres.url())).await;
         handstamp::migrate(database.pool()).await.context("making the inbox")?;
         for statement in [
             "CREATE TABLE account (id int8 PRIMARY KEY, balance int8 NOT NULL DEFAULT 0)",
@@ -243,6 +254,8 @@ impl Stage {
         let mock = setup.mocked.then(Mock::start).transpose()?;
         let (brokers, topic) = if let Some(mock) = &mock {
             (mock.servers(), mock.create_topic(setup.partitions)?)
+        } else if let Some((brokers, name)) = &setup.topic {
+            (brokers.clone(), TestTopic::named(brokers, name))
         } else {
             let brokers = arena.kafka.brokers().to_owned();
             let topic = TestTopic::on(&brokers, setup.partitions).await;
@@ -282,7 +295,7 @@ impl Stage {
             setup,
             brokers,
             broken,
-            load,
+            load: Some(load),
             watch,
             pause,
             processes,
@@ -331,6 +344,36 @@ impl Stage {
         (number, offset)
     }
 
+    /// Writes `count` new, valid events to partition 0.
+    pub async fn write_valid(&self, count: i64) {
+        let records: Vec<_> = (0..count).map(|account| (0, self.ledger.add(Event::valid(account)))).collect();
+        self.write_all(&records).await;
+    }
+
+    /// Writes a record for each pair of partition and event number. Uses a new producer, which earlier faults
+    /// cannot affect.
+    pub async fn write_all(&self, events: &[(i32, usize)]) {
+        let records = events
+            .iter()
+            .map(|&(partition, number)| self.ledger.event(number).record(number).partition(partition));
+        let written = TestTopic::named(&self.brokers, self.topic.name()).produce_all(records).await;
+        for (&(_, number), (partition, offset)) in events.iter().zip(written) {
+            self.ledger.written(number, partition, offset);
+        }
+    }
+
+    /// Stops the load and waits until the broker has acknowledged all of it.
+    pub async fn stop_load(&mut self) {
+        if let Some(load) = self.load.take() {
+            load.stop().await;
+        }
+    }
+
+    /// Lists the partitions whose committed offset is below the end of the log.
+    pub fn describe_lag(&self) -> String {
+        describe(&self.committed(), &self.ledger.ends())
+    }
+
     /// How many records the group has not committed yet.
     pub fn behind(&self) -> i64 {
         let committed = self.watch.committed();
@@ -369,8 +412,8 @@ impl Stage {
 
     /// The faults are over: stops the load, waits until everything is dealt with, stops the members and
     /// compares what is there with what was written.
-    pub async fn close(self, members: Vec<Member>) -> Result<Findings> {
-        self.load.stop().await;
+    pub async fn close(mut self, members: Vec<Member>) -> Result<Findings> {
+        self.stop_load().await;
         let ends = self.ledger.ends();
         let mut committed = self.watch.committed();
         let drained = if self.broken.is_some() {
@@ -382,6 +425,14 @@ impl Stage {
         } else {
             until_all_committed(&mut committed, &ends).await
         };
+        let stuck = (!drained).then(|| self.describe_lag());
+        self.audit(members, stuck).await
+    }
+
+    /// The second half of [`close`](Self::close), for a caller that has stopped the load and waited for the
+    /// workers itself. `stuck` says why that wait failed.
+    pub async fn audit(self, members: Vec<Member>, stuck: Option<String>) -> Result<Findings> {
+        let ends = self.ledger.ends();
         let pool = self.database.pool();
         let left_over = match self.setup.handler {
             Handler::Kept => upkeep::replay_all(pool).await?.err(),
@@ -394,7 +445,6 @@ impl Stage {
             | Handler::Keyed
             | Handler::Charging => None,
         };
-        let stuck = (!drained).then(|| describe(&committed.borrow(), &ends));
         for (partition, end) in (0..).zip(&ends) {
             let actual = self.topic.end_offset(partition).await;
             ensure!(actual == *end, "partition {partition} ends at {actual}, the ledger at {end}");
@@ -434,7 +484,8 @@ impl Stage {
         verdict.examples.extend(stuck);
         // The mock has no way to delete topics, and goes with its stage.
         if self.mock.is_none() {
-            self.topic.delete().await;
+            // A new client: the old one may have lost its broker list in an outage.
+            TestTopic::named(&self.brokers, self.topic.name()).delete().await;
         }
         if let Some(copies) = &self.copies {
             copies.topic().delete().await;

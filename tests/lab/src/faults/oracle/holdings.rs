@@ -63,7 +63,8 @@ impl Holdings {
         let mut sums: HashMap<i64, i64> = HashMap::new();
         let mut last: HashMap<(i32, Option<i64>), i64> = HashMap::new();
         for effect in &self.effects {
-            if !effect.is_asked_for(book) {
+            let truncated = effect.is_truncated(book);
+            if !truncated && !effect.is_asked_for(book) {
                 verdict.foreign += 1;
                 verdict.example(|| format!("not what its record asks for: {effect:?}"));
             }
@@ -74,6 +75,10 @@ impl Holdings {
                 verdict.example(|| format!("applied again: {effect:?}"));
             }
             *sums.entry(effect.account).or_default() += effect.amount;
+            // The offset now belongs to a later record, so it says nothing about order.
+            if truncated {
+                continue;
+            }
             let one_after_the_other = (effect.partition, book.keyed.then_some(effect.account));
             let before = last.insert(one_after_the_other, effect.position).unwrap_or(-1);
             if before >= effect.position {
@@ -143,6 +148,12 @@ impl Holdings {
 }
 
 impl Effect {
+    /// Whether log truncation has since removed its record.
+    fn is_truncated(&self, book: &Book) -> bool {
+        usize::try_from(self.event)
+            .is_ok_and(|event| book.truncated.contains(&(self.partition, self.position, event)))
+    }
+
     /// Whether the record from which it claims to come was there to be read, and asks for it.
     fn is_asked_for(&self, book: &Book) -> bool {
         if book.gone.contains(&(self.partition, self.position)) {

@@ -17,6 +17,8 @@ use crate::faults::ledger::{Fate, Ledger, index};
 
 const EVERY: Duration = Duration::from_millis(200);
 const LIMIT: Duration = Duration::from_secs(2);
+/// Records per partition in one comparison, so that a large backlog cannot make every comparison time out.
+const MAX_COMPARED: i64 = 5_000;
 
 /// Looks on while faults run: no offset that Kafka knows may be ahead of what the database holds.
 #[derive(Debug)]
@@ -159,8 +161,8 @@ impl Watching {
         let mut asked: Vec<(i32, i64, i64)> = Vec::new();
         let mut ends = verified.clone();
         for (partition, next) in committed.iter().enumerate() {
-            for (offset, number, event) in self.subject.ledger.between(partition, verified[partition], *next)
-            {
+            let next = (*next).min(verified[partition] + MAX_COMPARED);
+            for (offset, number, event) in self.subject.ledger.between(partition, verified[partition], next) {
                 ends[partition] = offset + 1;
                 if event.fate != Fate::Skipped {
                     asked.push((i32::try_from(partition)?, offset, i64::try_from(number)?));

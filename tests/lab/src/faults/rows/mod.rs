@@ -1,7 +1,7 @@
 //! The rows, in the order in which they run.
 
 mod backlog;
-mod broker;
+pub mod broker;
 pub mod calls;
 mod commit_errors;
 mod contention;
@@ -14,7 +14,9 @@ mod letters;
 mod misbehaviour;
 mod moved_offsets;
 mod poison;
+mod promotion;
 mod rebalances;
+mod replicated_brokers;
 mod requests;
 mod restores;
 pub mod services;
@@ -22,6 +24,7 @@ mod silence;
 mod stops;
 pub mod stored;
 mod terminations;
+mod unclean_election;
 mod unheard_commits;
 pub mod upkeep;
 mod vanished_offsets;
@@ -55,4 +58,7 @@ pub const ALL: &[Row] = &[
     services::ROW,
     stored::ROW,
     kills::TOGETHER,
+    replicated_brokers::ROW,
+    unclean_election::ROW,
+    promotion::ROW,
 ];

@@ -84,11 +84,15 @@ pub async fn send_all(pool: &PgPool) -> Result<Result<(), String>> {
 
 /// Waits until a count is 0; what is left if that takes too long.
 pub async fn until_none(pool: &PgPool, count: &'static str, what: &str) -> Result<Result<(), String>> {
-    let deadline = Instant::now() + PATIENCE;
+    let (mut fewest, mut deadline) = (i64::MAX, Instant::now());
     loop {
         let left: i64 = sqlx::query_scalar(count).fetch_one(pool).await?;
         if left == 0 {
             return Ok(Ok(()));
+        }
+        // Only time without progress counts.
+        if left < fewest {
+            (fewest, deadline) = (left, Instant::now() + PATIENCE);
         }
         if Instant::now() > deadline {
             return Ok(Err(format!("{left} {what}")));

@@ -61,7 +61,8 @@ pub struct WorkerArguments {
 }
 
 /// How the messages of a partition are handled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Handler {
     /// In order, many to a transaction.
     InOrder,

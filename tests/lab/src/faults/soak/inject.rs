@@ -1,0 +1,138 @@
+//! Injection of the faults in a plan.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::{join_all, try_join_all};
+use handstamp_tests::Signal;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::plan::{FaultKind, Plan, ScheduledFault, Wave};
+use super::slot::WorkerSlot;
+use crate::faults::arena::Arena;
+use crate::faults::link::{Cut, Link, Old};
+use crate::faults::member::Member;
+use crate::faults::rows::broker::answers;
+use crate::faults::stage::{Post, Stage};
+use crate::faults::worker::APPLICATION;
+
+/// The pause between repetitions of an instantaneous fault.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Owns the workers and their database links, and injects faults into them and into the servers.
+pub struct Injector<'a> {
+    arena: &'a Arena,
+    slots: Vec<Mutex<WorkerSlot>>,
+    links: BTreeMap<usize, Link>,
+}
+
+impl<'a> Injector<'a> {
+    /// Starts the workers. A link costs throughput, so only workers with a link fault in the plan get one.
+    pub async fn start(arena: &'a Arena, stage: &Stage, plan: &Plan) -> Result<Self> {
+        let (mut slots, mut links) = (Vec::new(), BTreeMap::new());
+        for worker in 0..plan.workers {
+            let mut post = Post::dynamic(format!("worker-{worker}"));
+            if plan.faults().any(|fault| fault.link() == Some(worker)) {
+                let link = Link::to(&stage.database.options()).await?;
+                post = post.by_way_of(link.url(stage.database.options()));
+                links.insert(worker, link);
+            }
+            slots.push(WorkerSlot::new(post));
+        }
+        try_join_all(slots.iter_mut().map(|slot| slot.start(stage))).await?;
+        Ok(Self { arena, slots: slots.into_iter().map(Mutex::new).collect(), links })
+    }
+
+    /// Runs a wave until every server and worker is up again. Returns the number of faults that hit their target.
+    pub async fn run(&self, stage: &Stage, wave: &Wave) -> Result<usize> {
+        sleep(Duration::from_millis(wave.pause_ms)).await;
+        // An error must not cancel the other faults, which could leave a server frozen.
+        let results = join_all(wave.faults.iter().map(|fault| self.inject(stage, *fault))).await;
+        results.into_iter().map(|hit| hit.map(usize::from)).sum()
+    }
+
+    /// Hands over the running workers. Their links stay open until the injector is dropped.
+    pub fn take_members(&mut self) -> Result<Vec<Member>> {
+        self.slots.iter_mut().map(|slot| slot.get_mut().take()).collect()
+    }
+
+    /// Returns false if the fault missed: for example, there was no COMMIT to cut.
+    async fn inject(&self, stage: &Stage, fault: ScheduledFault) -> Result<bool> {
+        sleep(Duration::from_millis(fault.delay_ms)).await;
+        let duration = Duration::from_millis(fault.duration_ms);
+        let Arena { kafka, postgres, .. } = self.arena;
+        let broker_outage = async || !tokio::join!(answers(kafka.brokers()), sleep(duration)).0;
+        let mut hit = true;
+        match fault.kind {
+            FaultKind::JoinAndLeave => {
+                let mut slot = WorkerSlot::new(Post::dynamic("temporary"));
+                tokio::join!(slot.start(stage), sleep(duration)).0?;
+                slot.end(Signal::Terminate).await?;
+            }
+            FaultKind::KillWorker(worker) => self.restart(stage, worker, Signal::Kill, duration).await?,
+            FaultKind::StopWorker(worker) => self.restart(stage, worker, Signal::Terminate, duration).await?,
+            FaultKind::FreezeWorker(worker) => self.slots[worker].lock().await.freeze(duration).await?,
+            FaultKind::KillBroker => {
+                kafka.kill().await;
+                hit = broker_outage().await;
+                kafka.start().await;
+            }
+            FaultKind::FreezeBroker => {
+                kafka.pause().await;
+                hit = broker_outage().await;
+                kafka.resume().await;
+            }
+            FaultKind::CrashDatabase => {
+                postgres.stop().await;
+                hit = stage.connect().await.is_err();
+                sleep(duration).await;
+                postgres.start().await;
+            }
+            FaultKind::FreezeDatabase => {
+                postgres.pause().await;
+                sleep(duration).await;
+                postgres.resume().await;
+            }
+            FaultKind::TerminateBackends => hit = terminate_backends(stage, duration).await?,
+            FaultKind::SilenceLink(worker) => self.links[&worker].be_silent(duration, Old::Resumed).await,
+            FaultKind::HalfOpenLink(worker) => self.links[&worker].be_silent(duration, Old::HalfOpen).await,
+            FaultKind::CutCommits(worker) => hit = cut_commits(&self.links[&worker], duration).await,
+        }
+        Ok(hit)
+    }
+
+    async fn restart(&self, stage: &Stage, worker: usize, signal: Signal, downtime: Duration) -> Result<()> {
+        let mut slot = self.slots[worker].lock().await;
+        tokio::join!(slot.end(signal), sleep(downtime)).0?;
+        slot.start(stage).await
+    }
+}
+
+async fn terminate_backends(stage: &Stage, duration: Duration) -> Result<bool> {
+    let mut connection = stage.connect().await?;
+    let (deadline, mut hit) = (Instant::now() + duration, false);
+    while Instant::now() < deadline {
+        let terminated: Vec<bool> = sqlx::query_scalar(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+             WHERE datname = current_database() AND application_name = $1",
+        )
+        .bind(APPLICATION)
+        .fetch_all(&mut connection)
+        .await?;
+        hit |= terminated.contains(&true);
+        sleep(REPEAT_INTERVAL).await;
+    }
+    Ok(hit)
+}
+
+async fn cut_commits(link: &Link, duration: Duration) -> bool {
+    let (deadline, mut hit) = (Instant::now() + duration, false);
+    for cut in [Cut::BehindCommit, Cut::BeforeCommit].into_iter().cycle() {
+        let Some(remaining) = deadline.checked_duration_since(Instant::now()) else { break };
+        hit |= link.cut(cut, remaining).await;
+        sleep(REPEAT_INTERVAL).await;
+    }
+    hit
+}

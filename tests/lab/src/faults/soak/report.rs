@@ -1,0 +1,160 @@
+//! Results of one seed and of a whole soak test.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use handstamp::internal::flow::MOST_CRASHES;
+use serde::Serialize;
+
+use super::plan::{FaultKind, Plan};
+use crate::faults::journal::Journal;
+use crate::faults::stage::Findings;
+
+/// Violation counts. Records that a stuck worker never reached also count as lost.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+struct Violations {
+    lost: u64,
+    twice: u64,
+    out_of_order: u64,
+    stuck: u64,
+    /// The oracle's remaining checks, such as wrong dead letters and offsets committed early.
+    other_violations: u64,
+}
+
+/// The plan and the result of one seed.
+#[derive(Debug, Serialize)]
+pub struct SeedReport {
+    #[serde(flatten)]
+    plan: Plan,
+    #[serde(flatten)]
+    violations: Violations,
+    events: u64,
+    redeliveries: u64,
+    pub faults_hit: usize,
+    /// Stalls that the surviving workers logged before the faults ended. These are not violations.
+    pub stalls_during_faults: usize,
+    pub recovery_seconds: u64,
+    pub seconds: u64,
+    pub failures: Vec<String>,
+    /// The folder of the worker logs, if they were kept.
+    pub logs: Option<PathBuf>,
+}
+
+/// Totals over all seeds.
+#[derive(Debug, Serialize)]
+pub struct SoakSummary {
+    experiment: &'static str,
+    #[serde(flatten)]
+    violations: Violations,
+    events: u64,
+    seconds: u64,
+    failed_seeds: Vec<u64>,
+    seeds: Vec<SeedReport>,
+}
+
+impl SeedReport {
+    pub fn new(plan: Plan) -> Self {
+        Self {
+            plan,
+            violations: Violations::default(),
+            events: 0,
+            redeliveries: 0,
+            faults_hit: 0,
+            stalls_during_faults: 0,
+            recovery_seconds: 0,
+            seconds: 0,
+            failures: Vec::new(),
+            logs: None,
+        }
+    }
+
+    pub fn failed(&self) -> bool {
+        self.violations != Violations::default() || !self.failures.is_empty()
+    }
+
+    /// Adds the result of the audit.
+    pub fn record(&mut self, findings: Findings, journal: &Journal) {
+        let Findings { verdict, watched, unclean, idle_transactions, uncopied, mischarged, events } =
+            findings;
+        let (lost, twice, out_of_order, stuck) =
+            (verdict.lost, verdict.applied_twice, verdict.out_of_order, verdict.stuck);
+        let other_violations = verdict.breaches() - lost - twice - out_of_order - stuck;
+        self.violations = Violations { lost, twice, out_of_order, stuck, other_violations };
+        self.events = events;
+        self.redeliveries = journal.counts().redeliveries;
+        // The audit lists a stall last, and it explains the other examples.
+        self.failures.extend(verdict.examples.into_iter().rev());
+        self.failures.extend([unclean, idle_transactions, mischarged].into_iter().flatten().chain(uncopied));
+        self.failures.extend(journal.refusals().into_iter().take(3));
+        if watched.samples == 0 {
+            self.failures.push("committed offsets were never compared with the database".to_owned());
+        }
+        let kills = self.plan.faults().map(|fault| u64::from(matches!(fault, FaultKind::KillWorker(_))));
+        if verdict.given_up * u64::from(MOST_CRASHES) > kills.sum() {
+            self.failures.push("more records were parked as `crashed` than the kills explain".to_owned());
+        }
+    }
+}
+
+impl SoakSummary {
+    pub fn new(seeds: Vec<SeedReport>, elapsed: Duration) -> Self {
+        let sum = |count: fn(&SeedReport) -> u64| seeds.iter().map(count).sum();
+        Self {
+            experiment: "soak",
+            violations: Violations {
+                lost: sum(|seed| seed.violations.lost),
+                twice: sum(|seed| seed.violations.twice),
+                out_of_order: sum(|seed| seed.violations.out_of_order),
+                stuck: sum(|seed| seed.violations.stuck),
+                other_violations: sum(|seed| seed.violations.other_violations),
+            },
+            events: sum(|seed| seed.events),
+            seconds: elapsed.as_secs(),
+            failed_seeds: seeds.iter().filter(|seed| seed.failed()).map(|seed| seed.plan.seed).collect(),
+            seeds,
+        }
+    }
+
+    pub fn failed(&self) -> bool {
+        !self.failed_seeds.is_empty()
+    }
+}
+
+impl fmt::Display for Violations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { lost, twice, out_of_order, stuck, other_violations } = self;
+        write!(
+            f,
+            "lost {lost}, twice {twice}, out of order {out_of_order}, stuck {stuck}, other {other_violations}"
+        )
+    }
+}
+
+impl fmt::Display for SeedReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { plan, violations, faults_hit, seconds, .. } = self;
+        let Plan { seed, handler, protocol, workers, backlog, .. } = plan;
+        let outcome = if self.failed() { "FAILED" } else { "ok" };
+        write!(
+            f,
+            "seed {seed} {outcome} in {seconds} s: {handler:?}, {protocol:?}, workers {workers}, \
+             backlog {backlog:?}, faults {faults_hit}; {violations}"
+        )?;
+        if let Some(failure) = self.failures.first().and_then(|failure| failure.lines().next()) {
+            write!(f, "; {failure}")?;
+        }
+        self.logs.as_ref().map_or(Ok(()), |logs| write!(f, "; logs in {}", logs.display()))
+    }
+}
+
+impl fmt::Display for SoakSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { violations, events, seconds, failed_seeds, seeds, .. } = self;
+        write!(
+            f,
+            "{} seeds, {events} events, {seconds} s: {violations}; failed seeds: {failed_seeds:?}",
+            seeds.len()
+        )
+    }
+}
