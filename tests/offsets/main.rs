@@ -17,5 +17,6 @@ mod poll_thread;
 mod rebalance;
 mod records;
 mod recreated;
+mod stalls;
 mod start;
 mod watermark;

@@ -15,6 +15,8 @@ use crate::flow::{Epoch, Tp};
 pub(super) struct Assignment {
     given: BTreeSet<Tp>,
     held: BTreeMap<Tp, Held>,
+    /// Partitions whose queue this client has ever detached. See [`Self::restore_routes`].
+    detached: BTreeSet<Tp>,
 }
 
 #[derive(Debug)]
@@ -164,6 +166,7 @@ impl Assignment {
         }
         if kept < MOST_KEPT {
             held.flow = Flow::Kept;
+            self.detached.insert(tp);
             ffi::deliver(consumer, topics.name(tp), tp.partition, false);
         } else {
             held.flow = Flow::Paused;
@@ -181,6 +184,19 @@ impl Assignment {
                 if let Ok(list) = list(topics, [(tp, None)]) {
                     resume(consumer, &list);
                 }
+            }
+        }
+    }
+
+    /// Reconnects the queues of partitions that were once held back and should now deliver.
+    ///
+    /// librdkafka disconnects a partition's queue whenever it stops fetching, and never reconnects one that the
+    /// application has routed (`RD_KAFKA_Q_F_FWD_APP`). The stop is asynchronous and can undo a route set right after an
+    /// assignment, so the poll loop repeats this call.
+    pub(super) fn restore_routes(&self, consumer: &Consumer, topics: &Topics) {
+        for tp in &self.detached {
+            if self.held.get(tp).is_some_and(|held| held.flow != Flow::Kept) {
+                ffi::deliver(consumer, topics.name(*tp), tp.partition, true);
             }
         }
     }

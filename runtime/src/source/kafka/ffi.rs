@@ -81,7 +81,6 @@ pub(super) fn give_up<C: ClientContext>(client: &Client<C>) {
 ///
 /// A paused partition drops what was fetched. Nor does resuming it wake the thread that fetches: if that waits for
 /// nothing else, up to a second passes (librdkafka 2.12.1). A queue that is only kept is full and delivers at once.
-/// Assigning a partition lets its records come.
 pub(super) fn deliver<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     topic: &str,

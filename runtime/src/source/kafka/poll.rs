@@ -135,6 +135,7 @@ impl Poll {
             if positions_read.elapsed() >= POSITIONS_EVERY {
                 positions_read = Instant::now();
                 self.positions(consumer);
+                consumer.context().assignment(|held| held.restore_routes(consumer, &self.topics));
             }
         }
     }
