@@ -1,13 +1,13 @@
-//! Whom to blame for an error: by SQLSTATE and error kind, never by its text, which is localised.
+//! Classifies errors by SQLSTATE and type, never by the server's text, which is localised.
 
-use std::any::Any;
 use std::error::Error;
-use std::iter;
 use std::time::Duration;
+use std::{io, iter};
 
 use sqlx::error::DatabaseError;
 
-use super::{BoxError, Failure, FailureKind, MayHaveActed, Rejection, RetryAfter};
+use super::marker::{Instruction, Marker};
+use super::{BoxError, Failure, FailureKind};
 
 /// What an error's chain says about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,39 +31,41 @@ impl Class {
         Self { kind, breaks_connection: false, retry_after: None, may_have_acted: false }
     }
 
-    /// The first error in the chain that can be judged; `None` if there is none.
+    /// Classifies a chain of errors. The outermost recognised link decides the kind, and any link can add a delay or
+    /// `may_have_acted`.
     fn of(error: &(dyn Error + 'static)) -> Option<Self> {
-        Self::of_chain(iter::successors(Some(error), |&error| error.source()))
+        let chain = iter::successors(Some(error), |&error| error.source());
+        chain.filter_map(Self::of_link).reduce(|outer, inner| Self {
+            retry_after: outer.retry_after.or(inner.retry_after),
+            may_have_acted: outer.may_have_acted || inner.may_have_acted,
+            ..outer
+        })
     }
 
-    fn of_chain<'a>(mut chain: impl Iterator<Item = &'a (dyn Error + 'static)>) -> Option<Self> {
-        chain.find_map(|error| {
-            if error.is::<Rejection>() {
-                return Some(Self::REJECTED);
-            }
-            if let Some(RetryAfter { delay, .. }) = error.downcast_ref() {
-                return Some(Self { retry_after: Some(*delay), ..Self::HANDLER });
-            }
-            if error.is::<MayHaveActed>() {
-                return Some(Self { may_have_acted: true, ..Self::HANDLER });
-            }
-            if let Some(error) = error.downcast_ref::<sqlx::Error>() {
-                return Self::of_sqlx(error);
-            }
-            // What is left to see of an `sqlx::Error` inside an `anyhow::Error` that was boxed.
-            if let Some(error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
-                return Some(Self::of_database(&**error));
-            }
-            #[cfg(feature = "postgres")]
-            if let Some(error) = error.downcast_ref::<sqlx::postgres::PgDatabaseError>() {
-                return Some(Self::of_database(error));
-            }
-            #[cfg(feature = "sqlite")]
-            if let Some(error) = error.downcast_ref::<sqlx::sqlite::SqliteError>() {
-                return Some(Self::of_database(error));
-            }
-            None
-        })
+    fn of_link(error: &(dyn Error + 'static)) -> Option<Self> {
+        if let Some(marker) = error.downcast_ref::<Marker>() {
+            return Some(match marker.instruction {
+                Instruction::Reject => Self::REJECTED,
+                Instruction::RetryAfter(delay) => Self { retry_after: Some(delay), ..Self::HANDLER },
+                Instruction::MayHaveActed => Self { may_have_acted: true, ..Self::HANDLER },
+            });
+        }
+        if let Some(error) = error.downcast_ref::<sqlx::Error>() {
+            return Self::of_sqlx(error);
+        }
+        // The source of an `sqlx::Error::Database` that a transparent wrapper hides.
+        if let Some(error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
+            return Some(Self::of_database(&**error));
+        }
+        #[cfg(feature = "postgres")]
+        if let Some(error) = error.downcast_ref::<sqlx::postgres::PgDatabaseError>() {
+            return Some(Self::of_database(error));
+        }
+        #[cfg(feature = "sqlite")]
+        if let Some(error) = error.downcast_ref::<sqlx::sqlite::SqliteError>() {
+            return Some(Self::of_database(error));
+        }
+        is_hidden_connection_error(error).then_some(Self::BROKEN)
     }
 
     pub(crate) fn of_sqlx(error: &sqlx::Error) -> Option<Self> {
@@ -81,12 +83,17 @@ impl Class {
             let code = error.code().and_then(|code| code.parse().ok());
             return code.map_or(Self::HANDLER, Self::of_sqlite_code);
         }
-        // A statement that this connection prepared before somebody changed a table: it would be refused on it for ever.
         #[cfg(feature = "postgres")]
-        if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>()
-            && error.routine() == Some("RevalidateCachedQuery")
-        {
-            return Self::BROKEN;
+        if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
+            match (error.code(), error.routine()) {
+                // A schema change invalidated a statement that this connection has prepared.
+                (_, Some("RevalidateCachedQuery")) => return Self::BROKEN,
+                // Parameters of the wrong number or encoding. PgBouncer reports outages with this code, but no routine.
+                ("08P01", Some(routine)) if routine == "exec_bind_message" || routine.starts_with("pq_") => {
+                    return Self::HANDLER;
+                }
+                _ => {}
+            }
         }
         error.code().map_or(Self::HANDLER, |code| Self::of_sqlstate(&code))
     }
@@ -118,6 +125,20 @@ impl Class {
     }
 }
 
+/// Returns whether this is a transparent wrapper around one of sqlx's connection errors.
+///
+/// These have no source of a distinctive type. Only their text is left, so this compares it with the text that sqlx
+/// gives each of them for the same source.
+fn is_hidden_connection_error(error: &dyn Error) -> bool {
+    use sqlx::Error::{BeginFailed, Io, PoolClosed, PoolTimedOut, Tls, WorkerCrashed};
+    let candidates = match error.source().map(ToString::to_string) {
+        Some(source) => vec![Io(io::Error::other(source.clone())), Tls(source.into())],
+        None => vec![PoolTimedOut, PoolClosed, WorkerCrashed, BeginFailed],
+    };
+    let text = error.to_string();
+    candidates.iter().any(|candidate| candidate.to_string() == text)
+}
+
 /// Whether an error of COMMIT leaves open what became of the transaction. Where the server answers
 /// with an error of the transaction itself (a deferred constraint, a deadlock), it was rolled back.
 pub(crate) fn outcome_is_open(error: &sqlx::Error) -> bool {
@@ -133,13 +154,10 @@ pub(crate) fn outcome_is_open(error: &sqlx::Error) -> bool {
 }
 
 impl Failure {
-    /// Classifies what a handler returned, by its concrete type: boxing would hide the database's
-    /// error inside an `anyhow::Error`.
-    pub(crate) fn from_handler<E: Into<BoxError> + 'static>(error: E) -> Self {
-        let unboxed = (&error as &dyn Any).downcast_ref::<anyhow::Error>();
-        let unboxed = unboxed.and_then(|error| Class::of_chain(error.chain()));
+    /// Classifies the error that a handler returned.
+    pub(crate) fn from_handler(error: impl Into<BoxError>) -> Self {
         let error = error.into();
-        let class = unboxed.or_else(|| Class::of(&*error));
+        let class = Class::of(&*error);
         let Class { kind, breaks_connection, retry_after, may_have_acted } = class.unwrap_or(Class::HANDLER);
         Self { kind, error, breaks_connection, uncertain: class.is_none(), retry_after, may_have_acted }
     }
@@ -153,7 +171,7 @@ mod tests {
     use sqlx::error::ErrorKind;
 
     use super::*;
-    use crate::failure::{reject, retry_after};
+    use crate::failure::{Rejection, may_have_acted, reject, retry_after};
 
     /// An error of a server that speaks another language.
     #[derive(Debug)]
@@ -206,7 +224,7 @@ mod tests {
     }
 
     fn io() -> sqlx::Error {
-        sqlx::Error::Io(std::io::ErrorKind::ConnectionReset.into())
+        sqlx::Error::Io(io::ErrorKind::ConnectionReset.into())
     }
 
     #[test]
@@ -253,6 +271,61 @@ mod tests {
         for failure in wrapped {
             assert_eq!(failure.kind(), FailureKind::Environment, "{failure:?}");
         }
+    }
+
+    #[derive(Debug, thiserror::Error)]
+    #[error(transparent)]
+    struct Transparent<E: Error>(E);
+
+    #[derive(Debug, thiserror::Error)]
+    #[error(transparent)]
+    struct Opaque(anyhow::Error);
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("charging failed")]
+    struct Caused(#[source] BoxError);
+
+    fn assert_survives_wrapping<E: Error + Send + Sync + 'static>(error: impl Fn() -> E, expected: Class) {
+        let wrapped = || -> [BoxError; 10] {
+            [
+                error().into(),
+                Transparent(error()).into(),
+                Transparent(Box::new(error())).into(),
+                std::sync::Arc::new(error()).into(),
+                io::Error::other(error()).into(),
+                Opaque(error().into()).into(),
+                anyhow::Error::from(error()).into(),
+                anyhow::Error::from(Transparent(error())).context("charging").into(),
+                eyre::Report::from(error()).into(),
+                eyre::Report::from(error()).wrap_err("charging").into(),
+            ]
+        };
+        let nested = wrapped().map(|inner| BoxError::from(Caused(inner)));
+        let reboxed = wrapped().map(|inner| BoxError::from(Opaque(anyhow::Error::from_boxed(inner))));
+        for (index, error) in wrapped().iter().chain(&nested).chain(&reboxed).enumerate() {
+            assert_eq!(Class::of(&**error), Some(expected), "wrapper {index}: {error}");
+        }
+    }
+
+    #[test]
+    fn every_class_survives_every_wrapper() {
+        let delay = Duration::from_secs(9);
+        let acted = Class { may_have_acted: true, ..Class::HANDLER };
+        let both = Class { retry_after: Some(delay), ..acted };
+        assert_survives_wrapping(|| may_have_acted("timeout"), acted);
+        assert_survives_wrapping(|| may_have_acted(io()), acted);
+        assert_survives_wrapping(|| retry_after(delay, may_have_acted("timeout")), both);
+        assert_survives_wrapping(|| may_have_acted(retry_after(delay, "timeout")), both);
+        assert_survives_wrapping(|| reject("negative"), Class::REJECTED);
+        assert_survives_wrapping(
+            || reject(may_have_acted("timeout")),
+            Class { may_have_acted: true, ..Class::REJECTED },
+        );
+        assert_survives_wrapping(|| database("40P01"), Class::CONTENTION);
+        assert_survives_wrapping(io, Class::BROKEN);
+        assert_survives_wrapping(|| sqlx::Error::Tls("alert".into()), Class::BROKEN);
+        assert_survives_wrapping(|| sqlx::Error::PoolTimedOut, Class::BROKEN);
+        assert_eq!(Class::of(&Caused(io::Error::other("an HTTP error").into())), None);
     }
 
     #[test]

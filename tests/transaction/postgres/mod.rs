@@ -16,6 +16,7 @@ mod bulk;
 mod calls;
 #[path = "../both/census.rs"]
 mod census;
+mod classification;
 #[path = "../both/collisions.rs"]
 mod collisions;
 mod days;

@@ -1,0 +1,128 @@
+//! Errors with which a handler tells the runtime what to do.
+
+use std::error::Error;
+use std::fmt;
+use std::time::Duration;
+
+use super::BoxError;
+
+/// The `source()` of each public error here, and the link that the runtime looks for.
+///
+/// `#[error(transparent)]`, `io::Error` and a boxed `anyhow::Error` or `eyre::Report` hide the error that they wrap, but
+/// they all forward its `source()`.
+#[derive(Debug, thiserror::Error)]
+#[error("{source}")]
+pub(super) struct Marker {
+    pub(super) instruction: Instruction,
+    source: BoxError,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Instruction {
+    Reject,
+    RetryAfter(Duration),
+    MayHaveActed,
+}
+
+/// Makes an error that parks the message at once instead of retrying it.
+///
+/// ```
+/// # fn check(amount: i64) -> Result<(), handstamp::BoxError> {
+/// if amount <= 0 {
+///     return Err(handstamp::reject("a deposit is positive").into());
+/// }
+/// # Ok(()) }
+/// # assert!(check(0).is_err());
+/// ```
+pub fn reject(error: impl Into<BoxError>) -> Rejection {
+    Rejection(Marker { instruction: Instruction::Reject, source: error.into() })
+}
+
+/// The longest that [`retry_after`] can put off a message.
+const LONGEST_DELAY: Duration = Duration::from_hours(24);
+
+/// Makes an error that has the message retried after `delay` (at most a day) instead of the usual back-off. It counts
+/// as an attempt like any other, and what follows the message in its order waits as well.
+///
+/// ```
+/// # use std::time::Duration;
+/// # fn check(busy: bool) -> Result<(), handstamp::BoxError> {
+/// if busy {
+///     return Err(handstamp::retry_after(Duration::from_secs(30), "the books are being closed").into());
+/// }
+/// # Ok(()) }
+/// # assert!(check(true).is_err());
+/// ```
+pub fn retry_after(delay: Duration, error: impl Into<BoxError>) -> RetryAfter {
+    RetryAfter {
+        marker: Marker {
+            instruction: Instruction::RetryAfter(delay.min(LONGEST_DELAY)),
+            source: error.into(),
+        },
+    }
+}
+
+/// The error that [`retry_after`] makes.
+#[derive(Debug)]
+pub struct RetryAfter {
+    marker: Marker,
+}
+
+impl fmt::Display for RetryAfter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.marker, f)
+    }
+}
+
+impl Error for RetryAfter {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.marker)
+    }
+}
+
+/// Makes an error for a handler with `effect = lease(…)` whose call failed but may have done its work all the same, for
+/// example because the provider did not answer in time. `on_unknown` then decides about the message. Any other error
+/// says that the call did nothing.
+///
+/// ```
+/// # fn answered() -> Result<(), std::io::Error> { Err(std::io::ErrorKind::TimedOut.into()) }
+/// # fn charge() -> Result<(), handstamp::BoxError> {
+/// answered().map_err(handstamp::may_have_acted)?;
+/// # Ok(()) }
+/// # assert!(charge().is_err());
+/// ```
+pub fn may_have_acted(error: impl Into<BoxError>) -> MayHaveActed {
+    MayHaveActed(Marker { instruction: Instruction::MayHaveActed, source: error.into() })
+}
+
+/// The error that [`may_have_acted`] makes.
+#[derive(Debug)]
+pub struct MayHaveActed(Marker);
+
+impl fmt::Display for MayHaveActed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl Error for MayHaveActed {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.0)
+    }
+}
+
+/// The error that [`reject`] makes.
+#[derive(Debug)]
+pub struct Rejection(Marker);
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl Error for Rejection {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.0)
+    }
+}

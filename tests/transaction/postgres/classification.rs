@@ -1,0 +1,22 @@
+//! Failures that look like the database's and are the handler's, and the reverse.
+
+use handstamp::{EventId, FailureKind, apply, idempotent};
+use sqlx::PgConnection;
+
+use super::new_database;
+use crate::messages::{kind, message};
+
+/// Runs its event id as SQL.
+#[idempotent(consumer = "statements", key = header("event_id"), timeout = "2 seconds")]
+async fn statement(EventId(sql): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query(sqlx::AssertSqlSafe(sql.to_uppercase())).execute(conn).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_missing_bind_parameter_is_a_handler_failure() {
+    let database = new_database().await;
+    assert_eq!(
+        kind(apply::<statement>(&database.pool, &message("select $1::int4")).await),
+        FailureKind::Handler
+    );
+}
