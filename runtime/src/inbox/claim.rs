@@ -1,7 +1,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use sqlx::Database;
+use sqlx::{Database, Pool};
 
 use super::consumers::ConsumerId;
 use super::progress::{TrackedPartition, Tracking};
@@ -163,6 +163,15 @@ pub trait StampStore: Database {
         consumer: ConsumerId,
         key: &[u8],
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Returns whether the server is executing a statement of this transaction. Asks over a new connection, because the
+    /// transaction's own is not answering. An embedded database cannot be unreachable.
+    fn is_executing(
+        _pool: &Pool<Self>,
+        _mark: &Self::Mark,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        async { Ok(true) }
+    }
 
     /// Gives back keys that this transaction claimed.
     fn unclaim(

@@ -1,5 +1,6 @@
 use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
+use std::pin::pin;
 use std::time::Duration;
 
 use super::claim::{Broken, Claim, Claimant, Guard};
@@ -30,6 +31,9 @@ use crate::source::kafka::{EVENT_ID, Record};
 /// How long the question may take whether a failed handler has ended its transaction. A rollback follows that
 /// has a limit of its own, and a shutdown may wait for both.
 const BLAME_LIMIT: Duration = Duration::from_secs(5);
+/// How long the connection of a failed handler may be silent before the server is probed.
+const PROBE_DELAY: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An open inbox transaction, for handlers that need more than its connection. Dereferences to that connection.
 ///
@@ -382,9 +386,27 @@ impl<DB: Store> Inbox<DB> {
         let (Some(consumer), Some(key)) = (self.claimed, key.map(Key::stored)) else {
             return failure;
         };
+        let pool = self.transaction.pool().clone();
         let (connection, mark) = self.transaction.parts();
-        match within(BLAME_LIMIT, DB::was_ended(connection, mark, consumer, &key)).await {
+        // A slow statement and a hung database both leave the connection silent. Only the first costs an attempt.
+        let is_hung = async {
+            tokio::time::sleep(PROBE_DELAY).await;
+            !within(PROBE_TIMEOUT, DB::is_executing(&pool, mark)).await.unwrap_or(false)
+        };
+        let (ended, hung) = {
+            let mut ended = pin!(within(BLAME_LIMIT, DB::was_ended(connection, mark, consumer, &key)));
+            tokio::select! {
+                biased;
+                ended = &mut ended => (ended, false),
+                hung = Box::pin(is_hung), if failure.kind() == FailureKind::Handler => (ended.await, hung),
+            }
+        };
+        match ended {
             Ok(true) => self.broken(Broken::Ended { committed: None }, 0),
+            _ if hung => Failure::new(
+                FailureKind::Environment,
+                "the database stopped answering while the handler was running",
+            ),
             // A connection that does not answer is closed by the rollback.
             Ok(false) | Err(_) => failure,
         }

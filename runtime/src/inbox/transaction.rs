@@ -56,6 +56,10 @@ impl<DB: Store> Transaction<DB> {
         &mut self.connection
     }
 
+    pub(crate) fn pool(&self) -> &Pool<DB> {
+        self.home.pool()
+    }
+
     pub(crate) fn as_connection(&self) -> &DB::Connection {
         &self.connection
     }

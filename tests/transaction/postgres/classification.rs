@@ -4,6 +4,8 @@ use handstamp::{EventId, FailureKind, apply, idempotent};
 use sqlx::PgConnection;
 
 use super::new_database;
+use crate::database::server;
+use crate::link::{Cut, Link};
 use crate::messages::{kind, message};
 
 /// Runs its event id as SQL.
@@ -17,6 +19,27 @@ async fn a_missing_bind_parameter_is_a_handler_failure() {
     let database = new_database().await;
     assert_eq!(
         kind(apply::<statement>(&database.pool, &message("select $1::int4")).await),
+        FailureKind::Handler
+    );
+}
+
+#[tokio::test]
+async fn a_timeout_on_a_silent_connection_costs_no_attempt() {
+    let database = new_database().await;
+    let link = Link::to(&server()).await;
+    let pool = database.pool_as(|options| link.route(options)).await;
+    link.cut(Cut::Silent(b"UNANSWERED"));
+    assert_eq!(
+        kind(apply::<statement>(&pool, &message("select 'unanswered'")).await),
+        FailureKind::Environment
+    );
+}
+
+#[tokio::test]
+async fn a_timeout_in_a_slow_statement_costs_an_attempt() {
+    let database = new_database().await;
+    assert_eq!(
+        kind(apply::<statement>(&database.pool, &message("select pg_sleep(20)")).await),
         FailureKind::Handler
     );
 }

@@ -48,7 +48,7 @@ fn assert_about(took: Duration, limit: Duration) {
 
 #[tokio::test]
 async fn a_begin_without_an_answer_is_the_environment_after_five_seconds() {
-    let (kind, took) = silence_at(b"BEGIN").await;
+    let (kind, took) = Box::pin(silence_at(b"BEGIN")).await;
     assert_eq!(kind, FailureKind::Environment);
     assert_about(took, Duration::from_secs(5));
 }
@@ -56,14 +56,14 @@ async fn a_begin_without_an_answer_is_the_environment_after_five_seconds() {
 #[tokio::test]
 async fn a_claim_without_an_answer_is_the_environment_after_ten_seconds() {
     // The first statement that carries the key.
-    let (kind, took) = silence_at(b"evt-1").await;
+    let (kind, took) = Box::pin(silence_at(b"evt-1")).await;
     assert_eq!(kind, FailureKind::Environment);
     assert_about(took, Duration::from_secs(10));
 }
 
 #[tokio::test]
 async fn a_commit_without_an_answer_is_unknown_after_thirty_seconds() {
-    let (kind, took) = silence_at(b"COMMIT\0").await;
+    let (kind, took) = Box::pin(silence_at(b"COMMIT\0")).await;
     assert_eq!(kind, FailureKind::CommitUnknown);
     assert_about(took, Duration::from_secs(30));
 }

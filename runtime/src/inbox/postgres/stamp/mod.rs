@@ -4,8 +4,7 @@ mod settings;
 
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, SqlSafeStr};
-use sqlx::{PgConnection, Postgres};
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection, PgPool, Postgres, SqlSafeStr};
 use sqlx_core::transaction::TransactionManager;
 
 use self::settings::Acquaintance;
@@ -73,6 +72,19 @@ impl StampStore for Postgres {
             }
             Err(error) => Err(error),
         }
+    }
+
+    async fn is_executing(pool: &PgPool, mark: &Xid) -> sqlx::Result<bool> {
+        let mut connection = PgConnection::connect_with(&pool.connect_options()).await?;
+        let executing = query_scalar(
+            "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity
+                            WHERE backend_xid = $1::text::xid8::xid AND coalesce(state, '') NOT LIKE 'idle%')",
+        )
+        .bind(mark.0.as_deref())
+        .fetch_one(&mut connection)
+        .await?;
+        connection.close().await?;
+        Ok(executing)
     }
 
     async fn unclaim(
