@@ -47,6 +47,7 @@ mod progress;
 mod registry;
 #[path = "../both/replays.rs"]
 mod replays;
+mod replication;
 #[path = "../both/results.rs"]
 mod results;
 #[path = "../both/retention.rs"]

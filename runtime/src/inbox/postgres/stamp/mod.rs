@@ -52,6 +52,12 @@ impl StampStore for Postgres {
     ) -> sqlx::Result<Claim> {
         let (xid, claim) = claim::claim(connection, claimant).await?;
         *mark = Xid(Some(xid));
+        // COMMIT waits for a synchronous standby only if the transaction wrote WAL. A duplicate without a progress row
+        // writes none, and would be acknowledged before the original is replicated. Taking a row lock writes WAL.
+        if claimant.partition.is_none() && !claim.found.iter().any(|found| found.stamped) {
+            let lock = query("SELECT FROM handstamp.consumers WHERE name = $1 FOR KEY SHARE");
+            lock.bind(claimant.consumer).execute(connection).await?;
+        }
         Ok(claim)
     }
 
