@@ -1,3 +1,6 @@
+use std::net::IpAddr;
+
+use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, header};
 use sha2::{Digest, Sha256};
 
@@ -40,9 +43,9 @@ impl Token {
 
 /// Whether a page on this machine was asked for by its own name.
 pub(super) fn is_of_this_machine(headers: &HeaderMap) -> bool {
-    let Some(host) = text(headers, &header::HOST) else { return false };
-    let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    name == "localhost" || name.starts_with("127.") || name == "[::1]"
+    let Some(Ok(authority)) = text(headers, &header::HOST).map(str::parse::<Authority>) else { return false };
+    let host = authority.host().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
@@ -77,6 +80,8 @@ mod tests {
             ("localhost:8070", true),
             ("127.0.0.1:8070", true),
             ("[::1]:8070", true),
+            ("[::1]", true),
+            ("127.0.0.1.example.com:8070", false),
             ("example.com", false),
             ("localhost.example.com:8070", false),
         ] {
