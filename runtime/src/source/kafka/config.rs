@@ -61,6 +61,31 @@ const RESERVED: [(&str, &str); 5] = [
     ),
 ];
 
+/// librdkafka's other names for a property, each with the name used here.
+const ALIASES: [(&str, &str); 11] = [
+    ("metadata.broker.list", "bootstrap.servers"),
+    ("max.partition.fetch.bytes", "fetch.message.max.bytes"),
+    ("request.required.acks", "acks"),
+    ("max.in.flight", "max.in.flight.requests.per.connection"),
+    ("sasl.mechanisms", "sasl.mechanism"),
+    ("sasl.oauthbearer.client.credentials.client.id", "sasl.oauthbearer.client.id"),
+    ("sasl.oauthbearer.client.credentials.client.secret", "sasl.oauthbearer.client.secret"),
+    ("queue.buffering.max.ms", "linger.ms"),
+    ("message.send.max.retries", "retries"),
+    ("compression.codec", "compression.type"),
+    ("delivery.timeout.ms", "message.timeout.ms"),
+];
+
+/// Returns the one name under which a property is stored. rdkafka sets properties in hash order, so of two names for one
+/// property either could win.
+fn canonical(name: &str) -> &str {
+    // librdkafka accepts every topic property with this prefix. A few global ones have it as part of their name.
+    let unprefixed =
+        name.strip_prefix("topic.").filter(|rest| !rest.starts_with("metadata.") && *rest != "blacklist");
+    let name = unprefixed.unwrap_or(name);
+    ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, canonical)| canonical)
+}
+
 impl Kafka {
     /// Brokers as `host:port`, separated by commas.
     #[must_use]
@@ -91,7 +116,7 @@ impl Kafka {
     /// its feature `ssl` or `sasl`, and librdkafka is built with them.
     #[must_use]
     pub fn property(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.properties.insert(name.into(), value.into());
+        self.properties.insert(canonical(&name.into()).to_owned(), value.into());
         self
     }
 
@@ -208,6 +233,19 @@ mod tests {
             assert!(error.to_string().contains(property), "{error}");
         }
         assert_eq!(Kafka::new("localhost:9092").property("enable.auto.commit", "false").check(), Ok(()));
+    }
+
+    #[test]
+    fn an_alias_is_the_same_property() {
+        assert!(Kafka::new("").property("topic.auto.offset.reset", "latest").check().is_err());
+        let kafka = Kafka::new("localhost:1")
+            .property("metadata.broker.list", "localhost:2")
+            .property("max.partition.fetch.bytes", "4096")
+            .property("topic.request.required.acks", "1")
+            .property("topic.metadata.refresh.interval.ms", "500");
+        assert_eq!((kafka.brokers(), kafka.refresh_interval()), ("localhost:2", Duration::from_millis(500)));
+        assert_eq!(kafka.consumer("group").get("fetch.message.max.bytes"), Some("4096"));
+        assert_eq!(kafka.producer().get("topic.request.required.acks"), None);
     }
 
     #[test]
