@@ -5,6 +5,7 @@ use handstamp::internal::flow::Ahead;
 use handstamp::internal::progress::{self, Progress, TrackedPartition, Tracking};
 use handstamp::internal::{Connections, Consumer, Job, JobDone, JobFailure, Task, consumers};
 use handstamp::{Disposition, Failure, FailureKind, Message, Position, Store};
+use proptest::test_runner::{RngAlgorithm, TestRng};
 use sqlx::Pool;
 use uuid::Uuid;
 
@@ -119,4 +120,9 @@ pub fn event_header(event: &str) -> String {
     let bytes =
         parts.into_iter().flat_map(|part| length(part).into_iter().chain(part.bytes()).collect::<Vec<_>>());
     bytes.fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+}
+
+/// Returns the random number generator of a seed.
+pub fn random(seed: u64) -> TestRng {
+    TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(4))
 }

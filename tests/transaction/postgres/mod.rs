@@ -25,6 +25,7 @@ mod delivery;
 #[path = "../both/duplicates.rs"]
 mod duplicates;
 mod effects;
+mod effects_differential;
 mod faults;
 mod fitness;
 #[path = "../both/handlers.rs"]

@@ -22,7 +22,7 @@ pub trait EffectArguments: Debug + Send + Sync + 'static {
     #[doc(hidden)]
     fn bind(&self, to: &mut PgArguments) -> Result<(), BoxDynError>;
 
-    /// Adds one array for each, with an element for each row; NULL where a row is of another statement.
+    /// Adds one array for each, with an element for each row. The elements for rows of other statements are padding.
     #[doc(hidden)]
     fn bind_columns(rows: &[Option<&Self>], to: &mut PgArguments) -> Result<(), BoxDynError>;
 }
@@ -59,6 +59,13 @@ impl<A: EffectArguments> Recorded for A {
     }
 }
 
+/// Collects one argument of every row. The padding is NULL for built-in types. A user-defined type may be a domain that
+/// forbids NULL, so it is padded with one of its own values.
+fn column<'a, A, T: Type<Postgres>>(rows: &[Option<&'a A>], field: fn(&A) -> &T) -> Vec<Option<&'a T>> {
+    let padding = rows.iter().find_map(|row| *row).filter(|_| T::type_info().oid().is_none());
+    rows.iter().map(|row| row.or(padding).map(field)).collect()
+}
+
 macro_rules! tuple {
     ($count:literal: $($name:ident $index:tt),*) => {
         impl<$($name),*> EffectArguments for ($($name,)*)
@@ -75,7 +82,7 @@ macro_rules! tuple {
 
             #[allow(unused_variables)]
             fn bind_columns(rows: &[Option<&Self>], to: &mut PgArguments) -> Result<(), BoxDynError> {
-                $(to.add(rows.iter().map(|row| row.map(|row| &row.$index)).collect::<Vec<_>>())?;)*
+                $(to.add(column(rows, |row| &row.$index))?;)*
                 Ok(())
             }
         }

@@ -1,6 +1,7 @@
 use std::any::TypeId;
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use sqlx::postgres::PgArguments;
 use sqlx::{Arguments as _, AssertSqlSafe, PgConnection};
@@ -54,7 +55,13 @@ impl<'a> Block<'a> {
     }
 
     pub(super) async fn run(&self, connection: &mut PgConnection) -> Result<(), Failure> {
-        let cursor = sqlx::query_with(AssertSqlSafe(self.cursor()), self.arguments()?);
+        // sqlx caches a prepared statement by its text alone, so the text must differ whenever the argument types do.
+        let mut types = DefaultHasher::new();
+        for distinct in &self.distinct {
+            distinct.first.arguments.as_any().type_id().hash(&mut types);
+        }
+        let cursor = format!("{} -- {:x}", self.cursor(), types.finish());
+        let cursor = sqlx::query_with(AssertSqlSafe(cursor), self.arguments()?);
         cursor.execute(&mut *connection).await.map_err(Failure::from_handler)?;
         let block = sqlx::raw_sql(AssertSqlSafe(self.block()));
         let statements = self.recorded.len();
@@ -84,13 +91,11 @@ impl<'a> Block<'a> {
         let columns = self.distinct.iter().enumerate().flat_map(|(statement, distinct)| {
             (1..=distinct.first.arguments.count()).map(move |argument| column(statement, argument))
         });
-        let columns: Vec<_> = std::iter::once("statement".to_owned()).chain(columns).collect();
-        let arrays: Vec<_> = (1..=columns.len()).map(|array| format!("${array}")).collect();
-        format!(
-            "DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT * FROM unnest({}) AS effect ({})",
-            arrays.join(", "),
-            columns.join(", ")
-        )
+        let columns = std::iter::once("statement".to_owned()).chain(columns);
+        // In FROM, `unnest` would expand a composite value into one column per field and shift all later arguments.
+        let columns: Vec<_> =
+            (1..).zip(columns).map(|(array, name)| format!("unnest(${array}) AS {name}")).collect();
+        format!("DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT {}", columns.join(", "))
     }
 
     fn block(&self) -> String {
@@ -151,7 +156,7 @@ mod tests {
         let block = Block::of(effects.recorded()).expect("they go together");
         assert_eq!(block.which, [0, 1, 0]);
         expect![[r"
-            DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT * FROM unnest($1, $2, $3, $4) AS effect (statement, s0_1, s0_2, s1_1)
+            DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT unnest($1) AS statement, unnest($2) AS s0_1, unnest($3) AS s0_2, unnest($4) AS s1_1
             DO $handstamp$
             #variable_conflict use_column
             DECLARE handstamp_effects refcursor := 'handstamp_effects'; handstamp_effect record; handstamp_rows int8;

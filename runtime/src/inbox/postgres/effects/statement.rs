@@ -22,7 +22,7 @@ impl<'a> Statement<'a> {
         let mut ended = false;
         while !rest.is_done() {
             let (at, token) = rest.next()?;
-            if ended && token != Token::Blank {
+            if token != Token::Blank && (ended || (words == 0 && token != Token::Word)) {
                 return None;
             }
             match token {
@@ -92,7 +92,7 @@ impl Lexer<'_> {
         let (token, length) = match first {
             // Not what Unicode calls white space: to the server that is a letter.
             ' ' | '\t' | '\n' | '\r' | '\x0b' | '\x0c' => (Token::Blank, 1),
-            '-' if rest.starts_with("--") => (Token::Blank, rest.find('\n').unwrap_or(rest.len())),
+            '-' if rest.starts_with("--") => (Token::Blank, rest.find(['\n', '\r']).unwrap_or(rest.len())),
             '/' if rest.starts_with("/*") => (Token::Blank, comment(rest)?),
             ';' => (Token::End, 1),
             '\'' => (Token::Other, string(rest, '\'')?),
