@@ -160,3 +160,63 @@ async fn what_follows_a_refused_event_of_its_key_waits_for_as_long_as_it_is_ther
     assert_eq!(orders(&read(&topic, 4).await), ["first", "first", "other", "behind"]);
     running.stop().await.expect("a clean stop");
 }
+
+/// Starts a relay, and waits until it has sent its first two events to `topic`.
+async fn warm_relay(scene: &Scene, topic: &TestTopic) -> Running {
+    let running = Running::start(worker(scene, topic));
+    scene.topic.produce(event("first")).await;
+    read(topic, 2).await;
+    running
+}
+
+/// Writes events of these sizes to the outbox in one transaction. Each payload begins with its index.
+async fn write_events(scene: &Scene, topic: &TestTopic, keys: i32, sizes: &[i32]) {
+    let write =
+        "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
+                 SELECT 7, id, 'e' || n, $1, (n % $2)::text::bytea, rpad((n - 1)::text, size)::bytea, ''
+                 FROM handstamp.consumers, unnest($3::int4[]) WITH ORDINALITY AS event (size, n) ORDER BY n";
+    let write = sqlx::query(write).bind(topic.name()).bind(keys).bind(sizes);
+    write.execute(scene.database.pool()).await.expect("they are written");
+}
+
+/// Waits for `count` of those events and returns their indexes.
+async fn indexes(topic: &TestTopic, count: usize) -> Vec<usize> {
+    orders(&read(topic, count + 2).await[2..])
+        .iter()
+        .map(|index| index.trim().parse().expect("a number"))
+        .collect()
+}
+
+#[tokio::test]
+async fn a_burst_of_small_events_reaches_a_topic_with_a_low_size_limit_in_order() {
+    for (limit, keys) in [("65536", 400), ("10000", 3)] {
+        let (scene, topic) = (Scene::new(1).await, TestTopic::with(1, &[("max.message.bytes", limit)]).await);
+        let running = warm_relay(&scene, &topic).await;
+        write_events(&scene, &topic, keys, &[4_000; 400]).await;
+        assert_eq!(indexes(&topic, 400).await, (0..400).collect::<Vec<_>>(), "limit {limit}");
+        running.stop().await.expect("a clean stop");
+    }
+}
+
+#[tokio::test]
+async fn events_are_delivered_after_the_size_limit_is_lowered() {
+    let (scene, topic) = (Scene::new(1).await, TestTopic::create(1).await);
+    let running = warm_relay(&scene, &topic).await;
+    topic.configure("max.message.bytes", "3000").await;
+    write_events(&scene, &topic, 200, &[2_000; 200]).await;
+    let mut delivered = indexes(&topic, 200).await;
+    delivered.sort_unstable();
+    assert_eq!(delivered, (0..200).collect::<Vec<_>>());
+    running.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
+async fn an_oversized_event_blocks_only_its_key_until_the_topic_accepts_it() {
+    let (scene, topic) = (Scene::new(1).await, TestTopic::with(1, &[("max.message.bytes", "65536")]).await);
+    let running = warm_relay(&scene, &topic).await;
+    write_events(&scene, &topic, 2, &[100_000, 10, 10, 10, 9_000_000]).await;
+    assert_eq!(indexes(&topic, 2).await, [1, 3]);
+    topic.configure("max.message.bytes", "10000000").await;
+    assert_eq!(indexes(&topic, 5).await, [1, 3, 0, 2, 4]);
+    running.stop().await.expect("a clean stop");
+}

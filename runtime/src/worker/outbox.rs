@@ -115,7 +115,7 @@ impl<DB: Store> OutboxRelay<DB> {
                     }
                     refused.push(RefusedEvent { shard, id, error, again_in: AGAIN_IN });
                 }
-                Sent::Behind => {}
+                Sent::Pending => {}
                 Sent::Unknown(error) => {
                     self.metrics.sent(Relayed::Failed, 1);
                     failed.get_or_insert(error);

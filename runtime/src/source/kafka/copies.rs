@@ -63,12 +63,12 @@ impl SendError {
 
     pub(super) fn of(error: KafkaError, topic: String) -> Self {
         use RDKafkaErrorCode::{
-            InvalidRecord, InvalidTopic, MessageSizeTooLarge, PolicyViolation, TopicAuthorizationFailed,
-            UnknownTopic, UnknownTopicOrPartition,
+            InvalidRecord, InvalidTopic, MessageBatchTooLarge, MessageSizeTooLarge, PolicyViolation,
+            TopicAuthorizationFailed, UnknownTopic, UnknownTopicOrPartition,
         };
         match error.rdkafka_error_code() {
             Some(UnknownTopicOrPartition | UnknownTopic) => Self::NoTopic(topic),
-            Some(MessageSizeTooLarge) => Self::TooLarge(topic),
+            Some(MessageSizeTooLarge | MessageBatchTooLarge) => Self::TooLarge(topic),
             Some(TopicAuthorizationFailed) => Self::NotAllowed(topic),
             Some(code @ (InvalidTopic | InvalidRecord | PolicyViolation)) => Self::Invalid { topic, code },
             _ => error.into(),
@@ -79,9 +79,9 @@ impl SendError {
 /// For a producer that hands on what is stored.
 pub(super) fn config(kafka: &Kafka) -> ClientConfig {
     let mut config = kafka.producer();
-    // How large a record may be is the topic's to say.
+    // The topic decides how large a record may be. This stays below a broker's default `socket.request.max.bytes`.
     if kafka.get("message.max.bytes").is_none() {
-        config.set("message.max.bytes", "8388608");
+        config.set("message.max.bytes", "100000000");
     }
     // By default a missing topic is waited for so long that everything else waits, too, and runs out of time without a reason.
     config.set("topic.metadata.propagation.max.ms", "1000");
