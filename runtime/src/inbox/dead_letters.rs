@@ -103,13 +103,17 @@ pub struct NewLetter<'a> {
 }
 
 impl NewLetter<'_> {
-    /// What tells messages without a position apart: payload and key, not the headers, which differ
-    /// between deliveries of one webhook.
+    /// Identifies a message that has no position by its payload and event key. Headers differ between deliveries of one
+    /// webhook, so they and the message key count only when there is no event key.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
         let part = |bytes: Option<&[u8]>| bytes.map(Sha256::digest);
         let mut digest = Sha256::new();
-        for part in [part(self.message.payload()), part(self.key)] {
+        let mut parts = vec![part(self.message.payload()), part(self.key)];
+        if self.key.is_none() {
+            parts.extend([part(self.message.key()), part(Some(self.message.headers().as_encoded()))]);
+        }
+        for part in parts {
             digest.update([u8::from(part.is_some())]);
             digest.update(part.unwrap_or_default());
         }

@@ -231,3 +231,13 @@ async fn letters_are_listed_by_consumer() {
     assert_eq!((of("Credits").await, of("Others").await), (1, 0));
     assert_eq!(apply::<Credits>(&database.pool, &message("evt-1")).await.unwrap(), Disposition::Applied);
 }
+
+#[tokio::test]
+async fn keyless_messages_with_one_payload_each_get_a_dead_letter() {
+    let database = new_database().await;
+    for (id, account) in [("1", "a"), ("2", "a"), ("2", "b"), ("1", "a")] {
+        let message = Message::builder().header("eventid", id).key(account).payload("{}").build();
+        assert_eq!(apply::<Credits>(&database.pool, &message).await.unwrap(), Disposition::Parked);
+    }
+    assert_eq!(dead_letters::list(&database.pool, None, false, 9).await.unwrap().len(), 3);
+}
