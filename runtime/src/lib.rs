@@ -223,7 +223,7 @@ pub mod internal {
     pub use crate::apply::{Consumer, Duplicate, Job, JobDone, JobFailure, Registered, Task};
     pub use crate::inbox::{
         Connections, census, consumers, days, dead_letters, facts, keys, leases, outbox, progress, replays,
-        server,
+        sequences, server,
     };
     #[cfg(feature = "kafka")]
     pub use crate::observe::names;

@@ -36,6 +36,18 @@ pub(crate) struct Stated {
 const NUMBER: u8 = 0;
 const TIME: u8 = 1;
 
+impl Stated {
+    /// Creates a place in the sequence of the entity with this stored key.
+    pub(crate) fn in_sequence(key: &[u8], number: i64) -> Self {
+        Self { entity: [&[NUMBER], key].concat(), number }
+    }
+
+    /// Returns the stored key of an entity of a `sequence`.
+    pub(crate) fn sequence_key(&self) -> &[u8] {
+        self.entity.get(1..).unwrap_or_default()
+    }
+}
+
 impl VersionGuard {
     /// Reads the version of a message and what it is about.
     ///

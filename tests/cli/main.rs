@@ -19,6 +19,7 @@ mod replay;
 mod reset;
 mod role;
 mod schemas;
+mod sequences;
 mod stats;
 mod tool;
 mod window;

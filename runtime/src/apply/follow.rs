@@ -9,14 +9,14 @@ use super::leased::Outside;
 use super::park::{self, Parting};
 use super::read::{OrderKey, Reading};
 use super::run::Run;
-use super::{DatabaseOf, Duplicate, Job, JobDone, JobFailure, NeedsOf, Registered, Times};
+use super::{DatabaseOf, Disposition, Duplicate, Job, JobDone, JobFailure, NeedsOf, Registered, Times};
 use crate::failure::{Failure, FailureKind, report};
 use crate::flow::{self, Answer, Course, Member, Offset, OnFailure, Setback, Step, Version};
 use crate::handler::{Handler, OnCollision, OnLate};
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::days::KnownDays;
 use crate::inbox::dead_letters::Reason;
-use crate::inbox::replays::{APPLIED_ELSEWHERE, REPLAYED};
+use crate::inbox::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE};
 use crate::inbox::transaction::HOUSEKEEPING;
 use crate::inbox::versions::{self, Reached};
 use crate::inbox::{Access, Connections, Inbox};
@@ -272,7 +272,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Follower<'
             Reason::Decode | Reason::Tombstone => FailureKind::Decode,
             _ => FailureKind::Rejected,
         };
-        Failure::new(kind, parting.error)
+        Failure::new(kind, parting.error).with_reason(parting.reason)
     }
 
     /// Why a message is given up.
@@ -293,7 +293,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Follower<'
                 return rival(version.number, attempts);
             }
             if course.is_early(member) {
-                return early(version.number);
+                return early(H::CONSUMER, version);
             }
         }
         reading.and_then(|reading| reading.parting.take()).unwrap_or_else(|| Parting {
@@ -432,7 +432,11 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Follower<'
         }
         let mut guarded = inbox.guard(&self.run.guard(consumer, fresh, &applied)).await;
         if let (Ok(()), Some(letter)) = (&guarded, self.run.job.letter()) {
-            let outcome = if course.is_handled(0) { REPLAYED } else { APPLIED_ELSEWHERE };
+            let outcome = match course.dispositions().next() {
+                Some(Disposition::Applied) => REPLAYED,
+                Some(Disposition::Stale) => STALE,
+                _ => APPLIED_ELSEWHERE,
+            };
             guarded = park::close(inbox.transaction(), letter, outcome).await;
         }
         self.answer(guarded)
@@ -533,10 +537,12 @@ const GIVEN_BACK: &str =
     "it comes before others of its sequence that are not applied yet: hand it in again after them";
 
 /// It waits for others.
-fn early(version: i64) -> Parting {
+fn early(consumer: &str, stated: &Stated) -> Parting {
+    let (version, previous, entity) = (stated.number, stated.number - 1, hex::encode(stated.sequence_key()));
     let error = format!(
         "version {version} came before others of its sequence: it is applied after them, or once those that failed are \
-         replayed or dropped"
+         replayed or dropped. If they will never arrive, skip them with \
+         `handstamp set-version {consumer} {entity} --as stored --to {previous} --reason gap`"
     );
     Parting { reason: Reason::Early, error, attempts: 0 }
 }

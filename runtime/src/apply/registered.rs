@@ -3,10 +3,11 @@ use sqlx::Pool;
 
 use super::leased::Outside;
 use super::{DatabaseOf, Disposition, Job, JobDone, JobFailure, NeedsOf, follow, leased, unregistered};
-use crate::failure::Failure;
+use crate::failure::{Failure, Reason};
 use crate::handler::{BULK, Handler, Options};
 use crate::inbox::consumers::{self, Registration};
 use crate::inbox::days::{BY_DAY, KnownDays};
+use crate::inbox::sequences::Early;
 use crate::inbox::{Access, Connections, Store};
 use crate::message::{Arguments, Message, Provides, Span};
 
@@ -139,8 +140,16 @@ impl<H: Handler<Arguments: Arguments>> Consumer<DatabaseOf<H>> for Registered<H>
         cancel: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, Result<JobDone, JobFailure>> {
         Box::pin(async move {
-            let ended = self.run_all(connections, messages, job, cancel).await?;
-            ended.ok_or_else(|| JobFailure::elsewhere(unregistered(H::CONSUMER)))
+            let ended = self.run_all(connections, messages, job, cancel).await;
+            if let (Err(JobFailure { failure, .. }), Some(guard), Some(letter), [message]) =
+                (&ended, H::VERSIONS, job.letter(), messages)
+                && failure.reason() == Some(Reason::Early)
+                && let Ok(place) = guard.read(message)
+            {
+                let early = Early { consumer: H::CONSUMER, letter, place, error: failure.to_string() };
+                early.defer(connections.pool(), guard.versions).await.map_err(JobFailure::elsewhere)?;
+            }
+            ended?.ok_or_else(|| JobFailure::elsewhere(unregistered(H::CONSUMER)))
         })
     }
 }

@@ -159,7 +159,15 @@ impl Failure {
         let error = error.into();
         let class = Class::of(&*error);
         let Class { kind, breaks_connection, retry_after, may_have_acted } = class.unwrap_or(Class::HANDLER);
-        Self { kind, error, breaks_connection, uncertain: class.is_none(), retry_after, may_have_acted }
+        Self {
+            kind,
+            error,
+            breaks_connection,
+            uncertain: class.is_none(),
+            retry_after,
+            may_have_acted,
+            reason: None,
+        }
     }
 }
 

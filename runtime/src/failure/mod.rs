@@ -2,6 +2,7 @@
 
 mod class;
 mod marker;
+mod reason;
 mod report;
 
 use std::error::Error;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 pub(crate) use class::{Class, outcome_is_open};
 pub use marker::{MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after};
+pub use reason::Reason;
 pub(crate) use report::{report, storable};
 
 /// Any error; what handlers' errors become.
@@ -24,6 +26,8 @@ pub struct Failure {
     uncertain: bool,
     retry_after: Option<Duration>,
     may_have_acted: bool,
+    /// The reason for a dead letter, where the kind does not imply it.
+    reason: Option<Reason>,
 }
 
 /// The kind of a [`Failure`], which decides what happens next.
@@ -68,6 +72,7 @@ impl Failure {
             uncertain: false,
             retry_after: None,
             may_have_acted: false,
+            reason: None,
         }
     }
 
@@ -87,7 +92,24 @@ impl Failure {
             uncertain,
             retry_after: None,
             may_have_acted: false,
+            reason: None,
         }
+    }
+
+    pub(crate) fn with_reason(self, reason: Reason) -> Self {
+        Self { reason: Some(reason), ..self }
+    }
+
+    /// Returns the reason that a message is parked with after this failure. `None` if the message is not at fault.
+    pub(crate) fn reason(&self) -> Option<Reason> {
+        self.reason.or(match self.kind {
+            FailureKind::Handler => Some(Reason::Failed),
+            FailureKind::Key => Some(Reason::Key),
+            FailureKind::Decode => Some(Reason::Decode),
+            FailureKind::Rejected => Some(Reason::Rejected),
+            FailureKind::TransactionEnded => Some(Reason::TransactionEnded),
+            _ => None,
+        })
     }
 
     /// Whether the connection it was met on is not to be used again.

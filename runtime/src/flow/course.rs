@@ -159,7 +159,16 @@ impl Course {
     #[must_use]
     pub fn is_in_sequence(&self, member: usize) -> bool {
         matches!(self.versions, Some(Versions::Sequence { .. }))
-            && matches!(self.verdicts.get(member), Some(Verdict::Fresh | Verdict::Early | Verdict::Blocked))
+            && matches!(
+                self.verdicts.get(member),
+                Some(
+                    Verdict::Fresh
+                        | Verdict::Early
+                        | Verdict::Blocked
+                        | Verdict::Expired
+                        | Verdict::Collision
+                )
+            )
     }
 
     /// The message that keeps a course without parking from its end.

@@ -24,6 +24,7 @@ mod registration;
 pub mod replays;
 pub(crate) mod results;
 pub mod retention;
+pub mod sequences;
 pub mod server;
 mod store;
 pub mod sweep;

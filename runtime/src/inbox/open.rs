@@ -269,7 +269,8 @@ impl<DB: Store> Inbox<DB> {
             .zip(&mut claim.found)
             .filter_map(|(message, found)| {
                 // Of one without a key the letter keeps its place in the sequence.
-                let is_new = found.stamped || message.key.is_none();
+                let collides = found.fingerprint.is_some() && found.fingerprint != message.fingerprint;
+                let is_new = found.stamped || message.key.is_none() || collides;
                 let entity = message.entity.filter(|_| is_new && !found.parked)?;
                 Some((entity, found))
             })

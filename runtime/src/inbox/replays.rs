@@ -20,13 +20,16 @@ use crate::failure::{Failure, FailureKind, storable};
 pub const REPLAYED: &str = "replayed";
 /// How a letter was closed by a replay that found its key in the inbox.
 pub const APPLIED_ELSEWHERE: &str = "applied_elsewhere";
+/// The outcome of a replay that skipped the message, because its entity had moved past its version.
+pub const STALE: &str = "stale";
 /// How a letter was closed by an operator.
 pub const DROPPED: &str = "dropped";
 
 /// The reasons of letters that are closed once their key is applied. A `collision` has its key applied from the beginning, and so
 /// may have what a handler committed by itself.
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) const CLOSED_BY_RESENDING: [Reason; 8] = [
+pub(super) const CLOSED_BY_RESENDING: [Reason; 9] = [
+    Reason::Early,
     Reason::Failed,
     Reason::Rejected,
     Reason::Decode,
@@ -123,6 +126,10 @@ pub struct Tally {
     pub replayed: u64,
     /// Letters whose key was in the inbox already.
     pub elsewhere: u64,
+    /// Dead letters that were skipped as out of date.
+    pub stale: u64,
+    /// Dead letters that stay open until earlier versions are applied.
+    pub early: u64,
     /// Letters that were closed otherwise.
     pub closed: u64,
     /// Letters that stay open: their replay failed.
@@ -138,16 +145,18 @@ impl From<(i64, i16, Option<Vec<u8>>, String)> for Standing {
     }
 }
 
-/// From whether each letter is closed, whether its replay is asked for, and how it was closed.
-impl FromIterator<(bool, bool, Option<String>)> for Tally {
-    fn from_iter<I: IntoIterator<Item = (bool, bool, Option<String>)>>(letters: I) -> Self {
+/// From whether each letter is closed, whether its replay is asked for, and its outcome or, while open, its reason.
+impl FromIterator<(bool, bool, String)> for Tally {
+    fn from_iter<I: IntoIterator<Item = (bool, bool, String)>>(letters: I) -> Self {
         let mut tally = Self::default();
         for (is_closed, is_asked, outcome) in letters {
-            *match (is_closed, outcome.as_deref()) {
-                (true, Some(REPLAYED)) => &mut tally.replayed,
-                (true, Some(APPLIED_ELSEWHERE)) => &mut tally.elsewhere,
+            *match (is_closed, outcome.as_str()) {
+                (true, REPLAYED) => &mut tally.replayed,
+                (true, STALE) => &mut tally.stale,
+                (true, APPLIED_ELSEWHERE) => &mut tally.elsewhere,
                 (true, _) => &mut tally.closed,
                 (false, _) if is_asked => &mut tally.waiting,
+                (false, reason) if reason == Reason::Early.as_str() => &mut tally.early,
                 (false, _) => &mut tally.failed,
             } += 1;
         }
@@ -300,8 +309,8 @@ pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<Tally,
     let mut connection = acquire(pool).await?;
     let mut tally = within(DB::STATEMENT_LIMIT, DB::tally(&mut connection, letters)).await.map_err(unread)?;
     // Stored messages leave nothing behind once they are applied.
-    let Tally { waiting, replayed, elsewhere, closed, failed } = tally;
-    let there = waiting + replayed + elsewhere + closed + failed;
+    let Tally { waiting, replayed, elsewhere, stale, early, closed, failed } = tally;
+    let there = waiting + replayed + elsewhere + stale + early + closed + failed;
     tally.replayed += u64::try_from(letters.len()).unwrap_or(u64::MAX).saturating_sub(there);
     Ok(tally)
 }
@@ -338,15 +347,16 @@ pub async fn take<DB: Store>(
     Ok(letter.map(|letter| Taken { letter, times: u32::try_from(times).unwrap_or(1) }))
 }
 
-/// Notes that a replay failed. The letter stays open, and so do those behind it, whose requests are called off.
+/// Notes that a replay failed. The letter stays open, and so do those behind it, whose requests are cancelled.
+/// It takes the new reason if it had only been waiting, or if its effects may now be there.
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn failed<DB: Store>(pool: &Pool<DB>, id: i64, error: &str) -> Result<(), Failure> {
+pub async fn failed<DB: Store>(pool: &Pool<DB>, id: i64, reason: Reason, error: &str) -> Result<(), Failure> {
     let failed = |error| Failure::environment("noting that a replay failed", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let error = storable(error);
-    let noted = DB::replay_failed(transaction.connection(), id, &error);
+    let noted = DB::replay_failed(transaction.connection(), id, reason, &error);
     within(DB::STATEMENT_LIMIT, noted).await.map_err(failed)?;
     transaction.commit().await
 }
@@ -469,6 +479,14 @@ pub trait ReplayStore: Database {
         outcome: &str,
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
+    /// Makes an open dead letter `early` at this place in its sequence, and takes it out of the order of its message key.
+    fn mark_early(
+        connection: &mut Self::Connection,
+        id: i64,
+        place: (&[u8], i64),
+        error: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
     /// How far these letters have got.
     fn tally(
         connection: &mut Self::Connection,
@@ -486,6 +504,7 @@ pub trait ReplayStore: Database {
     fn replay_failed(
         connection: &mut Self::Connection,
         id: i64,
+        reason: Reason,
         error: &str,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 

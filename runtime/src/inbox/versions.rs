@@ -1,6 +1,6 @@
 //! How far each entity has got whose events are applied by version (`newer`, `sequence`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::Database;
 
@@ -99,6 +99,8 @@ pub(crate) async fn raise<DB: Store>(
 
 /// Passes over what was dropped; the letters whose turn it is then. `letters` are in the order of their versions.
 fn go_on(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
+    let open = letters.iter().filter(|letter| letter.state != LetterState::Dropped);
+    let open: BTreeSet<_> = open.map(|letter| (&letter.entity, letter.version)).collect();
     let mut due = Vec::new();
     for letter in letters {
         let Some(last) = reached.get_mut(&letter.entity) else { continue };
@@ -106,9 +108,12 @@ fn go_on(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
             continue;
         }
         match letter.state {
-            LetterState::Dropped => *last = letter.version,
+            // Dropping a spare copy does not skip the version.
+            LetterState::Dropped if !open.contains(&(&letter.entity, letter.version)) => {
+                *last = letter.version;
+            }
             LetterState::Early => due.push(letter.letter),
-            LetterState::Failed => {}
+            LetterState::Dropped | LetterState::Failed => {}
         }
     }
     due
@@ -123,17 +128,34 @@ pub(crate) async fn pass_over<DB: Store>(
     let place =
         within(DB::STATEMENT_LIMIT, DB::place_in_sequence(connection, letter)).await.map_err(failed)?;
     let Some((consumer, entity)) = place else { return Ok(()) };
-    let entities = [&*entity];
     // Its row is there since the message was parked.
-    let held = DB::hold_versions(connection, consumer, &entities, None);
-    let held = within(DB::STATEMENT_LIMIT, held).await.map_err(failed)?;
-    let Some(last) = held.first().copied().flatten() else { return Ok(()) };
+    let Some(last) = hold::<DB>(connection, consumer, &entity, None).await? else { return Ok(()) };
     let versions = Versions::Sequence { first: 0, gaps: OnGap::Buffer };
     raise::<DB>(connection, consumer, versions, Reached::from([(entity, last)])).await
 }
 
+/// Locks an entity until the transaction ends and returns its version. A new entity begins at `start`.
+pub(super) async fn hold<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    entity: &[u8],
+    start: Option<i64>,
+) -> Result<Option<i64>, Failure> {
+    let held = within(DB::STATEMENT_LIMIT, DB::hold_versions(connection, consumer, &[entity], start)).await;
+    Ok(held.map_err(|error| Failure::environment("reading versions", error))?.pop().flatten())
+}
+
 /// The statements about versions.
 pub trait VersionStore: Database {
+    /// Returns the id and version of an entity's first open dead letter with a version in `after + 1..=last`.
+    fn first_open_between(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        entity: &[u8],
+        after: i64,
+        last: i64,
+    ) -> impl Future<Output = sqlx::Result<Option<(i64, i64)>>> + Send;
+
     /// How many open letters of a consumer wait for their turn, up to `limit`; none while any of its letters is being run, and others
     /// after it.
     fn early_letters(

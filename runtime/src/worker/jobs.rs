@@ -26,15 +26,8 @@ pub(super) struct Failures(BTreeMap<(LaneId, u16), (Offset, Reason, String)>);
 
 impl Failures {
     pub(super) fn note(&mut self, track: (LaneId, u16), offset: Offset, failure: &Failure, in_handler: bool) {
-        let reason = match failure.kind() {
-            FailureKind::Handler => Reason::Failed,
-            FailureKind::Key => Reason::Key,
-            FailureKind::Decode => Reason::Decode,
-            FailureKind::Rejected => Reason::Rejected,
-            FailureKind::Environment if in_handler => Reason::Stuck,
-            // Nothing that is parked for.
-            _ => return,
-        };
+        let is_stuck = in_handler && failure.kind() == FailureKind::Environment;
+        let Some(reason) = failure.reason().or(is_stuck.then_some(Reason::Stuck)) else { return };
         self.0.insert(track, (offset, reason, failure.to_string()));
     }
 

@@ -76,6 +76,8 @@ enum Next {
     Nothing,
     /// It stays open: this went wrong.
     Note(Reason, String),
+    /// It now waits for earlier versions of its sequence.
+    Early(String),
     /// It is tried again later.
     PutOff(Duration),
 }
@@ -92,20 +94,14 @@ fn next(ended: Result<Option<Disposition>, &Failure>) -> Next {
             "it has no payload, and the handler skips such messages: drop it".to_owned(),
         ),
         Ok(_) => Next::Nothing,
-        Err(failure) => {
-            let note = |reason| Next::Note(reason, failure.to_string());
-            match failure.kind() {
-                FailureKind::Environment | FailureKind::CommitUnknown => Next::PutOff(TRY_AGAIN_AFTER),
-                FailureKind::Cancelled => Next::PutOff(Duration::ZERO),
-                // Somebody else was faster.
-                FailureKind::Superseded => Next::Nothing,
-                FailureKind::Key => note(Reason::Key),
-                FailureKind::Decode => note(Reason::Decode),
-                FailureKind::Rejected => note(Reason::Rejected),
-                FailureKind::TransactionEnded => note(Reason::TransactionEnded),
-                _ => note(Reason::Failed),
-            }
-        }
+        Err(failure) => match (failure.kind(), failure.reason()) {
+            (FailureKind::Environment | FailureKind::CommitUnknown, _) => Next::PutOff(TRY_AGAIN_AFTER),
+            (FailureKind::Cancelled, _) => Next::PutOff(Duration::ZERO),
+            // Another worker was faster.
+            (FailureKind::Superseded, _) => Next::Nothing,
+            (_, Some(Reason::Early)) => Next::Early(failure.to_string()),
+            (_, reason) => Next::Note(reason.unwrap_or(Reason::Failed), failure.to_string()),
+        },
     }
 }
 
@@ -204,6 +200,10 @@ impl<DB: Store> Replays<DB> {
                 Ok(Dealt::Done)
             }
             Next::Note(reason, error) => self.note(&**consumer, letter, reason, error).await,
+            Next::Early(error) => {
+                self.tell(consumer.name(), letter.id, Some(error));
+                Ok(Dealt::Later)
+            }
             Next::PutOff(delay) => {
                 if run.counted.load(Ordering::Relaxed) {
                     replays::give_back(&self.pool, letter.id, delay).await?;
@@ -235,7 +235,7 @@ impl<DB: Store> Replays<DB> {
             replays::give_up(&self.pool, id, reason, &error, attempts).await?;
         } else {
             warn!(consumer, letter = id, "a dead letter was run again and failed, it stays open: {error}");
-            replays::failed(&self.pool, id, &error).await?;
+            replays::failed(&self.pool, id, reason, &error).await?;
         }
         self.metrics.failed(consumer);
         self.tell(consumer, id, Some(error.clone()));
@@ -263,7 +263,9 @@ impl<DB: Store> Run<'_, DB> {
     /// Nobody has looked at what only waited for its turn: like a message that is new, it is tried several times.
     async fn as_often_as_it_may(&self, stopping: &watch::Receiver<bool>) -> Result<Tried, Failure> {
         let letter = &self.taken.letter;
-        let is_new = [Reason::Early, Reason::Stored].iter().any(|reason| letter.reason == reason.as_str());
+        let is_new = [Reason::Early, Reason::Blocked, Reason::Stored]
+            .iter()
+            .any(|reason| letter.reason == reason.as_str());
         let tried = u32::try_from(letter.attempts).unwrap_or(0);
         let left = if is_new { self.consumer.options().attempts.saturating_sub(tried).max(1) } else { 1 };
         let mut wait = FIRST_WAIT;

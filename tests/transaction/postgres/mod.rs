@@ -58,6 +58,8 @@ mod round_trips;
 mod samples;
 #[path = "../both/schema.rs"]
 mod schema;
+#[path = "../both/sequence_model.rs"]
+mod sequence_model;
 mod settings;
 mod silence;
 mod sweeps;

@@ -46,6 +46,8 @@ mod results;
 mod retention;
 #[path = "../both/schema.rs"]
 mod schema;
+#[path = "../both/sequence_model.rs"]
+mod sequence_model;
 #[path = "../both/testing.rs"]
 mod testing;
 #[path = "../both/upgrades.rs"]

@@ -77,6 +77,12 @@ impl database::Command for Replay {
                 tally.failed
             )));
         }
+        if tally.early > 0 {
+            return Err(Refused::failed(format!(
+                "{} dead letters stay open until earlier versions of their sequences are applied; see `handstamp dlq show`",
+                tally.early
+            )));
+        }
         left_out(&plan)
     }
 }
@@ -141,8 +147,8 @@ fn asked(plan: &Plan, dry_run: bool) -> String {
 
 fn told(plan: &Plan, tally: &Tally) -> String {
     let mut text = format!(
-        "replayed {}, found applied already {}, failed {}, closed by somebody else {}, waiting {}",
-        tally.replayed, tally.elsewhere, tally.failed, tally.closed, tally.waiting
+        "replayed {}, found applied already {}, failed {}, closed by somebody else {}, waiting {}, stale {}, early {}",
+        tally.replayed, tally.elsewhere, tally.failed, tally.closed, tally.waiting, tally.stale, tally.early
     );
     text.extend(left(plan));
     text
@@ -178,6 +184,8 @@ fn document(plan: &Plan, tally: Option<&Tally>) -> serde_json::Value {
             "failed": tally.failed,
             "closed_otherwise": tally.closed,
             "waiting": tally.waiting,
+            "stale": tally.stale,
+            "early": tally.early,
         })
     });
     json!({ "letters": plan.letters, "left_out": waiting, "undecided": plan.undecided, "result": result })

@@ -1,5 +1,6 @@
 mod forget;
 mod seen;
+mod set_version;
 
 use clap::{Args, ValueEnum};
 use sqlx::Pool;
@@ -7,6 +8,7 @@ use uuid::Uuid;
 
 pub(super) use self::forget::Forget;
 pub(super) use self::seen::Seen;
+pub(super) use self::set_version::SetVersionArgs;
 use super::printable::printable;
 use super::refused::Refused;
 use crate::inbox::Store;

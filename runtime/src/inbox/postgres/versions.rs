@@ -100,6 +100,26 @@ impl VersionStore for Postgres {
         .await
     }
 
+    async fn first_open_between(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        entity: &[u8],
+        after: i64,
+        last: i64,
+    ) -> sqlx::Result<Option<(i64, i64)>> {
+        query_as(
+            "SELECT id, version FROM handstamp.dead_letters
+             WHERE consumer = $1 AND entity = $2 AND version > $3 AND version <= $4 AND closed_at IS NULL
+             ORDER BY version LIMIT 1",
+        )
+        .bind(consumer.0)
+        .bind(entity)
+        .bind(after)
+        .bind(last)
+        .fetch_optional(connection)
+        .await
+    }
+
     async fn place_in_sequence(
         connection: &mut PgConnection,
         letter: i64,

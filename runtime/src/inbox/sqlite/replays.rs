@@ -3,7 +3,7 @@ use sqlx::{Sqlite, SqliteConnection};
 use super::dead_letters::{json, selected};
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::dead_letters::{LetterStore as _, Reason, Selection};
-use crate::inbox::replays::{CLOSED_BY_RESENDING, ReplayStore, Standing, Tally, behind_failed};
+use crate::inbox::replays::{CLOSED_BY_RESENDING, DROPPED, ReplayStore, Standing, Tally, behind_failed};
 
 impl ReplayStore for Sqlite {
     async fn selected(connection: &mut SqliteConnection, selection: &Selection) -> sqlx::Result<Vec<i64>> {
@@ -77,20 +77,7 @@ impl ReplayStore for Sqlite {
     }
 
     async fn close(connection: &mut SqliteConnection, id: i64, outcome: &str) -> sqlx::Result<bool> {
-        let order: Option<(i16, Option<Vec<u8>>)> = sqlx::query_as(
-            "SELECT consumer, order_key FROM handstamp_dead_letters WHERE id = ?1 AND closed_at IS NULL",
-        )
-        .bind(id)
-        .fetch_optional(&mut *connection)
-        .await?;
-        let Some((consumer, order_key)) = order else { return Ok(false) };
-        // Before anything else of the order is read: who parks behind the letter holds it, too.
-        let blocked = match order_key {
-            Some(order_key) if Self::is_blocked(connection, ConsumerId(consumer), &order_key).await? => {
-                Some(order_key)
-            }
-            _ => None,
-        };
+        let blocked = hold_order(connection, id).await?;
         // What was only stored leaves nothing behind once it is applied.
         let done = sqlx::query(
             "DELETE FROM handstamp_dead_letters WHERE id = ?1 AND reason = 'stored' AND ?2 <> 'dropped' AND closed_at IS NULL",
@@ -107,35 +94,29 @@ impl ReplayStore for Sqlite {
         .bind(outcome)
         .execute(&mut *connection)
         .await?;
-        if let Some(order_key) = blocked {
-            sqlx::query(
-                "DELETE FROM handstamp_blocked WHERE consumer = ?1 AND order_key = ?2
-                   AND NOT EXISTS (SELECT 1 FROM handstamp_dead_letters
-                                   WHERE consumer = ?1 AND order_key = ?2 AND closed_at IS NULL)",
-            )
-            .bind(consumer)
-            .bind(&order_key)
-            .execute(&mut *connection)
-            .await?;
-            // What was parked behind it goes on with it, also what came after the replay was asked for.
-            sqlx::query(
-                "UPDATE handstamp_dead_letters SET replay_at = unixepoch(), replay_error = NULL, taken = 0
-                 WHERE id = (SELECT min(id) FROM handstamp_dead_letters
-                             WHERE consumer = ?1 AND order_key = ?2 AND closed_at IS NULL)
-                   AND reason = 'blocked' AND replay_at IS NULL AND ?3 <> 'dropped'",
-            )
-            .bind(consumer)
-            .bind(&order_key)
-            .bind(outcome)
-            .execute(connection)
-            .await?;
-        }
+        release_order(connection, blocked, outcome != DROPPED).await?;
         Ok(done.rows_affected() + closed.rows_affected() == 1)
     }
 
+    async fn mark_early(
+        connection: &mut SqliteConnection,
+        id: i64,
+        (entity, version): (&[u8], i64),
+        error: &str,
+    ) -> sqlx::Result<()> {
+        let blocked = hold_order(connection, id).await?;
+        sqlx::query(
+            "UPDATE handstamp_dead_letters
+             SET reason = 'early', error = ?4, entity = ?2, version = ?3, order_key = NULL, replay_at = NULL, taken = 0
+             WHERE id = ?1 AND closed_at IS NULL",
+        )
+        .bind(id).bind(entity).bind(version).bind(error).execute(&mut *connection).await?;
+        release_order(connection, blocked, true).await
+    }
+
     async fn tally(connection: &mut SqliteConnection, letters: &[i64]) -> sqlx::Result<Tally> {
-        let rows: Vec<(bool, bool, Option<String>)> = sqlx::query_as(
-            "SELECT closed_at IS NOT NULL, replay_at IS NOT NULL, outcome FROM handstamp_dead_letters
+        let rows: Vec<(bool, bool, String)> = sqlx::query_as(
+            "SELECT closed_at IS NOT NULL, replay_at IS NOT NULL, coalesce(outcome, reason) FROM handstamp_dead_letters
              WHERE id IN (SELECT value FROM json_each(?1))",
         )
         .bind(json(letters.iter().copied()))
@@ -165,13 +146,22 @@ impl ReplayStore for Sqlite {
         .await
     }
 
-    async fn replay_failed(connection: &mut SqliteConnection, id: i64, error: &str) -> sqlx::Result<()> {
+    async fn replay_failed(
+        connection: &mut SqliteConnection,
+        id: i64,
+        reason: Reason,
+        error: &str,
+    ) -> sqlx::Result<()> {
         sqlx::query(
-            "UPDATE handstamp_dead_letters SET replay_at = NULL, taken = 0, replays = replays + 1, replay_error = ?2
+            "UPDATE handstamp_dead_letters SET replay_at = NULL, taken = 0, replays = replays + 1, replay_error = ?2,
+                 error = CASE WHEN reason IN ('early', 'blocked') THEN ?2 ELSE error END,
+                 reason = CASE WHEN reason IN ('early', 'blocked') OR ?3 IN ('unknown', 'transaction_ended_by_handler')
+                               THEN ?3 ELSE reason END
              WHERE id = ?1 AND closed_at IS NULL",
         )
         .bind(id)
         .bind(error)
+        .bind(reason.as_str())
         .execute(&mut *connection)
         .await?;
         sqlx::query(
@@ -246,4 +236,49 @@ impl ReplayStore for Sqlite {
         .await?;
         Ok(())
     }
+}
+
+/// Locks the blocked message key of an open dead letter, if it has one, against workers that park behind it.
+async fn hold_order(connection: &mut SqliteConnection, id: i64) -> sqlx::Result<Option<(i16, Vec<u8>)>> {
+    let order: Option<(i16, Option<Vec<u8>>)> = sqlx::query_as(
+        "SELECT consumer, order_key FROM handstamp_dead_letters WHERE id = ?1 AND closed_at IS NULL",
+    )
+    .bind(id)
+    .fetch_optional(&mut *connection)
+    .await?;
+    let Some((consumer, Some(order_key))) = order else { return Ok(None) };
+    Ok(Sqlite::is_blocked(connection, ConsumerId(consumer), &order_key)
+        .await?
+        .then_some((consumer, order_key)))
+}
+
+/// Unblocks a message key that has no open dead letter left.
+async fn release_order(
+    connection: &mut SqliteConnection,
+    blocked: Option<(i16, Vec<u8>)>,
+    replay_next: bool,
+) -> sqlx::Result<()> {
+    let Some((consumer, order_key)) = blocked else { return Ok(()) };
+    sqlx::query(
+        "DELETE FROM handstamp_blocked WHERE consumer = ?1 AND order_key = ?2
+           AND NOT EXISTS (SELECT 1 FROM handstamp_dead_letters
+                           WHERE consumer = ?1 AND order_key = ?2 AND closed_at IS NULL)",
+    )
+    .bind(consumer)
+    .bind(&order_key)
+    .execute(&mut *connection)
+    .await?;
+    // What was parked behind it goes on with it, also what came after the replay was asked for.
+    sqlx::query(
+        "UPDATE handstamp_dead_letters SET replay_at = unixepoch(), replay_error = NULL, taken = 0
+         WHERE id = (SELECT min(id) FROM handstamp_dead_letters
+                     WHERE consumer = ?1 AND order_key = ?2 AND closed_at IS NULL)
+           AND reason = 'blocked' AND replay_at IS NULL AND ?3",
+    )
+    .bind(consumer)
+    .bind(&order_key)
+    .bind(replay_next)
+    .execute(connection)
+    .await?;
+    Ok(())
 }

@@ -96,6 +96,26 @@ impl VersionStore for Sqlite {
         .await
     }
 
+    async fn first_open_between(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        entity: &[u8],
+        after: i64,
+        last: i64,
+    ) -> sqlx::Result<Option<(i64, i64)>> {
+        sqlx::query_as(
+            "SELECT id, version FROM handstamp_dead_letters
+             WHERE consumer = ?1 AND entity = ?2 AND version > ?3 AND version <= ?4 AND closed_at IS NULL
+             ORDER BY version LIMIT 1",
+        )
+        .bind(consumer.0)
+        .bind(entity)
+        .bind(after)
+        .bind(last)
+        .fetch_optional(connection)
+        .await
+    }
+
     async fn place_in_sequence(
         connection: &mut SqliteConnection,
         letter: i64,
