@@ -76,7 +76,7 @@ pub(super) async fn run<H: Handler<Arguments: Arguments>>(
         letter: job.letter(),
     };
     let since = Instant::now();
-    let Some(Taken { calling, lease, open }) =
+    let Some(Taken { idempotency_key, calling, lease, open }) =
         leases::take(pool, &asked).await.map_err(JobFailure::elsewhere)?
     else {
         // Another process has applied it since.
@@ -90,7 +90,7 @@ pub(super) async fn run<H: Handler<Arguments: Arguments>>(
             match leased.make::<H>(arguments, cancel.as_mut()).await {
                 Ok(effects) => (lease, effects),
                 Err(failure) if failure.kind() == FailureKind::Rejected && job.tracking.is_none() => {
-                    return give_up(handler, connections, message, job, Reason::Rejected, &failure).await;
+                    return give_up(handler, connections, message, job, &failure).await;
                 }
                 Err(failure) => return Err(JobFailure::elsewhere(failure)),
             }
@@ -101,8 +101,8 @@ pub(super) async fn run<H: Handler<Arguments: Arguments>>(
                  be done: find out by its idempotency key `{idempotency_key}`, then `handstamp dlq replay` calls it again and \
                  `handstamp dlq drop` does not"
             );
-            let failure = Failure::new(FailureKind::Rejected, text);
-            return give_up(handler, connections, message, job, Reason::Unknown, &failure).await;
+            let failure = Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown);
+            return give_up(handler, connections, message, job, &failure).await;
         }
         _ => {
             let text = format!(
@@ -166,12 +166,11 @@ async fn give_up<H: Handler<Arguments: Arguments>>(
     connections: &Connections<DatabaseOf<H>>,
     message: &Message,
     job: &Job,
-    reason: Reason,
     failure: &Failure,
 ) -> Result<Option<JobDone>, JobFailure> {
-    let error = report(failure);
+    let (reason, error) = (failure.reason().unwrap_or(Reason::Rejected), report(failure));
     if job.letter().is_some() {
-        return Err(JobFailure::elsewhere(Failure::new(FailureKind::Rejected, error)));
+        return Err(JobFailure::elsewhere(Failure::new(FailureKind::Rejected, error).with_reason(reason)));
     }
     let job = Job { task: Task::Park { reason, error, attempts: job.attempt }, ..job.clone() };
     let never = std::future::pending();
@@ -241,7 +240,9 @@ impl<DB: Store> Leased<'_, DB> {
             return Err(failure);
         }
         tell(leases::let_go(self.pool, self.lease, may_have_acted).await);
-        Err(failure)
+        // This may have been its last attempt, and a bulk replay must not include it.
+        let is_unknown = may_have_acted && H::OPTIONS.on_unknown == OnUnknown::Park;
+        Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })
     }
 
     /// Has code of the user's work for as long as the lease is held.

@@ -1,8 +1,15 @@
+use std::time::Duration;
+
+/// How long a provider is trusted to retain an idempotency key. Stripe may prune one after 24 hours:
+/// <https://docs.stripe.com/api/idempotent_requests>.
+const RETRY_HORIZON: Duration = Duration::from_hours(23);
+
 /// What becomes of a message whose call outside the database may have done its work, but was never heard of again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum OnUnknown {
-    /// It is called again, with the same idempotency key.
+    /// It is called again, with the same idempotency key. After 23 hours it is parked instead, because the provider may
+    /// have expired that key.
     Retry,
     /// It is parked as a dead letter, for somebody to find out.
     Park,
@@ -19,6 +26,8 @@ pub struct Calls {
     pub under_way: bool,
     /// Whether somebody who knows says that one has done its work.
     pub confirmed: bool,
+    /// The age of the oldest open call.
+    pub age: Duration,
 }
 
 /// What is to be done about the call of a new message.
@@ -38,11 +47,16 @@ impl Calls {
     /// Decides on the next call; one that an operator has asked for since the last is made.
     #[must_use]
     pub fn judge(self, on_unknown: OnUnknown, asked_for: bool) -> Calling {
+        let may_repeat = match on_unknown {
+            OnUnknown::Retry => self.age < RETRY_HORIZON,
+            OnUnknown::Park => false,
+            OnUnknown::Check => true,
+        };
         match self {
             // Whoever is calling writes what it has recorded.
             Self { under_way: true, .. } => Calling::Wait,
             Self { confirmed: true, .. } => Calling::Skip,
-            Self { open: 1.., .. } if on_unknown == OnUnknown::Park && !asked_for => Calling::Park,
+            Self { open: 1.., .. } if !may_repeat && !asked_for => Calling::Park,
             _ => Calling::Make,
         }
     }

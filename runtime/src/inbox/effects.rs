@@ -10,6 +10,7 @@ use crate::source::kafka::Record;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Call {
     /// `consumer:key`, the same whenever the message is handled. Pass it to the provider, which then acts only once.
+    /// With `effect = lease(…)`, a key longer than 255 bytes is replaced by `sha256=` and its hash.
     /// Empty in a handler that takes many messages at a time.
     pub idempotency_key: String,
     /// How often the message has been tried, this time included: 1 the first time.

@@ -42,8 +42,10 @@ pub struct Asked<'a> {
 }
 
 /// What asking for a lease came to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taken {
+    /// The key for the provider: the one that any open call has used.
+    pub idempotency_key: String,
     /// What is to be done.
     pub calling: Calling,
     /// The lease, if it is to make or to skip the call.
@@ -69,8 +71,23 @@ impl From<(String, String, i64)> for AbandonedCall {
     }
 }
 
+/// A locked lease: open calls, whether one is running, whether one is confirmed, the last token, the age of the oldest call
+/// in seconds, and the key for the provider.
+pub type LeaseRow = (i32, bool, bool, i64, Option<i64>, String);
+
+/// Begins an idempotency key that was replaced by its hash. No consumer name contains `=`.
+const HASHED: &str = "sha256=";
+
+/// Returns the id of a lease, which is the same for a key and for its hashed form.
 fn effect(idempotency_key: &str) -> [u8; 32] {
-    Sha256::digest(idempotency_key).into()
+    let hash = idempotency_key.strip_prefix(HASHED).and_then(|hash| hex::FromHex::from_hex(hash).ok());
+    hash.unwrap_or_else(|| Sha256::digest(idempotency_key).into())
+}
+
+/// Replaces a key that is longer than Stripe's limit by its hash.
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub(super) fn provider_key(key: &str) -> String {
+    if key.len() <= 255 { key.to_owned() } else { format!("{HASHED}{}", hex::encode(effect(key))) }
 }
 
 /// Asks for the lease of a call; `None` if its message has been applied meanwhile, or its consumer has another name or key now.
@@ -89,7 +106,9 @@ pub async fn take<DB: Store>(pool: &Pool<DB>, asked: &Asked<'_>) -> Result<Optio
         return Ok(None);
     };
     let held = within(DB::STATEMENT_LIMIT, DB::hold_lease(connection, &effect, consumer, asked));
-    let (calls, token) = held.await.map_err(failed)?;
+    let (open, under_way, confirmed, token, age, idempotency_key) = held.await.map_err(failed)?;
+    let age = Duration::from_secs(age.and_then(|seconds| seconds.try_into().ok()).unwrap_or(0));
+    let calls = Calls { open: open.unsigned_abs(), under_way, confirmed, age };
     // Whoever had the lease before may have applied the message since it was judged. Its row is gone then, and its key there.
     let stamped = DB::stamped_at(connection, consumer, asked.key);
     if within(DB::STATEMENT_LIMIT, stamped).await.map_err(failed)?.is_some() {
@@ -113,7 +132,12 @@ pub async fn take<DB: Store>(pool: &Pool<DB>, asked: &Asked<'_>) -> Result<Optio
         }
     };
     transaction.commit().await?;
-    Ok(Some(Taken { calling, lease: token.map(|token| Lease { effect, token }), open: calls.open }))
+    Ok(Some(Taken {
+        idempotency_key,
+        calling,
+        lease: token.map(|token| Lease { effect, token }),
+        open: calls.open,
+    }))
 }
 
 /// Keeps a lease for `span` from now; whether it is still held.
@@ -206,7 +230,7 @@ pub trait LeaseStore: Database {
         effect: &[u8],
         consumer: ConsumerId,
         asked: &Asked<'_>,
-    ) -> impl Future<Output = sqlx::Result<(Calls, i64)>> + Send;
+    ) -> impl Future<Output = sqlx::Result<LeaseRow>> + Send;
 
     /// Whether an operator has asked for a dead letter to be run again since the last call for this effect was made.
     fn is_decided(

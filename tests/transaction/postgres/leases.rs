@@ -521,3 +521,30 @@ async fn c29_who_can_ask_the_provider_calls_again_only_for_what_was_not_done() {
     assert_eq!((leases(&database).await, said("c").await), (0, None));
     assert_eq!(outbox::depth(&database.pool).await.unwrap().events, 1, "one was charged, the other found");
 }
+
+#[tokio::test]
+async fn an_unanswered_call_is_not_retried_once_the_provider_may_have_expired_its_key() {
+    let (database, payments, client) = scene().await;
+    payments.is(Mood::ActsAndFails);
+    // The second call does not extend the life of the key.
+    for _ in 0..2 {
+        retry(&database.pool, client, "a").await.unwrap_err();
+        let age = "UPDATE {leases} SET called_at = called_at - interval '12 h', first_called_at = first_called_at - interval '12 h'";
+        super::execute(&database, age).await;
+    }
+    assert_eq!(retry(&database.pool, client, "a").await.unwrap(), Parked);
+    assert_eq!(payments.charged("a"), (1, 2));
+    assert_eq!(dead_letters::list(&database.pool, None, false, 9).await.unwrap()[0].reason, "unknown");
+}
+
+#[tokio::test]
+async fn a_long_idempotency_key_is_hashed_and_can_be_confirmed() {
+    let (database, payments, client) = scene().await;
+    let id = "x".repeat(300);
+    payments.is(Mood::ActsAndFails);
+    retry(&database.pool, client, &id).await.unwrap_err();
+    let (key, _) = payments.charges.lock().unwrap().pop_first().unwrap();
+    assert!(key.len() <= 255, "{key}");
+    assert!(confirm_call(&database.pool, &key).await.unwrap());
+    assert_eq!(retry(&database.pool, client, &id).await.unwrap(), Applied);
+}

@@ -1,8 +1,7 @@
 use sqlx::{PgConnection, Postgres};
 
-use crate::flow::Calls;
 use crate::inbox::consumers::ConsumerId;
-use crate::inbox::leases::{AbandonedCall, Asked, Lease, LeaseStore};
+use crate::inbox::leases::{AbandonedCall, Asked, Lease, LeaseRow, LeaseStore, provider_key};
 use crate::inbox::schema::{query, query_as, query_scalar};
 
 impl LeaseStore for Postgres {
@@ -11,19 +10,19 @@ impl LeaseStore for Postgres {
         effect: &[u8],
         consumer: ConsumerId,
         asked: &Asked<'_>,
-    ) -> sqlx::Result<(Calls, i64)> {
-        let (open, under_way, confirmed, token): (i32, bool, bool, i64) = query_as(
+    ) -> sqlx::Result<LeaseRow> {
+        query_as(
             "INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key) VALUES ($1, $2, $3, $4)
              ON CONFLICT (effect) DO UPDATE SET token = held.token
-             RETURNING open_calls, coalesce(locked_until > clock_timestamp(), false), confirmed, token",
+             RETURNING open_calls, coalesce(locked_until > clock_timestamp(), false), confirmed, token,
+                       extract(epoch FROM clock_timestamp() - coalesce(first_called_at, called_at))::int8, idempotency_key",
         )
         .bind(effect)
         .bind(consumer.0)
         .bind(asked.key)
-        .bind(asked.idempotency_key)
+        .bind(provider_key(asked.idempotency_key))
         .fetch_one(connection)
-        .await?;
-        Ok((Calls { open: open.unsigned_abs(), under_way, confirmed }, token))
+        .await
     }
 
     async fn is_decided(connection: &mut PgConnection, effect: &[u8], letter: i64) -> sqlx::Result<bool> {
@@ -45,6 +44,7 @@ impl LeaseStore for Postgres {
         query_scalar(
             "UPDATE handstamp.leases
              SET token = token + 1, open_calls = open_calls + 1, dropped = false, called_at = clock_timestamp(),
+                 first_called_at = CASE WHEN open_calls > 0 THEN coalesce(first_called_at, called_at) END,
                  locked_until = clock_timestamp() + $2 * interval '1 ms'
              WHERE effect = $1 RETURNING token",
         )

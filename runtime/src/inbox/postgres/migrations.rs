@@ -80,6 +80,11 @@ impl MigrationStore for Postgres {
             name: "decided",
             sql: include_str!("../../../migrations/postgres/0014_decided.sql"),
         },
+        Migration {
+            version: 15,
+            name: "first_call",
+            sql: include_str!("../../../migrations/postgres/0015_first_call.sql"),
+        },
     ];
 
     fn misplaced() -> Option<String> {

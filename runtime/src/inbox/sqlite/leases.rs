@@ -1,9 +1,8 @@
 use sqlx::{Sqlite, SqliteConnection};
 
 use super::dead_letters::json;
-use crate::flow::Calls;
 use crate::inbox::consumers::ConsumerId;
-use crate::inbox::leases::{AbandonedCall, Asked, Lease, LeaseStore};
+use crate::inbox::leases::{AbandonedCall, Asked, Lease, LeaseRow, LeaseStore, provider_key};
 
 impl LeaseStore for Sqlite {
     async fn hold_lease(
@@ -11,19 +10,19 @@ impl LeaseStore for Sqlite {
         effect: &[u8],
         consumer: ConsumerId,
         asked: &Asked<'_>,
-    ) -> sqlx::Result<(Calls, i64)> {
-        let (open, under_way, confirmed, token): (i32, bool, bool, i64) = sqlx::query_as(
+    ) -> sqlx::Result<LeaseRow> {
+        sqlx::query_as(
             "INSERT INTO handstamp_leases AS held (effect, consumer, event_key, idempotency_key) VALUES ($1, $2, $3, $4)
              ON CONFLICT (effect) DO UPDATE SET token = held.token
-             RETURNING open_calls, coalesce(locked_until > CAST(unixepoch('subsec') * 1000 AS INTEGER), 0), confirmed, token",
+             RETURNING open_calls, coalesce(locked_until > CAST(unixepoch('subsec') * 1000 AS INTEGER), 0), confirmed, token,
+                       unixepoch() - coalesce(first_called_at, called_at) / 1000, idempotency_key",
         )
         .bind(effect)
         .bind(consumer.0)
         .bind(asked.key)
-        .bind(asked.idempotency_key)
+        .bind(provider_key(asked.idempotency_key))
         .fetch_one(connection)
-        .await?;
-        Ok((Calls { open: open.unsigned_abs(), under_way, confirmed }, token))
+        .await
     }
 
     async fn is_decided(connection: &mut SqliteConnection, effect: &[u8], letter: i64) -> sqlx::Result<bool> {
@@ -45,6 +44,7 @@ impl LeaseStore for Sqlite {
         sqlx::query_scalar(
             "UPDATE handstamp_leases
              SET token = token + 1, open_calls = open_calls + 1, dropped = 0, called_at = CAST(unixepoch('subsec') * 1000 AS INTEGER),
+                 first_called_at = CASE WHEN open_calls > 0 THEN coalesce(first_called_at, called_at) END,
                  locked_until = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $2
              WHERE effect = $1 RETURNING token",
         )

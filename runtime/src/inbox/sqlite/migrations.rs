@@ -74,6 +74,11 @@ impl MigrationStore for Sqlite {
             name: "decided",
             sql: include_str!("../../../migrations/sqlite/0014_decided.sql"),
         },
+        Migration {
+            version: 15,
+            name: "first_call",
+            sql: include_str!("../../../migrations/sqlite/0015_first_call.sql"),
+        },
     ];
 
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {
