@@ -69,3 +69,17 @@ async fn set_version_skips_a_gap_and_adopts_an_existing_entity() {
     let reasons: Vec<String> = sqlx::query_scalar(audit).fetch_all(database.pool()).await.unwrap();
     assert_eq!(reasons, ["gap", "adopt"]);
 }
+
+#[tokio::test]
+async fn removing_sequence_is_refused_until_early_events_are_scheduled() {
+    let (database, topic) = (migrated().await, TestTopic::create(1).await);
+    let mut worker = start::<ledger>(&database, &topic);
+    topic.produce(event(7, 2)).await;
+    worker.until_done(1).await;
+    worker.stop().await.unwrap();
+    let error = start::<credit>(&database, &topic).ended().await.unwrap_err().to_string();
+    Tool::on(&database.url()).paste(&error, "handstamp dlq replay", "").await.done();
+    let mut worker = start::<credit>(&database, &topic);
+    worker.next(SOON, is_closed).await;
+    worker.stop().await.unwrap();
+}

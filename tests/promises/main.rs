@@ -25,6 +25,7 @@ mod poison;
 mod publishing;
 mod recording;
 mod refusals;
+mod removed_options;
 mod scene;
 mod shutdown;
 mod stored;

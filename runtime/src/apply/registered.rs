@@ -4,6 +4,7 @@ use sqlx::Pool;
 use super::leased::Outside;
 use super::{DatabaseOf, Disposition, Job, JobDone, JobFailure, NeedsOf, follow, leased, unregistered};
 use crate::failure::{Failure, Reason};
+use crate::flow::Versions;
 use crate::handler::{BULK, Handler, Options};
 use crate::inbox::consumers::{self, Registration};
 use crate::inbox::days::{BY_DAY, KnownDays};
@@ -80,6 +81,9 @@ pub trait Consumer<DB: Store>: Send + Sync {
     /// Whether it can publish.
     fn publishes(&self) -> bool;
 
+    /// Returns whether it has the option `sequence`.
+    fn has_sequence(&self) -> bool;
+
     /// What it registers as.
     fn registration<'a>(&'a self, group: Option<&'a str>, topics: &'a [&'a str]) -> Registration<'a>;
 
@@ -116,6 +120,10 @@ impl<H: Handler<Arguments: Arguments>> Consumer<DatabaseOf<H>> for Registered<H>
 
     fn writes_together(&self) -> bool {
         H::OPTIONS.lease.is_none() && (H::Arguments::SPAN == Span::Many || H::Access::RECORDS)
+    }
+
+    fn has_sequence(&self) -> bool {
+        H::VERSIONS.is_some_and(|guard| matches!(guard.versions, Versions::Sequence { .. }))
     }
 
     fn publishes(&self) -> bool {

@@ -19,6 +19,8 @@ pub mod leases;
 mod loan;
 mod open;
 pub mod outbox;
+#[cfg(feature = "kafka")]
+pub(crate) mod pending;
 pub mod progress;
 mod registration;
 pub mod replays;

@@ -439,6 +439,19 @@ fn unread(error: sqlx::Error) -> Failure {
 
 /// The statements about replays.
 pub trait ReplayStore: Database {
+    /// Returns whether a consumer has an open `early` dead letter with no replay scheduled.
+    fn has_unscheduled_early(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Returns the partitions of a topic that have stored messages waiting.
+    fn stored_partitions(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        topic: &str,
+    ) -> impl Future<Output = sqlx::Result<Vec<i32>>> + Send;
+
     /// The open letters of a selection, by number.
     fn selected(
         connection: &mut Self::Connection,

@@ -11,11 +11,11 @@ use super::ownership::Ticket;
 use crate::apply::Consumer;
 use crate::flow::OutOfRange;
 use crate::flow::start::{self, First, Identity, Place, Refusal};
-use crate::flow::{Crashed, LaneStart, NextOffset, Restarts, Tp};
+use crate::flow::{Crashed, LaneStart, NextOffset, Order, Restarts, Tp};
 use crate::handler::{OnOutOfRange, OnStuck, StartAt};
-use crate::inbox::Store;
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::progress::{self, Progress, Remembered, TrackedPartition, UNKNOWN_END};
+use crate::inbox::{Store, pending};
 use crate::source::kafka::{Broker, Committed, Topics};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -44,6 +44,8 @@ struct Read {
     committed: BTreeMap<Tp, Committed>,
     /// By topic and handler.
     rows: BTreeMap<(u16, usize), Vec<Progress>>,
+    /// Partitions whose new records would overtake messages that this consumer stored while it had `mode = stored`.
+    draining: BTreeMap<Tp, &'static str>,
 }
 
 impl<DB: Store> Opening<DB> {
@@ -110,16 +112,23 @@ impl<DB: Store> Opening<DB> {
             ids.push(id.map_err(|code| format!("topic `{topic}`: {code}")));
         }
         let committed = self.broker.committed(tps.to_vec()).await.map_err(text)?.into_iter().collect();
-        let mut rows = BTreeMap::new();
+        let (mut rows, mut draining) = (BTreeMap::new(), BTreeMap::new());
         for tp in tps {
-            for (handler, (_, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
+            for (handler, (consumer, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
                 if let std::collections::btree_map::Entry::Vacant(entry) = rows.entry((tp.topic, handler)) {
                     let topic = self.topics.name(*tp);
                     entry.insert(progress::read(&self.pool, *id, topic).await.map_err(text)?);
+                    if consumer.options().workers.is_none() && consumer.options().order != Order::None {
+                        let stored =
+                            pending::stored_partitions(&self.pool, *id, topic).await.map_err(text)?;
+                        draining.extend(
+                            stored.into_iter().map(|partition| (Tp { partition, ..*tp }, consumer.name())),
+                        );
+                    }
                 }
             }
         }
-        Ok(Read { cluster, ids, committed, rows })
+        Ok(Read { cluster, ids, committed, rows, draining })
     }
 
     /// Makes the rows of handlers that begin on a topic, for all its partitions at once: with `start_at = latest` they begin at one
@@ -212,6 +221,12 @@ impl<DB: Store> Opening<DB> {
     }
 
     async fn decide(&self, tp: Tp, read: &Read) -> Result<Found, String> {
+        if let Some(name) = read.draining.get(&tp) {
+            return Err(format!(
+                "`{name}` applies its stored messages before it reads on without `mode = stored`; \
+                 `handstamp stats {name}` counts them, and the dead letters that may block them"
+            ));
+        }
         let handlers = &self.handlers[usize::from(tp.topic)];
         let stored =
             |handler| read.rows_of(tp, handler).iter().find(|row| row.partition.partition == tp.partition);

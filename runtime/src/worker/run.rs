@@ -27,7 +27,7 @@ use crate::apply::Consumer;
 use crate::failure::{Failure, FailureKind};
 use crate::flow::{Config, Core};
 use crate::inbox::consumers::{self, ConsumerId};
-use crate::inbox::{Store, server};
+use crate::inbox::{Store, pending, server};
 use crate::observe::names;
 use crate::observe::upkeep::ReplayMetrics;
 use crate::source::kafka::{self, Broker, Copier, Kafka, NotReady, Topics};
@@ -368,7 +368,14 @@ async fn register<DB: Store>(
         let group = plan.subscriptions.iter().find(of_it).map(|one| &*one.group);
         let topics = topics_of(reading, consumer.name());
         let id = consumers::register(&plan.pool, &consumer.registration(group, &topics)).await;
-        ids.insert(consumer.name(), id.map_err(database)?);
+        let (name, id) = (consumer.name(), id.map_err(database)?);
+        if consumer.options().lease.is_none() {
+            pending::require_no_calls(&plan.pool, name, id).await.map_err(database)?;
+        }
+        if !consumer.has_sequence() {
+            pending::require_no_early(&plan.pool, name, id).await.map_err(database)?;
+        }
+        ids.insert(name, id);
     }
     Ok(ids)
 }

@@ -7,6 +7,29 @@ use crate::inbox::replays::{CLOSED_BY_RESENDING, DROPPED, ReplayStore, Standing,
 use crate::inbox::schema::{query, query_as, query_scalar};
 
 impl ReplayStore for Postgres {
+    async fn has_unscheduled_early(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+    ) -> sqlx::Result<bool> {
+        query_scalar(
+            "SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                            WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL AND replay_at IS NULL)",
+        )
+        .bind(consumer.0).fetch_one(connection).await
+    }
+
+    async fn stored_partitions(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        topic: &str,
+    ) -> sqlx::Result<Vec<i32>> {
+        query_scalar(
+            "SELECT DISTINCT partition FROM handstamp.dead_letters
+             WHERE consumer = $1 AND topic = $2 AND reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL",
+        )
+        .bind(consumer.0).bind(topic).fetch_all(connection).await
+    }
+
     async fn selected(connection: &mut PgConnection, selection: &Selection) -> sqlx::Result<Vec<i64>> {
         query_scalar(concat!(
             "SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE ",

@@ -6,6 +6,29 @@ use crate::inbox::dead_letters::{LetterStore as _, Reason, Selection};
 use crate::inbox::replays::{CLOSED_BY_RESENDING, DROPPED, ReplayStore, Standing, Tally, behind_failed};
 
 impl ReplayStore for Sqlite {
+    async fn has_unscheduled_early(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+    ) -> sqlx::Result<bool> {
+        sqlx::query_scalar(
+            "SELECT EXISTS (SELECT 1 FROM handstamp_dead_letters
+                            WHERE consumer = ?1 AND reason = 'early' AND closed_at IS NULL AND replay_at IS NULL)",
+        )
+        .bind(consumer.0).fetch_one(connection).await
+    }
+
+    async fn stored_partitions(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        topic: &str,
+    ) -> sqlx::Result<Vec<i32>> {
+        sqlx::query_scalar(
+            "SELECT DISTINCT partition FROM handstamp_dead_letters
+             WHERE consumer = ?1 AND topic = ?2 AND reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL",
+        )
+        .bind(consumer.0).bind(topic).fetch_all(connection).await
+    }
+
     async fn selected(connection: &mut SqliteConnection, selection: &Selection) -> sqlx::Result<Vec<i64>> {
         sqlx::query_scalar(concat!(
             "SELECT d.id FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE ",
