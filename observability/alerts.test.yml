@@ -463,3 +463,22 @@ tests:
               description: >-
                 `handstamp stats c` lists their idempotency keys. Ask the provider whether it has done them; then
                 `handstamp dlq replay` calls again for their dead letters, and `handstamp dlq drop` does not.
+
+  - name: a consumer receives values that its options cannot use
+    interval: 1m
+    input_series:
+      - series: 'handstamp_unusable_values_total{consumer="x", option="when"}'
+        values: '0x10 1x20'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: HandstampUnusableValues
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampUnusableValues
+        exp_alerts:
+          - exp_labels: { severity: warning, consumer: x }
+            exp_annotations:
+              summary: x receives values that its options cannot use
+              description: >-
+                An event time is unreadable, a filter compares with another type, or versions mix numbers and dates. The
+                worker's log shows an example. Fix the producer or the option.

@@ -235,3 +235,13 @@ groups:
           description: >-
             `handstamp stats {{ $labels.consumer }}` lists their idempotency keys. Ask the provider whether it has done them; then
             `handstamp dlq replay` calls again for their dead letters, and `handstamp dlq drop` does not.
+
+      - alert: HandstampUnusableValues
+        expr: sum by (consumer) (increase(handstamp_unusable_values_total[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.consumer }} receives values that its options cannot use"
+          description: >-
+            An event time is unreadable, a filter compares with another type, or versions mix numbers and dates. The
+            worker's log shows an example. Fix the producer or the option.

@@ -2,13 +2,14 @@
 
 use std::fmt;
 
-use crate::key::{JsonPlace, KeyError, KeySource, is_header, json_place};
-use crate::message::Message;
+use crate::key::{JsonPlace, KeyError, KeySource, json_place, with_header};
+use crate::message::{Excerpt, Message};
 
 /// Which messages of a topic a handler is for; a constant that `#[idempotent]` writes for `when = …`.
 ///
 /// A header or a member that is missing or null equals nothing; a tombstone has no members. Where the answer is not
-/// clear (a header is there twice, a member on the way is repeated, the payload is not JSON), the message is parked.
+/// clear (a header is there twice, a member on the way is repeated, the payload is not JSON or is JSON
+/// inside a string), the message is parked.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Filter {
@@ -58,21 +59,47 @@ impl Filter {
     /// If that cannot be told: a header is there more than once, the payload is not JSON, or a member on the way is
     /// repeated.
     pub fn matches(&self, message: &Message) -> Result<bool, KeyError> {
+        self.evaluate(message, &mut None)
+    }
+
+    /// As [`Self::matches`]. Sets `near_miss` if a comparison was false only because of a value's type or quoting.
+    pub(crate) fn evaluate(
+        &self,
+        message: &Message,
+        near_miss: &mut Option<String>,
+    ) -> Result<bool, KeyError> {
+        let mut compared = |source: KeySource, is_equal: bool, found: &[u8], expected: &str| {
+            if !is_equal && resembles(found, expected) {
+                let found = Excerpt::text(found);
+                *near_miss = Some(format!(
+                    "{source} is {found}: the expected value, but in another type or spelling, so it does not match"
+                ));
+            }
+            is_equal
+        };
+        let mut header = |source, text: &str| {
+            let is_equal = with_header(&source, message, |value| {
+                compared(source, value == text.as_bytes(), value, text)
+            });
+            Ok(is_equal? == Some(true))
+        };
         match self {
             Self::Everything => Ok(true),
-            Self::Header(name, text) => is_header(&KeySource::Header(name), text.as_bytes(), message),
-            Self::HttpHeader(name, text) => is_header(&KeySource::HttpHeader(name), text.as_bytes(), message),
+            Self::Header(name, text) => header(KeySource::Header(name), text),
+            Self::HttpHeader(name, text) => header(KeySource::HttpHeader(name), text),
             Self::Json(..) if message.payload().is_none() => Ok(false),
             Self::Json(pointer, scalar) => match json_place(pointer, message) {
-                Ok(JsonPlace::Value(json)) => Ok(scalar.is(json)),
+                Ok(JsonPlace::Value(json)) => {
+                    Ok(compared(KeySource::Json(pointer), scalar.is(json), json.as_bytes(), scalar.text()))
+                }
                 Ok(JsonPlace::Missing(_)) => Ok(false),
                 Err(error) => Err(error.at(&KeySource::Json(pointer))),
             },
             Self::With(function) => Ok((function.matches)(message)),
-            Self::Not(inner) => inner.matches(message).map(|matches| !matches),
+            Self::Not(inner) => inner.evaluate(message, near_miss).map(|matches| !matches),
             Self::All(filters) => {
                 for filter in *filters {
-                    if !filter.matches(message)? {
+                    if !filter.evaluate(message, near_miss)? {
                         return Ok(false);
                     }
                 }
@@ -80,7 +107,7 @@ impl Filter {
             }
             Self::Any(filters) => {
                 for filter in *filters {
-                    if filter.matches(message)? {
+                    if filter.evaluate(message, near_miss)? {
                         return Ok(true);
                     }
                 }
@@ -103,7 +130,23 @@ impl Filter {
     }
 }
 
+/// Compares two values, ignoring quotes, surrounding white space, letter case and a fraction of `.0`.
+fn resembles(found: &[u8], expected: &str) -> bool {
+    str::from_utf8(found).is_ok_and(|found| {
+        let bare = found.trim().trim_matches('"').trim();
+        bare.eq_ignore_ascii_case(expected) || bare.strip_suffix(".0") == Some(expected)
+    })
+}
+
 impl JsonScalar {
+    fn text(self) -> &'static str {
+        match self {
+            Self::Text(text) | Self::Integer(text) => text,
+            Self::Bool(true) => "true",
+            Self::Bool(false) => "false",
+        }
+    }
+
     /// Whether this JSON, which is one value without white space before it, is the scalar.
     fn is(self, json: &str) -> bool {
         match self {
@@ -111,8 +154,7 @@ impl JsonScalar {
                 json.starts_with('"')
                     && serde_json::from_str::<String>(json).is_ok_and(|string| string == text)
             }
-            Self::Integer(digits) => json == digits,
-            Self::Bool(word) => json == if word { "true" } else { "false" },
+            Self::Integer(_) | Self::Bool(_) => json == self.text(),
         }
     }
 }
@@ -185,6 +227,28 @@ mod tests {
         }
         let not_utf_8 = Message::builder().payload([b'"', 0xff, b'"']).build();
         assert!(filter.matches(&not_utf_8).is_err());
+    }
+
+    #[test]
+    fn json_inside_a_string_cannot_be_evaluated() {
+        let filter =
+            |pointer, payload| Filter::Json(pointer, JsonScalar::Text("paid")).matches(&json(payload));
+        assert!(filter("/note", r#""{\"note\":\"paid\"}""#).is_err());
+        assert!(filter("/payload/note", r#"{"payload":"{\"note\":\"paid\"}"}"#).is_err());
+        assert_eq!(filter("/invoice/note", r#"{"invoice":"in_1"}"#), Ok(false));
+    }
+
+    #[test]
+    fn a_value_in_another_type_or_spelling_is_reported() {
+        let is_reported = |filter: Filter, message: Message| {
+            let mut near_miss = None;
+            assert_eq!(filter.evaluate(&message, &mut near_miss), Ok(false));
+            near_miss.is_some()
+        };
+        let five = Filter::Json("/0", JsonScalar::Integer("5"));
+        assert!(is_reported(five, json(r#"["5"]"#)) && is_reported(five, json("[5.0]")));
+        assert!(is_reported(DEPOSIT, Message::builder().header("type", "\"deposit\"").build()));
+        assert!(!is_reported(five, json("[6]")));
     }
 
     #[test]

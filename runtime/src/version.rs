@@ -3,11 +3,9 @@
 use std::fmt;
 
 use sha2::{Digest, Sha256};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::flow::Versions;
-use crate::key::{KeyError, KeySource};
+use crate::key::{KeyError, KeySource, timestamp};
 use crate::message::Message;
 
 /// By which version a handler applies events; a constant that `#[idempotent]` writes for `newer(…)` and `sequence(…)`.
@@ -16,7 +14,7 @@ use crate::message::Message;
 /// database, and is raised in the transaction that applies it.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionGuard {
-    /// Where the version is read from: a whole number, or a date and time of RFC 3339.
+    /// Where the version is read from: a whole number, or a date and time with a zone.
     pub version: KeySource,
     /// What it is the version of.
     pub per: KeySource,
@@ -37,6 +35,10 @@ const NUMBER: u8 = 0;
 const TIME: u8 = 1;
 
 impl Stated {
+    pub(crate) fn is_time(&self) -> bool {
+        self.entity.first() == Some(&TIME)
+    }
+
     /// Creates a place in the sequence of the entity with this stored key.
     pub(crate) fn in_sequence(key: &[u8], number: i64) -> Self {
         Self { entity: [&[NUMBER], key].concat(), number }
@@ -63,7 +65,7 @@ impl VersionGuard {
         };
         let (kind, number) = read.ok_or_else(|| {
             let expected = match self.versions {
-                Versions::Newer { .. } => "neither a whole number from 0 nor a date and time of RFC 3339",
+                Versions::Newer { .. } => "neither a whole number from 0 nor a date and time with a zone",
                 Versions::Sequence { .. } => "no whole number from 0",
             };
             KeyError::new(format!("{expected}: `{text}`")).at(&self.version)
@@ -90,8 +92,7 @@ fn number(text: &str) -> Option<i64> {
 
 /// In nanoseconds since 1970.
 fn time(text: &str) -> Option<i64> {
-    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
-    i64::try_from(time.unix_timestamp_nanos()).ok().filter(|nanoseconds| *nanoseconds >= 0)
+    i64::try_from(timestamp::zoned(text)?).ok().filter(|nanoseconds| *nanoseconds >= 0)
 }
 
 /// As one would write it in the attribute.

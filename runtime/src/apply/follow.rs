@@ -9,7 +9,9 @@ use super::leased::Outside;
 use super::park::{self, Parting};
 use super::read::{OrderKey, Reading};
 use super::run::Run;
-use super::{DatabaseOf, Disposition, Duplicate, Job, JobDone, JobFailure, NeedsOf, Registered, Times};
+use super::{
+    DatabaseOf, Disposition, Duplicate, Job, JobDone, JobFailure, NeedsOf, Registered, Times, UnusableValue,
+};
 use crate::failure::{Failure, FailureKind, report};
 use crate::flow::{self, Answer, Course, Member, Offset, OnFailure, Setback, Step, Version};
 use crate::handler::{Handler, OnCollision, OnLate};
@@ -20,7 +22,7 @@ use crate::inbox::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE};
 use crate::inbox::transaction::HOUSEKEEPING;
 use crate::inbox::versions::{self, Reached};
 use crate::inbox::{Access, Connections, Inbox};
-use crate::key::Key;
+use crate::key::{EventTime, Key};
 use crate::message::{Arguments, Message, Span};
 use crate::version::{Stated, VersionGuard};
 
@@ -55,7 +57,12 @@ pub(super) async fn follow<H: Handler<Arguments: Arguments>>(
     };
     let course = match H::OPTIONS.on_late {
         OnLate::Park | OnLate::Apply => course,
-        OnLate::Skip => course.skipping_expired(),
+        OnLate::Skip => {
+            let undated = (0..)
+                .zip(&readings)
+                .filter(|(_, reading)| matches!(reading.event_time, EventTime::Unreadable { .. }));
+            course.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
+        }
     };
     let course = match H::OPTIONS.on_failure {
         OnFailure::Park if job.letter().is_none() => course,
@@ -68,12 +75,17 @@ pub(super) async fn follow<H: Handler<Arguments: Arguments>>(
     // A worker runs what it has parked; whoever calls `apply` has the message still.
     let by_hand = job.tracking.is_none() && job.letter().is_none();
     let course = if by_hand { course.giving_back_early() } else { course };
+    let unusable = readings
+        .iter()
+        .flat_map(|reading| reading.unusable().chain(handler.mixed_versions(reading.version.as_ref())))
+        .collect();
     let cancel = pin!(cancel);
     let follower = Follower {
         run: &run,
         needs: &handler.needs,
         days: &handler.days,
         readings,
+        unusable,
         cancel,
         outside,
         failure: None,
@@ -119,6 +131,7 @@ struct Follower<'a, H: Handler<Arguments: Arguments>, C> {
     /// The days whose tables are there, as far as is known.
     days: &'a KnownDays,
     readings: Vec<Reading<'a, H>>,
+    unusable: Vec<UnusableValue>,
     cancel: Pin<&'a mut C>,
     outside: &'a mut Outside<DatabaseOf<H>>,
     /// What the last step that failed said.
@@ -149,7 +162,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Follower<'
                     Err(failure) => course.answer(self.failed(failure)),
                 },
                 Step::End(Ok(())) => {
-                    let Self { readings, parked, crowded, ages, times, .. } = self;
+                    let Self { readings, unusable, parked, crowded, ages, times, .. } = self;
                     let given_up = course.count_given_up(crowded == Some(true));
                     let keys = readings.iter().filter_map(|reading| reading.key.as_ref());
                     let quoted = keys.filter(|key| key.is_quoted()).count();
@@ -163,6 +176,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Follower<'
                         blocked: course.count_blocked(),
                         duplicates: duplicates.collect(),
                         quoted,
+                        unusable,
                         times,
                     }));
                 }
@@ -283,7 +297,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Follower<'
             return collision(reading.and_then(|reading| reading.key.as_ref()), attempts);
         }
         if course.is_expired(member) {
-            return late(reading.and_then(|reading| reading.event_time), attempts);
+            return late(reading.map(|reading| &reading.event_time), attempts);
         }
         if course.is_blocked(member) {
             return blocked();
@@ -506,10 +520,16 @@ fn collision(key: Option<&Key>, attempts: u32) -> Parting {
 }
 
 /// Whether it was applied cannot be told any more.
-fn late(event_time: Option<i64>, attempts: u32) -> Parting {
-    let time = event_time.map(|milliseconds| format!(" ({milliseconds} ms since 1970)")).unwrap_or_default();
+fn late(event_time: Option<&EventTime>, attempts: u32) -> Parting {
+    let cause = match event_time {
+        Some(EventTime::Unreadable { error, .. }) => {
+            format!("its event time is unusable ({error}) and keys have been pruned")
+        }
+        Some(EventTime::At(time)) => format!("its event is older ({time} ms since 1970) than pruned keys"),
+        _ => "its event is older than pruned keys".to_owned(),
+    };
     let error = format!(
-        "its event is older{time} than keys that are forgotten already, so it may have been applied before: find out, \
+        "{cause}, so it may have been applied before: find out, \
          then `handstamp dlq replay` applies it and `handstamp dlq drop` does not; keys are kept longer with a larger \
          `retention`, and `on_late` says what else is to become of such messages"
     );

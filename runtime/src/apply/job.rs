@@ -78,8 +78,19 @@ pub struct JobDone {
     pub duplicates: Vec<Duplicate>,
     /// How many keys are in quotes, which others of the same producer may lack.
     pub quoted: usize,
+    /// Values that an option could not use as intended.
+    pub unusable: Vec<UnusableValue>,
     /// What took its time.
     pub times: Times,
+}
+
+/// A value in a message that one of the handler's options could not use as intended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnusableValue {
+    /// The option's name.
+    pub option: &'static str,
+    /// What is wrong with the value.
+    pub problem: String,
 }
 
 /// A message whose key had been applied.

@@ -13,7 +13,7 @@ mod run;
 use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
-pub use job::{Duplicate, Job, JobDone, JobFailure, Task, Times};
+pub use job::{Duplicate, Job, JobDone, JobFailure, Task, Times, UnusableValue};
 pub use registered::{Consumer, Registered};
 
 pub use crate::flow::Disposition;

@@ -4,11 +4,11 @@ use sha2::{Digest, Sha256};
 
 use super::call::caught;
 use super::park::Parting;
-use super::{Job, Task};
+use super::{Job, Task, UnusableValue};
 use crate::flow::{Fingerprint, Intent, Order};
 use crate::handler::{Handler, OnCollision, OnLate, OnTombstone};
 use crate::inbox::dead_letters::Reason;
-use crate::key::{Key, event_time, made_at};
+use crate::key::{EventTime, Key, event_time, made_at};
 use crate::message::{Arguments, Message};
 use crate::retention::Window;
 use crate::version::Stated;
@@ -24,8 +24,10 @@ pub(super) struct Reading<'a, H: Handler<Arguments: Arguments>> {
     pub(super) order_key: Option<OrderKey>,
     /// What tells its payload from another under the key, where collisions are looked for.
     pub(super) fingerprint: Option<Fingerprint>,
-    /// The time of its event in milliseconds since 1970, if its key may have been forgotten since.
-    pub(super) event_time: Option<i64>,
+    /// The time of its event, if the handler checks for late events.
+    pub(super) event_time: EventTime,
+    /// A comparison of `when` that was false only because of a type or a spelling.
+    near_miss: Option<String>,
     /// Which version of what it is about, where that decides whether it is applied.
     pub(super) version: Option<Stated>,
     /// What the handler takes of it, until it is called.
@@ -37,19 +39,20 @@ pub(super) struct Reading<'a, H: Handler<Arguments: Arguments>> {
 impl<'a, H: Handler<Arguments: Arguments>> Reading<'a, H> {
     /// Reads everything that is needed before a transaction is opened.
     pub(super) fn of(message: &'a Message, job: &Job) -> Self {
-        let nothing = Self {
+        let mut nothing = Self {
             message,
             intent: Intent::Skip,
             key: None,
             stored: None,
             order_key: order_key::<H>(message, job),
             fingerprint: None,
-            event_time: None,
+            event_time: EventTime::Absent,
+            near_miss: None,
             version: None,
             each: None,
             parting: None,
         };
-        match caught(|| H::FILTER.matches(message)) {
+        match caught(|| H::FILTER.evaluate(message, &mut nothing.near_miss)) {
             Ok(true) => {}
             Ok(false) => return Self { intent: Intent::Leave, ..nothing },
             Err(error) => return nothing.unreadable(job, Reason::Filter, error),
@@ -85,7 +88,7 @@ impl<'a, H: Handler<Arguments: Arguments>> Reading<'a, H> {
             Self { key: Some(key.clone()), ..nothing }
         } else {
             let fingerprint = (H::OPTIONS.on_collision != OnCollision::Off).then(|| fingerprint(message));
-            let event_time = forgettable::<H>(message, &key, job);
+            let event_time = checked_time::<H>(message, &key, job);
             Self { stored: Some(key.stored()), key: Some(key.clone()), fingerprint, event_time, ..nothing }
         };
         if let Some(error) = unversioned {
@@ -104,6 +107,32 @@ impl<'a, H: Handler<Arguments: Arguments>> Reading<'a, H> {
         }
     }
 
+    /// Returns the earliest time that the event can have, if that is old enough for its key to have been pruned.
+    ///
+    /// Comparing with the retention cutoff costs a statement, so events younger than half the shortest window are exempt.
+    /// This handler's own window is no guide: it may have been shorter, or be shorter in another process.
+    pub(super) fn prunable_time(&self) -> Option<i64> {
+        let (EventTime::At(time) | EventTime::Unreadable { earliest: time, .. }) = self.event_time else {
+            return None;
+        };
+        let young = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.saturating_sub(Window::SHORTEST / 2);
+        (i128::from(time) < i128::try_from(young.as_millis()).unwrap_or(i128::MAX)).then_some(time)
+    }
+
+    pub(super) fn unusable(&self) -> impl Iterator<Item = UnusableValue> {
+        let time = match &self.event_time {
+            EventTime::Unreadable { error, .. } => {
+                Some(format!("{error}; such events are parked once their key may have been pruned"))
+            }
+            EventTime::InCompositeKey => Some(
+                "a composite key implies no event time; set `event_time` or `on_late = apply`".to_owned(),
+            ),
+            EventTime::At(_) | EventTime::Absent => None,
+        };
+        let problems = [("when", self.near_miss.clone()), ("event_time", time)];
+        problems.into_iter().filter_map(|(option, problem)| Some(UnusableValue { option, problem: problem? }))
+    }
+
     fn unreadable(self, job: &Job, reason: Reason, error: String) -> Self {
         self.given_up(Parting { reason, error, attempts: job.attempt })
     }
@@ -113,20 +142,13 @@ impl<'a, H: Handler<Arguments: Arguments>> Reading<'a, H> {
     }
 }
 
-/// The time of an event whose key may be forgotten. Asked only of those that are older than half of the shortest window, since the
-/// database is then asked, too; a clock that is wrong by less makes no difference. The window of this handler says little: it may have
-/// been shorter, or be so in another process.
-fn forgettable<H: Handler>(message: &Message, key: &Key, job: &Job) -> Option<i64> {
-    H::OPTIONS.retention?;
-    if H::OPTIONS.on_late == OnLate::Apply || job.tracking.is_none() {
-        return None;
+/// Reads the event's time if the handler checks for late events. A replay is exempt, because an operator has decided.
+fn checked_time<H: Handler>(message: &Message, key: &Key, job: &Job) -> EventTime {
+    if H::OPTIONS.retention.is_none() || H::OPTIONS.on_late == OnLate::Apply || job.letter().is_some() {
+        return EventTime::Absent;
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
-    let young = now.saturating_sub(Window::SHORTEST / 2).as_millis();
-    // What a function of the user's reads may panic: then the time is not known.
-    let time =
-        caught(|| Ok::<_, String>(event_time(H::EVENT_TIME.as_ref(), &H::KEY, key, message))).ok()??;
-    (i128::from(time) < i128::try_from(young).unwrap_or(i128::MAX)).then_some(time)
+    caught(|| Ok::<_, String>(event_time(H::EVENT_TIME.as_ref(), &H::KEY, key, message)))
+        .unwrap_or_else(EventTime::unreadable)
 }
 
 /// 2020-01-01 in milliseconds since 1970. There was no version 7 then.

@@ -1,8 +1,12 @@
+use std::sync::OnceLock;
+
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
 
 use super::leased::Outside;
-use super::{DatabaseOf, Disposition, Job, JobDone, JobFailure, NeedsOf, follow, leased, unregistered};
+use super::{
+    DatabaseOf, Disposition, Job, JobDone, JobFailure, NeedsOf, UnusableValue, follow, leased, unregistered,
+};
 use crate::failure::{Failure, Reason};
 use crate::flow::Versions;
 use crate::handler::{BULK, Handler, Options};
@@ -11,6 +15,7 @@ use crate::inbox::days::{BY_DAY, KnownDays};
 use crate::inbox::sequences::Early;
 use crate::inbox::{Access, Connections, Store};
 use crate::message::{Arguments, Message, Provides, Span};
+use crate::version::Stated;
 
 /// A handler with what it takes from the state.
 pub struct Registered<H: Handler<Arguments: Arguments>> {
@@ -18,13 +23,31 @@ pub struct Registered<H: Handler<Arguments: Arguments>> {
     pub(super) key_definition: String,
     /// The days whose tables are there, as far as is known, of a consumer that keeps its keys by day.
     pub(super) days: KnownDays,
+    /// Whether the first version that this process read was a date.
+    versions_are_times: OnceLock<bool>,
 }
 
 impl<H: Handler<Arguments: Arguments>> Registered<H> {
     /// Takes what the handler needs out of the state.
     #[must_use]
     pub fn new(state: &impl Provides<NeedsOf<H>>) -> Self {
-        Self { needs: state.provide(), key_definition: definition::<H>(), days: KnownDays::default() }
+        Self {
+            needs: state.provide(),
+            key_definition: definition::<H>(),
+            days: KnownDays::default(),
+            versions_are_times: OnceLock::new(),
+        }
+    }
+
+    /// Detects a producer that switches between numbers and dates, which `newer` cannot compare.
+    pub(super) fn mixed_versions(&self, version: Option<&Stated>) -> Option<UnusableValue> {
+        let is_time = version?.is_time();
+        (*self.versions_are_times.get_or_init(|| is_time) != is_time).then(|| UnusableValue {
+            option: "newer",
+            problem:
+                "versions arrive both as numbers and as dates, and each is compared only with its own kind"
+                    .to_owned(),
+        })
     }
 
     /// Applies a message that no worker delivers. The first registers the consumer.
@@ -63,7 +86,11 @@ impl<H: Handler<Arguments: Arguments>> Registered<H> {
     ) -> Result<Option<Disposition>, Failure> {
         let never = std::future::pending::<()>();
         let ended = self.run_all(&Connections::of(pool), &[message], &Job::by_hand(), never).await;
-        Ok(ended.map_err(|failed| failed.failure)?.and_then(|done| done.dispositions.into_iter().next()))
+        let Some(done) = ended.map_err(|failed| failed.failure)? else { return Ok(None) };
+        for UnusableValue { option, problem } in done.unusable {
+            tracing::warn!(consumer = H::CONSUMER, option, "{problem}");
+        }
+        Ok(done.dispositions.into_iter().next())
     }
 }
 

@@ -50,7 +50,7 @@ impl<'a, DB: Store> Run<'a, DB> {
             offset,
             order_key: reading.order_key.as_ref().map(<[u8; 16]>::as_slice),
             fingerprint: reading.fingerprint,
-            event_time: reading.event_time,
+            event_time: reading.prunable_time(),
             entity: reading.version.as_ref().map(|version| &*version.entity),
             applies: reading.intent == Intent::Apply,
         }

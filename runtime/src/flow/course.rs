@@ -23,6 +23,8 @@ pub struct Course {
     parks_collisions: bool,
     /// Whether a message whose event is older than what is remembered becomes a dead letter.
     parks_expired: bool,
+    /// Messages whose event time is unreadable, in order. They may be new, so they are never skipped as late.
+    undated: Vec<usize>,
     /// Whether messages may become dead letters at all.
     parks: bool,
     /// Which of them are applied by their version, if that is asked for.
@@ -66,6 +68,12 @@ impl Course {
         Self { parks_expired: false, ..self }
     }
 
+    /// Names the messages whose event time is unreadable, in order.
+    #[must_use]
+    pub fn with_undated(self, undated: Vec<usize>) -> Self {
+        Self { undated, ..self }
+    }
+
     /// The same, of a consumer that gives up no message by itself: nothing is kept where one would be.
     #[must_use]
     pub fn without_parking(self) -> Self {
@@ -99,6 +107,7 @@ impl Course {
             recorded: false,
             parks_collisions: true,
             parks_expired: true,
+            undated: Vec::new(),
             parks: true,
             versions: None,
             keeps_early: true,
@@ -128,7 +137,8 @@ impl Course {
     /// Whether a message is to be parked because its event is older than what is remembered.
     #[must_use]
     pub fn is_expired(&self, member: usize) -> bool {
-        self.parks_expired && self.verdicts.get(member) == Some(&Verdict::Expired)
+        self.verdicts.get(member) == Some(&Verdict::Expired)
+            && (self.parks_expired || self.undated.binary_search(&member).is_ok())
     }
 
     /// Whether a message is to be parked because one before it in its order was.

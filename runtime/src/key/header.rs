@@ -11,18 +11,21 @@ pub(super) fn read_in_any_case(name: &str, message: &Message) -> Result<Key, Key
     only(in_any_case(name), message)
 }
 
-/// Whether the one header that the source names, which is one of a header, holds exactly these bytes; one that is
-/// missing or null holds none.
+/// Calls `read` with the value of the header that the source names. Returns `None` if it is missing or null.
 ///
 /// # Errors
 /// If there are several of that name.
-pub(crate) fn is(source: &KeySource, bytes: &[u8], message: &Message) -> Result<bool, KeyError> {
+pub(crate) fn with_value<T>(
+    source: &KeySource,
+    message: &Message,
+    read: impl FnOnce(&[u8]) -> T,
+) -> Result<Option<T>, KeyError> {
     let value = match source {
-        KeySource::HttpHeader(name) => one(in_any_case(name), message, |value| value == Some(bytes)),
-        KeySource::Header(name) => one(exactly(name), message, |value| value == Some(bytes)),
+        KeySource::HttpHeader(name) => one(in_any_case(name), message, |value| value.map(read)),
+        KeySource::Header(name) => one(exactly(name), message, |value| value.map(read)),
         _ => Ok(None),
     };
-    Ok(value.map_err(|error| error.at(source))?.unwrap_or(false))
+    Ok(value.map_err(|error| error.at(source))?.flatten())
 }
 
 /// The text of the one header of this name; `None` if it is missing or null.

@@ -43,12 +43,24 @@ pub(crate) fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>
                 let parent = if walked == 0 { "the payload" } else { &pointer[..walked] };
                 let kind = kind(value);
                 let text = format!("missing: no `{token}` in {parent}, which is {kind}");
+                // The member may be inside the string, so its absence proves nothing.
+                if value.starts_with('"') && (walked == 0 || holds_json(value)) {
+                    return Err(KeyError::new(text));
+                }
                 return Ok(Place::Missing(KeyError::new(text)));
             }
         }
         walked += 1 + token.len();
     }
     Ok(Place::Value(value))
+}
+
+/// Returns whether a JSON string holds an encoded object or array.
+fn holds_json(string: &str) -> bool {
+    serde_json::from_str::<String>(string).is_ok_and(|text| {
+        text.trim_start().starts_with(['{', '['])
+            && serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok()
+    })
 }
 
 fn leaf(json: &str) -> Result<Key, KeyError> {

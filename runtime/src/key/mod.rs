@@ -16,6 +16,7 @@ mod pointer;
 mod position;
 mod source;
 mod stored;
+pub(crate) mod timestamp;
 #[cfg(feature = "cli")]
 mod typed;
 mod unquoted;
@@ -27,8 +28,8 @@ use crate::message::Excerpt;
 
 pub(crate) use cloudevents::{ContentMode, content_mode};
 pub use error::KeyError;
-pub(crate) use event_time::{event_time, made_at};
-pub(crate) use header::{is as is_header, text_of as header_text};
+pub(crate) use event_time::{EventTime, event_time, made_at};
+pub(crate) use header::{text_of as header_text, with_value as with_header};
 pub(crate) use json::{Place as JsonPlace, place as json_place};
 pub use source::{KeyFunction, KeySource};
 #[cfg(feature = "cli")]

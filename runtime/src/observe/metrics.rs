@@ -50,6 +50,7 @@ struct Lane {
     duplicates: Family<Cause>,
     duplicate_ages: Histogram,
     quoted: Counter,
+    unusable: Family<&'static str>,
     parked: Family<Reason>,
     failures: Family<FailureKind>,
     split: Counter,
@@ -69,6 +70,12 @@ impl Lane {
             duplicates: Family::new(names::DUPLICATES, &labels[..1], cause, &CAUSES),
             duplicate_ages: names::DUPLICATE_AGE.histogram(&labels[..1]),
             quoted: names::QUOTED_KEYS.counter(&labels[..1]),
+            unusable: Family::new(
+                names::UNUSABLE_VALUES,
+                &labels[..1],
+                |option| option,
+                &["event_time", "when", "newer"],
+            ),
             parked: Family::new(names::PARKED, &labels, Reason::as_str, &REASONS),
             failures: Family::new(names::FAILURES, &labels, kind, &KINDS),
             split: names::SPLIT.counter(&labels),
@@ -190,6 +197,9 @@ impl GroupMetrics {
             }
         }
         lane.quoted.increment(count(done.quoted));
+        for value in &done.unusable {
+            lane.unusable.add(value.option, 1);
+        }
         for (reason, _) in &done.parked {
             lane.parked.add(*reason, 1);
         }

@@ -278,6 +278,7 @@ pub const ALL: &[Metric] = &[
     WEBHOOKS,
     STORED_MESSAGES,
     STORED_OLDEST,
+    UNUSABLE_VALUES,
 ];
 
 pub(super) const PUBLISHED: Metric = counted(
@@ -317,6 +318,13 @@ pub(super) const STORED_OLDEST: Metric = gauged(
     &["consumer"],
     Unit::Seconds,
     "When the oldest of these was stored, in seconds since 1970; 0 while there is none.",
+);
+
+pub(super) const UNUSABLE_VALUES: Metric = counted(
+    "handstamp_unusable_values_total",
+    &["consumer", "option"],
+    "Values in messages that `event_time`, `when` or `newer` could not use as intended. The log shows an \
+     example.",
 );
 
 /// Tells the program's recorder what each metric means.

@@ -2,6 +2,7 @@
 
 mod limiter;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,23 +10,28 @@ pub(super) use limiter::Limiter;
 use tracing::{debug, error, info, warn};
 
 use super::banner::human;
-use crate::apply::Disposition;
+use crate::apply::{Disposition, UnusableValue};
 use crate::failure::{Failure, FailureKind};
 use crate::flow::ReassignReason;
 use crate::inbox::dead_letters::Reason;
 use crate::message::Position;
 use crate::source::kafka::{LookupError, Trouble};
 
+/// How many messages a consumer may filter out before its first match without a warning.
+const MAX_UNMATCHED: u64 = 20;
+
 /// One client's log: the first of a kind is told with its cause, repeats are counted.
 #[derive(Debug)]
 pub(super) struct Log {
     group: Arc<str>,
     limiter: Limiter,
+    /// How many messages each consumer has filtered out. `None` once its `when` has matched.
+    unmatched: BTreeMap<&'static str, Option<u64>>,
 }
 
 impl Log {
     pub(super) fn new(group: Arc<str>) -> Self {
-        Self { group, limiter: Limiter::default() }
+        Self { group, limiter: Limiter::default(), unmatched: BTreeMap::new() }
     }
 
     fn speak(&mut self, kind: &str) -> Option<u64> {
@@ -104,7 +110,16 @@ impl Log {
         );
     }
 
-    pub(super) fn done(&mut self, consumer: &str, position: &Position, disposition: Disposition) {
+    pub(super) fn done(&mut self, consumer: &'static str, position: &Position, disposition: Disposition) {
+        let unmatched = self.unmatched.entry(consumer).or_insert(Some(0));
+        *unmatched = unmatched.filter(|_| disposition == Disposition::Filtered).map(|count| count + 1);
+        if *unmatched == Some(MAX_UNMATCHED) {
+            warn!(
+                group = &*self.group, consumer, %position,
+                "`when` has matched none of the first {MAX_UNMATCHED} messages; if that is unexpected, check its header \
+                 names and JSON pointers against this message"
+            );
+        }
         if self.limiter.over(consumer) {
             info!(group = &*self.group, consumer, "the database answers again");
         }
@@ -147,6 +162,12 @@ impl Log {
                 group = &*self.group, consumer, %position, reason, repeats,
                 "a message was parked: {error}; `handstamp dlq list {consumer}` shows all of them"
             );
+        }
+    }
+
+    pub(super) fn unusable(&mut self, consumer: &str, UnusableValue { option, problem }: &UnusableValue) {
+        if let Some(repeats) = self.speak(&format!("{consumer} unusable {option}")) {
+            warn!(group = &*self.group, consumer, option, repeats, "{problem}");
         }
     }
 

@@ -6,14 +6,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use handstamp::Disposition::{Applied, Duplicate, Expired, Parked};
 use handstamp::internal::retention::declare;
 use handstamp::internal::{Connections, Consumer, Job, Registered, Task, dead_letters};
-use handstamp::{Disposition, Failure};
+use handstamp::{Disposition, EventId, Failure, Message, Position, apply, idempotent};
 use uuid::{Timestamp, Uuid};
 
-use super::handlers::{AppliesLate, ParksLate, SkipsLate};
+use super::handlers::{AppliesLate, ParksLate, SkipsLate, record};
 use super::passes::{mark, pass, week};
-use super::{Store, effects, execute, keys, new_database};
+use super::{Connection, Store, effects, execute, keys, new_database};
 use crate::database::Database;
-use crate::messages::{Assigned, message_at, run_alone};
+use crate::messages::{Assigned, TOPIC, message_at, run_alone};
 
 /// An id that an event was given so many days ago.
 fn id(days: u64) -> String {
@@ -97,4 +97,33 @@ async fn who_skips_late_events_is_told_and_who_applies_them_applies_them() {
     let (database, assigned) = forgotten(&applies, &[&one]).await;
     assert_eq!(assigned.run(&applies, &message_at(&one, 1)).await.unwrap(), Applied);
     assert_eq!(effects(&database).await.len(), 2);
+}
+
+#[idempotent(consumer = "dated", key = header("event_id"), retention = "7 days", event_time = json("/at"), on_late = skip)]
+async fn dated(EventId(id): EventId, conn: &mut Connection) -> sqlx::Result<()> {
+    record(&id, conn).await
+}
+
+#[tokio::test]
+async fn an_unusable_event_time_is_reported_and_parked_once_keys_are_pruned() {
+    let consumer = Registered::<dated>::new(&());
+    // This event has no time either, but no key had been pruned when it was applied.
+    let (_database, assigned) = forgotten(&consumer, &["first"]).await;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().to_string();
+    let times = [&*now, "1700000000", "null", r#""2023-11-14T22:13:20""#, r#""2999-01-01T00:00:00""#];
+    let messages = (1..).zip(times).map(|(offset, at): (i64, _)| {
+        let message =
+            Message::builder().header("event_id", offset.to_string()).payload(format!(r#"{{"at": {at}}}"#));
+        message.position(Position::new(TOPIC, 0, offset)).build()
+    });
+    let done = assigned.run_whole(&consumer, messages, 6).await.unwrap();
+    assert_eq!(done.dispositions, [Applied, Expired, Parked, Parked, Applied]);
+    assert_eq!(done.unusable.iter().map(|value| value.option).collect::<Vec<_>>(), ["event_time"; 3]);
+}
+
+#[tokio::test]
+async fn apply_also_parks_late_events() {
+    let old = id(10);
+    let (database, _) = forgotten(&Registered::<ParksLate>::new(&()), &[&old]).await;
+    assert_eq!(apply::<ParksLate>(&database.pool, &message_at(&old, 0)).await.unwrap(), Parked);
 }

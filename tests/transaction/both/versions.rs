@@ -240,3 +240,12 @@ async fn dropping_what_came_too_early_skips_nothing_before_it() {
     replay_due(&database, &counted, assigned.id).await;
     assert_eq!(effects(&database).await, ["1", "2", "4"]);
 }
+
+#[tokio::test]
+async fn versions_that_mix_numbers_and_dates_are_reported() {
+    let (database, consumer) = (new_database().await, Registered::<latest>::new(&()));
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    let events = [event("a", "1", 1_700_000_000), event("b", "1", r#""2020-01-01 00:00:00+00""#)];
+    let done = assigned.run_whole(&consumer, events, 0).await.unwrap();
+    assert_eq!(done.unusable.iter().map(|value| value.option).collect::<Vec<_>>(), ["newer"]);
+}

@@ -319,6 +319,7 @@ async fn days_are_written_down_before_they_go() {
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
     // Some of what came late to the same day, after that had been written down with more.
     std::fs::write(&file, format!("{written}{written}")).unwrap();
+    execute(&database, "UPDATE {sweeps} SET forgotten_before = NULL").await;
     apply::<Dated>(&database.pool, &message(key)).await.unwrap();
     execute(&database, "UPDATE handstamp.inbox_by_day SET at = at - 8 * 86400").await;
     assert_eq!(take(folder.path().to_owned()).await.unwrap().unwrap().deleted, 1);

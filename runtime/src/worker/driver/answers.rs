@@ -63,6 +63,9 @@ impl<DB: Store> Driver<DB> {
         let ending = match ended {
             Ok(done) => {
                 self.metrics.done(running.lane, &done);
+                for value in &done.unusable {
+                    self.log.unusable(self.consumer(running.lane).name(), value);
+                }
                 // Without a transaction, nobody has asked it.
                 if !done.times.commit.is_zero() {
                     self.health.database_works();
