@@ -227,6 +227,8 @@ pub mod internal {
     };
     #[cfg(feature = "kafka")]
     pub use crate::observe::names;
+    #[cfg(feature = "kafka")]
+    pub use crate::worker::Intervals;
 
     /// How keys are forgotten.
     pub mod retention {

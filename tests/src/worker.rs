@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use handstamp::internal::Intervals;
 use handstamp::{Disposition, Notice, Position, Store, WorkerBuilder, WorkerError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -20,12 +21,29 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts a worker.
+    /// Starts a worker that polls more often than the default.
     #[must_use]
     pub fn start<DB: Store, S: Send + 'static>(builder: WorkerBuilder<DB, S>) -> Self {
+        let second = Duration::from_secs(1);
+        let intervals = Intervals {
+            inspect: second,
+            replay_poll: second / 2,
+            resent_poll: second * 2,
+            ..Intervals::default()
+        };
+        Self::with_intervals(builder, intervals)
+    }
+
+    /// Starts a worker with these timers.
+    #[must_use]
+    pub fn with_intervals<DB: Store, S: Send + 'static>(
+        builder: WorkerBuilder<DB, S>,
+        intervals: Intervals,
+    ) -> Self {
         let (told, notices) = mpsc::unbounded_channel();
         let (stop, stopping) = oneshot::channel();
         let builder = builder
+            .intervals(intervals)
             .observe(move |notice| {
                 // A test that has heard enough goes on without listening.
                 let _gone = told.send(notice.clone());

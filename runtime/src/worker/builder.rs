@@ -8,7 +8,7 @@ use sqlx::Pool;
 
 use super::plan::{Plan, Subscription};
 use super::shutdown::Signal;
-use super::{Notice, WorkerError, run};
+use super::{Intervals, Notice, WorkerError, run};
 use crate::apply::{Consumer, DatabaseOf, NeedsOf, Registered};
 use crate::handler::Handler;
 use crate::inbox::Store;
@@ -54,6 +54,7 @@ impl Worker {
                 subscriptions: Vec::new(),
                 called: Vec::new(),
                 copies: false,
+                intervals: Intervals::default(),
                 sweep_every: None,
                 archive: None,
                 observers: Vec::new(),
@@ -143,6 +144,13 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     #[doc(hidden)]
     pub fn sweep_every(mut self, interval: Duration) -> Self {
         self.plan.sweep_every = Some(interval);
+        self
+    }
+
+    /// Replaces the periods of the worker's timers. For tests.
+    #[doc(hidden)]
+    pub fn intervals(mut self, intervals: Intervals) -> Self {
+        self.plan.intervals = intervals;
         self
     }
 

@@ -6,6 +6,7 @@ mod builder;
 mod copies;
 mod driver;
 mod error;
+mod intervals;
 mod jobs;
 mod notice;
 mod opening;
@@ -24,6 +25,7 @@ mod windows;
 
 pub use builder::{ConsumerList, List, Listed, Serves, Worker, WorkerBuilder};
 pub use error::WorkerError;
+pub use intervals::Intervals;
 pub use notice::Notice;
 #[cfg(feature = "cli")]
 pub(crate) use shutdown::of_the_process;

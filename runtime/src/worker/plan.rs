@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use super::Intervals;
 use super::notice::Observer;
 use crate::apply::Consumer;
 use crate::inbox::Store;
@@ -20,6 +21,7 @@ pub(super) struct Plan<DB: Store> {
     /// Handlers that others call, and that need no topic.
     pub(super) called: Vec<Arc<dyn Consumer<DB>>>,
     pub(super) copies: bool,
+    pub(super) intervals: Intervals,
     /// How long after a sweep the next is due, if not as the window says.
     pub(super) sweep_every: Option<Duration>,
     /// Where days of keys are written down before they go.

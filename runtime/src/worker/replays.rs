@@ -11,6 +11,7 @@ use sqlx::Pool;
 use tokio::sync::{RwLock, watch};
 use tracing::{info, warn};
 
+use super::Intervals;
 use super::jobs::crashed;
 use super::notice::{Notice, Observers};
 use super::report::Limiter;
@@ -23,10 +24,6 @@ use crate::inbox::replays::{self, Taken};
 use crate::inbox::{Connections, Store, leases};
 use crate::observe::upkeep::{CallMetrics, ReplayMetrics};
 
-/// How often requests are looked for.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How often it is looked for letters whose events were published again.
-const LOOK_FOR_RESENT_EVERY: Duration = Duration::from_secs(10);
 /// How long a letter stays with a worker that is not heard of. It is renewed three times as often.
 const LEASE: Duration = Duration::from_secs(30);
 /// When a replay is tried again that the database stopped.
@@ -43,6 +40,7 @@ pub(super) struct Replays<DB: Store> {
     pub(super) consumers: BTreeMap<&'static str, (ConsumerId, Arc<dyn Consumer<DB>>)>,
     pub(super) metrics: ReplayMetrics,
     pub(super) observers: Observers,
+    pub(super) intervals: Intervals,
     pub(super) stopping: watch::Receiver<bool>,
     /// Held by whoever runs a letter: by one alone if two processes have ended with that letter, so that the next end is put
     /// down to no other.
@@ -115,7 +113,7 @@ impl<DB: Store> Replays<DB> {
         let mut looked_for_resent = Instant::now();
         while !*self.stopping.borrow() {
             let mut resent = Ok(());
-            if looked_for_resent.elapsed() >= LOOK_FOR_RESENT_EVERY {
+            if looked_for_resent.elapsed() >= self.intervals.resent_poll {
                 looked_for_resent = Instant::now();
                 resent = self.look_for_resent(&every).await;
                 // Of a database that does not answer others tell.
@@ -142,7 +140,7 @@ impl<DB: Store> Replays<DB> {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(self.intervals.replay_poll) => {}
                 _ = self.stopping.wait_for(|stop| *stop) => {}
             }
         }

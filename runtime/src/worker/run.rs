@@ -34,8 +34,6 @@ use crate::source::kafka::{self, Broker, Copier, Kafka, NotReady, Topics};
 
 /// Connections beside those of running handlers: for progress, start offsets, dead letters and the outbox.
 const SPARE_CONNECTIONS: usize = 2;
-/// How long a good end may take; also bounded by a quarter of `max.poll.interval.ms`.
-const DRAIN_LIMIT: Duration = Duration::from_secs(10);
 /// How long one connection may take when the pool has got none.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// When it is tried to go on that nobody has answered.
@@ -183,7 +181,7 @@ impl<DB: Store> Run<'_, DB> {
         for (consumer, id) in consumers(plan, ids, true) {
             let workers = stored_workers(plan, &*consumer);
             let replays = || replays(plan, [(Arc::clone(&consumer), id)], observers, &stopping, &handling);
-            for worker in StoredWorker::all(workers, &consumer, DRAIN_LIMIT, replays) {
+            for worker in StoredWorker::all(workers, &consumer, plan.intervals.drain, replays) {
                 drivers.spawn(worker.run());
             }
             drivers.spawn(stored::count(plan.pool.clone(), consumer.name(), id, stopping.clone()));
@@ -471,7 +469,7 @@ fn client<DB: Store>(
         })
         .collect();
     let topics = Topics::new(topics);
-    let drain_limit = DRAIN_LIMIT.min(kafka.max_poll_interval() / 4);
+    let drain_limit = plan.intervals.drain.min(kafka.max_poll_interval() / 4);
     let (sender, inputs) = mpsc::channel(HANDOVERS);
     let (broker, poll) = Broker::new(kafka, group, &topics, sender, drain_limit);
     std::thread::Builder::new()
@@ -492,6 +490,7 @@ fn client<DB: Store>(
         inputs,
         core: Core::new(config),
         drain_limit,
+        intervals: plan.intervals,
         session_timeout: kafka.session_timeout(),
         observers: observers.clone(),
         health: plan.health.clone(),
@@ -541,6 +540,7 @@ fn replays<DB: Store>(
         observers: observers.clone(),
         stopping: stopping.clone(),
         handling: Arc::clone(handling),
+        intervals: plan.intervals,
     }
 }
 

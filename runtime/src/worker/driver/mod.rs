@@ -11,7 +11,6 @@ use sqlx::Pool;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::WorkerError;
 use super::answer::{Answer, Row};
 use super::jobs::Failures;
 use super::notice::Observers;
@@ -19,6 +18,7 @@ use super::opening::{Handler, Opening};
 use super::ownership::Owned;
 use super::pulse::Pulse;
 use super::report::Log;
+use super::{Intervals, WorkerError};
 use crate::apply;
 use crate::flow::{Action, Core, Epoch, Event, JobId, LaneId, Millis, Offset, Order, Tp};
 use crate::inbox::{Connections, Store};
@@ -27,8 +27,6 @@ use crate::observe::health::Health;
 use crate::observe::metrics::GroupMetrics;
 use crate::source::kafka::{Broker, Command, Input, Topics};
 
-/// How often topic ids are compared and refused partitions are looked at again.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// How long the group may take before the silence is explained.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
 /// How long the client may take to leave the group.
@@ -45,6 +43,7 @@ pub(super) struct Parts<DB: Store> {
     pub(super) inputs: mpsc::Receiver<Input>,
     pub(super) core: Core<Arc<Message>>,
     pub(super) drain_limit: Duration,
+    pub(super) intervals: Intervals,
     pub(super) session_timeout: Duration,
     pub(super) observers: Observers,
     pub(super) health: Health,
@@ -64,6 +63,7 @@ pub(super) struct Driver<DB: Store> {
     core: Core<Arc<Message>>,
     actions: Vec<Action<Arc<Message>>>,
     drain_limit: Duration,
+    intervals: Intervals,
     session_timeout: Duration,
     observers: Observers,
     health: Health,
@@ -117,6 +117,7 @@ impl<DB: Store> Driver<DB> {
             session_timeout: parts.session_timeout,
             observers: parts.observers,
             health: parts.health,
+            intervals: parts.intervals,
             parked: parts.parked,
             actions: Vec::new(),
             zero: Instant::now(),
@@ -147,7 +148,7 @@ impl<DB: Store> Driver<DB> {
 
     /// Runs until told to stop, or until something must not go on.
     pub(super) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<(), WorkerError> {
-        let mut look = tokio::time::interval(LOOK_EVERY);
+        let mut look = tokio::time::interval(self.intervals.inspect);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut explain = self.zero + EXPLAIN_AFTER;
         let mut answers = Vec::new();

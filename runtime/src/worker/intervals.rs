@@ -1,0 +1,28 @@
+use std::time::Duration;
+
+/// The periods of a worker's timers. Tests shorten them.
+#[derive(Clone, Copy, Debug)]
+pub struct Intervals {
+    /// Between updates of gauges and health, and between checks of topic ids and halted partitions.
+    pub inspect: Duration,
+    /// How long a partition may be idle before its log is probed. Two probes in a row that find lag make a stall.
+    pub idle: Duration,
+    /// Between polls for requested replays.
+    pub replay_poll: Duration,
+    /// Between searches for dead letters whose events were published again.
+    pub resent_poll: Duration,
+    /// How long running handlers may take to finish at a shutdown or a rebalance.
+    pub drain: Duration,
+}
+
+impl Default for Intervals {
+    fn default() -> Self {
+        Self {
+            inspect: Duration::from_secs(5),
+            idle: Duration::from_secs(15),
+            replay_poll: Duration::from_secs(2),
+            resent_poll: Duration::from_secs(10),
+            drain: Duration::from_secs(10),
+        }
+    }
+}
