@@ -482,3 +482,22 @@ tests:
               description: >-
                 An event time is unreadable, a filter compares with another type, or versions mix numbers and dates. The
                 worker's log shows an example. Fix the producer or the option.
+
+  - name: Kafka lost records that a group had read
+    interval: 1m
+    input_series:
+      - series: 'handstamp_partition_reassignments_total{group="x", reason="truncated"}'
+        values: '0x10 1x20'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: HandstampLogTruncated
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampLogTruncated
+        exp_alerts:
+          - exp_labels: { severity: critical, group: x }
+            exp_annotations:
+              summary: Kafka lost records that x had read
+              description: >-
+                The worker rewound and applies the records that replaced them. The effects of the lost records stay.
+                Check the brokers for an unclean leader election or a restored disk.

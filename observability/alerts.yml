@@ -245,3 +245,13 @@ groups:
           description: >-
             An event time is unreadable, a filter compares with another type, or versions mix numbers and dates. The
             worker's log shows an example. Fix the producer or the option.
+
+      - alert: HandstampLogTruncated
+        expr: sum by (group) (increase(handstamp_partition_reassignments_total{reason="truncated"}[10m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Kafka lost records that {{ $labels.group }} had read"
+          description: >-
+            The worker rewound and applies the records that replaced them. The effects of the lost records stay.
+            Check the brokers for an unclean leader election or a restored disk.

@@ -22,4 +22,5 @@ mod schemas;
 mod sequences;
 mod stats;
 mod tool;
+mod truncation;
 mod window;

@@ -110,15 +110,12 @@ async fn a_log_that_lost_its_end_is_not_gone_on_with_once_it_has_grown() {
     let mut running = Running::start(scene.worker());
     let notice = running.next(SOON, |notice| refused(notice).is_some()).await;
     let (_, reason) = refused(&notice).expect("it matched");
-    assert!(
-        reason.contains("asked for 5, the log is 0..2: 3 ahead") && reason.contains("--to 2`"),
-        "{reason}"
-    );
+    assert!(reason.contains("after `ledger` had reached 5") && reason.contains("--to 0`"), "{reason}");
     scene.produce(0, ids("n", 2..7)).await;
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(scene.applied().await, ids("e", 0..2));
-    reset(&scene, 2).await;
-    running.until_done(5).await;
+    reset(&scene, 0).await;
+    running.until_done(7).await;
     running.stop().await.expect("a clean stop");
     assert_eq!(scene.applied().await, [ids("e", 0..2), ids("n", 2..7)].concat());
 }
@@ -166,7 +163,7 @@ async fn where_nobody_saw_a_log_lose_its_end_everything_can_be_read_again() {
     let mut running = Running::start(scene.worker());
     let notice = running.next(SOON, |notice| refused(notice).is_some()).await;
     let (_, reason) = refused(&notice).expect("it matched");
-    assert!(reason.contains("lost its end and grown again") && reason.contains("--to OFFSET`"), "{reason}");
+    assert!(reason.contains("truncated at an unknown offset") && reason.contains("--to 0`"), "{reason}");
     reset(&scene, 0).await;
     running.until_done(3).await;
     running.stop().await.expect("a clean stop");

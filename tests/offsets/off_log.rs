@@ -82,7 +82,7 @@ async fn c18_offset_ahead_of_the_log_end_stops_its_partition() {
     let mut running = worker(&scene);
     let (partition, reason) = refusal(&mut running).await;
     assert_eq!(partition, 0);
-    assert!(reason.contains("asked for 900, the log is 0..5: 895 ahead of the log end"), "{reason}");
+    assert!(reason.contains("truncated at an unknown offset after `ledger` had reached 900"), "{reason}");
     running.stop().await.expect("a clean stop");
     assert_eq!(scene.progress(0).await, Some(900));
 }

@@ -94,6 +94,12 @@ impl PrivateKafka {
         Self::with(properties).await
     }
 
+    /// Returns the path of the first log segment of a topic's partition 0.
+    #[must_use]
+    pub fn first_segment(&self, topic: &str) -> PathBuf {
+        self.state.join(format!("kafka/data/{topic}-0/{:020}.log", 0))
+    }
+
     /// Its bootstrap servers; they stay the same over restarts.
     #[must_use]
     pub fn brokers(&self) -> &str {

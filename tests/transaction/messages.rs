@@ -49,7 +49,7 @@ impl<DB: Store> Assigned<DB> {
 
     pub fn tracking(&self, watermark: i64) -> Tracking {
         let (partition, acknowledged) = (self.partition.clone(), self.acknowledged);
-        Tracking { partition, watermark, acknowledged, ahead: Ahead::default() }
+        Tracking { partition, watermark, acknowledged, ahead: Ahead::default(), anchor: None }
     }
 
     /// Runs a message whose offset is the next in order.

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::failure::{Failure, Reason};
 use crate::flow::Versions;
+use crate::flow::truncation::Hazard;
 use crate::handler::{BULK, Handler, Options};
 use crate::inbox::consumers::{self, Registration};
 use crate::inbox::days::{BY_DAY, KnownDays};
@@ -111,6 +112,9 @@ pub trait Consumer<DB: Store>: Send + Sync {
     /// Returns whether it has the option `sequence`.
     fn has_sequence(&self) -> bool;
 
+    /// Returns why its keys cannot deduplicate after log truncation, if they cannot.
+    fn rewind_hazard(&self) -> Option<Hazard>;
+
     /// What it registers as.
     fn registration<'a>(&'a self, group: Option<&'a str>, topics: &'a [&'a str]) -> Registration<'a>;
 
@@ -151,6 +155,14 @@ impl<H: Handler<Arguments: Arguments>> Consumer<DatabaseOf<H>> for Registered<H>
 
     fn has_sequence(&self) -> bool {
         H::VERSIONS.is_some_and(|guard| matches!(guard.versions, Versions::Sequence { .. }))
+    }
+
+    fn rewind_hazard(&self) -> Option<Hazard> {
+        if H::OPTIONS.upsert {
+            Some(Hazard::Upsert)
+        } else {
+            H::KEY.has_position().then_some(Hazard::PositionKey)
+        }
     }
 
     fn publishes(&self) -> bool {

@@ -21,6 +21,12 @@ impl Known {
         Self::default().reset(next)
     }
 
+    /// Returns the offset after the highest one that was processed.
+    #[must_use]
+    pub fn end(&self) -> NextOffset {
+        self.ahead.spans().last().map_or(self.passed, |(_, end)| end.max(self.passed))
+    }
+
     /// Once it is to go on elsewhere. Nothing is forgotten: what it has dealt with is passed over when it is read again, and what it has
     /// not is applied then.
     #[must_use]

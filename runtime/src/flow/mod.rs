@@ -41,6 +41,7 @@ mod step;
 #[cfg(test)]
 mod tests;
 mod track;
+pub mod truncation;
 mod verdict;
 mod versions;
 mod watermark;

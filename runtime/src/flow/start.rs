@@ -274,7 +274,8 @@ impl fmt::Display for Note {
             Self::KafkaAhead { place: Place { topic, partition }, consumer, committed, stored } => write!(
                 f,
                 "Kafka's offset {committed} is ahead of `{consumer}`'s progress {stored} in the database: starting \
-                 at {stored}; if the offset was moved forward to skip records, run `handstamp progress reset \
+                 at {stored}. After a database failover or log truncation this needs no action. Only \
+                 if the offset was moved forward to skip records, run `handstamp progress reset \
                  {consumer} --topic {topic} --partition {partition} --to {committed}` as well"
             ),
             Self::KafkaBelowFloor { place: Place { topic, partition }, consumer, committed, floor } => {

@@ -31,6 +31,8 @@ pub mod server;
 mod store;
 pub mod sweep;
 pub(crate) mod transaction;
+#[cfg(feature = "kafka")]
+pub(crate) mod truncation;
 pub(crate) mod versions;
 
 #[cfg(feature = "postgres")]

@@ -1,5 +1,6 @@
 //! How far each consumer has got in each partition: the database's own copy of the offsets.
 
+use std::ops::Range;
 use std::sync::Arc;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 use std::sync::LazyLock;
@@ -8,13 +9,18 @@ use serde_json::json;
 use sqlx::{Database, Pool};
 use uuid::Uuid;
 
-use super::consumers::{self, ConsumerId};
+use super::consumers::{self, Consumer, ConsumerId};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use super::{Store, audit};
 use crate::failure::{Failure, FailureKind};
+use crate::flow::truncation::Anchor;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+use crate::flow::truncation::RecordId;
 use crate::flow::{Ahead, Known, NextOffset, Restarts};
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 use crate::flow::{Crashed, Offset, Offsets};
+use crate::key::KeySource;
+use crate::message::{Message, Position};
 
 /// A partition as a progress row knows it: a topic made anew under the same name is another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +48,8 @@ pub struct Tracking {
     pub acknowledged: i64,
     /// What is dealt with out of turn. Nothing, where one transaction writes at a time.
     pub ahead: Ahead,
+    /// The newest record fetched. The row keeps the later of this and its own.
+    pub anchor: Option<Anchor>,
 }
 
 /// For [`Progress::log_end`]: somewhere, but nobody saw where.
@@ -58,8 +66,10 @@ pub struct Progress {
     pub passed: i64,
     /// Where a reset said to go on; 0 without one. An offset of Kafka's that is lower does not count.
     pub floor: i64,
-    /// Where the log was found to end though this row is further. Until a reset nothing is read.
+    /// Where the log was truncated. The partition is halted until a reset.
     pub log_end: Option<i64>,
+    /// The newest record fetched.
+    pub anchor: Option<Anchor>,
     /// What it remembers of starts that got no further.
     pub restarts: Restarts,
 }
@@ -82,6 +92,27 @@ pub(super) fn restarts((from, count, offset, times, handled_by): StoredRestarts)
         // Whatever this process began, it is still there.
         is_handled: handled_by.is_some_and(|process| process != *PROCESS),
     }
+}
+
+/// Encodes an anchor so that a later one compares greater.
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub(super) fn encode_anchor(Anchor { end, record }: Anchor) -> Vec<u8> {
+    [
+        &end.to_be_bytes()[..],
+        &record.offset.to_be_bytes(),
+        &record.leader_epoch.to_be_bytes(),
+        &record.digest.to_be_bytes(),
+    ]
+    .concat()
+}
+
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub(super) fn decode_anchor(bytes: Option<&[u8]>) -> Option<Anchor> {
+    use bytes::Buf as _;
+    let mut bytes = bytes?;
+    let (end, offset) = (bytes.try_get_i64().ok()?, bytes.try_get_i64().ok()?);
+    let (leader_epoch, digest) = (bytes.try_get_i32().ok()?, bytes.try_get_u64().ok()?);
+    Some(Anchor { end, record: RecordId { offset, leader_epoch, digest } })
 }
 
 /// [`Known`] as it is stored: `passed`, `ahead`, `skipped`, `log_end`.
@@ -255,7 +286,8 @@ pub async fn pass_over<DB: Store>(
     let partition = Arc::new(row.partition.clone());
     let details =
         json!({ "topic": *partition.topic, "partition": partition.partition, "from": row.next, "to": low });
-    let tracking = Tracking { partition, watermark: low, acknowledged: row.next, ahead: Ahead::default() };
+    let tracking =
+        Tracking { partition, watermark: low, acknowledged: row.next, ahead: Ahead::default(), anchor: None };
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let save = [Save { consumer, tracking }];
@@ -319,35 +351,56 @@ pub async fn reset<DB: Store>(
     let failed = |error| Failure::environment("resetting the progress", error);
     let known = within(DB::STATEMENT_LIMIT, DB::known_offsets(connection, row.id, partition));
     let known = known.await.map_err(failed)?.unwrap_or_default();
-    if let Some(log_end) = known.log_end {
-        let detach = DB::detach_letters(connection, row.id, partition, log_end.0);
-        within(DB::STATEMENT_LIMIT, detach).await.map_err(failed)?;
-    }
-    let known = known.reset(NextOffset(next));
-    let reset = DB::reset_progress(connection, row.id, partition, next, &known);
-    within(DB::STATEMENT_LIMIT, reset).await.map_err(failed)?;
-    let details = json!({ "topic": *partition.topic, "partition": partition.partition, "next": next });
-    audit::record::<DB>(connection, "progress reset", Some(consumer), &details).await?;
+    write_reset::<DB>(connection, "progress reset", &row, partition, next, &known).await?;
     transaction.commit().await
 }
 
-/// Writes down that a log ends where a consumer has been already, so that it is not gone on with once the log has grown: what it has
-/// got by then are other records.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
-pub async fn note_log_end<DB: Store>(
-    pool: &Pool<DB>,
+/// Resets a locked row and records that as `action`.
+pub(super) async fn write_reset<DB: Store>(
+    connection: &mut DB::Connection,
+    action: &str,
+    consumer: &Consumer,
+    partition: &TrackedPartition,
+    next: i64,
+    known: &Known,
+) -> Result<(), Failure> {
+    let failed = |error| Failure::environment("resetting the progress", error);
+    if let Some(NextOffset(log_end)) = known.log_end {
+        // Where the worker could not find the truncation, the operator's offset locates it.
+        let log_end = if log_end == UNKNOWN_END { next } else { log_end };
+        let detach = DB::detach_from_log(connection, consumer.id, partition, log_end);
+        within(DB::STATEMENT_LIMIT, detach).await.map_err(failed)?;
+        if consumer.key_definition == KeySource::Position.to_string() {
+            release_positions::<DB>(connection, consumer.id, partition, log_end..known.end().0)
+                .await
+                .map_err(failed)?;
+        }
+    }
+    let known = known.reset(NextOffset(next));
+    let reset = DB::reset_progress(connection, consumer.id, partition, next, &known);
+    within(DB::STATEMENT_LIMIT, reset).await.map_err(failed)?;
+    let details = json!({ "topic": *partition.topic, "partition": partition.partition, "next": next });
+    audit::record::<DB>(connection, action, Some(&consumer.name), &details).await
+}
+
+/// Deletes the keys that `key = position` stored for offsets that now belong to other records.
+async fn release_positions<DB: Store>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     partition: &TrackedPartition,
-    log_end: i64,
-) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let noted = DB::note_log_end(transaction.connection(), consumer, partition, log_end);
-    within(DB::STATEMENT_LIMIT, noted)
-        .await
-        .map_err(|error| Failure::environment("noting where a log ends", error))?;
-    transaction.commit().await
+    mut offsets: Range<i64>,
+) -> sqlx::Result<()> {
+    let key = |offset| {
+        let mut position = Position::new(Arc::clone(&partition.topic), partition.partition, offset);
+        position.topic_id = Some(partition.topic_id).filter(|id| !id.is_nil());
+        Some(KeySource::Position.read(&Message::builder().position(position).build()).ok()?.stored())
+    };
+    while !offsets.is_empty() {
+        let keys: Vec<_> = offsets.by_ref().take(10_000).filter_map(key).collect();
+        let keys: Vec<_> = keys.iter().map(Vec::as_slice).collect();
+        within(DB::STATEMENT_LIMIT, DB::unclaim(connection, consumer, false, &keys)).await?;
+    }
+    Ok(())
 }
 
 /// How long a row must have rested before it is dropped: a worker writes those of its partitions several times a
@@ -439,15 +492,23 @@ pub trait ProgressStore: Database {
         known: &Known,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Leaves letters from this offset on to the log that had them: it has other records there now, which may become letters themselves.
-    fn detach_letters(
+    /// Returns whether an operator has dropped a dead letter of this partition at or after an offset.
+    fn has_dropped_letters(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        partition: &TrackedPartition,
+        from: i64,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Clears the row's anchor, and detaches the dead letters from `log_end` on: other records have those offsets now.
+    fn detach_from_log(
         connection: &mut Self::Connection,
         consumer: ConsumerId,
         partition: &TrackedPartition,
         log_end: i64,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Notes where the log ends, of a row that is further.
+    /// Records where the log was truncated.
     fn note_log_end(
         connection: &mut Self::Connection,
         consumer: ConsumerId,

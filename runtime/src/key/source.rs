@@ -81,6 +81,14 @@ impl KeySource {
         .map_err(|error| error.at(self))
     }
 
+    /// Returns whether the record's offset is part of the key.
+    pub(crate) fn has_position(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::has_position),
+            _ => matches!(self, Self::Position),
+        }
+    }
+
     /// The headers that it names, as it spells them.
     #[cfg(feature = "axum")]
     pub(crate) fn headers(&self, into: &mut Vec<&'static str>) {

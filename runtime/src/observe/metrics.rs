@@ -95,6 +95,7 @@ pub(crate) enum Reopened {
     Core(ReassignReason),
     Stalled,
     OffLog,
+    Truncated,
 }
 
 /// What the group did.
@@ -460,11 +461,12 @@ fn rebalance(event: Rebalance) -> &'static str {
     }
 }
 
-const REOPENED: [Reopened; 4] = [
+const REOPENED: [Reopened; 5] = [
     Reopened::Core(ReassignReason::WentBack),
     Reopened::Core(ReassignReason::Superseded),
     Reopened::Stalled,
     Reopened::OffLog,
+    Reopened::Truncated,
 ];
 
 fn reopened(reason: Reopened) -> &'static str {
@@ -473,6 +475,7 @@ fn reopened(reason: Reopened) -> &'static str {
         Reopened::Core(ReassignReason::Superseded) => "superseded",
         Reopened::Stalled => "stalled",
         Reopened::OffLog => "off_log",
+        Reopened::Truncated => "truncated",
     }
 }
 

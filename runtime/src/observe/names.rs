@@ -147,7 +147,8 @@ pub(super) const REASSIGNMENTS: Metric = counted(
     "handstamp_partition_reassignments_total",
     &["group", "reason"],
     "Partitions whose start was looked up again: the database `went_back`, an operator changed the progress \
-     (`superseded`), the client stopped fetching (`stalled`), or the offset is not in the log (`off_log`).",
+     (`superseded`), the client stopped fetching (`stalled`), the offset is not in the log (`off_log`), or the log was \
+     `truncated`.",
 );
 pub(super) const LOOKUP_FAILURES: Metric = counted(
     "handstamp_start_lookup_failures_total",

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::ownership::Ticket;
 use crate::apply::{JobDone, JobFailure};
+use crate::flow::truncation::Anchor;
 use crate::flow::{Epoch, JobId, LaneStart, NextOffset, Saved, Tp};
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::progress::TrackedPartition;
@@ -19,8 +20,6 @@ pub(super) enum Answer {
     Opened(Opened),
     TopicIds(Vec<Option<Uuid>>),
     OffLog(Vec<(Tp, Epoch)>),
-    /// A log has lost its end, and grown past where the client stands before anybody looked.
-    LostEnd,
     Stalled(Vec<Stand>),
 }
 
@@ -32,6 +31,8 @@ pub(super) type Ended = Result<JobDone, JobFailure>;
 pub(super) struct Row {
     pub(super) consumer: ConsumerId,
     pub(super) partition: Arc<TrackedPartition>,
+    /// The newest record fetched in this epoch or before it.
+    pub(super) anchor: Option<Anchor>,
 }
 
 /// Where the client stands in a partition.
@@ -39,10 +40,7 @@ pub(super) struct Stand {
     pub(super) tp: Tp,
     pub(super) epoch: Epoch,
     pub(super) next: i64,
-    /// Those of its handlers.
-    pub(super) rows: Vec<Row>,
-    /// Whether its log may be the one that has lost its end.
-    pub(super) may_have_lost_end: bool,
+    pub(super) anchor: Option<Anchor>,
 }
 
 /// What an opening has found.
@@ -51,6 +49,8 @@ pub(super) struct Opened {
     pub(super) found: Vec<(Tp, Found)>,
     /// Why it could not look yet; it goes on trying.
     pub(super) error: Option<String>,
+    /// Rows that were rewound after log truncation, each with its message.
+    pub(super) rewound: Vec<(Tp, String)>,
 }
 
 /// Where a partition starts, or why not.
@@ -58,6 +58,7 @@ pub(super) enum Found {
     /// `gone` offsets were not read and are not in the log any more.
     Start {
         at: i64,
+        leader_epoch: i32,
         gone: u64,
         lanes: Vec<OpenLane>,
         notes: Vec<String>,

@@ -112,6 +112,7 @@ pub(super) async fn run<DB: Store>(
         watermark: job.watermark.0,
         acknowledged: job.acknowledged.0,
         ahead: job.ahead,
+        anchor: row.anchor,
     };
     let apply = apply::Job { attempt: job.attempt, tracking: Some(tracking), task };
     // A sender that is gone has not called anything off.
@@ -156,6 +157,7 @@ pub(super) async fn save<DB: Store>(
                 watermark: save.watermark.0,
                 acknowledged: save.acknowledged.0,
                 ahead: Ahead { relied: save.relied.clone(), added: Offsets::default() },
+                anchor: row.anchor,
             };
             Some(progress::Save { consumer: row.consumer, tracking })
         })

@@ -8,6 +8,7 @@ mod driver;
 mod error;
 mod intervals;
 mod jobs;
+mod log_check;
 mod notice;
 mod opening;
 pub(crate) mod outbox;

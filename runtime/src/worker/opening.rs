@@ -7,16 +7,18 @@ use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 
 use super::answer::{Answer, Found, OpenLane, Opened, Row, Stand};
+use super::log_check::{LogCheck, RowStatus};
 use super::ownership::Ticket;
 use crate::apply::Consumer;
 use crate::flow::OutOfRange;
 use crate::flow::start::{self, First, Identity, Place, Refusal};
+use crate::flow::truncation::LogRange;
 use crate::flow::{Crashed, LaneStart, NextOffset, Order, Restarts, Tp};
 use crate::handler::{OnOutOfRange, OnStuck, StartAt};
 use crate::inbox::consumers::ConsumerId;
-use crate::inbox::progress::{self, Progress, Remembered, TrackedPartition, UNKNOWN_END};
+use crate::inbox::progress::{self, Progress, Remembered, TrackedPartition};
 use crate::inbox::{Store, pending};
-use crate::source::kafka::{Broker, Committed, Topics};
+use crate::source::kafka::{Broker, Committed, Kafka, Sampler, Topics};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
@@ -34,6 +36,8 @@ pub(super) struct Opening<DB: Store> {
     pub(super) handlers: Vec<Vec<Handler<DB>>>,
     pub(super) pool: Pool<DB>,
     pub(super) broker: Broker,
+    pub(super) kafka: Kafka,
+    pub(super) group: Arc<str>,
 }
 
 /// What one look has read.
@@ -53,8 +57,9 @@ impl<DB: Store> Opening<DB> {
     pub(super) async fn run(&self, mut tps: Vec<Tp>, ticket: Ticket, answer: UnboundedSender<Answer>) {
         let mut pause = FIRST_PAUSE;
         while ticket.is_wanted() {
-            let (found, error) = self.look(&mut tps).await;
-            let opened = Opened { ticket: ticket.clone(), found, error };
+            let mut rewound = Vec::new();
+            let (found, error) = self.look(&mut tps, &mut rewound).await;
+            let opened = Opened { ticket: ticket.clone(), found, error, rewound };
             if answer.send(Answer::Opened(opened)).is_err() || tps.is_empty() {
                 break;
             }
@@ -65,18 +70,23 @@ impl<DB: Store> Opening<DB> {
 
     /// Decides what it can. The partitions that are left in `tps` are looked at again, for the reason that
     /// is returned: one that cannot be judged holds up no other.
-    async fn look(&self, tps: &mut Vec<Tp>) -> (Vec<(Tp, Found)>, Option<String>) {
+    async fn look(
+        &self,
+        tps: &mut Vec<Tp>,
+        rewound: &mut Vec<(Tp, String)>,
+    ) -> (Vec<(Tp, Found)>, Option<String>) {
         let read = match self.read(tps).await {
             Ok(read) => self.begin(tps, read).await,
             Err(error) => Err(error),
         };
-        let read = match read {
+        let mut read = match read {
             Ok(read) => read,
             Err(error) => return (Vec::new(), Some(error)),
         };
         let (mut found, mut left, mut reason) = (Vec::new(), Vec::new(), None);
+        let check = self.log_check();
         for tp in std::mem::take(tps) {
-            match self.decide(tp, &read).await {
+            match self.decide(tp, &mut read, &check, rewound).await {
                 Ok(decided) => found.push((tp, decided)),
                 Err(error) => {
                     left.push(tp);
@@ -159,7 +169,7 @@ impl<DB: Store> Opening<DB> {
                 else {
                     continue;
                 };
-                let (low, high) = match self.broker.log_range(tp).await {
+                let LogRange { low, high, .. } = match self.broker.log_range(tp).await {
                     Ok(range) => range,
                     Err(_) if patient => continue,
                     Err(error) => return Err(text(error)),
@@ -220,48 +230,74 @@ impl<DB: Store> Opening<DB> {
         }
     }
 
-    async fn decide(&self, tp: Tp, read: &Read) -> Result<Found, String> {
+    fn log_check(&self) -> LogCheck {
+        LogCheck::new(Sampler::new(&self.kafka, &self.group, &self.topics))
+    }
+
+    /// Checks a partition's rows against its log, rewinding them where necessary, and resolves its start.
+    async fn decide(
+        &self,
+        tp: Tp,
+        read: &mut Read,
+        check: &LogCheck,
+        rewound: &mut Vec<(Tp, String)>,
+    ) -> Result<Found, String> {
         if let Some(name) = read.draining.get(&tp) {
             return Err(format!(
                 "`{name}` applies its stored messages before it reads on without `mode = stored`; \
                  `handstamp stats {name}` counts them, and the dead letters that may block them"
             ));
         }
-        let handlers = &self.handlers[usize::from(tp.topic)];
-        let stored =
-            |handler| read.rows_of(tp, handler).iter().find(|row| row.partition.partition == tp.partition);
         let actual = read.identity(tp)?;
         let committed = match read.committed.get(&tp) {
             Some(Ok(committed)) => committed.map(NextOffset),
             Some(Err(error)) => return Err(error.to_string()),
             None => return Err("the group's committed offset was not told".to_owned()),
         };
-        let start = match start::decide(&self.place(tp), committed, &actual, &self.known(tp, read)) {
+        let resolve = |committed, read: &Read| {
+            start::decide(&self.place(tp), committed, &actual, &self.known(tp, read))
+        };
+        let mut start = match resolve(committed, read) {
             Ok(start) => start,
             Err(refusal) => return Ok(Found::Refused(refusal.to_string())),
         };
+        let log = self.broker.log_range(tp).await.map_err(text)?;
+        let mut halted = Vec::new();
+        for (index, (consumer, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
+            let Some(row) = read.row(tp, index) else { continue };
+            match check.row(&self.pool, &**consumer, tp, row, log).await? {
+                RowStatus::Intact => {}
+                RowStatus::Halted(reason) => halted.push(reason),
+                RowStatus::Rewound(message) => {
+                    rewound.push((tp, message));
+                    let rows = progress::read(&self.pool, *id, self.topics.name(tp)).await.map_err(text)?;
+                    read.rows.insert((tp.topic, index), rows);
+                    // The group's offset belongs to the lost records.
+                    start = resolve(None, read).map_err(text)?;
+                }
+            }
+        }
+        if !halted.is_empty() {
+            return Ok(Found::Refused(halted.join("; ")));
+        }
+        self.start(tp, read, check, &start, log).await
+    }
+
+    /// Places a resolved start in the log, and creates the rows that are missing.
+    async fn start(
+        &self,
+        tp: Tp,
+        read: &Read,
+        check: &LogCheck,
+        start: &start::Start,
+        log: LogRange,
+    ) -> Result<Found, String> {
+        let handlers = &self.handlers[usize::from(tp.topic)];
+        let stored = |handler| read.row(tp, handler);
+        let LogRange { low, high, leader_epoch } = log;
+        let mut notes: Vec<String> = start.notes.iter().map(ToString::to_string).collect();
         // Offsets are written down, never "the end": a process that dies before its first record would
         // otherwise find another end.
-        let mut notes: Vec<String> = start.notes.iter().map(ToString::to_string).collect();
-        let (low, high) = self.broker.log_range(tp).await.map_err(text)?;
-        // Once a log that has lost its end has grown again, other records have the offsets of those that were dealt with.
-        let mut lost: Option<OutOfRange> = None;
-        for (index, (_, id)) in handlers.iter().enumerate() {
-            let Some(row) = stored(index) else { continue };
-            let ends_before = (row.next > high).then_some(high);
-            if let Some(end) = ends_before.filter(|end| row.log_end.is_none_or(|known| *end < known)) {
-                progress::note_log_end(&self.pool, *id, &row.partition, end).await.map_err(text)?;
-            }
-            if let Some(end) = row.log_end.into_iter().chain(ends_before).min() {
-                let (asked, end) = (NextOffset(row.next), NextOffset(end));
-                let (asked, high) =
-                    lost.map_or((asked, end), |off| (off.asked.max(asked), off.high.min(end)));
-                lost = Some(OutOfRange { asked, low: NextOffset(low), high });
-            }
-        }
-        if let Some(off) = lost {
-            return Ok(Found::Refused(self.out_of_range(tp, read, &off)));
-        }
         let wanted = start.offset.within(low, high);
         let rows = (0..handlers.len()).filter_map(|index| stored(index).map(|row| NextOffset(row.next)));
         let off = OutOfRange::at_start(NextOffset(wanted), rows, NextOffset(low), NextOffset(high));
@@ -283,7 +319,7 @@ impl<DB: Store> Opening<DB> {
             let row = if let Some(row) = stored(index) {
                 Progress { next: row.next.max(low), ..row.clone() }
             } else {
-                let partition = self.tracked(tp, read, actual.topic_id);
+                let partition = self.tracked(tp, read, read.identity(tp)?.topic_id);
                 let row = progress::create(&self.pool, *id, &partition, at).await.map_err(text)?;
                 if row.next != at {
                     return Err("another member made the progress row meanwhile".to_owned());
@@ -298,70 +334,46 @@ impl<DB: Store> Opening<DB> {
             if restarts.call_for_caution() {
                 notes.push(careful(consumer.name(), &restarts));
             }
+            let anchor = match row.anchor.filter(|anchor| anchor.end >= row.next) {
+                Some(anchor) => Some(anchor),
+                None => check.anchor_before(tp, row.next, log).await?,
+            };
             lanes.push(OpenLane {
-                row: Row { consumer: *id, partition: Arc::new(row.partition) },
+                row: Row { consumer: *id, partition: Arc::new(row.partition), anchor },
                 has_backlog,
                 start: lane_start(&**consumer, next, restarts),
             });
         }
-        Ok(Found::Start { at, gone, lanes, notes })
+        Ok(Found::Start { at, leader_epoch, gone, lanes, notes })
     }
 
     /// Finds out which of these are off their logs, after the client has said that one is.
     pub(super) async fn off_log(&self, stands: Vec<Stand>, answer: UnboundedSender<Answer>) {
-        let (mut off, mut all_asked) = (Vec::new(), true);
-        for stand in stands {
-            let Ok((low, high)) = self.broker.log_range(stand.tp).await else {
-                // One that cannot be asked now is found by its silence.
-                all_asked = false;
-                continue;
-            };
-            if stand.next > high {
-                // The log may have grown by the next look.
-                self.note_log_end(&stand, high).await;
-            }
-            if stand.next < low || stand.next > high {
-                off.push((stand.tp, stand.epoch));
+        let (check, mut off) = (self.log_check(), Vec::new());
+        for Stand { tp, epoch, next, anchor } in stands {
+            // The stall detector finds a partition that cannot be checked now.
+            let Ok(log) = self.broker.log_range(tp).await else { continue };
+            if next < log.low
+                || next > log.high
+                || matches!(check.compare(tp, anchor, log).await, Ok(Some(_)))
+            {
+                off.push((tp, epoch));
             }
         }
-        let found = if off.is_empty() && all_asked { Answer::LostEnd } else { Answer::OffLog(off) };
-        let _gone = answer.send(found);
+        let _gone = answer.send(Answer::OffLog(off));
     }
 
     /// Finds out which of these do not stand at the end of their logs, though nothing was delivered.
     pub(super) async fn stalled(&self, silent: Vec<Stand>, answer: UnboundedSender<Answer>) {
         let mut stalled = Vec::new();
         for stand in silent {
-            match self.broker.log_range(stand.tp).await {
-                Ok((_, high)) if high != stand.next => stalled.push(stand),
-                // A broker that does not answer explains the silence, and not what was said of its logs.
-                Err(_) if stand.may_have_lost_end => {
-                    let _gone = answer.send(Answer::LostEnd);
-                }
-                Ok(_) | Err(_) => {}
+            if self.broker.log_range(stand.tp).await.is_ok_and(|log| log.high != stand.next) {
+                stalled.push(stand);
             }
         }
-        if !stalled.is_empty() {
-            // What was written just now is on its way.
-            tokio::time::sleep(DELIVERY).await;
-            let _gone = answer.send(Answer::Stalled(stalled));
-        }
-    }
-
-    /// Notes that these logs have lost their ends, and has them opened again: an operator has to say where.
-    pub(super) async fn lost_ends(&self, stands: Vec<Stand>, answer: UnboundedSender<Answer>) {
-        for stand in &stands {
-            self.note_log_end(stand, UNKNOWN_END).await;
-        }
-        let _gone = answer.send(Answer::OffLog(stands.iter().map(|stand| (stand.tp, stand.epoch)).collect()));
-    }
-
-    async fn note_log_end(&self, stand: &Stand, log_end: i64) {
-        for Row { consumer, partition } in &stand.rows {
-            if let Err(error) = progress::note_log_end(&self.pool, *consumer, partition, log_end).await {
-                tracing::warn!(%error, topic = %partition.topic, partition = partition.partition, "a log has lost its end, which is not noted");
-            }
-        }
+        // What was written just now is on its way.
+        tokio::time::sleep(DELIVERY).await;
+        let _gone = answer.send(Answer::Stalled(stalled));
     }
 
     /// Whether all handlers of the partition accept a gap.
@@ -374,13 +386,10 @@ impl<DB: Store> Opening<DB> {
     fn out_of_range(&self, tp: Tp, read: &Read, off: &OutOfRange) -> String {
         let handlers = &self.handlers[usize::from(tp.topic)];
         let is_off = |(index, _): &(usize, &Handler<DB>)| {
-            let mut rows = read.rows_of(tp, *index).iter();
-            let row = rows.find(|row| row.partition.partition == tp.partition);
-            row.is_none_or(|row| OutOfRange::find(NextOffset(row.next), off.low, off.high).is_some())
+            read.row(tp, *index)
+                .is_none_or(|row| OutOfRange::find(NextOffset(row.next), off.low, off.high).is_some())
         };
-        let lost_unseen = off.high.0 == UNKNOWN_END;
         let (to, option) = match off.gone() {
-            _ if lost_unseen => ("OFFSET".to_owned(), ""),
             0 => (off.high.to_string(), ""),
             _ => (off.low.to_string(), ", or set `on_out_of_range = earliest` on the handler"),
         };
@@ -396,15 +405,6 @@ impl<DB: Store> Opening<DB> {
         let to_decide = handlers.iter().enumerate().filter(|handler| none_is_off || is_off(handler));
         let commands: Vec<_> = to_decide.map(command).collect();
         let commands = commands.join(" and ");
-        if lost_unseen {
-            return format!(
-                "the log has lost its end and grown again, so that some offsets below {} are those of other records now. Nothing is \
-                 skipped by itself: find out from the brokers' logs where it was truncated, then go on there, or where the consumer \
-                 stands if that is lower, with {commands}. From {} on everything is read again, and what was applied is known by \
-                 its key",
-                off.asked, off.low
-            );
-        }
         format!(
             "offset out of range: {off}. Nothing is skipped by itself: find out what is missing, then say where to \
              go on with {commands}{option}"
@@ -417,6 +417,10 @@ impl Read {
     fn identity(&self, tp: Tp) -> Result<Identity, String> {
         let topic_id = self.ids.get(usize::from(tp.topic)).cloned().unwrap_or_else(|| Ok(Uuid::nil()))?;
         Ok(Identity { cluster: self.cluster.to_string(), topic_id })
+    }
+
+    fn row(&self, tp: Tp, handler: usize) -> Option<&Progress> {
+        self.rows_of(tp, handler).iter().find(|row| row.partition.partition == tp.partition)
     }
 
     /// The rows of a handler on a partition's topic.

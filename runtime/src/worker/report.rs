@@ -73,6 +73,10 @@ impl Log {
         error!(group = &*self.group, "{topic}[{partition}] is not read: {reason}");
     }
 
+    pub(super) fn truncated(&self, topic: &str, partition: i32, message: &str) {
+        error!(group = &*self.group, "{topic}[{partition}]: {message}");
+    }
+
     pub(super) fn reassigned(&self, topic: &str, partition: i32, reason: ReassignReason) {
         let reason = match reason {
             ReassignReason::WentBack => {

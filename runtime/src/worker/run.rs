@@ -487,6 +487,7 @@ fn client<DB: Store>(
         handlers,
         pool: plan.pool.clone(),
         broker,
+        kafka: kafka.clone(),
         inputs,
         core: Core::new(config),
         drain_limit,

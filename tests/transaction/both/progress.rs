@@ -179,7 +179,7 @@ async fn a_letter_of_a_record_that_the_log_has_lost_makes_way_for_the_next_one_t
     for offset in 0..2 {
         assert_eq!(assigned.run(&credits, &keyless("{}", offset)).await.unwrap(), Disposition::Parked);
     }
-    progress::note_log_end(&database.pool, assigned.id, &assigned.partition, 1).await.unwrap();
+    execute(&database, "UPDATE {progress} SET log_end = 1").await;
     progress::reset(&database.pool, "Credits", &assigned.partition, 1).await.unwrap();
     let assigned = Assigned::new(&database.pool, &credits).await;
     assert_eq!(assigned.run(&credits, &keyless("[]", 1)).await.unwrap(), Disposition::Parked);
@@ -212,6 +212,7 @@ async fn watermarks_are_saved_under_the_conditions_of_the_guard() {
             partition: Arc::new(partition.clone()),
             watermark,
             acknowledged,
+            anchor: None,
             ahead: Ahead::default(),
         },
     };

@@ -8,6 +8,8 @@ use crate::cli::database;
 use crate::cli::output::Told;
 use crate::cli::refused::Refused;
 use crate::inbox::Store;
+use crate::inbox::progress::{self, UNKNOWN_END};
+use crate::key::KeySource;
 use crate::source::kafka::{PartitionLog, TopicLog};
 
 /// Says where a consumer goes on, whatever Kafka and the database say
@@ -57,6 +59,21 @@ impl database::Command for Reset {
                 "topic `{topic}` has {} partitions, and an offset means another record in each: say --partition as well",
                 log.partitions.len()
             )));
+        }
+        // The offset given for such a row decides which of its keys are released.
+        if target.to.is_none() && consumer.key_definition == KeySource::Position.to_string() {
+            let rows = progress::read(pool, consumer.id, &topic).await?;
+            let mut chosen =
+                rows.iter().filter(|row| partition.is_none_or(|number| number == row.partition.partition));
+            if let Some(row) =
+                chosen.find(|row| row.log_end == Some(UNKNOWN_END) && log.is_of(&row.partition))
+            {
+                return Err(Refused::failed(format!(
+                    "{topic}[{}] was truncated, and `key = position` cannot tell old records from new ones: give the \
+                     truncation offset with --partition and --to",
+                    row.partition.partition
+                )));
+            }
         }
         let mut offsets = Vec::new();
         for log in chosen(&topic, &log, partition)? {

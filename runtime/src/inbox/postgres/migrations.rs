@@ -85,6 +85,11 @@ impl MigrationStore for Postgres {
             name: "first_call",
             sql: include_str!("../../../migrations/postgres/0015_first_call.sql"),
         },
+        Migration {
+            version: 16,
+            name: "anchor",
+            sql: include_str!("../../../migrations/postgres/0016_anchor.sql"),
+        },
     ];
 
     fn misplaced() -> Option<String> {

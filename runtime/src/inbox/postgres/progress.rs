@@ -16,7 +16,7 @@ impl ProgressStore for Postgres {
         topic: &str,
     ) -> sqlx::Result<Vec<Progress>> {
         let rows = query(
-            "SELECT topic, partition, cluster, topic_id, incarnation, next, passed, floor, log_end,
+            "SELECT topic, partition, cluster, topic_id, incarnation, next, passed, floor, log_end, anchor,
                     started, starts, crashed, crashes, handled_by
              FROM handstamp.progress WHERE consumer = $1 AND topic = $2 ORDER BY partition",
         )
@@ -61,10 +61,10 @@ impl ProgressStore for Postgres {
             "UPDATE handstamp.progress AS p
              SET next = GREATEST(p.next, w.watermark), passed = GREATEST(p.passed, w.watermark),
                  ahead = p.ahead - int8multirange(int8range(NULL, GREATEST(p.next, w.watermark))),
-                 updated_at = now()
+                 anchor = GREATEST(p.anchor, w.anchor), updated_at = now()
              FROM unnest($1::int2[], $2::text[], $3::int4[], $4::text[], $5::uuid[], $6::int4[], $7::int8[],
-                         $8::int8[], $9::text[]) WITH ORDINALITY
-               AS w (consumer, topic, partition, cluster, topic_id, incarnation, watermark, acknowledged, relied, n)
+                         $8::int8[], $9::text[], $10::bytea[]) WITH ORDINALITY
+               AS w (consumer, topic, partition, cluster, topic_id, incarnation, watermark, acknowledged, relied, anchor, n)
              WHERE p.consumer = w.consumer AND p.topic = w.topic AND p.partition = w.partition
                AND p.cluster = w.cluster AND p.topic_id = w.topic_id AND p.incarnation = w.incarnation
                AND p.next >= w.acknowledged
@@ -80,6 +80,7 @@ impl ProgressStore for Postgres {
         .bind(column(|save| save.tracking.watermark))
         .bind(column(|save| save.tracking.acknowledged))
         .bind(saves.iter().map(|save| multirange(&save.tracking.ahead.relied)).collect::<Vec<_>>())
+        .bind(saves.iter().map(|save| save.tracking.anchor.map(progress::encode_anchor)).collect::<Vec<_>>())
         .fetch_all(connection)
         .await?;
         Ok((1..).take(saves.len()).map(|n| written.contains(&(n,))).collect())
@@ -143,6 +144,7 @@ impl ProgressStore for Postgres {
              ON CONFLICT (consumer, topic, partition) DO UPDATE
              SET cluster = $4, topic_id = $5, next = $6, floor = $6, passed = excluded.passed, ahead = excluded.ahead,
                  skipped = excluded.skipped, log_end = NULL, incarnation = p.incarnation + 1,
+                 anchor = CASE WHEN p.cluster = $4 AND p.topic_id = $5 THEN p.anchor END,
                  started = NULL, starts = 0, crashed = NULL, crashes = 0, handled_by = NULL, updated_at = now()",
         )
         .bind(consumer.0)
@@ -159,12 +161,27 @@ impl ProgressStore for Postgres {
         Ok(())
     }
 
-    async fn detach_letters(
+    async fn has_dropped_letters(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        partition: &TrackedPartition,
+        from: i64,
+    ) -> sqlx::Result<bool> {
+        query_scalar(
+            r#"SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                              WHERE consumer = $1 AND topic = $2 AND partition = $3 AND "offset" >= $4 AND outcome = 'dropped')"#,
+        )
+        .bind(consumer.0).bind(&*partition.topic).bind(partition.partition).bind(from).fetch_one(connection).await
+    }
+
+    async fn detach_from_log(
         connection: &mut PgConnection,
         consumer: ConsumerId,
         partition: &TrackedPartition,
         log_end: i64,
     ) -> sqlx::Result<()> {
+        query("UPDATE handstamp.progress SET anchor = NULL WHERE consumer = $1 AND topic = $2 AND partition = $3")
+        .bind(consumer.0).bind(&*partition.topic).bind(partition.partition).execute(&mut *connection).await?;
         query(
             r#"UPDATE handstamp.dead_letters AS d SET cluster = d.cluster || ' before reset ' || p.incarnation
                FROM handstamp.progress p
@@ -190,7 +207,7 @@ impl ProgressStore for Postgres {
     ) -> sqlx::Result<()> {
         query(
             "UPDATE handstamp.progress SET log_end = LEAST(log_end, $5)
-             WHERE consumer = $1 AND topic = $2 AND partition = $3 AND incarnation = $4 AND next > $5",
+             WHERE consumer = $1 AND topic = $2 AND partition = $3 AND incarnation = $4",
         )
         .bind(consumer.0)
         .bind(&*partition.topic)
@@ -239,7 +256,7 @@ impl ProgressStore for Postgres {
         let rows = query(
             "SELECT c.name, extract(epoch FROM p.updated_at)::int8 AS updated_at, p.topic, p.partition, p.cluster,
                     p.topic_id, p.incarnation, p.next, p.passed, p.floor, p.log_end, p.started, p.starts, p.crashed, p.crashes,
-                    p.handled_by
+                    p.handled_by, p.anchor
              FROM handstamp.progress p JOIN handstamp.consumers c ON c.id = p.consumer
              ORDER BY c.name, p.topic, p.partition",
         )
@@ -270,6 +287,7 @@ fn progress(row: &PgRow) -> sqlx::Result<Progress> {
         passed: row.try_get("passed")?,
         floor: row.try_get("floor")?,
         log_end: row.try_get("log_end")?,
+        anchor: progress::decode_anchor(row.try_get("anchor")?),
         restarts: progress::restarts(restarts),
     })
 }

@@ -79,6 +79,11 @@ impl MigrationStore for Sqlite {
             name: "first_call",
             sql: include_str!("../../../migrations/sqlite/0015_first_call.sql"),
         },
+        Migration {
+            version: 16,
+            name: "anchor",
+            sql: include_str!("../../../migrations/sqlite/0016_anchor.sql"),
+        },
     ];
 
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {

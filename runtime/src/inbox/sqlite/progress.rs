@@ -15,7 +15,7 @@ impl ProgressStore for Sqlite {
         topic: &str,
     ) -> sqlx::Result<Vec<Progress>> {
         let rows = sqlx::query(
-            "SELECT topic, partition, cluster, topic_id, incarnation, next, passed, floor, log_end,
+            "SELECT topic, partition, cluster, topic_id, incarnation, next, passed, floor, log_end, anchor,
                     started, starts, crashed, crashes, handled_by
              FROM handstamp_progress WHERE consumer = ? AND topic = ? ORDER BY partition",
         )
@@ -53,7 +53,8 @@ impl ProgressStore for Sqlite {
         for Save { consumer, tracking } in saves {
             let updated = sqlx::query(
                 "UPDATE handstamp_progress
-                 SET next = MAX(next, ?1), passed = MAX(passed, ?1), updated_at = unixepoch()
+                 SET next = MAX(next, ?1), passed = MAX(passed, ?1), updated_at = unixepoch(),
+                     anchor = coalesce(MAX(anchor, ?9), anchor, ?9)
                  WHERE consumer = ?2 AND topic = ?3 AND partition = ?4 AND cluster = ?5 AND topic_id = ?6
                    AND incarnation = ?7 AND next >= ?8",
             )
@@ -65,6 +66,7 @@ impl ProgressStore for Sqlite {
             .bind(tracking.partition.topic_id)
             .bind(tracking.partition.incarnation)
             .bind(tracking.acknowledged)
+            .bind(tracking.anchor.map(progress::encode_anchor))
             .execute(&mut *connection)
             .await?;
             written.push(updated.rows_affected() == 1);
@@ -126,6 +128,7 @@ impl ProgressStore for Sqlite {
              ON CONFLICT (consumer, topic, partition) DO UPDATE
              SET cluster = ?4, topic_id = ?5, next = ?6, floor = ?6, passed = ?7, ahead = ?8, skipped = ?9, log_end = NULL,
                  incarnation = p.incarnation + 1,
+                 anchor = CASE WHEN p.cluster = ?4 AND p.topic_id = ?5 THEN p.anchor END,
                  started = NULL, starts = 0, crashed = NULL, crashes = 0, handled_by = NULL, updated_at = unixepoch()",
         )
         .bind(consumer.0)
@@ -142,12 +145,27 @@ impl ProgressStore for Sqlite {
         Ok(())
     }
 
-    async fn detach_letters(
+    async fn has_dropped_letters(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        partition: &TrackedPartition,
+        from: i64,
+    ) -> sqlx::Result<bool> {
+        sqlx::query_scalar(
+            r#"SELECT EXISTS (SELECT 1 FROM handstamp_dead_letters
+                              WHERE consumer = ?1 AND topic = ?2 AND partition = ?3 AND "offset" >= ?4 AND outcome = 'dropped')"#,
+        )
+        .bind(consumer.0).bind(&*partition.topic).bind(partition.partition).bind(from).fetch_one(connection).await
+    }
+
+    async fn detach_from_log(
         connection: &mut SqliteConnection,
         consumer: ConsumerId,
         partition: &TrackedPartition,
         log_end: i64,
     ) -> sqlx::Result<()> {
+        sqlx::query("UPDATE handstamp_progress SET anchor = NULL WHERE consumer = ?1 AND topic = ?2 AND partition = ?3")
+        .bind(consumer.0).bind(&*partition.topic).bind(partition.partition).execute(&mut *connection).await?;
         sqlx::query(
             r#"UPDATE handstamp_dead_letters AS d SET cluster = d.cluster || ' before reset ' || p.incarnation
                FROM handstamp_progress p
@@ -173,7 +191,7 @@ impl ProgressStore for Sqlite {
     ) -> sqlx::Result<()> {
         sqlx::query(
             "UPDATE handstamp_progress SET log_end = MIN(coalesce(log_end, ?5), ?5)
-             WHERE consumer = ?1 AND topic = ?2 AND partition = ?3 AND incarnation = ?4 AND next > ?5",
+             WHERE consumer = ?1 AND topic = ?2 AND partition = ?3 AND incarnation = ?4",
         )
         .bind(consumer.0)
         .bind(&*partition.topic)
@@ -222,7 +240,7 @@ impl ProgressStore for Sqlite {
         let rows = sqlx::query(
             "SELECT c.name, p.updated_at, p.topic, p.partition, p.cluster, p.topic_id,
                     p.incarnation, p.next, p.passed, p.floor, p.log_end, p.started, p.starts, p.crashed, p.crashes,
-                    p.handled_by
+                    p.handled_by, p.anchor
              FROM handstamp_progress p JOIN handstamp_consumers c ON c.id = p.consumer
              ORDER BY c.name, p.topic, p.partition",
         )
@@ -253,6 +271,7 @@ fn progress(row: &SqliteRow) -> sqlx::Result<Progress> {
         passed: row.try_get("passed")?,
         floor: row.try_get("floor")?,
         log_end: row.try_get("log_end")?,
+        anchor: progress::decode_anchor(row.try_get("anchor")?),
         restarts: progress::restarts(restarts),
     })
 }

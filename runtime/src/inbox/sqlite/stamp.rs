@@ -170,12 +170,13 @@ impl StampStore for Sqlite {
         if !is_open(connection, mark).await? {
             return Ok(false);
         }
-        let Some(Tracking { partition, watermark, acknowledged, .. }) = guard.tracking else {
+        let Some(Tracking { partition, watermark, acknowledged, anchor, .. }) = guard.tracking else {
             return Ok(true);
         };
         let updated = sqlx::query(
             "UPDATE handstamp_progress
-             SET next = MAX(next, ?1), passed = MAX(passed, ?1), updated_at = unixepoch()
+             SET next = MAX(next, ?1), passed = MAX(passed, ?1), updated_at = unixepoch(),
+                 anchor = coalesce(MAX(anchor, ?10), anchor, ?10)
              WHERE consumer = ?2 AND topic = ?3 AND partition = ?4 AND cluster = ?5 AND topic_id = ?6
                AND incarnation = ?7 AND next >= ?8 AND passed <= ?9",
         )
@@ -188,6 +189,7 @@ impl StampStore for Sqlite {
         .bind(partition.incarnation)
         .bind(acknowledged)
         .bind(guard.ceiling)
+        .bind(anchor.map(progress::encode_anchor))
         .execute(connection)
         .await?;
         Ok(updated.rows_affected() == 1)

@@ -25,6 +25,7 @@ struct Held {
     topic_id: Uuid,
     /// Where to go on if the whole assignment has to be given again.
     next: i64,
+    leader_epoch: i32,
     /// Whether its records are to come.
     wanted: bool,
     flow: Flow,
@@ -52,9 +53,11 @@ impl Assignment {
         topics: &Topics,
         tp: Tp,
         offset: i64,
+        leader_epoch: i32,
     ) -> Option<(Epoch, Uuid)> {
         let held = self.held.get_mut(&tp)?;
         held.next = offset + 1;
+        held.leader_epoch = held.leader_epoch.max(leader_epoch);
         let found = (held.epoch, held.topic_id);
         if !held.wanted && held.flow == Flow::Coming {
             // A new assignment forgets pauses; pausing before the first record could lose its start.
@@ -103,13 +106,14 @@ impl Assignment {
         if cooperative {
             let again: Vec<Tp> = starts.iter().map(|start| start.tp).collect();
             self.unassign(consumer, topics, &again)?;
-            let added = list(topics, starts.iter().map(|start| (start.tp, Some(start.next))))?;
+            let mut added = list(topics, starts.iter().map(|start| (start.tp, Some(start.next))))?;
+            ffi::set_leader_epochs(&mut added, starts.iter().map(|start| start.leader_epoch));
             resume(consumer, &added);
             consumer.incremental_assign(&added)?;
         }
-        for &Start { tp, epoch, next, topic_id } in &starts {
+        for &Start { tp, epoch, next, leader_epoch, topic_id } in &starts {
             let (wanted, flow) = (true, Flow::Coming);
-            self.held.insert(tp, Held { epoch, topic_id, next, wanted, flow });
+            self.held.insert(tp, Held { epoch, topic_id, next, leader_epoch, wanted, flow });
         }
         if cooperative {
             return Ok(());
@@ -203,7 +207,8 @@ impl Assignment {
 
     /// The eager protocol knows whole assignments only: the others go on where they are.
     fn assign_all(&mut self, consumer: &Consumer, topics: &Topics) -> KafkaResult<()> {
-        let all = list(topics, self.held.iter().map(|(tp, held)| (*tp, Some(held.next))))?;
+        let mut all = list(topics, self.held.iter().map(|(tp, held)| (*tp, Some(held.next))))?;
+        ffi::set_leader_epochs(&mut all, self.held.values().map(|held| held.leader_epoch));
         // A pause outlives its assignment in librdkafka, and one set before the first fetch loses
         // the start offset.
         resume(consumer, &all);
@@ -270,7 +275,7 @@ mod tests {
     }
 
     fn add(consumer: &Consumer, held: &mut Assignment) -> usize {
-        let start = Start { tp: TP, epoch: Epoch(1), next: 7, topic_id: Uuid::nil() };
+        let start = Start { tp: TP, epoch: Epoch(1), next: 7, leader_epoch: 0, topic_id: Uuid::nil() };
         held.add(consumer, &topics(), &[start]).expect("an assignment is taken");
         consumer.assignment().expect("a client knows its assignment").count()
     }
@@ -287,7 +292,7 @@ mod tests {
         let (consumer, mut held) = (client(), Assignment::default());
         let tps: Vec<_> = (0..10).map(|partition| Tp { topic: 0, partition }).collect();
         held.given(&consumer, &tps);
-        let start = |&tp| Start { tp, epoch: Epoch(1), next: 7, topic_id: Uuid::nil() };
+        let start = |&tp| Start { tp, epoch: Epoch(1), next: 7, leader_epoch: 0, topic_id: Uuid::nil() };
         let starts: Vec<_> = tps.iter().map(start).collect();
         held.add(&consumer, &topics(), &starts).expect("an assignment is taken");
         let count = |held: &Assignment, flow| held.held.values().filter(|held| held.flow == flow).count();
@@ -310,7 +315,7 @@ mod tests {
         held.pause(&consumer, &topics(), TP);
         held.assign_all(&consumer, &topics()).expect("an assignment is taken");
         assert_eq!(held.held[&TP].flow, Flow::Coming);
-        held.delivered(&consumer, &topics(), TP, 7);
+        held.delivered(&consumer, &topics(), TP, 7, 0);
         assert_eq!(held.held[&TP].flow, Flow::Kept);
     }
 

@@ -257,3 +257,26 @@ pub(super) fn for_each_header(
     }
     Ok(())
 }
+
+/// Returns the epoch of the leader that appended a record, or -1.
+pub(super) fn leader_epoch(message: &BorrowedMessage<'_>) -> i32 {
+    // SAFETY: the message is alive.
+    unsafe { sys::rd_kafka_message_leader_epoch(message.ptr()) }
+}
+
+/// Returns the leader epoch of a list's first element, or -1.
+pub(super) fn first_leader_epoch(list: &TopicPartitionList) -> i32 {
+    if list.count() == 0 {
+        return -1;
+    }
+    // SAFETY: the list is alive and has a first element.
+    unsafe { sys::rd_kafka_topic_partition_get_leader_epoch((*list.ptr()).elems) }
+}
+
+/// Sets the leader epochs of a list's elements, in order.
+pub(super) fn set_leader_epochs(list: &mut TopicPartitionList, epochs: impl IntoIterator<Item = i32>) {
+    for (index, epoch) in (0..list.count()).zip(epochs) {
+        // SAFETY: the list is borrowed exclusively, and the index is in bounds.
+        unsafe { sys::rd_kafka_topic_partition_set_leader_epoch((*list.ptr()).elems.add(index), epoch) }
+    }
+}

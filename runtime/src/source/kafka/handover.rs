@@ -6,6 +6,8 @@ use std::sync::mpsc::SyncSender;
 use rdkafka::error::RDKafkaErrorCode;
 use uuid::Uuid;
 
+use super::sampler::record_id;
+use crate::flow::truncation::RecordId;
 use crate::flow::{Epoch, Tp};
 use crate::message::Message;
 
@@ -39,7 +41,14 @@ pub(crate) struct Fetched {
     pub(crate) tp: Tp,
     pub(crate) epoch: Epoch,
     pub(crate) offset: i64,
+    pub(crate) leader_epoch: i32,
     pub(crate) message: Arc<Message>,
+}
+
+impl Fetched {
+    pub(crate) fn id(&self) -> RecordId {
+        record_id(&self.message, self.offset, self.leader_epoch)
+    }
 }
 
 /// What goes wrong with the client. It recovers by itself unless said otherwise.
@@ -66,6 +75,8 @@ pub(crate) struct Start {
     pub(crate) epoch: Epoch,
     /// The first offset to fetch.
     pub(crate) next: i64,
+    /// The leader epoch in which `next` was verified. With it librdkafka detects a later truncation (KIP-320).
+    pub(crate) leader_epoch: i32,
     /// Nil where the broker has none.
     pub(crate) topic_id: Uuid,
 }

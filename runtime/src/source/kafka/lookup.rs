@@ -4,13 +4,14 @@ use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::{ClientContext, Offset};
+use rdkafka::{ClientContext, Offset, TopicPartitionList};
 use uuid::Uuid;
 
 use super::handover::Command;
 use super::poll::{Poll, Slot, lock};
 use super::{Consumer, Kafka, Topics, assignment, ffi};
 use crate::flow::Tp;
+use crate::flow::truncation::LogRange;
 
 /// How long any single request to the brokers may take.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);
@@ -192,12 +193,25 @@ impl Broker {
         .await
     }
 
-    /// The first offset in the log and the one behind the last.
-    pub(crate) async fn log_range(&self, tp: Tp) -> Result<(i64, i64), LookupError> {
+    /// Returns the extent of a partition's log and the epoch of its leader.
+    pub(crate) async fn log_range(&self, tp: Tp) -> Result<LogRange, LookupError> {
+        const WHAT: &str = "read the log's range";
         self.ask(move |consumer, topics| {
-            consumer
-                .fetch_watermarks(topics.name(tp), tp.partition, LIMIT)
-                .map_err(|error| LookupError::of("read the log's range", &error))
+            let lookup = |which| {
+                let mut list = TopicPartitionList::new();
+                list.add_partition_offset(topics.name(tp), tp.partition, which)?;
+                let list = consumer.offsets_for_times(list, LIMIT)?;
+                let offset =
+                    list.elements().first().map(|element| element.error().map(|()| element.offset()));
+                match offset.transpose()? {
+                    Some(Offset::Offset(offset)) => Ok((offset, ffi::first_leader_epoch(&list))),
+                    _ => Err(KafkaError::OffsetFetch(RDKafkaErrorCode::OffsetNotAvailable)),
+                }
+            };
+            let failed = |error| LookupError::of(WHAT, &error);
+            let (low, _) = lookup(Offset::Beginning).map_err(failed)?;
+            let (high, leader_epoch) = lookup(Offset::End).map_err(failed)?;
+            Ok(LogRange { low, high, leader_epoch })
         })
         .await
     }

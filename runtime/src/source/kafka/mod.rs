@@ -17,6 +17,7 @@ mod poll;
 mod producer;
 mod publisher;
 mod rebalance;
+mod sampler;
 mod settings;
 #[cfg(feature = "cli")]
 mod survey;
@@ -38,6 +39,7 @@ pub use mock::MockBroker;
 pub(crate) use outbox::{Sender, Sent};
 pub(crate) use publisher::EVENT_ID;
 pub use publisher::{PublishError, Publisher, Record};
+pub(crate) use sampler::Sampler;
 #[cfg(feature = "cli")]
 pub(crate) use survey::{Survey, features};
 #[cfg(feature = "cli")]

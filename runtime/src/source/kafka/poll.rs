@@ -104,16 +104,16 @@ impl Poll {
                     Some(Ok(record)) => {
                         wait = Duration::ZERO;
                         let Some(tp) = self.topics.find(record.topic(), record.partition()) else { continue };
-                        let offset = record.offset();
-                        let held = consumer
-                            .context()
-                            .assignment(|held| held.delivered(consumer, &self.topics, tp, offset));
+                        let (offset, leader_epoch) = (record.offset(), ffi::leader_epoch(&record));
+                        let held = consumer.context().assignment(|held| {
+                            held.delivered(consumer, &self.topics, tp, offset, leader_epoch)
+                        });
                         // A record of a partition that is no longer ours comes back to its new owner.
                         if let Some((epoch, topic_id)) = held {
                             let topic = self.topics.name(tp);
                             let message = Arc::new(convert::message(&record, topic, topic_id));
                             bytes += message.size();
-                            records.push(Fetched { tp, epoch, offset, message });
+                            records.push(Fetched { tp, epoch, offset, leader_epoch, message });
                         }
                     }
                     Some(Err(error)) => {

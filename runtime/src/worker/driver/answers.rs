@@ -1,14 +1,12 @@
 use std::sync::Arc;
 
-use tokio::time::Instant;
-
 use super::{Driver, Running, milliseconds};
 use crate::apply::{Disposition, JobDone, JobFailure};
 use crate::failure::FailureKind;
 use crate::flow::{Ending, Event, JobId, LaneId, Offset, Saved, SavedResult};
 use crate::inbox::Store;
 use crate::observe::metrics::Reopened;
-use crate::worker::answer::{Answer, Ended, Stand};
+use crate::worker::answer::{Answer, Ended};
 use crate::worker::notice::Notice;
 use crate::worker::{WorkerError, jobs};
 
@@ -38,15 +36,8 @@ impl<DB: Store> Driver<DB> {
                 self.metrics.reopened(Reopened::OffLog, off.len());
                 self.open_again(off);
             }
-            Answer::LostEnd => self.pulse.lost_end(Instant::now()),
-            Answer::Stalled(stalled) => {
-                let stands_still = |stand: &Stand| self.pulse.next(stand.tp) == Some(stand.next);
-                let (lost, stalled): (Vec<_>, Vec<_>) =
-                    stalled.into_iter().filter(stands_still).partition(|stand| stand.may_have_lost_end);
-                if !lost.is_empty() {
-                    let (opening, answer) = (Arc::clone(&self.opening), self.answer.clone());
-                    tokio::spawn(async move { opening.lost_ends(lost, answer).await });
-                }
+            Answer::Stalled(mut stalled) => {
+                stalled.retain(|stand| self.pulse.next(stand.tp) == Some(stand.next));
                 if !stalled.is_empty() {
                     self.log.stalled(stalled.len());
                     self.metrics.reopened(Reopened::Stalled, stalled.len());

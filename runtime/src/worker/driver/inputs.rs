@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Driver;
-use crate::flow::{Event, NextOffset, Offset, OrderKey, Tp};
+use crate::flow::truncation::Anchor;
+use crate::flow::{Epoch, Event, NextOffset, Offset, OrderKey, Tp};
 use crate::inbox::Store;
 use crate::observe::metrics::Rebalance;
 use crate::source::kafka::{Fetched, Input, Trouble};
@@ -25,6 +26,12 @@ impl<DB: Store> Driver<DB> {
             Input::Records(records) => {
                 self.log.broker_answers();
                 let now = Instant::now();
+                for last in
+                    records.chunk_by(|a, b| (a.tp, a.epoch) == (b.tp, b.epoch)).filter_map(<[_]>::last)
+                {
+                    let anchor = Anchor::from(last.id());
+                    self.raise_anchors(last.tp, last.epoch, |_| Some(anchor));
+                }
                 for record in records {
                     self.pulse.at(record.tp, record.epoch, record.offset + 1, now);
                     let event = Event::Record {
@@ -43,6 +50,7 @@ impl<DB: Store> Driver<DB> {
                 let now = Instant::now();
                 for (tp, epoch, position) in positions {
                     self.pulse.at(tp, epoch, position, now);
+                    self.raise_anchors(tp, epoch, |anchor| Some(Anchor { end: position, ..anchor? }));
                     self.step(Event::Position { tp, epoch, position: NextOffset(position) });
                 }
             }
@@ -74,7 +82,7 @@ impl<DB: Store> Driver<DB> {
                 self.step(Event::Lost { tps });
             }
             Input::OffLog(positions) => {
-                let stands = positions.into_iter().map(|position| self.stand(position, false)).collect();
+                let stands = positions.into_iter().map(|position| self.stand(position)).collect();
                 let (opening, answer) = (Arc::clone(&self.opening), self.answer.clone());
                 tokio::spawn(async move { opening.off_log(stands, answer).await });
             }
@@ -92,6 +100,13 @@ impl<DB: Store> Driver<DB> {
                 self.log.trouble(&trouble);
             }
             Input::Closed => self.poll_thread_ended(),
+        }
+    }
+
+    /// Moves a partition's anchors forward. Call it before the core learns of the offsets, so that no progress passes them.
+    fn raise_anchors(&mut self, tp: Tp, epoch: Epoch, new: impl Fn(Option<Anchor>) -> Option<Anchor>) {
+        for row in self.rows.get_mut(&(tp, epoch)).into_iter().flatten() {
+            row.anchor = row.anchor.max(new(row.anchor));
         }
     }
 

@@ -25,7 +25,7 @@ use crate::inbox::{Connections, Store};
 use crate::message::{Message, Position};
 use crate::observe::health::Health;
 use crate::observe::metrics::GroupMetrics;
-use crate::source::kafka::{Broker, Command, Input, Topics};
+use crate::source::kafka::{Broker, Command, Input, Kafka, Topics};
 
 /// How long the group may take before the silence is explained.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
@@ -40,6 +40,7 @@ pub(super) struct Parts<DB: Store> {
     pub(super) handlers: Vec<Vec<Handler<DB>>>,
     pub(super) pool: Pool<DB>,
     pub(super) broker: Broker,
+    pub(super) kafka: Kafka,
     pub(super) inputs: mpsc::Receiver<Input>,
     pub(super) core: Core<Arc<Message>>,
     pub(super) drain_limit: Duration,
@@ -106,6 +107,8 @@ impl<DB: Store> Driver<DB> {
             handlers: handlers.clone(),
             pool: pool.clone(),
             broker: broker.clone(),
+            kafka: parts.kafka,
+            group: Arc::clone(&group),
         });
         let goes_by_key = |(consumer, _): &Handler<DB>| consumer.options().order == Order::Key;
         let by_key = handlers.iter().map(|of_topic| of_topic.iter().any(goes_by_key)).collect();

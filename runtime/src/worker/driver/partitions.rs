@@ -9,6 +9,7 @@ use crate::flow::{Epoch, Event, LaneId, NextOffset, Snapshot, Tp};
 use crate::inbox::Store;
 use crate::message::Position;
 use crate::observe::health::Warning;
+use crate::observe::metrics::Reopened;
 use crate::source::kafka::{Command, Start};
 use crate::worker::answer::{Answer, Found, Opened, Stand};
 use crate::worker::notice::Notice;
@@ -45,12 +46,16 @@ impl<DB: Store> Driver<DB> {
             self.log.opening_failed(error);
             self.metrics.lookup_failed();
         }
+        for (tp, message) in &opened.rewound {
+            self.log.truncated(self.topics.name(*tp), tp.partition, message);
+            self.metrics.reopened(Reopened::Truncated, 1);
+        }
         for (tp, found) in opened.found {
             if !self.owned.is_opening(tp, &opened.ticket) {
                 continue;
             }
             match found {
-                Found::Start { at, gone, lanes, notes } => {
+                Found::Start { at, leader_epoch, gone, lanes, notes } => {
                     self.epochs += 1;
                     let epoch = Epoch(self.epochs);
                     self.owned.opened(tp, epoch);
@@ -63,7 +68,7 @@ impl<DB: Store> Driver<DB> {
                     self.observers
                         .tell(&Notice::PartitionStarted { group: Arc::clone(&self.group), position });
                     let topic_id = lanes.first().map_or(Uuid::nil(), |lane| lane.row.partition.topic_id);
-                    starts.push(Start { tp, epoch, next: at, topic_id });
+                    starts.push(Start { tp, epoch, next: at, leader_epoch, topic_id });
                     self.rows.retain(|(held, _), _| *held != tp);
                     let rows = lanes.iter().map(|lane| lane.row.clone()).collect();
                     self.rows.insert((tp, epoch), rows);
@@ -110,7 +115,7 @@ impl<DB: Store> Driver<DB> {
         }
         let silent = self.pulse.silent(Instant::now());
         if !silent.is_empty() {
-            let silent = silent.into_iter().map(|(at, may_have_lost_end)| self.stand(at, may_have_lost_end));
+            let silent = silent.into_iter().map(|(at, _)| self.stand(at));
             let silent = silent.collect();
             let (opening, answer) = (Arc::clone(&self.opening), self.answer.clone());
             tokio::spawn(async move { opening.stalled(silent, answer).await });
@@ -190,10 +195,9 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    /// Something is wrong with the position of these: looking up their starts says what is to be done.
-    pub(super) fn stand(&self, (tp, epoch, next): (Tp, Epoch, i64), may_have_lost_end: bool) -> Stand {
-        let rows = self.rows.get(&(tp, epoch)).cloned().unwrap_or_default();
-        Stand { tp, epoch, next, rows, may_have_lost_end }
+    pub(super) fn stand(&self, (tp, epoch, next): (Tp, Epoch, i64)) -> Stand {
+        let anchor = self.rows.get(&(tp, epoch)).into_iter().flatten().filter_map(|row| row.anchor).max();
+        Stand { tp, epoch, next, anchor }
     }
 
     pub(super) fn open_again(&mut self, tps: Vec<(Tp, Epoch)>) {

@@ -5,7 +5,7 @@ use sqlx::{PgConnection, Postgres};
 
 use crate::flow::Ahead;
 use crate::inbox::claim::Guard;
-use crate::inbox::progress::{Tracking, multirange};
+use crate::inbox::progress::{Tracking, encode_anchor, multirange};
 use crate::inbox::schema::sql;
 use crate::laboratory::mutant;
 
@@ -41,7 +41,7 @@ fn in_turn<'a>(
     statement: impl SqlSafeStr,
     xid: Option<&'a str>,
     guard: &Guard<'_>,
-    Tracking { partition, watermark, acknowledged, .. }: &'a Tracking,
+    Tracking { partition, watermark, acknowledged, anchor, .. }: &'a Tracking,
 ) -> Query<'a, Postgres, PgArguments> {
     sqlx::query(statement)
         .bind(guard.consumer.0)
@@ -54,6 +54,7 @@ fn in_turn<'a>(
         .bind(acknowledged)
         .bind(guard.ceiling)
         .bind(xid)
+        .bind(anchor.map(encode_anchor))
 }
 
 /// A statement with what [`GUARD`] asks for besides.
@@ -73,7 +74,7 @@ fn out_of_turn<'a>(
 /// What [`GUARD`] does where nothing is ahead, and nothing of this transaction's will be.
 const GUARD_IN_TURN: &str = "
 UPDATE handstamp.progress
-SET next = GREATEST(next, $7), passed = GREATEST(passed, $7), updated_at = now()
+SET next = GREATEST(next, $7), passed = GREATEST(passed, $7), anchor = GREATEST(anchor, $11), updated_at = now()
 WHERE consumer = $1 AND topic = $2 AND partition = $3 AND cluster = $4 AND topic_id = $5
   AND incarnation = $6 AND next >= $8 AND passed <= $9 AND isempty(ahead)
   AND pg_current_xact_id_if_assigned() = $10::text::xid8";
@@ -82,10 +83,10 @@ WHERE consumer = $1 AND topic = $2 AND partition = $3 AND cluster = $4 AND topic
 /// the row alone: of one that another transaction writes meanwhile, the newest state is judged.
 const GUARD: &str = "
 UPDATE handstamp.progress
-SET next = GREATEST(next, $7), passed = GREATEST(passed, $7), updated_at = now(),
-    ahead = ahead + $11::text::int8multirange - int8multirange(int8range(NULL, GREATEST(next, $7)))
+SET next = GREATEST(next, $7), passed = GREATEST(passed, $7), anchor = GREATEST(anchor, $11), updated_at = now(),
+    ahead = ahead + $12::text::int8multirange - int8multirange(int8range(NULL, GREATEST(next, $7)))
 WHERE consumer = $1 AND topic = $2 AND partition = $3 AND cluster = $4 AND topic_id = $5
   AND incarnation = $6 AND next >= $8 AND passed <= $9
   AND pg_current_xact_id_if_assigned() = $10::text::xid8
-  AND ahead + int8multirange(int8range(NULL, next)) @> $12::text::int8multirange
-  AND (isempty(ahead) OR NOT EXISTS (SELECT FROM unnest($13::int8[]) AS applied WHERE ahead @> applied))";
+  AND ahead + int8multirange(int8range(NULL, next)) @> $13::text::int8multirange
+  AND (isempty(ahead) OR NOT EXISTS (SELECT FROM unnest($14::int8[]) AS applied WHERE ahead @> applied))";

@@ -1,0 +1,146 @@
+//! Checks that a partition's log is still the one that its progress rows describe.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use sqlx::Pool;
+
+use crate::apply::Consumer;
+use crate::flow::Tp;
+use crate::flow::truncation::{Anchor, Divergence, Hazard, LogRange, Recovery};
+use crate::inbox::progress::{Progress, TrackedPartition};
+use crate::inbox::{Store, truncation};
+use crate::source::kafka::Sampler;
+
+/// One round of checks, which share a Kafka client.
+pub(super) struct LogCheck(Arc<Mutex<Option<Sampler>>>);
+
+/// The result for one progress row, with the message for the operator.
+pub(super) enum RowStatus {
+    Intact,
+    Rewound(String),
+    Halted(String),
+}
+
+impl LogCheck {
+    pub(super) fn new(sampler: Sampler) -> Self {
+        Self(Arc::new(Mutex::new(Some(sampler))))
+    }
+
+    /// Checks a row, and rewinds it if the log was truncated and that is safe.
+    pub(super) async fn row<DB: Store>(
+        &self,
+        pool: &Pool<DB>,
+        consumer: &dyn Consumer<DB>,
+        tp: Tp,
+        row: &Progress,
+        log: LogRange,
+    ) -> Result<RowStatus, String> {
+        let unexplained = (row.log_end.is_some() || row.next > log.high).then_some(Divergence::Unexplained);
+        let Some(divergence) = self.compare(tp, row.anchor, log).await?.or(unexplained) else {
+            return Ok(RowStatus::Intact);
+        };
+        let name = consumer.name();
+        let recovery = truncation::recover(
+            pool,
+            name,
+            &row.partition,
+            divergence,
+            log.low..log.high,
+            consumer.rewind_hazard(),
+        );
+        let place = match divergence {
+            Divergence::At(offset) => format!("at offset {offset}"),
+            Divergence::Somewhere | Divergence::Unexplained => "at an unknown offset".to_owned(),
+        };
+        let fact = format!("the log was truncated {place} after `{name}` had reached {}", row.next);
+        Ok(match recovery.await.map_err(|error| error.to_string())? {
+            Recovery::Rewind(offset) => RowStatus::Rewound(format!(
+                "{fact}: reading again from {}; the inbox skips duplicates",
+                offset.min(row.next)
+            )),
+            Recovery::Halt { hazard, resume_at } => {
+                let advice = advice(name, &row.partition, resume_at.map(|offset| offset.min(row.next)));
+                RowStatus::Halted(format!(
+                    "{fact}. It does not rewind automatically because {}. {advice}",
+                    explain(hazard)
+                ))
+            }
+        })
+    }
+
+    pub(super) async fn compare(
+        &self,
+        tp: Tp,
+        anchor: Option<Anchor>,
+        log: LogRange,
+    ) -> Result<Option<Divergence>, String> {
+        let Some(anchor) = anchor else { return Ok(None) };
+        self.sample(move |sampler| anchor.compare(log, |offset| sampler.first_from(tp, offset))).await
+    }
+
+    /// Creates an anchor for a row that has none and resumes at `next`.
+    pub(super) async fn anchor_before(
+        &self,
+        tp: Tp,
+        next: i64,
+        log: LogRange,
+    ) -> Result<Option<Anchor>, String> {
+        if next <= log.low {
+            return Ok(None);
+        }
+        Ok(self.sample(move |sampler| sampler.first_from(tp, next - 1)).await?.map(Anchor::from))
+    }
+
+    async fn sample<T: Send + 'static, E: ToString>(
+        &self,
+        read: impl FnOnce(&mut Sampler) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, String> {
+        let sampler = Arc::clone(&self.0);
+        let task = tokio::task::spawn_blocking(move || {
+            let mut sampler = sampler.lock().unwrap_or_else(PoisonError::into_inner);
+            read(sampler.as_mut().ok_or("cancelled")?).map_err(|error| error.to_string())
+        });
+        task.await
+            .unwrap_or_else(|panic| Err(panic.to_string()))
+            .map_err(|error| format!("check the log for truncation: {error}"))
+    }
+}
+
+impl Drop for LogCheck {
+    fn drop(&mut self) {
+        // Closing a client blocks.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let sampler = std::mem::take(&mut self.0);
+            runtime.spawn_blocking(move || drop(sampler));
+        }
+    }
+}
+
+fn explain(hazard: Hazard) -> &'static str {
+    match hazard {
+        Hazard::PositionKey => {
+            "its key has `position`, so new records would pass for duplicates. A reset releases the keys of the lost records \
+             if the key is `position` alone; release composite keys with `handstamp forget`"
+        }
+        Hazard::Upsert => {
+            "`mode = upsert` stores no keys, so events that were sent again would be applied again"
+        }
+        Hazard::PrunedKeys => "some of its keys have been pruned, so older records could be applied twice",
+        Hazard::DroppedLetters => "that would apply records whose dead letters were dropped",
+        Hazard::Unexplained => {
+            "it has no record of the lost offsets to confirm this; check that this is the right topic"
+        }
+    }
+}
+
+fn advice(
+    consumer: &str,
+    TrackedPartition { topic, partition, .. }: &TrackedPartition,
+    offset: Option<i64>,
+) -> String {
+    let (step, to) = match offset {
+        Some(offset) => ("To resume, run", offset.to_string()),
+        None => ("Find the truncation offset in the brokers' logs, then run", "OFFSET".to_owned()),
+    };
+    format!("{step} `handstamp progress reset {consumer} --topic {topic} --partition {partition} --to {to}`")
+}
