@@ -185,3 +185,23 @@ async fn a_topic_that_was_deleted_holds_up_no_other_topic_of_its_group() {
     joined.stop().await.expect("a clean stop");
     running.stop().await.expect("a clean stop");
 }
+
+#[tokio::test]
+async fn a_topic_id_is_stored_when_the_brokers_first_report_one() {
+    let scene = Scene::new(1).await;
+    for round in 0..2 {
+        scene
+            .execute("UPDATE handstamp.progress SET topic_id = '00000000-0000-0000-0000-000000000000'")
+            .await;
+        scene.produce(0, ids("e", round..round + 1)).await;
+        let mut running = Running::start(scene.worker());
+        running.until_done(1).await;
+        running.stop().await.expect("a clean stop");
+    }
+    scene.topic.recreate(1).await;
+    let mut running = Running::start(scene.worker());
+    running
+        .next(SOON, |notice| refused(notice).is_some_and(|(_, reason)| reason.contains("created again")))
+        .await;
+    running.stop().await.expect("a clean stop");
+}

@@ -403,6 +403,22 @@ async fn release_positions<DB: Store>(
     Ok(())
 }
 
+/// Sets the topic id in a consumer's rows that were written before the brokers had one.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn adopt_topic_id<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    topic: &TrackedPartition,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    within(DB::STATEMENT_LIMIT, DB::adopt_topic_id(transaction.connection(), consumer, topic))
+        .await
+        .map_err(|error| Failure::environment("storing a topic's id", error))?;
+    transaction.commit().await
+}
+
 /// How long a row must have rested before it is dropped: a worker writes those of its partitions several times a
 /// minute.
 const RESTED: i64 = 300;
@@ -482,6 +498,13 @@ pub trait ProgressStore: Database {
         consumer: ConsumerId,
         partition: &TrackedPartition,
     ) -> impl Future<Output = sqlx::Result<Option<Known>>> + Send;
+
+    /// Replaces the nil topic id in all of a consumer's rows for this topic and cluster.
+    fn adopt_topic_id(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        topic: &TrackedPartition,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Sets a row and its floor, and raises its incarnation.
     fn reset_progress(

@@ -138,7 +138,26 @@ impl<DB: Store> Opening<DB> {
                 }
             }
         }
-        Ok(Read { cluster, ids, committed, rows, draining })
+        self.adopt_topic_ids(Read { cluster, ids, committed, rows, draining }).await
+    }
+
+    /// Stores the ids that topics have gained through a broker upgrade.
+    async fn adopt_topic_ids(&self, mut read: Read) -> Result<Read, String> {
+        for (&(topic, handler), rows) in &mut read.rows {
+            if let Some(&Ok(topic_id)) = read.ids.get(usize::from(topic))
+                && !topic_id.is_nil()
+                && let Some(row) = rows.iter().find(|row| {
+                    row.partition.topic_id.is_nil()
+                        && (row.partition.cluster == read.cluster || row.partition.cluster.is_empty())
+                })
+            {
+                let (_, id) = self.handlers[usize::from(topic)][handler];
+                let identified = TrackedPartition { topic_id, ..row.partition.clone() };
+                progress::adopt_topic_id(&self.pool, id, &identified).await.map_err(text)?;
+                *rows = progress::read(&self.pool, id, &identified.topic).await.map_err(text)?;
+            }
+        }
+        Ok(read)
     }
 
     /// Makes the rows of handlers that begin on a topic, for all its partitions at once: with `start_at = latest` they begin at one

@@ -131,6 +131,22 @@ impl ProgressStore for Postgres {
         known.map(progress::known).transpose()
     }
 
+    async fn adopt_topic_id(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        topic: &TrackedPartition,
+    ) -> sqlx::Result<()> {
+        for update in [
+            "UPDATE handstamp.progress SET topic_id = $4 WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
+            "UPDATE handstamp.caught_up SET topic_id = $4 WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
+            "UPDATE handstamp.dead_letters SET topic_id = $4 WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
+        ] {
+            let update = query(update).bind(consumer.0).bind(&*topic.topic).bind(&*topic.cluster);
+            update.bind(topic.topic_id).bind(uuid::Uuid::nil()).execute(&mut *connection).await?;
+        }
+        Ok(())
+    }
+
     async fn reset_progress(
         connection: &mut PgConnection,
         consumer: ConsumerId,

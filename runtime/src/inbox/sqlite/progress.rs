@@ -115,6 +115,22 @@ impl ProgressStore for Sqlite {
         known.map(progress::known).transpose()
     }
 
+    async fn adopt_topic_id(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        topic: &TrackedPartition,
+    ) -> sqlx::Result<()> {
+        for update in [
+            "UPDATE handstamp_progress SET topic_id = ?4 WHERE consumer = ?1 AND topic = ?2 AND cluster = ?3 AND topic_id = ?5",
+            "UPDATE handstamp_caught_up SET topic_id = ?4 WHERE consumer = ?1 AND topic = ?2 AND cluster = ?3 AND topic_id = ?5",
+            "UPDATE handstamp_dead_letters SET topic_id = ?4 WHERE consumer = ?1 AND topic = ?2 AND cluster = ?3 AND topic_id = ?5",
+        ] {
+            let update = sqlx::query(update).bind(consumer.0).bind(&*topic.topic).bind(&*topic.cluster);
+            update.bind(topic.topic_id).bind(uuid::Uuid::nil()).execute(&mut *connection).await?;
+        }
+        Ok(())
+    }
+
     async fn reset_progress(
         connection: &mut SqliteConnection,
         consumer: ConsumerId,

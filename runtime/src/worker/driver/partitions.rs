@@ -186,7 +186,13 @@ impl<DB: Store> Driver<DB> {
             let Some(Some(actual)) = ids.get(usize::from(tp.topic)) else { continue };
             let Some(row) = self.rows.get(&(tp, epoch)).and_then(|rows| rows.first()) else { continue };
             let stored = &row.partition;
-            if !stored.topic_id.is_nil() && !actual.is_nil() && stored.topic_id != *actual {
+            if actual.is_nil() || stored.topic_id == *actual {
+                continue;
+            }
+            if stored.topic_id.is_nil() {
+                // Opening it stores the id.
+                self.open_again(vec![(tp, epoch)]);
+            } else {
                 let name = self.handlers[usize::from(tp.topic)].first().map_or("", |(c, _)| c.name());
                 let reason = opening::recreated(name, stored, *actual);
                 self.step(Event::Lost { tps: vec![tp] });
