@@ -501,3 +501,22 @@ tests:
               description: >-
                 The worker rewound and applies the records that replaced them. The effects of the lost records stay.
                 Check the brokers for an unclean leader election or a restored disk.
+
+  - name: a partition of a group stalled
+    interval: 1m
+    input_series:
+      - series: 'handstamp_partition_reassignments_total{group="x", reason="stalled"}'
+        values: '0x10 1x20'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: HandstampPartitionStalled
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampPartitionStalled
+        exp_alerts:
+          - exp_labels: { severity: critical, group: x }
+            exp_annotations:
+              summary: a partition of x stalled
+              description: >-
+                It had readable records, but no handler ran and it made no progress. The worker rebuilds its Kafka client
+                and is not ready until the partition moves. If this repeats, check the log for fetch errors.

@@ -255,3 +255,13 @@ groups:
           description: >-
             The worker rewound and applies the records that replaced them. The effects of the lost records stay.
             Check the brokers for an unclean leader election or a restored disk.
+
+      - alert: HandstampPartitionStalled
+        expr: sum by (group) (increase(handstamp_partition_reassignments_total{reason="stalled"}[10m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "a partition of {{ $labels.group }} stalled"
+          description: >-
+            It had readable records, but no handler ran and it made no progress. The worker rebuilds its Kafka client
+            and is not ready until the partition moves. If this repeats, check the log for fetch errors.

@@ -46,7 +46,8 @@ async fn progress_is_listed_with_what_kafka_says_beside_it() {
     let tool = Tool::on(&database.url()).and_kafka();
     tool.run(["progress", "adopt", CONSUMER, "--topic", topic.name()]).await.done();
     let document = tool.json(["progress", "list", "--json"]).await;
-    let kafka = json!({ "committed": 1, "log": { "low": 0, "high": 3 }, "same_topic": true, "lag": 2 });
+    let log = json!({ "low": 0, "high": 3 });
+    let kafka = json!({ "committed": 1, "log": log, "same_topic": true, "lag": 2, "behind_transaction": 0 });
     assert_eq!((&document[0]["next"], &document[0]["kafka"]), (&json!(1), &kafka));
     let listed = tool.run(["progress", "list"]).await;
     assert!(listed.done().contains("0..3"), "{listed:?}");

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use handstamp::{Kafka, Notice};
-use handstamp_tests::Running;
+use anyhow::ensure;
+use handstamp::internal::Intervals;
+use handstamp::{Kafka, Notice, Problem, Publisher, Record, Warning};
+use handstamp_tests::{Running, binary, eventually};
+use rdkafka::mocking::MockCluster;
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::ledger::{Gate, ledger};
-use crate::scene::{Scene, ids, until_started};
+use crate::scene::{SOON, Scene, ids, until_started};
 
 /// Reads a backlog large enough to hold back both partitions, then lets a second member join and leave.
 async fn backlog_then_rebalance(properties: &[(&str, &str)]) {
@@ -54,4 +58,65 @@ async fn reading_resumes_after_a_backlog_and_a_cooperative_rebalance() {
 #[tokio::test]
 async fn reading_resumes_after_a_backlog_and_a_kip_848_rebalance() {
     backlog_then_rebalance(&[("group.protocol", "consumer")]).await;
+}
+
+fn impatient() -> Intervals {
+    Intervals { inspect: Duration::from_millis(500), idle: Duration::from_secs(2), ..Intervals::default() }
+}
+
+#[tokio::test]
+async fn a_stalled_partition_is_reported_and_recovered_by_a_new_client() {
+    let (scene, cluster) = (Scene::new(1).await, MockCluster::new(1).unwrap());
+    cluster.create_topic("events", 1, 1).unwrap();
+    let kafka = Kafka::new(cluster.bootstrap_servers());
+    Publisher::new(&kafka).unwrap().publish(Record::to("events").event_id("e").payload("{}")).await.unwrap();
+    // After this one error the first client fetches nothing for five minutes.
+    cluster.request_errors(RDKafkaApiKey::Fetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN]);
+    let kafka = kafka.property("fetch.error.backoff.ms", "300000").property("session.timeout.ms", "6000");
+    let builder = scene.builder(kafka).state(Gate::open()).consume::<ledger>("events");
+    let health = builder.health();
+    let mut running = Running::with_intervals(builder, impatient());
+    eventually(SOON, async || {
+        let report = health.report();
+        ensure!(
+            !report.ready && matches!(report.problems[..], [Problem::Stalled { offset: 0, .. }, ..]),
+            "{report:?}"
+        );
+        Ok(())
+    })
+    .await;
+    running.next(SOON, |notice| matches!(notice, Notice::ClientRebuilt { .. })).await;
+    running.until_done(1).await;
+    eventually(SOON, async || {
+        ensure!(health.is_ready(), "{health:?}");
+        Ok(())
+    })
+    .await;
+    running.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
+async fn a_wait_behind_an_open_transaction_is_reported_as_such() {
+    let scene = Scene::new(1).await;
+    let transaction = scene.topic.open_transaction(0).await;
+    scene.produce(0, ids("e", 0..5)).await;
+    let builder = scene.worker();
+    let health = builder.health();
+    let mut running = Running::with_intervals(builder, impatient());
+    eventually(SOON, async || {
+        let report = health.report();
+        ensure!(
+            report.ready && matches!(report.warnings[..], [Warning::OpenTransaction { offset: 0, .. }]),
+            "{report:?}"
+        );
+        Ok(())
+    })
+    .await;
+    let mut list = tokio::process::Command::new(binary("handstamp"));
+    list.args(["progress", "list", "--database", &scene.database.url(), "--brokers", &scene.brokers]);
+    let table = String::from_utf8(list.output().await.unwrap().stdout).unwrap();
+    assert!(table.contains("an open transaction") && table.trim_end().ends_with(" 6"), "{table}");
+    transaction.abort().await;
+    running.until_done(5).await;
+    running.stop().await.expect("a clean stop");
 }

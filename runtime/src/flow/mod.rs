@@ -36,6 +36,7 @@ mod retry;
 mod save;
 mod setback;
 mod snapshot;
+mod stall;
 pub mod start;
 mod step;
 #[cfg(test)]
@@ -63,6 +64,7 @@ pub use self::order::Order;
 pub use self::range::OutOfRange;
 pub use self::setback::Setback;
 pub use self::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, TrackSnapshot};
+pub use self::stall::{Idle, IdleCause, StallDetector};
 pub use self::step::{Answer, Step};
 pub use self::verdict::{Cause, ClaimedRow, Disposition, Found, Place};
 use self::verdict::{Claim, Verdict};

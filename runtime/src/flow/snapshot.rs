@@ -59,3 +59,11 @@ pub struct TrackSnapshot {
     /// Whether its first record must not be run again.
     pub halted: bool,
 }
+
+impl PartitionSnapshot {
+    /// Returns the offset below which every handler has processed everything.
+    #[must_use]
+    pub fn next(&self) -> Option<NextOffset> {
+        self.lanes.iter().map(|lane| lane.next).min().flatten()
+    }
+}

@@ -291,7 +291,9 @@ impl GroupMetrics {
             gauge.set(float(value));
         }
         for partition in &snapshot.partitions {
-            let Some(lag) = lag(end(partition.tp), partition.durable) else { continue };
+            let fetched =
+                partition.next().map(|next| next.0.saturating_add_unsigned(count(partition.records)));
+            let Some(lag) = lag(end(partition.tp).max(fetched), partition.durable) else { continue };
             let (group, tp) = (&self.group, partition.tp);
             let gauge = self.lags.entry(tp).or_insert_with(|| {
                 names::LAG.gauge(&[

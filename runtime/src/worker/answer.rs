@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 use super::ownership::Ticket;
 use crate::apply::{JobDone, JobFailure};
-use crate::flow::truncation::Anchor;
-use crate::flow::{Epoch, JobId, LaneStart, NextOffset, Saved, Tp};
+use crate::flow::truncation::{Anchor, LogRange};
+use crate::flow::{Epoch, Idle, JobId, LaneStart, NextOffset, Saved, Tp};
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::progress::TrackedPartition;
 use crate::source::kafka::LookupError;
@@ -20,7 +20,7 @@ pub(super) enum Answer {
     Opened(Opened),
     TopicIds(Vec<Option<Uuid>>),
     OffLog(Vec<(Tp, Epoch)>),
-    Stalled(Vec<Stand>),
+    Probed(Vec<(Idle, Option<LogRange>)>),
 }
 
 /// How a job ended.

@@ -14,7 +14,6 @@ mod opening;
 pub(crate) mod outbox;
 mod ownership;
 mod plan;
-mod pulse;
 mod replays;
 mod report;
 mod run;

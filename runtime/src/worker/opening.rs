@@ -23,9 +23,6 @@ use crate::source::kafka::{Broker, Committed, Kafka, Sampler, Topics};
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-/// How long a record may be on its way from the log to the worker.
-const DELIVERY: Duration = Duration::from_secs(5);
-
 /// A handler as the driver knows it.
 pub(super) type Handler<DB> = (Arc<dyn Consumer<DB>>, ConsumerId);
 
@@ -380,19 +377,6 @@ impl<DB: Store> Opening<DB> {
             }
         }
         let _gone = answer.send(Answer::OffLog(off));
-    }
-
-    /// Finds out which of these do not stand at the end of their logs, though nothing was delivered.
-    pub(super) async fn stalled(&self, silent: Vec<Stand>, answer: UnboundedSender<Answer>) {
-        let mut stalled = Vec::new();
-        for stand in silent {
-            if self.broker.log_range(stand.tp).await.is_ok_and(|log| log.high != stand.next) {
-                stalled.push(stand);
-            }
-        }
-        // What was written just now is on its way.
-        tokio::time::sleep(DELIVERY).await;
-        let _gone = answer.send(Answer::Stalled(stalled));
     }
 
     /// Whether all handlers of the partition accept a gap.

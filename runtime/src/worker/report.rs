@@ -90,14 +90,13 @@ impl Log {
         warn!(group = &*self.group, "{topic}[{partition}]: {reason}");
     }
 
-    pub(super) fn stalled(&mut self, partitions: usize) {
-        if let Some(repeats) = self.speak("stalled") {
-            warn!(
-                group = &*self.group,
-                partitions,
-                repeats,
-                "partitions have records that the client does not fetch: assigning them again"
-            );
+    pub(super) fn stalled(&self, position: &Position) {
+        error!(group = &*self.group, %position, "the Kafka client stopped fetching a partition that has records; rebuilding it");
+    }
+
+    pub(super) fn open_transaction(&mut self, position: &Position) {
+        if let Some(repeats) = self.speak("open transaction") {
+            warn!(group = &*self.group, %position, repeats, "waiting for a producer to commit or abort its Kafka transaction");
         }
     }
 

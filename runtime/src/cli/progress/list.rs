@@ -65,6 +65,9 @@ fn table(rows: &[Listed], seen: Option<&[Seen]>) -> Table {
         let log = match seen.log {
             None => "no such partition".to_owned(),
             Some(_) if !seen.same => "another topic or cluster".to_owned(),
+            Some(log) if seen.behind_transaction > 0 => {
+                format!("{}..{}, then an open transaction", log.low, log.high)
+            }
             Some(log) => format!("{}..{}", log.low, log.high),
         };
         table.add_row(cells(row).into_iter().chain([number(seen.committed), log, number(seen.lag(row))]));
@@ -103,6 +106,7 @@ fn document(row: &Listed, seen: Option<&Seen>) -> Value {
             "log": seen.log.map(|log| json!({ "low": log.low, "high": log.high })),
             "same_topic": seen.same,
             "lag": seen.lag(row),
+            "behind_transaction": seen.behind_transaction,
         })),
     })
 }

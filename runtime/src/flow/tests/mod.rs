@@ -10,6 +10,7 @@ mod drains;
 mod offsets;
 mod pressure;
 mod retries;
+mod stalls;
 mod tracks;
 mod versions;
 

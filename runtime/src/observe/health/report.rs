@@ -94,6 +94,20 @@ pub enum Problem {
         /// What it said last.
         error: String,
     },
+    /// A partition has readable records, but no handler is running and it makes no progress. The worker rebuilds its Kafka
+    /// client until it does.
+    Stalled {
+        /// The group.
+        #[serde(serialize_with = "text")]
+        group: Arc<str>,
+        /// The topic.
+        #[serde(serialize_with = "text")]
+        topic: Arc<str>,
+        /// The partition.
+        partition: i32,
+        /// The next offset to process.
+        offset: i64,
+    },
 }
 
 /// Something that somebody should look at although the worker is ready. It holds up few messages or none, but gets
@@ -124,6 +138,16 @@ pub enum Warning {
         offset: i64,
         /// What went wrong last.
         error: String,
+    },
+    /// A partition cannot be read further until a producer commits or aborts its Kafka transaction.
+    OpenTransaction {
+        /// The topic.
+        #[serde(serialize_with = "text")]
+        topic: Arc<str>,
+        /// The partition.
+        partition: i32,
+        /// The next offset to process.
+        offset: i64,
     },
 }
 
@@ -183,6 +207,12 @@ impl fmt::Display for Problem {
             Self::TopicRefused { group, topic, reason } => {
                 write!(f, "group {group}: topic {topic} is not read: {reason}")
             }
+            Self::Stalled { group, topic, partition, offset } => {
+                write!(
+                    f,
+                    "group {group}: {topic}[{partition}] is stalled at offset {offset}; rebuilding the client"
+                )
+            }
             Self::Database { seconds, error } => {
                 write!(f, "nothing that was asked of the database for {seconds} s has worked: {error}")
             }
@@ -193,6 +223,9 @@ impl fmt::Display for Problem {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::OpenTransaction { topic, partition, offset } => {
+                write!(f, "{topic}[{partition}] waits for the open Kafka transaction at offset {offset}")
+            }
             Self::Sweeps { consumer, failures, error } => {
                 write!(
                     f,

@@ -17,8 +17,6 @@ pub(crate) struct State {
     outage: Option<Outage>,
     /// Of consumers whose last sweep failed: how often in a row, and why.
     sweeps: BTreeMap<&'static str, (u32, String)>,
-    /// Of each group, the messages that the database fails for alone.
-    stuck: BTreeMap<Arc<str>, Vec<Warning>>,
 }
 
 /// How often in a row a sweep fails before that is told.
@@ -43,6 +41,9 @@ struct Group {
     /// Why starts cannot be looked up.
     lookup: Option<String>,
     partitions: BTreeMap<(Arc<str>, i32), Stage>,
+    /// The results of the last periodic inspection.
+    problems: Vec<Problem>,
+    warnings: Vec<Warning>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -88,7 +89,6 @@ impl State {
         if self.is_live() {
             self.phase = Phase::Ended(error);
             self.groups.clear();
-            self.stuck.clear();
             self.left_out.clear();
             self.outage = None;
         }
@@ -101,7 +101,9 @@ impl State {
 
     /// The group goes on without us.
     pub(crate) fn thrown_out(&mut self, group: &str) {
-        self.change(group, |group| *group = Group::default());
+        self.change(group, |group| {
+            *group = Group { problems: std::mem::take(&mut group.problems), ..Group::default() };
+        });
         self.rest();
     }
 
@@ -158,13 +160,9 @@ impl State {
         }
     }
 
-    /// The messages of a group that the database fails for alone.
-    pub(crate) fn stuck(&mut self, group: &Arc<str>, messages: Vec<Warning>) {
-        if messages.is_empty() {
-            self.stuck.remove(group);
-        } else {
-            self.stuck.insert(Arc::clone(group), messages);
-        }
+    /// Replaces the results of a group's periodic inspection.
+    pub(crate) fn inspected(&mut self, group: &str, problems: Vec<Problem>, warnings: Vec<Warning>) {
+        self.change(group, |group| (group.problems, group.warnings) = (problems, warnings));
     }
 
     /// Without a partition the database is asked nothing that would tell that it works again.
@@ -222,7 +220,8 @@ impl State {
             failures: *failures,
             error: error.clone(),
         });
-        let warnings = warnings.chain(self.stuck.values().flatten().cloned()).collect();
+        let warnings =
+            warnings.chain(self.groups.values().flat_map(|group| group.warnings.clone())).collect();
         HealthReport { live: self.is_live(), ready: problems.is_empty(), problems, warnings, partitions }
     }
 }
@@ -234,6 +233,7 @@ impl Group {
 
     fn report(&self, name: &Arc<str>, problems: &mut Vec<Problem>) {
         let group = || Arc::clone(name);
+        problems.extend(self.problems.iter().cloned());
         if !self.joined {
             problems.push(Problem::NoAssignment { group: group() });
         }
@@ -407,10 +407,10 @@ mod tests {
         let (mut state, topic) = reading();
         let stuck =
             Warning::Stuck { consumer: "c", topic, partition: 0, offset: 7, error: "a lock".to_owned() };
-        state.stuck(&Arc::from("g"), vec![stuck.clone()]);
+        state.inspected("g", Vec::new(), vec![stuck.clone()]);
         let report = state.report(Instant::now());
         assert_eq!(report.warnings, [stuck]);
-        state.stuck(&Arc::from("g"), Vec::new());
+        state.inspected("g", Vec::new(), Vec::new());
         assert_eq!(state.report(Instant::now()).warnings, []);
     }
 

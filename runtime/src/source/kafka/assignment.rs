@@ -70,6 +70,10 @@ impl Assignment {
         self.held.get(&tp).map(|held| held.epoch)
     }
 
+    pub(super) fn owns(&self, tp: Tp) -> bool {
+        self.given.contains(&tp)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.held.is_empty()
     }

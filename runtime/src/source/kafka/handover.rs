@@ -92,6 +92,8 @@ pub(crate) enum Command {
     Pause(Tp, Epoch),
     /// Hand them over again.
     Resume(Tp, Epoch),
+    /// Replace the client, if it still owns this stalled partition.
+    Rebuild(Tp),
     /// Leave the group and end.
     Close,
 }

@@ -44,6 +44,7 @@ pub(crate) struct Poll {
 
 enum End {
     Asked,
+    Stalled,
     Fatal(String),
 }
 
@@ -58,15 +59,15 @@ impl Poll {
                 let _closed = panic::catch_unwind(AssertUnwindSafe(close));
                 Err("the poll thread panicked".to_owned())
             });
-            match end {
+            let error = match end {
                 Ok(End::Asked) => break,
-                Ok(End::Fatal(error)) | Err(error) => {
-                    if self.inputs.blocking_send(Input::Trouble(Trouble::Rebuilt { error })).is_err() {
-                        break;
-                    }
-                    thread::sleep(REBUILD_AFTER);
-                }
+                Ok(End::Stalled) => "a partition stalled".to_owned(),
+                Ok(End::Fatal(error)) | Err(error) => error,
+            };
+            if self.inputs.blocking_send(Input::Trouble(Trouble::Rebuilt { error })).is_err() {
+                break;
             }
+            thread::sleep(REBUILD_AFTER);
         }
         let _gone = self.inputs.blocking_send(Input::Closed);
     }
@@ -93,6 +94,9 @@ impl Poll {
             loop {
                 match self.commands.try_recv() {
                     Ok(Command::Close) | Err(TryRecvError::Disconnected) => return End::Asked,
+                    Ok(Command::Rebuild(tp)) if consumer.context().assignment(|held| held.owns(tp)) => {
+                        return End::Stalled;
+                    }
                     Ok(command) => self.obey(consumer, command),
                     Err(TryRecvError::Empty) => break,
                 }
@@ -170,7 +174,7 @@ impl Poll {
                     held.resume(consumer, topics, tp);
                 }
             }),
-            Command::Close => {}
+            Command::Rebuild(_) | Command::Close => {}
         }
     }
 
@@ -240,9 +244,12 @@ impl Poll {
         while let Some(shared) = consumer.take() {
             match Arc::try_unwrap(shared) {
                 // The next client must not wait for one that may take its time.
-                Ok(only) if matches!(end, End::Fatal(_)) => {
+                Ok(only) if !matches!(end, End::Asked) => {
+                    only.context().mute();
+                    // A stalled client leaves its group, so that the next one need not wait for its session to expire.
+                    let finish = if matches!(end, End::Stalled) { drop } else { ffi::abandon };
                     let close = thread::Builder::new().name("handstamp-close".to_owned());
-                    let _detached = close.spawn(move || ffi::abandon(only));
+                    let _detached = close.spawn(move || finish(only));
                 }
                 // Closes on this thread, which is the one that may run callbacks.
                 Ok(only) => drop(only),

@@ -1,3 +1,4 @@
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -23,11 +24,17 @@ pub(super) struct Context {
     assignment: Mutex<Assignment>,
     /// How long a revocation may wait for running work to be finished and committed.
     drain_limit: Duration,
+    muted: AtomicBool,
 }
 
 impl Context {
     pub(super) fn new(inputs: Sender<Input>, topics: Topics, drain_limit: Duration) -> Self {
-        Self { inputs, topics, assignment: Mutex::default(), drain_limit }
+        Self { inputs, topics, assignment: Mutex::default(), drain_limit, muted: AtomicBool::new(false) }
+    }
+
+    /// Stops reporting to the worker, which would take a late revocation for one of the next client.
+    pub(super) fn mute(&self) {
+        self.muted.store(true, Ordering::Relaxed);
     }
 
     /// Runs `f` on the assignment. Never call it around `poll`: callbacks lock it, too.
@@ -36,6 +43,9 @@ impl Context {
     }
 
     fn tell(&self, input: Input) {
+        if self.muted.load(Ordering::Relaxed) {
+            return;
+        }
         // A receiver that is gone has stopped caring: the poll thread notices at its next record.
         let _gone = self.inputs.blocking_send(input);
     }

@@ -48,14 +48,8 @@ impl<DB: Store> Driver<DB> {
                     let _gone = answer.send(Answer::Committed(offsets, result));
                 });
             }
-            Action::Pause { tp, epoch } => {
-                self.pulse.paused(tp, true, Instant::now());
-                self.broker.command(Command::Pause(tp, epoch));
-            }
-            Action::Resume { tp, epoch } => {
-                self.pulse.paused(tp, false, Instant::now());
-                self.broker.command(Command::Resume(tp, epoch));
-            }
+            Action::Pause { tp, epoch } => self.broker.command(Command::Pause(tp, epoch)),
+            Action::Resume { tp, epoch } => self.broker.command(Command::Resume(tp, epoch)),
             Action::Reassign { tp, epoch, reason } => {
                 self.log.reassigned(self.topics.name(tp), tp.partition, reason);
                 self.metrics.reopened(Reopened::Core(reason), 1);

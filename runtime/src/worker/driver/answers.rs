@@ -36,14 +36,7 @@ impl<DB: Store> Driver<DB> {
                 self.metrics.reopened(Reopened::OffLog, off.len());
                 self.open_again(off);
             }
-            Answer::Stalled(mut stalled) => {
-                stalled.retain(|stand| self.pulse.next(stand.tp) == Some(stand.next));
-                if !stalled.is_empty() {
-                    self.log.stalled(stalled.len());
-                    self.metrics.reopened(Reopened::Stalled, stalled.len());
-                    self.open_again(stalled.iter().map(|stand| (stand.tp, stand.epoch)).collect());
-                }
-            }
+            Answer::Probed(probes) => self.probed(probes),
         }
     }
 

@@ -25,7 +25,6 @@ impl<DB: Store> Driver<DB> {
         match input {
             Input::Records(records) => {
                 self.log.broker_answers();
-                let now = Instant::now();
                 for last in
                     records.chunk_by(|a, b| (a.tp, a.epoch) == (b.tp, b.epoch)).filter_map(<[_]>::last)
                 {
@@ -33,7 +32,6 @@ impl<DB: Store> Driver<DB> {
                     self.raise_anchors(last.tp, last.epoch, |_| Some(anchor));
                 }
                 for record in records {
-                    self.pulse.at(record.tp, record.epoch, record.offset + 1, now);
                     let event = Event::Record {
                         tp: record.tp,
                         epoch: record.epoch,
@@ -47,9 +45,7 @@ impl<DB: Store> Driver<DB> {
                 }
             }
             Input::Positions(positions) => {
-                let now = Instant::now();
                 for (tp, epoch, position) in positions {
-                    self.pulse.at(tp, epoch, position, now);
                     self.raise_anchors(tp, epoch, |anchor| Some(Anchor { end: position, ..anchor? }));
                     self.step(Event::Position { tp, epoch, position: NextOffset(position) });
                 }
@@ -63,6 +59,7 @@ impl<DB: Store> Driver<DB> {
                     self.step(Event::Lost { tps: tps.clone() });
                     self.open(&tps);
                 }
+                self.measure();
                 // Not before: a place without partitions is a good one.
                 self.health.tell(|health| health.joined(&self.group));
             }
@@ -119,7 +116,6 @@ impl<DB: Store> Driver<DB> {
     /// The partition is not ours any more; whether it was read.
     pub(super) fn forget(&mut self, tp: Tp) -> bool {
         let open = self.owned.remove(tp);
-        self.pulse.closed(tp);
         self.metrics.closed(tp);
         let topic = self.topics.name(tp);
         self.health.tell(|health| health.closed(&self.group, topic, tp.partition));

@@ -2,6 +2,7 @@ mod actions;
 mod answers;
 mod inputs;
 mod partitions;
+mod stalls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +17,10 @@ use super::jobs::Failures;
 use super::notice::Observers;
 use super::opening::{Handler, Opening};
 use super::ownership::Owned;
-use super::pulse::Pulse;
 use super::report::Log;
 use super::{Intervals, WorkerError};
 use crate::apply;
-use crate::flow::{Action, Core, Epoch, Event, JobId, LaneId, Millis, Offset, Order, Tp};
+use crate::flow::{Action, Core, Epoch, Event, JobId, LaneId, Millis, Offset, Order, StallDetector, Tp};
 use crate::inbox::{Connections, Store};
 use crate::message::{Message, Position};
 use crate::observe::health::Health;
@@ -74,7 +74,7 @@ pub(super) struct Driver<DB: Store> {
     answer: mpsc::UnboundedSender<Answer>,
     zero: Instant,
     owned: Owned,
-    pulse: Pulse,
+    stalls: StallDetector,
     epochs: u64,
     /// The rows that the lanes of an epoch write.
     rows: BTreeMap<(Tp, Epoch), Vec<Row>>,
@@ -125,7 +125,7 @@ impl<DB: Store> Driver<DB> {
             actions: Vec::new(),
             zero: Instant::now(),
             owned: Owned::default(),
-            pulse: Pulse::default(),
+            stalls: StallDetector::new(milliseconds(parts.intervals.idle)),
             epochs: 0,
             rows: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -224,8 +224,11 @@ impl<DB: Store> Driver<DB> {
     }
 
     fn step(&mut self, event: Event<Arc<Message>>) {
-        let now = milliseconds(self.zero.elapsed());
-        self.core.step(now, event, &mut self.actions);
+        self.core.step(self.now(), event, &mut self.actions);
+    }
+
+    fn now(&self) -> Millis {
+        milliseconds(self.zero.elapsed())
     }
 
     fn row(&self, lane: LaneId, epoch: Epoch) -> Option<Row> {

@@ -1,7 +1,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::Driver;
@@ -59,7 +58,6 @@ impl<DB: Store> Driver<DB> {
                     self.epochs += 1;
                     let epoch = Epoch(self.epochs);
                     self.owned.opened(tp, epoch);
-                    self.pulse.opened(tp, epoch, at, Instant::now());
                     let position = self.position(tp, at);
                     self.log.started(&position, &notes);
                     self.metrics.started(gone);
@@ -86,7 +84,6 @@ impl<DB: Store> Driver<DB> {
     /// Leaves a partition unread until an operator has decided.
     pub(super) fn refuse(&mut self, tp: Tp, reason: &str) {
         let topic = Arc::clone(self.topics.name(tp));
-        self.pulse.closed(tp);
         self.metrics.closed(tp);
         if self.owned.refused(tp, reason) {
             self.metrics.refused();
@@ -113,13 +110,6 @@ impl<DB: Store> Driver<DB> {
         if !refused.is_empty() {
             self.open(&refused);
         }
-        let silent = self.pulse.silent(Instant::now());
-        if !silent.is_empty() {
-            let silent = silent.into_iter().map(|(at, _)| self.stand(at));
-            let silent = silent.collect();
-            let (opening, answer) = (Arc::clone(&self.opening), self.answer.clone());
-            tokio::spawn(async move { opening.stalled(silent, answer).await });
-        }
         let (broker, answer) = (self.broker.clone(), self.answer.clone());
         tokio::spawn(async move {
             match broker.topic_ids().await {
@@ -134,12 +124,16 @@ impl<DB: Store> Driver<DB> {
         });
     }
 
-    fn measure(&mut self) {
+    pub(super) fn measure(&mut self) {
         let snapshot = self.core.snapshot();
-        let Self { metrics, owned, topics, broker, pulse, .. } = self;
-        let end = |tp| broker.known_end(tp).max(pulse.next(tp));
+        let Self { metrics, owned, topics, broker, .. } = self;
+        let end = |tp| broker.known_end(tp);
         metrics.look(&snapshot, owned.stages(), |tp| Arc::clone(topics.name(tp)), end);
-        self.tell_stuck(&snapshot);
+        self.probe_idle(&snapshot);
+        let mut warnings = self.tell_stuck(&snapshot);
+        warnings.extend(self.transaction_warnings());
+        let problems = self.stall_problems().collect();
+        self.health.tell(|health| health.inspected(&self.group, problems, warnings));
         self.tell_overdue();
     }
 
@@ -161,7 +155,7 @@ impl<DB: Store> Driver<DB> {
     }
 
     /// Tells of messages that the database fails for, and for no other: nobody else would find out why their partitions wait.
-    fn tell_stuck(&mut self, snapshot: &Snapshot) {
+    fn tell_stuck(&mut self, snapshot: &Snapshot) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for partition in &snapshot.partitions {
             for (handler, lane) in (0..).zip(&partition.lanes) {
@@ -177,7 +171,7 @@ impl<DB: Store> Driver<DB> {
                 }
             }
         }
-        self.health.tell(|health| health.stuck(&self.group, warnings));
+        warnings
     }
 
     pub(super) fn compare_topic_ids(&mut self, ids: &[Option<Uuid>]) {

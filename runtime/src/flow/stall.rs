@@ -1,0 +1,124 @@
+//! Detects partitions that make no progress, whatever the cause.
+
+use std::collections::BTreeMap;
+
+use super::truncation::LogRange;
+use super::{Epoch, Millis, Snapshot, Tp};
+
+/// A partition that has no work running or scheduled, and has made no progress for a while.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Idle {
+    /// The partition.
+    pub tp: Tp,
+    /// Its assignment.
+    pub epoch: Epoch,
+    /// The next offset to process.
+    pub next: i64,
+}
+
+/// Why a partition is idle, if not for lack of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdleCause {
+    /// Its log has had readable records at two probes in a row.
+    Stalled,
+    /// Its offset is not in the log.
+    OffLog,
+    /// The remaining records follow a producer's open transaction.
+    OpenTransaction,
+}
+
+/// Watches the partitions of one client.
+#[derive(Debug)]
+pub struct StallDetector {
+    period: Millis,
+    watches: BTreeMap<Tp, Watch>,
+    /// Where partitions stalled. An entry outlives the rebuild of the client.
+    stalled: BTreeMap<Tp, i64>,
+}
+
+#[derive(Debug)]
+struct Watch {
+    at: Idle,
+    /// `None` while a probe is running.
+    probe_at: Option<Millis>,
+    last_probe: Option<IdleCause>,
+}
+
+impl StallDetector {
+    /// Creates a detector that probes a partition after each `period` of idleness.
+    #[must_use]
+    pub fn new(period: Millis) -> Self {
+        Self { period, watches: BTreeMap::new(), stalled: BTreeMap::new() }
+    }
+
+    /// Updates which partitions are idle.
+    pub fn observe(&mut self, now: Millis, snapshot: &Snapshot) {
+        let mut before = std::mem::take(&mut self.watches);
+        for partition in &snapshot.partitions {
+            let Some(next) = partition.next() else { continue };
+            let at = Idle { tp: partition.tp, epoch: partition.epoch, next: next.0 };
+            let mut tracks = partition.lanes.iter().flat_map(|lane| &lane.tracks);
+            // Its records may be waiting for a connection that another partition's job holds.
+            let is_busy = partition.draining
+                || (partition.records > 0 && snapshot.running > 0)
+                || tracks.any(|track| track.waiting_until.is_some());
+            if self.stalled.get(&at.tp).is_some_and(|stalled_at| is_busy || at.next > *stalled_at) {
+                self.stalled.remove(&at.tp);
+            }
+            if !is_busy {
+                let fresh = Watch { at, probe_at: Some(now + self.period), last_probe: None };
+                self.watches
+                    .insert(at.tp, before.remove(&at.tp).filter(|watch| watch.at == at).unwrap_or(fresh));
+            }
+        }
+    }
+
+    /// Returns the partitions whose logs are to be probed now. Each needs a call of [`Self::probed`].
+    pub fn due(&mut self, now: Millis) -> Vec<Idle> {
+        let due = |watch: &mut Watch| watch.probe_at.take_if(|at| *at <= now).map(|_| watch.at);
+        self.watches.values_mut().filter_map(due).collect()
+    }
+
+    /// Evaluates a probe. `log` is `None` if the broker did not answer, and `high_watermark` includes open transactions.
+    pub fn probed(
+        &mut self,
+        now: Millis,
+        at: Idle,
+        log: Option<LogRange>,
+        high_watermark: Option<i64>,
+    ) -> Option<IdleCause> {
+        let watch = self.watches.get_mut(&at.tp).filter(|watch| watch.at == at)?;
+        watch.probe_at = Some(now + self.period);
+        let previous = watch.last_probe.take();
+        let log = log?;
+        watch.last_probe = if at.next < log.low || at.next > log.high {
+            Some(IdleCause::OffLog)
+        } else if at.next < log.high {
+            Some(IdleCause::Stalled)
+        } else {
+            self.stalled.remove(&at.tp);
+            (high_watermark > Some(log.high)).then_some(IdleCause::OpenTransaction)
+        };
+        if watch.last_probe == Some(IdleCause::Stalled) {
+            // At the first probe the records may have just arrived.
+            if previous != watch.last_probe {
+                return None;
+            }
+            self.stalled.insert(at.tp, at.next);
+        }
+        watch.last_probe
+    }
+
+    /// Returns the partitions that stalled and have made no progress since, each with its offset.
+    pub fn stalled(&self) -> impl Iterator<Item = (Tp, i64)> {
+        self.stalled.iter().map(|(tp, next)| (*tp, *next))
+    }
+
+    /// Returns the partitions that wait for a producer to end its transaction.
+    pub fn behind_transactions(&self) -> impl Iterator<Item = Idle> {
+        self.watches
+            .values()
+            .filter(|watch| watch.last_probe == Some(IdleCause::OpenTransaction))
+            .map(|watch| watch.at)
+    }
+}
