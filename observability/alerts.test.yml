@@ -520,3 +520,22 @@ tests:
               description: >-
                 It had readable records, but no handler ran and it made no progress. The worker rebuilds its Kafka client
                 and is not ready until the partition moves. If this repeats, check the log for fetch errors.
+
+  - name: a consumer is paused because most of its messages fail
+    interval: 1m
+    input_series:
+      - series: 'handstamp_circuit_open{consumer="x"}'
+        values: '0x10 1x20'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: HandstampCircuitOpen
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampCircuitOpen
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x }
+            exp_annotations:
+              summary: x is paused because most of its messages fail
+              description: >-
+                The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services
+                that the handler calls, and the last deploy.

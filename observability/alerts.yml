@@ -265,3 +265,14 @@ groups:
           description: >-
             It had readable records, but no handler ran and it made no progress. The worker rebuilds its Kafka client
             and is not ready until the partition moves. If this repeats, check the log for fetch errors.
+
+      - alert: HandstampCircuitOpen
+        expr: max by (consumer) (handstamp_circuit_open) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.consumer }} is paused because most of its messages fail"
+          description: >-
+            The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services
+            that the handler calls, and the last deploy.

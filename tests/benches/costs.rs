@@ -104,6 +104,7 @@ fn core(messages: Vec<Message>, batch: usize) {
         batch,
         together: false,
         parks_stuck: false,
+        circuit_breaker: false,
         restarts: Restarts::default(),
     };
     let assigned = Event::Assigned { tp, epoch, start: Some(NextOffset(0)), lanes: vec![lane] };

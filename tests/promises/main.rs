@@ -7,6 +7,7 @@ mod bulk;
 mod crashes;
 mod credit;
 mod delivery;
+mod downstream;
 mod environment;
 mod fencing;
 mod filters;

@@ -38,6 +38,13 @@ pub enum Action<R> {
         /// Why.
         reason: ReassignReason,
     },
+    /// Request a replay of a record that was parked during an outage.
+    Replay {
+        /// The lane that parked it.
+        lane: LaneId,
+        /// The record.
+        offset: Offset,
+    },
     /// These partitions have nothing left to do and may be given back.
     Released {
         /// The partitions.

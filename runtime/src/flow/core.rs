@@ -3,6 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::commit::Commits;
 use super::crash::CAUTION;
 use super::line::Line;
+use super::outage::Circuit;
 use super::pace::Took;
 use super::partition::Partition;
 use super::save::Saves;
@@ -88,6 +89,8 @@ pub struct Core<R> {
     pub(super) next_job: u64,
     /// One for each handler, whatever partition it is called for: by topic and place.
     breakers: BTreeMap<(u16, u16), Breaker>,
+    /// Likewise, for the handlers that have a circuit breaker and have failed.
+    pub(super) circuits: BTreeMap<(u16, u16), Circuit>,
     bytes: usize,
     /// Whether too many bytes are held.
     short: bool,
@@ -109,6 +112,7 @@ pub(super) struct Running {
     pub(super) offsets: Vec<Offset>,
     pub(super) watermark: NextOffset,
     pub(super) started: Millis,
+    pub(super) attempt: u32,
 }
 
 impl<R: Clone> Core<R> {
@@ -130,6 +134,7 @@ impl<R: Clone> Core<R> {
             waiting: BTreeSet::new(),
             next_job: 0,
             breakers: BTreeMap::new(),
+            circuits: BTreeMap::new(),
             bytes: 0,
             short: false,
             careful_until: Millis(0),
@@ -158,6 +163,7 @@ impl<R: Clone> Core<R> {
             Event::Lost { tps } => self.lost(&tps, actions),
             Event::Drain => self.drain(actions),
         }
+        self.admit_held();
         self.wake();
         self.dispatch(actions);
         self.save(actions);
@@ -170,7 +176,7 @@ impl<R: Clone> Core<R> {
     pub fn next_wakeup(&self) -> Option<Millis> {
         let retry = self.waiting.first().map(|&(at, ..)| at);
         let careful = (self.is_careful() && !self.ready.is_empty()).then_some(self.careful_until);
-        [retry, careful, self.next_save(), self.next_commit()].into_iter().flatten().min()
+        [retry, careful, self.next_probe(), self.next_save(), self.next_commit()].into_iter().flatten().min()
     }
 
     /// What the core knows.
@@ -179,6 +185,7 @@ impl<R: Clone> Core<R> {
         Snapshot {
             running: self.jobs.len(),
             bytes: self.bytes,
+            circuit_open: self.paused_lanes(),
             stopping: self.lifecycle != Lifecycle::Running,
             partitions: self.partitions.values().map(Partition::snapshot).collect(),
         }
@@ -246,7 +253,7 @@ impl<R: Clone> Core<R> {
 
     fn finished(&mut self, id: JobId, outcome: Outcome, ending: Ending, actions: &mut Vec<Action<R>>) {
         let Some(job) = self.jobs.remove(&id) else { return };
-        let Running { track, epoch, offsets, watermark, started } = job;
+        let Running { track, epoch, offsets, watermark, started, attempt } = job;
         let lane = track.lane;
         let offset = offsets.first().copied().unwrap_or(Offset(watermark.0));
         mutant!(LaneLeak => {
@@ -286,8 +293,11 @@ impl<R: Clone> Core<R> {
                 self.free(freed, actions);
                 self.regulate(lane.tp, actions);
                 self.want(track);
+                self.applied(lane, ending.applied, attempt > 1, actions);
+                // The few records that an open breaker releases must not end the worker in a long outage.
+                let limit = limit.filter(|_| attempt == 1 || !self.is_circuit_open(lane));
                 let tried = offsets.len().saturating_sub(ending.waiting);
-                let breaker = self.breakers.entry((lane.tp.topic, lane.handler)).or_default();
+                let breaker = self.breakers.entry(lane.handler_id()).or_default();
                 if limit.is_some_and(|limit| breaker.trips(tried, ending.parked, limit)) {
                     self.saves.touch([lane]);
                     self.commits.touch(lane.tp);
@@ -314,7 +324,31 @@ impl<R: Clone> Core<R> {
         let Some(partition) = self.partitions.get_mut(&lane.tp) else { return };
         let open = partition.is_open();
         let Some(state) = partition.lane(lane) else { return };
-        let delay = match state.failed(number, offsets, outcome, ending, seed, job) {
+        let is_held = if let (Outcome::Failed, [offset], Some((attempt, attempts))) =
+            (outcome, offsets, state.guarded_attempt(number))
+        {
+            self.circuits.entry(lane.handler_id()).or_default().breaker.failed(
+                now,
+                (lane, *offset),
+                attempt,
+                attempts,
+            )
+        } else {
+            false
+        };
+        let next = if is_held {
+            state.hold(number, ending)
+        } else {
+            state.failed(number, offsets, outcome, ending, seed, job)
+        };
+        let delay = match next {
+            Next::Probe => {
+                if open {
+                    state.wait_until(number, Millis(u64::MAX));
+                    self.circuits.entry(lane.handler_id()).or_default().held.push_back(track);
+                }
+                return;
+            }
             Next::After(delay) => delay,
             Next::Stop => {
                 state.halt(number);

@@ -39,6 +39,9 @@ impl<R: Clone> Core<R> {
     /// Takes a partition's tracks out of every line.
     pub(super) fn unqueue(&mut self, tp: Tp) {
         self.ready.remove(tp);
+        for circuit in self.circuits.values_mut() {
+            circuit.held.retain(|track| track.lane.tp != tp);
+        }
         self.waiting.retain(|(_, track)| track.lane.tp != tp);
     }
 
@@ -74,7 +77,7 @@ impl<R: Clone> Core<R> {
             self.busy.insert(track);
             let offsets = job.records.iter().map(|record| record.offset).collect();
             let (epoch, watermark, started) = (job.epoch, job.watermark, self.now);
-            let running = Running { track, epoch, offsets, watermark, started };
+            let running = Running { track, epoch, offsets, watermark, started, attempt: job.attempt };
             self.jobs.insert(id, running);
             actions.push(Action::Start(job));
         }

@@ -95,6 +95,8 @@ pub struct LaneStart {
     pub on_failure: OnFailure,
     /// How many records may be parked of at most twice as many before the handler is stopped.
     pub park_limit: Option<u32>,
+    /// Whether the handler has a [`super::CircuitBreaker`].
+    pub circuit_breaker: bool,
     /// How many records one job may take. At least 1.
     pub batch: usize,
     /// Whether all records of a job are written at once, so that one that fails is not told from others.
@@ -110,6 +112,8 @@ pub struct LaneStart {
 pub struct Ending {
     /// How much of its time its handlers had.
     pub handlers: Millis,
+    /// How many of its records the handler applied.
+    pub applied: usize,
     /// How many of its records became dead letters.
     pub parked: usize,
     /// How many were not tried, since they wait behind one of these.

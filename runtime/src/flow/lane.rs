@@ -21,6 +21,7 @@ pub(super) struct Lane {
     /// Records that any track may take, and none has.
     free: BTreeSet<Offset>,
     pub(super) park_limit: Option<u32>,
+    circuit_breaker: bool,
     /// Whether the row was seen to be as expected since the last round of confirmation.
     confirmed: bool,
     restarts: Restarts,
@@ -47,6 +48,7 @@ impl Lane {
             tracks: (0..lane.order.tracks()).map(|_| Track::new(lane)).collect(),
             free: BTreeSet::new(),
             park_limit: lane.park_limit,
+            circuit_breaker: lane.circuit_breaker,
             confirmed: true,
             restarts: lane.restarts,
             // They got no further, so that each track was at its first record.
@@ -188,6 +190,20 @@ impl Lane {
         if let Some(next) = acknowledged {
             self.acknowledge(next);
         }
+    }
+
+    /// As [`Track::attempt`], if the handler has a circuit breaker.
+    pub(super) fn guarded_attempt(&self, track: u16) -> Option<(u32, u32)> {
+        self.tracks.get(usize::from(track)).filter(|_| self.circuit_breaker)?.attempt()
+    }
+
+    pub(super) fn is_retrying(&self) -> bool {
+        self.tracks.iter().any(|track| track.attempt().is_some_and(|(attempt, _)| attempt > 1))
+    }
+
+    /// As [`Track::hold`].
+    pub(super) fn hold(&mut self, track: u16, ending: Ending) -> Next {
+        self.track(track).map_or(Next::Probe, |track| track.hold(ending))
     }
 
     /// As [`Track::failed`].

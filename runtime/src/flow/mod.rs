@@ -15,6 +15,7 @@
 
 mod action;
 mod calls;
+mod circuit;
 mod commit;
 mod core;
 mod course;
@@ -29,6 +30,7 @@ mod line;
 mod member;
 mod offsets;
 mod order;
+mod outage;
 mod pace;
 mod partition;
 mod range;
@@ -49,9 +51,11 @@ mod watermark;
 
 use std::fmt;
 use std::ops::Add;
+use std::time::Duration;
 
 pub use self::action::{Action, Ahead, Job, JobRecord, ReassignReason, Save, StopReason, Task};
 pub use self::calls::{Calling, Calls, OnUnknown};
+pub use self::circuit::CircuitBreaker;
 pub use self::core::{Config, Core};
 pub use self::course::Course;
 pub use self::crash::{Caution, Crashed, MOST_CRASHES, Restarts};
@@ -102,6 +106,12 @@ pub struct OrderKey(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Millis(pub u64);
 
+impl From<Duration> for Millis {
+    fn from(duration: Duration) -> Self {
+        Self(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
 impl Add for Millis {
     type Output = Self;
 
@@ -126,6 +136,13 @@ pub struct LaneId {
     pub tp: Tp,
     /// The handler's place among those of the topic.
     pub handler: u16,
+}
+
+impl LaneId {
+    /// Identifies its handler across the partitions of a topic.
+    fn handler_id(self) -> (u16, u16) {
+        (self.tp.topic, self.handler)
+    }
 }
 
 /// One of the tracks of a lane.

@@ -1,4 +1,4 @@
-use super::{Epoch, JobId, Millis, NextOffset, Offset, Tp};
+use super::{Epoch, JobId, LaneId, Millis, NextOffset, Offset, Tp};
 
 /// What the core knows, for health checks and tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,6 +9,8 @@ pub struct Snapshot {
     pub bytes: usize,
     /// Whether it is giving everything up.
     pub stopping: bool,
+    /// The lanes that an open circuit breaker holds back.
+    pub circuit_open: Vec<LaneId>,
     /// The partitions it has, in order.
     pub partitions: Vec<PartitionSnapshot>,
 }

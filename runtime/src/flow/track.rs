@@ -56,6 +56,8 @@ struct FirstRecord {
 pub(super) enum Next {
     /// Try again, after a while.
     After(Millis),
+    /// Retry when the circuit breaker allows it.
+    Probe,
     /// Nothing any more.
     Stop,
 }
@@ -201,6 +203,18 @@ impl Track {
         self.state = State::Idle;
         self.first = FirstRecord::default();
         self.pace.done(offsets.len(), took);
+    }
+
+    /// Returns the current attempt of its first record and how many it may have, unless that record is being parked.
+    pub(super) fn attempt(&self) -> Option<(u32, u32)> {
+        (!self.first.park).then_some((self.first.failures.saturating_add(1), self.attempts))
+    }
+
+    /// Counts a failure of its first record without ever giving the record up.
+    pub(super) fn hold(&mut self, ending: Ending) -> Next {
+        self.state = State::Idle;
+        self.first.failures = self.first.failures.saturating_add(1);
+        ending.retry_after.map_or(Next::Probe, Next::After)
     }
 
     /// The job did not do it: sets what is tried next, and says when.

@@ -18,6 +18,8 @@ pub struct Options {
     pub(crate) timeout: Duration,
     pub(crate) on_failure: OnFailure,
     pub(crate) park_limit: Option<u32>,
+    /// Whether `attempts` or `park_limit` was set.
+    pub(crate) explicit_limits: bool,
     pub(crate) order: Order,
     pub(crate) batch: Option<usize>,
     pub(crate) start_at: StartAt,
@@ -61,7 +63,7 @@ pub enum OnOutOfRange {
     /// The partition stops and says how much is gone.
     Stop,
     /// It goes on at the start of the log if what it wants has been deleted; the gap is logged. An offset
-    /// beyond the end always stops.
+    /// beyond the end means log truncation, which this option does not affect.
     Earliest,
 }
 
@@ -112,6 +114,7 @@ impl Options {
             timeout: Duration::from_secs(30),
             on_failure: OnFailure::Park,
             park_limit: Some(PARK_LIMIT),
+            explicit_limits: false,
             order: Order::Partition,
             batch: None,
             start_at: StartAt::Earliest,
@@ -133,6 +136,7 @@ impl Options {
     #[must_use]
     pub const fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = attempts;
+        self.explicit_limits = true;
         self
     }
 
@@ -154,6 +158,7 @@ impl Options {
     #[must_use]
     pub const fn park_limit(mut self, messages: u32) -> Self {
         self.park_limit = if messages == 0 { None } else { Some(messages) };
+        self.explicit_limits = true;
         self
     }
 
@@ -187,6 +192,12 @@ impl Options {
     #[cfg(feature = "kafka")]
     pub(crate) fn batch_size(&self) -> usize {
         self.batch.unwrap_or(BATCH)
+    }
+
+    /// Returns whether the handler has a circuit breaker. One that states its own failure policy gets exactly that policy.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn has_circuit_breaker(&self) -> bool {
+        !self.explicit_limits && self.on_failure == OnFailure::Park
     }
 
     /// Where a consumer that has never run starts.

@@ -15,6 +15,7 @@ use super::dead_letters::{DeadLetter, Reason, Selection};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use super::{Store, audit, versions};
 use crate::failure::{Failure, FailureKind, storable};
+use crate::message::Position;
 
 /// How a letter was closed by a replay that called the handler.
 pub const REPLAYED: &str = "replayed";
@@ -241,6 +242,26 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
         .map_err(|error| Failure::environment("asking for replays", error))?;
     transaction.commit().await?;
     Ok(applied.len())
+}
+
+/// A message that was parked during an outage.
+#[derive(Clone, Debug)]
+pub enum ParkedAt {
+    /// A stored message, by the id of its row.
+    Row(i64),
+    /// A record, by its consumer and position.
+    Record(ConsumerId, Position),
+}
+
+/// Schedules a replay of a message if it is still an open `failed` dead letter. Unlike an operator's request, this never
+/// repeats a call whose outcome is unknown.
+///
+/// # Errors
+/// `Environment`.
+pub async fn retry_parked<DB: Store>(pool: &Pool<DB>, message: &ParkedAt) -> Result<(), Failure> {
+    within(DB::STATEMENT_LIMIT, DB::retry_parked(&mut *acquire(pool).await?, message))
+        .await
+        .map_err(|error| Failure::environment("asking for replays", error))
 }
 
 /// Closes letters for good: their messages are never applied. What waits for one in its order goes on behind it, once
@@ -476,6 +497,12 @@ pub trait ReplayStore: Database {
     fn request_replays(
         connection: &mut Self::Connection,
         letters: &[i64],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// See [`retry_parked`].
+    fn retry_parked(
+        connection: &mut Self::Connection,
+        message: &ParkedAt,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Notes when an operator has asked for these letters to be replayed.

@@ -280,6 +280,7 @@ pub const ALL: &[Metric] = &[
     STORED_MESSAGES,
     STORED_OLDEST,
     UNUSABLE_VALUES,
+    CIRCUIT_OPEN,
 ];
 
 pub(super) const PUBLISHED: Metric = counted(
@@ -326,6 +327,13 @@ pub(super) const UNUSABLE_VALUES: Metric = counted(
     &["consumer", "option"],
     "Values in messages that `event_time`, `when` or `newer` could not use as intended. The log shows an \
      example.",
+);
+
+pub(super) const CIRCUIT_OPEN: Metric = gauged(
+    "handstamp_circuit_open",
+    &["consumer"],
+    Unit::Count,
+    "1 while the handler is paused because most of its messages fail, otherwise 0.",
 );
 
 /// Tells the program's recorder what each metric means.

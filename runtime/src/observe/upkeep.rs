@@ -149,6 +149,19 @@ impl StoredMetrics {
     }
 }
 
+/// The gauge of a consumer's circuit breaker.
+pub(crate) struct CircuitMetrics(Gauge);
+
+impl CircuitMetrics {
+    pub(crate) fn new(consumer: &'static str) -> Self {
+        Self(names::CIRCUIT_OPEN.gauge(&of(consumer)))
+    }
+
+    pub(crate) fn set(&self, is_open: bool) {
+        self.0.set(u8::from(is_open));
+    }
+}
+
 fn of(consumer: &'static str) -> [Label; 1] {
     [Label::from_static_parts("consumer", consumer)]
 }

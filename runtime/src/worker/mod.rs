@@ -3,6 +3,7 @@
 mod answer;
 mod banner;
 mod builder;
+mod circuit;
 mod copies;
 mod driver;
 mod error;

@@ -445,6 +445,7 @@ fn lane_start<DB: Store>(
         attempts: options.attempts,
         on_failure: options.on_failure,
         park_limit: options.park_limit,
+        circuit_breaker: options.has_circuit_breaker(),
         batch: options.batch_size(),
         together: consumer.writes_together(),
         parks_stuck: options.on_stuck == OnStuck::Park,

@@ -12,6 +12,7 @@ use tokio::sync::{RwLock, watch};
 use tracing::{info, warn};
 
 use super::Intervals;
+use super::circuit::{self, SharedBreaker};
 use super::jobs::crashed;
 use super::notice::{Notice, Observers};
 use super::report::Limiter;
@@ -20,7 +21,7 @@ use crate::failure::{Failure, FailureKind, report};
 use crate::flow::MOST_CRASHES;
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::dead_letters::{DeadLetter, Reason};
-use crate::inbox::replays::{self, Taken};
+use crate::inbox::replays::{self, ParkedAt, Taken};
 use crate::inbox::{Connections, Store, leases};
 use crate::observe::upkeep::{CallMetrics, ReplayMetrics};
 
@@ -122,7 +123,7 @@ impl<DB: Store> Replays<DB> {
                 }
             }
             let one = match self.take().await {
-                Ok(Some(taken)) => self.deal_with(&taken, Duration::ZERO).await.map(|_| true),
+                Ok(Some(taken)) => self.deal_with(&taken, Duration::ZERO, None).await.map(|_| true),
                 Ok(None) => Ok(false),
                 Err(error) => Err(error),
             };
@@ -165,7 +166,12 @@ impl<DB: Store> Replays<DB> {
     }
 
     /// Runs a letter, or a message that was stored. Its handler may go on for `drain` after the worker was told to stop.
-    pub(super) async fn deal_with(&self, taken: &Taken, drain: Duration) -> Result<Dealt, Failure> {
+    pub(super) async fn deal_with(
+        &self,
+        taken: &Taken,
+        drain: Duration,
+        breaker: Option<&SharedBreaker>,
+    ) -> Result<Dealt, Failure> {
         let letter = &taken.letter;
         let Some((_, consumer)) = self.consumers.get(letter.consumer.as_str()) else {
             return Ok(Dealt::Later);
@@ -175,8 +181,15 @@ impl<DB: Store> Replays<DB> {
             return self.note(&**consumer, letter, Reason::Crashed, crashed(crashes)).await;
         }
         let counted = AtomicBool::new(true);
-        let run =
-            Run { pool: &self.pool, consumer: &**consumer, taken, drain, handling: &self.handling, counted };
+        let run = Run {
+            pool: &self.pool,
+            consumer: &**consumer,
+            taken,
+            drain,
+            breaker,
+            handling: &self.handling,
+            counted,
+        };
         let ended = match run.as_often_as_it_may(&self.stopping).await {
             Ok(Tried::Later { attempts, error, delay }) => {
                 replays::try_later(&self.pool, letter.id, attempts, &error, delay).await?;
@@ -252,6 +265,7 @@ struct Run<'a, DB: Store> {
     taken: &'a Taken,
     /// How long its handler may go on after the worker was told to stop.
     drain: Duration,
+    breaker: Option<&'a SharedBreaker>,
     handling: &'a RwLock<()>,
     /// Whether the end of the process would be put down to it.
     counted: AtomicBool,
@@ -272,11 +286,19 @@ impl<DB: Store> Run<'_, DB> {
             let mut attempt = 1;
             loop {
                 let failure = match self.once(attempt, stopping.clone()).await {
-                    Ok(disposition) => return Ok(Tried::Ended(disposition)),
+                    Ok(disposition) => {
+                        if disposition == Some(Disposition::Applied) {
+                            self.report_success(tried.saturating_add(attempt));
+                        }
+                        return Ok(Tried::Ended(disposition));
+                    }
                     Err(failure) => failure,
                 };
                 let pause = failure.retry_after().unwrap_or(wait.min(LONGEST_WAIT));
                 let (attempts, delay) = match failure.kind() {
+                    FailureKind::Handler if self.report_failure(tried.saturating_add(attempt)) => {
+                        (attempt, pause.max(LONGEST_WAIT))
+                    }
                     FailureKind::Handler if attempt < left && pause <= LONGEST_WAIT => {
                         unless_stopped(stopping, tokio::time::sleep(pause)).await?;
                         wait = wait.saturating_mul(2);
@@ -298,6 +320,20 @@ impl<DB: Store> Run<'_, DB> {
             biased;
             ended = run => ended,
             never = self.keep() => match never {},
+        }
+    }
+
+    /// Reports a failed attempt to the circuit breaker. Returns whether the message is held.
+    fn report_failure(&self, attempt: u32) -> bool {
+        let (id, attempts) = (self.taken.letter.id, self.consumer.options().attempts);
+        self.breaker
+            .is_some_and(|shared| shared.with(|breaker, now| breaker.failed(now, id, attempt, attempts)))
+    }
+
+    fn report_success(&self, attempt: u32) {
+        let Some(shared) = self.breaker else { return };
+        for id in shared.with(|breaker, _| breaker.succeeded(1, attempt > 1)) {
+            tokio::spawn(circuit::replay(self.pool.clone(), ParkedAt::Row(id)));
         }
     }
 

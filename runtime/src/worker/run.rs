@@ -12,6 +12,7 @@ use tracing::{error, info, warn};
 use uuid::Uuid;
 
 use super::banner;
+use super::circuit::CircuitReporter;
 use super::driver::{Driver, Parts};
 use super::notice::Observers;
 use super::outbox::OutboxRelay;
@@ -181,10 +182,11 @@ impl<DB: Store> Run<'_, DB> {
         for (consumer, id) in consumers(plan, ids, true) {
             let workers = stored_workers(plan, &*consumer);
             let replays = || replays(plan, [(Arc::clone(&consumer), id)], observers, &stopping, &handling);
-            for worker in StoredWorker::all(workers, &consumer, plan.intervals.drain, replays) {
+            let (circuit, reporter) = (Arc::default(), CircuitReporter::new(consumer.name(), &plan.health));
+            for worker in StoredWorker::all(workers, &consumer, plan.intervals.drain, &circuit, replays) {
                 drivers.spawn(worker.run());
             }
-            drivers.spawn(stored::count(plan.pool.clone(), consumer.name(), id, stopping.clone()));
+            drivers.spawn(stored::count(plan.pool.clone(), id, circuit, reporter, stopping.clone()));
         }
         tokio::spawn(windows::look_for_expiry(kafka.clone()));
         let others = consumers(plan, ids, false);

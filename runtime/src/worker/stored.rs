@@ -8,11 +8,12 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::WorkerError;
+use super::circuit::{CircuitReporter, SharedBreaker};
 use super::replays::{Dealt, Replays};
 use super::report::Limiter;
 use crate::apply::Consumer;
 use crate::failure::Failure;
-use crate::flow::Breaker;
+use crate::flow::{Breaker, CircuitBreaker};
 use crate::inbox::Store;
 use crate::inbox::census::{self, Waiting};
 use crate::inbox::consumers::ConsumerId;
@@ -43,20 +44,23 @@ struct Shared {
     turn: tokio::sync::Mutex<()>,
     log: Mutex<Limiter>,
     breaker: Mutex<Breaker>,
+    circuit: Arc<SharedBreaker>,
 }
 
 /// Counts what waits, also while everybody is at work.
 pub(super) async fn count<DB: Store>(
     pool: Pool<DB>,
-    consumer: &'static str,
     id: ConsumerId,
+    circuit: Arc<SharedBreaker>,
+    mut reporter: CircuitReporter,
     mut stopping: watch::Receiver<bool>,
 ) -> Result<(), WorkerError> {
-    let metrics = StoredMetrics::new(consumer);
+    let metrics = StoredMetrics::new(reporter.consumer);
     while !*stopping.borrow() {
         // A database that does not answer is told of by those who work.
         if let Ok(Waiting { messages, oldest }) = census::stored(&pool, id).await {
             metrics.waits(messages, oldest);
+            reporter.set(messages > 0 && circuit.is_open());
         }
         tokio::select! {
             () = tokio::time::sleep(COUNT_EVERY) => {}
@@ -72,9 +76,10 @@ impl<DB: Store> StoredWorker<DB> {
         workers: usize,
         consumer: &Arc<dyn Consumer<DB>>,
         drain_limit: Duration,
+        circuit: &Arc<SharedBreaker>,
         replays: impl Fn() -> Replays<DB>,
     ) -> Vec<Self> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(Shared { circuit: Arc::clone(circuit), ..Shared::default() });
         let worker = |_| Self {
             replays: replays(),
             consumer: Arc::clone(consumer),
@@ -87,9 +92,12 @@ impl<DB: Store> StoredWorker<DB> {
     /// Runs until told to stop, or until something must not go on.
     pub(super) async fn run(mut self) -> Result<(), WorkerError> {
         while let Some(taken) = self.next().await {
-            match self.replays.deal_with(&taken, self.drain_limit).await {
-                // A dead letter that fails again was an operator's try, and says nothing of the others.
-                Ok(dealt) if taken.letter.reason == Reason::Stored.as_str() => self.judge(dealt)?,
+            // A dead letter that fails again was an operator's try, and says nothing of the others.
+            let is_new = taken.letter.reason == Reason::Stored.as_str();
+            let circuit =
+                (is_new && self.consumer.options().has_circuit_breaker()).then_some(&*self.shared.circuit);
+            match self.replays.deal_with(&taken, self.drain_limit, circuit).await {
+                Ok(dealt) if is_new => self.judge(dealt)?,
                 Ok(_) => {}
                 Err(error) => self.complain("a stored message is tried again later", &error),
             }
@@ -102,7 +110,9 @@ impl<DB: Store> StoredWorker<DB> {
         let shared = Arc::clone(&self.shared);
         let _turn = shared.turn.lock().await;
         while !*self.replays.stopping.borrow() {
-            let wait = match self.replays.take().await {
+            let taken =
+                if shared.circuit.with(CircuitBreaker::admit) { self.replays.take().await } else { Ok(None) };
+            let wait = match taken {
                 Ok(Some(taken)) => return Some(taken),
                 Ok(None) => {
                     if lock(&shared.log).over("stored") {
@@ -133,6 +143,7 @@ impl<DB: Store> StoredWorker<DB> {
         let (consumer, options) = (self.consumer.name().to_owned(), self.consumer.options());
         let parked = match dealt {
             Dealt::Later => return Ok(()),
+            Dealt::GivenUp(Reason::Failed, _) if self.shared.circuit.is_open() => return Ok(()),
             Dealt::GivenUp(Reason::TransactionEnded, error) => {
                 let handler = self.consumer.registration(None, &[]).handler.to_owned();
                 return Err(WorkerError::TransactionEnded { consumer, handler, error });

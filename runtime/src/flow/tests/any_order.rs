@@ -191,6 +191,7 @@ impl World {
                 Action::Reassign { tp, .. } => {
                     self.models.remove(&tp);
                 }
+                Action::Replay { .. } => unreachable!("these handlers have no circuit breaker"),
                 Action::Finished => self.finished = true,
                 Action::Pause { .. } | Action::Resume { .. } | Action::Cancel { .. } => {}
                 Action::Stop { reason } => panic!("{reason:?}"),

@@ -8,6 +8,7 @@ mod courses;
 mod crashes;
 mod drains;
 mod offsets;
+mod outages;
 mod pressure;
 mod retries;
 mod stalls;
@@ -30,6 +31,8 @@ struct Shell {
     /// What becomes of those that are given up.
     on_failure: OnFailure,
     park_limit: Option<u32>,
+    attempts: u32,
+    circuit_breaker: bool,
     /// How long their handlers take.
     handlers: Millis,
     /// Whether records are given up that the database fails for alone.
@@ -63,6 +66,8 @@ impl Shell {
             order: Order::Partition,
             on_failure: OnFailure::Park,
             park_limit: None,
+            attempts: 2,
+            circuit_breaker: false,
             handlers: Millis(0),
             parks_stuck: false,
             restarts: Restarts::default(),
@@ -83,13 +88,14 @@ impl Shell {
 
     fn assign(&mut self, tp: Tp, epoch: Epoch, start: Option<i64>, row: i64) {
         let Self { batch, together, order, on_failure, park_limit, parks_stuck, restarts, .. } = *self;
-        let (acknowledged, attempts) = (NextOffset(row), 2);
+        let (acknowledged, attempts) = (NextOffset(row), self.attempts);
         let lane = LaneStart {
             acknowledged,
             order,
             attempts,
             on_failure,
             park_limit,
+            circuit_breaker: self.circuit_breaker,
             batch,
             together,
             parks_stuck,

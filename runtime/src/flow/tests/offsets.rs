@@ -44,6 +44,7 @@ fn record_is_done_when_all_its_handlers_are() {
         batch: 1,
         together: false,
         parks_stuck: false,
+        circuit_breaker: false,
         restarts: Restarts::default(),
     };
     shell.feed(Event::Assigned { tp: TP, epoch: EPOCH, start: Some(NextOffset(0)), lanes: vec![lane; 2] });

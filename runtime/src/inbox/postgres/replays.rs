@@ -3,7 +3,9 @@ use sqlx::{PgConnection, Postgres};
 use super::dead_letters::selected;
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::dead_letters::{LetterStore as _, Reason, Selection};
-use crate::inbox::replays::{CLOSED_BY_RESENDING, DROPPED, ReplayStore, Standing, Tally, behind_failed};
+use crate::inbox::replays::{
+    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayStore, Standing, Tally, behind_failed,
+};
 use crate::inbox::schema::{query, query_as, query_scalar};
 
 impl ReplayStore for Postgres {
@@ -92,6 +94,27 @@ impl ReplayStore for Postgres {
         .execute(connection)
         .await?;
         Ok(())
+    }
+
+    async fn retry_parked(connection: &mut PgConnection, message: &ParkedAt) -> sqlx::Result<()> {
+        let update = match message {
+            ParkedAt::Row(id) => query(
+                "UPDATE handstamp.dead_letters SET replay_at = now()
+                 WHERE id = $1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
+            )
+            .bind(id),
+            ParkedAt::Record(consumer, position) => query(
+                r#"UPDATE handstamp.dead_letters SET replay_at = now()
+                   WHERE id = (SELECT max(id) FROM handstamp.dead_letters
+                               WHERE consumer = $1 AND topic = $2 AND partition = $3 AND "offset" = $4)
+                     AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL"#,
+            )
+            .bind(consumer.0)
+            .bind(&*position.topic)
+            .bind(position.partition)
+            .bind(position.offset),
+        };
+        update.execute(connection).await.map(drop)
     }
 
     async fn note_decision(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<()> {

@@ -3,7 +3,9 @@ use sqlx::{Sqlite, SqliteConnection};
 use super::dead_letters::{json, selected};
 use crate::inbox::consumers::ConsumerId;
 use crate::inbox::dead_letters::{LetterStore as _, Reason, Selection};
-use crate::inbox::replays::{CLOSED_BY_RESENDING, DROPPED, ReplayStore, Standing, Tally, behind_failed};
+use crate::inbox::replays::{
+    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayStore, Standing, Tally, behind_failed,
+};
 
 impl ReplayStore for Sqlite {
     async fn has_unscheduled_early(
@@ -89,6 +91,27 @@ impl ReplayStore for Sqlite {
         .execute(connection)
         .await?;
         Ok(())
+    }
+
+    async fn retry_parked(connection: &mut SqliteConnection, message: &ParkedAt) -> sqlx::Result<()> {
+        let update = match message {
+            ParkedAt::Row(id) => sqlx::query(
+                "UPDATE handstamp_dead_letters SET replay_at = unixepoch()
+                 WHERE id = ?1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
+            )
+            .bind(id),
+            ParkedAt::Record(consumer, position) => sqlx::query(
+                r#"UPDATE handstamp_dead_letters SET replay_at = unixepoch()
+                   WHERE id = (SELECT max(id) FROM handstamp_dead_letters
+                               WHERE consumer = ?1 AND topic = ?2 AND partition = ?3 AND "offset" = ?4)
+                     AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL"#,
+            )
+            .bind(consumer.0)
+            .bind(&*position.topic)
+            .bind(position.partition)
+            .bind(position.offset),
+        };
+        update.execute(connection).await.map(drop)
     }
 
     async fn note_decision(connection: &mut SqliteConnection, letters: &[i64]) -> sqlx::Result<()> {

@@ -108,6 +108,11 @@ pub enum Problem {
         /// The next offset to process.
         offset: i64,
     },
+    /// Most of a handler's messages fail, so the worker has paused it and probes until it recovers.
+    CircuitOpen {
+        /// The consumer.
+        consumer: &'static str,
+    },
 }
 
 /// Something that somebody should look at although the worker is ready. It holds up few messages or none, but gets
@@ -211,6 +216,12 @@ impl fmt::Display for Problem {
                 write!(
                     f,
                     "group {group}: {topic}[{partition}] is stalled at offset {offset}; rebuilding the client"
+                )
+            }
+            Self::CircuitOpen { consumer } => {
+                write!(
+                    f,
+                    "consumer {consumer} is paused because most of its messages fail; the log has the error"
                 )
             }
             Self::Database { seconds, error } => {

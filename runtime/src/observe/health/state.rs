@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,8 @@ pub(crate) struct State {
     /// Topics that a pattern matches and that are not read.
     left_out: Vec<Problem>,
     outage: Option<Outage>,
+    /// Consumers whose circuit breaker is open.
+    paused: BTreeSet<&'static str>,
     /// Of consumers whose last sweep failed: how often in a row, and why.
     sweeps: BTreeMap<&'static str, (u32, String)>,
 }
@@ -165,6 +167,14 @@ impl State {
         self.change(group, |group| (group.problems, group.warnings) = (problems, warnings));
     }
 
+    pub(crate) fn circuit(&mut self, consumer: &'static str, is_open: bool) {
+        if is_open {
+            self.paused.insert(consumer);
+        } else {
+            self.paused.remove(consumer);
+        }
+    }
+
     /// Without a partition the database is asked nothing that would tell that it works again.
     fn rest(&mut self) {
         if self.groups.values().all(|group| group.partitions.is_empty()) {
@@ -200,6 +210,7 @@ impl State {
         for (name, group) in &self.groups {
             group.report(name, &mut problems);
         }
+        problems.extend(self.paused.iter().map(|consumer| Problem::CircuitOpen { consumer }));
         problems.extend(self.left_out.iter().cloned());
         let partitions = self.groups.iter().flat_map(|(group, state)| {
             state.partitions.iter().map(|((topic, partition), stage)| PartitionHealth {

@@ -7,12 +7,13 @@ use super::{Driver, Running};
 use crate::apply;
 use crate::flow::{Action, Job, StopReason, Task};
 use crate::inbox::Store;
+use crate::inbox::replays::ParkedAt;
 use crate::laboratory::point;
 use crate::message::{Message, Position};
 use crate::observe::metrics::Reopened;
 use crate::source::kafka::Command;
 use crate::worker::answer::Answer;
-use crate::worker::{WorkerError, jobs};
+use crate::worker::{WorkerError, circuit, jobs};
 
 /// What the core says is done, and nothing else.
 impl<DB: Store> Driver<DB> {
@@ -56,6 +57,11 @@ impl<DB: Store> Driver<DB> {
                 if self.owned.epoch(tp) == Some(epoch) {
                     self.open(&[tp]);
                 }
+            }
+            Action::Replay { lane, offset } => {
+                let (_, consumer) = self.handlers[usize::from(lane.tp.topic)][usize::from(lane.handler)];
+                let message = ParkedAt::Record(consumer, self.position(lane.tp, offset.0));
+                tokio::spawn(circuit::replay(self.connections.pool().clone(), message));
             }
             Action::Released { tps } => self.owned.released(&tps),
             Action::Stop { reason } => {

@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
-use super::{Driver, Running, milliseconds};
+use super::{Driver, Running};
 use crate::apply::{Disposition, JobDone, JobFailure};
 use crate::failure::FailureKind;
-use crate::flow::{Ending, Event, JobId, LaneId, Offset, Saved, SavedResult};
+use crate::flow::{Ending, Event, JobId, LaneId, Millis, Offset, Saved, SavedResult};
 use crate::inbox::Store;
 use crate::observe::metrics::Reopened;
 use crate::worker::answer::{Answer, Ended};
@@ -55,6 +55,8 @@ impl<DB: Store> Driver<DB> {
                     self.health.database_works();
                 }
                 let JobDone { dispositions, parked, given_up, blocked, quoted, times, .. } = done;
+                let applied =
+                    dispositions.iter().filter(|disposition| **disposition == Disposition::Applied).count();
                 let at = running.offsets.iter().zip(&dispositions);
                 let at = at.filter(|(_, disposition)| **disposition == Disposition::Parked);
                 for ((offset, _), (reason, error)) in at.zip(parked) {
@@ -67,11 +69,11 @@ impl<DB: Store> Driver<DB> {
                 for (offset, disposition) in running.offsets.iter().zip(dispositions) {
                     self.dealt_with(running.lane, *offset, disposition);
                 }
-                let handlers = milliseconds(times.handlers);
-                Ending { handlers, parked: given_up, waiting: blocked, ..Ending::default() }
+                let handlers = Millis::from(times.handlers);
+                Ending { handlers, applied, parked: given_up, waiting: blocked, ..Ending::default() }
             }
             Err(failed) => {
-                let retry_after = failed.failure.retry_after().map(milliseconds);
+                let retry_after = failed.failure.retry_after().map(Millis::from);
                 let in_handler = failed.in_handler;
                 self.job_failed(&running, failed);
                 Ending { retry_after, in_handler, ..Ending::default() }

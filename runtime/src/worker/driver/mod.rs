@@ -4,7 +4,7 @@ mod inputs;
 mod partitions;
 mod stalls;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::answer::{Answer, Row};
+use super::circuit::CircuitReporter;
 use super::jobs::Failures;
 use super::notice::Observers;
 use super::opening::{Handler, Opening};
@@ -75,6 +76,7 @@ pub(super) struct Driver<DB: Store> {
     zero: Instant,
     owned: Owned,
     stalls: StallDetector,
+    circuits: Vec<CircuitReporter>,
     epochs: u64,
     /// The rows that the lanes of an epoch write.
     rows: BTreeMap<(Tp, Epoch), Vec<Row>>,
@@ -113,7 +115,9 @@ impl<DB: Store> Driver<DB> {
         let goes_by_key = |(consumer, _): &Handler<DB>| consumer.options().order == Order::Key;
         let by_key = handlers.iter().map(|of_topic| of_topic.iter().any(goes_by_key)).collect();
         let metrics = GroupMetrics::new(&group, topics.all().zip(handlers.iter().map(names)));
+        let consumers: BTreeSet<_> = handlers.iter().flat_map(names).collect();
         Self {
+            circuits: consumers.into_iter().map(|name| CircuitReporter::new(name, &parts.health)).collect(),
             by_key,
             metrics,
             log: Log::new(Arc::clone(&group)),
@@ -125,7 +129,7 @@ impl<DB: Store> Driver<DB> {
             actions: Vec::new(),
             zero: Instant::now(),
             owned: Owned::default(),
-            stalls: StallDetector::new(milliseconds(parts.intervals.idle)),
+            stalls: StallDetector::new(Millis::from(parts.intervals.idle)),
             epochs: 0,
             rows: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -228,7 +232,7 @@ impl<DB: Store> Driver<DB> {
     }
 
     fn now(&self) -> Millis {
-        milliseconds(self.zero.elapsed())
+        Millis::from(self.zero.elapsed())
     }
 
     fn row(&self, lane: LaneId, epoch: Epoch) -> Option<Row> {
@@ -246,10 +250,6 @@ impl<DB: Store> Driver<DB> {
 
 fn names<DB: Store>(handlers: &Vec<Handler<DB>>) -> Vec<&'static str> {
     handlers.iter().map(|(consumer, _)| consumer.name()).collect()
-}
-
-fn milliseconds(span: Duration) -> Millis {
-    Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Sleeps until then; for ever if there is no then.

@@ -129,6 +129,10 @@ impl<DB: Store> Driver<DB> {
         let Self { metrics, owned, topics, broker, .. } = self;
         let end = |tp| broker.known_end(tp);
         metrics.look(&snapshot, owned.stages(), |tp| Arc::clone(topics.name(tp)), end);
+        let paused: Vec<_> = snapshot.circuit_open.iter().map(|lane| self.consumer(*lane).name()).collect();
+        for circuit in &mut self.circuits {
+            circuit.set(paused.contains(&circuit.consumer));
+        }
         self.probe_idle(&snapshot);
         let mut warnings = self.tell_stuck(&snapshot);
         warnings.extend(self.transaction_warnings());

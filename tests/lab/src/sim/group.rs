@@ -203,6 +203,7 @@ impl World {
             batch,
             together,
             parks_stuck: false,
+            circuit_breaker: false,
             restarts: row.restarts,
         });
         let lanes = lanes.collect();

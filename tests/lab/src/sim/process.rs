@@ -201,6 +201,7 @@ impl Process {
                 }
                 Action::Released { tps } => released.extend(tps),
                 Action::Stop { .. } => {}
+                Action::Replay { .. } => unreachable!("these handlers have no circuit breaker"),
                 Action::Finished => self.finished = true,
             }
         }

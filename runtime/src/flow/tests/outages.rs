@@ -1,0 +1,94 @@
+//! The circuit breaker, with the default options.
+
+use super::*;
+
+#[derive(Debug, Default)]
+struct Summary {
+    failures: usize,
+    parked: Vec<(LaneId, Offset)>,
+    replayed: Vec<(LaneId, Offset)>,
+    opened: bool,
+    seconds: u64,
+}
+
+/// Processes 200 records on each partition. `fails` is given the time in seconds and an offset.
+fn run(partitions: i32, order: Order, fails: impl Fn(u64, i64) -> bool) -> Summary {
+    let mut shell = Shell {
+        order,
+        batch: 500,
+        attempts: 5,
+        park_limit: Some(100),
+        circuit_breaker: true,
+        ..Shell::new(Config::default())
+    };
+    for partition in 0..partitions {
+        shell.assign(tp(partition), EPOCH, Some(0), 0);
+        (0..200).for_each(|offset| shell.record_of(tp(partition), EPOCH, offset));
+    }
+    let mut summary = Summary::default();
+    while shell.core.snapshot().bytes > 0 {
+        let jobs = shell.started();
+        if jobs.is_empty() {
+            shell.sleep();
+        }
+        summary.seconds = shell.now.0 / 1_000;
+        for job in jobs {
+            if job.task == Task::Park {
+                summary.parked.push((job.lane, job.records[0].offset));
+                shell.finish_as(job.id, Outcome::Done, Ending { parked: 1, ..Ending::default() });
+            } else if job.offsets().into_iter().any(|offset| fails(summary.seconds, offset)) {
+                summary.failures += 1;
+                shell.finish(job.id, Outcome::Failed);
+            } else {
+                shell.finish_as(
+                    job.id,
+                    Outcome::Done,
+                    Ending { applied: job.records.len(), ..Ending::default() },
+                );
+            }
+        }
+        summary.opened |= !shell.core.snapshot().circuit_open.is_empty();
+    }
+    let snapshot = shell.core.snapshot();
+    assert!(!snapshot.stopping && snapshot.circuit_open.is_empty(), "{summary:?}");
+    summary.replayed = shell.taken(|action| match action {
+        Action::Replay { lane, offset } => Some((*lane, *offset)),
+        _ => None,
+    });
+    summary
+}
+
+#[test]
+fn a_short_outage_parks_nothing_and_is_probed_sparingly() {
+    for (partitions, order) in [(12, Order::Partition), (4, Order::Partition), (1, Order::None)] {
+        let summary = run(partitions, order, |second, _| second < 20);
+        assert!(
+            summary.opened && summary.parked.is_empty() && summary.failures < 40 && summary.seconds <= 25,
+            "{summary:?}"
+        );
+    }
+}
+
+#[test]
+fn whatever_an_outage_parks_is_replayed_after_it() {
+    for (partitions, seconds, most) in [(1, 20, 2), (2, 20, 2), (12, 600, 6), (3, 5 * 3_600, 160)] {
+        let summary = run(partitions, Order::Partition, |second, _| second < seconds);
+        assert!((1..=most).contains(&summary.parked.len()), "{summary:?}");
+        assert_eq!(summary.replayed, summary.parked);
+    }
+}
+
+#[test]
+fn single_bad_messages_are_parked_promptly() {
+    let summary = run(1, Order::Partition, |_, offset| offset % 20 == 7);
+    assert!(
+        !summary.opened && summary.parked.len() == 10 && summary.replayed.is_empty() && summary.seconds <= 15,
+        "{summary:?}"
+    );
+}
+
+#[test]
+fn a_bad_message_at_the_head_of_every_partition_is_not_a_dead_end() {
+    let summary = run(12, Order::Partition, |_, offset| offset == 0);
+    assert!(summary.opened && summary.parked.len() == 12 && summary.seconds < 45, "{summary:?}");
+}

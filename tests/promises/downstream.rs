@@ -1,0 +1,73 @@
+//! A service that the handler needs is down for 20 seconds.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use handstamp::{BoxError, EventId, Handler, Problem, State, idempotent};
+use handstamp_tests::{Running, eventually};
+use sqlx::PgConnection;
+
+use crate::credit::write_effect;
+use crate::scene::{SOON, Scene, event_id, events};
+
+/// When the service was first called.
+type Service = Arc<OnceLock<Instant>>;
+
+#[idempotent(consumer = "dependent", key = header("event_id"))]
+async fn dependent(
+    EventId(event): EventId,
+    State(service): State<Service>,
+    conn: &mut PgConnection,
+) -> Result<(), BoxError> {
+    if service.get_or_init(Instant::now).elapsed() < Duration::from_secs(20) {
+        return Err("503 Service Unavailable".into());
+    }
+    Ok(write_effect(conn, &event, 1).await?)
+}
+
+#[idempotent(consumer = "dependent", key = header("event_id"), mode = stored, workers = 1)]
+async fn stored(event: EventId, service: State<Service>, conn: &mut PgConnection) -> Result<(), BoxError> {
+    dependent(event, service, conn).await
+}
+
+/// Returns how many messages were parked on the way.
+async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access = PgConnection>>(
+    partitions: i32,
+) -> usize {
+    let scene = Scene::new(partitions).await;
+    scene.topic.produce_all(events(240)).await;
+    let builder = scene.worker().state(Service::default()).consume::<H>(scene.topic.name());
+    let (health, worker) = (builder.health(), Running::start(builder));
+    eventually(SOON, async || {
+        ensure!(health.report().problems == [Problem::CircuitOpen { consumer: "dependent" }], "{health:?}");
+        Ok(())
+    })
+    .await;
+    eventually(3 * SOON, async || {
+        ensure!(health.is_ready() && scene.effects().await.len() >= 240, "{health:?}");
+        Ok(())
+    })
+    .await;
+    worker.stop().await.expect("a clean stop");
+    let (mut effects, mut expected) = (scene.effects().await, (0..240).map(event_id).collect::<Vec<_>>());
+    effects.sort();
+    expected.sort();
+    assert_eq!(effects, expected);
+    scene.dead_letters().await.len()
+}
+
+#[tokio::test]
+async fn twelve_partitions_pause_and_resume_without_a_dead_letter() {
+    assert_eq!(recovers::<dependent>(12).await, 0);
+}
+
+#[tokio::test]
+async fn one_partition_replays_what_it_parked_before_the_breaker_opened() {
+    assert_eq!(recovers::<dependent>(1).await, 2);
+}
+
+#[tokio::test]
+async fn stored_messages_pause_and_resume() {
+    assert_eq!(recovers::<stored>(1).await, 2);
+}
