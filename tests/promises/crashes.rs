@@ -39,7 +39,7 @@ async fn a_message_that_ends_its_process_is_given_up_and_everything_else_is_appl
             }
         }
         ends += 1;
-        assert!(ends < 12, "it ends again and again");
+        assert!(ends <= 8, "it ends again and again");
     }
     let letters = scene.dead_letters().await;
     assert_eq!((letters.len(), &*letters[0].reason, letters[0].attempts), (1, "crashed", 3));

@@ -1,9 +1,9 @@
 //! Records that end their process: it takes all others with it, and whoever starts next reads the same records again.
 
-use super::{Millis, NextOffset, Offset};
+use super::{Config, Millis, NextOffset, Offset, Order};
 use crate::laboratory::mutant;
 
-/// After so many starts in a row from the same place, with something to read, one of the records may be what ends the
+/// After so many starts in a row that each begin within the reach of the one before, one of the records may be what ends the
 /// process.
 const STARTS: u32 = 3;
 /// For how long records run one at a time after such a start, at most.
@@ -23,7 +23,7 @@ pub struct Crashed {
 /// What a row remembers of starts that got no further.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restarts {
-    /// The row's `next` at the last start with something to read.
+    /// The highest offset that the process before the last start can have been handling: see [`Restarts::reach`].
     pub from: Option<NextOffset>,
     /// How many such starts there were in a row.
     pub count: u32,
@@ -43,14 +43,25 @@ pub struct Caution {
 }
 
 impl Restarts {
-    /// With one more start, from a row at `next` with something to read.
+    /// Returns the highest offset that a process can have been handling if it crashed with its row at `next`.
+    ///
+    /// Batches grow after each start, so each restart gets a little closer to a record that crashes the process. Such
+    /// progress must not clear the suspicion.
     #[must_use]
-    pub fn and_now(self, next: NextOffset) -> Self {
-        let count = if self.from == Some(next) { self.count.saturating_add(1) } else { 1 };
+    pub fn reach(next: NextOffset, log_end: NextOffset, order: Order, batch: usize) -> NextOffset {
+        // Concurrent tracks run as far ahead of the row as there are records in memory.
+        let records = if order.tracks() > 1 { Config::default().records_high.max(batch) } else { batch };
+        NextOffset(next.0.saturating_add(i64::try_from(records).unwrap_or(i64::MAX)).min(log_end.0) - 1)
+    }
+
+    /// Counts one more start, from a row at `next` with something to read.
+    #[must_use]
+    pub fn and_now(self, next: NextOffset, reach: NextOffset) -> Self {
+        let count = if self.from >= Some(next) { self.count.saturating_add(1) } else { 1 };
         let times = |times: u32| times.saturating_add(u32::from(self.is_handled));
         let crashed = self.crashed.map(|crashed| Crashed { times: times(crashed.times), ..crashed });
         let crashed = crashed.filter(|crashed| crashed.times > 0 && crashed.offset.0 >= next.0);
-        Self { from: Some(next), count, crashed, is_handled: false }
+        Self { from: Some(reach), count, crashed, is_handled: false }
     }
 
     /// Whether one of the next records may be what ends the process.
@@ -87,27 +98,27 @@ mod tests {
 
     #[test]
     fn a_third_start_from_the_same_place_calls_for_caution() {
-        let second = Restarts::default().and_now(at(7)).and_now(at(7));
+        let second = Restarts::default().and_now(at(7), at(7)).and_now(at(7), at(7));
         assert!(!second.call_for_caution());
-        assert!(second.and_now(at(7)).call_for_caution());
-        assert!(!second.and_now(at(8)).call_for_caution());
+        assert!(second.and_now(at(7), at(7)).call_for_caution());
+        assert!(!second.and_now(at(8), at(8)).call_for_caution());
     }
 
     #[test]
     fn a_record_that_a_process_ended_with_calls_for_caution_until_it_is_passed() {
-        let ended = Restarts::default().and_now(at(7)).caution(Offset(9)).before;
-        let started = ended.and_now(at(8));
+        let ended = Restarts::default().and_now(at(7), at(7)).caution(Offset(9)).before;
+        let started = ended.and_now(at(8), at(8));
         assert_eq!(started.crashed, Some(Crashed { offset: Offset(9), times: 1 }));
         assert!(started.call_for_caution());
-        assert!(!ended.and_now(at(10)).call_for_caution());
+        assert!(!ended.and_now(at(10), at(10)).call_for_caution());
     }
 
     #[test]
     fn a_handler_that_returns_leaves_the_row_as_it_was() {
-        let ended = Restarts::default().caution(Offset(9)).before.and_now(at(9));
+        let ended = Restarts::default().caution(Offset(9)).before.and_now(at(9), at(9));
         assert_eq!((ended.crashes(Offset(9)), ended.crashes(Offset(8))), (1, 0));
-        assert_eq!(ended.caution(Offset(9)).after.and_now(at(9)).crashes(Offset(9)), 1);
-        assert_eq!(ended.caution(Offset(9)).before.and_now(at(9)).crashes(Offset(9)), 2);
+        assert_eq!(ended.caution(Offset(9)).after.and_now(at(9), at(9)).crashes(Offset(9)), 1);
+        assert_eq!(ended.caution(Offset(9)).before.and_now(at(9), at(9)).crashes(Offset(9)), 2);
         assert_eq!(ended.caution(Offset(8)).after, ended);
     }
 }

@@ -182,7 +182,8 @@ impl Lane {
         }
         // Kafka may have gone back, to records that were dealt with long ago, and what is skipped writes no row: the next start
         // would be from the same place.
-        let is_new = acknowledged.is_some() && offsets.last().map(|last| last.next()) > self.restarts.from;
+        let is_new =
+            acknowledged.is_some() && offsets.last().map(|last| last.next()) > Some(self.acknowledged);
         self.suspects = self.suspects.saturating_sub(usize::from(is_new));
         if let Some(track) = self.track(track) {
             track.finished(offsets, took);

@@ -1,5 +1,5 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use sqlx::Pool;
@@ -35,6 +35,8 @@ pub(super) struct Opening<DB: Store> {
     pub(super) broker: Broker,
     pub(super) kafka: Kafka,
     pub(super) group: Arc<str>,
+    /// The crash history that this process last wrote, by partition and consumer.
+    pub(super) counted: Mutex<BTreeMap<(Tp, &'static str), Restarts>>,
 }
 
 /// What one look has read.
@@ -344,9 +346,7 @@ impl<DB: Store> Opening<DB> {
             };
             let next = NextOffset(row.next);
             let has_backlog = row.next < high;
-            // Whoever has caught up has got further.
-            let caught_up = Restarts { count: 0, ..row.restarts };
-            let restarts = if has_backlog { row.restarts.and_now(next) } else { caught_up };
+            let restarts = self.count_start(tp, &**consumer, &row, high);
             if restarts.call_for_caution() {
                 notes.push(careful(consumer.name(), &restarts));
             }
@@ -361,6 +361,23 @@ impl<DB: Store> Opening<DB> {
             });
         }
         Ok(Found::Start { at, leader_epoch, gone, lanes, notes })
+    }
+
+    /// Returns a row's crash history with this start added.
+    fn count_start(&self, tp: Tp, consumer: &dyn Consumer<DB>, row: &Progress, high: i64) -> Restarts {
+        let (next, options, mut restarts) = (NextOffset(row.next), consumer.options(), row.restarts);
+        if row.next >= high {
+            return Restarts { count: 0, ..restarts };
+        }
+        let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
+        // The last start was this process's own, so a rebalance ended it and not a crash.
+        if counted.get(&(tp, consumer.name())) == Some(&restarts) {
+            restarts.count = restarts.count.saturating_sub(1);
+        }
+        let restarts = restarts
+            .and_now(next, Restarts::reach(next, NextOffset(high), options.order, options.batch_size()));
+        counted.insert((tp, consumer.name()), restarts);
+        restarts
     }
 
     /// Finds out which of these are off their logs, after the client has said that one is.
@@ -460,7 +477,7 @@ fn careful(consumer: &str, restarts: &Restarts) -> String {
             format!("{times} time(s) a process ended while `{consumer}` handled offset {offset}")
         }
         _ => {
-            format!("`{consumer}` was started {} times in a row without getting any further", restarts.count)
+            format!("`{consumer}` was started {} times in a row with little or no progress", restarts.count)
         }
     };
     format!(

@@ -249,9 +249,11 @@ mod tests {
             facts.partitions[0].restarts = vec![restarts];
             judge(&facts).remove(0).check
         };
-        let twice = Restarts::default().and_now(NextOffset(10)).and_now(NextOffset(10));
+        let twice = Restarts::default()
+            .and_now(NextOffset(10), NextOffset(10))
+            .and_now(NextOffset(10), NextOffset(10));
         assert_eq!(said(twice), "progress");
-        assert_eq!(said(twice.and_now(NextOffset(10))), "restarts");
+        assert_eq!(said(twice.and_now(NextOffset(10), NextOffset(10))), "restarts");
         let before = Restarts { count: 9, from: Some(NextOffset(9)), ..Restarts::default() };
         assert_eq!(said(before), "progress");
     }

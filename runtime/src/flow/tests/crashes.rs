@@ -144,3 +144,36 @@ fn a_record_that_ended_a_process_is_alone_even_later() {
     }
     assert_eq!(alone, Some(vec![150]));
 }
+
+/// Counts the processes that a record crashes until it is parked.
+fn crashes_until_parked(order: Order, batch: usize, lethal: i64) -> usize {
+    let (mut next, mut row, end) = (NextOffset(0), Restarts::default(), NextOffset(lethal + 50));
+    let run = |_: &usize| {
+        row = row.and_now(next, Restarts::reach(next, end, order, batch));
+        let mut shell = Shell { order, batch, restarts: row, ..Shell::new(Config::default()) };
+        shell.assign(TP, EPOCH, Some(next.0), next.0);
+        (next.0..end.0)
+            .for_each(|offset| shell.keyed_record_of(TP, EPOCH, offset, Some(offset.unsigned_abs())));
+        loop {
+            for job in shell.started() {
+                if job.offsets().contains(&lethal) {
+                    row = job.caution.map_or(row, |caution| caution.before);
+                    return job.task == Task::Park;
+                }
+                next = next.max(job.watermark);
+                shell.finish(job.id, Outcome::Done);
+            }
+        }
+    };
+    (0..100).find(run).expect("it is parked")
+}
+
+#[test]
+fn a_record_anywhere_in_a_backlog_is_found_within_six_crashes() {
+    for (order, batch) in [(Order::Partition, 500), (Order::Partition, 5_000), (Order::Key, 500)] {
+        for lethal in [0, 10, 247, 502, 1_000, 4_083] {
+            let crashes = crashes_until_parked(order, batch, lethal);
+            assert!(crashes <= 6, "{crashes} crashes at offset {lethal}, {order:?}, batch {batch}");
+        }
+    }
+}

@@ -5,7 +5,7 @@ mod partitions;
 mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use sqlx::Pool;
@@ -110,6 +110,7 @@ impl<DB: Store> Driver<DB> {
             pool: pool.clone(),
             broker: broker.clone(),
             kafka: parts.kafka,
+            counted: Mutex::default(),
             group: Arc::clone(&group),
         });
         let goes_by_key = |(consumer, _): &Handler<DB>| consumer.options().order == Order::Key;

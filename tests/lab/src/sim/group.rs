@@ -186,7 +186,9 @@ impl World {
             if self.knobs.lethal && row.next.0 < self.kafka.logs[&tp].end {
                 let me = self.processes[index].id;
                 let is_handled = row.handled_by.is_some_and(|process| process != me);
-                row.restarts = Restarts { is_handled, ..row.restarts }.and_now(row.next);
+                let end = NextOffset(self.kafka.logs[&tp].end);
+                let reach = Restarts::reach(row.next, end, self.knobs.order, self.knobs.batch);
+                row.restarts = Restarts { is_handled, ..row.restarts }.and_now(row.next, reach);
                 self.database.remember(lane, Some(row.tracked), row.restarts, me);
             }
             (lane, row)
