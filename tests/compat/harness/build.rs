@@ -1,0 +1,144 @@
+//! Runs the binaries of the released or the current version.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use handstamp_tests::{ChildProcess, Signal, TestTopic, eventually};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::process::Command;
+
+use super::TIMEOUT;
+use super::database::Database;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Build {
+    Released,
+    Current,
+}
+
+/// Returns the directory that `build-release` printed.
+pub fn release_dir() -> PathBuf {
+    let directory = std::env::var_os("HANDSTAMP_RELEASE_DIR");
+    directory.expect("HANDSTAMP_RELEASE_DIR is not set: use the scripts in tests/compat").into()
+}
+
+impl Build {
+    /// The value that this build writes to `applied.build`.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Released => "handstamp-compat-released",
+            Self::Current => "handstamp-compat",
+        }
+    }
+
+    /// The CLI with whitespace-separated arguments, and no servers inherited from the environment.
+    pub fn cli(self, arguments: &str) -> Command {
+        let mut command = Command::new(match self {
+            Self::Released => release_dir().join("target/debug/handstamp"),
+            Self::Current => handstamp_tests::binary("handstamp"),
+        });
+        command.args(arguments.split_whitespace()).env_remove("DATABASE_URL").env_remove("KAFKA_BROKERS");
+        command
+    }
+
+    pub fn cli_on(self, database: &Database, arguments: &str) -> Command {
+        let mut command = self.cli(arguments);
+        command.args(["--database", &database.url()]);
+        command
+    }
+
+    pub fn service(self, database: &Database, arguments: &[&str]) -> Command {
+        let mut command = Command::new(match self {
+            Self::Released => release_dir().join("target/debug/compat-service"),
+            Self::Current => env!("CARGO_BIN_EXE_compat-service").into(),
+        });
+        command.args(arguments).env("DATABASE_URL", database.url());
+        command
+    }
+
+    pub async fn migrate(self, database: &Database) {
+        run(self.service(database, &["migrate"])).await;
+    }
+
+    /// Applies one message and returns its disposition.
+    pub async fn apply(self, database: &Database, consumer: &str, message: &Value) -> String {
+        run(self.service(database, &["apply", consumer, &message.to_string()])).await
+    }
+
+    pub async fn worker(self, database: &Database, topic: &TestTopic) -> Server {
+        Server::start(self.service(database, &["worker", topic.name()])).await
+    }
+}
+
+/// Runs a command that must succeed and returns its trimmed standard output.
+pub async fn run(mut command: Command) -> String {
+    let output = tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await;
+    let command = command.as_std();
+    let output = output.unwrap_or_else(|_| panic!("{command:?} timed out"));
+    let output = output.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{command:?}: {}\n{stdout}\n{stderr}", output.status);
+    stdout.trim().to_owned()
+}
+
+/// A process that prints its loopback HTTP address: a worker or the console.
+pub struct Server {
+    process: ChildProcess,
+    port: u16,
+}
+
+pub struct Response {
+    pub status: u16,
+    pub head: String,
+    pub body: String,
+}
+
+impl Server {
+    pub async fn start(command: Command) -> Self {
+        let process = ChildProcess::spawn(command);
+        let port = eventually(TIMEOUT, async || {
+            let output = process.output();
+            let (_, rest) = output.split_once("http://127.0.0.1:").with_context(|| output.clone())?;
+            Ok(rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse()?)
+        })
+        .await;
+        Self { process, port }
+    }
+
+    pub async fn get(&self, path: &str) -> Response {
+        self.request(&format!("GET {path}"), "", "").await
+    }
+
+    pub async fn request(&self, target: &str, cookie: &str, form: &str) -> Response {
+        let request = format!(
+            "{target} HTTP/1.0\r\nHost: 127.0.0.1:{}\r\nCookie: {cookie}\r\n\
+             Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {}\r\n\r\n{form}",
+            self.port,
+            form.len(),
+        );
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.expect("connect to the server");
+        stream.write_all(request.as_bytes()).await.expect("send the request");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("read the response");
+        let (head, body) = response.split_once("\r\n\r\n").expect("an HTTP response");
+        let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status code");
+        Response { status, head: head.to_owned(), body: body.to_owned() }
+    }
+
+    /// Shuts down gracefully. Fails if the process exits, or has already exited, with an error.
+    pub async fn stop(mut self) {
+        self.process.signal(Signal::Terminate);
+        let status = self.process.wait(TIMEOUT).await;
+        assert!(status.success(), "the server ended with {status}");
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("server output:\n{}", self.process.output());
+        }
+    }
+}

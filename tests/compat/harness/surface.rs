@@ -1,0 +1,182 @@
+//! Lists the commands, flags, JSON keys, routes and metrics of a build, one entry per line.
+//!
+//! The recorder saves the lists of the release. The tests require the current lists to contain them.
+
+use std::collections::BTreeSet;
+
+use anyhow::ensure;
+use handstamp_tests::{TestTopic, eventually, kafka_brokers};
+use serde_json::Value;
+
+use super::build::{Build, Server, run};
+use super::database::{Database, Dialect};
+use super::events::Event;
+use super::{TIMEOUT, wait_until_consumed};
+
+pub type Surface = BTreeSet<String>;
+
+/// Lists commands, flags, their accepted values and their environment variables, from the help output.
+pub async fn commands(build: Build) -> Surface {
+    let mut surface = Surface::new();
+    let mut pending = vec![String::new()];
+    while let Some(path) = pending.pop() {
+        surface.insert(format!("handstamp{path}"));
+        let help = run(build.cli(&format!("{path} -h"))).await;
+        let (mut section, mut flag) = ("", "");
+        for line in help.lines().filter(|line| !line.is_empty()) {
+            let indent = line.len() - line.trim_start().len();
+            let mut words = line.split_whitespace();
+            match (indent, section) {
+                (0, _) => section = line,
+                (2, "Commands:") => pending.extend(words.next().map(|name| format!("{path} {name}"))),
+                (2 | 6, _) => {
+                    for word in words.take_while(|word| word.starts_with('-')) {
+                        flag = word.trim_end_matches(',');
+                        surface.insert(format!("handstamp{path} {flag}"));
+                    }
+                }
+                _ => {}
+            }
+            for (marker, kind) in [("[possible values: ", "value"), ("[env: ", "env")] {
+                let list = line.split_once(marker).and_then(|(_, rest)| rest.split([']', '=']).next());
+                let values = list.into_iter().flat_map(|list| list.split(", "));
+                surface.extend(values.map(|value| format!("handstamp{path} {flag} {kind} {value}")));
+            }
+        }
+    }
+    surface
+}
+
+/// Runs every command that has `--json` on the PostgreSQL fixture and lists the key paths of its output.
+pub async fn json_keys(build: Build) -> Surface {
+    let database = Database::from_fixture(Dialect::Postgres, build).await;
+    let (input, output) = (TestTopic::create(1).await, TestTopic::create(1).await);
+    database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", output.name())).await;
+    let (topic, brokers) = (input.name(), format!("--brokers {} -X client.id=compat", kafka_brokers()));
+    let (blocked, binary) = (database.dead_letter("blocked").await, database.dead_letter("binary").await);
+
+    let mut surface = Surface::new();
+    let mut invoke = async |command: &str, arguments: &str| {
+        let mut cli = build.cli_on(&database, &format!("{command} {arguments} --json"));
+        let stdout = if command == "doctor" {
+            // Its exit status depends on the settings of the test servers.
+            cli.output().await.expect("start the CLI").stdout
+        } else {
+            run(cli).await.into_bytes()
+        };
+        let document = serde_json::from_slice(&stdout).unwrap_or_else(|error| panic!("{command}: {error}"));
+        key_paths(&format!("{command}: "), &document, &mut surface);
+    };
+    invoke("migrate", "").await;
+    invoke("window", "--redelivery kafka stripe 48h --p99 1h --margin 1d").await;
+    invoke("stats", "").await;
+    invoke("consumers list", "").await;
+    invoke("dlq list", "orders --all --reason failed --limit 10").await;
+    invoke("dlq show", &blocked).await;
+    invoke("dlq show", &binary).await;
+    invoke("dlq replay", &format!("{blocked} --dry-run")).await;
+    invoke("dlq drop", &format!("{binary} --yes")).await;
+    invoke("prune", "orders --older-than 40d --no-archive").await;
+    invoke("relay", &format!("--once {brokers}")).await;
+    invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
+
+    let worker = build.worker(&database, &input).await;
+    invoke("dlq replay", "--consumer orders --patience 60").await;
+    wait_until_consumed(&input, 1).await;
+    worker.stop().await;
+
+    invoke("seen", "orders failed --as text").await;
+    invoke("forget", "orders done --reason test --yes").await;
+    invoke("doctor", &format!("--all --topic {topic} {brokers}")).await;
+    invoke("progress list", &format!("orders {brokers}")).await;
+    invoke("progress adopt", &format!("orders --topic {topic} --yes {brokers}")).await;
+    invoke("progress reset", &format!("orders --topic {topic} --partition 0 --to 0 --yes {brokers}")).await;
+    invoke("progress drop", &format!("orders --topic {topic}")).await;
+    invoke("consumers move", "key-daily --one-table").await;
+    invoke("consumers accept-key", "key-json message_key").await;
+    invoke("consumers rename", "key-json renamed").await;
+    invoke("consumers release", "renamed").await;
+    surface
+}
+
+fn key_paths(path: &str, value: &Value, surface: &mut Surface) {
+    match value {
+        Value::Array(items) => {
+            for item in items {
+                key_paths(&format!("{path}[]"), item, surface);
+            }
+        }
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                let path = format!("{path}.{key}");
+                key_paths(&path, field, surface);
+                surface.insert(path);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Lists the status of each console and health route, and the JSON keys of the health report.
+pub async fn routes(build: Build) -> Surface {
+    let database = Database::from_fixture(Dialect::Postgres, build).await;
+    let id = database.dead_letter("binary").await;
+    let console = Server::start(build.cli_on(&database, "console --listen 127.0.0.1:0 --token test")).await;
+    let login = console.request("POST /token", "", &format!("token=test&back={id}")).await;
+    let cookie = login.head.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
+    let cookie = cookie.expect("POST /token sets a cookie");
+    let mut surface = Surface::from([format!("console POST /token {}", login.status)]);
+    for route in
+        ["GET /", "GET /letters", "GET /letters/ID", "POST /letters/ID/replay", "POST /letters/ID/drop"]
+    {
+        let response = console.request(&route.replace("ID", &id), cookie, "").await;
+        surface.insert(format!("console {route} {}", response.status));
+    }
+
+    let (database, topic) = (Database::new(Dialect::Postgres).await, TestTopic::create(1).await);
+    let worker = build.worker(&database, &topic).await;
+    topic.produce(Event::new("orders", "new").record()).await;
+    wait_until_consumed(&topic, 1).await;
+    for path in ["/livez", "/readyz"] {
+        let response = worker.get(path).await;
+        surface.insert(format!("worker GET {path} {}", response.status));
+        let report = serde_json::from_str(&response.body).unwrap_or_default();
+        key_paths(&format!("worker GET {path}: "), &report, &mut surface);
+    }
+    surface
+}
+
+/// Scrapes a worker until it exports `required`. Lists metric names, types, labels and fixed label values.
+pub async fn metrics(build: Build, required: &Surface) -> Surface {
+    let (database, topic) = (Database::new(Dialect::Postgres).await, TestTopic::create(1).await);
+    topic.produce(Event::new("orders", "new").record()).await;
+    let worker = build.worker(&database, &topic).await;
+    eventually(TIMEOUT, async || {
+        let surface = parse_metrics(&worker.get("/metrics").await.body);
+        let missing: Vec<_> = required.difference(&surface).collect();
+        ensure!(missing.is_empty(), "missing metrics: {missing:#?}");
+        Ok(surface)
+    })
+    .await
+}
+
+fn parse_metrics(exposition: &str) -> Surface {
+    let mut surface = Surface::new();
+    let mut metric = "";
+    for line in exposition.lines() {
+        if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
+            metric = name;
+            surface.extend([name.to_owned(), format!("{name} type {kind}")]);
+        } else if !line.starts_with('#') {
+            let labels = line.split(['{', '}']).nth(1).unwrap_or_default();
+            for (label, value) in labels.split(',').filter_map(|pair| pair.split_once('=')) {
+                surface.extend(match label {
+                    "quantile" => None,
+                    "consumer" | "group" | "topic" | "partition" => Some(format!("{metric} label {label}")),
+                    _ => Some(format!("{metric} label {label}={value}")),
+                });
+            }
+        }
+    }
+    surface
+}

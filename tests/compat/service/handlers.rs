@@ -1,0 +1,115 @@
+//! Handlers and commands that both databases share. They are macros because a handler cannot be generic.
+
+/// Declares handlers that only record their effect, and `apply_recording` to call one by consumer name.
+macro_rules! recording_handlers {
+    ($db:ty; $($name:ident($consumer:tt, $($options:tt)*);)*) => {
+        $(
+            #[idempotent(consumer = $consumer, $($options)*)]
+            async fn $name(inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
+                record(inbox).await
+            }
+        )*
+
+        async fn apply_recording(pool: &Pool<$db>, consumer: &str, message: &Message) -> Result<Disposition, BoxError> {
+            match consumer {
+                $($consumer => Ok(Box::pin(apply::<$name>(pool, message)).await?),)*
+                _ => Err(format!("unknown consumer `{consumer}`").into()),
+            }
+        }
+    };
+}
+
+/// Declares the shared handlers and `run`. The calling module provides `subscribe` and `apply_other`.
+macro_rules! shared_handlers {
+    ($db:ty) => {
+        use handstamp::{BoxError, Disposition, Inbox, Json, Message, WorkerBuilder, apply, idempotent};
+        use sqlx::Pool;
+
+        use crate::event::{Event, custom_key, parse_message};
+
+        const RECORD: &str = "INSERT INTO applied (idempotency_key, build) VALUES ($1, $2)";
+
+        async fn record(inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
+            let key = inbox.idempotency_key();
+            sqlx::query(RECORD).bind(key).bind(crate::BUILD).execute(&mut **inbox).await?;
+            Ok(())
+        }
+
+        crate::handlers::recording_handlers! {
+            $db;
+            by_header("key-header", key = header("event_id"));
+            by_http_header("key-http-header", key = http_header("X-Request-Id"));
+            by_json("key-json", key = json("/id"));
+            by_json_fields("key-json-fields", key = json("/id", "/line"));
+            by_message_key("key-message-key", key = message_key);
+            by_cloudevents("key-cloudevents", key = cloudevents);
+            by_content("key-content", key = content_hash);
+            by_partial_content("key-partial-content", key = content_hash(ignore = ["/trace_id"]));
+            by_position("key-position", key = position);
+            by_uuid("key-uuid", key = uuid(header("event_id")));
+            by_unquoted("key-unquoted", key = unquoted(header("event_id")));
+            by_tuple("key-tuple", key = (header("tenant"), json("/id")));
+            by_function("key-function", key = with(custom_key));
+            by_stripe("key-stripe", key = stripe);
+            by_stripe_object("key-stripe-object", key = stripe_object);
+            by_shopify("key-shopify", key = shopify);
+            by_github("key-github", key = github);
+            profiles("profiles", key = header("event_id"), newer(json("/version"), per = json("/entity"), equal = skip));
+            ledger("ledger", key = header("event_id"), when = header("to") == "ledger",
+                sequence(json("/version"), per = json("/entity")));
+        }
+
+        #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
+            order = key, attempts = 1, retention = "30 days")]
+        async fn orders(Json(event): Json<Event>, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
+            if event.fails() {
+                return Err("simulated outage".into());
+            }
+            if let Some(invoice) = event.invoice {
+                inbox.store_result(&invoice).await?;
+                let outgoing = handstamp::Record::to("invoices").key("customer").header("kind", "invoice");
+                inbox.publish(outgoing.payload(invoice)).await?;
+                inbox.enqueue("reports", &serde_json::json!({ "to": "reports" })).await?;
+            }
+            record(inbox).await
+        }
+
+        #[idempotent(consumer = "reports", key = header("event_id"), when = json("/to") == "reports",
+            mode = stored, workers = 2)]
+        async fn reports(Json(event): Json<Event>, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
+            if event.fails() {
+                let delay = std::time::Duration::from_mins(5);
+                return Err(handstamp::retry_after(delay, "simulated outage").into());
+            }
+            record(inbox).await
+        }
+
+        pub async fn run(pool: &Pool<$db>, arguments: &[&str]) -> Result<(), BoxError> {
+            match *arguments {
+                ["migrate"] => handstamp::migrate(pool).await?,
+                ["apply", consumer, message] => {
+                    let message = parse_message(message)?;
+                    let disposition = match consumer {
+                        "orders" => Box::pin(apply::<orders>(pool, &message)).await?,
+                        _ => apply_other(pool, consumer, &message).await?,
+                    };
+                    println!("{}", disposition.as_str());
+                }
+                ["result", message] => {
+                    let result = handstamp::stored_result::<orders, String>(pool, &parse_message(message)?).await?;
+                    println!("{}", result.ok_or("no stored result")?);
+                }
+                ["confirm", key] => println!("{}", handstamp::confirm_call(pool, key).await?),
+                ["worker", topic] => {
+                    let signature = handstamp::Signature::github("test-secret");
+                    let webhook = || axum::routing::post(handstamp::webhook::<by_github>(pool, signature));
+                    Box::pin(crate::serve(pool, topic, |worker| subscribe(worker, topic), webhook)).await?;
+                }
+                _ => return Err(format!("unknown command {arguments:?}").into()),
+            }
+            Ok(())
+        }
+    };
+}
+
+pub(crate) use {recording_handlers, shared_handlers};

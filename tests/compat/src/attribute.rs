@@ -1,0 +1,143 @@
+//! Every released option, key form and handler signature of `#[idempotent]`, and `consumers!`.
+#![allow(clippy::unused_async, clippy::unnecessary_wraps, reason = "the attribute requires these signatures")]
+
+use handstamp::{
+    BoxError, CloudEvent, EventId, Headers, Inbox, Json, Key, KeyError, Message, Payload, Position, State,
+    Text, idempotent,
+};
+
+use crate::traits::Custom;
+
+#[cfg(feature = "postgres")]
+type Db = sqlx::Postgres;
+#[cfg(not(feature = "postgres"))]
+type Db = sqlx::Sqlite;
+
+/// Declares one handler for each list of options, all with the same signature.
+macro_rules! handlers {
+    ($arguments:tt: $([$($options:tt)*])*) => {$(
+        const _: () = {
+            #[idempotent(consumer = "Any.name_0-9", $($options)*)]
+            async fn handler $arguments -> Result<(), BoxError> {
+                Ok(())
+            }
+        };
+    )*};
+}
+
+fn read_key(_: &Message) -> Result<Key, KeyError> {
+    Key::text("key")
+}
+
+fn is_wanted(_: &Message) -> bool {
+    true
+}
+
+mod reexport {
+    pub use handstamp as renamed;
+}
+
+handlers! { (_: &mut Inbox<Db>):
+    [key = header("id")]
+    [key = http_header("X-Id")]
+    [key = json("/id")]
+    [key = json("/id", "/line")]
+    [key = message_key]
+    [key = cloudevents]
+    [key = content_hash]
+    [key = content_hash(ignore = ["/trace_id", "/sent_at"])]
+    [key = position]
+    [key = uuid(header("id"))]
+    [key = uuid(http_header("X-Id"))]
+    [key = uuid(json("/id"))]
+    [key = uuid(message_key)]
+    [key = uuid(with(read_key))]
+    [key = unquoted(header("id"))]
+    [key = unquoted(message_key)]
+    [key = (header("tenant"), json("/id"), shopify)]
+    [key = with(read_key)]
+    [key = stripe]
+    [key = stripe_object]
+    [key = shopify]
+    [key = github]
+
+    [key = message_key, when = header("type") == "a" || http_header("X-Type") != "b"]
+    [key = message_key, when = json("/type") == "a" && !(json("/count") == 5 || json("/live") == true)]
+    [key = message_key, when = with(is_wanted)]
+
+    [key = message_key, retention = "14 days", on_late = park, event_time = header("time")]
+    [key = message_key, retention = "48 hours", on_late = skip, event_time = json("/time")]
+    [key = message_key, retention = "1 day", on_late = apply, event_time = http_header("X-Time")]
+    [key = message_key, redelivered_by = [kafka, stripe, shopify, github, sqs, sqs_fifo, pubsub]]
+    [key = message_key, redelivered_by = [kafka("30 days"), stripe("3 days")]]
+
+    [key = message_key, newer(json("/version"), per = json("/id"), equal = apply)]
+    [key = message_key, newer(header("version"), per = header("id"), equal = skip)]
+    [key = message_key, newer(json("/version"), per = json("/id"), equal = park)]
+    [key = message_key, sequence(json("/version"), per = json("/id"))]
+    [key = message_key, sequence(json("/version"), per = json("/id"), first = 0, gaps = park)]
+    [key = message_key, sequence(json("/version"), per = json("/id"), gaps = buffer)]
+
+    [key = message_key, mode = stored]
+    [key = message_key, mode = stored, workers = 2]
+    [key = message_key, mode = upsert("the row is replaced")]
+    [key = message_key, order = partition, batch = 1, timeout = "500 ms"]
+    [key = message_key, order = key, batch = 10_000, timeout = "30 seconds"]
+    [key = message_key, order = none, park_limit = off, timeout = "2 minutes"]
+    [key = message_key, on_failure = park, attempts = 1, park_limit = 10, on_collision = park]
+    [key = message_key, on_failure = block, on_collision = skip]
+    [key = message_key, on_failure = stop, on_collision = off]
+    [key = message_key, start_at = earliest, on_stuck = wait, on_tombstone = skip, on_out_of_range = stop]
+    [key = message_key, start_at = latest, on_stuck = park, on_tombstone = park, on_out_of_range = earliest]
+    [key = message_key, crate = reexport::renamed]
+}
+
+handlers! { (_: Payload, _: Text, _: Headers, _: EventId, _: Position, _: Message, _: &mut Inbox<Db>): [key = position] }
+handlers! { (_: Option<Json<u8>>, _: Result<Json<u8>, BoxError>, _: &mut Inbox<Db>): [key = position] }
+handlers! { (_: &mut Inbox<Db>, _: (CloudEvent<u8>, EventId), _: Custom): [key = position] }
+#[cfg(feature = "protobuf")]
+handlers! { (_: handstamp::Protobuf<String>, _: &mut Inbox<Db>): [key = position] }
+#[cfg(feature = "sqlite")]
+handlers! { (_: &mut sqlx::SqliteConnection): [key = position] }
+
+#[idempotent(consumer = "single", key = message_key)]
+async fn single(_: Json<u8>, _: State<String>, _: &mut Inbox<Db>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[idempotent(consumer = "bulk", key = message_key)]
+async fn bulk(_: Vec<Json<u8>>, _: Vec<EventId>, _: State<String>, _: &mut Inbox<Db>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+fn apply_is_send(pool: sqlx::Pool<Db>, message: Message) -> impl Send {
+    async move { handstamp::apply_with_state::<single>(&pool, &String::new(), &message).await }
+}
+
+#[cfg(feature = "kafka")]
+fn worker_is_send(pool: sqlx::Pool<Db>) -> impl Send {
+    let consumers = handstamp::consumers![single => "a", bulk => ["a", "b"]];
+    handstamp::Worker::builder(pool).state(String::new()).consumers(consumers).run()
+}
+
+#[cfg(feature = "postgres")]
+mod postgres {
+    use handstamp::{BoxError, Effects, idempotent};
+
+    async fn has_acted(_: &mut Effects) -> Result<bool, BoxError> {
+        Ok(true)
+    }
+
+    handlers! { (_: &mut sqlx::PgConnection): [key = uuid(header("id")), inbox = by_day, retention = "14 days"] }
+    handlers! { (_: &mut Effects):
+        [key = message_key, effect = lease("1 second"), on_unknown = retry]
+        [key = message_key, effect = lease("1 day"), on_unknown = retry]
+        [key = message_key, effect = lease("60 seconds"), on_unknown = park, mode = stored]
+        [key = message_key, effect = lease("60 seconds"), check = has_acted]
+    }
+
+    #[idempotent(consumer = "write-only", key = message_key)]
+    fn write_only(_: &mut Effects) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
