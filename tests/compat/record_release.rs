@@ -10,7 +10,7 @@ use tokio::process::Command;
 use harness::build::Build::Released;
 use harness::build::{Server, release_dir, run};
 use harness::database::{Database, Dialect};
-use harness::events::{Event, key_samples, keyless};
+use harness::events::{Event, key_samples, undecodable};
 use harness::surface::{self, Surface};
 use harness::{released, wait_until_consumed};
 
@@ -77,7 +77,7 @@ async fn apply_events(database: &Database, dialect: Dialect) {
     for (consumer, message) in key_samples(dialect).into_iter().chain(events) {
         assert_eq!(Released.apply(database, consumer, &message).await, "applied", "{consumer}: {message}");
     }
-    assert_eq!(Released.apply(database, "key-header", &keyless()).await, "parked");
+    assert_eq!(Released.apply(database, "orders", &undecodable()).await, "parked");
 }
 
 async fn interrupt_calls(database: &Database) {

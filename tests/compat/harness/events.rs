@@ -53,8 +53,8 @@ impl Event {
 }
 
 /// A message that is parked without a position, and therefore identified by a digest.
-pub fn keyless() -> Value {
-    json!({ "payload": "no key" })
+pub fn undecodable() -> Value {
+    json!({ "headers": { "event_id": "undecodable", "to": "orders" }, "payload": "not JSON" })
 }
 
 /// Consumers whose key form turns payload fingerprints off.

@@ -53,6 +53,7 @@ pub async fn json_keys(build: Build) -> Surface {
     let (input, output) = (TestTopic::create(1).await, TestTopic::create(1).await);
     database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", output.name())).await;
     let (topic, brokers) = (input.name(), format!("--brokers {} -X client.id=compat", kafka_brokers()));
+    let failed = database.dead_letter("failed").await;
     let (blocked, binary) = (database.dead_letter("blocked").await, database.dead_letter("binary").await);
 
     let mut surface = Surface::new();
@@ -81,7 +82,7 @@ pub async fn json_keys(build: Build) -> Surface {
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 
     let worker = build.worker(&database, &input).await;
-    invoke("dlq replay", "--consumer orders --patience 60").await;
+    invoke("dlq replay", &format!("{failed} {blocked} --patience 60")).await;
     wait_until_consumed(&input, 1).await;
     worker.stop().await;
 

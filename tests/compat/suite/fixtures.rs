@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::harness::build::Build::{Current, Released};
 use crate::harness::build::run;
 use crate::harness::database::{Database, Dialect};
-use crate::harness::events::{Event, WITHOUT_FINGERPRINT, key_samples, keyless};
+use crate::harness::events::{Event, WITHOUT_FINGERPRINT, key_samples, undecodable};
 use crate::harness::wait_until_consumed;
 
 macro_rules! on_both_databases {
@@ -131,7 +131,7 @@ async fn dead_letters_keep_their_message(dialect: Dialect) {
 async fn parked_messages_are_not_parked_again(dialect: Dialect) {
     let database = upgraded(dialect).await;
     let before = database.count("handstamp.dead_letters").await;
-    Current.apply(&database, "key-header", &keyless()).await;
+    Current.apply(&database, "orders", &undecodable()).await;
     assert_eq!(database.count("handstamp.dead_letters").await, before);
 }
 
