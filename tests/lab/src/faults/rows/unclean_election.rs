@@ -38,7 +38,7 @@ enum WorkerState {
 
 /// One worker on a single-partition topic.
 struct Case {
-    state: WorkerState,
+    worker: WorkerState,
     stage: Stage,
     member: Option<Member>,
 }
@@ -49,7 +49,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let (first, second) = (cluster.broker(first), cluster.broker(second));
     while trial.wants(Fault::LogTruncations) {
         let states = [WorkerState::Running, WorkerState::Frozen, WorkerState::Stopped];
-        let mut cases = try_join_all(states.map(|state| Case::open(&trial, &cluster, state))).await?;
+        let mut cases = try_join_all(states.map(|worker| Case::open(&trial, &cluster, worker))).await?;
         cluster.until_in_sync().await;
         cluster.broker(stale).stop().await;
         cluster.until_failed_over(stale).await;
@@ -68,10 +68,10 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 }
 
 impl Case {
-    async fn open(trial: &Trial, cluster: &KafkaCluster, state: WorkerState) -> Result<Self> {
+    async fn open(trial: &Trial, cluster: &KafkaCluster, worker: WorkerState) -> Result<Self> {
         let setup = Setup { partitions: 1, ..Setup::default() }.rate(0).session(6_000);
         let stage = trial.stage(setup.on_cluster(cluster).await).await?;
-        let mut case = Self { state, stage, member: None };
+        let mut case = Self { worker, stage, member: None };
         case.member = Some(case.start_worker());
         case.stage.write_valid(REPLICATED).await;
         ensure!(case.until_committed().await?, "the replicated records were not processed");
@@ -83,10 +83,10 @@ impl Case {
     async fn diverge(&mut self) -> Result<LookingAway> {
         self.stage.write_valid(TRUNCATED).await;
         ensure!(self.until_committed().await?, "the records before the election were not processed");
-        if let Some(member) = self.member.take_if(|_| matches!(self.state, WorkerState::Stopped)) {
+        if let Some(member) = self.member.take_if(|_| matches!(self.worker, WorkerState::Stopped)) {
             member.stop().await?;
         }
-        if let (WorkerState::Frozen, Some(member)) = (self.state, &self.member) {
+        if let (WorkerState::Frozen, Some(member)) = (self.worker, &self.member) {
             member.signal(Signal::Freeze);
         }
         Ok(self.stage.look_away().await)
@@ -109,7 +109,7 @@ impl Case {
                 .fetch_one(self.stage.database.pool())
                 .await?;
             if applied != NEW {
-                trial.blame(format!("{:?} worker: {applied} effects for {NEW} new events", self.state));
+                trial.blame(format!("{:?} worker: {applied} effects for {NEW} new events", self.worker));
             }
         }
         drop(suspended);
@@ -117,7 +117,7 @@ impl Case {
     }
 
     fn start_worker(&self) -> Member {
-        self.stage.enlist(&Post::dynamic(format!("{:?}", self.state)))
+        self.stage.enlist(&Post::dynamic(format!("{:?}", self.worker)))
     }
 
     /// Waits for the group to commit the end of the log. Returns false on timeout.

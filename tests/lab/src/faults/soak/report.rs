@@ -19,7 +19,8 @@ struct Violations {
     out_of_order: u64,
     stuck: u64,
     /// The oracle's remaining checks, such as wrong dead letters and offsets committed early.
-    other_violations: u64,
+    #[serde(rename = "other_violations")]
+    other: u64,
 }
 
 /// The plan and the result of one seed.
@@ -79,8 +80,8 @@ impl SeedReport {
             findings;
         let (lost, twice, out_of_order, stuck) =
             (verdict.lost, verdict.applied_twice, verdict.out_of_order, verdict.stuck);
-        let other_violations = verdict.breaches() - lost - twice - out_of_order - stuck;
-        self.violations = Violations { lost, twice, out_of_order, stuck, other_violations };
+        let other = verdict.breaches() - lost - twice - out_of_order - stuck;
+        self.violations = Violations { lost, twice, out_of_order, stuck, other };
         self.events = events;
         self.redeliveries = journal.counts().redeliveries;
         // The audit lists a stall last, and it explains the other examples.
@@ -107,7 +108,7 @@ impl SoakSummary {
                 twice: sum(|seed| seed.violations.twice),
                 out_of_order: sum(|seed| seed.violations.out_of_order),
                 stuck: sum(|seed| seed.violations.stuck),
-                other_violations: sum(|seed| seed.violations.other_violations),
+                other: sum(|seed| seed.violations.other),
             },
             events: sum(|seed| seed.events),
             seconds: elapsed.as_secs(),
@@ -123,11 +124,8 @@ impl SoakSummary {
 
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { lost, twice, out_of_order, stuck, other_violations } = self;
-        write!(
-            f,
-            "lost {lost}, twice {twice}, out of order {out_of_order}, stuck {stuck}, other {other_violations}"
-        )
+        let Self { lost, twice, out_of_order, stuck, other } = self;
+        write!(f, "lost {lost}, twice {twice}, out of order {out_of_order}, stuck {stuck}, other {other}")
     }
 }
 
