@@ -31,12 +31,14 @@ pub fn eventually<T>(
         let deadline = Instant::now() + within;
         let mut last = None;
         while Instant::now() < deadline {
+            let started = Instant::now();
             match timeout_at(deadline, probe()).await {
                 Ok(Ok(value)) => return value,
                 Ok(Err(error)) => last = Some(error),
                 Err(_) => break,
             }
-            sleep(Duration::from_millis(20)).await;
+            // An expensive probe must not starve the worker that shares its thread.
+            sleep((started.elapsed() * 5).clamp(Duration::from_millis(20), Duration::from_millis(500))).await;
         }
         match last {
             Some(error) => panic!("waited {within:?} at {caller}: {error:#}"),
