@@ -15,7 +15,7 @@ async fn member_that_stands_by_is_told() {
     let mut first = Running::start(scene.worker());
     until_started(&mut first, 1).await;
     let second = Running::start(scene.worker());
-    log::says(&scene.group, "the group has more members than partitions: standing by", SOON).await;
+    log::says(&scene.group, "the group has assigned no partitions to this worker: standing by", SOON).await;
     first.stop().await.expect("a clean stop");
     second.stop().await.expect("a clean stop");
 }

@@ -49,7 +49,7 @@ impl Log {
 
     pub(super) fn owned(&mut self, partitions: usize) {
         if partitions == 0 {
-            info!(group = &*self.group, "the group has more members than partitions: standing by");
+            info!(group = &*self.group, "the group has assigned no partitions to this worker: standing by");
         }
     }
 
