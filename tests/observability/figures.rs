@@ -40,6 +40,7 @@ once! {
     what_is_stored_is_counted plays stored;
     webhooks_are_counted plays webhooks;
     gaps_are_counted plays gap;
+    guards_are_reported plays guards;
 }
 
 #[tokio::test]
@@ -113,6 +114,11 @@ async fn c18_offsets_that_are_gone_from_the_log_are_counted() {
 }
 
 #[tokio::test]
+async fn unusable_values_and_an_open_circuit_breaker_are_reported() {
+    guards_are_reported().await;
+}
+
+#[tokio::test]
 async fn everything_that_is_listed_is_emitted_and_nothing_else() {
     dispositions_are_counted().await;
     lag_is_measured().await;
@@ -128,6 +134,7 @@ async fn everything_that_is_listed_is_emitted_and_nothing_else() {
     what_is_stored_is_counted().await;
     webhooks_are_counted().await;
     gaps_are_counted().await;
+    guards_are_reported().await;
     crate::health::refusal_is_seen().await;
     let listed: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();
     let ours = |name: &String| name.starts_with("handstamp");
@@ -227,6 +234,25 @@ async fn lag() {
             ("handstamp_held_messages", &[], 0.0),
             ("handstamp_held_bytes", &[], 0.0),
             ("handstamp_running_transactions", &[], 0.0),
+        ])
+        .await;
+    running.stop().await.expect("a clean stop");
+}
+
+async fn guards() {
+    const GUARDED: (&str, &str) = ("consumer", "guarded");
+    let scene = Scene::new().await;
+    scene.gate.send_replace(false);
+    scene.topic.produce(event("misspelt", "APPLY")).await;
+    scene.topic.produce_all((0..10).map(|number| event(&number.to_string(), "apply"))).await;
+    let running = Running::start(scene.guarded());
+    scene.until(&[("handstamp_circuit_open", &[GUARDED], 1.0)]).await;
+    scene.gate.send_replace(true);
+    scene
+        .until(&[
+            ("handstamp_circuit_open", &[GUARDED], 0.0),
+            ("handstamp_unusable_values_total", &[GUARDED, ("option", "when")], 1.0),
+            ("handstamp_unusable_values_total", &[GUARDED, ("option", "event_time")], 10.0),
         ])
         .await;
     running.stop().await.expect("a clean stop");

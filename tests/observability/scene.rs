@@ -75,7 +75,16 @@ pub async fn kept(
     Ok(())
 }
 
-/// The same with keys that are kept by day.
+/// Fails while the gate is closed.
+#[idempotent(
+    consumer = "guarded", key = header("event_id"), order = none,
+    when = json("/what") == "apply", retention = "8 days", event_time = json("/what"),
+)]
+async fn guarded(State(gate): State<Gate>, _: &mut PgConnection) -> Result<(), BoxError> {
+    if *gate.borrow() { Ok(()) } else { Err("the gate is closed".into()) }
+}
+
+/// Keeps its keys by day.
 #[idempotent(consumer = "dated", key = uuid(header("event_id")), retention = "8 days", inbox = by_day)]
 pub async fn dated(EventId(event): EventId, connection: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO effects (event) VALUES ($1)").bind(&event).execute(connection).await?;
@@ -183,6 +192,15 @@ impl Scene {
             .kafka(Kafka::new(kafka_brokers()))
             .group(&*self.group)
             .consume::<forgiving>(self.topic.name())
+    }
+
+    /// With a circuit breaker, a filter and an unreadable event time.
+    pub fn guarded(&self) -> WorkerBuilder<Postgres, Gate> {
+        Worker::builder(self.pool.clone())
+            .kafka(Kafka::new(kafka_brokers()))
+            .group(&*self.group)
+            .state(self.gate.subscribe())
+            .consume::<guarded>(self.topic.name())
     }
 
     /// With an outbox.
