@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 
 # CI builds each target once, and neither debugs nor measures it.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 CFLAGS="-O0 -g0"
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0 CFLAGS="-O0 -g0"
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
 
 # Runs the function step_NAME for each NAME, and exits at the first failure.
