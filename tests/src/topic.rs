@@ -202,9 +202,12 @@ impl TestTopic {
 
     /// What a group has committed for a partition.
     pub async fn committed_offset(&self, group: &str, partition: i32) -> Option<i64> {
-        let (consumer, list) = (self.consumer(group), self.at(partition, Offset::Invalid));
-        let committed = spawn_blocking(move || consumer.committed_offsets(list, TIMEOUT)).await;
-        let committed = committed.expect("no panic").expect("the broker tells committed offsets");
+        // A broker that has just recovered may not be the coordinator yet.
+        let committed = eventually(TIMEOUT, async || {
+            let (consumer, list) = (self.consumer(group), self.at(partition, Offset::Invalid));
+            Ok(spawn_blocking(move || consumer.committed_offsets(list, TIMEOUT)).await??)
+        })
+        .await;
         committed.elements()[0].offset().to_raw().filter(|offset| *offset >= 0)
     }
 
