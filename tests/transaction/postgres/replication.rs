@@ -3,6 +3,7 @@
 use handstamp::{Disposition, apply};
 use handstamp_tests::{PrivatePostgres, eventually};
 use sqlx::PgPool;
+use sqlx::postgres::PgConnectOptions;
 
 use super::handlers::Credits;
 use crate::database::{PATIENCE, TABLES};
@@ -19,6 +20,10 @@ async fn a_duplicate_waits_for_the_synchronous_standby() {
     sqlx::raw_sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'").execute(&pool).await.unwrap();
     server.stop().await;
     server.start().await;
+    // The first reads after a restart set hint bits, which writes WAL and would make any transaction wait.
+    let local = server.url().parse::<PgConnectOptions>().unwrap().options([("synchronous_commit", "local")]);
+    let local = PgPool::connect_with(local).await.unwrap();
+    sqlx::raw_sql("VACUUM (FREEZE)").execute(&local).await.unwrap();
 
     let pool = PgPool::connect(server.url()).await.unwrap();
     let waiting = eventually(PATIENCE, async || {
