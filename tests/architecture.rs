@@ -98,7 +98,7 @@ fn every_dependency_says_what_it_is_for() {
 /// Of a crate that there are two versions of, ours is also somebody else's.
 #[test]
 fn no_crate_is_there_in_a_second_version_for_our_sake() {
-    let cargo = env!("CARGO");
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut tree = Command::new(cargo);
     tree.args(["tree", "--locked", "--package", "handstamp", "--edges", "normal", "--duplicates"]);
     tree.args(["--depth", "1", "--prefix", "depth"]).current_dir(root());

@@ -16,7 +16,7 @@ fn the_list_of_what_is_public_is_that_of_the_code() {
     fs::write(&allowed, "#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc \"$@\"\n")
         .expect("target can be written to");
     fs::set_permissions(&allowed, Permissions::from_mode(0o755)).expect("it is ours");
-    let mut rustdoc = Command::new(env!("CARGO"));
+    let mut rustdoc = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     rustdoc.args(["rustdoc", "--locked", "--quiet", "--package", "handstamp", "--lib", "--all-features"]);
     rustdoc.args(["--", "-Z", "unstable-options", "--output-format", "json"]);
     rustdoc.env("RUSTDOC", &allowed).current_dir(root);
