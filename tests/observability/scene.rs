@@ -80,6 +80,7 @@ pub async fn kept(
     consumer = "guarded", key = header("event_id"), order = none,
     when = json("/what") == "apply", retention = "8 days", event_time = json("/what"),
 )]
+#[allow(clippy::unused_async, reason = "a handler that takes a connection must be async")]
 async fn guarded(State(gate): State<Gate>, _: &mut PgConnection) -> Result<(), BoxError> {
     if *gate.borrow() { Ok(()) } else { Err("the gate is closed".into()) }
 }
