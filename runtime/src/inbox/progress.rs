@@ -272,6 +272,23 @@ pub async fn remember<DB: Store>(pool: &Pool<DB>, rows: &[Remembered]) -> Result
     transaction.commit().await
 }
 
+/// Records that the last start of each of these rows ended without a crash.
+///
+/// # Errors
+/// `Environment`.
+pub async fn uncount_starts<DB: Store>(
+    pool: &Pool<DB>,
+    rows: &[(ConsumerId, Arc<TrackedPartition>)],
+) -> Result<(), Failure> {
+    let mut connection = acquire(pool).await?;
+    for (consumer, partition) in rows {
+        within(DB::STATEMENT_LIMIT, DB::uncount_start(&mut connection, *consumer, partition))
+            .await
+            .map_err(|error| Failure::environment("counting starts", error))?;
+    }
+    Ok(())
+}
+
 /// Has a consumer go on at `low`, behind offsets that it has not dealt with and that are gone from the log, and records which: from
 /// where its `row` stands to before `low`.
 ///
@@ -498,6 +515,13 @@ pub trait ProgressStore: Database {
         consumer: ConsumerId,
         partition: &TrackedPartition,
     ) -> impl Future<Output = sqlx::Result<Option<Known>>> + Send;
+
+    /// Subtracts one from a row's count of starts.
+    fn uncount_start(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        partition: &TrackedPartition,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Replaces the nil topic id in all of a consumer's rows for this topic and cluster.
     fn adopt_topic_id(

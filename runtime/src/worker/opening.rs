@@ -370,7 +370,7 @@ impl<DB: Store> Opening<DB> {
             return Restarts { count: 0, ..restarts };
         }
         let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
-        // The last start was this process's own, so a rebalance ended it and not a crash.
+        // The last start was this process's own, so no crash ended it.
         if counted.get(&(tp, consumer.name())) == Some(&restarts) {
             restarts.count = restarts.count.saturating_sub(1);
         }

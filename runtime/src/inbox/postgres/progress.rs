@@ -131,6 +131,24 @@ impl ProgressStore for Postgres {
         known.map(progress::known).transpose()
     }
 
+    async fn uncount_start(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        partition: &TrackedPartition,
+    ) -> sqlx::Result<()> {
+        let update = query(
+            "UPDATE handstamp.progress SET starts = starts - 1
+             WHERE consumer = $1 AND topic = $2 AND partition = $3 AND starts > 0",
+        );
+        update
+            .bind(consumer.0)
+            .bind(&*partition.topic)
+            .bind(partition.partition)
+            .execute(connection)
+            .await
+            .map(drop)
+    }
+
     async fn adopt_topic_id(
         connection: &mut PgConnection,
         consumer: ConsumerId,

@@ -115,6 +115,24 @@ impl ProgressStore for Sqlite {
         known.map(progress::known).transpose()
     }
 
+    async fn uncount_start(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        partition: &TrackedPartition,
+    ) -> sqlx::Result<()> {
+        let update = sqlx::query(
+            "UPDATE handstamp_progress SET starts = starts - 1
+             WHERE consumer = ?1 AND topic = ?2 AND partition = ?3 AND starts > 0",
+        );
+        update
+            .bind(consumer.0)
+            .bind(&*partition.topic)
+            .bind(partition.partition)
+            .execute(connection)
+            .await
+            .map(drop)
+    }
+
     async fn adopt_topic_id(
         connection: &mut SqliteConnection,
         consumer: ConsumerId,

@@ -63,7 +63,7 @@ impl<DB: Store> Driver<DB> {
                 let message = ParkedAt::Record(consumer, self.position(lane.tp, offset.0));
                 tokio::spawn(circuit::replay(self.connections.pool().clone(), message));
             }
-            Action::Released { tps } => self.owned.released(&tps),
+            Action::Released { tps } => self.release(&tps),
             Action::Stop { reason } => {
                 let (StopReason::TransactionEnded { lane, offset }
                 | StopReason::GivenUp { lane, offset }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::answer::{Answer, Row};
@@ -28,6 +29,8 @@ use crate::observe::health::Health;
 use crate::observe::metrics::GroupMetrics;
 use crate::source::kafka::{Broker, Command, Input, Kafka, Topics};
 
+/// How long a shutdown waits for the database to record its handovers.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the group may take before the silence is explained.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
 /// How long the client may take to leave the group.
@@ -76,6 +79,8 @@ pub(super) struct Driver<DB: Store> {
     zero: Instant,
     owned: Owned,
     stalls: StallDetector,
+    /// Tasks that record clean handovers of partitions.
+    handovers: Vec<JoinHandle<()>>,
     circuits: Vec<CircuitReporter>,
     epochs: u64,
     /// The rows that the lanes of an epoch write.
@@ -131,6 +136,7 @@ impl<DB: Store> Driver<DB> {
             zero: Instant::now(),
             owned: Owned::default(),
             stalls: StallDetector::new(Millis::from(parts.intervals.idle)),
+            handovers: Vec::new(),
             epochs: 0,
             rows: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -213,6 +219,8 @@ impl<DB: Store> Driver<DB> {
     }
 
     async fn close(&mut self) {
+        let handovers = futures_util::future::join_all(std::mem::take(&mut self.handovers));
+        let _unrecorded = tokio::time::timeout(HANDOVER_TIMEOUT, handovers).await;
         self.broker.command(Command::Close);
         let closed = async {
             while let Some(input) = self.inputs.recv().await {

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use super::Driver;
 use crate::flow::{Epoch, Event, LaneId, NextOffset, Snapshot, Tp};
-use crate::inbox::Store;
+use crate::inbox::{Store, progress};
 use crate::message::Position;
 use crate::observe::health::Warning;
 use crate::observe::metrics::Reopened;
@@ -197,6 +197,20 @@ impl<DB: Store> Driver<DB> {
                 self.refuse(tp, &reason);
             }
         }
+    }
+
+    /// Hands drained partitions back to the group, and keeps their next owner from counting that as a crash.
+    pub(super) fn release(&mut self, tps: &[Tp]) {
+        let rows = self.rows.iter().filter(|((tp, _), _)| tps.contains(tp)).flat_map(|(_, rows)| rows);
+        let rows: Vec<_> = rows.map(|row| (row.consumer, Arc::clone(&row.partition))).collect();
+        let pool = self.connections.pool().clone();
+        self.handovers.retain(|task| !task.is_finished());
+        self.handovers.push(tokio::spawn(async move {
+            if let Err(error) = progress::uncount_starts(&pool, &rows).await {
+                tracing::debug!(%error, "a clean handover was not recorded");
+            }
+        }));
+        self.owned.released(tps);
     }
 
     pub(super) fn stand(&self, (tp, epoch, next): (Tp, Epoch, i64)) -> Stand {
