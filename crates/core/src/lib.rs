@@ -17,6 +17,7 @@ pub mod message;
 pub mod partition;
 pub mod record;
 pub mod sink;
+pub mod source;
 #[cfg(feature = "otel")]
 pub mod trace;
 pub mod version;

@@ -6,6 +6,7 @@ use super::{Message, Position, headers};
 #[derive(Clone, Debug, Default)]
 pub struct MessageBuilder {
     buffer: Vec<u8>,
+    id: Option<Range<usize>>,
     key: Option<Range<usize>>,
     payload: Option<Range<usize>>,
     headers: Range<usize>,
@@ -20,6 +21,13 @@ impl MessageBuilder {
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self { buffer: Vec::with_capacity(bytes), ..Self::default() }
+    }
+
+    /// Sets the broker's id of the message, which must be the same in every delivery.
+    #[must_use]
+    pub fn id(mut self, id: &str) -> Self {
+        self.id = Some(self.push(id.as_bytes()));
+        self
     }
 
     /// Sets the message key.
@@ -70,6 +78,7 @@ impl MessageBuilder {
     pub fn build(self) -> Message {
         Message {
             buffer: self.buffer.into(),
+            id: self.id,
             key: self.key,
             payload: self.payload,
             headers: self.headers,

@@ -43,6 +43,7 @@ pub use protobuf::Protobuf;
 #[derive(Clone)]
 pub struct Message {
     buffer: Bytes,
+    id: Option<Range<usize>>,
     key: Option<Range<usize>>,
     payload: Option<Range<usize>>,
     headers: Range<usize>,
@@ -55,6 +56,12 @@ impl Message {
     #[must_use]
     pub fn builder() -> MessageBuilder {
         MessageBuilder::default()
+    }
+
+    /// Returns the id that a queue broker gave the message. Kafka records have none.
+    #[must_use]
+    pub fn id(&self) -> Option<&str> {
+        str::from_utf8(&self.buffer[self.id.clone()?]).ok()
     }
 
     /// Returns the Kafka key, which selects the partition, or `None` if it is null.

@@ -1,0 +1,195 @@
+//! The interface between the worker and a broker that acknowledges messages one by one.
+//!
+//! A [`Source`] does I/O and holds no policy. The worker batches, retries, parks, extends deadlines and decides when to
+//! acknowledge.
+
+use std::time::{Duration, SystemTime};
+
+pub use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::error::BoxError;
+use crate::message::Message;
+
+/// One queue, stream or subscription.
+///
+/// The worker calls [`open`](Self::open), then the other methods, then [`close`](Self::close), and repeats this after a
+/// failed `receive`. At most one `receive` runs at a time, concurrently with calls to `settle` and `done_until`.
+#[async_trait]
+pub trait Source: Send + Sync + 'static {
+    /// Identifies one delivery on one connection. Dropping it must not acknowledge the message.
+    type Receipt: Send + Sync + 'static;
+
+    /// Returns `broker:queue`, such as `rabbitmq:deposits`. The worker logs and stores this name, so it must be the
+    /// same in every process and contain no secret.
+    fn name(&self) -> String;
+
+    /// Connects and reads the queue's settings. Must not take any message before the first `receive`.
+    ///
+    /// # Errors
+    /// Any error fails the worker's startup. Later, the worker reports the error in its health and retries.
+    async fn open(&self, demand: &Demand) -> Result<Terms, SourceError>;
+
+    /// Returns up to `room` messages in the broker's order as soon as there are any, or none after about `wait`.
+    /// `room` is at least 1. Should stop early once it has about [`Demand::max_bytes`].
+    ///
+    /// The worker cancels this call only when it will not receive again before `close`.
+    ///
+    /// # Errors
+    /// An error makes the worker close and reopen the source, unless it is [`SourceError::Lost`].
+    async fn receive(&self, room: usize, wait: Duration)
+    -> Result<Vec<Delivery<Self::Receipt>>, SourceError>;
+
+    /// Acknowledges, extends or releases deliveries. Returns one result per receipt, in the same order.
+    ///
+    /// There may be more receipts than the broker accepts in one request. A receipt from before `close` must never
+    /// settle another message.
+    async fn settle(&self, receipts: &[&Self::Receipt], how: Settle) -> Vec<Settled>;
+
+    /// Returns a time such that every message sent before it is acknowledged, whichever process received it.
+    ///
+    /// The worker counts `retention` back from this time, and prunes no key until it is known. The worker polls this
+    /// method, so a source may compare successive observations.
+    ///
+    /// # Errors
+    /// The worker logs the error and keeps the previous time.
+    async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
+        Ok(None)
+    }
+
+    /// Disconnects and stops prefetching. The broker redelivers what was not acknowledged.
+    async fn close(&self) {}
+}
+
+/// What the worker needs from a source.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Demand {
+    /// The consumer's name, which is a suitable default for a broker's consumer group.
+    pub consumer: String,
+    /// Whether the handler relies on the broker's order. False only with `order = none`.
+    pub ordered: bool,
+    /// Whether the handler has `start_at = latest`. A source that cannot honour it must fail.
+    pub starts_at_latest: bool,
+    /// Whether the handler has `retention`. A source that can never answer [`Source::done_until`] should warn.
+    pub prunes: bool,
+    /// The most unacknowledged messages that the worker holds. A client that prefetches needs no more.
+    pub max_messages: usize,
+    /// The most bytes that a client should prefetch or return at once.
+    pub max_bytes: usize,
+}
+
+impl Demand {
+    /// Returns the demand of a handler with default options.
+    #[must_use]
+    pub fn new(consumer: impl Into<String>) -> Self {
+        Self {
+            consumer: consumer.into(),
+            ordered: true,
+            starts_at_latest: false,
+            prunes: false,
+            max_messages: 2_000,
+            max_bytes: 16 << 20,
+        }
+    }
+}
+
+/// A queue's settings. Start from `Terms::default()` and set what applies.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Terms {
+    /// How long the broker waits before it redelivers a message. The worker extends deliveries by this much every third
+    /// of it. `None` if they need no extension.
+    pub hold: Option<Duration>,
+    /// How long a delivery can be held in total. The worker closes and reopens the source before then.
+    pub max_hold: Option<Duration>,
+    /// The number of deliveries after which the broker drops or dead-letters a message.
+    pub delivery_limit: Option<u32>,
+    /// How long after it was sent a message can be delivered. `None` if that is unbounded or unknown.
+    pub window: Option<Duration>,
+    /// Settings that can lose or reorder messages, each with its remedy. The log and `handstamp doctor` show them.
+    pub warnings: Vec<String>,
+}
+
+/// A received message.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Delivery<R> {
+    /// The message. Its payload and headers must not differ between deliveries. `order = key` uses its key.
+    pub message: Message,
+    /// The handle that settles this delivery.
+    pub receipt: R,
+    /// The broker's ordering unit. By default, messages of one unit are applied in the order received.
+    pub order: Option<Bytes>,
+    /// Whether the message may have been delivered before. The worker tracks such messages in the database, to find one
+    /// that crashes the process. Set it if the broker does not say.
+    pub redelivered: bool,
+    /// Identifies the broker's copy of the message, if it can be redelivered while the worker holds it. The newer
+    /// receipt then replaces the older one. Two messages must never share it, so do not use an id that producers set.
+    pub identity: Option<String>,
+    /// Why the source could not unwrap the message. The worker parks it, so `message` must contain all of it.
+    pub malformed: Option<String>,
+}
+
+impl<R> Delivery<R> {
+    /// Creates the first delivery of an unordered message.
+    pub fn new(message: Message, receipt: R) -> Self {
+        Self { message, receipt, order: None, redelivered: false, identity: None, malformed: None }
+    }
+
+    /// Converts the receipt, for a source that wraps another.
+    pub fn map_receipt<T>(self, convert: impl FnOnce(R) -> T) -> Delivery<T> {
+        let Self { message, receipt, order, redelivered, identity, malformed } = self;
+        Delivery { message, receipt: convert(receipt), order, redelivered, identity, malformed }
+    }
+}
+
+/// What to do with a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Settle {
+    /// Remove the message. Its effects or its dead letter are committed.
+    Ack,
+    /// Postpone its redelivery until this long from now.
+    Extend(Duration),
+    /// Make it available again, in its original order. The worker calls `close` next, so a source that releases
+    /// everything there need do nothing.
+    Release,
+}
+
+/// The result of settling one delivery.
+#[derive(Debug)]
+pub enum Settled {
+    /// The broker accepted the request.
+    Done,
+    /// The receipt is no longer valid, and the broker may redeliver the message.
+    Expired,
+    /// The request failed. The worker retries it.
+    Failed(SourceError),
+}
+
+/// A failure of a source. Its text must contain no secret, and should name the remedy.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SourceError {
+    /// The broker is unreachable or failing.
+    #[error("{0}")]
+    Unavailable(BoxError),
+    /// An operator must act: the queue is missing, the credentials are wrong, or an option cannot be honoured.
+    #[error("{0}")]
+    Misconfigured(String),
+    /// The broker deleted unprocessed messages. The worker reports them and keeps receiving.
+    #[error("the broker deleted {messages} unprocessed message(s): {cause}")]
+    Lost {
+        /// How many it deleted.
+        messages: u64,
+        /// Why, and how to prevent it.
+        cause: String,
+    },
+}
+
+impl SourceError {
+    /// Wraps a client's error in [`SourceError::Unavailable`].
+    pub fn unavailable(error: impl Into<BoxError>) -> Self {
+        Self::Unavailable(error.into())
+    }
+}
