@@ -1,4 +1,4 @@
-//! What `#[idempotent]` says to whoever makes a mistake. What it accepts is in `tests/handlers`.
+//! What `#[idempotent]` says to whoever makes a mistake. What it accepts is in `tests/suites/handlers`.
 
 use std::fs;
 use std::path::PathBuf;

@@ -43,7 +43,7 @@ fn the_snapshot_matches_the_code() {
     let exported: BTreeSet<_> = reexports.filter_map(|path| path.rsplit("::").next()).collect();
     let lines: Vec<_> =
         outer.lines().chain(inner.lines().filter(|line| is_exported(line, &exported))).collect();
-    expect_file!["public-api.txt"].assert_eq(&(lines.join("\n") + "\n"));
+    expect_file!["../public-api.txt"].assert_eq(&(lines.join("\n") + "\n"));
 }
 
 /// Returns whether the item that a line declares, or belongs to, is exported.

@@ -14,7 +14,7 @@ use super::{MIGRATIONS, Store, effects, empty_database, in_dialect, new_database
 use crate::database::{Database, TABLES};
 use crate::messages::{Assigned, TOPIC, message_at, run_alone};
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/transaction/upgrades");
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/transaction/upgrades");
 
 /// The last version that changed how messages are dealt with; those after it have added to that.
 const CHANGED: usize = 3;
