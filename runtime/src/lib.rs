@@ -180,32 +180,3 @@ pub mod __private {
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, key, matches,
     };
 }
-
-/// Internals exposed for handstamp's own tests and tools. Not public API.
-#[doc(hidden)]
-pub mod internal {
-    /// The state machines, which make decisions and do no I/O.
-    pub mod flow {
-        pub use handstamp_flow::*;
-    }
-
-    #[cfg(feature = "kafka")]
-    pub use crate::worker::Intervals;
-    pub use handstamp_inbox::apply::{Consumer, Duplicate, Job, JobDone, JobFailure, Registered, Task};
-    pub use handstamp_inbox::store::{
-        Connections, census, consumers, days, dead_letters, facts, heartbeats, keys, leases, outbox,
-        outbox_admin, progress, replays, sequences, server,
-    };
-    #[cfg(feature = "kafka")]
-    pub use handstamp_ops::names;
-
-    /// Pruning of expired keys.
-    pub mod retention {
-        pub use handstamp_inbox::retention::{
-            Batch, DayPass, Horizon, NotNow, Pass, Step, Sweep, SweepLease, SweepReport, SweepThrottle,
-            Window, count, declare, horizon, now, record,
-        };
-        pub use handstamp_inbox::store::retention::{LogEnd, SweepRecord};
-        pub use handstamp_inbox::store::sweep::ProcessedAt;
-    }
-}

@@ -10,12 +10,12 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use handstamp::internal::flow::{
+use handstamp::{Arguments, Handler, Json, Message, Position, idempotent};
+use handstamp_flow::{
     Action, BatchEntry, ClaimStatus, Config, Epoch, Event, Intent, JobReport, LaneStart, LogScheduler,
     Millis, NextOffset, Offset, OnFailure, Order, Outcome, Place, Restarts, Step, StepResult, TopicPartition,
     TransactionMachine,
 };
-use handstamp::{Arguments, Handler, Json, Message, Position, idempotent};
 use serde::Deserialize;
 use sqlx::PgConnection;
 
@@ -135,7 +135,7 @@ fn core(messages: Vec<Message>, batch: usize) {
     black_box(core.snapshot());
 }
 
-fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp::internal::flow::JobId, usize)> {
+fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp_flow::JobId, usize)> {
     actions.drain(..).find_map(|action| match action {
         Action::Start(job) => Some((job.id, job.records.len())),
         _ => None,

@@ -1,8 +1,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::replays;
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
 use sqlx::PgPool;
 
 use crate::eventually;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use handstamp::internal::Intervals;
 use handstamp::{Disposition, Notice, Position, Store, WorkerBuilder, WorkerError};
+use handstamp_ops::Intervals;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};

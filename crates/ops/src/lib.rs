@@ -9,6 +9,7 @@
 )]
 
 pub mod health;
+mod intervals;
 pub mod limiter;
 pub mod maintenance;
 #[cfg(feature = "otel")]
@@ -18,3 +19,5 @@ pub mod names;
 pub mod outbox;
 pub mod signal;
 pub mod spans;
+
+pub use intervals::Intervals;

@@ -11,7 +11,6 @@ mod counters;
 mod driver;
 mod error;
 mod heartbeat;
-mod intervals;
 mod jobs;
 mod log_check;
 mod notice;
@@ -28,5 +27,5 @@ mod windows;
 
 pub use builder::{ConsumerList, List, Listed, Serves, Worker, WorkerBuilder};
 pub use error::WorkerError;
-pub use intervals::Intervals;
+use handstamp_ops::Intervals;
 pub use notice::Notice;

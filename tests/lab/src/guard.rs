@@ -4,10 +4,11 @@ use std::future::pending;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use handstamp::internal::flow::OutOfOrderOffsets;
-use handstamp::internal::progress::{self, TrackedPartition, Tracking};
-use handstamp::internal::{Connections, Consumer, Job, Registered, Task, consumers};
 use handstamp::{FailureKind, Message, Position, idempotent};
+use handstamp_flow::OutOfOrderOffsets;
+use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::store::progress::{self, TrackedPartition, Tracking};
+use handstamp_inbox::store::{Connections, consumers};
 use handstamp_tests::TestDatabase;
 use sqlx::{PgConnection, PgPool};
 use uuid::Uuid;

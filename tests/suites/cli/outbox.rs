@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::internal::outbox::Held;
 use handstamp::{EventId, Inbox, Kafka, Message, Record, Warning, Worker, apply, idempotent};
+use handstamp_inbox::store::outbox::Held;
 use handstamp_tests::{Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
 use serde_json::{Value, json};
 use sqlx::{Postgres, Sqlite, SqlitePool};

@@ -1,8 +1,9 @@
 //! Forgetting keys by hand, and what keeps them.
 
-use handstamp::internal::consumers;
-use handstamp::internal::progress::{self, TrackedPartition};
-use handstamp::internal::retention::{LogEnd, SweepLease, Window, declare};
+use handstamp_inbox::retention::{SweepLease, Window, declare};
+use handstamp_inbox::store::consumers;
+use handstamp_inbox::store::progress::{self, TrackedPartition};
+use handstamp_inbox::store::retention::LogEnd;
 use handstamp_tests::TestDatabase;
 use sqlx::AssertSqlSafe;
 use std::time::Duration;

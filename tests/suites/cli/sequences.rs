@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Parked};
-use handstamp::internal::dead_letters;
 use handstamp::{Handler, Kafka, Notice, Worker, idempotent};
+use handstamp_inbox::store::dead_letters;
 use handstamp_tests::{Record, Running, TestDatabase, TestTopic, kafka_brokers};
 use sqlx::PgConnection;
 

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::LazyLock;
 
-use handstamp::internal::consumers::{self, Registration};
 use handstamp::{Failure, idempotent, migrate};
+use handstamp_inbox::store::consumers::{self, Registration};
 use handstamp_tests::{TestDatabase, binary, kafka_brokers};
 use serde_json::Value;
 use sqlx::{PgConnection, PgPool};

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::PoisonError;
 use std::time::SystemTime;
 
-use handstamp::internal::names::ALL;
 use handstamp::{Disposition, Notice, Problem};
+use handstamp_ops::names::ALL;
 use handstamp_tests::{PrivatePostgres, Record, Running, TestTopic, kafka_brokers, unique};
 use tokio::sync::OnceCell;
 use uuid::Uuid;

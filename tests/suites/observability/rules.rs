@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use handstamp::internal::names::{ALL, Kind, Metric};
+use handstamp_ops::names::{ALL, Kind, Metric};
 use serde_json::Value;
 
 use crate::scene::{Scrape, Series, metric};

@@ -7,12 +7,12 @@ use anyhow::{Context as _, ensure};
 use axum::body::Body;
 use axum::handler::Handler as _;
 use axum::http::Request;
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::names::{ALL, Kind};
-use handstamp::internal::replays;
 use handstamp::{
     BoxError, EventId, Inbox, Json, Kafka, Signature, State, Worker, WorkerBuilder, idempotent, reject,
 };
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
+use handstamp_ops::names::{ALL, Kind};
 use handstamp_tests::{Record, TestDatabase, TestTopic, eventually, kafka_brokers, postgres_url, unique};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handstamp::internal::progress;
+use handstamp_inbox::store::progress;
 use handstamp_tests::Running;
 
 use crate::ledger::latecomer;

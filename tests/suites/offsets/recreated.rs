@@ -1,8 +1,8 @@
 //! A topic that was deleted and created again under its name (C15).
 
 use anyhow::ensure;
-use handstamp::internal::progress::{self, TrackedPartition};
 use handstamp::{Notice, Payload, Position, idempotent};
+use handstamp_inbox::store::progress::{self, TrackedPartition};
 use handstamp_tests::{Record, Running, TestTopic, eventually};
 use sqlx::PgConnection;
 use uuid::Uuid;

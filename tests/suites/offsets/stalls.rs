@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::internal::Intervals;
 use handstamp::{Kafka, Notice, Problem, Publisher, Record, Warning};
+use handstamp_ops::Intervals;
 use handstamp_tests::{Running, binary, eventually};
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};

@@ -1,6 +1,6 @@
 //! Design §5's table of start offsets, row by row.
 
-use handstamp::internal::progress::{self, TrackedPartition};
+use handstamp_inbox::store::progress::{self, TrackedPartition};
 use handstamp_tests::Running;
 use uuid::Uuid;
 

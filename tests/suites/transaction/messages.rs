@@ -1,10 +1,11 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use handstamp::internal::flow::OutOfOrderOffsets;
-use handstamp::internal::progress::{self, Progress, TrackedPartition, Tracking};
-use handstamp::internal::{Connections, Consumer, Job, JobDone, JobFailure, Task, consumers};
 use handstamp::{Disposition, Failure, FailureKind, Message, Position, Store};
+use handstamp_flow::OutOfOrderOffsets;
+use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Task};
+use handstamp_inbox::store::progress::{self, Progress, TrackedPartition, Tracking};
+use handstamp_inbox::store::{Connections, consumers};
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use sqlx::Pool;
 use uuid::Uuid;

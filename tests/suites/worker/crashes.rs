@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use handstamp::Disposition::Stored;
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::replays;
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
 use handstamp_tests::{Record, Running, Signal, eventually};
 
 use crate::gate::{Gate, gated};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Parked};
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::replays;
 use handstamp::{BoxError, EventId, Inbox, Notice, WorkerError, idempotent, reject, retry_after};
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
 use handstamp_tests::{Running, eventually, replay_all};
 use sqlx::{PgConnection, Postgres};
 

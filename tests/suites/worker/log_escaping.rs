@@ -1,8 +1,8 @@
 //! An error that quotes its payload cannot forge or flood log lines.
 
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::replays;
 use handstamp::{BoxError, Notice, Text, idempotent};
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
 use handstamp_tests::{Record, Running};
 use sqlx::PgConnection;
 

@@ -123,7 +123,7 @@ async fn what_is_written_down_is_done_while_no_topic_matches() {
     let registered = scene.worker().consume::<order>(scene.topic.name()).consume_enqueued::<charge>();
     let registered = Running::start(registered);
     eventually(SOON, async || {
-        let consumers = handstamp::internal::consumers::list(scene.database.pool()).await?;
+        let consumers = handstamp_inbox::store::consumers::list(scene.database.pool()).await?;
         ensure!(consumers.len() == 2, "{consumers:?}");
         Ok(())
     })

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::replays;
 use handstamp::{BoxError, Effects, WorkerError, idempotent, may_have_acted, retry_after};
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
 use handstamp_tests::{Running, eventually};
 use sqlx::PgConnection;
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use handstamp::Disposition::{Applied, LateDuplicate, Stored};
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::replays;
-use handstamp::internal::retention::{Window, horizon, now};
 use handstamp::{
     BoxError, Effects, EventId, Inbox, Json, Notice, WorkerError, idempotent, reject, retry_after,
 };
+use handstamp_inbox::retention::{Window, horizon, now};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
 use handstamp_tests::{Record, Running, eventually};
 use sqlx::Postgres;
 

@@ -4,9 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::ensure;
 use handstamp::Disposition::{Applied, Duplicate, LateDuplicate, Parked};
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::{progress, replays, retention};
 use handstamp::{BoxError, EventId, Json, Notice, WorkerBuilder, WorkerError, idempotent};
+use handstamp_inbox::retention;
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::{progress, replays};
 use handstamp_tests::{Record, Running, TestTopic, eventually};
 use sqlx::{Connection as _, PgConnection, Postgres};
 use uuid::{NoContext, Timestamp, Uuid};
@@ -294,7 +295,7 @@ async fn two_workers_take_turns_and_a_worker_that_stops_gives_its_turn_up() {
     second.next(SOON, |notice| matches!(notice, Notice::Swept { .. })).await;
     second.stop().await.expect("a good end");
     let consumers =
-        handstamp::internal::consumers::list(scene.database.pool()).await.expect("they are listed");
+        handstamp_inbox::store::consumers::list(scene.database.pool()).await.expect("they are listed");
     let record = retention::record(scene.database.pool(), consumers[0].id).await.expect("it is read");
     assert_eq!(record.expect("there is one").sweeper, None);
 }

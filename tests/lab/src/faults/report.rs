@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use handstamp::internal::flow::MAX_CRASHES;
+use handstamp_flow::MAX_CRASHES;
 use serde::{Deserialize, Serialize};
 
 use super::oracle::Verdict;

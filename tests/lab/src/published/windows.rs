@@ -4,9 +4,10 @@ use std::fmt;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::days::{Day, DayStore as _};
-use handstamp::internal::retention::{ProcessedAt, Sweep, now};
+use handstamp_inbox::retention::{Sweep, now};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::days::{Day, DayStore as _};
+use handstamp_inbox::store::sweep::ProcessedAt;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::json;

@@ -1,9 +1,9 @@
 //! Several messages in one transaction.
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, LateDuplicate, Parked, Skipped};
-use handstamp::internal::dead_letters::{self, Reason};
-use handstamp::internal::{JobFailure, Registered, Task};
 use handstamp::{FailureKind, Message, Position};
+use handstamp_inbox::apply::{JobFailure, Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, Reason};
 
 use super::handlers::{Decodes, Obeys, ParksTombstones, SeesInbox};
 use super::{effects, execute, keys, new_database};

@@ -1,9 +1,10 @@
 //! What follows a parked message in its order, and consumers that give up no message.
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, Parked};
-use handstamp::internal::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp::internal::{Registered, Task, replays};
 use handstamp::{FailureKind, Message, Position, apply};
+use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
+use handstamp_inbox::store::replays;
 
 use super::handlers::{Blocks, ByKey};
 use super::{Store, effects, execute, keys, new_database};

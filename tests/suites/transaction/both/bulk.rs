@@ -1,9 +1,9 @@
 //! Handlers that take all messages of a transaction at once.
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
-use handstamp::internal::dead_letters;
-use handstamp::internal::{JobFailure, Registered};
 use handstamp::{FailureKind, Message, Position};
+use handstamp_inbox::apply::{JobFailure, Registered};
+use handstamp_inbox::store::dead_letters;
 
 use super::handlers::{DecodesMany, TakesMany};
 use super::{effects, keys, new_database};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use handstamp::confirm_call;
-use handstamp::internal::Registered;
-use handstamp::internal::flow::{CallDecision, OnUnknown};
-use handstamp::internal::leases::{Asked, Lease, Taken, abandoned, let_go, renew, take};
+use handstamp_flow::{CallDecision, OnUnknown};
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::store::leases::{Asked, Lease, Taken, abandoned, let_go, renew, take};
 
 use super::handlers::Credits;
 use super::{Store, new_database};

@@ -1,10 +1,10 @@
 //! What the tables hold, as operators see it.
 
-use handstamp::internal::census::{ConsumerStats, census};
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::replays::drop_letters;
-use handstamp::internal::retention::ProcessedAt;
+use handstamp_inbox::store::census::{ConsumerStats, census};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays::drop_letters;
+use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::{execute, in_dialect, new_database, remember};
 

@@ -2,9 +2,9 @@
 
 use handstamp::Disposition::{AlreadyParked, Applied, Collision, Duplicate, Filtered, Parked, Skipped};
 use handstamp::handler::Filter;
-use handstamp::internal::dead_letters::{self, Reason};
-use handstamp::internal::{Registered, Task};
 use handstamp::{Handler, Message, Position, apply};
+use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, Reason};
 
 use super::handlers::{Decodes, ForDeposits, IgnoresCollisions, Obeys, SkipsCollisions, TakesMany};
 use super::{effects, execute, keys, new_database, payloads};

@@ -1,5 +1,6 @@
-use handstamp::internal::{Connections, Job, Registered};
 use handstamp::{Disposition, FailureKind, apply, apply_with_state};
+use handstamp_inbox::apply::{Job, Registered};
+use handstamp_inbox::store::Connections;
 
 use super::handlers::{
     BreaksDeferred, Credits, Dawdles, DropsNested, Fails, ForgetsNested, Gate, Panics, SeesInbox, Waits,

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
-use handstamp::internal::flow::Cause;
-use handstamp::internal::{Duplicate, Registered};
+use handstamp_flow::Cause;
+use handstamp_inbox::apply::{Duplicate, Registered};
 
 use super::handlers::Credits;
 use super::{execute, new_database};

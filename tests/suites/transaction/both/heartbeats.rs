@@ -1,7 +1,7 @@
 //! Heartbeats, message counts and halted partitions.
 
-use handstamp::internal::Registered;
-use handstamp::internal::heartbeats::{self, AssignedPartition, MessageCounts, WorkerStatus};
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::store::heartbeats::{self, AssignedPartition, MessageCounts, WorkerStatus};
 use uuid::Uuid;
 
 use super::handlers::Credits;

@@ -4,9 +4,10 @@ use std::future::pending;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use handstamp::Disposition::{Applied, Duplicate, Expired, Parked};
-use handstamp::internal::retention::declare;
-use handstamp::internal::{Connections, Consumer, Job, Registered, Task, dead_letters};
 use handstamp::{Disposition, EventId, Failure, Message, Position, apply, idempotent};
+use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::retention::declare;
+use handstamp_inbox::store::{Connections, dead_letters};
 use uuid::{Timestamp, Uuid};
 
 use super::handlers::{AppliesLate, ParksLate, SkipsLate, record};

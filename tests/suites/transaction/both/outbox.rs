@@ -1,8 +1,8 @@
 //! What handlers publish is written with their other effects, or not at all.
 
-use handstamp::internal::outbox::{Depth, Held, RefusedEvent, depth};
-use handstamp::internal::outbox_admin::{self, OutboxChange, OutboxFilter};
 use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Record, apply, idempotent};
+use handstamp_inbox::store::outbox::{Depth, Held, RefusedEvent, depth};
+use handstamp_inbox::store::outbox_admin::{self, OutboxChange, OutboxFilter};
 
 use super::{Store, new_database};
 use crate::messages::message;

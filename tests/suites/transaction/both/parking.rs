@@ -1,6 +1,7 @@
-use handstamp::internal::dead_letters::{self, DeadLetter, Reason, Uncopied};
-use handstamp::internal::{Connections, Consumer, Job, Registered, Task};
 use handstamp::{Disposition, FailureKind, Message, MessageBuilder, Position, apply};
+use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::store::Connections;
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Uncopied};
 
 use super::handlers::{
     Commits, CommitsAndBegins, CommitsAndDawdles, CommitsAndFails, CommitsAndLosesAnother, CommitsAndWaits,

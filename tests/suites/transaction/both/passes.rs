@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use handstamp::internal::Registered;
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::progress;
-use handstamp::internal::retention::{
-    LogEnd, NotNow, Pass, ProcessedAt, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare,
-    horizon, now, record,
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::retention::{
+    NotNow, Pass, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, horizon, now, record,
 };
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::progress;
+use handstamp_inbox::store::retention::LogEnd;
+use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::handlers::Credits;
 use super::{Store, execute, keys, new_database, remember, stamps};

@@ -1,10 +1,10 @@
 use std::sync::Arc;
 
-use handstamp::internal::dead_letters::{self, Reason};
-use handstamp::internal::flow::{Crashed, NextOffset, Offset, OutOfOrderOffsets, Restarts};
-use handstamp::internal::progress::{self, Remembered, Save, Saved, TrackedPartition};
-use handstamp::internal::{Consumer, Registered, Task};
 use handstamp::{Disposition, FailureKind, Message, Position};
+use handstamp_flow::{Crashed, NextOffset, Offset, OutOfOrderOffsets, Restarts};
+use handstamp_inbox::apply::{Consumer, Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, Reason};
+use handstamp_inbox::store::progress::{self, Remembered, Save, Saved, TrackedPartition};
 use uuid::Uuid;
 
 use super::handlers::{Credits, Fails};

@@ -1,5 +1,5 @@
-use handstamp::internal::consumers::{self, ConsumerId, Registration};
 use handstamp::{Disposition, FailureKind, apply};
+use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
 
 use super::handlers::Credits;
 use super::{effects, new_database};

@@ -4,10 +4,11 @@ use std::future::pending;
 use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
-use handstamp::internal::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp::internal::replays::{LeasedMessage, ReplayLimits};
-use handstamp::internal::{Connections, Consumer, Job, Registered, Task, consumers, replays};
 use handstamp::{Disposition, Failure, FailureKind, Message, Position};
+use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
+use handstamp_inbox::store::replays::{LeasedMessage, ReplayLimits};
+use handstamp_inbox::store::{Connections, consumers, replays};
 
 use super::handlers::{ByKey, CommitsAndFails, Credits};
 use super::{Store, effects, execute, keys, new_database};

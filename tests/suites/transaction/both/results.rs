@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::keys::{NamedKey, forget};
-use handstamp::internal::retention::{SweepLease, declare};
 use handstamp::{
     BoxError, Disposition, EventId, FailureKind, Inbox, Message, apply, idempotent, stored_result,
 };
+use handstamp_inbox::retention::{SweepLease, declare};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::keys::{NamedKey, forget};
 
 use super::passes::week;
 use super::{Store, execute, keys, new_database};

@@ -1,9 +1,10 @@
 use std::num::NonZeroU32;
 
-use handstamp::internal::Registered;
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::retention::{Batch, ProcessedAt, Sweep, now};
 use handstamp::{Disposition, apply};
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::retention::{Batch, Sweep, now};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::handlers::Credits;
 use super::{Store, effects, execute, keys, new_database, remember, stamps};

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::time::Duration;
 
-use handstamp::internal::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp::internal::{Connections, Job, Registered, Task, replays};
 use handstamp::{Disposition, EventId, Message, Position, idempotent};
+use handstamp_inbox::apply::{Job, Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
+use handstamp_inbox::store::{Connections, replays};
 use proptest::prelude::RngExt as _;
 
 use super::{Connection, Store, execute, new_database};

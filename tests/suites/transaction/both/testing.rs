@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use handstamp::internal::Registered;
 use handstamp::testing::{Trial, advance, torture, torture_with_state};
 use handstamp::{Disposition, EventId, Message, State, apply, idempotent};
+use handstamp_inbox::apply::Registered;
 
 use super::handlers::record;
 use super::{Connection, effects, new_database};

@@ -4,8 +4,9 @@ use std::fs::{read_dir, read_to_string};
 use std::future::pending;
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate};
-use handstamp::internal::{Connections, Consumer, Job, Registered, Task, dead_letters, outbox, progress};
 use handstamp::{migrate, require_migrated};
+use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::store::{Connections, dead_letters, outbox, progress};
 use sqlx::{AssertSqlSafe, Pool, raw_sql};
 use tokio::sync::watch;
 

@@ -1,9 +1,10 @@
 //! Events that are applied by the version they carry.
 
 use handstamp::Disposition::{Applied, Duplicate, Parked, Stale};
-use handstamp::internal::dead_letters::{self, Reason, Selection};
-use handstamp::internal::{Registered, replays};
 use handstamp::{EventId, FailureKind, Message, Position, apply, idempotent};
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
+use handstamp_inbox::store::replays;
 
 use super::handlers::record;
 use super::{Connection, Store, effects, execute, in_dialect, new_database};
@@ -49,9 +50,10 @@ fn event_at(name: &str, version: i64, offset: i64) -> Message {
 async fn replay_due(
     database: &Database<Store>,
     consumer: &Registered<counted>,
-    id: handstamp::internal::consumers::ConsumerId,
+    id: handstamp_inbox::store::consumers::ConsumerId,
 ) {
-    use handstamp::internal::{Connections, Consumer as _, Job, Task};
+    use handstamp_inbox::apply::{Consumer as _, Job, Task};
+    use handstamp_inbox::store::Connections;
     let lease = std::time::Duration::from_mins(1);
     while let Some(taken) = replays::take(&database.pool, &[id], lease).await.unwrap() {
         let letter = taken.letter;
@@ -176,7 +178,7 @@ async fn a_sequence_waits_for_what_failed_and_goes_on_without_what_is_dropped() 
     let counted = Registered::<counted>::new(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
     let parked =
-        handstamp::internal::Task::Park { reason: Reason::Failed, error: "no".to_owned(), attempts: 5 };
+        handstamp_inbox::apply::Task::Park { reason: Reason::Failed, error: "no".to_owned(), attempts: 5 };
     assert_eq!(assigned.run_task(&counted, &event_at("fails", 1, 0), parked).await.unwrap(), Parked);
     assert_eq!(assigned.run(&counted, &event_at("2", 2, 1)).await.unwrap(), Parked);
     assert_eq!(assigned.run(&counted, &event_at("3", 3, 2)).await.unwrap(), Parked);

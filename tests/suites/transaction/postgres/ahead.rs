@@ -2,11 +2,12 @@
 
 use std::future::pending;
 
-use handstamp::internal::dead_letters::Reason;
-use handstamp::internal::flow::{NextOffset, Offset, Offsets, OutOfOrderOffsets};
-use handstamp::internal::progress::{self, Save, Saved, Tracking};
-use handstamp::internal::{Connections, Job, Registered, Task};
 use handstamp::{Disposition, Failure, FailureKind};
+use handstamp_flow::{NextOffset, Offset, Offsets, OutOfOrderOffsets};
+use handstamp_inbox::apply::{Job, Registered, Task};
+use handstamp_inbox::store::Connections;
+use handstamp_inbox::store::dead_letters::Reason;
+use handstamp_inbox::store::progress::{self, Save, Saved, Tracking};
 
 use super::faults::{blocked, blocked_beside, holding};
 use super::handlers::{Commits, Credits};

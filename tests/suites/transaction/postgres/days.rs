@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use handstamp::handler::{KeySource, Options};
-use handstamp::internal::Registered;
-use handstamp::internal::consumers;
-use handstamp::internal::days::{Day, DayStore as _, move_keys};
-use handstamp::internal::retention::{SweepLease, SweepReport, Window, declare, record};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, Message, Position, apply};
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::retention::{SweepLease, SweepReport, Window, declare, record};
+use handstamp_inbox::store::consumers;
+use handstamp_inbox::store::days::{Day, DayStore as _, move_keys};
 use sqlx::{PgConnection, PgPool, Postgres};
 use uuid::Uuid;
 

@@ -1,11 +1,11 @@
 //! Handlers that only record what they write.
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
-use handstamp::internal::dead_letters;
-use handstamp::internal::{Job, JobFailure, Registered, Task};
 use handstamp::{
     BoxError, Effects, EventId, FailureKind, Message, Record, idempotent, reject, stored_result,
 };
+use handstamp_inbox::apply::{Job, JobFailure, Registered, Task};
+use handstamp_inbox::store::dead_letters;
 use sqlx::Row as _;
 use uuid::Uuid;
 
@@ -193,10 +193,10 @@ async fn messages_that_are_called_off_write_nothing() {
     let assigned = Assigned::new(&database.pool, &handler).await;
     let job = Job { coordination: None, attempt: 1, tracking: Some(assigned.tracking(1)), task: Task::Apply };
     let message = message_at("a", 0);
-    let connections = handstamp::internal::Connections::of(&database.pool);
+    let connections = handstamp_inbox::store::Connections::of(&database.pool);
     let called_off = Box::pin(std::future::ready(()));
     let ended =
-        handstamp::internal::Consumer::run(&handler, &connections, &[&message], &job, called_off).await;
+        handstamp_inbox::apply::Consumer::run(&handler, &connections, &[&message], &job, called_off).await;
     assert_eq!(ended.expect_err("it was called off").failure.kind(), FailureKind::Cancelled);
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
 }

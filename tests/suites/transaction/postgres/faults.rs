@@ -1,7 +1,7 @@
-use handstamp::internal::dead_letters::Reason;
-use handstamp::internal::progress::{self, TrackedPartition};
-use handstamp::internal::{Registered, Task};
 use handstamp::{Disposition, Failure, FailureKind, apply};
+use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::store::dead_letters::Reason;
+use handstamp_inbox::store::progress::{self, TrackedPartition};
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

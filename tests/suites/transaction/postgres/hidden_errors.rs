@@ -1,6 +1,6 @@
 use handstamp::handler::{KeySource, Options};
-use handstamp::internal::Registered;
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, apply};
+use handstamp_inbox::apply::Registered;
 
 use super::handlers::{handler, record, run};
 use super::{Connection, effects, execute, keys, new_database};

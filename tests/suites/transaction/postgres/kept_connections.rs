@@ -2,8 +2,9 @@ use std::future::pending;
 use std::time::Duration;
 
 use handstamp::handler::{KeySource, Options};
-use handstamp::internal::{Connections, Job, Registered};
 use handstamp::{BoxError, Disposition, FailureKind, Handler};
+use handstamp_inbox::apply::{Job, Registered};
+use handstamp_inbox::store::Connections;
 
 use sqlx::postgres::PgPoolOptions;
 use tokio::time;

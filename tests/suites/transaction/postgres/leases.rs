@@ -9,13 +9,14 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use axum::{Json as Body, Router};
 use handstamp::Disposition::{Applied, Duplicate, Parked, Stale};
-use handstamp::internal::dead_letters::Selection;
-use handstamp::internal::leases::abandoned;
-use handstamp::internal::{Connections, Job, Registered, Task, consumers, dead_letters, outbox, replays};
 use handstamp::{
     BoxError, Disposition, Effects, EventId, Failure, FailureKind, Message, Record, State, apply_with_state,
     confirm_call, idempotent, may_have_acted, reject, stored_result,
 };
+use handstamp_inbox::apply::{Job, Registered, Task};
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::leases::abandoned;
+use handstamp_inbox::store::{Connections, consumers, dead_letters, outbox, replays};
 use sqlx::{PgPool, Postgres};
 use tokio::sync::Semaphore;
 

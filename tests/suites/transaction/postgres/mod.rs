@@ -1,5 +1,5 @@
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::retention::ProcessedAt;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::sweep::ProcessedAt;
 use sqlx::AssertSqlSafe;
 
 use crate::database::Database;

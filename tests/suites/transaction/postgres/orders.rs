@@ -1,7 +1,8 @@
 use handstamp::Disposition::{Applied, Parked};
-use handstamp::internal::dead_letters::{self, Reason, Selection};
-use handstamp::internal::{Registered, Task, replays};
 use handstamp::{FailureKind, Message, Position};
+use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
+use handstamp_inbox::store::replays;
 
 use super::faults::{blocked, holding};
 use super::handlers::ByKey;

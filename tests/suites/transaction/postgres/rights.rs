@@ -1,10 +1,12 @@
 use std::time::Duration;
 
-use handstamp::internal::dead_letters::{self, Uncopied};
-use handstamp::internal::heartbeats::{self, MessageCounts, WorkerStatus};
-use handstamp::internal::retention::{LogEnd, SweepLease, SweepThrottle, Window, declare};
-use handstamp::internal::{Consumer as _, Registered, consumers, days};
 use handstamp::{Disposition, FailureKind, Message, Position, migrate, migration_sql, require_migrated};
+use handstamp_inbox::apply::{Consumer as _, Registered};
+use handstamp_inbox::retention::{SweepLease, SweepThrottle, Window, declare};
+use handstamp_inbox::store::dead_letters::{self, Uncopied};
+use handstamp_inbox::store::heartbeats::{self, MessageCounts, WorkerStatus};
+use handstamp_inbox::store::retention::LogEnd;
+use handstamp_inbox::store::{consumers, days};
 use sqlx::{AssertSqlSafe, PgPool, Postgres};
 use uuid::Uuid;
 

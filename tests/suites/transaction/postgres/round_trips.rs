@@ -1,7 +1,8 @@
 use std::future::pending;
 
 use handstamp::Disposition::{Applied, Duplicate};
-use handstamp::internal::{Connections, Consumer, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
 use super::handlers::{Credits, record};

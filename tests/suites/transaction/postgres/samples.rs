@@ -1,8 +1,8 @@
 //! Counting a part of the inbox for the whole.
 
-use handstamp::internal::census::census;
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::retention::ProcessedAt;
+use handstamp_inbox::store::census::census;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::{execute, new_database, remember};
 

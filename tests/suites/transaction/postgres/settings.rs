@@ -1,8 +1,9 @@
 use std::future::pending;
 
 use handstamp::handler::{KeySource, Options};
-use handstamp::internal::{Connections, Job, Registered};
 use handstamp::{BoxError, EventId, Handler, apply};
+use handstamp_inbox::apply::{Job, Registered};
+use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
 use super::handlers::handler;

@@ -3,9 +3,10 @@
 use std::future::pending;
 use std::time::Duration;
 
-use handstamp::internal::dead_letters::{self, Reason, Selection};
-use handstamp::internal::{Connections, Job, Registered, Task, replays};
 use handstamp::{Disposition, EventId, Message, Position, State, idempotent};
+use handstamp_inbox::apply::{Job, Registered, Task};
+use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
+use handstamp_inbox::store::{Connections, replays};
 use tokio::time::{sleep, timeout};
 
 use super::handlers::{Gate, record};

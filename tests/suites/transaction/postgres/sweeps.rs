@@ -2,10 +2,11 @@
 
 use std::num::NonZeroU32;
 
-use handstamp::internal::Registered;
-use handstamp::internal::consumers::ConsumerId;
-use handstamp::internal::retention::{ProcessedAt, Sweep, now};
 use handstamp::{Disposition, FailureKind};
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::retention::{Sweep, now};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::sweep::ProcessedAt;
 use sqlx::{Connection as _, PgPool};
 use tokio::time::timeout;
 

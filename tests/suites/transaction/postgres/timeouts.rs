@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use handstamp::internal::Registered;
-use handstamp::internal::retention::{
+use handstamp_inbox::apply::Registered;
+use handstamp_inbox::retention::{
     NotNow, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, now,
 };
 use sqlx::{Connection as _, PgPool};
@@ -23,7 +23,7 @@ const SLOW_DELETIONS: &str = "
 
 /// Sweeps until a pass is complete; how often it was somebody else's turn meanwhile.
 async fn sweep(pool: &PgPool, database: &Database<Store>, who: &str) -> (Option<SweepReport>, usize) {
-    let consumer = handstamp::internal::consumers::get(pool, "Credits").await.unwrap().id;
+    let consumer = handstamp_inbox::store::consumers::get(pool, "Credits").await.unwrap().id;
     let mut theirs = 0;
     loop {
         match SweepLease::take(pool, consumer, &Arc::from(who), false).await.unwrap() {

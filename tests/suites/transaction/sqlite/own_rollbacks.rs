@@ -1,8 +1,8 @@
 //! SQLite rolls back by itself, which is nobody's COMMIT.
 
 use handstamp::handler::{KeySource, Options};
-use handstamp::internal::Registered;
 use handstamp::{BoxError, EventId, FailureKind, Handler};
+use handstamp_inbox::apply::Registered;
 
 use super::handlers::{handler, record, run};
 use super::{Connection, effects, execute, keys, new_database};

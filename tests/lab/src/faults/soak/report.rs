@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use handstamp::internal::flow::MAX_CRASHES;
+use handstamp_flow::MAX_CRASHES;
 use serde::Serialize;
 
 use super::plan::{FaultKind, Plan};
