@@ -12,5 +12,6 @@ pub mod apply;
 pub mod failure;
 pub mod handler;
 pub mod migrate;
+pub mod precompiled;
 pub mod retention;
 pub mod store;

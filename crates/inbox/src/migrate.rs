@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use futures_util::future::BoxFuture;
 use sha2::{Digest, Sha256};
 use sqlx::error::DatabaseError;
 use sqlx::{Database, Pool};
@@ -45,6 +46,16 @@ pub struct Migrated {
 /// Fails with `Configuration` if the role lacks a privilege, which the error names, or an applied migration has
 /// changed. Fails with `Environment` or `CommitUnknown` if the database fails.
 pub async fn migrate<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+    crate::precompiled!(Migrate<DB>).0(pool).await
+}
+
+struct Migrate<DB: Store>(fn(&Pool<DB>) -> BoxFuture<'_, Result<(), Failure>>);
+
+impl<DB: Store> Migrate<DB> {
+    const NEW: Self = Self(|pool| Box::pin(run_pending(pool)));
+}
+
+async fn run_pending<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
     if pending::<DB>(&migrated(pool).await?)?.is_empty() {
         return Ok(());
     }

@@ -11,7 +11,7 @@ use sqlx::Pool;
 
 use super::NO_LETTER;
 use handstamp_core::message::{Arguments, Message};
-use handstamp_inbox::apply::{Consumer as _, DatabaseOf, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, DatabaseOf, Job, Origin};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::store::Connections;
@@ -22,7 +22,7 @@ use handstamp_inbox::store::footprint::{Footprint, Row};
 /// # Errors
 /// If the handler ended its transaction.
 pub(super) async fn rehearse<H: Handler<Arguments: Arguments>>(
-    handler: &Registered<H>,
+    handler: &Consumer<DatabaseOf<H>>,
     pool: &Pool<DatabaseOf<H>>,
     messages: &[Message],
 ) -> Result<Option<[Footprint; 2]>, Failure> {
@@ -32,11 +32,11 @@ pub(super) async fn rehearse<H: Handler<Arguments: Arguments>>(
         return Ok(None);
     }
     let messages: Vec<_> = messages.iter().collect();
-    let job = Job { task: Task::Replay { letter: NO_LETTER }, ..Job::direct() };
+    let job = Job { origin: Origin::Replay(NO_LETTER), ..Job::direct() };
     let run = async || {
-        handler.footprint.replace(Some(Footprint::default()));
+        handler.footprint().replace(Some(Footprint::default()));
         let ended = handler.run(&Connections::of(pool), &messages, &job, Box::pin(pending())).await;
-        let footprint = handler.footprint.replace(None);
+        let footprint = handler.footprint().replace(None);
         match ended.map_err(|failed| failed.failure) {
             Err(failure) if failure.kind() == FailureKind::TransactionEnded => Err(failure),
             Err(failure) if failure.kind() == FailureKind::Superseded => Ok(footprint),

@@ -56,9 +56,7 @@ pub use report::{Fault, TortureError, Trial};
 pub use handstamp_kafka::MockBroker;
 
 use handstamp_core::message::{Arguments, Message, Provides};
-use handstamp_inbox::apply::{
-    Consumer as _, DatabaseOf, Disposition, Job, JobFailure, NeedsOf, Registered, Task,
-};
+use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, Job, JobFailure, NeedsOf, Origin};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::store::footprint::Footprint;
@@ -133,15 +131,15 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
     look: impl Look,
 ) -> Result<usize, TortureError> {
     assert!(H::OPTIONS.lease.is_none(), "{}: calls under a lease may be made again, see the docs", H::path());
-    let mut handler = Registered::<H>::new(state);
+    let mut handler = Consumer::of::<H>(state);
     // A worker cannot detect all transaction-scoped state, so the batch runs without that protection.
-    handler.checked_calls = None;
+    handler.allow_transaction_state();
     let ready = async {
         crate::migrate(pool).await?;
         consumers::register(pool, &handler.registration(None, &[])).await
     };
     ready.await.unwrap_or_else(|failure| panic!("the inbox cannot be made: {failure}"));
-    let mut torturer = Torturer {
+    let mut torturer = Torturer::<H, _> {
         handler,
         pool,
         look,
@@ -153,19 +151,24 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
     for (index, message) in messages.iter().enumerate() {
         torturer.undo(index, message).await;
         if index == 0 && torturer.faults.is_empty() {
-            batches = batch::rehearse(&torturer.handler, pool, messages).await.unwrap_or_else(|failure| {
-                torturer.ends_transactions = true;
-                torturer.faults.push(Fault { message: 0, trial: Trial::Batched, why: failure.to_string() });
-                None
-            });
+            batches =
+                batch::rehearse::<H>(&torturer.handler, pool, messages).await.unwrap_or_else(|failure| {
+                    torturer.ends_transactions = true;
+                    torturer.faults.push(Fault {
+                        message: 0,
+                        trial: Trial::Batched,
+                        why: failure.to_string(),
+                    });
+                    None
+                });
         }
         if torturer.ends_transactions {
             // The database is now in an unknown state.
             return Err(TortureError { handler: H::path(), faults: torturer.faults });
         }
-        torturer.handler.footprint.replace(singles.filter(|_| batches.is_some()));
+        torturer.handler.footprint().replace(singles.filter(|_| batches.is_some()));
         torturer.apply(index, message).await;
-        singles = torturer.handler.footprint.replace(None);
+        singles = torturer.handler.footprint().replace(None);
     }
     if let (Some(batches), Some(singles), []) = (batches, singles, &*torturer.faults) {
         let why = batch::difference(&batches, &singles);
@@ -182,7 +185,7 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
 }
 
 struct Torturer<'a, H: Handler<Arguments: Arguments>, L> {
-    handler: Registered<H>,
+    handler: Consumer<DatabaseOf<H>>,
     pool: &'a Pool<DatabaseOf<H>>,
     look: L,
     trials: AtomicUsize,
@@ -217,7 +220,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
         cut: usize,
     ) -> bool {
         let before = self.look.look().await;
-        let ended = self.run(message, Task::Replay { letter: NO_LETTER }, polls, cut).await;
+        let ended = self.run(message, Origin::Replay(NO_LETTER), polls, cut).await;
         let after = self.look.look().await;
         let why = match ended {
             Err(failure) if is_undone(failure.kind()) && before == after => return true,
@@ -239,9 +242,11 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
         let before = self.look.look().await;
         let never = [AtomicUsize::new(0), AtomicUsize::new(0)];
         let [one, other] = &never;
-        let (one, other) =
-            join(self.run(message, Task::Apply, one, NEVER), self.run(message, Task::Apply, other, NEVER))
-                .await;
+        let (one, other) = join(
+            self.run(message, Origin::Direct, one, NEVER),
+            self.run(message, Origin::Direct, other, NEVER),
+        )
+        .await;
         let after = self.look.look().await;
         let why = match (one, other) {
             (Err(failure), _) | (_, Err(failure)) => failure.to_string(),
@@ -259,7 +264,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
     /// Redelivers a message that has been applied.
     async fn repeat(&mut self, index: usize, message: &Message, trial: Trial) {
         let before = self.look.look().await;
-        let ended = self.run(message, Task::Apply, &AtomicUsize::new(0), NEVER).await;
+        let ended = self.run(message, Origin::Direct, &AtomicUsize::new(0), NEVER).await;
         let after = self.look.look().await;
         let why = match ended {
             Err(failure) => failure.to_string(),
@@ -274,12 +279,12 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
     async fn run(
         &self,
         message: &Message,
-        task: Task,
+        origin: Origin,
         polls: &AtomicUsize,
         cut: usize,
     ) -> Result<Disposition, Failure> {
         self.trials.fetch_add(1, Ordering::Relaxed);
-        let job = Job { coordination: None, attempt: 1, tracking: None, task };
+        let job = Job { origin, ..Job::direct() };
         let cancel = Box::pin(Cut { polls, after: cut });
         // Acquire the connection first: a cancelled acquire closes it, which would destroy an in-memory database.
         let connections =

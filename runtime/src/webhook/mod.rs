@@ -19,7 +19,7 @@ pub use signature::Signature;
 
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Arguments, Message, Provides};
-use handstamp_inbox::apply::{DatabaseOf, NeedsOf, Registered, unreadable};
+use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
 use handstamp_inbox::failure::{Failure, FailureKind, report};
 use handstamp_inbox::handler::Handler;
 use handstamp_ops::metrics::WebhookMetrics;
@@ -41,7 +41,7 @@ const CREDENTIAL_HEADERS: [&str; 6] = [
 /// A handler for `axum::routing::post`, created by [`webhook`].
 pub struct Webhook<H: Handler<Arguments: Arguments>> {
     pool: Pool<DatabaseOf<H>>,
-    handler: Arc<Registered<H>>,
+    handler: Arc<Consumer<DatabaseOf<H>>>,
     signature: Signature,
     body_limit: usize,
     omitted: Vec<String>,
@@ -101,7 +101,7 @@ pub fn webhook_with_state<H: Handler<Arguments: Arguments>>(
     state: &impl Provides<NeedsOf<H>>,
     signature: Signature,
 ) -> Webhook<H> {
-    let (handler, metrics) = (Arc::new(Registered::new(state)), Arc::new(WebhookMetrics::new(H::CONSUMER)));
+    let (handler, metrics) = (Arc::new(Consumer::of::<H>(state)), Arc::new(WebhookMetrics::new(H::CONSUMER)));
     Webhook { pool: pool.clone(), handler, signature, body_limit: BODY_LIMIT, omitted: Vec::new(), metrics }
 }
 
@@ -132,7 +132,7 @@ impl<H: Handler<Arguments: Arguments>> Webhook<H> {
             return self.refuse(StatusCode::UNAUTHORIZED, why.to_string());
         }
         let message = self.message(&head.headers, &body);
-        if let Some(why) = unreadable::<H>(&message) {
+        if let Some(why) = self.handler.unreadable(&message) {
             warn!(
                 consumer = H::CONSUMER,
                 "a webhook was refused, nothing of it is stored: {}",

@@ -7,10 +7,11 @@ use std::time::Duration;
 use sqlx::Pool;
 
 use super::config::{Subscription, WorkerConfig};
+use super::run::Run;
 use super::shutdown::Signal;
-use super::{Intervals, Notice, WorkerError, run};
+use super::{Intervals, Notice, WorkerError};
 use handstamp_core::message::{Arguments, Provides};
-use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf, Registered};
+use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::Kafka;
@@ -108,7 +109,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         DB: Serves<DatabaseOf<H>>,
         S: Provides<NeedsOf<H>>,
     {
-        let consumer = DB::consumer(Arc::new(Registered::<H>::new(&self.state)));
+        let consumer = DB::consumer(Arc::new(Consumer::of::<H>(&self.state)));
         let group = self.plan.group.clone().unwrap_or_else(|| H::CONSUMER.into());
         let topic: Arc<str> = topic.into();
         let by_pattern = topic.starts_with('^');
@@ -133,7 +134,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         DB: Serves<DatabaseOf<H>>,
         S: Provides<NeedsOf<H>>,
     {
-        self.plan.called.push(DB::consumer(Arc::new(Registered::<H>::new(&self.state))));
+        self.plan.called.push(DB::consumer(Arc::new(Consumer::of::<H>(&self.state))));
         self
     }
 
@@ -196,7 +197,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// handler ends its own transaction, a message fails permanently with `on_failure = stop`, or `park_limit` is
     /// reached. After startup, the worker waits for outages to end.
     pub async fn run(self) -> Result<(), WorkerError> {
-        run::run(self.plan, self.shutdown).await
+        handstamp_inbox::precompiled!(Run<DB>).0(self.plan, self.shutdown).await
     }
 }
 
@@ -264,11 +265,11 @@ where
 pub trait Serves<Other: Store>: Store {
     /// Returns the consumer unchanged, typed for this database.
     #[doc(hidden)]
-    fn consumer(consumer: Arc<dyn Consumer<Other>>) -> Arc<dyn Consumer<Self>>;
+    fn consumer(consumer: Arc<Consumer<Other>>) -> Arc<Consumer<Self>>;
 }
 
 impl<DB: Store> Serves<DB> for DB {
-    fn consumer(consumer: Arc<dyn Consumer<DB>>) -> Arc<dyn Consumer<DB>> {
+    fn consumer(consumer: Arc<Consumer<DB>>) -> Arc<Consumer<DB>> {
         consumer
     }
 }

@@ -19,7 +19,7 @@ pub(super) struct WorkerConfig<DB: Store> {
     pub(super) group: Option<Arc<str>>,
     pub(super) subscriptions: Vec<Subscription<DB>>,
     /// Handlers added with `consume_enqueued`, which read no topic.
-    pub(super) called: Vec<Arc<dyn Consumer<DB>>>,
+    pub(super) called: Vec<Arc<Consumer<DB>>>,
     pub(super) copies: bool,
     pub(super) intervals: Intervals,
     /// Overrides the sweep interval derived from the retention window.
@@ -32,7 +32,7 @@ pub(super) struct WorkerConfig<DB: Store> {
 
 /// One handler on one topic, or on all that match a pattern.
 pub(super) struct Subscription<DB: Store> {
-    pub(super) consumer: Arc<dyn Consumer<DB>>,
+    pub(super) consumer: Arc<Consumer<DB>>,
     pub(super) group: Arc<str>,
     pub(super) topic: Arc<str>,
     /// Whether the subscription comes from a pattern rather than a topic name.

@@ -88,7 +88,7 @@ impl Drop for Report {
 #[expect(clippy::too_many_arguments, reason = "a spawned task owns all of its inputs")]
 pub(super) async fn run<DB: Store>(
     group: Arc<str>,
-    consumer: Arc<dyn Consumer<DB>>,
+    consumer: Arc<Consumer<DB>>,
     connections: Connections<DB>,
     job: Job<Arc<Message>>,
     row: Option<Row>,
@@ -124,7 +124,7 @@ pub(super) async fn run<DB: Store>(
     };
     let apply = apply::Job {
         attempt: job.attempt,
-        tracking: Some(tracking),
+        origin: apply::Origin::Log(tracking),
         task,
         coordination: Some(job.coordination),
     };

@@ -30,7 +30,7 @@ impl LogCheck {
     pub(super) async fn row<DB: Store>(
         &self,
         pool: &Pool<DB>,
-        consumer: &dyn Consumer<DB>,
+        consumer: &Consumer<DB>,
         tp: TopicPartition,
         row: &Progress,
         log: LogRange,

@@ -39,7 +39,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Processes the dead letters and stored messages of a set of consumers.
 pub(super) struct Replays<DB: Store> {
     pub(super) pool: Pool<DB>,
-    pub(super) consumers: BTreeMap<&'static str, (ConsumerId, Arc<dyn Consumer<DB>>)>,
+    pub(super) consumers: BTreeMap<&'static str, (ConsumerId, Arc<Consumer<DB>>)>,
     pub(super) metrics: ReplayMetrics,
     pub(super) observers: Observers,
     pub(super) intervals: Intervals,
@@ -236,7 +236,7 @@ impl<DB: Store> Replays<DB> {
     /// Records a permanent failure and leaves the dead letter open for an operator.
     async fn note(
         &self,
-        consumer: &dyn Consumer<DB>,
+        consumer: &Consumer<DB>,
         letter: &DeadLetter,
         reason: Reason,
         error: String,
@@ -268,7 +268,7 @@ impl<DB: Store> Replays<DB> {
 /// The context for running one leased message.
 struct Run<'a, DB: Store> {
     pool: &'a Pool<DB>,
-    consumer: &'a dyn Consumer<DB>,
+    consumer: &'a Consumer<DB>,
     taken: &'a LeasedMessage,
     /// How long the handler may keep running after shutdown begins.
     drain: Duration,

@@ -4,6 +4,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use sqlx::{ConnectOptions, Pool};
 use tokio::sync::{Notify, RwLock, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -43,10 +44,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The capacity of the channel from the poll thread to the driver.
 const HANDOVERS: usize = 4;
 
-pub(super) async fn run<DB: Store>(
-    plan: WorkerConfig<DB>,
-    signal: Option<Signal>,
-) -> Result<(), WorkerError> {
+/// The worker's entry point, compiled once per database.
+pub(super) struct Run<DB: Store>(pub(super) fn(WorkerConfig<DB>, Option<Signal>) -> Running);
+
+type Running = BoxFuture<'static, Result<(), WorkerError>>;
+
+impl<DB: Store> Run<DB> {
+    pub(super) const NEW: Self = Self(|config, signal| Box::pin(run(config, signal)));
+}
+
+async fn run<DB: Store>(plan: WorkerConfig<DB>, signal: Option<Signal>) -> Result<(), WorkerError> {
     let runs = plan.health.runs();
     let result = until_stopped(plan, signal).await;
     runs.ended(result.as_ref().err().map(ToString::to_string));
@@ -538,7 +545,7 @@ fn client<DB: Store>(
 }
 
 /// Returns each consumer once, including those without a topic.
-fn consumers_of<DB: Store>(plan: &WorkerConfig<DB>) -> impl Iterator<Item = &Arc<dyn Consumer<DB>>> {
+fn consumers_of<DB: Store>(plan: &WorkerConfig<DB>) -> impl Iterator<Item = &Arc<Consumer<DB>>> {
     let is_first = |(index, subscription): &(usize, &Subscription<DB>)| {
         let mut before = plan.subscriptions[..*index].iter();
         before.all(|before| before.consumer.name() != subscription.consumer.name())
@@ -548,7 +555,7 @@ fn consumers_of<DB: Store>(plan: &WorkerConfig<DB>) -> impl Iterator<Item = &Arc
 }
 
 /// Returns how many of a consumer's stored messages may run concurrently, or 0 if it does not store messages.
-fn stored_workers<DB: Store>(plan: &WorkerConfig<DB>, consumer: &dyn Consumer<DB>) -> usize {
+fn stored_workers<DB: Store>(plan: &WorkerConfig<DB>, consumer: &Consumer<DB>) -> usize {
     let is_called = plan.called.iter().any(|called| called.name() == consumer.name());
     consumer.options().stored_workers::<DB>().max(usize::from(is_called))
 }
@@ -558,14 +565,14 @@ fn consumers<DB: Store>(
     plan: &WorkerConfig<DB>,
     ids: &BTreeMap<&'static str, ConsumerId>,
     stored: bool,
-) -> Vec<(Arc<dyn Consumer<DB>>, ConsumerId)> {
+) -> Vec<(Arc<Consumer<DB>>, ConsumerId)> {
     let chosen = consumers_of(plan).filter(|consumer| (stored_workers(plan, &***consumer) > 0) == stored);
     chosen.filter_map(|consumer| Some((Arc::clone(consumer), *ids.get(consumer.name())?))).collect()
 }
 
 fn replays<DB: Store>(
     plan: &WorkerConfig<DB>,
-    consumers: impl IntoIterator<Item = (Arc<dyn Consumer<DB>>, ConsumerId)>,
+    consumers: impl IntoIterator<Item = (Arc<Consumer<DB>>, ConsumerId)>,
     observers: &Observers,
     stopping: &watch::Receiver<bool>,
     handling: &Arc<RwLock<()>>,

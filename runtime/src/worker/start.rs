@@ -24,7 +24,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 /// A type-erased handler and its consumer id.
-pub(super) type Handler<DB> = (Arc<dyn Consumer<DB>>, ConsumerId);
+pub(super) type Handler<DB> = (Arc<Consumer<DB>>, ConsumerId);
 
 /// Resolves start offsets by applying the rules of the `flow` crate to the state of Kafka and the database.
 pub(super) struct StartResolver<DB: Store> {
@@ -375,7 +375,7 @@ impl<DB: Store> StartResolver<DB> {
     fn count_start(
         &self,
         tp: TopicPartition,
-        consumer: &dyn Consumer<DB>,
+        consumer: &Consumer<DB>,
         row: &Progress,
         high: i64,
     ) -> Restarts {
@@ -463,11 +463,7 @@ impl Read {
 }
 
 /// Builds the scheduler's initial state for a lane.
-fn lane_start<DB: Store>(
-    consumer: &dyn Consumer<DB>,
-    acknowledged: NextOffset,
-    restarts: Restarts,
-) -> LaneStart {
+fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, restarts: Restarts) -> LaneStart {
     let options = consumer.options();
     LaneStart {
         acknowledged,

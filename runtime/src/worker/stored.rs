@@ -32,7 +32,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// One of the tasks that process a consumer's stored messages.
 pub(super) struct StoredWorker<DB: Store> {
     replays: Replays<DB>,
-    consumer: Arc<dyn Consumer<DB>>,
+    consumer: Arc<Consumer<DB>>,
     /// How long the handler may keep running after shutdown begins.
     drain_limit: Duration,
     shared: Arc<Shared>,
@@ -75,7 +75,7 @@ impl<DB: Store> StoredWorker<DB> {
     /// Creates `workers` instances with shared state.
     pub(super) fn all(
         workers: usize,
-        consumer: &Arc<dyn Consumer<DB>>,
+        consumer: &Arc<Consumer<DB>>,
         drain_limit: Duration,
         circuit: &Arc<SharedBreaker>,
         replays: impl Fn() -> Replays<DB>,

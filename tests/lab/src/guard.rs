@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use handstamp::{FailureKind, Message, Position, idempotent};
 use handstamp_flow::OutOfOrderOffsets;
-use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::progress::{self, TrackedPartition, Tracking};
 use handstamp_inbox::store::{Connections, consumers};
 use handstamp_tests::TestDatabase;
@@ -34,7 +34,7 @@ pub fn moves_past_what_was_rolled_back(migration: &str) -> Result<bool> {
 }
 
 async fn run_once(pool: &PgPool) -> Result<bool> {
-    let consumer = Registered::<rolls_back>::new(&());
+    let consumer = Consumer::of::<rolls_back>(&());
     let id = consumers::register(pool, &consumer.registration(None, &[TOPIC])).await?;
     let partition = TrackedPartition {
         topic: TOPIC.into(),
@@ -46,7 +46,7 @@ async fn run_once(pool: &PgPool) -> Result<bool> {
     let row = progress::create(pool, id, &partition, 0).await?;
     let (partition, ahead) = (Arc::new(row.partition), OutOfOrderOffsets::default());
     let tracking = Tracking { partition, watermark: 1, acknowledged: 0, ahead, anchor: None };
-    let job = Job { coordination: None, attempt: 1, tracking: Some(tracking), task: Task::Apply };
+    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(tracking), task: Task::Apply };
     let message = Message::builder().header("event_id", "evt-1").position(Position::new(TOPIC, 0, 0)).build();
     let ended = consumer.run(&Connections::of(pool), &[&message], &job, Box::pin(pending())).await;
     if let Err(failed) = ended {

@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use handstamp::{Disposition, Failure, FailureKind, Message, Position, Store};
 use handstamp_flow::OutOfOrderOffsets;
-use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Task};
+use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
 use handstamp_inbox::store::progress::{self, Progress, TrackedPartition, Tracking};
 use handstamp_inbox::store::{Connections, consumers};
 use proptest::test_runner::{RngAlgorithm, TestRng};
@@ -34,7 +34,7 @@ pub struct Assigned<DB: Store> {
 
 impl<DB: Store> Assigned<DB> {
     /// Registers the consumer and makes its progress row at offset 0.
-    pub async fn new(pool: &Pool<DB>, consumer: &dyn Consumer<DB>) -> Self {
+    pub async fn new(pool: &Pool<DB>, consumer: &Consumer<DB>) -> Self {
         let registration = consumer.registration(Some(consumer.name()), &[TOPIC]);
         let id = consumers::register(pool, &registration).await.expect("it registers");
         let partition = TrackedPartition {
@@ -54,25 +54,25 @@ impl<DB: Store> Assigned<DB> {
     }
 
     /// Runs a message whose offset is the next in order.
-    pub async fn run(&self, consumer: &dyn Consumer<DB>, message: &Message) -> Result<Disposition, Failure> {
+    pub async fn run(&self, consumer: &Consumer<DB>, message: &Message) -> Result<Disposition, Failure> {
         self.run_task(consumer, message, Task::Apply).await
     }
 
     pub async fn run_task(
         &self,
-        consumer: &dyn Consumer<DB>,
+        consumer: &Consumer<DB>,
         message: &Message,
         task: Task,
     ) -> Result<Disposition, Failure> {
         let watermark = message.position().expect("it has a position").offset + 1;
-        let job = Job { coordination: None, attempt: 1, tracking: Some(self.tracking(watermark)), task };
+        let job = Job { coordination: None, attempt: 1, origin: Origin::Log(self.tracking(watermark)), task };
         run_alone(consumer, &Connections::of(&self.pool), message, &job, pending()).await
     }
 
     /// Runs messages in one transaction that moves the progress to `watermark`.
     pub async fn run_batch(
         &self,
-        consumer: &dyn Consumer<DB>,
+        consumer: &Consumer<DB>,
         messages: impl IntoIterator<Item = Message>,
         watermark: i64,
     ) -> Result<Vec<Disposition>, JobFailure> {
@@ -82,14 +82,14 @@ impl<DB: Store> Assigned<DB> {
     /// The same, with all that is told of it.
     pub async fn run_whole(
         &self,
-        consumer: &dyn Consumer<DB>,
+        consumer: &Consumer<DB>,
         messages: impl IntoIterator<Item = Message>,
         watermark: i64,
     ) -> Result<JobDone, JobFailure> {
         let job = Job {
             coordination: None,
             attempt: 1,
-            tracking: Some(self.tracking(watermark)),
+            origin: Origin::Log(self.tracking(watermark)),
             task: Task::Apply,
         };
         let messages: Vec<_> = messages.into_iter().collect();
@@ -105,7 +105,7 @@ impl<DB: Store> Assigned<DB> {
 
 /// Runs a message as a job of its own.
 pub async fn run_alone<DB: Store>(
-    consumer: &dyn Consumer<DB>,
+    consumer: &Consumer<DB>,
     connections: &Connections<DB>,
     message: &Message,
     job: &Job,

@@ -97,7 +97,7 @@ async fn assert_stopped(name: &str, how: &str, effects: &[&str]) {
     let WorkerError::TransactionEnded { consumer, handler, error, .. } = &stopped else {
         panic!("stopped with {stopped:?}");
     };
-    assert_eq!((&**consumer, &**handler), ("misbehaving", "promises::handlers::misbehave"));
+    assert_eq!((&**consumer, &**handler), ("misbehaving", "worker::handlers::misbehave"));
     assert!(error.contains(how), "{error}");
     let letters = scene.dead_letters().await;
     assert_eq!(letters.len(), 1);

@@ -164,7 +164,7 @@ async fn c23_two_handlers_of_one_name_in_one_worker_are_both_named() {
     let scene = Scene::new(1).await;
     let worker = scene.worker().consume::<credit>(scene.topic.name()).consume::<impostor>(scene.topic.name());
     let refusal = refusal(worker).await;
-    assert!(refusal.contains("`promises::credit::credit` and `promises::refusals::impostor`"), "{refusal}");
+    assert!(refusal.contains("`worker::credit::credit` and `worker::refusals::impostor`"), "{refusal}");
     assert!(refusal.contains("both say consumer = \"credits\""), "{refusal}");
     assert!(refusal.contains("give one of them another name"), "{refusal}");
 }
@@ -177,8 +177,8 @@ async fn c23_another_program_that_takes_a_consumers_name_is_refused_with_both_ow
     let other = scene.worker().group(unique("group")).consume::<impostor>(scene.topic.name());
     let refusal = refusal(other).await;
     owner.stop().await.expect("a good end");
-    assert!(refusal.contains("promises::credit::credit"), "{refusal}");
-    assert!(refusal.contains("promises::refusals::impostor"), "{refusal}");
+    assert!(refusal.contains("worker::credit::credit"), "{refusal}");
+    assert!(refusal.contains("worker::refusals::impostor"), "{refusal}");
     assert!(refusal.contains("handstamp consumers release credits"), "{refusal}");
 }
 
@@ -204,7 +204,7 @@ async fn the_start_says_in_a_few_lines_what_matters() {
     for fact in [
         "consumer credits",
         scene.topic.name(),
-        "promises::credit::credit",
+        "worker::credit::credit",
         &scene.group,
         r#"key: header("event_id")"#,
         "remembered in handstamp.inbox",

@@ -5,55 +5,60 @@ use std::pin::Pin;
 use futures_util::FutureExt;
 use tokio::time::sleep;
 
-use super::DatabaseOf;
+use super::HandlerSpec;
+use super::instance::HandlerInstance;
+use super::spec::{Input, Target};
 use crate::failure::{Failure, FailureKind};
-use crate::handler::{Handler, Outcome};
-use crate::store::effects::EffectStore;
-use crate::store::{Access, Inbox, Store};
-use handstamp_core::message::Arguments;
+use crate::store::{Inbox, Store};
+
+/// Completes when the job is cancelled.
+pub(super) type Cancel<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
 /// Calls the handler. A timeout or `cancel` drops only the handler's future; the caller still owns the transaction.
-pub(super) async fn call<H: Handler<Arguments: Arguments>>(
-    arguments: H::Arguments,
-    inbox: &mut Inbox<DatabaseOf<H>>,
-    cancel: Pin<&mut impl Future<Output = ()>>,
+pub(super) async fn call<DB: Store>(
+    HandlerInstance { spec, code, .. }: &HandlerInstance<DB>,
+    input: Input,
+    inbox: &mut Inbox<DB>,
+    cancel: Cancel<'_>,
 ) -> Result<(), Failure> {
     let handler = async {
-        H::call(arguments, H::Access::of(inbox)).await.into_result()?;
+        code.call(input, Target::Transaction(inbox)).await?;
         inbox.write_output().await
     };
-    let called = limited::<H, _>(handler, cancel).await;
+    let called = limited(spec, handler, cancel).await;
     classified(called, inbox).await
 }
 
 /// Writes the effects that the handler recorded, either in this transaction or `before` it. The handler's
 /// timeout applies.
-pub(super) async fn write<H: Handler<Arguments: Arguments>>(
-    inbox: &mut Inbox<DatabaseOf<H>>,
-    before: Option<&<DatabaseOf<H> as EffectStore>::Effects>,
-    cancel: Pin<&mut impl Future<Output = ()>>,
+pub(super) async fn write<DB: Store>(
+    spec: &HandlerSpec,
+    inbox: &mut Inbox<DB>,
+    before: Option<&DB::Effects>,
+    cancel: Cancel<'_>,
 ) -> Result<(), Failure> {
-    let written = limited::<H, _>(inbox.write(before), cancel).await;
+    let written = limited(spec, inbox.write(before), cancel).await;
     classified(written, inbox).await
 }
 
 /// Runs `work`, converting a timeout, panic or cancellation into a `Failure`.
-pub(super) async fn limited<H: Handler, T>(
+pub(super) async fn limited<T>(
+    spec: &HandlerSpec,
     work: impl Future<Output = Result<T, Failure>>,
-    cancel: Pin<&mut impl Future<Output = ()>>,
+    cancel: Cancel<'_>,
 ) -> Result<T, Failure> {
-    let limit = H::OPTIONS.timeout;
+    let limit = spec.options.timeout;
     tokio::select! {
         biased;
         outcome = AssertUnwindSafe(work).catch_unwind() => {
-            outcome.unwrap_or_else(|panic| Err(panicked::<H>(&*panic)))
+            outcome.unwrap_or_else(|panic| Err(panicked(spec, &*panic)))
         }
         () = cancel => Err(cancelled()),
         () = sleep(limit) => {
             let text = format!(
                 "the handler {} took longer than {limit:?} and was stopped; make it faster or give it more \
                  time with `timeout = \"…\"`",
-                H::path()
+                spec.path
             );
             Err(Failure::new(FailureKind::Handler, text))
         }
@@ -79,8 +84,8 @@ pub(super) fn cancelled() -> Failure {
     Failure::new(FailureKind::Cancelled, "called off before it was committed")
 }
 
-fn panicked<H: Handler>(panic: &(dyn Any + Send)) -> Failure {
-    let text = format!("the handler {} panicked: {}", H::path(), panic_text(panic));
+fn panicked(spec: &HandlerSpec, panic: &(dyn Any + Send)) -> Failure {
+    let text = format!("the handler {} panicked: {}", spec.path, panic_text(panic));
     Failure::new(FailureKind::Handler, text)
 }
 

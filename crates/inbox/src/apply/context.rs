@@ -1,9 +1,10 @@
 use super::Job;
 use super::read::DecodedMessage;
-use crate::handler::Handler;
+use crate::store::effects::PendingOutput;
+use crate::store::leases::Lease;
 use crate::store::progress::{TrackedPartition, Tracking};
 use crate::store::{ClaimItem, ClaimRequest, Connections, Store};
-use handstamp_core::message::{Arguments, Message};
+use handstamp_core::message::Message;
 use handstamp_flow::{Intent, NextOffset, Offset, Place};
 
 /// The context shared by all messages in a batch.
@@ -38,13 +39,10 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
     }
 
     fn tracking(&self) -> Option<&'a Tracking> {
-        self.job.tracking.as_ref()
+        self.job.tracking()
     }
 
-    pub(super) fn claimed<'r, H: Handler<Arguments: Arguments>>(
-        &self,
-        decoded: &'r DecodedMessage<'_, H>,
-    ) -> ClaimItem<'r> {
+    pub(super) fn claimed<'r>(&self, decoded: &'r DecodedMessage<'_>) -> ClaimItem<'r> {
         let offset = self.position(decoded.message).map(|(_, offset)| offset);
         ClaimItem {
             key: decoded.stored.as_deref(),
@@ -69,4 +67,21 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
             messages,
         }
     }
+}
+
+/// The state of a handler's external call, relative to the inbox transaction.
+pub(super) enum CallPhase<DB: Store> {
+    /// There is no external call. The handler runs inside the transaction.
+    None,
+    /// The call has not been made. The transaction checks whether the message is new.
+    Before,
+    /// The message is new, so the call should be made now.
+    Due,
+    /// The call is complete, and its effects are ready to write.
+    Made {
+        lease: Lease,
+        effects: DB::Effects,
+        /// The records to publish and the result to store.
+        output: PendingOutput,
+    },
 }

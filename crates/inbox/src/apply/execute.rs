@@ -1,32 +1,30 @@
 use std::collections::HashMap;
-use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::call::{call, cancelled, write};
-use super::context::BatchContext;
-use super::leased::CallPhase;
-use super::park::{self, ParkCause};
+use super::call::{Cancel, call, cancelled, write};
+use super::cause::{GIVEN_BACK, ParkCause, blocked, collision, early, late, version_conflict};
+use super::context::{BatchContext, CallPhase};
+use super::instance::HandlerInstance;
+use super::park;
 use super::read::{DecodedMessage, OrderKey};
 use super::roles;
 use super::sharing::BatchMonitor;
-use super::{
-    DatabaseOf, Disposition, Duplicate, Job, JobDone, JobFailure, NeedsOf, Registered, Times, UnusableValue,
-};
+use super::spec::Input;
+use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Times, UnusableValue};
 use crate::failure::{Failure, FailureKind, report};
-use crate::handler::{Handler, OnCollision, OnLate};
+use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
-use crate::store::days::KnownDays;
 use crate::store::dead_letters::Reason;
-use crate::store::footprint::{Footprint, FootprintRecorder};
+use crate::store::footprint::Footprint;
 use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE};
 use crate::store::role::{INSUFFICIENT_PRIVILEGE, Role};
 use crate::store::transaction::HOUSEKEEPING;
 use crate::store::versions::{self, Reached};
-use crate::store::{Access, Begin, Connections, Guard, Inbox};
+use crate::store::{Begin, Connections, Guard, Inbox, Store};
 use handstamp_core::key::{EventTime, Key};
-use handstamp_core::message::{Arguments, Message, Span};
+use handstamp_core::message::{Message, Span};
 use handstamp_core::version::{Stated, VersionGuard};
 use handstamp_flow::{
     self as flow, AbortReason, BatchEntry, Coordination, Offset, OnFailure, Step, StepResult,
@@ -34,15 +32,15 @@ use handstamp_flow::{
 };
 
 /// Runs a job's messages. Returns `None` if the consumer is not registered.
-pub(super) async fn execute<H: Handler<Arguments: Arguments>>(
-    handler: &Registered<H>,
-    connections: &Connections<DatabaseOf<H>>,
+pub(super) async fn execute<DB: Store>(
+    handler: &HandlerInstance<DB>,
+    connections: &Connections<DB>,
     messages: &[&Message],
     job: &Job,
-    cancel: impl Future<Output = ()> + Send,
-    phase: &mut CallPhase<DatabaseOf<H>>,
+    mut cancel: Cancel<'_>,
+    phase: &mut CallPhase<DB>,
 ) -> Result<Option<JobDone>, JobFailure> {
-    let (mut cancel, mut conflicts) = (pin!(cancel), 0);
+    let mut conflicts = 0;
     loop {
         match Box::pin(execute_once(handler, connections, messages, job, cancel.as_mut(), phase)).await {
             Err(failed) if failed.sharing.found_role_change => {}
@@ -62,37 +60,45 @@ pub(super) async fn execute<H: Handler<Arguments: Arguments>>(
     }
 }
 
-async fn execute_once<H: Handler<Arguments: Arguments>>(
-    handler: &Registered<H>,
-    connections: &Connections<DatabaseOf<H>>,
+async fn execute_once<DB: Store>(
+    handler: &HandlerInstance<DB>,
+    connections: &Connections<DB>,
     messages: &[&Message],
     job: &Job,
-    cancel: impl Future<Output = ()> + Send,
-    phase: &mut CallPhase<DatabaseOf<H>>,
+    cancel: Cancel<'_>,
+    phase: &mut CallPhase<DB>,
 ) -> Result<Option<JobDone>, JobFailure> {
-    let key_definition = &handler.key_definition;
-    let by_day = H::OPTIONS.by_day;
-    let start = H::VERSIONS.and_then(|guard| guard.versions.start());
+    let HandlerInstance { spec, key_definition, .. } = handler;
+    let by_day = spec.options.by_day;
+    let start = spec.versions.and_then(|guard| guard.versions.start());
     let expects_new = handler.forecast().expects_new(messages.len());
-    let run =
-        BatchContext { connections, consumer: H::CONSUMER, key_definition, by_day, expects_new, start, job };
-    let batch: Vec<_> = messages.iter().map(|message| DecodedMessage::<H>::of(message, job)).collect();
+    let run = BatchContext {
+        connections,
+        consumer: spec.consumer,
+        key_definition,
+        by_day,
+        expects_new,
+        start,
+        job,
+    };
+    let batch: Vec<_> =
+        messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, job)).collect();
     if by_day {
         let stored = batch.iter().filter_map(|decoded| decoded.stored.as_deref());
         let missing = handler.days.missing(stored);
-        handler.days.make(connections, H::CONSUMER, missing).await.map_err(JobFailure::elsewhere)?;
+        handler.days.make(connections, spec.consumer, missing).await.map_err(JobFailure::elsewhere)?;
     }
-    let members = members(&run, &batch);
-    let machine = match H::Arguments::SPAN {
+    let members = members(spec, &run, &batch);
+    let machine = match spec.span {
         Span::Many => TransactionMachine::together(members),
         Span::One | Span::Any => TransactionMachine::new(members),
     };
-    let machine = if H::Access::RECORDS { machine.recorded() } else { machine };
-    let machine = match H::OPTIONS.on_collision {
+    let machine = if spec.records { machine.recorded() } else { machine };
+    let machine = match spec.options.on_collision {
         OnCollision::Park | OnCollision::Off => machine,
         OnCollision::Skip => machine.skipping_collisions(),
     };
-    let machine = match H::OPTIONS.on_late {
+    let machine = match spec.options.on_late {
         OnLate::Park | OnLate::Apply => machine,
         OnLate::Skip => {
             let undated = (0..)
@@ -101,26 +107,24 @@ async fn execute_once<H: Handler<Arguments: Arguments>>(
             machine.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
         }
     };
-    let machine = match H::OPTIONS.on_failure {
+    let machine = match spec.options.on_failure {
         OnFailure::Park if job.letter().is_none() => machine,
         _ => machine.without_parking(),
     };
-    let machine = match H::VERSIONS {
+    let machine = match spec.versions {
         Some(guard) => machine.versioned(guard.versions),
         None => machine,
     };
     // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
-    let direct = job.tracking.is_none() && job.letter().is_none();
+    let direct = matches!(job.origin, Origin::Direct);
     let machine = if direct { machine.giving_back_early() } else { machine };
     let unusable = batch
         .iter()
         .flat_map(|decoded| decoded.unusable().chain(handler.mixed_versions(decoded.version.as_ref())))
         .collect();
-    let cancel = pin!(cancel);
     let executor = Executor {
         run: &run,
-        needs: &handler.needs,
-        days: &handler.days,
+        handler,
         batch,
         unusable,
         cancel,
@@ -132,17 +136,17 @@ async fn execute_once<H: Handler<Arguments: Arguments>>(
         crowded: None,
         ages: Vec::new(),
         times: Times::default(),
-        recorder: &handler.footprint,
         footprint: None,
-        restores_role: roles::changes_role::<H>(),
+        restores_role: roles::changes_role(spec.type_id),
         monitor: BatchMonitor::new(job, messages.len(), handler.checked_calls.as_ref()),
     };
     executor.execute(machine).await
 }
 
-fn members<H: Handler<Arguments: Arguments>>(
-    run: &BatchContext<'_, DatabaseOf<H>>,
-    batch: &[DecodedMessage<'_, H>],
+fn members<DB: Store>(
+    spec: &HandlerSpec,
+    run: &BatchContext<'_, DB>,
+    batch: &[DecodedMessage<'_>],
 ) -> Vec<BatchEntry> {
     let mut first: HashMap<&Key, usize> = HashMap::new();
     let mut orders: HashMap<&OrderKey, usize> = HashMap::new();
@@ -153,7 +157,7 @@ fn members<H: Handler<Arguments: Arguments>>(
         key: decoded
             .key
             .as_ref()
-            .filter(|_| !H::OPTIONS.upsert)
+            .filter(|_| !spec.options.upsert)
             .map(|key| *first.entry(key).or_insert(index)),
         order: decoded.order_key.as_ref().map(|order_key| *orders.entry(order_key).or_insert(index)),
         fingerprint: decoded.fingerprint,
@@ -166,15 +170,13 @@ fn members<H: Handler<Arguments: Arguments>>(
 }
 
 /// Executes the transaction machine's steps and reports their results. The machine makes the decisions.
-struct Executor<'a, H: Handler<Arguments: Arguments>, C> {
-    run: &'a BatchContext<'a, DatabaseOf<H>>,
-    needs: &'a NeedsOf<H>,
-    /// A cache of the daily tables known to exist.
-    days: &'a KnownDays,
-    batch: Vec<DecodedMessage<'a, H>>,
+struct Executor<'a, DB: Store> {
+    run: &'a BatchContext<'a, DB>,
+    handler: &'a HandlerInstance<DB>,
+    batch: Vec<DecodedMessage<'a>>,
     unusable: Vec<UnusableValue>,
-    cancel: Pin<&'a mut C>,
-    phase: &'a mut CallPhase<DatabaseOf<H>>,
+    cancel: Cancel<'a>,
+    phase: &'a mut CallPhase<DB>,
     /// The error of the last failed step.
     failure: Option<Failure>,
     /// The index of the most recently processed message.
@@ -188,14 +190,13 @@ struct Executor<'a, H: Handler<Arguments: Arguments>, C> {
     /// The age of each message's key, if it was already in the inbox.
     ages: Vec<Option<Duration>>,
     times: Times,
-    recorder: &'a FootprintRecorder,
     footprint: Option<Footprint>,
     /// Whether the inbox's statements switch back to the worker's role.
     restores_role: bool,
     monitor: BatchMonitor<'a>,
 }
 
-impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'_, H, C> {
+impl<DB: Store> Executor<'_, DB> {
     /// Runs the machine to completion. Returns `None` if the consumer is not registered.
     async fn execute(mut self, mut machine: TransactionMachine) -> Result<Option<JobDone>, JobFailure> {
         loop {
@@ -244,7 +245,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
     }
 
     /// Runs the steps from the claim to the end of the transaction. This task ends it even if the handler fails.
-    async fn within(&mut self, machine: &mut TransactionMachine, mut inbox: Inbox<DatabaseOf<H>>) {
+    async fn within(&mut self, machine: &mut TransactionMachine, mut inbox: Inbox<DB>) {
         self.parked.clear();
         self.crowded = None;
         self.in_handler = false;
@@ -295,11 +296,14 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         }
     }
 
-    async fn begin(&mut self, task: flow::Task) -> Result<Inbox<DatabaseOf<H>>, Failure> {
+    async fn begin(&mut self, task: flow::Task) -> Result<Inbox<DB>, Failure> {
         let BatchContext { connections, consumer, job, .. } = self.run;
         let signals_fallback = (job.coordination == Some(Coordination::SignalFallback)).then_some(*consumer);
-        let for_handler =
-            Begin { limit: H::OPTIONS.timeout, isolation: H::OPTIONS.isolation, signals_fallback };
+        let for_handler = Begin {
+            limit: self.handler.spec.options.timeout,
+            isolation: self.handler.spec.options.isolation,
+            signals_fallback,
+        };
         let (connection, options) = match task {
             flow::Task::Apply => tokio::select! {
                 biased;
@@ -315,14 +319,14 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
     async fn claim(
         &mut self,
         machine: &mut TransactionMachine,
-        inbox: &mut Inbox<DatabaseOf<H>>,
+        inbox: &mut Inbox<DB>,
     ) -> Result<Option<ConsumerId>, Failure> {
         let claimed: Vec<_> = self.batch.iter().map(|decoded| self.run.claimed(decoded)).collect();
         let claim = inbox.claim(&self.run.request(&claimed)).await.inspect_err(|failure| {
             self.monitor.report.mispredicted =
                 self.run.expects_new && failure.sqlstate().as_deref() == Some("23505");
             // A cached daily table may have been dropped.
-            self.days.forget();
+            self.handler.days.forget();
         })?;
         let Some(consumer) = claim.consumer else { return Ok(None) };
         self.ages = claim.ages;
@@ -330,7 +334,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         if let Some(letter) = self.run.job.letter().filter(|_| claim.uses_snapshot) {
             park::lock(inbox.transaction(), letter).await?;
         }
-        self.footprint = self.recorder.start::<DatabaseOf<H>>(inbox.transaction().connection()).await;
+        self.footprint = self.handler.footprint.start::<DB>(inbox.transaction().connection()).await;
         if self.restores_role {
             inbox.save_role().await?;
         }
@@ -377,7 +381,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
                 return version_conflict(version.number, attempts);
             }
             if machine.is_early(member) {
-                return early(H::CONSUMER, version);
+                return early(self.handler.spec.consumer, version);
             }
         }
         decoded.and_then(|decoded| decoded.park_cause.take()).unwrap_or_else(|| ParkCause {
@@ -391,7 +395,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         &mut self,
         machine: &TransactionMachine,
         consumer: ConsumerId,
-        inbox: &mut Inbox<DatabaseOf<H>>,
+        inbox: &mut Inbox<DB>,
     ) -> StepResult {
         let keys = self.batch.iter().enumerate().filter(|(member, _)| machine.is_released(*member));
         let keys: Vec<_> = keys.filter_map(|(_, decoded)| decoded.stored.as_deref()).collect();
@@ -405,9 +409,9 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         &mut self,
         step: Step,
         machine: &TransactionMachine,
-        inbox: &mut Inbox<DatabaseOf<H>>,
+        inbox: &mut Inbox<DB>,
     ) -> Result<StepResult, Failure> {
-        let writes = step == Step::Write || !H::Access::RECORDS;
+        let writes = step == Step::Write || !self.handler.spec.records;
         if writes {
             self.monitor.enter(inbox).await?;
         }
@@ -418,9 +422,9 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
             _ => {
                 let written = match self.phase {
                     CallPhase::Made { effects, .. } => {
-                        write::<H>(inbox, Some(effects), self.cancel.as_mut()).await
+                        write(&self.handler.spec, inbox, Some(effects), self.cancel.as_mut()).await
                     }
-                    _ => write::<H>(inbox, None, self.cancel.as_mut()).await,
+                    _ => write(&self.handler.spec, inbox, None, self.cancel.as_mut()).await,
                 };
                 self.answer(written)
             }
@@ -433,7 +437,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         }
     }
 
-    async fn call(&mut self, member: usize, inbox: &mut Inbox<DatabaseOf<H>>) -> StepResult {
+    async fn call(&mut self, member: usize, inbox: &mut Inbox<DB>) -> StepResult {
         self.at = member;
         match self.phase {
             CallPhase::None => {}
@@ -453,14 +457,13 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
                 return self.failed(Failure::new(FailureKind::Cancelled, text));
             }
         }
-        let needs = self.needs;
         let arguments = self.batch.get_mut(member).and_then(|decoded| {
-            let arguments = H::Arguments::of_one(decoded.each.take()?, needs)?;
+            let arguments = Input::One(decoded.each.take()?);
             Some((decoded.key.clone()?, arguments))
         });
         let Some((key, arguments)) = arguments else { return self.failed(unexplained()) };
         inbox.turn_to(key);
-        let called = call::<H>(arguments, inbox, self.cancel.as_mut()).await;
+        let called = call(self.handler, arguments, inbox, self.cancel.as_mut()).await;
         if let Err(failure) = &called {
             inbox.discard_call();
             self.note_rejection(failure);
@@ -468,11 +471,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         self.answer(called)
     }
 
-    async fn call_together(
-        &mut self,
-        machine: &TransactionMachine,
-        inbox: &mut Inbox<DatabaseOf<H>>,
-    ) -> StepResult {
+    async fn call_together(&mut self, machine: &TransactionMachine, inbox: &mut Inbox<DB>) -> StepResult {
         let (mut first, mut each) = (None, Vec::new());
         for (member, decoded) in (0..).zip(&mut self.batch).filter(|(member, _)| machine.is_handled(*member))
         {
@@ -481,12 +480,13 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
             }
             each.extend(decoded.each.take());
         }
-        let Some(((at, key), arguments)) = first.zip(H::Arguments::of_many(each, self.needs)) else {
+        let arguments = Input::Many(each);
+        let Some((at, key)) = first else {
             return self.failed(unexplained());
         };
         self.at = at;
         inbox.turn_to_all(key);
-        let called = call::<H>(arguments, inbox, self.cancel.as_mut()).await;
+        let called = call(self.handler, arguments, inbox, self.cancel.as_mut()).await;
         self.answer(called)
     }
 
@@ -495,7 +495,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         machine: &TransactionMachine,
         member: usize,
         consumer: ConsumerId,
-        inbox: &mut Inbox<DatabaseOf<H>>,
+        inbox: &mut Inbox<DB>,
     ) -> StepResult {
         self.at = member;
         let park_cause = self.park_cause(machine, member);
@@ -515,7 +515,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
             Err(failure) => Err(failure),
         };
         if written.is_ok() && machine.is_early(member) && self.crowded.is_none() {
-            match versions::is_crowded::<DatabaseOf<H>>(inbox.transaction().connection(), consumer).await {
+            match versions::is_crowded::<DB>(inbox.transaction().connection(), consumer).await {
                 Ok(crowded) => self.crowded = Some(crowded),
                 Err(failure) => return self.failed(failure),
             }
@@ -528,7 +528,7 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         machine: &TransactionMachine,
         consumer: ConsumerId,
         fresh: Option<Offset>,
-        inbox: &mut Inbox<DatabaseOf<H>>,
+        inbox: &mut Inbox<DB>,
     ) -> StepResult {
         let applied = self.batch.iter().enumerate().filter(|(member, _)| machine.is_handled(*member));
         let applied = applied.filter_map(|(_, decoded)| self.run.position(decoded.message));
@@ -537,17 +537,17 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
             return self.failed(failure);
         }
         if let Some(footprint) = self.footprint.take().filter(|_| self.monitor.has_entered) {
-            self.recorder.finish::<DatabaseOf<H>>(inbox.transaction().connection(), footprint).await;
+            self.handler.footprint.finish::<DB>(inbox.transaction().connection(), footprint).await;
         }
         if let Err(failure) = inbox.use_role(Role::Worker).await {
             return self.failed(failure);
         }
-        if let Some(VersionGuard { versions, .. }) = H::VERSIONS
+        if let Some(VersionGuard { versions, .. }) = self.handler.spec.versions
             && let Err(failure) = inbox.raise_versions(consumer, versions, self.reached(machine)).await
         {
             return self.failed(failure);
         }
-        let mut tracking = self.run.job.tracking.clone();
+        let mut tracking = self.run.job.tracking().cloned();
         if let Some(tracking) = &mut tracking {
             machine.exclude_postponed(&mut tracking.watermark, &mut tracking.ahead);
         }
@@ -575,14 +575,14 @@ impl<H: Handler<Arguments: Arguments>, C: Future<Output = ()> + Send> Executor<'
         versions.map(|version| (version.entity.clone(), version.number)).collect()
     }
 
-    async fn roll_back(&mut self, inbox: Inbox<DatabaseOf<H>>) -> StepResult {
+    async fn roll_back(&mut self, inbox: Inbox<DB>) -> StepResult {
         let failure = self.failure.take().unwrap_or_else(unexplained);
         let is_ours = self.monitor.has_entered && !self.in_handler;
         let was_denied =
             inbox.was_denied || (is_ours && failure.sqlstate().as_deref() == Some(INSUFFICIENT_PRIVILEGE));
         let failure = inbox.rollback(failure).await;
         if was_denied && !self.restores_role {
-            roles::note_role_change::<H>();
+            roles::note_role_change(self.handler.spec.type_id);
             self.monitor.report.found_role_change = true;
             return self.failed(cancelled());
         }
@@ -640,64 +640,6 @@ fn role_for(step: Step) -> Option<Role> {
         Step::Call(_) | Step::CallTogether | Step::Write | Step::Commit => Some(Role::Handler),
         _ => None,
     }
-}
-
-/// Describes a key that was already applied with a different payload.
-fn collision(key: Option<&Key>, attempts: u32) -> ParkCause {
-    let key = key.map(|key| format!(" {key}")).unwrap_or_default();
-    let error = format!(
-        "its key{key} was applied before with another payload: if these are two events, have their producer give \
-         them two keys; if they are one that is written in two ways, set `on_collision = skip`"
-    );
-    ParkCause { reason: Reason::Collision, error, attempts }
-}
-
-/// Describes an event whose key may have been pruned, so that it could be a duplicate.
-fn late(event_time: Option<&EventTime>, attempts: u32) -> ParkCause {
-    let cause = match event_time {
-        Some(EventTime::Unreadable { error, .. }) => {
-            format!("its event time is unusable ({error}) and keys have been pruned")
-        }
-        Some(EventTime::At(time)) => format!("its event is older ({time} ms since 1970) than pruned keys"),
-        _ => "its event is older than pruned keys".to_owned(),
-    };
-    let error = format!(
-        "{cause}, so it may have been applied before: find out, \
-         then `handstamp dlq replay` applies it and `handstamp dlq drop` does not; keys are kept longer with a larger \
-         `retention`, and `on_late` says what else is to become of such messages"
-    );
-    ParkCause { reason: Reason::Late, error, attempts }
-}
-
-/// Describes a message blocked by an earlier dead letter with the same message key.
-fn blocked() -> ParkCause {
-    let error = "a message before it, of the same message key, is an open dead letter: it is applied after that one \
-                 is replayed (`order = key`)";
-    ParkCause { reason: Reason::Blocked, error: error.to_owned(), attempts: 0 }
-}
-
-/// Describes an event whose version another event already used.
-fn version_conflict(version: i64, attempts: u32) -> ParkCause {
-    let error = format!(
-        "another event was applied as version {version}, or as the first: if both are right, have their producer count \
-         them, or say `equal = apply`"
-    );
-    ParkCause { reason: Reason::Version, error, attempts }
-}
-
-/// The error for an early message that is returned to the caller instead of parked.
-const GIVEN_BACK: &str =
-    "it comes before others of its sequence that are not applied yet: hand it in again after them";
-
-/// Describes a message that is waiting for earlier versions in its sequence.
-fn early(consumer: &str, stated: &Stated) -> ParkCause {
-    let (version, previous, entity) = (stated.number, stated.number - 1, hex::encode(stated.sequence_key()));
-    let error = format!(
-        "version {version} came before others of its sequence: it is applied after them, or once those that failed are \
-         replayed or dropped. If they will never arrive, skip them with \
-         `handstamp set-version {consumer} {entity} --as stored --to {previous} --reason gap`"
-    );
-    ParkCause { reason: Reason::Early, error, attempts: 0 }
 }
 
 /// The failure for an impossible step from the transaction machine. The job is rolled back and retried.

@@ -1,3 +1,4 @@
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::SharingReport;
@@ -12,12 +13,32 @@ use handstamp_flow::{Cause, Coordination, Disposition};
 pub struct Job {
     /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// The progress to write; `None` for messages without a tracked position.
-    pub tracking: Option<Tracking>,
+    /// Where the messages come from.
+    pub origin: Origin,
     /// What to do.
     pub task: Task,
     /// How it coordinates with the consumer's other jobs. `None` if no scheduler started it.
     pub coordination: Option<Coordination>,
+}
+
+/// Where a job's messages come from.
+#[derive(Clone, Debug)]
+pub enum Origin {
+    /// A Kafka partition, whose progress row the transaction advances.
+    Log(Tracking),
+    /// The queue with this name.
+    Queue(Arc<str>),
+    /// A call to `apply`, or a webhook. The caller retries, and no worker need be running.
+    Direct,
+    /// The held message with this id, which the transaction closes.
+    Replay(i64),
+}
+
+impl Origin {
+    /// Returns whether a worker received the messages from a broker.
+    pub(super) fn is_broker(&self) -> bool {
+        matches!(self, Self::Log(_) | Self::Queue(_))
+    }
 }
 
 /// What to do with a message.
@@ -25,11 +46,8 @@ pub struct Job {
 pub enum Task {
     /// Run the handler.
     Apply,
-    /// Run the handler on a dead letter, and close the dead letter in the same transaction.
-    Replay {
-        /// The dead letter's id.
-        letter: i64,
-    },
+    /// Park a message that its source could not unwrap, for this reason, without reading it.
+    ParkMalformed(String),
     /// Park the message without calling the handler.
     Park {
         /// The dead letter's reason.
@@ -46,21 +64,23 @@ impl Job {
     pub fn replay(letter: &DeadLetter, attempt: u32) -> Self {
         let tried = letter.attempts.saturating_add(letter.replays);
         let attempt = u32::try_from(tried).unwrap_or(0).saturating_add(attempt);
-        Self { attempt, tracking: None, task: Task::Replay { letter: letter.id }, coordination: None }
+        Self { attempt, origin: Origin::Replay(letter.id), task: Task::Apply, coordination: None }
     }
 
     /// Returns the dead letter's id if this job is a replay.
     pub(super) fn letter(&self) -> Option<i64> {
-        match self.task {
-            Task::Replay { letter } => Some(letter),
-            Task::Apply | Task::Park { .. } => None,
-        }
+        if let Origin::Replay(id) = self.origin { Some(id) } else { None }
+    }
+
+    /// Returns the progress to write, if the messages come from a log.
+    pub(super) fn tracking(&self) -> Option<&Tracking> {
+        if let Origin::Log(tracking) = &self.origin { Some(tracking) } else { None }
     }
 
     /// Creates the job for a direct call: attempt 1, without progress tracking.
     #[must_use]
     pub fn direct() -> Self {
-        Self { attempt: 1, tracking: None, task: Task::Apply, coordination: None }
+        Self { attempt: 1, origin: Origin::Direct, task: Task::Apply, coordination: None }
     }
 }
 

@@ -3,23 +3,25 @@
 //! The call runs outside any transaction, under a lease that excludes other processes. The inbox transaction then
 //! writes the effects that the handler recorded.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::time::Duration;
 
 use sqlx::Pool;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::call::limited;
+use super::call::{Cancel, caught, limited};
+use super::context::CallPhase;
 use super::execute;
+use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
-use super::{DatabaseOf, Disposition, Job, JobDone, JobFailure, Registered, Task};
+use super::spec::{Input, Target};
+use super::{Disposition, Job, JobDone, JobFailure, Task};
 use crate::failure::{Failure, FailureKind, report};
-use crate::handler::{Handler, Outcome as _};
 use crate::store::dead_letters::Reason;
-use crate::store::effects::{Call, EffectStore, PendingOutput};
+use crate::store::effects::Call;
 use crate::store::leases::{self, Asked, Lease, Taken};
-use crate::store::{Access, Connections, Store};
-use handstamp_core::message::{Arguments, Message};
+use crate::store::{Connections, Store};
+use handstamp_core::message::Message;
 use handstamp_flow::{CallDecision, OnUnknown};
 
 /// The initial retry delay when the database fails after an external call. It doubles on each retry.
@@ -27,33 +29,15 @@ const FIRST_WAIT: Duration = Duration::from_millis(100);
 /// The maximum retry delay.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
-/// The state of a handler's external call, relative to the inbox transaction.
-pub(super) enum CallPhase<DB: Store> {
-    /// There is no external call. The handler runs inside the transaction.
-    None,
-    /// The call has not been made. The transaction checks whether the message is new.
-    Before,
-    /// The message is new, so the call should be made now.
-    Due,
-    /// The call is complete, and its effects are ready to write.
-    Made {
-        lease: Lease,
-        effects: DB::Effects,
-        /// The records to publish and the result to store.
-        output: PendingOutput,
-    },
-}
-
 /// Runs one message. Returns `None` if the consumer is not registered.
-pub(super) async fn run<H: Handler<Arguments: Arguments>>(
-    handler: &Registered<H>,
-    connections: &Connections<DatabaseOf<H>>,
+pub(super) async fn run<DB: Store>(
+    handler: &HandlerInstance<DB>,
+    connections: &Connections<DB>,
     message: &Message,
     job: &Job,
     span: Duration,
-    cancel: impl Future<Output = ()> + Send,
+    mut cancel: Cancel<'_>,
 ) -> Result<Option<JobDone>, JobFailure> {
-    let mut cancel = pin!(cancel);
     let (messages, pool) = ([message], connections.pool());
     let mut phase = CallPhase::Before;
     let judged = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
@@ -62,21 +46,22 @@ pub(super) async fn run<H: Handler<Arguments: Arguments>>(
         return judged;
     }
     let DecodedMessage { key: Some(key), stored: Some(stored), each: Some(_), .. } =
-        DecodedMessage::<H>::of(message, job)
+        DecodedMessage::of(&handler.spec, message, job)
     else {
         return judged;
     };
     let arguments = || {
-        DecodedMessage::<H>::of(message, job).each.and_then(|each| H::Arguments::of_one(each, &handler.needs))
+        let extracted = caught(|| (handler.spec.extract)(message, &key));
+        extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
     };
-    let idempotency_key = format!("{}:{key}", H::CONSUMER);
+    let idempotency_key = format!("{}:{key}", handler.spec.consumer);
     let asked = Asked {
-        consumer: H::CONSUMER,
+        consumer: handler.spec.consumer,
         key_definition: &handler.key_definition,
         key: &stored,
         idempotency_key: &idempotency_key,
         span,
-        on_unknown: H::OPTIONS.on_unknown,
+        on_unknown: handler.spec.options.on_unknown,
         letter: job.letter(),
     };
     let since = Instant::now();
@@ -87,13 +72,13 @@ pub(super) async fn run<H: Handler<Arguments: Arguments>>(
         return execute::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await;
     };
     let (lease, mut effects) = match (calling, lease) {
-        (CallDecision::Skip, Some(lease)) => (lease, <DatabaseOf<H> as EffectStore>::Effects::default()),
+        (CallDecision::Skip, Some(lease)) => (lease, DB::Effects::default()),
         (CallDecision::Make, Some(lease)) => {
             let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };
-            let leased = Leased { pool, lease, span, since, call };
-            match leased.make::<H>(arguments, cancel.as_mut()).await {
+            let leased = Leased { handler, pool, lease, span, since, call };
+            match leased.make(arguments, cancel.as_mut()).await {
                 Ok(effects) => (lease, effects),
-                Err(failure) if failure.kind() == FailureKind::Rejected && job.tracking.is_none() => {
+                Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
                     return give_up(handler, connections, message, job, &failure).await;
                 }
                 Err(failure) => return Err(JobFailure::elsewhere(failure)),
@@ -117,7 +102,7 @@ pub(super) async fn run<H: Handler<Arguments: Arguments>>(
         }
     };
     // The external call cannot be undone, so retry only the database transaction.
-    let output = <DatabaseOf<H>>::take_output(&mut effects);
+    let output = DB::take_output(&mut effects);
     let mut phase = CallPhase::Made { lease, effects, output };
     let mut wait = FIRST_WAIT;
     loop {
@@ -165,9 +150,9 @@ async fn leave<DB: Store>(pool: &Pool<DB>, lease: Lease, done: Option<&JobDone>)
 }
 
 /// Parks a message without calling the handler. A replay fails instead, which leaves its dead letter open.
-async fn give_up<H: Handler<Arguments: Arguments>>(
-    handler: &Registered<H>,
-    connections: &Connections<DatabaseOf<H>>,
+async fn give_up<DB: Store>(
+    handler: &HandlerInstance<DB>,
+    connections: &Connections<DB>,
     message: &Message,
     job: &Job,
     failure: &Failure,
@@ -177,7 +162,7 @@ async fn give_up<H: Handler<Arguments: Arguments>>(
         return Err(JobFailure::elsewhere(Failure::new(FailureKind::Rejected, error).with_reason(reason)));
     }
     let job = Job { task: Task::Park { reason, error, attempts: job.attempt }, ..job.clone() };
-    let never = std::future::pending();
+    let never = pin!(std::future::pending());
     execute::execute(handler, connections, &[message], &job, never, &mut CallPhase::None).await
 }
 
@@ -190,6 +175,7 @@ fn tell(left: Result<(), Failure>) {
 
 /// An external call, and the lease that makes it exclusive.
 struct Leased<'a, DB: Store> {
+    handler: &'a HandlerInstance<DB>,
     pool: &'a Pool<DB>,
     lease: Lease,
     span: Duration,
@@ -201,19 +187,17 @@ struct Leased<'a, DB: Store> {
 impl<DB: Store> Leased<'_, DB> {
     /// Calls the handler outside any transaction, unless `check` finds that an earlier call took effect. Returns the
     /// effects recorded by the handler or the check.
-    async fn make<H: Handler<Arguments: Arguments, Access: Access<Database = DB>>>(
+    async fn make(
         mut self,
-        arguments: impl Fn() -> Option<H::Arguments>,
-        mut cancel: Pin<&mut impl Future<Output = ()>>,
+        arguments: impl Fn() -> Result<Input, Failure>,
+        mut cancel: Cancel<'_>,
     ) -> Result<DB::Effects, Failure> {
+        let code = &self.handler.code;
         if self.call.may_have_acted {
             let mut effects = DB::Effects::default();
             DB::tell(&mut effects, self.call.clone());
-            let asked = async {
-                let (arguments, access) = with::<H>(&arguments, &mut effects)?;
-                H::check(arguments, access).await.transpose()
-            };
-            match self.held::<H, _>(asked, cancel.as_mut()).await {
+            let asked = async { code.check(arguments()?, &mut effects).await };
+            match self.held(asked, cancel.as_mut()).await {
                 Ok(Some(true)) => return Ok(effects),
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
@@ -231,51 +215,40 @@ impl<DB: Store> Leased<'_, DB> {
         DB::tell(&mut effects, self.call.clone());
         let mut answered = false;
         let handler = async {
-            let (arguments, access) = with::<H>(&arguments, &mut effects)?;
-            let result = H::call(arguments, access).await.into_result();
+            let result = code.call(arguments()?, Target::Recording(&mut effects)).await;
             answered = true;
             result
         };
-        let Err(failure) = self.held::<H, _>(handler, cancel).await else { return Ok(effects) };
+        let Err(failure) = self.held(handler, cancel).await else { return Ok(effects) };
         // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
         // outcome is unknown.
         let may_have_acted = !answered || failure.may_have_acted();
-        if may_have_acted && H::OPTIONS.on_unknown == OnUnknown::Check {
+        if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is
             // still processing.
             return Err(failure);
         }
         tell(leases::let_go(self.pool, self.lease, may_have_acted).await);
         // This may have been its last attempt, and a bulk replay must not include it.
-        let is_unknown = may_have_acted && H::OPTIONS.on_unknown == OnUnknown::Park;
+        let is_unknown = may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Park;
         Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })
     }
 
     /// Runs user code while renewing the lease. Cancels it if the lease is lost.
-    async fn held<H: Handler, T>(
+    async fn held<T>(
         &mut self,
         work: impl Future<Output = Result<T, Failure>>,
-        cancel: Pin<&mut impl Future<Output = ()>>,
+        cancel: Cancel<'_>,
     ) -> Result<T, Failure> {
         tokio::select! {
             biased;
-            done = limited::<H, _>(work, cancel) => done,
+            done = limited(&self.handler.spec, work, cancel) => done,
             () = lost(self.pool, self.lease, self.span, &mut self.since) => Err(Failure::new(
                 FailureKind::Cancelled,
                 "its lease was over before it could be renewed, so another process may be calling",
             )),
         }
     }
-}
-
-/// Builds the arguments for a handler that takes `&mut Effects`.
-fn with<H: Handler>(
-    arguments: impl Fn() -> Option<H::Arguments>,
-    effects: &mut <DatabaseOf<H> as EffectStore>::Effects,
-) -> Result<(H::Arguments, &mut H::Access), Failure> {
-    arguments()
-        .zip(H::Access::recording(effects))
-        .ok_or_else(|| Failure::new(FailureKind::Configuration, "`effect = lease(…)` needs `&mut Effects`"))
 }
 
 /// Renews a lease, and returns once it is lost. If the database is unreachable, the lease remains valid for `span`

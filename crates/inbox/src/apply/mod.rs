@@ -4,34 +4,34 @@
 
 pub mod banner;
 mod call;
+mod cause;
+mod consumer;
 mod context;
 mod execute;
+mod instance;
 mod job;
 mod leased;
 mod park;
 mod read;
-mod registered;
 mod roles;
 mod sharing;
+mod spec;
 
 use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
-pub use job::{Duplicate, Job, JobDone, JobFailure, Task, Times, UnusableValue};
-pub use registered::{Consumer, Registered};
+pub use consumer::Consumer;
+pub use job::{Duplicate, Job, JobDone, JobFailure, Origin, Task, Times, UnusableValue};
 pub use sharing::SharingReport;
+pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};
 
 pub use handstamp_flow::Disposition;
 
 use crate::failure::{Failure, FailureKind};
 use crate::handler::Handler;
-use crate::store::{Access, results};
+use crate::store::results;
 use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_flow::AbortReason;
-use read::DecodedMessage;
-
-pub type DatabaseOf<H> = <<H as Handler>::Access as Access>::Database;
-pub type NeedsOf<H> = <<H as Handler>::Arguments as Arguments>::Needs;
 
 /// Runs `message` through the handler `H` in one inbox transaction, unless its key was already applied.
 ///
@@ -72,7 +72,7 @@ pub async fn apply_with_state<H: Handler<Arguments: Arguments>>(
     state: &impl Provides<NeedsOf<H>>,
     message: &Message,
 ) -> Result<Disposition, Failure> {
-    Registered::<H>::new(state).apply(pool, message).await
+    Consumer::of::<H>(state).apply(pool, message).await
 }
 
 /// Returns the result that the handler `H` saved with `store_result` when it applied this message.
@@ -123,20 +123,6 @@ where
         Failure::new(FailureKind::Decode, text)
     })?;
     Ok(Some(result))
-}
-
-/// Returns the error that would park a message before its handler runs, such as a missing key or a decoding error.
-pub fn unreadable<H: Handler<Arguments: Arguments>>(message: &Message) -> Option<String> {
-    DecodedMessage::<H>::of(message, &Job::direct()).park_cause.map(|park_cause| park_cause.error)
-}
-
-fn unregistered(consumer: &str) -> Failure {
-    let text = format!(
-        "consumer `{consumer}` is not registered with the key definition that this program has: it was renamed \
-         or its key was changed while this ran, or the database was restored to before it was there; start \
-         the program again"
-    );
-    Failure::new(FailureKind::Configuration, text)
 }
 
 impl From<FailureKind> for AbortReason {

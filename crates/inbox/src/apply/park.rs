@@ -1,3 +1,4 @@
+use super::cause::ParkCause;
 use super::context::BatchContext;
 use crate::failure::{Failure, FailureKind, storable};
 use crate::store::consumers::ConsumerId;
@@ -6,13 +7,6 @@ use crate::store::transaction::{HOUSEKEEPING, Transaction, within};
 use crate::store::{Connections, Store, replays};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
-
-/// Why a message is written to `dead_letters`: it failed, must wait, or is stored for later.
-pub(super) struct ParkCause {
-    pub(super) reason: Reason,
-    pub(super) error: String,
-    pub(super) attempts: u32,
-}
 
 /// Writes dead letters for messages whose handler ended the transaction. Their keys may be committed, so this changes
 /// neither the keys nor the progress.

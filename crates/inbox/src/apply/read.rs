@@ -3,18 +3,19 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use sha2::{Digest, Sha256};
 
 use super::call::caught;
-use super::park::ParkCause;
-use super::{Job, Task, UnusableValue};
-use crate::handler::{Handler, OnCollision, OnLate, OnTombstone};
+use super::cause::ParkCause;
+use super::spec::Extracted;
+use super::{HandlerSpec, Job, Origin, Task, UnusableValue};
+use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
 use crate::store::dead_letters::Reason;
 use handstamp_core::key::{EventTime, Key, event_time, made_at};
-use handstamp_core::message::{Arguments, Message};
+use handstamp_core::message::Message;
 use handstamp_core::version::Stated;
 use handstamp_flow::{Fingerprint, Intent};
 
 /// A message's key and handler arguments, or the reason to skip or park it.
-pub(super) struct DecodedMessage<'a, H: Handler<Arguments: Arguments>> {
+pub(super) struct DecodedMessage<'a> {
     pub(super) message: &'a Message,
     pub(super) intent: Intent,
     pub(super) key: Option<Key>,
@@ -31,20 +32,20 @@ pub(super) struct DecodedMessage<'a, H: Handler<Arguments: Arguments>> {
     /// The entity and version, if the handler uses `newer` or `sequence`.
     pub(super) version: Option<Stated>,
     /// The extracted arguments. The handler call consumes them.
-    pub(super) each: Option<<H::Arguments as Arguments>::Each>,
+    pub(super) each: Option<Extracted>,
     /// The cause to record if the message is parked.
     pub(super) park_cause: Option<ParkCause>,
 }
 
-impl<'a, H: Handler<Arguments: Arguments>> DecodedMessage<'a, H> {
+impl<'a> DecodedMessage<'a> {
     /// Reads everything that is needed before a transaction is opened.
-    pub(super) fn of(message: &'a Message, job: &Job) -> Self {
+    pub(super) fn of(spec: &HandlerSpec, message: &'a Message, job: &Job) -> Self {
         let mut nothing = Self {
             message,
             intent: Intent::Skip,
             key: None,
             stored: None,
-            order_key: order_key::<H>(message, job),
+            order_key: order_key(spec, message, job),
             fingerprint: None,
             event_time: EventTime::Absent,
             near_miss: None,
@@ -52,14 +53,17 @@ impl<'a, H: Handler<Arguments: Arguments>> DecodedMessage<'a, H> {
             each: None,
             park_cause: None,
         };
-        match caught(|| H::FILTER.evaluate(message, &mut nothing.near_miss)) {
+        if let Task::ParkMalformed(error) = &job.task {
+            return nothing.unreadable(job, Reason::Decode, error.clone());
+        }
+        match caught(|| spec.filter.evaluate(message, &mut nothing.near_miss)) {
             Ok(true) => {}
             Ok(false) => return Self { intent: Intent::FilterOut, ..nothing },
             Err(error) => return nothing.unreadable(job, Reason::Filter, error),
         }
-        if message.payload().is_none() && (H::Arguments::NEEDS_PAYLOAD || H::KEY.needs_payload()) {
+        if message.payload().is_none() && (spec.needs_payload || spec.key.needs_payload()) {
             // Check this first, because reading a key from a tombstone's payload would fail.
-            return match H::OPTIONS.on_tombstone {
+            return match spec.options.on_tombstone {
                 OnTombstone::Skip => nothing,
                 OnTombstone::Park => nothing.unreadable(
                     job,
@@ -69,26 +73,26 @@ impl<'a, H: Handler<Arguments: Arguments>> DecodedMessage<'a, H> {
             };
         }
         // Read the version before the key: later events in a sequence wait for it even if this message is unusable.
-        let (version, unversioned) = match H::VERSIONS.map(|guard| caught(|| guard.read(message))) {
+        let (version, unversioned) = match spec.versions.map(|guard| caught(|| guard.read(message))) {
             None => (None, None),
             Some(Ok(version)) => (Some(version), None),
             Some(Err(error)) => (None, Some(error)),
         };
         let nothing = Self { version, ..nothing };
-        let key = match caught(|| H::KEY.read(message)) {
+        let key = match caught(|| spec.key.read(message)) {
             Ok(key) => key,
             Err(error) => return nothing.unreadable(job, Reason::Key, error),
         };
-        if H::OPTIONS.by_day
+        if spec.options.by_day
             && let Err(why) = dated(&key, SystemTime::now())
         {
             return nothing.unreadable(job, Reason::Key, why);
         }
-        let keyed = if H::OPTIONS.upsert {
+        let keyed = if spec.options.upsert {
             Self { key: Some(key.clone()), ..nothing }
         } else {
-            let fingerprint = (H::OPTIONS.on_collision != OnCollision::Off).then(|| fingerprint(message));
-            let event_time = checked_time::<H>(message, &key, job);
+            let fingerprint = (spec.options.on_collision != OnCollision::Off).then(|| fingerprint(message));
+            let event_time = checked_time(spec, message, &key, job);
             Self { stored: Some(key.stored()), key: Some(key.clone()), fingerprint, event_time, ..nothing }
         };
         if let Some(error) = unversioned {
@@ -97,11 +101,11 @@ impl<'a, H: Handler<Arguments: Arguments>> DecodedMessage<'a, H> {
         if let Task::Park { reason, error, attempts } = &job.task {
             return keyed.given_up(ParkCause { reason: *reason, error: error.clone(), attempts: *attempts });
         }
-        if H::OPTIONS.workers.is_some() && job.tracking.is_some() {
+        if spec.options.workers.is_some() && job.origin.is_broker() {
             let park_cause = ParkCause { reason: Reason::Stored, error: String::new(), attempts: 0 };
             return Self { intent: Intent::Store, park_cause: Some(park_cause), ..keyed };
         }
-        match caught(|| H::Arguments::read(message, &key)) {
+        match caught(|| (spec.extract)(message, &key)) {
             Ok(each) => Self { intent: Intent::Apply, each: Some(each), ..keyed },
             Err(error) => keyed.unreadable(job, Reason::Decode, error),
         }
@@ -143,11 +147,11 @@ impl<'a, H: Handler<Arguments: Arguments>> DecodedMessage<'a, H> {
 }
 
 /// Reads the event's time if the handler checks for late events. A replay is exempt, because an operator has decided.
-fn checked_time<H: Handler>(message: &Message, key: &Key, job: &Job) -> EventTime {
-    if H::OPTIONS.retention.is_none() || H::OPTIONS.on_late == OnLate::Apply || job.letter().is_some() {
+fn checked_time(spec: &HandlerSpec, message: &Message, key: &Key, job: &Job) -> EventTime {
+    if spec.options.retention.is_none() || spec.options.on_late == OnLate::Apply || job.letter().is_some() {
         return EventTime::Absent;
     }
-    caught(|| Ok::<_, String>(event_time(H::EVENT_TIME.as_ref(), &H::KEY, key, message)))
+    caught(|| Ok::<_, String>(event_time(spec.event_time.as_ref(), &spec.key, key, message)))
         .unwrap_or_else(EventTime::unreadable)
 }
 
@@ -177,16 +181,18 @@ fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
 /// The first 16 bytes of the SHA-256 of a message's topic and message key.
 pub(super) type OrderKey = [u8; 16];
 
-/// Returns `None` unless the handler orders by key, the job tracks progress, and the message has a message key.
-fn order_key<H: Handler>(message: &Message, job: &Job) -> Option<OrderKey> {
-    let by_key = H::OPTIONS.order.is_by_key(H::OPTIONS.workers.is_some());
-    if !by_key || job.tracking.is_none() {
-        return None;
-    }
-    let (position, key) = (message.position()?, message.key()?);
+/// Returns `None` unless the handler orders by key, and the message comes from a broker with a message key.
+fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderKey> {
+    let by_key = spec.options.order.is_by_key(spec.options.workers.is_some());
+    let key = message.key().filter(|_| by_key)?;
+    let source = match &job.origin {
+        Origin::Log(_) => &message.position()?.topic,
+        Origin::Queue(name) => name,
+        Origin::Direct | Origin::Replay(_) => return None,
+    };
     let mut digest = Sha256::new();
     // NUL is a safe separator because topic names cannot contain it.
-    digest.update(position.topic.as_bytes());
+    digest.update(source.as_bytes());
     digest.update([0]);
     digest.update(key);
     let digest: [u8; 32] = digest.finalize().into();

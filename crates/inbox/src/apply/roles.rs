@@ -7,10 +7,10 @@ use std::sync::{PoisonError, RwLock};
 
 static HANDLERS: RwLock<Vec<TypeId>> = RwLock::new(Vec::new());
 
-pub(super) fn changes_role<H: 'static>() -> bool {
-    HANDLERS.read().unwrap_or_else(PoisonError::into_inner).contains(&TypeId::of::<H>())
+pub(super) fn changes_role(handler: TypeId) -> bool {
+    HANDLERS.read().unwrap_or_else(PoisonError::into_inner).contains(&handler)
 }
 
-pub(super) fn note_role_change<H: 'static>() {
-    HANDLERS.write().unwrap_or_else(PoisonError::into_inner).push(TypeId::of::<H>());
+pub(super) fn note_role_change(handler: TypeId) {
+    HANDLERS.write().unwrap_or_else(PoisonError::into_inner).push(handler);
 }

@@ -127,11 +127,13 @@ impl<DB: Store> Driver<DB> {
         });
         let goes_by_key = |(consumer, _): &Handler<DB>| consumer.options().order == Order::Key;
         let by_key = handlers.iter().map(|of_topic| of_topic.iter().any(goes_by_key)).collect();
-        let metrics = GroupMetrics::new(&group, topics.all().zip(handlers.iter().map(names)));
-        let consumers: BTreeSet<_> = handlers.iter().flat_map(names).collect();
-        let batch_modes = topics.all().zip(handlers.iter().map(names)).map(|(topic, names)| {
-            names.into_iter().map(|name| BatchModeReporter::new(name, topic)).collect()
-        });
+        let metrics =
+            GroupMetrics::new(&group, topics.all().zip(handlers.iter().map(|handlers| names(handlers))));
+        let consumers: BTreeSet<_> = handlers.iter().flat_map(|handlers| names(handlers)).collect();
+        let batch_modes =
+            topics.all().zip(handlers.iter().map(|handlers| names(handlers))).map(|(topic, names)| {
+                names.into_iter().map(|name| BatchModeReporter::new(name, topic)).collect()
+            });
         Self {
             batch_modes: batch_modes.collect(),
             circuits: consumers.into_iter().map(|name| CircuitReporter::new(name, &parts.health)).collect(),
@@ -262,7 +264,7 @@ impl<DB: Store> Driver<DB> {
         self.rows.get(&(lane.tp, epoch))?.get(usize::from(lane.handler)).cloned()
     }
 
-    fn consumer(&self, lane: LaneId) -> Arc<dyn apply::Consumer<DB>> {
+    fn consumer(&self, lane: LaneId) -> Arc<apply::Consumer<DB>> {
         Arc::clone(&self.handlers[usize::from(lane.tp.topic)][usize::from(lane.handler)].0)
     }
 
@@ -271,7 +273,7 @@ impl<DB: Store> Driver<DB> {
     }
 }
 
-fn names<DB: Store>(handlers: &Vec<Handler<DB>>) -> Vec<&'static str> {
+fn names<DB: Store>(handlers: &[Handler<DB>]) -> Vec<&'static str> {
     handlers.iter().map(|(consumer, _)| consumer.name()).collect()
 }
 

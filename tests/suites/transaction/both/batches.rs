@@ -2,15 +2,15 @@
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, LateDuplicate, Parked, Skipped};
 use handstamp::{FailureKind, Message, Position};
-use handstamp_inbox::apply::{JobFailure, Registered, Task};
+use handstamp_inbox::apply::{Consumer, JobFailure, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason};
 
 use super::handlers::{Decodes, Obeys, ParksTombstones, SeesInbox};
 use super::{effects, execute, keys, new_database};
 use crate::messages::{Assigned, TOPIC, message_at};
 
-fn obeys() -> Registered<Obeys> {
-    Registered::new(&())
+fn obeys() -> Consumer<super::Store> {
+    Consumer::of::<Obeys>(&())
 }
 
 /// Messages of these events, at offsets from 0.
@@ -85,7 +85,7 @@ async fn if_one_fails_nothing_of_the_batch_is_kept_and_it_is_named() {
 #[tokio::test]
 async fn an_unreadable_message_is_parked_beside_the_others_without_its_key() {
     let database = new_database().await;
-    let decodes = Registered::<Decodes>::new(&());
+    let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
     let keyless = Message::builder().payload("{}").position(Position::new(TOPIC, 0, 2)).build();
     let messages = [message_at("a", 0), garbled("b", 1), keyless, message_at("c", 3)];
@@ -102,7 +102,7 @@ async fn an_unreadable_message_is_parked_beside_the_others_without_its_key() {
 #[tokio::test]
 async fn an_unreadable_message_leaves_its_key_to_a_good_one_behind_it() {
     let database = new_database().await;
-    let decodes = Registered::<Decodes>::new(&());
+    let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
     let messages = [garbled("a", 0), message_at("a", 1)];
     assert_eq!(assigned.run_batch(&decodes, messages, 2).await.unwrap(), [Parked, Applied]);
@@ -114,14 +114,14 @@ async fn an_unreadable_message_leaves_its_key_to_a_good_one_behind_it() {
 #[tokio::test]
 async fn tombstones_in_a_batch_are_skipped_or_parked() {
     let database = new_database().await;
-    let decodes = Registered::<Decodes>::new(&());
+    let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
     let done = assigned.run_batch(&decodes, [tombstone(0), message_at("a", 1)], 2).await.unwrap();
     assert_eq!(done, [Skipped, Applied]);
     assert_eq!(assigned.run_batch(&decodes, [tombstone(2), tombstone(3)], 4).await.unwrap(), [Skipped; 2]);
     assert_eq!(assigned.progress().await.next, 2);
 
-    let parks = Registered::<ParksTombstones>::new(&());
+    let parks = Consumer::of::<ParksTombstones>(&());
     let assigned = Assigned::new(&database.pool, &parks).await;
     let done = assigned.run_batch(&parks, [tombstone(0), message_at("b", 1)], 2).await.unwrap();
     assert_eq!(done, [Parked, Applied]);
@@ -176,7 +176,7 @@ async fn a_handler_that_commits_in_a_batch_is_caught_when_a_later_message_fails(
 #[tokio::test]
 async fn a_handler_sees_the_key_of_its_own_message() {
     let database = new_database().await;
-    let sees = Registered::<SeesInbox>::new(&());
+    let sees = Consumer::of::<SeesInbox>(&());
     let assigned = Assigned::new(&database.pool, &sees).await;
     assigned.run_batch(&sees, events(["a", "b"]), 2).await.unwrap();
     let expected = ["SeesInbox:a at attempt 1", "SeesInbox:b at attempt 1"];

@@ -2,7 +2,7 @@
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, Parked};
 use handstamp::{FailureKind, Message, Position, apply};
-use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
 use handstamp_inbox::store::replays;
 
@@ -38,7 +38,7 @@ fn only(id: i64) -> Selection {
 #[tokio::test]
 async fn what_follows_a_parked_message_of_its_kafka_key_is_parked_behind_it_and_other_keys_go_on() {
     let database = new_database().await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     let first = assigned.run_task(&by_key, &event("a1", "a", 0), failed()).await;
     assert_eq!(first.unwrap(), Parked);
@@ -62,7 +62,7 @@ async fn what_follows_a_parked_message_of_its_kafka_key_is_parked_behind_it_and_
 #[tokio::test]
 async fn what_waits_behind_a_letter_tells_nothing_against_the_handler() {
     let database = new_database().await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     assigned.run_task(&by_key, &event("a1", "a", 0), failed()).await.unwrap();
     let done = assigned.run_whole(&by_key, [event("a2", "a", 1), event("a3", "a", 2)], 3).await.unwrap();
@@ -73,7 +73,7 @@ async fn what_waits_behind_a_letter_tells_nothing_against_the_handler() {
 async fn in_one_batch_what_follows_an_unreadable_message_waits_behind_it() {
     let database = new_database().await;
     execute(&database, "INSERT INTO effect (event) VALUES ('account')").await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     let keyless = Message::builder().key("a").payload("{}").position(Position::new(TOPIC, 0, 0)).build();
     let batch = [keyless, event("b1", "b", 1), event("a1", "a", 2)];
@@ -85,7 +85,7 @@ async fn in_one_batch_what_follows_an_unreadable_message_waits_behind_it() {
 #[tokio::test]
 async fn an_order_goes_on_when_the_last_of_its_letters_is_closed() {
     let database = new_database().await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     assigned.run_task(&by_key, &event("a1", "a", 0), failed()).await.unwrap();
     execute(&database, "INSERT INTO effect (event) VALUES ('account')").await;
@@ -108,7 +108,7 @@ async fn an_order_goes_on_when_the_last_of_its_letters_is_closed() {
 #[tokio::test]
 async fn what_follows_a_message_that_was_listed_before_it_failed_waits_for_it() {
     let database = new_database().await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     assigned.run_task(&by_key, &event("a1", "a", 0), failed()).await.unwrap();
     execute(&database, "UPDATE {dead_letters} SET reason = 'transaction_ended_by_handler', order_key = NULL")
@@ -127,7 +127,7 @@ async fn what_follows_a_message_that_was_listed_before_it_failed_waits_for_it() 
 #[tokio::test]
 async fn a_consumer_that_blocks_parks_nothing_and_moves_past_nothing() {
     let database = new_database().await;
-    let blocks = Registered::<Blocks>::new(&());
+    let blocks = Consumer::of::<Blocks>(&());
     let assigned = Assigned::new(&database.pool, &blocks).await;
     let at = |offset| Position::new(TOPIC, 0, offset);
     let keyless = Message::builder().payload(r#"{"amount": 5}"#).position(at(0)).build();

@@ -2,15 +2,15 @@
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{FailureKind, Message, Position};
-use handstamp_inbox::apply::{JobFailure, Registered};
+use handstamp_inbox::apply::{Consumer, JobFailure};
 use handstamp_inbox::store::dead_letters;
 
 use super::handlers::{DecodesMany, TakesMany};
 use super::{effects, keys, new_database};
 use crate::messages::{Assigned, TOPIC, message_at};
 
-fn takes_many() -> Registered<TakesMany> {
-    Registered::new(&())
+fn takes_many() -> Consumer<super::Store> {
+    Consumer::of::<TakesMany>(&())
 }
 
 /// Messages of these events, at offsets from 0.
@@ -75,7 +75,7 @@ async fn a_message_that_it_rejects_alone_is_parked() {
 #[tokio::test]
 async fn it_is_given_what_can_be_read_and_the_rest_is_parked() {
     let database = new_database().await;
-    let decodes = Registered::<DecodesMany>::new(&());
+    let decodes = Consumer::of::<DecodesMany>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
     let garbled = Message::builder().header("event_id", "b").payload("not json");
     let garbled = garbled.position(Position::new(TOPIC, 0, 1)).build();
@@ -106,7 +106,7 @@ async fn every_message_is_listed_if_it_ends_the_transaction() {
 #[tokio::test]
 async fn duplicates_after_a_long_run_of_new_keys_are_found() {
     let database = new_database().await;
-    let consumer = Registered::<TakesMany>::new(&());
+    let consumer = Consumer::of::<TakesMany>(&());
     let assigned = Assigned::new(&database.pool, &consumer).await;
     // The last batch repeats a key of the second, and one of its own.
     let event = |offset| if [2_300, 2_499].contains(&offset) { offset - 200 } else { offset };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp::confirm_call;
 use handstamp_flow::{CallDecision, OnUnknown};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::leases::{Asked, Lease, Taken, abandoned, let_go, renew, take};
 
 use super::handlers::Credits;
@@ -36,7 +36,7 @@ async fn made(database: &Database<Store>) -> Lease {
 #[tokio::test]
 async fn c29_a_lease_is_held_by_one_and_its_end_says_what_is_known() {
     let database = new_database().await;
-    Assigned::new(&database.pool, &Registered::<Credits>::new(&())).await;
+    Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await;
     let first = made(&database).await;
     assert_eq!(ask(&database, OnUnknown::Retry).await.calling, CallDecision::Wait);
     assert!(renew(&database.pool, first, SPAN).await.unwrap());

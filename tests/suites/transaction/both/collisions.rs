@@ -3,7 +3,7 @@
 use handstamp::Disposition::{AlreadyParked, Applied, Collision, Duplicate, Filtered, Parked, Skipped};
 use handstamp::handler::Filter;
 use handstamp::{Handler, Message, Position, apply};
-use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason};
 
 use super::handlers::{Decodes, ForDeposits, IgnoresCollisions, Obeys, SkipsCollisions, TakesMany};
@@ -22,7 +22,7 @@ fn event_at(event: &str, payload: &str, offset: i64) -> Message {
 #[tokio::test]
 async fn a_known_key_with_another_payload_is_parked_byte_for_byte_and_applied_once() {
     let database = new_database().await;
-    let obeys = Registered::<Obeys>::new(&());
+    let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
     assert_eq!(assigned.run(&obeys, &event_at("a", "5", 0)).await.unwrap(), Applied);
     assert_eq!(assigned.run(&obeys, &event_at("a", "6", 1)).await.unwrap(), Parked);
@@ -60,7 +60,7 @@ async fn no_payload_is_another_than_an_empty_one() {
 #[tokio::test]
 async fn of_two_payloads_in_one_batch_the_first_is_applied_and_remembered() {
     let database = new_database().await;
-    let obeys = Registered::<Obeys>::new(&());
+    let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
     let messages =
         [event_at("a", "5", 0), event_at("a", "6", 1), event_at("a", "5", 2), event_at("b", "5", 3)];
@@ -75,7 +75,7 @@ async fn of_two_payloads_in_one_batch_the_first_is_applied_and_remembered() {
 #[tokio::test]
 async fn the_payload_of_a_new_message_among_redelivered_ones_is_remembered() {
     let database = new_database().await;
-    let obeys = Registered::<Obeys>::new(&());
+    let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
     assigned.run_batch(&obeys, [event_at("a", "5", 0), event_at("b", "5", 1)], 2).await.unwrap();
     let messages = [event_at("a", "5", 0), event_at("b", "5", 1), event_at("c", "5", 2)];
@@ -87,7 +87,7 @@ async fn the_payload_of_a_new_message_among_redelivered_ones_is_remembered() {
 #[tokio::test]
 async fn an_unreadable_payload_is_not_remembered_for_the_good_one_behind_it() {
     let database = new_database().await;
-    let decodes = Registered::<Decodes>::new(&());
+    let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
     let good = r#"{"amount":5}"#;
     let messages = [event_at("a", "no json", 0), event_at("a", good, 1)];
@@ -99,7 +99,7 @@ async fn an_unreadable_payload_is_not_remembered_for_the_good_one_behind_it() {
 #[tokio::test]
 async fn a_handler_of_many_messages_is_not_given_collisions() {
     let database = new_database().await;
-    let many = Registered::<TakesMany>::new(&());
+    let many = Consumer::of::<TakesMany>(&());
     let assigned = Assigned::new(&database.pool, &many).await;
     let messages = [event_at("a", "5", 0), event_at("a", "6", 1), event_at("b", "5", 2)];
     assert_eq!(assigned.run_batch(&many, messages, 3).await.unwrap(), [Applied, Parked, Applied]);
@@ -130,7 +130,7 @@ async fn keys_that_were_remembered_without_their_payload_are_duplicates() {
 #[tokio::test]
 async fn what_was_given_up_takes_no_part_in_collisions() {
     let database = new_database().await;
-    let obeys = Registered::<Obeys>::new(&());
+    let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
     let gave_up = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
     assert_eq!(assigned.run_task(&obeys, &event_at("a", "5", 0), gave_up).await.unwrap(), Parked);
@@ -140,7 +140,7 @@ async fn what_was_given_up_takes_no_part_in_collisions() {
 #[tokio::test]
 async fn what_is_not_for_the_handler_leaves_nothing_behind() {
     let database = new_database().await;
-    let deposits = Registered::<ForDeposits>::new(&());
+    let deposits = Consumer::of::<ForDeposits>(&());
     let assigned = Assigned::new(&database.pool, &deposits).await;
     assert!(matches!(ForDeposits::FILTER, Filter::Header("type", "deposit")));
     let of = |kind: &str, id: &str, offset| {

@@ -1,5 +1,5 @@
 use handstamp::{Disposition, FailureKind, apply, apply_with_state};
-use handstamp_inbox::apply::{Job, Registered};
+use handstamp_inbox::apply::{Consumer, Job};
 use handstamp_inbox::store::Connections;
 
 use super::handlers::{
@@ -127,7 +127,7 @@ async fn a_caller_that_goes_away_leaves_nothing_behind() {
 async fn cancelling_stops_the_handler_and_leaves_nothing_behind() {
     let database = new_database().await;
     let gate = Gate::new();
-    let waits = Registered::<Waits>::new(&gate);
+    let waits = Consumer::of::<Waits>(&gate);
     Assigned::new(&database.pool, &waits).await;
     for _ in 0..=POOL {
         let (message, job) = (message("evt-1"), Job::direct());

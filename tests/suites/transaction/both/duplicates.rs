@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use handstamp_flow::Cause;
-use handstamp_inbox::apply::{Duplicate, Registered};
+use handstamp_inbox::apply::{Consumer, Duplicate};
 
 use super::handlers::Credits;
 use super::{execute, new_database};
@@ -12,7 +12,7 @@ const HOUR: Duration = Duration::from_hours(1);
 #[tokio::test]
 async fn a_duplicate_tells_why_it_came_and_how_long_ago_its_key_was_applied() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let applied = assigned.run_whole(&credits, [message_at("evt-1", 0), message_at("evt-2", 1)], 2).await;
     assert_eq!(applied.unwrap().duplicates, []);
@@ -31,7 +31,7 @@ async fn a_duplicate_tells_why_it_came_and_how_long_ago_its_key_was_applied() {
 #[tokio::test]
 async fn a_twin_in_the_same_transaction_was_published_again_and_has_no_age() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let twins = [message_at("evt-1", 0), message_at("evt-1", 1)];
     let done = assigned.run_whole(&credits, twins, 2).await.unwrap();

@@ -1,6 +1,6 @@
 //! Heartbeats, message counts and halted partitions.
 
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::heartbeats::{self, AssignedPartition, MessageCounts, WorkerStatus};
 use uuid::Uuid;
 
@@ -12,7 +12,7 @@ use crate::messages::{Assigned, TOPIC};
 async fn counts_add_up_across_workers_and_repeated_writes_until_they_expire() {
     let database = new_database().await;
     let pool = &database.pool;
-    let id = Assigned::new(pool, &Registered::<Credits>::new(&())).await.id;
+    let id = Assigned::new(pool, &Consumer::of::<Credits>(&())).await.id;
     for (worker, applied, duplicates) in [(1, 5, 1), (1, 5, 1), (2, 10, 0), (1, 7, 3)] {
         let totals = MessageCounts { applied, duplicates };
         heartbeats::write(pool, id, Uuid::from_u128(worker), totals, &WorkerStatus::default()).await.unwrap();
@@ -37,7 +37,7 @@ async fn counts_add_up_across_workers_and_repeated_writes_until_they_expire() {
 async fn a_halt_comes_from_the_newest_live_report_or_a_recorded_truncation() {
     let database = new_database().await;
     let pool = &database.pool;
-    let id = Assigned::new(pool, &Registered::<Credits>::new(&())).await.id;
+    let id = Assigned::new(pool, &Consumer::of::<Credits>(&())).await.id;
     let report = async |worker, reason: Option<&str>| {
         let partition =
             AssignedPartition { topic: TOPIC.into(), partition: 0, halted: reason.map(Into::into) };

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use handstamp::Disposition::{Applied, Duplicate, Expired, Parked};
 use handstamp::{Disposition, EventId, Failure, Message, Position, apply, idempotent};
-use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin};
 use handstamp_inbox::retention::declare;
 use handstamp_inbox::store::{Connections, dead_letters};
 use uuid::{Timestamp, Uuid};
@@ -25,7 +25,7 @@ fn id(days: u64) -> String {
 }
 
 /// A database with a window of a week, which has forgotten the keys of these events, applied nine days ago.
-async fn forgotten(consumer: &dyn Consumer<Store>, ids: &[&str]) -> (Database<Store>, Assigned<Store>) {
+async fn forgotten(consumer: &Consumer<Store>, ids: &[&str]) -> (Database<Store>, Assigned<Store>) {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, consumer).await;
     declare(&database.pool, assigned.id, Some(week())).await.unwrap();
@@ -39,16 +39,16 @@ async fn forgotten(consumer: &dyn Consumer<Store>, ids: &[&str]) -> (Database<St
     (database, assigned)
 }
 
-async fn replay(database: &Database<Store>, consumer: &dyn Consumer<Store>) -> Result<Disposition, Failure> {
+async fn replay(database: &Database<Store>, consumer: &Consumer<Store>) -> Result<Disposition, Failure> {
     let letter = dead_letters::list(&database.pool, None, false, 1).await.unwrap().remove(0);
-    let (connections, task) = (Connections::of(&database.pool), Task::Replay { letter: letter.id });
-    let job = Job { coordination: None, attempt: 1, tracking: None, task };
+    let connections = Connections::of(&database.pool);
+    let job = Job { origin: Origin::Replay(letter.id), ..Job::direct() };
     run_alone(consumer, &connections, &letter.message(), &job, pending()).await
 }
 
 #[tokio::test]
 async fn an_event_published_again_when_its_key_is_forgotten_is_parked_and_applied_if_somebody_says_so() {
-    let (parks, old) = (Registered::<ParksLate>::new(&()), id(10));
+    let (parks, old) = (Consumer::of::<ParksLate>(&()), id(10));
     let (database, assigned) = forgotten(&parks, &[&old]).await;
     let new = id(0);
     let again = [message_at(&new, 1), message_at(&old, 2), message_at(&new, 3)];
@@ -66,7 +66,7 @@ async fn an_event_published_again_when_its_key_is_forgotten_is_parked_and_applie
 #[tokio::test]
 async fn events_whose_keys_are_remembered_are_duplicates_and_those_younger_than_what_is_forgotten_are_applied()
  {
-    let parks = Registered::<ParksLate>::new(&());
+    let parks = Consumer::of::<ParksLate>(&());
     let (database, assigned) = forgotten(&parks, &[&id(10)]).await;
     // Stored after what is forgotten, whenever it was published.
     let waited = id(8);
@@ -79,7 +79,7 @@ async fn events_whose_keys_are_remembered_are_duplicates_and_those_younger_than_
 
 #[tokio::test]
 async fn while_nothing_is_forgotten_nothing_is_too_old() {
-    let (parks, old) = (Registered::<ParksLate>::new(&()), id(1_000));
+    let (parks, old) = (Consumer::of::<ParksLate>(&()), id(1_000));
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &parks).await;
     assert_eq!(assigned.run(&parks, &message_at(&old, 0)).await.unwrap(), Applied);
@@ -87,7 +87,7 @@ async fn while_nothing_is_forgotten_nothing_is_too_old() {
 
 #[tokio::test]
 async fn who_skips_late_events_is_told_and_who_applies_them_applies_them() {
-    let (skips, applies) = (Registered::<SkipsLate>::new(&()), Registered::<AppliesLate>::new(&()));
+    let (skips, applies) = (Consumer::of::<SkipsLate>(&()), Consumer::of::<AppliesLate>(&()));
     let (one, other) = (id(10), id(11));
     let (database, assigned) = forgotten(&skips, &[&one, &other]).await;
     let again = [message_at(&one, 2), message_at(&id(0), 3), message_at(&other, 4)];
@@ -107,7 +107,7 @@ async fn dated(EventId(id): EventId, conn: &mut Connection) -> sqlx::Result<()> 
 
 #[tokio::test]
 async fn an_unusable_event_time_is_reported_and_parked_once_keys_are_pruned() {
-    let consumer = Registered::<dated>::new(&());
+    let consumer = Consumer::of::<dated>(&());
     // This event has no time either, but no key had been pruned when it was applied.
     let (_database, assigned) = forgotten(&consumer, &["first"]).await;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().to_string();
@@ -125,6 +125,6 @@ async fn an_unusable_event_time_is_reported_and_parked_once_keys_are_pruned() {
 #[tokio::test]
 async fn apply_also_parks_late_events() {
     let old = id(10);
-    let (database, _) = forgotten(&Registered::<ParksLate>::new(&()), &[&old]).await;
+    let (database, _) = forgotten(&Consumer::of::<ParksLate>(&()), &[&old]).await;
     assert_eq!(apply::<ParksLate>(&database.pool, &message_at(&old, 0)).await.unwrap(), Parked);
 }

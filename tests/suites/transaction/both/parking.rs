@@ -1,5 +1,5 @@
 use handstamp::{Disposition, FailureKind, Message, MessageBuilder, Position, apply};
-use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::Connections;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Uncopied};
 
@@ -22,7 +22,7 @@ fn at(builder: MessageBuilder, offset: i64) -> Message {
 #[tokio::test]
 async fn a_message_without_a_key_is_parked_byte_for_byte_and_the_partition_goes_on() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let (key, payload) = (b"key\0\xff".as_slice(), b"{\"amount\": 5}\0\xfe".as_slice());
     let keyless =
@@ -45,7 +45,7 @@ async fn a_message_without_a_key_is_parked_byte_for_byte_and_the_partition_goes_
 #[tokio::test]
 async fn an_undecodable_message_is_parked_without_a_key_in_the_inbox() {
     let database = new_database().await;
-    let decodes = Registered::<Decodes>::new(&());
+    let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
     let poison = at(Message::builder().header("event_id", "evt-1").payload("not json"), 0);
     assert_eq!(assigned.run(&decodes, &poison).await.unwrap(), Disposition::Parked);
@@ -57,7 +57,7 @@ async fn an_undecodable_message_is_parked_without_a_key_in_the_inbox() {
 #[tokio::test]
 async fn a_rejected_message_is_parked_at_once_with_a_text_that_can_be_stored() {
     let database = new_database().await;
-    let rejects = Registered::<Rejects>::new(&());
+    let rejects = Consumer::of::<Rejects>(&());
     let assigned = Assigned::new(&database.pool, &rejects).await;
     assert_eq!(assigned.run(&rejects, &message_at("evt-1", 0)).await.unwrap(), Disposition::Parked);
     let letter = letters(&database).await.remove(0);
@@ -72,7 +72,7 @@ async fn a_rejected_message_is_parked_at_once_with_a_text_that_can_be_stored() {
 #[tokio::test]
 async fn a_message_that_kept_failing_is_parked_with_its_attempts() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let park = Task::Park { reason: Reason::Failed, error: "no account 7".into(), attempts: 5 };
     let parked = assigned.run_task(&credits, &message_at("evt-1", 0), park).await;
@@ -86,7 +86,7 @@ async fn a_message_that_kept_failing_is_parked_with_its_attempts() {
 #[tokio::test]
 async fn a_redelivered_parked_message_adds_no_second_letter() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let keyless = at(Message::builder().payload("5"), 0);
     assert_eq!(assigned.run(&credits, &keyless).await.unwrap(), Disposition::Parked);
@@ -118,7 +118,7 @@ async fn c12_a_tombstone_is_skipped_unless_the_handler_takes_it() {
 #[tokio::test]
 async fn c12_a_tombstone_is_parked_where_the_handler_says_so() {
     let database = new_database().await;
-    let parks = Registered::<ParksTombstones>::new(&());
+    let parks = Consumer::of::<ParksTombstones>(&());
     let assigned = Assigned::new(&database.pool, &parks).await;
     let tombstone = at(Message::builder().header("event_id", "evt-1"), 0);
     assert_eq!(assigned.run(&parks, &tombstone).await.unwrap(), Disposition::Parked);
@@ -126,7 +126,7 @@ async fn c12_a_tombstone_is_parked_where_the_handler_says_so() {
     assert_eq!((letter.reason.as_str(), letter.payload), ("tombstone", None));
 }
 
-async fn ends_its_transaction(handler: &dyn Consumer<Store>) -> (Database<Store>, Assigned<Store>) {
+async fn ends_its_transaction(handler: &Consumer<Store>) -> (Database<Store>, Assigned<Store>) {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, handler).await;
     let ended = assigned.run(handler, &message_at("evt-1", 0)).await;
@@ -139,32 +139,32 @@ async fn ends_its_transaction(handler: &dyn Consumer<Store>) -> (Database<Store>
 
 #[tokio::test]
 async fn a_handler_that_commits_by_itself_is_caught_and_its_message_listed() {
-    let (database, assigned) = ends_its_transaction(&Registered::<Commits>::new(&())).await;
+    let (database, assigned) = ends_its_transaction(&Consumer::of::<Commits>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
     drop(assigned);
 }
 
 #[tokio::test]
 async fn a_handler_that_commits_and_then_fails_is_caught_as_well() {
-    let (database, _) = ends_its_transaction(&Registered::<CommitsAndFails>::new(&())).await;
+    let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndFails>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
 async fn a_handler_that_commits_and_then_takes_too_long_is_caught_as_well() {
-    let (database, _) = ends_its_transaction(&Registered::<CommitsAndDawdles>::new(&())).await;
+    let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndDawdles>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
 async fn a_handler_that_commits_and_begins_and_then_meets_an_error_is_caught_as_well() {
-    let (database, _) = ends_its_transaction(&Registered::<CommitsBeginsAndErrs>::new(&())).await;
+    let (database, _) = ends_its_transaction(&Consumer::of::<CommitsBeginsAndErrs>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
 async fn a_handler_that_commits_and_then_loses_another_connection_is_caught_as_well() {
-    let (database, _) = ends_its_transaction(&Registered::<CommitsAndLosesAnother>::new(&())).await;
+    let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndLosesAnother>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
@@ -172,9 +172,10 @@ async fn a_handler_that_commits_and_then_loses_another_connection_is_caught_as_w
 async fn a_handler_that_commits_and_is_then_called_off_is_caught_as_well() {
     let database = new_database().await;
     let gate = Gate::new();
-    let handler = Registered::<CommitsAndWaits>::new(&gate);
+    let handler = Consumer::of::<CommitsAndWaits>(&gate);
     let assigned = Assigned::new(&database.pool, &handler).await;
-    let job = Job { coordination: None, attempt: 1, tracking: Some(assigned.tracking(1)), task: Task::Apply };
+    let job =
+        Job { coordination: None, attempt: 1, origin: Origin::Log(assigned.tracking(1)), task: Task::Apply };
     let (connections, message) = (Connections::of(&database.pool), message_at("evt-1", 0));
     let ended = run_alone(&handler, &connections, &message, &job, gate.wait_until_entered()).await;
     assert_eq!(kind(ended), FailureKind::TransactionEnded);
@@ -183,15 +184,15 @@ async fn a_handler_that_commits_and_is_then_called_off_is_caught_as_well() {
 
 #[tokio::test]
 async fn a_handler_that_commits_and_begins_again_is_caught_and_its_message_listed() {
-    let (database, _) = ends_its_transaction(&Registered::<CommitsAndBegins>::new(&())).await;
+    let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndBegins>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
 async fn a_handler_that_rolls_back_by_itself_is_caught_and_nothing_is_lost() {
-    let (database, assigned) = ends_its_transaction(&Registered::<RollsBack>::new(&())).await;
+    let (database, assigned) = ends_its_transaction(&Consumer::of::<RollsBack>(&())).await;
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
-    let again = assigned.run(&Registered::<RollsBack>::new(&()), &message_at("evt-1", 0)).await;
+    let again = assigned.run(&Consumer::of::<RollsBack>(&()), &message_at("evt-1", 0)).await;
     assert_eq!(kind(again), FailureKind::TransactionEnded);
     assert_eq!(letters(&database).await.len(), 1);
 }
@@ -199,7 +200,7 @@ async fn a_handler_that_rolls_back_by_itself_is_caught_and_nothing_is_lost() {
 #[tokio::test]
 async fn letters_are_relayed_once() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     for offset in 0..3 {
         assigned.run(&credits, &at(Message::builder().payload("5"), offset)).await.unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{
     NotNow, Pass, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, horizon, now, record,
 };
@@ -26,7 +26,7 @@ pub(super) fn week() -> Window {
 
 /// A registered consumer with a window of a week, whose one partition has never been read to its end.
 async fn swept_weekly(database: &Database<Store>) -> Assigned<Store> {
-    let assigned = Assigned::new(&database.pool, &Registered::<Credits>::new(&())).await;
+    let assigned = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await;
     declare(&database.pool, assigned.id, Some(week())).await.unwrap();
     assigned
 }

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use handstamp::{Disposition, FailureKind, Message, Position};
 use handstamp_flow::{Crashed, NextOffset, Offset, OutOfOrderOffsets, Restarts};
-use handstamp_inbox::apply::{Consumer, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason};
 use handstamp_inbox::store::progress::{self, Remembered, Save, Saved, TrackedPartition};
 use uuid::Uuid;
@@ -11,8 +11,8 @@ use super::handlers::{Credits, Fails};
 use super::{effects, execute, keys, new_database};
 use crate::messages::{Assigned, TOPIC, kind, message_at};
 
-fn credits() -> Registered<Credits> {
-    Registered::new(&())
+fn credits() -> Consumer<super::Store> {
+    Consumer::of::<Credits>(&())
 }
 
 #[tokio::test]
@@ -27,7 +27,7 @@ async fn progress_is_committed_with_the_effect() {
 #[tokio::test]
 async fn a_failure_moves_no_progress() {
     let database = new_database().await;
-    let fails = Registered::<Fails>::new(&());
+    let fails = Consumer::of::<Fails>(&());
     let assigned = Assigned::new(&database.pool, &fails).await;
     assert_eq!(kind(assigned.run(&fails, &message_at("evt-1", 0)).await), FailureKind::Handler);
     assert_eq!(assigned.progress().await.next, 0);

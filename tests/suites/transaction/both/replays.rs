@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{Disposition, Failure, FailureKind, Message, Position};
-use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
 use handstamp_inbox::store::replays::{LeasedMessage, ReplayLimits};
 use handstamp_inbox::store::{Connections, consumers, replays};
@@ -18,9 +18,9 @@ use crate::messages::{Assigned, TOPIC, kind, message_at, run_alone};
 const LEASE: Duration = Duration::from_mins(1);
 
 /// A database in which these offsets, all of one Kafka key, are dead letters.
-async fn parked(offsets: std::ops::Range<i64>) -> (Database<Store>, Registered<ByKey>, Assigned<Store>) {
+async fn parked(offsets: std::ops::Range<i64>) -> (Database<Store>, Consumer<Store>, Assigned<Store>) {
     let database = new_database().await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     for offset in offsets {
         let reason = Reason::Failed;
@@ -53,11 +53,10 @@ fn outcomes(letters: &[DeadLetter]) -> Vec<Option<&str>> {
 
 async fn replay(
     database: &Database<Store>,
-    consumer: &dyn Consumer<Store>,
+    consumer: &Consumer<Store>,
     letter: &DeadLetter,
 ) -> Result<Disposition, Failure> {
-    let job =
-        Job { coordination: None, attempt: 6, tracking: None, task: Task::Replay { letter: letter.id } };
+    let job = Job { coordination: None, attempt: 6, origin: Origin::Replay(letter.id), task: Task::Apply };
     run_alone(consumer, &Connections::of(&database.pool), &letter.message(), &job, pending()).await
 }
 
@@ -73,7 +72,7 @@ async fn a_letter_holds_its_message_as_it_came() {
         .timestamp(1_700_000_000_123)
         .position(Position::new(TOPIC, 0, 0).with_topic_id(assigned.partition.topic_id))
         .build();
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     assert_eq!(assigned.run(&by_key, &message).await.unwrap(), Parked);
     let replayed = letters(&database).await[0].message();
     assert_eq!(format!("{replayed:?}"), format!("{message:?}"));
@@ -161,7 +160,7 @@ async fn a_letter_that_cannot_be_read_or_comes_with_another_payload_stays_open_a
 #[tokio::test]
 async fn a_replay_whose_handler_ends_its_transaction_adds_no_letter_and_closes_none() {
     let database = new_database().await;
-    let commits = Registered::<CommitsAndFails>::new(&());
+    let commits = Consumer::of::<CommitsAndFails>(&());
     let assigned = Assigned::new(&database.pool, &commits).await;
     let task = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
     assigned.run_task(&commits, &message_at("evt-1", 0), task).await.unwrap();
@@ -291,7 +290,7 @@ async fn what_operators_do_is_on_record() {
 /// As a worker does it from time to time.
 async fn close_resent(
     database: &Database<Store>,
-    consumer: &dyn Consumer<Store>,
+    consumer: &Consumer<Store>,
     id: consumers::ConsumerId,
 ) -> usize {
     let resent = replays::request_applied(&database.pool, &[id]).await.unwrap();
@@ -312,7 +311,7 @@ fn resent(event: &str, payload: &str, offset: i64) -> Message {
 #[tokio::test]
 async fn an_event_that_is_published_again_and_applied_closes_its_letter() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let payload = r#"{"amount": 5}"#;
     for (event, reason, offset) in [
@@ -342,7 +341,7 @@ async fn an_event_that_is_published_again_and_applied_closes_its_letter() {
 #[tokio::test]
 async fn a_letter_whose_key_was_applied_long_ago_is_left_to_operators() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let payload = r#"{"amount": 5}"#;
     let task = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
@@ -353,7 +352,7 @@ async fn a_letter_whose_key_was_applied_long_ago_is_left_to_operators() {
 }
 
 /// One failed message and three blocked behind it. The handler now succeeds.
-async fn blocked_key() -> (Database<Store>, Registered<ByKey>) {
+async fn blocked_key() -> (Database<Store>, Consumer<Store>) {
     let (database, by_key, assigned) = parked(0..1).await;
     for offset in 1..4 {
         assert_eq!(assigned.run(&by_key, &event(offset)).await.unwrap(), Parked);
@@ -363,7 +362,7 @@ async fn blocked_key() -> (Database<Store>, Registered<ByKey>) {
 }
 
 /// Replays dead letters until none is due, and returns their IDs.
-async fn replay_due(database: &Database<Store>, by_key: &Registered<ByKey>) -> Vec<i64> {
+async fn replay_due(database: &Database<Store>, by_key: &Consumer<Store>) -> Vec<i64> {
     let consumer = consumers::list(&database.pool).await.unwrap()[0].id;
     let mut ids = Vec::new();
     while let Some(taken) = replays::take(&database.pool, &[consumer], LEASE).await.unwrap() {

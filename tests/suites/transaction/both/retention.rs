@@ -1,7 +1,7 @@
 use std::num::NonZeroU32;
 
 use handstamp::{Disposition, apply};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{Batch, Sweep, now};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::sweep::ProcessedAt;
@@ -164,7 +164,7 @@ async fn a_pass_that_leaves_nothing_tells_no_oldest_key() {
 #[tokio::test]
 async fn a_swept_key_delivered_again_is_a_late_duplicate_and_not_remembered() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     assigned.run(&credits, &message_at("evt-1", 0)).await.unwrap();
     execute(&database, "UPDATE {inbox} SET at = at - 1000000").await;

@@ -6,7 +6,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use handstamp::{Disposition, EventId, Message, Position, idempotent};
-use handstamp_inbox::apply::{Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
 use handstamp_inbox::store::{Connections, replays};
 use proptest::prelude::RngExt as _;
@@ -40,7 +40,7 @@ async fn ledger(EventId(id): EventId, conn: &mut Connection) -> sqlx::Result<()>
 struct Model {
     database: Database<Store>,
     assigned: Assigned<Store>,
-    handler: Registered<ledger>,
+    handler: Consumer<Store>,
     offset: i64,
     entity: u64,
     /// Versions of which the operator dropped the only open copy.
@@ -49,7 +49,7 @@ struct Model {
 
 impl Model {
     async fn new() -> Self {
-        let (database, handler) = (new_database().await, Registered::<ledger>::new(&()));
+        let (database, handler) = (new_database().await, Consumer::of::<ledger>(&()));
         execute(&database, "CREATE TABLE applied (number bigint, event text)").await;
         let assigned = Assigned::new(&database.pool, &handler).await;
         Self { database, assigned, handler, offset: 0, entity: 0, abandoned: BTreeSet::new() }
@@ -76,12 +76,8 @@ impl Model {
             replays::take(pool, &[self.assigned.id], Duration::from_mins(9)).await.unwrap()
         {
             let letter = taken.letter;
-            let job = Job {
-                coordination: None,
-                attempt: 1,
-                tracking: None,
-                task: Task::Replay { letter: letter.id },
-            };
+            let job =
+                Job { coordination: None, attempt: 1, origin: Origin::Replay(letter.id), task: Task::Apply };
             let result =
                 run_alone(&self.handler, &Connections::of(pool), &letter.message(), &job, pending()).await;
             if result.is_err() && dead_letters::show(pool, letter.id).await.unwrap().reason != "early" {

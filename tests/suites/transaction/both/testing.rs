@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp::testing::{Trial, advance, torture, torture_with_state};
 use handstamp::{Disposition, EventId, Message, State, apply, idempotent};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 
 use super::handlers::record;
 use super::{Connection, effects, new_database};
@@ -108,7 +108,7 @@ async fn expires(EventId(event): EventId, conn: &mut Connection) -> sqlx::Result
 async fn time_goes_by_for_what_a_worker_has_read_and_keys_expire() {
     const WEEK: Duration = Duration::from_hours(7 * 24);
     let database = new_database().await;
-    let handler = Registered::<expires>::new(&());
+    let handler = Consumer::of::<expires>(&());
     let assigned = Assigned::new(&database.pool, &handler).await;
     assigned.run(&handler, &message_at("old", 0)).await.unwrap();
     assert_eq!(advance::<expires>(&database.pool, WEEK).await.unwrap(), 0);

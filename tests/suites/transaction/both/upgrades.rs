@@ -5,7 +5,7 @@ use std::future::pending;
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate};
 use handstamp::{migrate, require_migrated};
-use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::{Connections, dead_letters, outbox, progress};
 use sqlx::{AssertSqlSafe, Pool, raw_sql};
 use tokio::sync::watch;
@@ -57,7 +57,7 @@ async fn tables_of(version: usize) -> Database<Store> {
         run(&database.pool, sql.clone()).await.unwrap();
     }
     run(&database.pool, TABLES.to_owned()).await.unwrap();
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let registration = credits.registration(Some("Credits"), &[TOPIC]);
     let start = read_to_string(format!("{FOLDER}/start.sql")).unwrap();
     let start = start.replace("<definition>", &registration.key_definition.replace('\'', "''"));
@@ -94,7 +94,7 @@ async fn tables_of_every_earlier_version_are_upgraded_under_a_program_that_works
 
 /// A program of today knows what was dealt with, and goes on behind it.
 async fn check(database: &Database<Store>, version: usize, pairs: i64) {
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     // Finds the row that is there.
     let assigned = Assigned::new(&database.pool, &credits).await;
     assert_eq!(assigned.progress().await.next, 2 * pairs, "version {version}");
@@ -106,8 +106,7 @@ async fn check(database: &Database<Store>, version: usize, pairs: i64) {
     let letters = dead_letters::list(&database.pool, None, false, 1_000).await.unwrap();
     assert_eq!(letters.len(), usize::try_from(pairs).unwrap());
     let letter = &letters[0];
-    let job =
-        Job { coordination: None, attempt: 1, tracking: None, task: Task::Replay { letter: letter.id } };
+    let job = Job { coordination: None, attempt: 1, origin: Origin::Replay(letter.id), task: Task::Apply };
     let replayed =
         run_alone(&credits, &Connections::of(&database.pool), &letter.message(), &job, pending()).await;
     assert_eq!(replayed.unwrap(), Applied);

@@ -2,7 +2,7 @@
 
 use handstamp::Disposition::{Applied, Duplicate, Parked, Stale};
 use handstamp::{EventId, FailureKind, Message, Position, apply, idempotent};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
 use handstamp_inbox::store::replays;
 
@@ -49,16 +49,15 @@ fn event_at(name: &str, version: i64, offset: i64) -> Message {
 /// Does what a worker does with letters that are to be run again.
 async fn replay_due(
     database: &Database<Store>,
-    consumer: &Registered<counted>,
+    consumer: &Consumer<Store>,
     id: handstamp_inbox::store::consumers::ConsumerId,
 ) {
-    use handstamp_inbox::apply::{Consumer as _, Job, Task};
     use handstamp_inbox::store::Connections;
     let lease = std::time::Duration::from_mins(1);
     while let Some(taken) = replays::take(&database.pool, &[id], lease).await.unwrap() {
         let letter = taken.letter;
         let job =
-            Job { coordination: None, attempt: 2, tracking: None, task: Task::Replay { letter: letter.id } };
+            Job { coordination: None, attempt: 2, origin: Origin::Replay(letter.id), task: Task::Apply };
         let message = letter.message();
         let never = Box::pin(std::future::pending());
         consumer
@@ -139,7 +138,7 @@ async fn c30_versions_that_are_applied_at_the_same_time_end_at_the_highest() {
 #[tokio::test]
 async fn what_waits_for_its_turn_counts_as_given_up_once_ten_thousand_do() {
     let database = new_database().await;
-    let counted = Registered::<counted>::new(&());
+    let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
     let done = assigned.run_whole(&counted, [event_at("3", 3, 0)], 1).await.unwrap();
     let reasons: Vec<_> = done.parked.iter().map(|(reason, _)| *reason).collect();
@@ -155,7 +154,7 @@ async fn what_waits_for_its_turn_counts_as_given_up_once_ten_thousand_do() {
 #[tokio::test]
 async fn what_comes_before_its_turn_waits_and_is_applied_in_order() {
     let database = new_database().await;
-    let counted = Registered::<counted>::new(&());
+    let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
     assert_eq!(assigned.run(&counted, &event_at("3", 3, 0)).await.unwrap(), Parked);
     assert_eq!(assigned.run(&counted, &event_at("2", 2, 1)).await.unwrap(), Parked);
@@ -175,7 +174,7 @@ async fn what_comes_before_its_turn_waits_and_is_applied_in_order() {
 #[tokio::test]
 async fn a_sequence_waits_for_what_failed_and_goes_on_without_what_is_dropped() {
     let database = new_database().await;
-    let counted = Registered::<counted>::new(&());
+    let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
     let parked =
         handstamp_inbox::apply::Task::Park { reason: Reason::Failed, error: "no".to_owned(), attempts: 5 };
@@ -193,7 +192,7 @@ async fn a_sequence_waits_for_what_failed_and_goes_on_without_what_is_dropped() 
 #[tokio::test]
 async fn a_sequence_goes_on_without_an_event_that_has_no_key_once_its_letter_is_dropped() {
     let database = new_database().await;
-    let counted = Registered::<counted>::new(&());
+    let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
     let keyless = |version: i64, offset| {
         let message = Message::builder().payload(format!(r#"{{"id": "account", "version": {version}}}"#));
@@ -229,7 +228,7 @@ async fn whoever_applies_by_hand_keeps_what_comes_before_its_turn() {
 #[tokio::test]
 async fn dropping_what_came_too_early_skips_nothing_before_it() {
     let database = new_database().await;
-    let counted = Registered::<counted>::new(&());
+    let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
     for version in [3, 2] {
         let event = event_at(&version.to_string(), version, 3 - version);
@@ -246,7 +245,7 @@ async fn dropping_what_came_too_early_skips_nothing_before_it() {
 
 #[tokio::test]
 async fn versions_that_mix_numbers_and_dates_are_reported() {
-    let (database, consumer) = (new_database().await, Registered::<latest>::new(&()));
+    let (database, consumer) = (new_database().await, Consumer::of::<latest>(&()));
     let assigned = Assigned::new(&database.pool, &consumer).await;
     let events = [event("a", "1", 1_700_000_000), event("b", "1", r#""2020-01-01 00:00:00+00""#)];
     let done = assigned.run_whole(&consumer, events, 0).await.unwrap();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, Message, Position, apply};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{SweepLease, SweepReport, Window, declare, record};
 use handstamp_inbox::store::consumers;
 use handstamp_inbox::store::days::{Day, DayStore as _, move_keys};
@@ -71,7 +71,7 @@ fn message_at(key: Uuid, offset: i64) -> Message {
 }
 
 async fn dated(database: &Database<Postgres>) -> Assigned<Postgres> {
-    let dated = Registered::<Dated>::new(&());
+    let dated = Consumer::of::<Dated>(&());
     let assigned = Assigned::new(&database.pool, &dated).await;
     declare(&database.pool, assigned.id, Some(week())).await.unwrap();
     assigned
@@ -125,7 +125,7 @@ async fn c25_an_event_is_a_duplicate_however_many_midnights_lie_between() {
 async fn c25_days_that_nobody_has_made_are_made_when_a_key_needs_them() {
     let database = new_database().await;
     let assigned = dated(&database).await;
-    let consumer = Registered::<Dated>::new(&());
+    let consumer = Consumer::of::<Dated>(&());
     let keys: Vec<_> = [-40, -2, 0].map(|days| made_at(now() + days * DAY)).into();
     let batch = keys.iter().zip(0..).map(|(key, offset)| message_at(*key, offset));
     assert_eq!(assigned.run_batch(&consumer, batch, 3).await.unwrap(), [Disposition::Applied; 3]);
@@ -151,7 +151,7 @@ fn now_of(key: Uuid) -> i64 {
 async fn a_key_without_a_day_is_parked() {
     let database = new_database().await;
     let assigned = dated(&database).await;
-    let consumer = Registered::<Dated>::new(&());
+    let consumer = Consumer::of::<Dated>(&());
     let ahead = made_at(now() + DAY + 3600 * SECOND);
     let before = made_at(1_577_836_800_000 - 1);
     for (key, offset) in
@@ -202,13 +202,13 @@ async fn a_pass_forgets_days_whose_keys_were_all_stamped_before_the_horizon_and_
 async fn an_event_of_a_forgotten_day_is_parked_as_late_when_it_is_published_again() {
     let database = new_database().await;
     let assigned = dated(&database).await;
-    let consumer = Registered::<Dated>::new(&());
+    let consumer = Consumer::of::<Dated>(&());
     let old = made_at(now() - 9 * DAY);
     assigned.run(&consumer, &message_at(old, 0)).await.unwrap();
     execute(&database, "UPDATE handstamp.inbox_by_day SET at = at - 8 * 86400").await;
     assert_eq!(pass(&database, assigned.id).await.deleted, 1);
     let assigned = dated(&database).await;
-    let consumer = Registered::<Dated>::new(&());
+    let consumer = Consumer::of::<Dated>(&());
     assert_eq!(assigned.run(&consumer, &message_at(old, 1)).await.unwrap(), Disposition::Parked);
     assert_eq!(effects(&database).await.len(), 1);
 }

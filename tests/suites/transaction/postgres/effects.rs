@@ -4,7 +4,7 @@ use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{
     BoxError, Effects, EventId, FailureKind, Message, Record, idempotent, reject, stored_result,
 };
-use handstamp_inbox::apply::{Job, JobFailure, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, JobFailure, Origin, Task};
 use handstamp_inbox::store::dead_letters;
 use sqlx::Row as _;
 use uuid::Uuid;
@@ -55,8 +55,8 @@ fn events<const N: usize>(events: [&str; N]) -> impl Iterator<Item = Message> {
     (0..).zip(events).map(|(offset, event)| message_at(event, offset))
 }
 
-fn recording() -> Registered<records> {
-    Registered::new(&())
+fn recording() -> Consumer<super::Store> {
+    Consumer::of::<records>(&())
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn statements_of_all_messages_are_run_in_the_order_recorded() {
 #[tokio::test]
 async fn a_handler_is_told_which_message_it_is_called_for() {
     let database = new_database().await;
-    let told = Registered::<told>::new(&());
+    let told = Consumer::of::<told>(&());
     let assigned = Assigned::new(&database.pool, &told).await;
     assigned.run_batch(&told, events(["a", "b"]), 2).await.unwrap();
     assert_eq!(effects(&database).await, ["told:a 1", "told:b 1"]);
@@ -179,7 +179,7 @@ async fn a_recorded_commit_is_caught() {
 #[tokio::test]
 async fn a_handler_of_many_messages_records_as_well() {
     let database = new_database().await;
-    let handler = Registered::<records_many>::new(&());
+    let handler = Consumer::of::<records_many>(&());
     let assigned = Assigned::new(&database.pool, &handler).await;
     let done = assigned.run_batch(&handler, events(["c", "a", "b"]), 3).await.unwrap();
     assert_eq!(done, [Applied; 3]);
@@ -191,12 +191,12 @@ async fn messages_that_are_called_off_write_nothing() {
     let database = new_database().await;
     let handler = recording();
     let assigned = Assigned::new(&database.pool, &handler).await;
-    let job = Job { coordination: None, attempt: 1, tracking: Some(assigned.tracking(1)), task: Task::Apply };
+    let job =
+        Job { coordination: None, attempt: 1, origin: Origin::Log(assigned.tracking(1)), task: Task::Apply };
     let message = message_at("a", 0);
     let connections = handstamp_inbox::store::Connections::of(&database.pool);
     let called_off = Box::pin(std::future::ready(()));
-    let ended =
-        handstamp_inbox::apply::Consumer::run(&handler, &connections, &[&message], &job, called_off).await;
+    let ended = Consumer::run(&handler, &connections, &[&message], &job, called_off).await;
     assert_eq!(ended.expect_err("it was called off").failure.kind(), FailureKind::Cancelled);
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
 }
@@ -240,7 +240,7 @@ async fn statements_mean_the_same_together_and_alone() {
                                  statement text)",
         )
         .await;
-        let handler = Registered::<records_all>::new(&());
+        let handler = Consumer::of::<records_all>(&());
         let assigned = Assigned::new(&database.pool, &handler).await;
         let mut offsets = 0..;
         for names in ["a", "bb", "'; --", "$1", "handstamp_effect", "ccc", "dddd", "eeeee"].chunks(batch) {
@@ -271,7 +271,7 @@ fn rejects_late(EventId(event): EventId, effects: &mut Effects) -> Result<(), Bo
 async fn a_rejected_message_is_parked_within_its_batch_and_leaves_no_statement_or_key() {
     use handstamp::Disposition::{Applied, Parked};
     let database = new_database().await;
-    let consumer = Registered::<rejects_late>::new(&());
+    let consumer = Consumer::of::<rejects_late>(&());
     let messages = ["a", "bad", "b"].into_iter().zip(0..).map(|(event, offset)| message_at(event, offset));
     let done =
         Assigned::new(&database.pool, &consumer).await.run_whole(&consumer, messages, 3).await.unwrap();
@@ -284,7 +284,7 @@ async fn a_rejected_message_is_parked_within_its_batch_and_leaves_no_statement_o
 #[tokio::test]
 async fn a_batch_of_rejections_is_not_parked_in_one_transaction() {
     let database = new_database().await;
-    let consumer = Registered::<rejects_late>::new(&());
+    let consumer = Consumer::of::<rejects_late>(&());
     let messages = (0..200).map(|offset| message_at(&format!("bad-{offset}"), offset));
     let failed =
         Assigned::new(&database.pool, &consumer).await.run_batch(&consumer, messages, 200).await.unwrap_err();

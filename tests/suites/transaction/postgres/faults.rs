@@ -1,5 +1,5 @@
 use handstamp::{Disposition, Failure, FailureKind, apply};
-use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::Reason;
 use handstamp_inbox::store::progress::{self, TrackedPartition};
 use sqlx::{Connection as _, PgConnection};
@@ -55,7 +55,7 @@ fn spawn(database: &Database<Store>, event: &'static str) -> JoinHandle<Result<D
 async fn the_second_of_two_members_waits_and_skips() {
     let database = new_database().await;
     let gate = Gate::new();
-    let waits = Registered::<Waits>::new(&gate);
+    let waits = Consumer::of::<Waits>(&gate);
     let assigned = Assigned::new(&database.pool, &waits).await;
     let message = message_at("evt-1", 0);
     let (first, second, ()) =
@@ -98,7 +98,7 @@ async fn a_backend_that_dies_in_the_handler_is_the_environment() {
 #[tokio::test]
 async fn a_backend_that_dies_at_the_guard_is_the_environment() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let holder = holding(&database, "SELECT FROM handstamp.progress FOR UPDATE").await;
     let message = message_at("evt-1", 0);
@@ -115,7 +115,7 @@ async fn a_backend_that_dies_at_the_guard_is_the_environment() {
 async fn it_is_told_whether_the_database_failed_in_the_handler() {
     for (lock, in_handler) in [("LOCK TABLE handstamp.inbox", false), ("LOCK TABLE effect", true)] {
         let database = new_database().await;
-        let credits = Registered::<Credits>::new(&());
+        let credits = Consumer::of::<Credits>(&());
         let assigned = Assigned::new(&database.pool, &credits).await;
         let _holder = holding(&database, lock).await;
         let (run, ()) = tokio::join!(assigned.run_batch(&credits, [message_at("evt-1", 0)], 1), async {
@@ -164,7 +164,7 @@ async fn a_commit_that_is_lost_on_its_way_is_unknown_and_run_again_is_applied() 
 async fn a_reset_while_the_handler_runs_undoes_it() {
     let database = new_database().await;
     let gate = Gate::new();
-    let waits = Registered::<Waits>::new(&gate);
+    let waits = Consumer::of::<Waits>(&gate);
     let assigned = Assigned::new(&database.pool, &waits).await;
     let message = message_at("evt-1", 0);
     let (run, ()) = tokio::join!(assigned.run(&waits, &message), async {
@@ -180,7 +180,7 @@ async fn a_reset_while_the_handler_runs_undoes_it() {
 async fn a_restore_while_the_handler_runs_undoes_it() {
     let database = new_database().await;
     let gate = Gate::new();
-    let waits = Registered::<Waits>::new(&gate);
+    let waits = Consumer::of::<Waits>(&gate);
     let mut assigned = Assigned::new(&database.pool, &waits).await;
     assigned.acknowledged = 5;
     execute(&database, "UPDATE {progress} SET next = 5").await;
@@ -199,7 +199,7 @@ async fn a_restore_while_the_handler_runs_undoes_it() {
 #[tokio::test]
 async fn a_message_is_not_applied_while_it_is_parked() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
     let message = message_at("evt-1", 0);
     let park = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
@@ -223,7 +223,7 @@ async fn a_message_is_not_applied_while_it_is_parked() {
 #[tokio::test]
 async fn a_partition_of_another_incarnation_is_not_written_by_parking() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let mut assigned = Assigned::new(&database.pool, &credits).await;
     let older = TrackedPartition { incarnation: 0, ..(*assigned.partition).clone() };
     assigned.partition = older.into();

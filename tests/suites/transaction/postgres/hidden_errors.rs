@@ -1,6 +1,6 @@
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, apply};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 
 use super::handlers::{handler, record, run};
 use super::{Connection, effects, execute, keys, new_database};
@@ -47,7 +47,7 @@ async fn a_swallowed_database_error_is_caught_and_nothing_is_lost() {
 #[tokio::test]
 async fn a_swallowed_database_error_in_a_batch_leaves_nothing_of_any_message() {
     let database = new_database().await;
-    let swallows = Registered::<SwallowsSome>::new(&());
+    let swallows = Consumer::of::<SwallowsSome>(&());
     let assigned = Assigned::new(&database.pool, &swallows).await;
     for events in [["evt-1", "swallow"], ["swallow", "evt-1"]] {
         let messages = (0..).zip(events).map(|(offset, event)| message_at(event, offset));

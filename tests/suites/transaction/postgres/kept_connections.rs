@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, FailureKind, Handler};
-use handstamp_inbox::apply::{Job, Registered};
+use handstamp_inbox::apply::{Consumer, Job};
 use handstamp_inbox::store::Connections;
 
 use sqlx::postgres::PgPoolOptions;
@@ -51,7 +51,7 @@ async fn a_connection_that_is_always_busy_is_closed_all_the_same_when_it_is_too_
     // Too old whenever the pool sees it.
     let pool = PgPoolOptions::new().max_lifetime(Duration::from_millis(1));
     let pool = pool.connect_with(direct().database(database.name())).await.unwrap();
-    let consumer = Registered::<Backend>::new(&());
+    let consumer = Consumer::of::<Backend>(&());
     handstamp::apply::<Backend>(&pool, &message("registers")).await.unwrap();
     let connections = Connections::keeping(&pool);
     for second in 0..15 {

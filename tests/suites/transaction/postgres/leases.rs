@@ -13,7 +13,7 @@ use handstamp::{
     BoxError, Disposition, Effects, EventId, Failure, FailureKind, Message, Record, State, apply_with_state,
     confirm_call, idempotent, may_have_acted, reject, stored_result,
 };
-use handstamp_inbox::apply::{Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin};
 use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::leases::abandoned;
 use handstamp_inbox::store::{Connections, consumers, dead_letters, outbox, replays};
@@ -258,8 +258,8 @@ async fn c29_without_idempotency_keys_somebody_finds_out() {
     let letters = dead_letters::list(&database.pool, None, false, 9).await.unwrap();
     let [letter] = &letters[..] else { panic!("{letters:?}") };
     assert!(letter.reason == "unknown" && letter.error.contains("`charges:a`"), "{letter:?}");
-    let consumer = Registered::<parks>::new(&client);
-    let replay = Job { task: Task::Replay { letter: letter.id }, ..Job::direct() };
+    let consumer = Consumer::of::<parks>(&client);
+    let replay = Job { origin: Origin::Replay(letter.id), ..Job::direct() };
     let (connections, message) = (Connections::of(&database.pool), letter.message());
     let run = || run_alone(&consumer, &connections, &message, &replay, std::future::pending());
     let unasked = run().await.unwrap_err();
@@ -285,8 +285,8 @@ async fn c29_who_replays_a_whole_consumer_has_decided_nothing_about_its_calls_an
     assert_eq!(apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap(), Parked);
     sqlx::query("UPDATE handstamp.dead_letters SET reason = 'failed'").execute(&database.pool).await.unwrap();
     let letter = dead_letters::list(&database.pool, None, false, 9).await.unwrap().remove(0);
-    let consumer = Registered::<parks>::new(&client);
-    let replay = Job { task: Task::Replay { letter: letter.id }, ..Job::direct() };
+    let consumer = Consumer::of::<parks>(&client);
+    let replay = Job { origin: Origin::Replay(letter.id), ..Job::direct() };
     let (connections, message) = (Connections::of(&database.pool), letter.message());
     let run = || run_alone(&consumer, &connections, &message, &replay, std::future::pending());
 

@@ -1,6 +1,6 @@
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{FailureKind, Message, Position};
-use handstamp_inbox::apply::{Registered, Task};
+use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
 use handstamp_inbox::store::replays;
 
@@ -18,7 +18,7 @@ fn event(event: &str, offset: i64) -> Message {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_is_not_parked_behind_a_letter_that_is_closed_meanwhile() {
     let database = new_database().await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     let task = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
     assigned.run_task(&by_key, &event("a1", 0), task).await.unwrap();
@@ -43,7 +43,7 @@ async fn a_message_is_not_parked_behind_a_letter_that_is_closed_meanwhile() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_does_not_go_on_past_a_letter_that_is_parked_meanwhile() {
     let database = new_database().await;
-    let by_key = Registered::<ByKey>::new(&());
+    let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     let task = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
     assigned.run_task(&by_key, &event("a1", 0), task).await.unwrap();

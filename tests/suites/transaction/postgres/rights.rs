@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use handstamp::{Disposition, FailureKind, Message, Position, migrate, migration_sql, require_migrated};
-use handstamp_inbox::apply::{Consumer as _, Registered};
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{SweepLease, SweepThrottle, Window, declare};
 use handstamp_inbox::store::dead_letters::{self, Uncopied};
 use handstamp_inbox::store::heartbeats::{self, MessageCounts, WorkerStatus};
@@ -59,7 +59,7 @@ async fn c20_the_printed_sql_is_all_that_a_service_needs() {
 
     require_migrated(&service.pool).await.unwrap();
     migrate(&service.pool).await.unwrap();
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&service.pool, &credits).await;
     assert_eq!(assigned.run(&credits, &message_at("evt-1", 0)).await.unwrap(), Disposition::Applied);
     let keyless = Message::builder().payload("5").position(Position::new(TOPIC, 0, 1)).build();
@@ -120,7 +120,7 @@ async fn c20_who_may_not_make_tables_for_days_is_told_before_any_is_needed() {
     let service = Service::new().await;
     let sql = migration_sql::<Postgres>(&service.role, 0);
     sqlx::raw_sql(AssertSqlSafe(sql)).execute(&service.database().pool).await.unwrap();
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let consumer = consumers::register(&service.pool, &credits.registration(None, &[])).await.unwrap();
     days::prepare(&service.pool, consumer).await.unwrap();
     execute(service.database(), &format!("REVOKE EXECUTE ON FUNCTION {{make_day}} FROM {}", service.role))

@@ -1,7 +1,7 @@
 use std::future::pending;
 
 use handstamp::Disposition::{Applied, Duplicate};
-use handstamp_inbox::apply::{Consumer, Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
@@ -16,7 +16,7 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
     let database = new_database().await;
     let link = Link::to(&server()).await;
     let pool = database.pool_as(|options| link.route(options)).await;
-    let consumer = Registered::<Credits>::new(&());
+    let consumer = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&pool, &consumer).await;
     let connections = Connections::keeping(&pool);
     let mut costs = Vec::new();
@@ -35,7 +35,7 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
         let job = Job {
             coordination: None,
             attempt: 1,
-            tracking: Some(assigned.tracking(5.min(offset + 1))),
+            origin: Origin::Log(assigned.tracking(5.min(offset + 1))),
             task: Task::Apply,
         };
         let before = link.round_trips();
@@ -56,7 +56,7 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
     let database = new_database().await;
     let link = Link::to(&server()).await;
     let pool = database.pool_as(|options| link.route(options)).await;
-    let consumer = Registered::<Credits>::new(&());
+    let consumer = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&pool, &consumer).await;
     let connections = Connections::keeping(&pool);
     let mut costs = Vec::new();
@@ -67,7 +67,7 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
         let job = Job {
             coordination: None,
             attempt: 1,
-            tracking: Some(assigned.tracking(first + SIZE)),
+            origin: Origin::Log(assigned.tracking(first + SIZE)),
             task: Task::Apply,
         };
         let before = link.round_trips();
@@ -85,7 +85,7 @@ async fn a_connection_returns_to_the_pool_outside_any_transaction() {
         .connect_with(server().database(database.name()))
         .await
         .unwrap();
-    let consumer = Registered::<Credits>::new(&());
+    let consumer = Consumer::of::<Credits>(&());
     Assigned::new(&pool, &consumer).await.run(&consumer, &message_at("evt-1", 0)).await.unwrap();
     let mut transaction = pool.begin().await.unwrap();
     record("the application's", &mut transaction).await.unwrap();

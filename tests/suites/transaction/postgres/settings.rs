@@ -2,7 +2,7 @@ use std::future::pending;
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, Handler, apply};
-use handstamp_inbox::apply::{Job, Registered};
+use handstamp_inbox::apply::{Consumer, Job};
 use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
@@ -27,7 +27,7 @@ async fn settings_of(role: &[(&str, &str)]) -> String {
     let mut database = new_database().await;
     let pool = database.pool_of_role(role).await;
     apply::<TellsSettings>(&pool, &message("evt-1")).await.unwrap();
-    let (consumer, connections) = (Registered::<TellsSettings>::new(&()), Connections::keeping(&pool));
+    let (consumer, connections) = (Consumer::of::<TellsSettings>(&()), Connections::keeping(&pool));
     for event in ["evt-2", "evt-3", "evt-4"] {
         run_alone(&consumer, &connections, &message(event), &Job::direct(), pending()).await.unwrap();
     }
@@ -102,7 +102,7 @@ async fn an_asynchronous_commit_that_a_handler_leaves_behind_is_raised_for_the_n
     let database = new_database().await;
     let pool = database.pool_as(|options| options).await;
     apply::<LowersCommit>(&pool, &message("evt-1")).await.unwrap();
-    let (consumer, connections) = (Registered::<LowersCommit>::new(&()), Connections::keeping(&pool));
+    let (consumer, connections) = (Consumer::of::<LowersCommit>(&()), Connections::keeping(&pool));
     for event in ["evt-2", "evt-3", "evt-4"] {
         run_alone(&consumer, &connections, &message(event), &Job::direct(), pending()).await.unwrap();
     }

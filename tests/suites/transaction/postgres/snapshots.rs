@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use handstamp::{Disposition, EventId, Message, Position, State, idempotent};
-use handstamp_inbox::apply::{Job, Registered, Task};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
 use handstamp_inbox::store::{Connections, replays};
 use tokio::time::{sleep, timeout};
@@ -26,7 +26,7 @@ async fn gated(EventId(event): EventId, State(gate): State<Gate>, conn: &mut Con
 #[tokio::test]
 async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
     let (database, gate) = (new_database().await, Gate::new());
-    let (pool, consumer) = (&database.pool, Registered::<gated>::new(&gate));
+    let (pool, consumer) = (&database.pool, Consumer::of::<gated>(&gate));
     let assigned = Assigned::new(pool, &consumer).await;
     let [first, second] = [0, 1].map(|offset| {
         Message::builder()
@@ -40,7 +40,7 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
     replays::request(pool, &Selection::default()).await.unwrap();
     let leased = replays::take(pool, &[assigned.id], PATIENCE).await.unwrap().unwrap();
     let (job, connections) =
-        (Job { task: Task::Replay { letter: leased.letter.id }, ..Job::direct() }, Connections::of(pool));
+        (Job { origin: Origin::Replay(leased.letter.id), ..Job::direct() }, Connections::of(pool));
 
     let meanwhile = async {
         gate.wait_until_entered().await;

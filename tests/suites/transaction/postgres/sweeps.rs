@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 
 use handstamp::{Disposition, FailureKind};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{Sweep, now};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::sweep::ProcessedAt;
@@ -35,7 +35,7 @@ fn before(horizon: ProcessedAt) -> ProcessedAt {
 }
 
 /// A message that was applied, with a key that has expired since.
-async fn applied_long_ago(database: &Database<Store>, credits: &Registered<Credits>) -> Assigned<Store> {
+async fn applied_long_ago(database: &Database<Store>, credits: &Consumer<Store>) -> Assigned<Store> {
     let assigned = Assigned::new(&database.pool, credits).await;
     assigned.run(credits, &message_at("evt-1", 0)).await.unwrap();
     execute(database, "UPDATE {inbox} SET at = at - 1000000").await;
@@ -45,7 +45,7 @@ async fn applied_long_ago(database: &Database<Store>, credits: &Registered<Credi
 #[tokio::test]
 async fn a_claim_waits_for_the_sweep_of_its_key_and_is_a_late_duplicate() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = applied_long_ago(&database, &credits).await;
     execute(&database, HOLD_DELETIONS).await;
     let holder = holding(&database, "LOCK TABLE parent").await;
@@ -68,7 +68,7 @@ async fn a_claim_waits_for_the_sweep_of_its_key_and_is_a_late_duplicate() {
 #[tokio::test]
 async fn a_claim_that_waits_for_a_sweep_that_dies_is_a_duplicate() {
     let database = new_database().await;
-    let credits = Registered::<Credits>::new(&());
+    let credits = Consumer::of::<Credits>(&());
     let assigned = applied_long_ago(&database, &credits).await;
     execute(&database, HOLD_DELETIONS).await;
     let _holder = holding(&database, "LOCK TABLE parent").await;
@@ -91,7 +91,7 @@ async fn a_claim_that_waits_for_a_sweep_that_dies_is_a_duplicate() {
 async fn a_sweep_waits_for_no_handler() {
     let database = new_database().await;
     let gate = Gate::new();
-    let waits = Registered::<Waits>::new(&gate);
+    let waits = Consumer::of::<Waits>(&gate);
     let assigned = Assigned::new(&database.pool, &waits).await;
     let horizon = week_ago(&database.pool).await;
     remember(&database, assigned.id, 1, before(horizon)).await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{
     NotNow, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, now,
 };
@@ -43,7 +43,7 @@ async fn sweep(pool: &PgPool, database: &Database<Store>, who: &str) -> (Option<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c24_a_statement_timeout_makes_batches_smaller_and_one_pass_leaves_nothing_expired() {
     let mut database = new_database().await;
-    let id = Assigned::new(&database.pool, &Registered::<Credits>::new(&())).await.id;
+    let id = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
     let window = Window::new(Duration::from_hours(7 * 24)).unwrap();
     declare(&database.pool, id, Some(window)).await.unwrap();
     execute(&database, "DELETE FROM {progress}").await;
@@ -78,7 +78,7 @@ async fn c24_a_statement_timeout_makes_batches_smaller_and_one_pass_leaves_nothi
 #[tokio::test]
 async fn a_pass_is_not_lost_to_somebody_who_looks_whose_turn_it_is() {
     let database = new_database().await;
-    let id = Assigned::new(&database.pool, &Registered::<Credits>::new(&())).await.id;
+    let id = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
     let window = Window::new(Duration::from_hours(7 * 24)).unwrap();
     declare(&database.pool, id, Some(window)).await.unwrap();
     let turn = SweepLease::take(&database.pool, id, &Arc::from("one"), false).await.unwrap().unwrap();

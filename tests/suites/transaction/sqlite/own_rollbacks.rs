@@ -2,7 +2,7 @@
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, FailureKind, Handler};
-use handstamp_inbox::apply::Registered;
+use handstamp_inbox::apply::Consumer;
 
 use super::handlers::{handler, record, run};
 use super::{Connection, effects, execute, keys, new_database};
@@ -27,7 +27,7 @@ async fn a_conflict_that_rolls_back_is_a_failure_of_the_handler() {
     let database = new_database().await;
     execute(&database, "CREATE TABLE once (n UNIQUE ON CONFLICT ROLLBACK); INSERT INTO once VALUES (1)")
         .await;
-    let handler = Registered::<RunsIntoAConflict>::new(&());
+    let handler = Consumer::of::<RunsIntoAConflict>(&());
     let assigned = Assigned::new(&database.pool, &handler).await;
     assert_eq!(kind(assigned.run(&handler, &message_at("evt-1", 0)).await), FailureKind::Handler);
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
@@ -37,7 +37,7 @@ async fn a_conflict_that_rolls_back_is_a_failure_of_the_handler() {
 async fn a_full_disk_is_not_taken_for_a_commit() {
     let database = new_database().await;
     execute(&database, "CREATE TABLE once (n)").await;
-    let handler = Registered::<FillsTheDisk>::new(&());
+    let handler = Consumer::of::<FillsTheDisk>(&());
     let assigned = Assigned::new(&database.pool, &handler).await;
     let failed = kind(assigned.run(&handler, &message_at("evt-1", 0)).await);
     assert_ne!(failed, FailureKind::TransactionEnded);

@@ -1,0 +1,199 @@
+use futures_util::future::BoxFuture;
+use sqlx::Pool;
+
+use super::context::CallPhase;
+use super::instance::HandlerInstance;
+use super::read::DecodedMessage;
+use super::spec::Bound;
+use super::{Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, UnusableValue, execute, leased};
+use crate::failure::{Failure, FailureKind, Reason};
+use crate::handler::{BULK, Handler, Options};
+use crate::precompiled;
+use crate::store::consumers::{self, Registration};
+use crate::store::footprint::FootprintRecorder;
+use crate::store::sequences::Early;
+use crate::store::{Access, Connections, Store};
+use handstamp_core::escape::Escaped;
+use handstamp_core::message::{Arguments, Message, Provides, Span};
+use handstamp_flow::Versions;
+use handstamp_flow::truncation::Hazard;
+
+/// A handler that is ready to run, with its types erased.
+pub struct Consumer<DB: Store>(HandlerInstance<DB>);
+
+type Cancel<'a> = BoxFuture<'a, ()>;
+type Running<'a> = BoxFuture<'a, Result<JobDone, JobFailure>>;
+type Run<DB> =
+    for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a [&'a Message], &'a Job, Cancel<'a>) -> Running<'a>;
+type Applying<'a> = BoxFuture<'a, Result<Disposition, Failure>>;
+
+struct EntryPoints<DB: Store> {
+    run: Run<DB>,
+    apply: for<'a> fn(&'a Consumer<DB>, &'a Pool<DB>, &'a Message) -> Applying<'a>,
+}
+
+impl<DB: Store> EntryPoints<DB> {
+    const NEW: Self = Self {
+        run: |consumer, connections, messages, job, cancel| {
+            Box::pin(consumer.run_job(connections, messages, job, cancel))
+        },
+        apply: |consumer, pool, message| Box::pin(consumer.register_and_apply(pool, message)),
+    };
+}
+
+impl<DB: Store> Consumer<DB> {
+    /// Binds `H` to the state that it requires.
+    pub fn of<H>(state: &impl Provides<NeedsOf<H>>) -> Self
+    where
+        H: Handler<Arguments: Arguments, Access: Access<Database = DB>>,
+    {
+        Self(HandlerInstance::new(HandlerSpec::of::<H>(), Box::new(Bound::<H>(state.provide()))))
+    }
+
+    pub fn spec(&self) -> &HandlerSpec {
+        &self.0.spec
+    }
+
+    pub fn name(&self) -> &'static str {
+        self.spec().consumer
+    }
+
+    /// Returns the effective options for this handler and database.
+    pub fn options(&self) -> Options {
+        let spec = self.spec();
+        let options = Options { order: spec.options.order.with_writers(DB::WRITERS), ..spec.options };
+        match options.lease {
+            // Each external call has its own lease, so calls cannot be batched.
+            Some(_) if options.workers.is_none() => options.batch(1),
+            None if spec.span == Span::Many || spec.records => options.or_batch(BULK),
+            _ => options,
+        }
+    }
+
+    /// Returns whether the handler can publish to the outbox.
+    pub fn publishes(&self) -> bool {
+        self.spec().publishes
+    }
+
+    /// Returns whether it has the option `sequence`.
+    pub fn has_sequence(&self) -> bool {
+        self.spec().versions.is_some_and(|guard| matches!(guard.versions, Versions::Sequence { .. }))
+    }
+
+    /// Returns why its keys cannot deduplicate after log truncation, if they cannot.
+    pub fn rewind_hazard(&self) -> Option<Hazard> {
+        if self.spec().options.upsert {
+            Some(Hazard::Upsert)
+        } else {
+            self.spec().key.has_position().then_some(Hazard::PositionKey)
+        }
+    }
+
+    pub fn registration<'a>(&'a self, group: Option<&'a str>, topics: &'a [&'a str]) -> Registration<'a> {
+        let (key_definition, handler) = (&self.0.key_definition, self.spec().path);
+        Registration { name: self.name(), key_definition, handler, group, topics }
+    }
+
+    /// Returns the recorder of what the handler writes, for `testing::torture`.
+    pub fn footprint(&self) -> &FootprintRecorder {
+        &self.0.footprint
+    }
+
+    /// Lets a batch continue after a call that leaves transaction-scoped state, for `testing::torture`.
+    pub fn allow_transaction_state(&mut self) {
+        self.0.checked_calls = None;
+    }
+
+    /// Returns the error that would park a message before its handler runs, such as a missing key.
+    pub fn unreadable(&self, message: &Message) -> Option<String> {
+        DecodedMessage::of(self.spec(), message, &Job::direct()).park_cause.map(|cause| cause.error)
+    }
+
+    /// Runs a message or a batch in one transaction. Returns the outcomes in message order. If the job fails, the whole
+    /// batch is rolled back.
+    ///
+    /// Do not drop the future before it completes: the task that owns a connection must end its transaction. Use
+    /// `cancel` instead, which aborts the handler and the job unless it has reached COMMIT. Messages that can never be
+    /// applied are parked in a transaction that also advances the progress.
+    pub fn run<'a>(
+        &'a self,
+        connections: &'a Connections<DB>,
+        messages: &'a [&'a Message],
+        job: &'a Job,
+        cancel: Cancel<'a>,
+    ) -> Running<'a> {
+        (precompiled!(EntryPoints<DB>).run)(self, connections, messages, job, cancel)
+    }
+
+    /// Applies a message without a worker. Registers the consumer on first use.
+    pub fn apply<'a>(&'a self, pool: &'a Pool<DB>, message: &'a Message) -> Applying<'a> {
+        (precompiled!(EntryPoints<DB>).apply)(self, pool, message)
+    }
+
+    async fn run_job(
+        &self,
+        connections: &Connections<DB>,
+        messages: &[&Message],
+        job: &Job,
+        cancel: Cancel<'_>,
+    ) -> Result<JobDone, JobFailure> {
+        let ended = self.execute(connections, messages, job, cancel).await;
+        if let (Err(JobFailure { failure, .. }), Some(guard), Some(letter), [message]) =
+            (&ended, self.spec().versions, job.letter(), messages)
+            && failure.reason() == Some(Reason::Early)
+            && let Ok(place) = guard.read(message)
+        {
+            let early = Early { consumer: self.name(), letter, place, error: failure.to_string() };
+            early.defer(connections.pool(), guard.versions).await.map_err(JobFailure::elsewhere)?;
+        }
+        ended?.ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
+    }
+
+    async fn register_and_apply(&self, pool: &Pool<DB>, message: &Message) -> Result<Disposition, Failure> {
+        if let Some(disposition) = self.direct(pool, message).await? {
+            return Ok(disposition);
+        }
+        consumers::register(pool, &self.registration(None, &[])).await?;
+        self.direct(pool, message).await?.ok_or_else(|| self.unregistered())
+    }
+
+    /// Runs one message without progress tracking. Returns `None` if the consumer is not registered.
+    async fn direct(&self, pool: &Pool<DB>, message: &Message) -> Result<Option<Disposition>, Failure> {
+        let never = Box::pin(std::future::pending());
+        let ended = self.execute(&Connections::of(pool), &[message], &Job::direct(), never).await;
+        let Some(done) = ended.map_err(|failed| failed.failure)? else { return Ok(None) };
+        for UnusableValue { option, problem } in done.unusable {
+            tracing::warn!(consumer = self.name(), option, "{}", Escaped(problem));
+        }
+        Ok(done.dispositions.into_iter().next())
+    }
+
+    /// Runs messages in one transaction, after the handler's external call if it has one. Returns `None` if the
+    /// consumer is not registered.
+    async fn execute(
+        &self,
+        connections: &Connections<DB>,
+        messages: &[&Message],
+        job: &Job,
+        mut cancel: Cancel<'_>,
+    ) -> Result<Option<JobDone>, JobFailure> {
+        match (self.spec().options.lease, messages) {
+            (Some(span), [message]) => {
+                Box::pin(leased::run(&self.0, connections, message, job, span, cancel.as_mut())).await
+            }
+            _ => {
+                execute::execute(&self.0, connections, messages, job, cancel.as_mut(), &mut CallPhase::None)
+                    .await
+            }
+        }
+    }
+
+    fn unregistered(&self) -> Failure {
+        let text = format!(
+            "consumer `{}` is not registered with this program's key definition: it was renamed, its key was \
+             changed, or the database was restored; restart the program",
+            self.name()
+        );
+        Failure::new(FailureKind::Configuration, text)
+    }
+}

@@ -1,0 +1,60 @@
+//! A handler's state in one process.
+
+use std::sync::atomic::AtomicU32;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+
+use super::spec::Invoke;
+use super::{HandlerSpec, UnusableValue};
+use crate::store::Store;
+use crate::store::days::{BY_DAY, KnownDays};
+use crate::store::footprint::FootprintRecorder;
+use handstamp_core::message::Span;
+use handstamp_core::version::Stated;
+use handstamp_flow::DuplicateForecast;
+
+/// A handler, and what its earlier jobs have learned.
+pub(super) struct HandlerInstance<DB: Store> {
+    pub(super) spec: HandlerSpec,
+    pub(super) code: Box<dyn Invoke<DB>>,
+    /// Includes the inbox layout. Claims fail if it differs from the registered one.
+    pub(super) key_definition: String,
+    /// A cache of the daily tables known to exist, for `inbox = by_day`.
+    pub(super) days: KnownDays,
+    /// Whether the first version that this process read was a date.
+    versions_are_times: OnceLock<bool>,
+    forecast: Mutex<DuplicateForecast>,
+    /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
+    pub(super) checked_calls: Option<AtomicU32>,
+    /// Collects what the handler writes, for `testing::torture`.
+    pub(super) footprint: FootprintRecorder,
+}
+
+impl<DB: Store> HandlerInstance<DB> {
+    pub(super) fn new(spec: HandlerSpec, code: Box<dyn Invoke<DB>>) -> Self {
+        Self {
+            key_definition: format!("{}{}", spec.key, if spec.options.by_day { BY_DAY } else { "" }),
+            days: KnownDays::default(),
+            versions_are_times: OnceLock::new(),
+            forecast: Mutex::default(),
+            footprint: FootprintRecorder::default(),
+            checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
+            spec,
+            code,
+        }
+    }
+
+    pub(super) fn forecast(&self) -> MutexGuard<'_, DuplicateForecast> {
+        self.forecast.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Detects a producer that switches between numbers and dates, which `newer` cannot compare.
+    pub(super) fn mixed_versions(&self, version: Option<&Stated>) -> Option<UnusableValue> {
+        let is_time = version?.is_time();
+        (*self.versions_are_times.get_or_init(|| is_time) != is_time).then(|| UnusableValue {
+            option: "newer",
+            problem:
+                "versions arrive both as numbers and as dates, and each is compared only with its own kind"
+                    .to_owned(),
+        })
+    }
+}

@@ -1,0 +1,132 @@
+//! Splits a handler into its constants and its code. Only this file is compiled once per handler.
+
+use std::any::{Any, TypeId};
+
+use futures_util::future::BoxFuture;
+
+use crate::failure::{BoxError, Failure, FailureKind};
+use crate::handler::{Filter, Handler, KeySource, Options, Outcome, VersionGuard};
+use crate::store::effects::EffectStore;
+use crate::store::{Access, Inbox, Store};
+use handstamp_core::key::Key;
+use handstamp_core::message::{Arguments, Message, Span};
+
+pub type DatabaseOf<H> = <<H as Handler>::Access as Access>::Database;
+pub type NeedsOf<H> = <<H as Handler>::Arguments as Arguments>::Needs;
+type EffectsOf<H> = <DatabaseOf<H> as EffectStore>::Effects;
+
+/// The constants of a [`Handler`], its arguments and its [`Access`].
+pub struct HandlerSpec {
+    pub consumer: &'static str,
+    pub path: &'static str,
+    pub key: KeySource,
+    pub(super) type_id: TypeId,
+    pub(super) filter: Filter,
+    pub(super) event_time: Option<KeySource>,
+    pub(super) versions: Option<VersionGuard>,
+    /// The options as declared. `Consumer::options` returns the effective ones.
+    pub options: Options,
+    pub(super) span: Span,
+    pub(super) needs_payload: bool,
+    pub(super) records: bool,
+    pub(super) publishes: bool,
+    /// Extracts the handler's arguments from one message.
+    pub(super) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,
+}
+
+impl HandlerSpec {
+    pub(super) fn of<H: Handler<Arguments: Arguments>>() -> Self {
+        Self {
+            consumer: H::CONSUMER,
+            path: H::path(),
+            key: H::KEY,
+            type_id: TypeId::of::<H>(),
+            filter: H::FILTER,
+            event_time: H::EVENT_TIME,
+            versions: H::VERSIONS,
+            options: H::OPTIONS,
+            span: H::Arguments::SPAN,
+            needs_payload: H::Arguments::NEEDS_PAYLOAD,
+            records: H::Access::RECORDS,
+            publishes: H::Access::PUBLISHES,
+            extract: |message, key| Ok(Box::new(H::Arguments::read(message, key)?)),
+        }
+    }
+}
+
+/// The arguments extracted from one message.
+pub(super) type Extracted = Box<dyn Any + Send>;
+
+/// The arguments of one handler call.
+pub(super) enum Input {
+    One(Extracted),
+    Many(Vec<Extracted>),
+}
+
+/// What a handler call writes to.
+pub(super) enum Target<'a, DB: Store> {
+    Transaction(&'a mut Inbox<DB>),
+    /// The effects of an external call, which runs outside any transaction.
+    Recording(&'a mut DB::Effects),
+}
+
+/// A handler's code, with its types erased.
+pub(super) trait Invoke<DB: Store>: Send + Sync {
+    fn call<'a>(&'a self, input: Input, target: Target<'a, DB>) -> BoxFuture<'a, Result<(), Failure>>;
+
+    /// Calls the handler's `check`. Returns `None` if it has none.
+    fn check<'a>(
+        &'a self,
+        input: Input,
+        effects: &'a mut DB::Effects,
+    ) -> BoxFuture<'a, Result<Option<bool>, Failure>>;
+}
+
+/// A handler and the application state that it takes.
+pub(super) struct Bound<H: Handler<Arguments: Arguments>>(pub(super) NeedsOf<H>);
+
+impl<H: Handler<Arguments: Arguments>> Bound<H> {
+    fn arguments(&self, input: Input) -> Option<H::Arguments> {
+        let restore = |extracted: Extracted| extracted.downcast().ok().map(|each| *each);
+        match input {
+            Input::One(one) => H::Arguments::of_one(restore(one)?, &self.0),
+            Input::Many(many) => {
+                H::Arguments::of_many(many.into_iter().map(restore).collect::<Option<_>>()?, &self.0)
+            }
+        }
+    }
+}
+
+impl<H: Handler<Arguments: Arguments>> Invoke<DatabaseOf<H>> for Bound<H> {
+    fn call<'a>(
+        &'a self,
+        input: Input,
+        target: Target<'a, DatabaseOf<H>>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let access = match target {
+                Target::Transaction(inbox) => Some(H::Access::of(inbox)),
+                Target::Recording(effects) => H::Access::recording(effects),
+            };
+            let (arguments, access) = self.arguments(input).zip(access).ok_or_else(mismatch)?;
+            H::call(arguments, access).await.into_result()
+        })
+    }
+
+    fn check<'a>(
+        &'a self,
+        input: Input,
+        effects: &'a mut EffectsOf<H>,
+    ) -> BoxFuture<'a, Result<Option<bool>, Failure>> {
+        Box::pin(async move {
+            let (arguments, access) =
+                self.arguments(input).zip(H::Access::recording(effects)).ok_or_else(mismatch)?;
+            H::check(arguments, access).await.transpose()
+        })
+    }
+}
+
+/// The attribute rejects such a handler, so only a manual `impl Handler` gets here.
+fn mismatch() -> Failure {
+    Failure::new(FailureKind::Configuration, "`effect = lease(…)` needs `&mut Effects` and a single message")
+}
