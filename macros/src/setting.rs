@@ -13,7 +13,7 @@ use crate::errors::Errors;
 
 const DAY_MS: u64 = 86_400_000;
 /// The largest batch size. A single statement claims all keys of a batch.
-const MOST_IN_A_BATCH: usize = 10_000;
+const MAX_BATCH: usize = 10_000;
 
 /// A validated option. Omitted options use the runtime's defaults.
 pub enum Setting {
@@ -142,11 +142,11 @@ fn batch(input: ParseStream) -> Result<usize> {
     parse2::<LitInt>(tokens.clone())
         .and_then(|literal| literal.base10_parse())
         .ok()
-        .filter(|messages| (1..=MOST_IN_A_BATCH).contains(messages))
+        .filter(|messages| (1..=MAX_BATCH).contains(messages))
         .ok_or_else(|| {
             let message = format!(
                 "`batch` is how many messages one transaction may hold: a whole number from 1 (each on its own) to \
-                 {MOST_IN_A_BATCH}"
+                 {MAX_BATCH}"
             );
             Error::new_spanned(tokens, message)
         })

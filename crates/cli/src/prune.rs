@@ -138,7 +138,7 @@ async fn count<DB: Store>(
         let (mut turn, sweeper) = take(pool, &consumer).await?;
         let marked = mark(&mut turn, kafka, consumer.topics.clone()).await;
         let horizon = turn.horizon(window).await;
-        let _taken = Pass::give_up(pool, consumer.id, &sweeper).await;
+        let _taken = Pass::release_lease(pool, consumer.id, &sweeper).await;
         marked?;
         horizon?
     } else {
@@ -179,7 +179,7 @@ async fn prune<DB: Store>(
         Ok(figures) => figures,
         Err(refused) => {
             // Return the original error even if the release fails: the lease expires on its own.
-            let _taken = Pass::give_up(pool, id, &sweeper).await;
+            let _taken = Pass::release_lease(pool, id, &sweeper).await;
             return Err(refused);
         }
     };

@@ -14,8 +14,8 @@ use handstamp_core::escape::Escaped;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention::{self, Window, spelled};
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::census::{ConsumerStats, census};
 use handstamp_inbox::store::consumers::{self, Consumer, ConsumerId};
+use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
 use handstamp_inbox::store::leases::{self, AbandonedCall};
 use handstamp_inbox::store::outbox_admin::{self, OutboxCounts};
 use handstamp_inbox::store::progress::{self, Listed};
@@ -101,7 +101,7 @@ pub(super) async fn figures<DB: Store>(
 ) -> Result<(Vec<StatsReport>, Option<String>), Failure> {
     let (mut figures, error) = progress(pool, kafka, consumer).await?;
     let calls = leases::abandoned(pool).await?;
-    let mut census = census(pool, PAGES).await?;
+    let mut census = inbox_stats(pool, PAGES).await?;
     for one in &mut figures {
         one.share = census.shares.remove(&one.id).unwrap_or_default();
         one.counted = census.counted;

@@ -7,7 +7,7 @@ use super::{Config, Millis, NextOffset, Offset, Order};
 /// The number of consecutive starts, each within the reach of the previous one, that indicates a crash loop.
 const STARTS: u32 = 3;
 /// The longest time that records run one at a time after a crash loop is detected.
-pub(crate) const CAUTION: Millis = Millis(60_000);
+pub(crate) const MAX_ISOLATION: Millis = Millis(60_000);
 /// How often a record or a replayed dead letter may crash a process before it fails permanently.
 pub const MAX_CRASHES: u32 = 3;
 
@@ -66,7 +66,7 @@ impl Restarts {
 
     /// Returns whether an upcoming record is suspected of crashing the process.
     #[must_use]
-    pub fn call_for_caution(&self) -> bool {
+    pub fn needs_isolation(&self) -> bool {
         self.got_no_further() || self.crashed.is_some_and(|crashed| crashed.times > 0)
     }
 
@@ -96,20 +96,20 @@ mod tests {
     }
 
     #[test]
-    fn a_third_start_from_the_same_place_calls_for_caution() {
+    fn a_third_start_from_the_same_place_needs_isolation() {
         let second = Restarts::default().and_now(at(7), at(7)).and_now(at(7), at(7));
-        assert!(!second.call_for_caution());
-        assert!(second.and_now(at(7), at(7)).call_for_caution());
-        assert!(!second.and_now(at(8), at(8)).call_for_caution());
+        assert!(!second.needs_isolation());
+        assert!(second.and_now(at(7), at(7)).needs_isolation());
+        assert!(!second.and_now(at(8), at(8)).needs_isolation());
     }
 
     #[test]
-    fn a_record_that_a_process_ended_with_calls_for_caution_until_it_is_passed() {
+    fn a_record_that_a_process_ended_with_needs_isolation_until_it_is_passed() {
         let ended = Restarts::default().and_now(at(7), at(7)).crash_marker(Offset(9)).before;
         let started = ended.and_now(at(8), at(8));
         assert_eq!(started.crashed, Some(Crashed { offset: Offset(9), times: 1 }));
-        assert!(started.call_for_caution());
-        assert!(!ended.and_now(at(10), at(10)).call_for_caution());
+        assert!(started.needs_isolation());
+        assert!(!ended.and_now(at(10), at(10)).needs_isolation());
     }
 
     #[test]

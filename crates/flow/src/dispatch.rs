@@ -58,8 +58,8 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Ends crash isolation once no partition has a suspect record.
-    pub(crate) fn end_caution(&mut self) {
-        if self.is_isolating() && !self.partitions.values().any(Partition::calls_for_caution) {
+    pub(crate) fn end_isolation(&mut self) {
+        if self.is_isolating() && !self.partitions.values().any(Partition::needs_isolation) {
             self.isolating_until = self.now;
         }
     }

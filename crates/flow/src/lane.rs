@@ -86,7 +86,7 @@ impl Lane {
     }
 
     /// Returns whether an upcoming record is suspected of crashing the process.
-    pub(crate) fn calls_for_caution(&self) -> bool {
+    pub(crate) fn needs_isolation(&self) -> bool {
         let is_stuck = self.restarts.got_no_further() && self.watermark.next() <= self.restarts.from;
         is_stuck || self.suspects > 0 || self.restarts.crashed.is_some_and(|crashed| crashed.times > 0)
     }

@@ -16,7 +16,7 @@ const MAX_REJECTIONS: u32 = 16;
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct TransactionMachine {
     step: Step,
-    members: Vec<BatchEntry>,
+    entries: Vec<BatchEntry>,
     /// Whether the handler takes the whole batch in one call.
     together: bool,
     /// Whether the handler records effects instead of executing SQL.
@@ -36,7 +36,7 @@ pub struct TransactionMachine {
     /// Whether a message that follows a sequence gap is parked, rather than returned to the caller.
     keeps_early: bool,
     /// The decision for each message, available after the claim.
-    verdicts: Vec<ClaimDecision>,
+    decisions: Vec<ClaimDecision>,
     /// Whether each message's claim is unused and must be released. Set for only one message per key.
     released: Vec<bool>,
     /// The message to continue with after claims are released in the middle of the batch.
@@ -47,16 +47,16 @@ pub struct TransactionMachine {
 }
 
 impl TransactionMachine {
-    /// Creates a machine that calls the handler once per message. `members` must be in offset order.
+    /// Creates a machine that calls the handler once per message. `entries` must be in offset order.
     #[must_use]
-    pub fn new(members: Vec<BatchEntry>) -> Self {
-        Self::of(members, false)
+    pub fn new(entries: Vec<BatchEntry>) -> Self {
+        Self::of(entries, false)
     }
 
-    /// Creates a machine that calls the handler once for the whole batch. `members` must be in offset order.
+    /// Creates a machine that calls the handler once for the whole batch. `entries` must be in offset order.
     #[must_use]
-    pub fn together(members: Vec<BatchEntry>) -> Self {
-        Self::of(members, true)
+    pub fn together(entries: Vec<BatchEntry>) -> Self {
+        Self::of(entries, true)
     }
 
     /// Declares that the handler records effects instead of executing SQL.
@@ -101,8 +101,8 @@ impl TransactionMachine {
         Self { keeps_early: false, ..self }
     }
 
-    fn of(members: Vec<BatchEntry>, together: bool) -> Self {
-        let any = |intent| members.iter().any(|member| member.intent == intent);
+    fn of(entries: Vec<BatchEntry>, together: bool) -> Self {
+        let any = |intent| entries.iter().any(|member| member.intent == intent);
         let step = match (any(Intent::Apply), any(Intent::Park) || any(Intent::Store)) {
             (true, _) => Step::Begin(Task::Apply),
             (false, true) => Step::Begin(Task::Park),
@@ -110,7 +110,7 @@ impl TransactionMachine {
         };
         Self {
             step,
-            members,
+            entries,
             together,
             recorded: false,
             rejections_left: MAX_REJECTIONS,
@@ -120,7 +120,7 @@ impl TransactionMachine {
             parks: true,
             versions: None,
             keeps_early: true,
-            verdicts: Vec::new(),
+            decisions: Vec::new(),
             released: Vec::new(),
             resume_at: None,
             culprit: None,
@@ -158,32 +158,32 @@ impl TransactionMachine {
     /// Returns whether a message is to be parked because its key was applied with another payload.
     #[must_use]
     pub fn is_collision(&self, member: usize) -> bool {
-        self.parks_collisions && self.verdicts.get(member) == Some(&ClaimDecision::Collision)
+        self.parks_collisions && self.decisions.get(member) == Some(&ClaimDecision::Collision)
     }
 
     /// Returns whether a message is to be parked because its event predates the retention cutoff.
     #[must_use]
     pub fn is_expired(&self, member: usize) -> bool {
-        self.verdicts.get(member) == Some(&ClaimDecision::Expired)
+        self.decisions.get(member) == Some(&ClaimDecision::Expired)
             && (self.parks_expired || self.undated.binary_search(&member).is_ok())
     }
 
     /// Returns whether a message is to be parked behind an earlier one with the same ordering key.
     #[must_use]
     pub fn is_blocked(&self, member: usize) -> bool {
-        self.verdicts.get(member) == Some(&ClaimDecision::Blocked)
+        self.decisions.get(member) == Some(&ClaimDecision::Blocked)
     }
 
     /// Returns whether a message is to be parked because its version was applied with another event.
     #[must_use]
     pub fn is_version_conflict(&self, member: usize) -> bool {
-        self.verdicts.get(member) == Some(&ClaimDecision::VersionConflict)
+        self.decisions.get(member) == Some(&ClaimDecision::VersionConflict)
     }
 
     /// Returns whether a message is to be parked because it follows a sequence gap.
     #[must_use]
     pub fn is_early(&self, member: usize) -> bool {
-        self.verdicts.get(member) == Some(&ClaimDecision::Early)
+        self.decisions.get(member) == Some(&ClaimDecision::Early)
     }
 
     /// Returns whether a message is to be persisted for background processing.
@@ -197,7 +197,7 @@ impl TransactionMachine {
     pub fn is_in_sequence(&self, member: usize) -> bool {
         matches!(self.versions, Some(Versions::Sequence { .. }))
             && matches!(
-                self.verdicts.get(member),
+                self.decisions.get(member),
                 Some(
                     ClaimDecision::Fresh
                         | ClaimDecision::Early
@@ -211,7 +211,7 @@ impl TransactionMachine {
     /// Returns the first message that needs parking. With parking disabled, this is the cause of the rollback.
     #[must_use]
     pub fn given_up(&self) -> Option<usize> {
-        (0..self.members.len()).find(|&member| self.is_parked(member))
+        (0..self.entries.len()).find(|&member| self.is_parked(member))
     }
 
     /// Counts the messages that count towards `park_limit` after a successful commit.
@@ -224,13 +224,13 @@ impl TransactionMachine {
             let waits = self.is_blocked(*member) || (self.is_early(*member) && !crowded);
             self.is_parked(*member) && !self.is_stored(*member) && !waits
         };
-        (0..self.members.len()).filter(tells).count()
+        (0..self.entries.len()).filter(tells).count()
     }
 
     /// Counts the messages that were not attempted because they are blocked behind a dead letter.
     #[must_use]
     pub fn count_blocked(&self) -> usize {
-        (0..self.members.len()).filter(|member| self.is_blocked(*member)).count()
+        (0..self.entries.len()).filter(|member| self.is_blocked(*member)).count()
     }
 
     /// Returns whether a message's claim must be released.
@@ -242,7 +242,7 @@ impl TransactionMachine {
     /// Returns why a message arrived again, if it is a duplicate.
     #[must_use]
     pub fn cause(&self, member: usize) -> Option<Cause> {
-        match self.verdicts.get(member)? {
+        match self.decisions.get(member)? {
             ClaimDecision::Duplicate(cause) => Some(*cause),
             _ => None,
         }
@@ -250,11 +250,11 @@ impl TransactionMachine {
 
     /// Returns each message's outcome. Valid only after the machine has ended successfully.
     pub fn dispositions(&self) -> impl Iterator<Item = Disposition> {
-        self.members.iter().enumerate().map(|(index, member)| {
-            match (member.intent.task(), self.verdicts.get(index)) {
+        self.entries.iter().enumerate().map(|(index, member)| {
+            match (member.intent.task(), self.decisions.get(index)) {
                 _ if self.is_collision(index) || self.is_expired(index) => Disposition::Parked,
                 _ if self.is_stored(index) => Disposition::Stored,
-                (Some(task), Some(verdict)) => verdict.disposition(task),
+                (Some(task), Some(decision)) => decision.disposition(task),
                 _ if member.intent == Intent::FilterOut => Disposition::Filtered,
                 _ => Disposition::Skipped,
             }
@@ -291,20 +291,20 @@ impl TransactionMachine {
     }
 
     fn claimed(&mut self, found: &[ClaimStatus], row: Option<ClaimedRow>) -> Step {
-        if found.len() != self.members.len() {
+        if found.len() != self.entries.len() {
             return Step::RollBack(AbortReason::Environment);
         }
-        self.verdicts.clear();
+        self.decisions.clear();
         // A new key belongs to the first message that is applied under it.
-        let mut taken = vec![None; self.members.len()];
+        let mut taken = vec![None; self.entries.len()];
         // The ordering keys that a message parked in this batch blocks.
-        let mut halted = vec![false; self.members.len()];
+        let mut halted = vec![false; self.entries.len()];
         // The version that each entity reaches within this batch.
-        let mut reached = vec![None; self.members.len()];
-        for (index, (member, found)) in self.members.iter().zip(found).enumerate() {
+        let mut reached = vec![None; self.entries.len()];
+        for (index, (member, found)) in self.entries.iter().zip(found).enumerate() {
             let holder = member.key.and_then(|key| taken.get(key).copied().flatten());
             let stamped = found.stamped && is_free(holder);
-            let known = holder.map_or(found.fingerprint, |holder: usize| self.members[holder].fingerprint);
+            let known = holder.map_or(found.fingerprint, |holder: usize| self.entries[holder].fingerprint);
             let claim = Claim {
                 keyed: member.key.is_some(),
                 found: ClaimStatus {
@@ -317,26 +317,26 @@ impl TransactionMachine {
                 blocked: member.intent.task().is_some()
                     && (found.blocked || member.order.is_some_and(|order| halted[order])),
             };
-            let verdict = match claim.evaluate(member.place) {
-                Ok(verdict) => verdict,
+            let decision = match claim.evaluate(member.place) {
+                Ok(decision) => decision,
                 Err(abort_reason) => return Step::RollBack(abort_reason),
             };
-            let verdict = match (verdict, member.intent, member.version.zip(self.versions)) {
+            let decision = match (decision, member.intent, member.version.zip(self.versions)) {
                 (ClaimDecision::Fresh, Intent::Apply, Some((Version { entity, number }, versions))) => {
-                    let verdict = versions.evaluate(number, reached[entity].or(found.version));
-                    if verdict == ClaimDecision::Fresh {
+                    let decision = versions.evaluate(number, reached[entity].or(found.version));
+                    if decision == ClaimDecision::Fresh {
                         reached[entity] = Some(number);
                     }
-                    verdict
+                    decision
                 }
-                _ => verdict,
+                _ => decision,
             };
             if let Some(taken) = member.key.and_then(|key| taken.get_mut(key))
-                && keeps_key(verdict, member.intent)
+                && keeps_key(decision, member.intent)
             {
                 *taken = Some(index);
             }
-            self.verdicts.push(verdict);
+            self.decisions.push(decision);
             // An early message must not block the predecessors that it waits for. Stored messages need no block,
             // because workers process them in order.
             let waits = self.is_early(index) || self.is_stored(index);
@@ -344,15 +344,15 @@ impl TransactionMachine {
                 halted[order] = true;
             }
         }
-        if !self.keeps_early && (0..self.members.len()).any(|member| self.is_early(member)) {
+        if !self.keeps_early && (0..self.entries.len()).any(|member| self.is_early(member)) {
             return Step::RollBack(AbortReason::Cancelled);
         }
         if !self.parks && self.given_up().is_some() {
             return Step::RollBack(AbortReason::Unreadable);
         }
-        let first = |index: usize| self.members[index].key == Some(index);
+        let first = |index: usize| self.entries[index].key == Some(index);
         let unused = |index: usize| first(index) && found[index].stamped && taken[index].is_none();
-        self.released = (0..self.members.len()).map(unused).collect();
+        self.released = (0..self.entries.len()).map(unused).collect();
         if self.released.contains(&true) { Step::ReleaseClaims } else { self.first() }
     }
 
@@ -362,13 +362,13 @@ impl TransactionMachine {
     }
 
     fn any_handled(&self) -> bool {
-        (0..self.members.len()).any(|member| self.is_handled(member))
+        (0..self.entries.len()).any(|member| self.is_handled(member))
     }
 
     /// Returns the step for the next message that needs work, starting at index `first`.
     fn next(&self, first: usize) -> Step {
-        let left = || first..self.members.len();
-        let is_due = |member: &usize| match self.members[*member].intent {
+        let left = || first..self.entries.len();
+        let is_due = |member: &usize| match self.entries[*member].intent {
             Intent::Apply => !self.together && self.is_handled(*member),
             Intent::Park | Intent::Store | Intent::Skip | Intent::FilterOut => false,
         };
@@ -383,8 +383,8 @@ impl TransactionMachine {
     /// Returns the guard step. Even a batch of duplicates commits: its commit waits for the write-ahead log, which
     /// ensures that the transaction that wrote the keys is durable.
     fn guard(&self) -> Step {
-        let fresh = (0..self.members.len()).filter(|&member| self.is_dealt_with(member));
-        let places = fresh.filter_map(|member| self.members[member].place);
+        let fresh = (0..self.entries.len()).filter(|&member| self.is_dealt_with(member));
+        let places = fresh.filter_map(|member| self.entries[member].place);
         Step::Guard { fresh: places.map(|place| place.offset).min() }
     }
 
@@ -404,9 +404,9 @@ impl TransactionMachine {
             || self.is_early(member)
     }
 
-    fn is(&self, member: usize, verdict: ClaimDecision, intent: Intent) -> bool {
-        let found = (self.verdicts.get(member), self.members.get(member));
-        matches!(found, (Some(of), Some(member)) if (*of, member.intent) == (verdict, intent))
+    fn is(&self, member: usize, decision: ClaimDecision, intent: Intent) -> bool {
+        let found = (self.decisions.get(member), self.entries.get(member));
+        matches!(found, (Some(of), Some(member)) if (*of, member.intent) == (decision, intent))
     }
 
     fn failed(&mut self, abort_reason: AbortReason) -> Step {
@@ -414,7 +414,7 @@ impl TransactionMachine {
             if abort_reason == AbortReason::Rejected && self.parks_in_place(member) {
                 self.rejections_left -= 1;
                 let step = self.release_keys(member..member + 1);
-                self.members[member].intent = Intent::Park;
+                self.entries[member].intent = Intent::Park;
                 return step;
             }
             self.culprit = Some(member);
@@ -443,7 +443,7 @@ impl TransactionMachine {
     /// Returns whether a rejected message can be parked without a rollback: its handler has written nothing, and no
     /// later decision assumed that it would be applied.
     fn parks_in_place(&self, member: usize) -> bool {
-        let BatchEntry { key, order, .. } = self.members[member];
+        let BatchEntry { key, order, .. } = self.entries[member];
         let depends = |later: &BatchEntry| {
             (key.is_some() && later.key == key) || (order.is_some() && later.order == order)
         };
@@ -451,18 +451,18 @@ impl TransactionMachine {
             && self.rejections_left > 0
             && self.parks
             && self.versions.is_none()
-            && !self.members[member + 1..].iter().any(depends)
+            && !self.entries[member + 1..].iter().any(depends)
     }
 
     /// Ends the batch before this message, so that the earlier ones commit now.
     fn postpone_from(&mut self, first: usize) -> Step {
-        let Some(place) = self.members.get(first).and_then(|member| member.place) else {
+        let Some(place) = self.entries.get(first).and_then(|member| member.place) else {
             return self.next(first);
         };
-        let step = self.release_keys(first..self.members.len());
+        let step = self.release_keys(first..self.entries.len());
         self.postponed_from = Some(place.offset);
-        self.members.truncate(first);
-        self.verdicts.truncate(first);
+        self.entries.truncate(first);
+        self.decisions.truncate(first);
         step
     }
 
@@ -471,18 +471,18 @@ impl TransactionMachine {
         self.resume_at = Some(range.start);
         self.released.fill(false);
         for index in range {
-            let BatchEntry { key, intent, .. } = self.members[index];
-            self.released[index] = key.is_some() && keeps_key(self.verdicts[index], intent);
+            let BatchEntry { key, intent, .. } = self.entries[index];
+            self.released[index] = key.is_some() && keeps_key(self.decisions[index], intent);
         }
         Step::ReleaseClaims
     }
 
     fn calls_the_handler(&self) -> bool {
-        self.members.iter().any(|member| member.intent == Intent::Apply)
+        self.entries.iter().any(|member| member.intent == Intent::Apply)
     }
 
     fn rolled_back(&mut self, abort_reason: AbortReason) -> Step {
-        match (abort_reason, &*self.members) {
+        match (abort_reason, &*self.entries) {
             (AbortReason::Rejected, [BatchEntry { intent: Intent::Apply, .. }]) if self.parks => {
                 self.give_up()
             }
@@ -492,7 +492,7 @@ impl TransactionMachine {
 
     /// Parks a rejected message in a new transaction, which contains none of the handler's writes.
     fn give_up(&mut self) -> Step {
-        for member in self.members.iter_mut().filter(|member| member.intent == Intent::Apply) {
+        for member in self.entries.iter_mut().filter(|member| member.intent == Intent::Apply) {
             member.intent = Intent::Park;
         }
         Step::Begin(Task::Park)
@@ -503,8 +503,8 @@ impl TransactionMachine {
 ///
 /// A stale message keeps its key, so it is not evaluated again. A late duplicate does not: the topic may have been
 /// recreated while this worker ran, and after the ensuing reset the message would wrongly appear applied.
-fn keeps_key(verdict: ClaimDecision, intent: Intent) -> bool {
-    matches!((verdict, intent), (ClaimDecision::Fresh | ClaimDecision::Stale, Intent::Apply))
+fn keeps_key(decision: ClaimDecision, intent: Intent) -> bool {
+    matches!((decision, intent), (ClaimDecision::Fresh | ClaimDecision::Stale, Intent::Apply))
 }
 
 /// Returns whether no earlier message in the batch has taken the key.

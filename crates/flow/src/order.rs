@@ -2,7 +2,7 @@ use super::OrderKey;
 
 /// The number of sub-lanes with `order = key` or `order = none`: enough to keep a connection pool busy, and few enough
 /// that a backlog still forms large batches.
-const TRACKS: u16 = 16;
+const SUB_LANES: u16 = 16;
 
 /// Which messages of a partition are applied sequentially.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -52,7 +52,7 @@ impl Order {
     pub(crate) fn sub_lanes(self) -> u16 {
         match self {
             Self::Partition => 1,
-            Self::Key | Self::None => TRACKS,
+            Self::Key | Self::None => SUB_LANES,
         }
     }
 
@@ -60,7 +60,7 @@ impl Order {
     pub(crate) fn sub_lane(self, key: Option<OrderKey>) -> Option<u16> {
         match self {
             Self::Partition => Some(0),
-            Self::Key => key.and_then(|OrderKey(hash)| u16::try_from(hash % u64::from(TRACKS)).ok()),
+            Self::Key => key.and_then(|OrderKey(hash)| u16::try_from(hash % u64::from(SUB_LANES)).ok()),
             Self::None => None,
         }
     }

@@ -104,8 +104,8 @@ impl<R> Partition<R> {
     }
 
     /// Returns whether an upcoming record is suspected of crashing the process.
-    pub(crate) fn calls_for_caution(&self) -> bool {
-        self.is_open() && self.lanes.iter().any(Lane::calls_for_caution)
+    pub(crate) fn needs_isolation(&self) -> bool {
+        self.is_open() && self.lanes.iter().any(Lane::needs_isolation)
     }
 
     /// Starts the next job of a ready sub-lane.

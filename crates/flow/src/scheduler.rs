@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::admission::Admission;
 use super::commit::Commits;
 use super::contention::Sample;
-use super::crash::CAUTION;
+use super::crash::MAX_ISOLATION;
 use super::outage::Circuit;
 use super::partition::Partition;
 use super::ready_queue::ReadyQueue;
@@ -218,8 +218,8 @@ impl<R: Clone> LogScheduler<R> {
             return;
         }
         self.close(tp, actions);
-        if lanes.iter().any(|lane| lane.restarts.call_for_caution()) {
-            self.isolating_until = self.now + CAUTION;
+        if lanes.iter().any(|lane| lane.restarts.needs_isolation()) {
+            self.isolating_until = self.now + MAX_ISOLATION;
         }
         let partition = Partition::new(tp, epoch, start, lanes);
         self.saves.touch(partition.lane_ids());
@@ -290,7 +290,7 @@ impl<R: Clone> LogScheduler<R> {
                 let acknowledged = (outcome == Outcome::Done).then_some(watermark);
                 let limit = partition.lane(lane).and_then(|state| state.park_limit);
                 let freed = partition.finished(sub_lane, &offsets, took, ending, acknowledged);
-                self.end_caution();
+                self.end_isolation();
                 self.free(freed, actions);
                 self.regulate(lane.tp, actions);
                 let (committed, has_backlog) = (offsets.len() as u64, self.want(sub_lane));

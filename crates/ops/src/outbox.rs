@@ -157,7 +157,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         if let Ok(depth) = outbox::depth(&self.pool).await {
             self.metrics.waits(depth.events, depth.oldest);
             let (pending, refused) = (depth.events.unsigned_abs(), depth.refused.unsigned_abs());
-            self.health.tell(|health| health.outbox_counted(pending, refused));
+            self.health.update(|health| health.outbox_counted(pending, refused));
         }
     }
 }

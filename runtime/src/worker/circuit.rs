@@ -38,7 +38,7 @@ impl CircuitReporter {
             _ => return,
         }
         self.metrics.set(is_open);
-        self.health.tell(|health| health.circuit(consumer, is_open));
+        self.health.update(|health| health.circuit(consumer, is_open));
     }
 }
 

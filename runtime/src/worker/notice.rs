@@ -157,7 +157,7 @@ impl Observers {
         Self { callbacks: observers.into(), counters: Arc::new(MessageCounters::new(consumers)) }
     }
 
-    pub(super) fn tell(&self, notice: &Notice) {
+    pub(super) fn notify(&self, notice: &Notice) {
         if let Notice::Done { consumer, disposition, .. } = notice {
             self.counters.count(consumer, *disposition);
         }

@@ -261,7 +261,7 @@ impl<DB: Store> Replays<DB> {
     }
 
     fn tell(&self, consumer: &'static str, letter: i64, error: Option<String>) {
-        self.observers.tell(&Notice::Replayed { consumer, letter, error });
+        self.observers.notify(&Notice::Replayed { consumer, letter, error });
     }
 }
 

@@ -142,7 +142,7 @@ impl<DB: Store> WorkerContext<'_, DB> {
         announce(plan, &reading);
         names::describe();
         let joined = if reading.is_empty() { &plan.subscriptions } else { &reading };
-        plan.health.tell(|health| {
+        plan.health.update(|health| {
             health.running(by_group(joined).into_keys());
             health.left_out(refused.iter().map(ExcludedTopic::problem).collect());
         });

@@ -355,7 +355,7 @@ impl<DB: Store> StartResolver<DB> {
             let next = NextOffset(row.next);
             let has_backlog = row.next < high;
             let restarts = self.count_start(tp, &**consumer, &row, high);
-            if restarts.call_for_caution() {
+            if restarts.needs_isolation() {
                 notes.push(careful(consumer.name(), &restarts));
             }
             let anchor = match row.anchor.filter(|anchor| anchor.end >= row.next) {

@@ -15,9 +15,9 @@ use handstamp_flow::{CircuitBreaker, ParkLimiter};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::census::{self, Waiting};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::Reason;
+use handstamp_inbox::store::inbox_stats::{self, Waiting};
 use handstamp_inbox::store::replays::LeasedMessage;
 use handstamp_ops::limiter::Limiter;
 use handstamp_ops::maintenance::StoredMetrics;
@@ -59,7 +59,7 @@ pub(super) async fn count<DB: Store>(
     let metrics = StoredMetrics::new(reporter.consumer);
     while !*stopping.borrow() {
         // Ignore the error: the processing tasks report database outages.
-        if let Ok(Waiting { messages, oldest }) = census::stored(&pool, id).await {
+        if let Ok(Waiting { messages, oldest }) = inbox_stats::stored(&pool, id).await {
             metrics.waits(messages, oldest);
             reporter.set(messages > 0 && circuit.is_open());
         }

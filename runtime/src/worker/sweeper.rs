@@ -90,7 +90,7 @@ impl<DB: Store> Sweeper<DB> {
             () = work => {}
         }
         for Swept { name: consumer, id, .. } in consumers {
-            let let_go = Pass::give_up(&pool, id, &name);
+            let let_go = Pass::release_lease(&pool, id, &name);
             if !matches!(timeout(RELEASE_TIMEOUT, let_go).await, Ok(Ok(()))) {
                 debug!(consumer, "the turn to sweep was not given up: it ends by itself in two minutes");
             }
@@ -104,7 +104,7 @@ impl<DB: Store> Running<DB> {
         match self.pass(swept).await {
             Ok(()) => {
                 self.failures.remove(&id);
-                self.sweeper.health.tell(|health| health.swept(consumer, None));
+                self.sweeper.health.update(|health| health.swept(consumer, None));
             }
             Err(failure) => {
                 let failures = self.failures.entry(id).or_default();
@@ -119,8 +119,8 @@ impl<DB: Store> Running<DB> {
                     );
                 }
                 let (error, failures) = (failure.to_string(), *failures);
-                self.sweeper.health.tell(|health| health.swept(consumer, Some((failures, error.clone()))));
-                self.sweeper.observers.tell(&Notice::SweepFailed { consumer, error, failures });
+                self.sweeper.health.update(|health| health.swept(consumer, Some((failures, error.clone()))));
+                self.sweeper.observers.notify(&Notice::SweepFailed { consumer, error, failures });
             }
         }
     }
@@ -219,7 +219,7 @@ impl<DB: Store> Running<DB> {
         if let Some(day) = days_until {
             self.metrics.has_days_until(consumer, day.end());
         }
-        self.sweeper.observers.tell(&Notice::Swept {
+        self.sweeper.observers.notify(&Notice::Swept {
             consumer,
             deleted: *deleted,
             took,

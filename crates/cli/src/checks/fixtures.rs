@@ -1,4 +1,4 @@
-use handstamp_inbox::store::facts::{
+use handstamp_inbox::store::server_info::{
     ConnectionLimit, Pooling, PostgresInfo, SchemaVersion, Setting, TableFacts,
 };
 

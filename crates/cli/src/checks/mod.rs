@@ -12,7 +12,7 @@ mod sqlite;
 
 pub(crate) use finding::{Finding, Severity};
 
-use handstamp_inbox::store::facts::ServerInfo;
+use handstamp_inbox::store::server_info::ServerInfo;
 
 /// Checks a database's configuration and schema.
 pub(crate) fn database(facts: &ServerInfo) -> Vec<Finding> {

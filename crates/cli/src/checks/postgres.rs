@@ -1,7 +1,7 @@
 use super::settings::{self, quoted};
 use super::{Finding, replication, schema};
-use handstamp_inbox::store::facts::{ConnectionLimit, Pooling, PostgresInfo, TableFacts};
 use handstamp_inbox::store::server::OLDEST;
+use handstamp_inbox::store::server_info::{ConnectionLimit, Pooling, PostgresInfo, TableFacts};
 
 /// The default size of an sqlx pool.
 const POOL: i64 = 10;
@@ -83,7 +83,7 @@ fn rights(facts: &PostgresInfo) -> Vec<Finding> {
             "all required privileges on existing tables are granted",
         )];
     }
-    let finding = |right: &handstamp_inbox::store::facts::Privilege| {
+    let finding = |right: &handstamp_inbox::store::server_info::Privilege| {
         Finding::danger(
             CHECK,
             format!("role {role} lacks {} on {}", right.privilege, right.object),

@@ -1,5 +1,5 @@
 use super::Finding;
-use handstamp_inbox::store::facts::{PostgresInfo, Setting};
+use handstamp_inbox::store::server_info::{PostgresInfo, Setting};
 
 /// The default handler `timeout`, in milliseconds.
 const HANDLER: i64 = 30_000;

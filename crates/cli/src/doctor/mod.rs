@@ -11,8 +11,8 @@ use super::error::CliError;
 use super::{database, output};
 use crate::checks::{self, Finding, Severity};
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::store::facts::facts;
 use handstamp_inbox::store::heartbeats::halted_partitions;
+use handstamp_inbox::store::server_info::server_info;
 use handstamp_inbox::store::{Store, outbox_admin};
 
 /// Check the database, and Kafka with --brokers, for unsafe settings and operational problems
@@ -39,7 +39,7 @@ impl database::Command for Doctor {
     const NEEDS_TABLES: bool = false;
 
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let mut findings = checks::database(&facts(pool).await?);
+        let mut findings = checks::database(&server_info(pool).await?);
         let has_tables =
             !findings.iter().any(|finding| finding.check == "schema" && finding.severity != Severity::Ok);
         if let Some(kafka) = self.brokers.kafka()? {

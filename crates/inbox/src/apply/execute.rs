@@ -88,10 +88,10 @@ async fn execute_once<DB: Store>(
         let missing = handler.days.missing(stored);
         handler.days.make(connections, spec.consumer, missing).await.map_err(JobFailure::elsewhere)?;
     }
-    let members = members(spec, &run, &batch);
+    let entries = entries(spec, &run, &batch);
     let machine = match spec.span {
-        Span::Many => TransactionMachine::together(members),
-        Span::One | Span::Any => TransactionMachine::new(members),
+        Span::Many => TransactionMachine::together(entries),
+        Span::One | Span::Any => TransactionMachine::new(entries),
     };
     let machine = if spec.records { machine.recorded() } else { machine };
     let machine = match spec.options.on_collision {
@@ -143,7 +143,7 @@ async fn execute_once<DB: Store>(
     executor.execute(machine).await
 }
 
-fn members<DB: Store>(
+fn entries<DB: Store>(
     spec: &HandlerSpec,
     run: &BatchContext<'_, DB>,
     batch: &[DecodedMessage<'_>],
@@ -151,7 +151,7 @@ fn members<DB: Store>(
     let mut first: HashMap<&Key, usize> = HashMap::new();
     let mut orders: HashMap<&OrderKey, usize> = HashMap::new();
     let mut entities: HashMap<&[u8], usize> = HashMap::new();
-    let members = batch.iter().enumerate().map(|(index, decoded)| BatchEntry {
+    let entries = batch.iter().enumerate().map(|(index, decoded)| BatchEntry {
         intent: decoded.intent,
         place: run.place(decoded.message),
         key: decoded
@@ -166,7 +166,7 @@ fn members<DB: Store>(
             number: *number,
         }),
     });
-    members.collect()
+    entries.collect()
 }
 
 /// Executes the transaction machine's steps and reports their results. The machine makes the decisions.

@@ -79,7 +79,7 @@ pub(super) async fn run<DB: Store>(
             match leased.make(arguments, cancel.as_mut()).await {
                 Ok(effects) => (lease, effects),
                 Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
-                    return give_up(handler, connections, message, job, &failure).await;
+                    return park(handler, connections, message, job, &failure).await;
                 }
                 Err(failure) => return Err(JobFailure::elsewhere(failure)),
             }
@@ -91,7 +91,7 @@ pub(super) async fn run<DB: Store>(
                  `handstamp dlq drop` does not"
             );
             let failure = Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown);
-            return give_up(handler, connections, message, job, &failure).await;
+            return park(handler, connections, message, job, &failure).await;
         }
         _ => {
             let text = format!(
@@ -133,7 +133,7 @@ pub(super) async fn run<DB: Store>(
                 () = sleep(wait) => false,
             };
         if !goes_on || called_off {
-            tell(leases::let_go(pool, lease, true).await);
+            log_failure(leases::let_go(pool, lease, true).await);
             return ended;
         }
         wait = (wait * 2).min(LONGEST_WAIT);
@@ -146,11 +146,15 @@ async fn leave<DB: Store>(pool: &Pool<DB>, lease: Lease, done: Option<&JobDone>)
     // The call is also finished if the message became a duplicate or stale while it ran.
     let applied = dispositions
         .any(|it| matches!(it, Disposition::Applied | Disposition::Duplicate | Disposition::Stale));
-    tell(if applied { leases::finish(pool, lease).await } else { leases::let_go(pool, lease, true).await });
+    log_failure(if applied {
+        leases::finish(pool, lease).await
+    } else {
+        leases::let_go(pool, lease, true).await
+    });
 }
 
 /// Parks a message without calling the handler. A replay fails instead, which leaves its dead letter open.
-async fn give_up<DB: Store>(
+async fn park<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     message: &Message,
@@ -167,7 +171,7 @@ async fn give_up<DB: Store>(
 }
 
 /// Logs a failed lease update. No retry is needed, because the lease expires.
-fn tell(left: Result<(), Failure>) {
+fn log_failure(left: Result<(), Failure>) {
     if let Err(error) = left {
         tracing::debug!(%error, "a lease was not let go: it ends by itself");
     }
@@ -195,24 +199,24 @@ impl<DB: Store> Leased<'_, DB> {
         let code = &self.handler.code;
         if self.call.may_have_acted {
             let mut effects = DB::Effects::default();
-            DB::tell(&mut effects, self.call.clone());
+            DB::set_call(&mut effects, self.call.clone());
             let asked = async { code.check(arguments()?, &mut effects).await };
             match self.held(asked, cancel.as_mut()).await {
                 Ok(Some(true)) => return Ok(effects),
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
-                    tell(leases::clear(self.pool, self.lease).await);
+                    log_failure(leases::clear(self.pool, self.lease).await);
                 }
                 Ok(None) => {}
                 Err(failure) => {
                     // Only the check ran, so this attempt had no external effect.
-                    tell(leases::let_go(self.pool, self.lease, false).await);
+                    log_failure(leases::let_go(self.pool, self.lease, false).await);
                     return Err(failure);
                 }
             }
         }
         let mut effects = DB::Effects::default();
-        DB::tell(&mut effects, self.call.clone());
+        DB::set_call(&mut effects, self.call.clone());
         let mut answered = false;
         let handler = async {
             let result = code.call(arguments()?, Target::Recording(&mut effects)).await;
@@ -228,7 +232,7 @@ impl<DB: Store> Leased<'_, DB> {
             // still processing.
             return Err(failure);
         }
-        tell(leases::let_go(self.pool, self.lease, may_have_acted).await);
+        log_failure(leases::let_go(self.pool, self.lease, may_have_acted).await);
         // This may have been its last attempt, and a bulk replay must not include it.
         let is_unknown = may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Park;
         Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })

@@ -15,8 +15,8 @@ use sqlx::Pool;
 
 use crate::failure::Failure;
 use crate::store::Store;
-use crate::store::census;
 use crate::store::consumers::ConsumerId;
+use crate::store::inbox_stats;
 use crate::store::retention::{CatchUpStatus, SweepRecord};
 use crate::store::sweep::ProcessedAt;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
@@ -99,7 +99,7 @@ pub async fn horizon<DB: Store>(
     reaches.extend(unread);
     drop(connection);
     // Stored messages hold back the cutoff too: they are still unprocessed, and may duplicate an applied event.
-    let waiting = census::stored(pool, consumer).await?.oldest;
+    let waiting = inbox_stats::stored(pool, consumer).await?.oldest;
     let now = waiting.map_or(now, |oldest| now.before(now.unix().saturating_sub(oldest).max(0)));
     Ok(Horizon::of(now, window, &reaches))
 }

@@ -290,7 +290,7 @@ impl<DB: Store> Pass<DB> {
     ///
     /// # Errors
     /// Fails with `Environment` or `CommitUnknown`. The lease then expires after two minutes.
-    pub async fn give_up(pool: &Pool<DB>, consumer: ConsumerId, sweeper: &str) -> Result<(), Failure> {
+    pub async fn release_lease(pool: &Pool<DB>, consumer: ConsumerId, sweeper: &str) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         let record =

@@ -15,7 +15,7 @@ use crate::failure::{Failure, FailureKind};
 use handstamp_core::message::{Headers, Message, Position};
 
 /// The `source` of a message that has no tracked position.
-pub const APPLIED_BY_HAND: &str = "apply";
+pub const DIRECT_SOURCE: &str = "apply";
 
 /// A message to insert into the `dead_letters` table.
 #[derive(Clone, Copy, Debug)]

@@ -45,7 +45,7 @@ pub trait EffectStore: Database {
     type Effects: Default + Debug + Send + Sync;
 
     /// Sets the `Call` that the next handler call sees.
-    fn tell(effects: &mut Self::Effects, call: Call);
+    fn set_call(effects: &mut Self::Effects, call: Call);
 
     /// Discards what the last handler call recorded.
     fn discard_call(effects: &mut Self::Effects);

@@ -369,7 +369,10 @@ impl<DB: Store> Inbox<DB> {
     #[cfg(feature = "postgres")]
     pub(crate) fn effects(&mut self) -> &mut DB::Effects {
         let idempotency_key = self.idempotency_key().unwrap_or_default();
-        DB::tell(&mut self.effects, Call { idempotency_key, attempt: self.attempt, may_have_acted: false });
+        DB::set_call(
+            &mut self.effects,
+            Call { idempotency_key, attempt: self.attempt, may_have_acted: false },
+        );
         &mut self.effects
     }
 

@@ -66,8 +66,8 @@ impl Health {
     }
 
     #[doc(hidden)]
-    pub fn tell(&self, tell: impl FnOnce(&mut State)) {
-        tell(&mut self.state());
+    pub fn update(&self, update: impl FnOnce(&mut State)) {
+        update(&mut self.state());
     }
 
     /// Records a failed database operation.

@@ -24,7 +24,7 @@ impl<DB: Store> Driver<DB> {
                 self.log.committed(result.as_ref().err());
                 self.metrics.committed(result.is_ok());
                 let positions = offsets.iter().map(|(tp, _, next)| self.position(*tp, next.0));
-                self.observers.tell(&Notice::OffsetsCommitted {
+                self.observers.notify(&Notice::OffsetsCommitted {
                     group: Arc::clone(&self.group),
                     offsets: positions.collect(),
                     error: result.as_ref().err().map(ToString::to_string),
@@ -115,7 +115,7 @@ impl<DB: Store> Driver<DB> {
         if disposition == Disposition::Parked {
             self.parked.notify_one();
         }
-        self.observers.tell(&Notice::Done { consumer, position, disposition });
+        self.observers.notify(&Notice::Done { consumer, position, disposition });
     }
 
     fn job_failed(
@@ -157,6 +157,6 @@ impl<DB: Store> Driver<DB> {
                 _ => WorkerError::Configuration(error.clone()),
             });
         }
-        self.observers.tell(&Notice::Failed { consumer: name, position, kind, error, attempt: *attempt });
+        self.observers.notify(&Notice::Failed { consumer: name, position, kind, error, attempt: *attempt });
     }
 }

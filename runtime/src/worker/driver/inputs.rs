@@ -63,7 +63,7 @@ impl<DB: Store> Driver<DB> {
                 self.measure();
                 // Report the join last: until its partitions are registered, the member would look like a healthy
                 // standby.
-                self.health.tell(|health| health.joined(&self.group));
+                self.health.update(|health| health.joined(&self.group));
             }
             Input::Revoking { tps, released } => {
                 self.metrics.rebalanced(Rebalance::Revoked);
@@ -75,7 +75,7 @@ impl<DB: Store> Driver<DB> {
             Input::Lost(tps) => {
                 self.metrics.rebalanced(Rebalance::Lost);
                 self.access.group_lost();
-                self.health.tell(|health| health.thrown_out(&self.group));
+                self.health.update(|health| health.thrown_out(&self.group));
                 for tp in &tps {
                     self.forget(*tp);
                 }
@@ -97,7 +97,7 @@ impl<DB: Store> Driver<DB> {
                 if let ClientError::Rebuilt { error } = &trouble {
                     self.metrics.rebuilt();
                     let (group, error) = (Arc::clone(&self.group), error.clone());
-                    self.observers.tell(&Notice::ClientRebuilt { group, error });
+                    self.observers.notify(&Notice::ClientRebuilt { group, error });
                 }
                 if let ClientError::Denied(denial) = &trouble {
                     self.access.denied(denial, Instant::now().into_std());
@@ -132,10 +132,10 @@ impl<DB: Store> Driver<DB> {
         let open = self.owned.remove(tp);
         self.metrics.closed(tp);
         let topic = self.topics.name(tp);
-        self.health.tell(|health| health.closed(&self.group, topic, tp.partition));
+        self.health.update(|health| health.closed(&self.group, topic, tp.partition));
         if open {
             let (group, topic) = (Arc::clone(&self.group), Arc::clone(self.topics.name(tp)));
-            self.observers.tell(&Notice::PartitionEnded { group, topic, partition: tp.partition });
+            self.observers.notify(&Notice::PartitionEnded { group, topic, partition: tp.partition });
         }
         open
     }

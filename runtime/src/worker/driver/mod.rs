@@ -231,7 +231,7 @@ impl<DB: Store> Driver<DB> {
     }
 
     fn begin_to_stop(&mut self) {
-        self.health.tell(|health| health.stopping(self.stopped.as_ref().map(ToString::to_string)));
+        self.health.update(|health| health.stopping(self.stopped.as_ref().map(ToString::to_string)));
         self.stopping = true;
         self.drain_deadline = Some(Instant::now() + self.drain_limit);
     }

@@ -26,7 +26,7 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn open_after(&mut self, pause: Duration, tps: &[TopicPartition]) {
         let ticket = self.owned.opening(tps);
-        self.health.tell(|health| {
+        self.health.update(|health| {
             for tp in tps {
                 health.opening(&self.group, self.topics.name(*tp), tp.partition);
             }
@@ -40,7 +40,7 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn opened(&mut self, opened: Opened) {
         let mut starts = Vec::new();
-        self.health.tell(|health| health.looked_up(&self.group, opened.error.as_deref()));
+        self.health.update(|health| health.looked_up(&self.group, opened.error.as_deref()));
         if let Some(error) = &opened.error {
             self.log.opening_failed(error);
             self.metrics.lookup_failed();
@@ -62,7 +62,7 @@ impl<DB: Store> Driver<DB> {
                     self.log.started(&position, &notes);
                     self.metrics.started(gone);
                     self.health
-                        .tell(|health| health.reading(&self.group, self.topics.name(tp), tp.partition));
+                        .update(|health| health.reading(&self.group, self.topics.name(tp), tp.partition));
                     self.observers
                         .tell(&Notice::PartitionStarted { group: Arc::clone(&self.group), position });
                     let topic_id = lanes.first().map_or(Uuid::nil(), |lane| lane.row.partition.topic_id);
@@ -87,9 +87,9 @@ impl<DB: Store> Driver<DB> {
         self.metrics.closed(tp);
         if self.owned.refused(tp, reason) {
             self.metrics.refused();
-            self.health.tell(|health| health.refused(&self.group, &topic, tp.partition, reason));
+            self.health.update(|health| health.refused(&self.group, &topic, tp.partition, reason));
             self.log.refused(&topic, tp.partition, reason);
-            self.observers.tell(&Notice::PartitionRefused {
+            self.observers.notify(&Notice::PartitionRefused {
                 group: Arc::clone(&self.group),
                 topic,
                 partition: tp.partition,
@@ -142,7 +142,7 @@ impl<DB: Store> Driver<DB> {
         let mut warnings = self.tell_stuck(&snapshot);
         warnings.extend(self.transaction_warnings());
         let problems = self.access_problems().chain(self.stall_problems()).collect();
-        self.health.tell(|health| health.inspected(&self.group, problems, warnings));
+        self.health.update(|health| health.inspected(&self.group, problems, warnings));
         self.tell_overdue();
     }
 

@@ -1,8 +1,8 @@
 //! What the tables hold, as operators see it.
 
-use handstamp_inbox::store::census::{ConsumerStats, census};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
 use handstamp_inbox::store::replays::drop_letters;
 use handstamp_inbox::store::sweep::ProcessedAt;
 
@@ -16,7 +16,7 @@ const PAGES: u32 = 2_000;
 #[tokio::test]
 async fn nothing_is_counted_where_nothing_is() {
     let database = new_database().await;
-    let census = census(&database.pool, PAGES).await.unwrap();
+    let census = inbox_stats(&database.pool, PAGES).await.unwrap();
     assert!(census.counted && census.shares.is_empty(), "{census:?}");
 }
 
@@ -26,7 +26,7 @@ async fn keys_are_counted_for_each_consumer_with_the_oldest() {
     for (consumer, count, at) in [(CREDITS, 30, 500), (CREDITS, 3, 400), (AUDIT, 2, 100)] {
         remember(&database, consumer, count, ProcessedAt(at)).await;
     }
-    let census = census(&database.pool, PAGES).await.unwrap();
+    let census = inbox_stats(&database.pool, PAGES).await.unwrap();
     assert!(census.counted);
     let share = |consumer| {
         let ConsumerStats { keys, oldest, .. } = census.shares[&consumer];
@@ -56,7 +56,7 @@ async fn dead_letters_are_counted_by_reason_while_they_are_open() {
     let blocked = "INSERT INTO {blocked} (consumer, order_key) VALUES (2, <key>), (2, <bytes>)";
     execute(&database, &in_dialect(blocked, "evt")).await;
 
-    let census = census(&database.pool, PAGES).await.unwrap();
+    let census = inbox_stats(&database.pool, PAGES).await.unwrap();
     let letters = [("failed".to_owned(), 2), ("key".to_owned(), 1)].into();
     assert_eq!(census.shares[&CREDITS], ConsumerStats { letters, ..ConsumerStats::default() });
     assert_eq!(census.shares[&AUDIT], ConsumerStats { blocked: 2, ..ConsumerStats::default() });

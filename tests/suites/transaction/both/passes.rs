@@ -145,9 +145,9 @@ async fn a_turn_that_is_given_up_is_free_at_once() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     begin(&database, id, "first").await;
-    Pass::give_up(&database.pool, id, "second").await.unwrap();
+    Pass::release_lease(&database.pool, id, "second").await.unwrap();
     assert_eq!(take(&database, id, "second").await.unwrap_err(), NotNow::Theirs, "it was not its own");
-    Pass::give_up(&database.pool, id, "first").await.unwrap();
+    Pass::release_lease(&database.pool, id, "first").await.unwrap();
     take(&database, id, "second").await.expect("nobody has it");
 }
 

@@ -1,7 +1,7 @@
 //! Counting a part of the inbox for the whole.
 
-use handstamp_inbox::store::census::census;
 use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::inbox_stats::inbox_stats;
 use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::{execute, new_database, remember};
@@ -14,9 +14,9 @@ async fn a_large_inbox_is_estimated_from_some_of_its_pages() {
         remember(&database, ConsumerId(1), 4_000, ProcessedAt(7)).await;
         remember(&database, ConsumerId(2), 1_000, ProcessedAt(7)).await;
     }
-    let whole = census(&database.pool, 100_000).await.unwrap();
+    let whole = inbox_stats(&database.pool, 100_000).await.unwrap();
     assert!(whole.counted && whole.shares[&ConsumerId(1)].keys == 40_000, "{whole:?}");
-    let census = census(&database.pool, 150).await.unwrap();
+    let census = inbox_stats(&database.pool, 150).await.unwrap();
     assert!(!census.counted);
     let share = &census.shares[&ConsumerId(1)];
     assert!((20_000..60_000).contains(&share.keys), "{share:?}");
@@ -28,5 +28,5 @@ async fn a_large_inbox_is_estimated_from_some_of_its_pages() {
 async fn an_empty_inbox_needs_no_sample() {
     let database = new_database().await;
     execute(&database, "VACUUM {inbox}").await;
-    assert!(census(&database.pool, 1).await.unwrap().counted);
+    assert!(inbox_stats(&database.pool, 1).await.unwrap().counted);
 }

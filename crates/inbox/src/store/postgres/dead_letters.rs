@@ -4,7 +4,7 @@ use sqlx::{PgConnection, Postgres, Row};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{
-    APPLIED_BY_HAND, DeadLetter, DeadLetterStore, NewDeadLetter, Reason, Refusal, Selection,
+    DIRECT_SOURCE, DeadLetter, DeadLetterStore, NewDeadLetter, Reason, Refusal, Selection,
 };
 use crate::store::replays::STOPPED;
 use crate::store::schema::{query, query_scalar};
@@ -32,7 +32,7 @@ impl DeadLetterStore for Postgres {
         .bind(partition.map(|partition| partition.topic_id))
         .bind(partition.map(|partition| partition.partition))
         .bind(offset)
-        .bind(direct.map(|_| APPLIED_BY_HAND))
+        .bind(direct.map(|_| DIRECT_SOURCE))
         .bind(direct.as_ref().map(<[u8; 32]>::as_slice))
         .bind(letter.key)
         .bind(letter.message.key())
@@ -69,7 +69,7 @@ impl DeadLetterStore for Postgres {
                    WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL AND closed_at IS NOT NULL"#,
             )
             .bind(letter.consumer.0)
-            .bind(APPLIED_BY_HAND)
+            .bind(DIRECT_SOURCE)
             .bind(letter.digest().as_slice())
             .execute(connection)
             .await?

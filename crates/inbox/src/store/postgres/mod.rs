@@ -2,14 +2,13 @@
 //! works behind a pooler in transaction mode.
 
 mod audit;
-mod census;
 mod consumers;
 mod days;
 mod dead_letters;
 pub(super) mod effects;
-mod facts;
 mod footprint;
 mod heartbeats;
+mod inbox_stats;
 mod keys;
 mod leases;
 mod migrations;
@@ -20,6 +19,7 @@ mod replays;
 mod results;
 mod retention;
 mod server;
+mod server_info;
 mod sweep;
 mod transaction;
 mod versions;

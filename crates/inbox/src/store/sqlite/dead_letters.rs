@@ -4,7 +4,7 @@ use sqlx::{Row, Sqlite, SqliteConnection};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{
-    APPLIED_BY_HAND, DeadLetter, DeadLetterStore, NewDeadLetter, Reason, Refusal, Selection,
+    DIRECT_SOURCE, DeadLetter, DeadLetterStore, NewDeadLetter, Reason, Refusal, Selection,
 };
 use crate::store::replays::STOPPED;
 use handstamp_core::message::Headers;
@@ -31,7 +31,7 @@ impl DeadLetterStore for Sqlite {
         .bind(partition.map(|partition| partition.topic_id))
         .bind(partition.map(|partition| partition.partition))
         .bind(offset)
-        .bind(direct.map(|_| APPLIED_BY_HAND))
+        .bind(direct.map(|_| DIRECT_SOURCE))
         .bind(direct.as_ref().map(<[u8; 32]>::as_slice))
         .bind(letter.key)
         .bind(letter.message.key())
@@ -71,7 +71,7 @@ impl DeadLetterStore for Sqlite {
                    WHERE consumer = ? AND source = ? AND payload_digest = ? AND "offset" IS NULL AND closed_at IS NOT NULL"#,
             )
             .bind(letter.consumer.0)
-            .bind(APPLIED_BY_HAND)
+            .bind(DIRECT_SOURCE)
             .bind(letter.digest().as_slice())
             .execute(connection)
             .await?

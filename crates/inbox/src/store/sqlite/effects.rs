@@ -7,7 +7,7 @@ use crate::store::effects::{Call, EffectStore, PendingOutput};
 impl EffectStore for Sqlite {
     type Effects = ();
 
-    fn tell((): &mut (), _: Call) {}
+    fn set_call((): &mut (), _: Call) {}
 
     fn discard_call((): &mut ()) {}
 

@@ -4,14 +4,13 @@
 //! only on PostgreSQL.
 
 mod audit;
-mod census;
 mod consumers;
 mod days;
 mod dead_letters;
 mod effects;
-mod facts;
 mod footprint;
 mod heartbeats;
+mod inbox_stats;
 mod keys;
 mod leases;
 mod migrations;
@@ -22,6 +21,7 @@ mod replays;
 mod results;
 mod retention;
 mod server;
+mod server_info;
 mod sweep;
 mod transaction;
 mod versions;

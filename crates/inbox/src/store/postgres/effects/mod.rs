@@ -184,7 +184,7 @@ impl Access for Effects {
 impl EffectStore for Postgres {
     type Effects = Effects;
 
-    fn tell(effects: &mut Effects, call: Call) {
+    fn set_call(effects: &mut Effects, call: Call) {
         effects.call = call;
         effects.call_start = effects.recorded.len();
     }

@@ -8,8 +8,8 @@ use tokio::time::timeout;
 use crate::failure::{Failure, FailureKind};
 use crate::store::Connections;
 use crate::store::claim::ClaimStore;
-use crate::store::facts::Pooling;
 use crate::store::schema::query_as;
+use crate::store::server_info::Pooling;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, within};
 
 /// The number of probe rounds. A pooler may pick the same backend several times, and so look like a direct connection.

@@ -130,12 +130,12 @@ pub struct SqliteInfo {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn facts<DB: Store>(pool: &Pool<DB>) -> Result<ServerInfo, Failure> {
-    DB::facts(pool).await
+pub async fn server_info<DB: Store>(pool: &Pool<DB>) -> Result<ServerInfo, Failure> {
+    DB::server_info(pool).await
 }
 
 /// The SQL that collects database information.
 pub trait ServerInfoStore: Database {
     /// See [`facts`].
-    fn facts(pool: &Pool<Self>) -> impl Future<Output = Result<ServerInfo, Failure>> + Send;
+    fn server_info(pool: &Pool<Self>) -> impl Future<Output = Result<ServerInfo, Failure>> + Send;
 }

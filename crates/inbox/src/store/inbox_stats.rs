@@ -50,7 +50,7 @@ pub struct KeyCount {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn census<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
+pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
     let unread = |error| Failure::environment("counting what the tables hold", error);
     let mut connection = acquire(pool).await?;
     let keys = within(HOUSEKEEPING, DB::key_counts(&mut connection, pages)).await;

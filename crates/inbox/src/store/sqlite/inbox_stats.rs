@@ -1,7 +1,7 @@
 use sqlx::{Sqlite, SqliteConnection};
 
-use crate::store::census::{KeyCount, StatsStore, Waiting};
 use crate::store::consumers::ConsumerId;
+use crate::store::inbox_stats::{KeyCount, StatsStore, Waiting};
 use crate::store::sweep::ProcessedAt;
 
 impl StatsStore for Sqlite {

@@ -3,11 +3,11 @@ use sqlx::{PgConnection, Pool, Postgres};
 use super::server::look_for_pooler;
 use crate::failure::Failure;
 use crate::migrate::MigrationStore;
-use crate::store::facts::{
+use crate::store::schema::{here, query_as, query_scalar};
+use crate::store::server_info::{
     ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, ServerInfoStore, Setting,
     TableFacts,
 };
-use crate::store::schema::{here, query_as, query_scalar};
 use crate::store::transaction::{HOUSEKEEPING, acquire, within};
 
 const SETTINGS: [&str; 12] = [
@@ -26,7 +26,7 @@ const SETTINGS: [&str; 12] = [
 ];
 
 impl ServerInfoStore for Postgres {
-    async fn facts(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
+    async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
         let mut connection = acquire(pool).await?;
         let facts = within(HOUSEKEEPING, read(&mut connection));
         let mut facts =

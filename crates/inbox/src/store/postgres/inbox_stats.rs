@@ -1,7 +1,7 @@
 use sqlx::{PgConnection, Postgres};
 
-use crate::store::census::{KeyCount, StatsStore, Waiting};
 use crate::store::consumers::ConsumerId;
+use crate::store::inbox_stats::{KeyCount, StatsStore, Waiting};
 use crate::store::schema::{query_as, query_scalar};
 use crate::store::sweep::ProcessedAt;
 

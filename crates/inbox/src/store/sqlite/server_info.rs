@@ -3,11 +3,11 @@ use sqlx::{Pool, Sqlite, SqliteConnection};
 use crate::failure::Failure;
 use crate::migrate::MigrationStore;
 use crate::store::claim::ClaimStore;
-use crate::store::facts::{SchemaVersion, ServerInfo, ServerInfoStore, SqliteInfo};
+use crate::store::server_info::{SchemaVersion, ServerInfo, ServerInfoStore, SqliteInfo};
 use crate::store::transaction::{acquire, within};
 
 impl ServerInfoStore for Sqlite {
-    async fn facts(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
+    async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
         let mut connection = acquire(pool).await?;
         within(Sqlite::STATEMENT_TIMEOUT, read(&mut connection))
             .await
