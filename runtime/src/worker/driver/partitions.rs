@@ -64,7 +64,7 @@ impl<DB: Store> Driver<DB> {
                     self.health
                         .update(|health| health.reading(&self.group, self.topics.name(tp), tp.partition));
                     self.observers
-                        .tell(&Notice::PartitionStarted { group: Arc::clone(&self.group), position });
+                        .notify(&Notice::PartitionStarted { group: Arc::clone(&self.group), position });
                     let topic_id = lanes.first().map_or(Uuid::nil(), |lane| lane.row.partition.topic_id);
                     starts.push(Start { tp, epoch, next: at, leader_epoch, topic_id });
                     self.rows.retain(|(held, _), _| *held != tp);
