@@ -1,7 +1,8 @@
 use std::collections::BTreeSet;
 
+use super::retry::Next;
 use super::sizer::JobTimes;
-use super::sub_lane::{Bounds, Next, NextBatch, SubLane};
+use super::sub_lane::{Bounds, NextBatch, SubLane};
 use super::watermark::Watermark;
 use super::{
     Epoch, JobId, JobReport, LaneId, LaneSnapshot, LaneStart, Millis, NextOffset, Offset, Offsets, Order,

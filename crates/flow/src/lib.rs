@@ -73,7 +73,7 @@ pub use self::order::Order;
 pub use self::park_limit::{OnFailure, ParkLimiter};
 pub use self::processed::ProcessedOffsets;
 pub use self::range::OutOfRange;
-pub use self::retry::serialization_delay;
+pub use self::retry::{RetryPolicy, outage_delay, serialization_delay};
 pub use self::scheduler::{Config, LogScheduler};
 pub use self::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, SubLaneSnapshot};
 pub use self::stall::{Idle, IdleCause, StallDetector};
@@ -115,6 +115,12 @@ pub struct Millis(pub u64);
 impl From<Duration> for Millis {
     fn from(duration: Duration) -> Self {
         Self(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+impl From<Millis> for Duration {
+    fn from(Millis(millis): Millis) -> Self {
+        Self::from_millis(millis)
     }
 }
 

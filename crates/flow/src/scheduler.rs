@@ -7,9 +7,9 @@ use super::crash::MAX_ISOLATION;
 use super::outage::Circuit;
 use super::partition::Partition;
 use super::ready_queue::ReadyQueue;
+use super::retry::Next;
 use super::save::Saves;
 use super::sizer::JobTimes;
-use super::sub_lane::Next;
 use super::{
     Action, Epoch, Event, JobId, JobReport, LaneStart, Millis, NextOffset, Offset, OrderKey, Outcome,
     ParkLimiter, ReassignReason, Snapshot, StopReason, SubLaneId, TopicPartition,

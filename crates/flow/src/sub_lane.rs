@@ -1,25 +1,20 @@
 use std::collections::BTreeSet;
 
-use super::retry::{self, Cause};
+use super::retry::{Next, RetryPolicy, RetryState};
 use super::sizer::{BatchSizer, JobTimes};
 use super::{
     CrashMarker, JobId, JobReport, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
     SubLaneSnapshot, Task,
 };
 
-/// The number of database failures in one record's handler calls after which that record is considered the cause.
-const STUCK: u32 = 20;
-
 /// A serial queue within a lane. It runs one job at a time, of one or more records.
 #[derive(Debug)]
 pub(crate) struct SubLane {
     /// The unfinished records.
     pub(crate) queue: BTreeSet<Offset>,
-    attempts: u32,
-    on_failure: OnFailure,
-    parks_stuck: bool,
+    policy: RetryPolicy,
     state: State,
-    first: FirstRecord,
+    first: RetryState,
     sizer: BatchSizer,
     /// The record in whose handler a batch failed. The records before it run together, and it runs alone.
     culprit: Option<Offset>,
@@ -38,27 +33,6 @@ enum State {
     Waiting(Millis),
     /// Its record must not be run again.
     Halted,
-}
-
-/// The retry state of the record at the front of the queue.
-#[derive(Debug, Default)]
-struct FirstRecord {
-    failures: u32,
-    interruptions: u32,
-    /// How often the database failed in its handler.
-    outages: u32,
-    park: bool,
-}
-
-/// What to do after a failed job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// Retry after this delay.
-    After(Millis),
-    /// Retry when the circuit breaker allows it.
-    Probe,
-    /// Stop the worker.
-    Stop,
 }
 
 /// The limits that the scheduler puts on a job.
@@ -86,11 +60,13 @@ impl SubLane {
     pub(crate) fn new(lane: &LaneStart) -> Self {
         Self {
             queue: BTreeSet::new(),
-            attempts: lane.attempts.max(1),
-            on_failure: lane.on_failure,
-            parks_stuck: lane.parks_stuck,
+            policy: RetryPolicy {
+                attempts: lane.attempts.max(1),
+                on_failure: lane.on_failure,
+                parks_stuck: lane.parks_stuck,
+            },
             state: State::Idle,
-            first: FirstRecord::default(),
+            first: RetryState::default(),
             sizer: BatchSizer::new(lane.batch),
             culprit: None,
             suspect_until: None,
@@ -155,7 +131,7 @@ impl SubLane {
         if self.state != State::Ready {
             return None;
         }
-        let FirstRecord { failures, park, .. } = self.first;
+        let RetryState { failures, park, .. } = self.first;
         let most = match self.suspects() {
             _ if alone || !batches || failures > 0 || park => 1,
             0 => {
@@ -184,10 +160,10 @@ impl SubLane {
             return None;
         };
         let crashes = restarts.crashes(first);
-        if !park && crashes >= MAX_CRASHES && self.on_failure == OnFailure::Park {
-            self.first = FirstRecord { failures: crashes, park: true, ..FirstRecord::default() };
+        if !park && crashes >= MAX_CRASHES && self.policy.on_failure == OnFailure::Park {
+            self.first = RetryState::parking(crashes);
         }
-        let FirstRecord { failures, park, .. } = self.first;
+        let RetryState { failures, park, .. } = self.first;
         self.queue.extend(offsets.iter().filter(|offset| free.remove(offset)));
         self.state = State::Running(job);
         Some(NextBatch {
@@ -218,7 +194,7 @@ impl SubLane {
         }
         self.culprit.take_if(|culprit| !self.queue.contains(culprit));
         self.state = State::Idle;
-        self.first = FirstRecord::default();
+        self.first = RetryState::default();
         if ending.turn_wait.is_some() {
             self.sizer.end_caution();
         }
@@ -228,14 +204,13 @@ impl SubLane {
 
     /// Returns the current attempt of its first record and how many it may have, unless that record is being parked.
     pub(crate) fn attempt(&self) -> Option<(u32, u32)> {
-        (!self.first.park).then_some((self.first.failures.saturating_add(1), self.attempts))
+        (!self.first.park).then_some((self.first.failures.saturating_add(1), self.policy.attempts))
     }
 
     /// Counts a failure of the first record without enforcing the attempt limit.
     pub(crate) fn hold(&mut self, ending: JobReport) -> Next {
         self.state = State::Idle;
-        self.first.failures = self.first.failures.saturating_add(1);
-        ending.retry_after.map_or(Next::Probe, Next::After)
+        self.first.hold(ending)
     }
 
     /// Records a failed job, and decides what to retry and when.
@@ -264,37 +239,8 @@ impl SubLane {
                 return Next::After(Millis(0));
             }
         }
-        let first = &mut self.first;
-        if outcome == Outcome::Environment && ending.in_handler && offsets.len() == 1 {
-            first.outages = first.outages.saturating_add(1);
-            if first.outages >= STUCK && self.parks_stuck && !first.park {
-                (first.park, first.failures) = (true, first.outages);
-                return Next::After(Millis(0));
-            }
-        }
-        let cause = match outcome {
-            Outcome::Unknown | Outcome::Cancelled => Cause::Unknown,
-            Outcome::Failed | Outcome::Rejected if !first.park => {
-                first.failures = first.failures.saturating_add(1);
-                first.interruptions = 0;
-                if outcome == Outcome::Rejected || first.failures >= self.attempts {
-                    match self.on_failure {
-                        OnFailure::Park => {
-                            first.park = true;
-                            return Next::After(Millis(0));
-                        }
-                        OnFailure::Stop => return Next::Stop,
-                        OnFailure::Block => {}
-                    }
-                }
-                let delay = retry::delay(Cause::Failure, first.failures, seed, job);
-                return Next::After(ending.retry_after.unwrap_or(delay));
-            }
-            // Parking writes a row and calls no handler, so whatever stops it is not the message's fault.
-            _ => Cause::Environment,
-        };
-        first.interruptions = first.interruptions.saturating_add(1);
-        Next::After(retry::delay(cause, first.interruptions, seed, job))
+        let in_handler = ending.in_handler && offsets.len() == 1;
+        self.first.failed(self.policy, outcome, JobReport { in_handler, ..ending }, seed, job)
     }
 
     pub(crate) fn wait_until(&mut self, at: Millis) {
@@ -309,7 +255,7 @@ impl SubLane {
                 _ => None,
             },
             failures: self.first.failures,
-            stuck: self.queue.first().copied().filter(|_| self.first.outages >= STUCK),
+            stuck: self.queue.first().copied().filter(|_| self.first.is_stuck()),
             halted: self.state == State::Halted,
         }
     }

@@ -22,12 +22,7 @@ use crate::store::effects::Call;
 use crate::store::leases::{self, Asked, Lease, Taken};
 use crate::store::{Connections, Store};
 use handstamp_core::message::Message;
-use handstamp_flow::{CallDecision, OnUnknown};
-
-/// The initial retry delay when the database fails after an external call. It doubles on each retry.
-const FIRST_WAIT: Duration = Duration::from_millis(100);
-/// The maximum retry delay.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+use handstamp_flow::{CallDecision, OnUnknown, outage_delay};
 
 /// Runs one message. Returns `None` if the consumer is not registered.
 pub(super) async fn run<DB: Store>(
@@ -104,7 +99,7 @@ pub(super) async fn run<DB: Store>(
     // The external call cannot be undone, so retry only the database transaction.
     let output = DB::take_output(&mut effects);
     let mut phase = CallPhase::Made { lease, effects, output };
-    let mut wait = FIRST_WAIT;
+    let (mut failures, seed) = (1_u32, uuid::Uuid::now_v7().as_u64_pair().1);
     loop {
         let ended = {
             let execute = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase);
@@ -130,13 +125,13 @@ pub(super) async fn run<DB: Store>(
             && tokio::select! {
                 biased;
                 () = cancel.as_mut() => true,
-                () = sleep(wait) => false,
+                () = sleep(outage_delay(failures, seed).into()) => false,
             };
         if !goes_on || called_off {
             log_failure(leases::let_go(pool, lease, true).await);
             return ended;
         }
-        wait = (wait * 2).min(LONGEST_WAIT);
+        failures = failures.saturating_add(1);
     }
 }
 
