@@ -5,7 +5,7 @@ use super::scheduler::LogScheduler;
 use super::{Action, BatchMode, Coordination, LaneId, Millis, SubLaneId};
 
 /// How long one job may keep a handler's other sub-lanes waiting for their turn.
-const TURN_TIMEOUT: Millis = Millis(2_000);
+pub(crate) const TURN_TIMEOUT: Millis = Millis(2_000);
 
 /// The batching state of one handler on one topic.
 #[derive(Debug, Default)]

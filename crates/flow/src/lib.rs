@@ -11,6 +11,8 @@
 //! Each lane has one progress row, which never advances past an unfinished record of any sub-lane. Partition state is
 //! keyed by [`Epoch`], so results from an earlier assignment cannot move the offsets of a later one.
 //!
+//! [`queue::QueueScheduler`] does the same for sources that acknowledge single messages.
+//!
 //! Within a job, [`TransactionMachine`] chooses the steps of the transaction.
 
 mod abort_reason;
@@ -35,6 +37,7 @@ mod outage;
 mod park_limit;
 mod partition;
 mod processed;
+pub mod queue;
 mod range;
 mod ready_queue;
 mod retry;

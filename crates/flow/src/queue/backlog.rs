@@ -1,0 +1,115 @@
+//! The messages that are received and not yet committed, and which of them can run.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::{Arrival, ParkReason, Ticket};
+use crate::retry::RetryState;
+use crate::{Millis, OrderKey};
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) arrival: Arrival,
+    pub(super) received: Millis,
+    /// When its deadline was last set.
+    pub(super) extended: Millis,
+    pub(super) retry: RetryState,
+    /// The reason to give once `retry` says to park it.
+    pub(super) park_reason: ParkReason,
+    /// `None` until the stored count has been read.
+    pub(super) crashes: Option<u32>,
+    /// The size of the largest batch that it may join. Failed batches lower it.
+    pub(super) max_batch: usize,
+    pub(super) is_running: bool,
+    has_predecessor: bool,
+    successor: Option<Ticket>,
+}
+
+/// Each unit is a linked list, of which only the head can be ready or waiting.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    pub(super) entries: BTreeMap<Ticket, Entry>,
+    pub(super) bytes: usize,
+    tails: HashMap<OrderKey, Ticket>,
+    pub(super) ready: BTreeSet<Ticket>,
+    waiting: BTreeSet<(Millis, Ticket)>,
+}
+
+impl Backlog {
+    pub(super) fn push(&mut self, now: Millis, ticket: Ticket, arrival: Arrival) -> &mut Entry {
+        let predecessor = arrival.unit.and_then(|unit| self.tails.insert(unit, ticket));
+        match predecessor.and_then(|predecessor| self.entries.get_mut(&predecessor)) {
+            Some(predecessor) => predecessor.successor = Some(ticket),
+            None => drop(self.ready.insert(ticket)),
+        }
+        self.bytes += arrival.bytes;
+        self.entries.entry(ticket).or_insert(Entry {
+            arrival,
+            received: now,
+            extended: now,
+            retry: RetryState::after(arrival.failures),
+            park_reason: ParkReason::Failed,
+            crashes: (!arrival.redelivered).then_some(0),
+            max_batch: if arrival.malformed { 1 } else { usize::MAX },
+            is_running: false,
+            has_predecessor: predecessor.is_some(),
+            successor: None,
+        })
+    }
+
+    /// Starts a batch with the ready message `first`, followed by the oldest messages that can run with it.
+    pub(super) fn take(&mut self, first: Ticket, mut limit: usize, max_bytes: usize) -> Vec<Ticket> {
+        let (mut batch, mut bytes, mut successors) = (Vec::new(), 0, BTreeSet::new());
+        let mut next = Some(first);
+        while let Some((ticket, entry)) =
+            next.and_then(|ticket| Some((ticket, self.entries.get_mut(&ticket)?)))
+        {
+            let is_alone = entry.retry.park || entry.retry.failures > 0 || entry.crashes > Some(0);
+            limit = if is_alone { 1 } else { limit.min(entry.max_batch) };
+            bytes += entry.arrival.bytes;
+            if !batch.is_empty() && (batch.len() >= limit || bytes > max_bytes) {
+                break;
+            }
+            entry.is_running = true;
+            batch.push(ticket);
+            self.ready.remove(&ticket);
+            successors.remove(&ticket);
+            successors.extend(entry.successor);
+            next = self.ready.range(ticket..).next().into_iter().chain(successors.first()).min().copied();
+        }
+        batch
+    }
+
+    /// Removes the head of a unit, and makes its successor ready.
+    pub(super) fn remove(&mut self, ticket: Ticket) -> Option<Entry> {
+        let entry = self.entries.remove(&ticket)?;
+        self.ready.remove(&ticket);
+        self.bytes -= entry.arrival.bytes;
+        if let Some(successor) = entry.successor {
+            self.entries.entry(successor).and_modify(|next| next.has_predecessor = false);
+            self.ready.insert(successor);
+        } else if let Some(unit) = entry.arrival.unit {
+            self.tails.remove(&unit);
+        }
+        Some(entry)
+    }
+
+    /// Makes a message ready at `at`, unless it is behind another.
+    pub(super) fn schedule(&mut self, ticket: Ticket, at: Millis) {
+        if self.entries.get(&ticket).is_some_and(|entry| !entry.has_predecessor) {
+            self.waiting.insert((at, ticket));
+        }
+    }
+
+    pub(super) fn wake(&mut self, now: Millis) {
+        while let Some(&(at, ticket)) = self.waiting.first()
+            && at <= now
+        {
+            self.waiting.pop_first();
+            self.ready.extend(self.entries.contains_key(&ticket).then_some(ticket));
+        }
+    }
+
+    pub(super) fn next_wakeup(&self) -> Option<Millis> {
+        self.waiting.first().map(|(at, _)| *at)
+    }
+}

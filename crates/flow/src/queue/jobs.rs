@@ -1,0 +1,236 @@
+//! Decides which messages run, and what follows from a job's result.
+
+use super::scheduler::Link;
+use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
+use crate::admission::TURN_TIMEOUT;
+use crate::contention::Sample;
+use crate::retry::{Next, RetryState};
+use crate::sizer::JobTimes;
+use crate::{BatchMode, Coordination, JobId, JobReport, Millis, OnFailure, Outcome};
+
+/// How many messages an open circuit breaker pauses before it also rations untried ones.
+const MAX_PAUSED: usize = 16;
+
+impl QueueScheduler {
+    pub(super) fn dispatch(&mut self) {
+        if self.turn_deadline().is_some_and(|at| at <= self.now) {
+            self.contention.turn_overran(self.config.unix_time + self.now);
+        }
+        self.contention.tick(self.config.unix_time + self.now);
+        self.set_mode(self.contention.mode());
+        while let Some(ticket) = self.paused.pop_front_if(|_| self.breaker.admit(self.now)) {
+            self.has_trial = true;
+            self.backlog.schedule(ticket, self.now);
+        }
+        self.backlog.wake(self.now);
+        let slots = if self.mode == BatchMode::Turns { 1 } else { self.config.max_running };
+        while self.jobs.len() < slots
+            && self.probe.is_none()
+            && let Some(first) = self.next_ready()
+        {
+            self.start(first);
+        }
+    }
+
+    fn next_ready(&self) -> Option<Ticket> {
+        let admits_untried = self.paused.len() < MAX_PAUSED || self.has_trial;
+        self.backlog.ready.iter().copied().find(|ticket| {
+            let entry = &self.backlog.entries[ticket];
+            match self.link {
+                Link::Open => {
+                    admits_untried || entry.retry.park || entry.retry.failures > entry.arrival.failures
+                }
+                // Finish parking, or the next worker would call the handler again.
+                Link::Draining(deadline) => entry.retry.park && self.now < deadline,
+                Link::Closing | Link::Closed(_) | Link::Opening => false,
+            }
+        })
+    }
+
+    fn start(&mut self, first: Ticket) {
+        let batches = matches!(self.mode, BatchMode::Parallel | BatchMode::Turns) && !self.breaker.is_open();
+        let tickets =
+            self.backlog.take(first, if batches { self.sizer.limit() } else { 1 }, self.config.max_bytes / 8);
+        let entries = || tickets.iter().map(|ticket| &self.backlog.entries[ticket]);
+        let head = &self.backlog.entries[&first];
+        let RetryState { failures, park, .. } = head.retry;
+        self.has_trial &= failures > head.arrival.failures;
+        let is_marked =
+            self.limits.marks_first_delivery() || entries().any(|entry| entry.arrival.redelivered);
+        let crashes = is_marked.then(|| head.crashes.unwrap_or(0));
+        let job = QueueJob {
+            id: JobId(self.next_job),
+            attempt: failures.saturating_add(u32::from(!park)),
+            park: park.then_some(head.park_reason),
+            crashes,
+            verifies_crashes: !park && entries().any(|entry| entry.crashes.is_none()),
+            isolated: !park && crashes >= Some(self.limits.max_crashes() - 1),
+            coordination: match self.mode {
+                BatchMode::Isolated => Coordination::Independent,
+                _ => self.contention.coordination(),
+            },
+            tickets,
+        };
+        self.next_job += 1;
+        self.jobs.insert(job.id, (job.clone(), self.now));
+        self.actions.push(QueueAction::Start(job));
+    }
+
+    pub(super) fn turn_deadline(&self) -> Option<Millis> {
+        let is_blocking = self.mode == BatchMode::Turns && !self.backlog.ready.is_empty();
+        self.jobs.values().next().filter(|_| is_blocking).map(|(_, started)| *started + TURN_TIMEOUT)
+    }
+
+    fn set_mode(&mut self, mode: BatchMode) {
+        if self.mode != mode && self.mode != BatchMode::Isolated {
+            self.mode = mode;
+            self.actions.push(QueueAction::BatchMode(mode));
+        }
+    }
+
+    pub(super) fn suspected(&mut self, id: JobId, crashes: &[u32]) {
+        let Some((job, _)) = self.jobs.remove(&id) else { return };
+        for (&ticket, &crashes) in job.tickets.iter().zip(crashes) {
+            let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
+            (entry.is_running, entry.crashes) = (false, Some(crashes));
+            if crashes >= self.limits.max_crashes() && self.config.retry.on_failure == OnFailure::Park {
+                (entry.retry, entry.park_reason) = (RetryState::parking(crashes), ParkReason::Crashed);
+            }
+            self.backlog.schedule(ticket, self.now);
+        }
+    }
+
+    pub(super) fn finished(&mut self, id: JobId, outcome: Outcome, report: JobReport) {
+        let Some((job, started)) = self.jobs.remove(&id) else { return };
+        let took = JobTimes { all: Millis(self.now.0 - started.0), handlers: report.handlers };
+        for ticket in &job.tickets {
+            self.backlog.entries.entry(*ticket).and_modify(|entry| entry.is_running = false);
+        }
+        if report.left_state {
+            self.set_mode(BatchMode::Isolated);
+        }
+        if report.conflict {
+            self.observe(Sample { committed: 0, took, has_backlog: true, saw_fallback: false });
+        } else if matches!(outcome, Outcome::Environment | Outcome::Unknown) && !report.in_handler {
+            self.database_failed();
+        }
+        match (outcome, &*job.tickets) {
+            (Outcome::Done | Outcome::Skipped, _) => self.succeeded(&job, took, report),
+            (Outcome::TransactionEnded, [first, ..]) => self.stop(*first, QueueStop::TransactionEnded),
+            (Outcome::Misconfigured, [first, ..]) => self.stop(*first, QueueStop::Misconfigured),
+            (_, [ticket]) => self.message_failed(*ticket, &job, outcome, report),
+            _ => self.batch_failed(&job, outcome, report),
+        }
+    }
+
+    fn succeeded(&mut self, job: &QueueJob, took: JobTimes, report: JobReport) {
+        let (done, postponed) = job.tickets.split_at(job.tickets.len().saturating_sub(report.postponed));
+        for &ticket in done {
+            self.committed.extend(self.backlog.remove(ticket).map(|entry| (ticket, entry.arrival.bytes)));
+        }
+        for &ticket in postponed {
+            self.backlog.schedule(ticket, self.now);
+        }
+        self.streaks.database = 0;
+        self.adapt(done.len(), took, report);
+        if report.applied > 0 {
+            (self.has_trial, self.streaks.holds) = (true, 0);
+            let parked = self.breaker.succeeded(report.applied, job.attempt > 1);
+            self.actions.extend(parked.into_iter().map(QueueAction::Replay));
+        }
+        // Messages parked because of an outage must not stop the worker.
+        let is_outage =
+            job.park == Some(ParkReason::DeliveryLimit) || (job.attempt > 1 && self.breaker.is_open());
+        let (tried, limit) =
+            (done.len().saturating_sub(report.waiting), self.config.park_limit.filter(|_| !is_outage));
+        if limit.is_some_and(|limit| self.park_limiter.trips(tried, report.parked, limit)) {
+            self.stop(job.tickets[0], QueueStop::TooManyParked);
+        }
+    }
+
+    /// Adapts the batch size, the window and the batch mode to a committed job.
+    fn adapt(&mut self, messages: usize, took: JobTimes, report: JobReport) {
+        if report.turn_wait.is_some() {
+            self.sizer.end_caution();
+        }
+        let all = Millis(took.all.0.saturating_sub(report.turn_wait.unwrap_or_default().0));
+        self.sizer.done(messages, JobTimes { all, ..took });
+        let rounds = usize::try_from(self.config.prefetch.0 / all.0.max(1)).unwrap_or(0) + 1;
+        let wanted = self.config.max_running * rounds * self.sizer.limit();
+        self.window = wanted.min(self.window * 2).min(self.config.max_messages);
+        let has_backlog = !self.backlog.ready.is_empty();
+        self.observe(Sample {
+            committed: messages as u64,
+            took,
+            has_backlog,
+            saw_fallback: report.saw_fallback,
+        });
+    }
+
+    fn observe(&mut self, sample: Sample) {
+        self.contention.observe(self.config.unix_time + self.now, sample);
+    }
+
+    /// Reruns the culprit alone, or the batch in halves. No attempt is counted, because a message may fail only as part
+    /// of a batch.
+    fn batch_failed(&mut self, job: &QueueJob, outcome: Outcome, report: JobReport) {
+        let is_first_failure =
+            self.backlog.entries.get(&job.tickets[0]).is_some_and(|entry| entry.max_batch == usize::MAX);
+        match outcome {
+            Outcome::Failed | Outcome::Rejected if is_first_failure => self.sizer.handler_failed(),
+            Outcome::Environment => self.sizer.aborted(job.tickets.len()),
+            _ => {}
+        }
+        for (index, &ticket) in job.tickets.iter().enumerate() {
+            self.backlog.entries.entry(ticket).and_modify(|entry| {
+                match report.culprit.filter(|_| !report.conflict) {
+                    Some(culprit) if culprit == index => entry.max_batch = 1,
+                    Some(_) => {}
+                    None => entry.max_batch = job.tickets.len() / 2,
+                }
+            });
+            self.backlog.schedule(ticket, self.now);
+        }
+    }
+
+    fn message_failed(&mut self, ticket: Ticket, job: &QueueJob, outcome: Outcome, report: JobReport) {
+        let expiry = self.backlog.entries.get(&ticket).and_then(|entry| self.expiry(entry.received));
+        let Some(entry) = self.backlog.entries.get_mut(&ticket) else { return };
+        let (policy, is_attempt) = (self.config.retry, outcome == Outcome::Failed && job.park.is_none());
+        let is_paused = is_attempt
+            && self.config.circuit_breaker
+            && self.breaker.failed(self.now, ticket, job.attempt, policy.attempts);
+        let next = if is_paused {
+            entry.retry.hold(report)
+        } else {
+            entry.retry.failed(policy, outcome, report, self.config.seed, job.id)
+        };
+        entry.max_batch = 1;
+        match next {
+            Next::Stop => self.stop(ticket, QueueStop::GivenUp),
+            Next::Probe => self.paused.push_back(ticket),
+            Next::After(delay)
+                if is_attempt && self.config.defer_after.is_some_and(|longest| delay > longest) =>
+            {
+                self.actions.push(QueueAction::Defer { ticket, failures: entry.retry.failures, delay });
+                self.backlog.remove(ticket);
+            }
+            // Its attempts would start again with each delivery, so it would never be parked.
+            Next::After(delay)
+                if is_attempt
+                    && entry.arrival.redelivered
+                    && policy.on_failure == OnFailure::Park
+                    && expiry.is_some_and(|at| at <= self.now + delay) =>
+            {
+                entry.retry.park = true;
+                self.backlog.schedule(ticket, self.now);
+            }
+            Next::After(delay) => self.backlog.schedule(ticket, self.now + delay),
+        }
+    }
+
+    fn stop(&mut self, ticket: Ticket, reason: QueueStop) {
+        self.actions.push(QueueAction::Stop(ticket, reason));
+        self.shut_down();
+    }
+}

@@ -1,0 +1,202 @@
+//! Decides when to receive, extend, acknowledge, close and reconnect.
+
+use super::scheduler::{Link, Request};
+use super::{Arrival, HoldLimits, ParkReason, QueueAction, QueueScheduler, Settlement, Ticket};
+use crate::{Millis, outage_delay};
+
+/// The longest wait between two probes of the database. It is short because all messages wait for the probe.
+const MAX_PROBE_DELAY: Millis = Millis(2_000);
+/// The pause after an empty receive, in case the source does not wait for messages.
+const IDLE_DELAY: Millis = Millis(10);
+/// After this many failed acknowledgements in a row, the scheduler reconnects so that the broker redelivers.
+const MAX_ACK_FAILURES: u32 = 5;
+
+impl QueueScheduler {
+    pub(super) fn opened(&mut self, limits: Option<HoldLimits>) {
+        if let Some(limits) = limits {
+            (self.link, self.limits) = (Link::Open, limits);
+        } else {
+            self.closed();
+        }
+    }
+
+    pub(super) fn closed(&mut self) {
+        self.streaks.source = self.streaks.source.saturating_add(1);
+        let at = self.now + outage_delay(self.streaks.source, self.config.seed);
+        self.link = Link::Closed(at);
+        self.probe.get_or_insert(Request::NotBefore(at));
+    }
+
+    pub(super) fn received(&mut self, arrivals: Vec<(Ticket, Arrival)>) {
+        self.receive = Request::NotBefore(if arrivals.is_empty() { self.now + IDLE_DELAY } else { self.now });
+        self.streaks.source = 0;
+        for (ticket, arrival) in arrivals {
+            let is_endangered = self.is_near_delivery_limit();
+            let entry = self.backlog.push(self.now, ticket, arrival);
+            if is_endangered && arrival.redelivered {
+                (entry.retry.park, entry.park_reason) = (true, ParkReason::DeliveryLimit);
+            }
+        }
+    }
+
+    fn is_near_delivery_limit(&self) -> bool {
+        self.limits.deliveries.is_some_and(|limit| self.streaks.holds >= limit.div_ceil(2).max(1))
+    }
+
+    pub(super) fn receive_failed(&mut self) {
+        self.receive = Request::NotBefore(self.now);
+        self.drain();
+    }
+
+    pub(super) fn acked(&mut self, results: &[(Ticket, Settlement)]) {
+        let mut has_failed = false;
+        for (ticket, result) in results {
+            // A drain does not retry, because a lost acknowledgement only causes a duplicate.
+            if *result == Settlement::Failed && self.link == Link::Open {
+                has_failed = true;
+            } else {
+                self.committed.remove(ticket);
+            }
+        }
+        self.streaks.acks = if has_failed { self.streaks.acks + 1 } else { 0 };
+        let delay = if has_failed { outage_delay(self.streaks.acks, self.config.seed) } else { Millis(0) };
+        self.ack = Request::NotBefore(self.now + delay);
+        if self.streaks.acks >= MAX_ACK_FAILURES {
+            self.drain();
+        }
+    }
+
+    pub(super) fn extended(&mut self, results: &[(Ticket, Settlement)]) {
+        self.extend = Request::NotBefore(
+            self.extend_sent + Millis((self.limits.hold.unwrap_or_default().0 / 6).max(1)),
+        );
+        for &(ticket, result) in results {
+            let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
+            match result {
+                // An ordered message stays, or its successors would overtake it. The inbox deduplicates it.
+                Settlement::Expired if entry.arrival.unit.is_none() && !entry.is_running => {
+                    self.backlog.remove(ticket);
+                    self.actions.push(QueueAction::Forget(ticket));
+                }
+                Settlement::Done | Settlement::Expired => entry.extended = self.extend_sent,
+                Settlement::Failed => {}
+            }
+        }
+    }
+
+    pub(super) fn probed(&mut self, works: bool) {
+        self.probe = None;
+        if !works {
+            // An outage costs one delivery however long it lasts, because the source stays closed.
+            self.streaks.holds = 0;
+            self.database_failed();
+        }
+    }
+
+    pub(super) fn database_failed(&mut self) {
+        if self.probe.is_none() {
+            self.streaks.database = self.streaks.database.saturating_add(1);
+            let delay = outage_delay(self.streaks.database, self.config.seed).min(MAX_PROBE_DELAY);
+            self.probe = Some(Request::NotBefore(self.now + delay));
+        }
+    }
+
+    pub(super) fn shut_down(&mut self) {
+        if !std::mem::replace(&mut self.is_stopping, true) {
+            self.cancel_at = Some(self.now + self.config.drain);
+            self.drain();
+        }
+    }
+
+    fn drain(&mut self) {
+        if self.link == Link::Open {
+            let margin = self.limits.max_hold.map_or(self.config.drain, |Millis(max)| Millis(max / 10));
+            self.link = Link::Draining(self.now + self.config.drain.min(margin));
+            self.actions.extend((self.receive == Request::Pending).then_some(QueueAction::CancelReceive));
+        }
+    }
+
+    /// Returns when a message received at this time must be returned, with a margin for draining.
+    pub(super) fn expiry(&self, received: Millis) -> Option<Millis> {
+        self.limits.max_hold.map(|Millis(max)| received + Millis(max / 5 * 4))
+    }
+
+    pub(super) fn hold_deadline(&self) -> Option<Millis> {
+        self.expiry(self.backlog.entries.first_key_value()?.1.received)
+    }
+
+    pub(super) fn maintain_link(&mut self) {
+        let now = self.now;
+        if self.link == Link::Open && self.hold_deadline().is_some_and(|at| at <= now) {
+            self.streaks.holds = self.streaks.holds.saturating_add(1);
+            self.drain();
+        }
+        if self.cancel_at.take_if(|at| *at <= now).is_some() {
+            self.actions.push(QueueAction::CancelJobs);
+        }
+        if !self.is_stopping && self.probe.as_mut().is_some_and(|probe| probe.start(now)) {
+            self.actions.push(QueueAction::Probe);
+        }
+        if !self.committed.is_empty() && self.ack.start(now) {
+            self.actions.push(QueueAction::Ack(self.committed.keys().copied().collect()));
+        }
+        match self.link {
+            Link::Open => {
+                self.request_extension();
+                self.request_messages();
+            }
+            // A shutdown cancels its jobs and waits for them, so that it acknowledges whatever they committed.
+            Link::Draining(deadline) if !self.jobs.is_empty() && (self.is_stopping || now < deadline) => {
+                self.request_extension();
+            }
+            Link::Draining(_)
+                if self.committed.is_empty() && ![self.receive, self.extend].contains(&Request::Pending) =>
+            {
+                self.link = Link::Closing;
+                self.paused.clear();
+                self.actions.push(QueueAction::Close(
+                    std::mem::take(&mut self.backlog).entries.into_keys().collect(),
+                ));
+            }
+            Link::Closed(at)
+                if at <= now && !self.is_stopping && self.probe.is_none() && self.jobs.is_empty() =>
+            {
+                self.link = Link::Opening;
+                self.actions.push(QueueAction::Open);
+            }
+            _ => {}
+        }
+    }
+
+    fn request_extension(&mut self) {
+        let Some(hold) = self.limits.hold.filter(|_| self.extend.start(self.now)) else { return };
+        let due =
+            self.backlog.entries.iter().filter(|(_, entry)| entry.extended + Millis(hold.0 / 4) <= self.now);
+        let due: Vec<_> = due.map(|(ticket, _)| *ticket).collect();
+        self.extend_sent = self.now;
+        if due.is_empty() {
+            self.extended(&[]);
+        } else {
+            self.actions.push(QueueAction::Extend(due, hold));
+        }
+    }
+
+    /// Fills the window. Messages that wait for a retry or a predecessor count only towards the memory limits, so a
+    /// blocked unit does not starve the others.
+    fn request_messages(&mut self) {
+        if self.probe.is_some()
+            || self.receive == Request::Pending
+            || self.held_bytes() >= self.config.max_bytes
+        {
+            return;
+        }
+        let running: usize = self.jobs.values().map(|(job, _)| job.tickets.len()).sum();
+        let is_starved = self.backlog.ready.is_empty() && self.jobs.len() < self.config.max_running;
+        let wanted =
+            self.window.saturating_sub(running + self.backlog.ready.len()).max(usize::from(is_starved));
+        let room = wanted.min(self.config.max_messages.saturating_sub(self.held_messages()));
+        if room > 0 && (is_starved || room >= self.window / 4) && self.receive.start(self.now) {
+            self.actions.push(QueueAction::Receive(room));
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! What the queue scheduler and its driver exchange.
+
+use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OrderKey, Outcome, RetryPolicy};
+
+/// Identifies a delivery. The driver numbers deliveries in the order received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ticket(pub u64);
+
+/// The scheduler's limits, and its handler's options.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueConfig {
+    /// The maximum number of concurrent jobs. At least 1.
+    pub max_running: usize,
+    /// The maximum number of messages per job.
+    pub batch: usize,
+    /// The maximum number of unacknowledged messages.
+    pub max_messages: usize,
+    /// The size of unacknowledged messages at which receiving stops. A batch takes at most an eighth of it.
+    pub max_bytes: usize,
+    /// How much work to receive in advance. Other workers cannot take those messages.
+    pub prefetch: Millis,
+    pub retry: RetryPolicy,
+    pub park_limit: Option<u32>,
+    pub circuit_breaker: bool,
+    /// A longer retry delay is left to the source. `None` unless the source stores attempts and keeps order itself.
+    pub defer_after: Option<Millis>,
+    /// How long running jobs may take to finish before the source is closed.
+    pub drain: Millis,
+    /// The seed for retry jitter.
+    pub seed: u64,
+    /// The Unix time at zero on the scheduler's clock.
+    pub unix_time: Millis,
+}
+
+/// How long and how often a broker lets a worker hold a message.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HoldLimits {
+    /// The time after which a delivery expires unless it is extended.
+    pub hold: Option<Millis>,
+    /// The time after which it expires regardless.
+    pub max_hold: Option<Millis>,
+    /// The number of deliveries after which the broker drops a message.
+    pub deliveries: Option<u32>,
+}
+
+impl HoldLimits {
+    /// Returns how many crashes park a message. The last one happens in isolation, and parking takes a delivery too.
+    pub(super) fn max_crashes(self) -> u32 {
+        self.deliveries.map_or(MAX_CRASHES, |limit| limit.saturating_sub(1).clamp(2, MAX_CRASHES))
+    }
+
+    /// Returns whether the limit is too low to leave a crash on the first delivery uncounted.
+    pub(super) fn marks_first_delivery(self) -> bool {
+        self.deliveries.is_some_and(|limit| limit <= MAX_CRASHES + 2)
+    }
+}
+
+/// A received message.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Arrival {
+    /// Messages of one unit are processed in the order received.
+    pub unit: Option<OrderKey>,
+    pub bytes: usize,
+    /// Whether it may have crashed a process before.
+    pub redelivered: bool,
+    /// Whether the source could not unwrap it. It then runs alone.
+    pub malformed: bool,
+    /// The failed attempts that the source has stored.
+    pub failures: u32,
+}
+
+/// An input from the driver. The driver answers every action that names an event exactly once.
+#[derive(Clone, Debug)]
+pub enum QueueEvent {
+    /// The source is open, or `None` if that failed.
+    Opened(Option<HoldLimits>),
+    Received(Vec<(Ticket, Arrival)>),
+    ReceiveFailed,
+    Finished {
+        job: JobId,
+        outcome: Outcome,
+        report: JobReport,
+    },
+    /// The job did not run, because these crash counts, one per message, differ from the ones it assumed.
+    Suspected {
+        job: JobId,
+        crashes: Vec<u32>,
+    },
+    Acked(Vec<(Ticket, Settlement)>),
+    Extended(Vec<(Ticket, Settlement)>),
+    /// Whether the database accepted a write.
+    Probed(bool),
+    Closed,
+    /// The deadline from `next_wakeup` was reached.
+    Tick,
+    /// Shut down.
+    Drain,
+}
+
+/// The result of acknowledging or extending a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Settlement {
+    Done,
+    Expired,
+    Failed,
+}
+
+/// An instruction to the driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum QueueAction {
+    /// Reconnect, and answer with `Opened`.
+    Open,
+    /// Receive up to this many messages, and answer with `Received` or `ReceiveFailed`.
+    Receive(usize),
+    /// End the pending `Receive` early.
+    CancelReceive,
+    /// Run a job, and answer with `Finished` or `Suspected`.
+    Start(QueueJob),
+    /// Cancel the handlers of all running jobs.
+    CancelJobs,
+    /// Acknowledge, and answer with `Acked`. Keep the deliveries for which that fails.
+    Ack(Vec<Ticket>),
+    /// Extend by this much, and answer with `Extended`.
+    Extend(Vec<Ticket>, Millis),
+    /// Return a message to the source, to be retried after `delay`.
+    Defer { ticket: Ticket, failures: u32, delay: Millis },
+    /// Drop an expired delivery.
+    Forget(Ticket),
+    /// Release these messages, drop all deliveries, disconnect, and answer with `Closed`.
+    Close(Vec<Ticket>),
+    /// Write to the database, and answer with `Probed`.
+    Probe,
+    /// Request a replay of a message that was parked while the circuit breaker was open.
+    Replay(Ticket),
+    /// Report that the batch mode changed.
+    BatchMode(BatchMode),
+    /// Report that this message stops the worker. The scheduler starts draining.
+    Stop(Ticket, QueueStop),
+}
+
+/// One attempt to process messages in a single transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueJob {
+    pub id: JobId,
+    /// One or more messages, in the order received.
+    pub tickets: Vec<Ticket>,
+    /// The attempt number, starting at 1. When parking, the number of attempts or crashes so far.
+    pub attempt: u32,
+    /// Set if the job parks its only message.
+    pub park: Option<ParkReason>,
+    /// If set, the number of crashes assumed for each message. The driver stores one more while the handler runs.
+    pub crashes: Option<u32>,
+    /// Whether the driver first compares `crashes` with the stored counts.
+    pub verifies_crashes: bool,
+    /// Whether no other job may run, so that a crash is attributed to this message only.
+    pub isolated: bool,
+    pub coordination: Coordination,
+}
+
+/// Why a job parks a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ParkReason {
+    /// Its last failure was permanent.
+    Failed,
+    /// It crashed the process too often.
+    Crashed,
+    /// It outlasted so many holds that the broker would soon drop it.
+    DeliveryLimit,
+}
+
+/// Why the worker must stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueueStop {
+    TransactionEnded,
+    GivenUp,
+    TooManyParked,
+    Misconfigured,
+}

@@ -1,0 +1,207 @@
+use std::collections::{BTreeMap, VecDeque};
+
+use super::backlog::Backlog;
+use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
+use crate::contention::ContentionPolicy;
+use crate::sizer::BatchSizer;
+use crate::{BatchMode, CircuitBreaker, JobId, Millis, ParkLimiter};
+
+/// The state of the connection to the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Link {
+    Open,
+    /// Running jobs have until this time to finish. No handler call starts.
+    Draining(Millis),
+    Closing,
+    /// The scheduler reconnects at this time, once the database has accepted a write.
+    Closed(Millis),
+    Opening,
+}
+
+/// The state of a request that the scheduler has at most one of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    NotBefore(Millis),
+    Pending,
+}
+
+impl Request {
+    /// Marks it pending if it is due, and returns whether it did.
+    pub(super) fn start(&mut self, now: Millis) -> bool {
+        let is_due = self.due().is_some_and(|at| at <= now);
+        if is_due {
+            *self = Self::Pending;
+        }
+        is_due
+    }
+
+    pub(super) fn due(self) -> Option<Millis> {
+        if let Self::NotBefore(at) = self { Some(at) } else { None }
+    }
+}
+
+/// Consecutive failures, by what failed.
+#[derive(Debug, Default)]
+pub(super) struct Streaks {
+    pub(super) database: u32,
+    pub(super) source: u32,
+    pub(super) acks: u32,
+    /// Holds that ran out since a message was last applied.
+    pub(super) holds: u32,
+}
+
+/// Decides what to receive, run, extend and acknowledge. It starts with an open source and a working database.
+#[derive(Debug)]
+pub struct QueueScheduler {
+    pub(super) config: QueueConfig,
+    pub(super) limits: HoldLimits,
+    pub(super) now: Millis,
+    pub(super) actions: Vec<QueueAction>,
+    pub(super) link: Link,
+    pub(super) is_stopping: bool,
+    /// When a shutdown cancels the running jobs.
+    pub(super) cancel_at: Option<Millis>,
+    pub(super) streaks: Streaks,
+    pub(super) receive: Request,
+    pub(super) ack: Request,
+    pub(super) extend: Request,
+    /// When the pending extension was requested.
+    pub(super) extend_sent: Millis,
+    /// Set while the database is not known to work.
+    pub(super) probe: Option<Request>,
+    pub(super) backlog: Backlog,
+    /// The size of each committed message that is not acknowledged yet.
+    pub(super) committed: BTreeMap<Ticket, usize>,
+    /// The running jobs, and when they started.
+    pub(super) jobs: BTreeMap<JobId, (QueueJob, Millis)>,
+    pub(super) next_job: u64,
+    /// How many running or ready messages keep the handler busy for `prefetch`.
+    pub(super) window: usize,
+    pub(super) sizer: BatchSizer,
+    pub(super) contention: ContentionPolicy,
+    pub(super) mode: BatchMode,
+    pub(super) breaker: CircuitBreaker<Ticket>,
+    /// The failed messages that wait for the circuit breaker.
+    pub(super) paused: VecDeque<Ticket>,
+    /// Whether the open breaker lets one more untried message run.
+    pub(super) has_trial: bool,
+    pub(super) park_limiter: ParkLimiter,
+}
+
+/// The state that metrics and health report.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueSnapshot {
+    pub messages: usize,
+    pub bytes: usize,
+    pub running: usize,
+    pub is_paused: bool,
+    /// A message that keeps hitting database failures.
+    pub stuck: Option<Ticket>,
+}
+
+impl QueueScheduler {
+    #[must_use]
+    pub fn new(config: QueueConfig, limits: HoldLimits) -> Self {
+        let idle = Request::NotBefore(Millis(0));
+        Self {
+            config,
+            limits,
+            now: Millis(0),
+            actions: Vec::new(),
+            link: Link::Open,
+            is_stopping: false,
+            cancel_at: None,
+            streaks: Streaks::default(),
+            receive: idle,
+            ack: idle,
+            extend: idle,
+            extend_sent: Millis(0),
+            probe: None,
+            backlog: Backlog::default(),
+            committed: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            next_job: 0,
+            window: config.max_running,
+            sizer: BatchSizer::new(config.batch),
+            contention: ContentionPolicy::default(),
+            mode: BatchMode::default(),
+            breaker: CircuitBreaker::default(),
+            paused: VecDeque::new(),
+            has_trial: false,
+            park_limiter: ParkLimiter::default(),
+        }
+    }
+
+    /// Processes an event, and returns the actions to execute in order.
+    pub fn step(&mut self, now: Millis, event: QueueEvent) -> Vec<QueueAction> {
+        self.now = self.now.max(now);
+        match event {
+            QueueEvent::Opened(limits) => self.opened(limits),
+            QueueEvent::Received(arrivals) => self.received(arrivals),
+            QueueEvent::ReceiveFailed => self.receive_failed(),
+            QueueEvent::Finished { job, outcome, report } => self.finished(job, outcome, report),
+            QueueEvent::Suspected { job, crashes } => self.suspected(job, &crashes),
+            QueueEvent::Acked(results) => self.acked(&results),
+            QueueEvent::Extended(results) => self.extended(&results),
+            QueueEvent::Probed(works) => self.probed(works),
+            QueueEvent::Closed => self.closed(),
+            QueueEvent::Tick => {}
+            QueueEvent::Drain => self.shut_down(),
+        }
+        self.dispatch();
+        self.maintain_link();
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Returns when [`QueueEvent::Tick`] is due, unless another event arrives first.
+    #[must_use]
+    pub fn next_wakeup(&self) -> Option<Millis> {
+        let holds_any = !self.backlog.entries.is_empty();
+        [
+            self.backlog.next_wakeup(),
+            self.breaker.probe_at().filter(|_| holds_any),
+            self.extend.due().filter(|_| holds_any),
+            self.ack.due(),
+            self.receive.due(),
+            self.probe.and_then(Request::due),
+            self.turn_deadline(),
+            self.cancel_at,
+            match self.link {
+                Link::Open => self.hold_deadline(),
+                Link::Draining(at) | Link::Closed(at) => Some(at),
+                Link::Closing | Link::Opening => None,
+            },
+        ]
+        .into_iter()
+        .flatten()
+        // `step` has acted on past deadlines, or they wait for an answer.
+        .filter(|at| *at > self.now)
+        .min()
+    }
+
+    /// Returns whether the shutdown is complete.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.is_stopping && matches!(self.link, Link::Closed(_) | Link::Opening) && self.jobs.is_empty()
+    }
+
+    #[must_use]
+    pub fn snapshot(&self) -> QueueSnapshot {
+        let mut entries = self.backlog.entries.iter();
+        QueueSnapshot {
+            messages: self.held_messages(),
+            bytes: self.held_bytes(),
+            running: self.jobs.len(),
+            is_paused: self.breaker.is_open() && !self.backlog.entries.is_empty(),
+            stuck: entries.find(|(_, entry)| entry.retry.is_stuck()).map(|(ticket, _)| *ticket),
+        }
+    }
+
+    pub(super) fn held_messages(&self) -> usize {
+        self.backlog.entries.len() + self.committed.len()
+    }
+
+    pub(super) fn held_bytes(&self) -> usize {
+        self.backlog.bytes + self.committed.values().sum::<usize>()
+    }
+}
