@@ -78,24 +78,34 @@
 //!
 //! | Feature | Enables |
 //! |---|---|
-//! | `kafka` (default) | [`Worker`], [`Kafka`], [`Publisher`] |
+//! | `kafka` (default) | [`WorkerBuilder::consume`], [`Kafka`], [`Publisher`] |
 //! | `postgres` (default) | PostgreSQL 15 or newer |
 //! | `sqlite` | SQLite, for tests and small tools |
 //! | `tls` | TLS for Kafka and PostgreSQL |
 //! | `protobuf` | The `Protobuf` extractor |
-//! | `axum` | `webhook` and `Health::routes`; implies `kafka` |
+//! | `http` | `webhook` and `Health::routes`; `axum` enables this and `kafka` |
 //! | `testing` | The [`testing`] module |
-//! | `otel` | OpenTelemetry trace propagation; implies `kafka` |
+//! | `opentelemetry` | Trace propagation; `otel` enables this and `kafka` |
 //! | `cli` | The `handstamp` CLI and console |
 #![deny(missing_docs)]
+#![cfg_attr(
+    not(any(feature = "postgres", feature = "sqlite")),
+    allow(dead_code, reason = "no worker can be built")
+)]
 
+mod context;
 #[cfg(doc)]
 pub mod docs;
+mod error;
+#[cfg(feature = "kafka")]
+mod log;
+mod notice;
+mod queue;
+mod startup;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(feature = "axum")]
+#[cfg(feature = "http")]
 mod webhook;
-#[cfg(feature = "kafka")]
 mod worker;
 
 /// The `handstamp` command line, to embed in your own binary.
@@ -105,6 +115,7 @@ pub mod cli {
     pub use handstamp_cli::main;
 }
 
+pub use error::WorkerError;
 #[doc(inline)]
 pub use handstamp_core::key::{Key, KeyError};
 #[cfg(feature = "protobuf")]
@@ -146,18 +157,18 @@ pub use handstamp_kafka::{Kafka, KafkaConfigError, OAuthToken, Partitioner, Publ
 #[cfg(feature = "kafka")]
 pub use handstamp_macros::consumers;
 pub use handstamp_macros::idempotent;
-#[cfg(feature = "kafka")]
 #[doc(inline)]
 pub use handstamp_ops::health::{
-    Health, HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, Warning,
+    Health, HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
 };
-#[cfg(feature = "axum")]
+pub use notice::Notice;
+#[cfg(feature = "http")]
 pub use webhook::{Signature, Webhook, webhook, webhook_with_state};
 #[doc(hidden)]
-#[cfg(feature = "kafka")]
 pub use worker::Serves;
 #[cfg(feature = "kafka")]
-pub use worker::{ConsumerList, Listed, Notice, Worker, WorkerBuilder, WorkerError};
+pub use worker::{ConsumerList, Listed};
+pub use worker::{Worker, WorkerBuilder};
 
 /// Runs the README's examples as doctests.
 #[cfg(doctest)]

@@ -7,6 +7,7 @@ mod cluster;
 mod database;
 mod election;
 mod eventually;
+mod held;
 mod instance;
 mod introduce;
 mod pooler;
@@ -40,3 +41,4 @@ pub use worker::Running;
 pub fn unique(prefix: &str) -> String {
     format!("{prefix}_{}", Uuid::now_v7().simple())
 }
+pub use held::lease_next;

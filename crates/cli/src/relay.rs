@@ -37,7 +37,7 @@ impl database::Command for Relay {
             check_login(&kafka).map_err(CliError::failed)?;
             eprintln!("relaying to {}", kafka.summary());
             let (stop, stopping) = watch::channel(false);
-            let mut relay = tokio::spawn(relay.run(stopping));
+            let mut relay = tokio::spawn(handstamp_ops::tasks::run(relay, stopping));
             tokio::select! {
                 signal = termination_signal() => signal.map_err(|error| CliError::failed(error.to_string()))?,
                 ended = &mut relay => return ended.map_err(|panic| CliError::failed(panic.to_string())),

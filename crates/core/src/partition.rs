@@ -1,5 +1,6 @@
 //! What the inbox needs to know about a log's partitions.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,4 +41,17 @@ pub enum SourceRetention<'a> {
     Compacted,
     /// The broker did not report the retention, for the given reason.
     Unknown(&'a str),
+}
+
+/// The result of an end offset lookup.
+#[derive(Debug, Default)]
+pub struct Ends {
+    /// The end offsets. Omits partitions whose stored topic id or cluster id does not match the brokers'.
+    pub read: Vec<LogEnd>,
+    /// The topics' other partitions, which have no progress row.
+    pub unread: Vec<TrackedPartition>,
+    /// Topics that no longer exist.
+    pub missing: BTreeSet<String>,
+    /// The first error, if the result is incomplete.
+    pub error: Option<String>,
 }

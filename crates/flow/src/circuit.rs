@@ -12,7 +12,8 @@ const MAX_PROBE_DELAY: Millis = Millis(5_000);
 /// How long an open breaker holds every message before it lets one be parked. Doubles each time.
 const FIRST_HOLD: Millis = Millis(30_000);
 const MAX_HOLD: Millis = Millis(120_000);
-const MAX_PARKED: usize = 1_000;
+/// How many parked messages a breaker remembers for replay.
+pub const MAX_PARKED: usize = 1_000;
 
 /// The circuit breaker of one handler. `M` identifies a message.
 ///

@@ -62,7 +62,7 @@ use std::time::Duration;
 pub use self::abort_reason::AbortReason;
 pub use self::action::{Action, Job, JobRecord, OutOfOrderOffsets, ReassignReason, Save, StopReason, Task};
 pub use self::calls::{CallDecision, CallHistory, OnUnknown};
-pub use self::circuit::CircuitBreaker;
+pub use self::circuit::{CircuitBreaker, MAX_PARKED};
 pub use self::contention::{BatchMode, Coordination};
 pub use self::crash::{CrashMarker, Crashed, MAX_CRASHES, Restarts};
 pub use self::decision::{Cause, ClaimStatus, ClaimedRow, Disposition, Place};

@@ -48,6 +48,17 @@ impl Order {
         if writers == 1 { Self::Partition } else { self }
     }
 
+    /// Chooses what orders a queue's message: the broker's ordering unit, its message key, or nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unit<T>(self, broker: Option<T>, key: Option<T>) -> Option<T> {
+        match self {
+            Self::Partition => broker,
+            Self::Key => key,
+            Self::None => None,
+        }
+    }
+
     /// Returns the number of sub-lanes per lane.
     pub(crate) fn sub_lanes(self) -> u16 {
         match self {

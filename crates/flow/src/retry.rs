@@ -107,7 +107,7 @@ pub fn outage_delay(failed: u32, seed: u64) -> Millis {
 
 /// Why a job is retried.
 #[derive(Clone, Copy, Debug)]
-enum Cause {
+pub(crate) enum Cause {
     Environment,
     Unknown,
     Failure,
@@ -116,7 +116,7 @@ enum Cause {
 /// Returns the retry delay after `failed` consecutive failures, counting from 1.
 ///
 /// The delay doubles up to a cap. Its upper half is jittered, so lanes that fail together do not retry together.
-fn delay(cause: Cause, failed: u32, seed: u64, job: JobId) -> Millis {
+pub(crate) fn delay(cause: Cause, failed: u32, seed: u64, job: JobId) -> Millis {
     let (first, cap) = match cause {
         Cause::Environment => (100, 10_000),
         Cause::Unknown => (50, 10_000),

@@ -7,6 +7,10 @@
     clippy::return_self_not_must_use,
     reason = "most items are public only to sibling crates"
 )]
+#![cfg_attr(
+    not(any(feature = "postgres", feature = "sqlite")),
+    allow(dead_code, reason = "no database is enabled")
+)]
 
 pub mod apply;
 pub mod failure;

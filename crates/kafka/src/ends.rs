@@ -1,6 +1,6 @@
 //! Fetches end offsets, from which sweeps determine when a consumer last caught up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rdkafka::consumer::Consumer as _;
 use uuid::Uuid;
@@ -9,21 +9,8 @@ use super::client::LookupClient;
 use super::lookup::LIMIT;
 use super::metadata::{cluster_id, lookup_client, partitions};
 use super::{Kafka, ffi};
-use handstamp_core::partition::LogEnd;
 use handstamp_core::partition::TrackedPartition;
-
-/// The result of an end offset lookup.
-#[derive(Debug, Default)]
-pub struct Ends {
-    /// The end offsets. Omits partitions whose stored topic id or cluster id does not match the brokers'.
-    pub read: Vec<LogEnd>,
-    /// The topics' other partitions, which have no progress row.
-    pub unread: Vec<TrackedPartition>,
-    /// Topics that no longer exist.
-    pub missing: BTreeSet<String>,
-    /// The first error, if the result is incomplete.
-    pub error: Option<String>,
-}
+use handstamp_core::partition::{Ends, LogEnd};
 
 /// Fetches the end offsets of `asked`, and finds any other partitions in their topics and the topics in `read`. This
 /// blocks, and joins no group.

@@ -41,7 +41,7 @@ pub use channel::{ClientError, Command, Denial, Fetched, Input, Released, Start}
 pub use config::split_property;
 pub use config::{Kafka, KafkaConfigError, Partitioner};
 pub use copies::{Copy, DlqForwarder, RefusalScope, copies_of};
-pub use ends::{Ends, ends};
+pub use ends::ends;
 pub use lookup::{Broker, Committed, LookupError};
 pub use metadata::check_login;
 pub use metadata::{NotReady, check, topic_names};

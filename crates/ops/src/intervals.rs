@@ -9,6 +9,10 @@ pub struct Intervals {
     pub idle: Duration,
     /// Between polls for requested replays.
     pub replay_poll: Duration,
+    /// Between polls for stored and enqueued messages.
+    pub stored_poll: Duration,
+    /// Between questions to a queue about how far it is processed.
+    pub catch_up: Duration,
     /// Between searches for dead letters whose events were published again.
     pub resent_poll: Duration,
     /// How long running handlers may take to finish at a shutdown or a rebalance.
@@ -21,6 +25,8 @@ impl Default for Intervals {
             inspect: Duration::from_secs(5),
             idle: Duration::from_secs(15),
             replay_poll: Duration::from_secs(2),
+            stored_poll: Duration::from_millis(250),
+            catch_up: Duration::from_secs(30),
             resent_poll: Duration::from_secs(10),
             drain: Duration::from_secs(10),
         }

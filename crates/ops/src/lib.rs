@@ -1,4 +1,4 @@
-//! Metrics, health, spans and the outbox relay.
+//! Metrics, health, spans, logs and maintenance tasks.
 //!
 //! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
 #![allow(
@@ -8,8 +8,12 @@
     reason = "most items are public only to sibling crates"
 )]
 
+pub mod batching;
+pub mod circuit;
+pub mod counters;
 pub mod health;
 mod intervals;
+pub mod job_log;
 pub mod limiter;
 pub mod maintenance;
 #[cfg(feature = "otel")]
@@ -19,5 +23,6 @@ pub mod names;
 pub mod outbox;
 pub mod signal;
 pub mod spans;
+pub mod tasks;
 
 pub use intervals::Intervals;

@@ -35,3 +35,23 @@ pub(super) fn describe(span: &Span, group: &Arc<str>, messages: &[&Message]) {
         );
     }
 }
+
+/// Sets the attributes of a job from the queue `source`, which is named `broker:queue`.
+pub(super) fn describe_queue(span: &Span, source: &str, messages: &[&Message]) {
+    let Some((broker, queue)) = source.split_once(':').filter(|_| !span.is_disabled()) else { return };
+    let system = match broker {
+        "sqs" => "aws_sqs",
+        "pubsub" => "gcp_pubsub",
+        other => other,
+    };
+    span.set_attribute("messaging.system", system.to_owned());
+    span.set_attribute("messaging.operation.name", "process");
+    span.set_attribute("messaging.operation.type", "process");
+    span.set_attribute("messaging.destination.name", queue.to_owned());
+    if messages.len() > 1 {
+        span.set_attribute(
+            "messaging.batch.message_count",
+            i64::try_from(messages.len()).unwrap_or(i64::MAX),
+        );
+    }
+}

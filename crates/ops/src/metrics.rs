@@ -45,7 +45,7 @@ impl<K: Copy + PartialEq> Family<K> {
 }
 
 /// Metrics for one handler on one topic.
-struct Lane {
+pub struct JobMetrics {
     messages: Family<Disposition>,
     duplicates: Family<Cause>,
     duplicate_ages: Histogram,
@@ -62,8 +62,8 @@ struct Lane {
     commits: Histogram,
 }
 
-impl Lane {
-    fn new(consumer: &'static str, topic: &Arc<str>) -> Self {
+impl JobMetrics {
+    pub fn new(consumer: &'static str, topic: &Arc<str>) -> Self {
         let labels = [Label::new("consumer", consumer), Label::new("topic", Arc::clone(topic))];
         Self {
             messages: Family::new(names::MESSAGES, &labels, Disposition::as_str, &DISPOSITIONS),
@@ -86,6 +86,77 @@ impl Lane {
             handlers: names::HANDLER_SECONDS.histogram(&labels),
             commits: names::COMMIT_SECONDS.histogram(&labels),
         }
+    }
+
+    /// Records a finished job, successful or not.
+    pub fn ran(&self, messages: usize, took: Duration) {
+        self.transactions.increment(1);
+        self.sizes.record(float(messages));
+        self.durations.record(took);
+    }
+
+    /// Records the outcomes of a successful job.
+    pub fn done(&self, done: &JobDone) {
+        // Most messages in a batch have the same outcome, so count consecutive equal ones together.
+        for equal in done.dispositions.chunk_by(|one, other| one == other) {
+            self.messages.add(equal[0], count(equal.len()));
+        }
+        for duplicate in &done.duplicates {
+            self.duplicates.add(duplicate.cause, 1);
+            if let Some(age) = duplicate.age {
+                self.duplicate_ages.record(age);
+            }
+        }
+        self.quoted.increment(count(done.quoted));
+        for value in &done.unusable {
+            self.unusable.add(value.option, 1);
+        }
+        for (reason, _) in &done.parked {
+            self.parked.add(*reason, 1);
+        }
+        let times = [
+            (&self.claims, done.times.claim),
+            (&self.handlers, done.times.handlers),
+            (&self.commits, done.times.commit),
+        ];
+        for (histogram, took) in times {
+            // Skip phases that did not run, which would skew the histogram.
+            if !took.is_zero() {
+                histogram.record(took);
+            }
+        }
+    }
+
+    /// Records a failed job.
+    pub fn failed(&self, kind: FailureKind) {
+        self.failures.add(kind, 1);
+    }
+
+    /// Records a batch that was rolled back and split to isolate the failing message.
+    pub fn split(&self) {
+        self.split.increment(1);
+    }
+}
+
+/// The metrics of one consumer on one queue, beyond those of its jobs.
+pub struct QueueMetrics {
+    held: Gauge,
+    pub failures: Counter,
+    pub lost: Counter,
+}
+
+impl QueueMetrics {
+    pub fn new(consumer: &'static str, source: &Arc<str>) -> Self {
+        let labels = [Label::new("consumer", consumer), Label::new("source", Arc::clone(source))];
+        Self {
+            held: names::SOURCE_HELD.gauge(&labels),
+            failures: names::SOURCE_FAILURES.counter(&labels),
+            lost: names::SOURCE_LOST.counter(&labels),
+        }
+    }
+
+    pub fn holds(&self, messages: usize) {
+        self.held.set(float(messages));
     }
 }
 
@@ -117,7 +188,7 @@ pub struct Stages {
 pub struct GroupMetrics {
     group: Arc<str>,
     /// By topic, then by handler.
-    lanes: Vec<Vec<Lane>>,
+    lanes: Vec<Vec<JobMetrics>>,
     lags: BTreeMap<TopicPartition, Gauge>,
     held_messages: Gauge,
     held_bytes: Gauge,
@@ -147,7 +218,7 @@ impl GroupMetrics {
         let partitions =
             |state| names::PARTITIONS.gauge(&[labels[0].clone(), Label::from_static_parts("state", state)]);
         let lanes = topics.into_iter().map(|(topic, consumers)| {
-            consumers.into_iter().map(|consumer| Lane::new(consumer, topic)).collect()
+            consumers.into_iter().map(|consumer| JobMetrics::new(consumer, topic)).collect()
         });
         Self {
             group: Arc::clone(group),
@@ -172,59 +243,8 @@ impl GroupMetrics {
         }
     }
 
-    fn lane(&self, lane: LaneId) -> &Lane {
+    pub fn lane(&self, lane: LaneId) -> &JobMetrics {
         &self.lanes[usize::from(lane.tp.topic)][usize::from(lane.handler)]
-    }
-
-    /// Records a finished job, successful or not.
-    pub fn ran(&self, lane: LaneId, messages: usize, took: Duration) {
-        let lane = self.lane(lane);
-        lane.transactions.increment(1);
-        lane.sizes.record(float(messages));
-        lane.durations.record(took);
-    }
-
-    /// Records the outcomes of a successful job.
-    pub fn done(&self, lane: LaneId, done: &JobDone) {
-        let lane = self.lane(lane);
-        // Most messages in a batch have the same outcome, so count consecutive equal ones together.
-        for equal in done.dispositions.chunk_by(|one, other| one == other) {
-            lane.messages.add(equal[0], count(equal.len()));
-        }
-        for duplicate in &done.duplicates {
-            lane.duplicates.add(duplicate.cause, 1);
-            if let Some(age) = duplicate.age {
-                lane.duplicate_ages.record(age);
-            }
-        }
-        lane.quoted.increment(count(done.quoted));
-        for value in &done.unusable {
-            lane.unusable.add(value.option, 1);
-        }
-        for (reason, _) in &done.parked {
-            lane.parked.add(*reason, 1);
-        }
-        let times = [
-            (&lane.claims, done.times.claim),
-            (&lane.handlers, done.times.handlers),
-            (&lane.commits, done.times.commit),
-        ];
-        for (histogram, took) in times {
-            // Skip phases that did not run, which would skew the histogram.
-            if !took.is_zero() {
-                histogram.record(took);
-            }
-        }
-    }
-
-    /// Records a failed job.
-    pub fn failed(&self, lane: LaneId, kind: FailureKind) {
-        self.lane(lane).failures.add(kind, 1);
-    }
-
-    /// Records a batch that was rolled back and split to isolate the failing message.
-    pub fn split(&self, lane: LaneId) {
-        self.lane(lane).split.increment(1);
     }
 
     pub fn rebalanced(&self, event: Rebalance) {

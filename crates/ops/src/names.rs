@@ -142,6 +142,22 @@ pub(super) const PARTITION_STARTS: Metric = counted(
     BY_GROUP,
     "Times the worker started or restarted reading a partition.",
 );
+pub(super) const SOURCE_HELD: Metric = gauged(
+    "handstamp_source_held_messages",
+    &["consumer", "source"],
+    Unit::Count,
+    "Messages received from a queue and not yet acknowledged.",
+);
+pub(super) const SOURCE_FAILURES: Metric = counted(
+    "handstamp_source_failures_total",
+    &["consumer", "source"],
+    "Failed requests to a queue's broker.",
+);
+pub(super) const SOURCE_LOST: Metric = counted(
+    "handstamp_source_lost_messages_total",
+    &["consumer", "source"],
+    "Unprocessed messages that a queue's broker reported as deleted.",
+);
 pub(super) const GONE_OFFSETS: Metric = counted(
     "handstamp_gone_offsets_total",
     BY_GROUP,
@@ -267,6 +283,9 @@ pub const ALL: &[Metric] = &[
     REBALANCES,
     PARTITION_STARTS,
     GONE_OFFSETS,
+    SOURCE_HELD,
+    SOURCE_FAILURES,
+    SOURCE_LOST,
     PARTITION_REFUSALS,
     REASSIGNMENTS,
     LOOKUP_FAILURES,

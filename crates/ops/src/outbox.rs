@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
-use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::health::Health;
 use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, Relayed};
+use crate::tasks::MaintenanceTask;
+use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
 use handstamp_core::sink::{Sent, Sink};
 use handstamp_inbox::failure::Failure;
@@ -19,12 +20,8 @@ use handstamp_inbox::store::outbox::{self, Held, RefusedEvent};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for broker acknowledgements. The relay locks the shards meanwhile, or the whole database on SQLite.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before retrying a failed pass.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the relay counts the backlog.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the relay keeps sending the backlog during shutdown.
-const LAST_PASSES: Duration = Duration::from_secs(5);
 /// The delay before retrying a rejected event, in seconds.
 const AGAIN_IN: i32 = 10;
 
@@ -45,6 +42,17 @@ struct Passed {
     refused: usize,
 }
 
+impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
+    const ACTIVITY: &'static str = "sending outbox events";
+    const DRAIN: Option<Duration> = Some(Duration::from_secs(5));
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        self.count().await;
+        let Passed { sent, refused } = self.send_next().await?;
+        Ok(if sent + refused == 0 { POLL_INTERVAL } else { Duration::ZERO })
+    }
+}
+
 impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     pub fn new(pool: &Pool<DB>, sender: S) -> Self {
         let metrics = OutboxMetrics::new();
@@ -63,42 +71,12 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         Self { health: health.clone(), ..self }
     }
 
-    /// Runs until shutdown is requested, then sends the backlog for up to `LAST_PASSES`.
-    pub async fn run(mut self, mut stopping: watch::Receiver<bool>) {
-        let mut stopped = None;
-        loop {
-            if *stopping.borrow() {
-                stopped.get_or_insert_with(Instant::now);
-            }
-            self.count().await;
-            let wait = match self.pass().await {
-                Ok(Passed { sent: 0, refused: 0 }) => POLL_INTERVAL,
-                Ok(_) if stopped.is_none_or(|since| since.elapsed() < LAST_PASSES) => continue,
-                Ok(_) => break,
-                Err(error) => {
-                    if let Some(repeats) = self.log.should_log("outbox", Instant::now()) {
-                        let error = Escaped(error);
-                        warn!(repeats, "what handlers publish is not sent, trying again: {error}");
-                    }
-                    RETRY_DELAY
-                }
-            };
-            if stopped.is_some() {
-                break;
-            }
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                _ = stopping.wait_for(|stop| *stop) => {}
-            }
-        }
-    }
-
     /// Sends events until none are due, or until a whole retry interval has produced only rejections.
     pub async fn drain(mut self) -> Result<(), String> {
         let again = Duration::from_secs(u64::from(AGAIN_IN.unsigned_abs()));
         let mut sent_at = Instant::now();
         loop {
-            match self.pass().await? {
+            match self.send_next().await? {
                 Passed { sent: 0, refused: 0 } => return Ok(()),
                 Passed { sent: 0, .. } if sent_at.elapsed() >= again => return Ok(()),
                 Passed { sent: 0, .. } => {}
@@ -108,7 +86,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     }
 
     /// Sends the next events.
-    async fn pass(&mut self) -> Result<Passed, String> {
+    async fn send_next(&mut self) -> Result<Passed, String> {
         let Some(held) = Held::next(&self.pool).await.map_err(text)? else { return Ok(Passed::default()) };
         let events: Vec<_> = held.events.iter().map(|waiting| &waiting.event).collect();
         let answers = self.sender.send(&events, SEND_TIMEOUT).await.map_err(|error| error.to_string())?;
@@ -141,9 +119,6 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         self.metrics.sent(Relayed::Copied, sent.len());
         if let Some(error) = failed {
             return Err(error);
-        }
-        if !sent.is_empty() && self.log.over("outbox") {
-            info!("what handlers publish is sent again");
         }
         Ok(Passed { sent: sent.len(), refused: refused.len() })
     }

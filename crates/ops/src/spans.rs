@@ -29,3 +29,12 @@ pub fn apply(consumer: &'static str, group: &Arc<str>, messages: &[&Message], at
     handstamp_core::trace::follow(&span, messages);
     span
 }
+
+/// Returns the span of a job whose messages come from the queue `source`.
+pub fn queue(consumer: &'static str, source: &Arc<str>, messages: &[&Message], attempt: u32) -> Span {
+    let span = apply(consumer, source, messages, attempt);
+    span.record("topic", &**source);
+    #[cfg(feature = "otel")]
+    super::messaging::describe_queue(&span, source, messages);
+    span
+}

@@ -1,26 +1,31 @@
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::Pool;
 
-use super::Intervals;
-use super::notice::Observer;
+use crate::error::WorkerError;
+use crate::notice::Observer;
+use crate::queue::AnySource;
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::Store;
-use handstamp_kafka::Kafka;
+use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
+
+/// Connections reserved for progress, start offsets, dead letters and the outbox.
+const SPARE_CONNECTIONS: usize = 2;
 
 /// The configuration that `WorkerBuilder` collects.
 pub(super) struct WorkerConfig<DB: Store> {
     pub(super) pool: Pool<DB>,
-    pub(super) kafka: Option<Kafka>,
-    /// The consumer group for handlers added from now on.
-    pub(super) group: Option<Arc<str>>,
-    pub(super) subscriptions: Vec<Subscription<DB>>,
-    /// Handlers added with `consume_enqueued`, which read no topic.
-    pub(super) called: Vec<Arc<Consumer<DB>>>,
-    pub(super) copies: bool,
+    /// Every handler, once for each time that it was added.
+    pub(super) consumers: Vec<Arc<Consumer<DB>>>,
+    #[cfg(feature = "kafka")]
+    pub(super) log: crate::log::LogConfig<DB>,
+    pub(super) queues: Vec<(Arc<Consumer<DB>>, AnySource)>,
+    /// The consumers added with `consume_enqueued`.
+    pub(super) enqueued: Vec<&'static str>,
     pub(super) intervals: Intervals,
     /// Overrides the sweep interval derived from the retention window.
     pub(super) sweep_every: Option<Duration>,
@@ -30,20 +35,57 @@ pub(super) struct WorkerConfig<DB: Store> {
     pub(super) health: Health,
 }
 
-/// One handler on one topic, or on all that match a pattern.
-pub(super) struct Subscription<DB: Store> {
-    pub(super) consumer: Arc<Consumer<DB>>,
-    pub(super) group: Arc<str>,
-    pub(super) topic: Arc<str>,
-    /// Whether the subscription comes from a pattern rather than a topic name.
-    pub(super) by_pattern: bool,
-}
+impl<DB: Store> WorkerConfig<DB> {
+    /// Returns each consumer once, with the number of its stored messages that may run concurrently.
+    pub(super) fn distinct_consumers(&self) -> Vec<(Arc<Consumer<DB>>, usize)> {
+        let mut seen = BTreeSet::new();
+        let workers = |consumer: &Consumer<DB>| {
+            consumer.options().stored_workers::<DB>().max(self.enqueued.contains(&consumer.name()).into())
+        };
+        let distinct = self.consumers.iter().filter(|consumer| seen.insert(consumer.name()));
+        distinct.map(|consumer| (Arc::clone(consumer), workers(consumer))).collect()
+    }
 
-impl<DB: Store> Subscription<DB> {
-    /// Returns a copy of this subscription for `topic`.
-    pub(super) fn on(&self, topic: &Arc<str>) -> Self {
-        let Self { consumer, group, by_pattern, .. } = self;
-        let (consumer, group, by_pattern) = (Arc::clone(consumer), Arc::clone(group), *by_pattern);
-        Self { consumer, group, topic: Arc::clone(topic), by_pattern }
+    /// Validates the configuration without I/O. Returns the maximum number of concurrent jobs per group or queue.
+    pub(super) fn check(&self) -> Result<usize, WorkerError> {
+        let refuse = |text: String| Err(WorkerError::Configuration(text));
+        if self.consumers.is_empty() {
+            return refuse(
+                "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`".to_owned(),
+            );
+        }
+        let sources = self.queues.len();
+        #[cfg(feature = "kafka")]
+        let sources = sources + self.log.check()?;
+        for (index, one) in self.consumers.iter().enumerate() {
+            let name = one.name();
+            let Some(other) = self.consumers[..index].iter().find(|other| other.name() == name) else {
+                continue;
+            };
+            let (here, there) = (one.spec().path, other.spec().path);
+            if here != there {
+                return refuse(format!(
+                    "`{there}` and `{here}` both say consumer = \"{name}\": each would take the other's messages for \
+                     duplicates; give one of them another name"
+                ));
+            }
+            if self.enqueued.contains(&name) {
+                return refuse(format!(
+                    "consumer `{name}` is added twice: remove `.consume_enqueued::<…>()`, because every handler also \
+                     processes enqueued messages"
+                ));
+            }
+        }
+        let connections = usize::try_from(self.pool.options().get_max_connections()).unwrap_or(usize::MAX);
+        let spare =
+            SPARE_CONNECTIONS + self.distinct_consumers().iter().map(|(_, workers)| workers).sum::<usize>();
+        if connections < sources + spare {
+            return refuse(format!(
+                "the pool has {connections} connections, but the worker needs at least {}: one for each of its {sources} \
+                 group(s) or queue(s), and {spare} spare; raise `max_connections`",
+                sources + spare
+            ));
+        }
+        Ok(((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS))
     }
 }

@@ -1,31 +1,12 @@
-//! The consumer loop. Connects Kafka, the scheduler and the inbox, and shuts them down in order.
+//! Builds a worker, and supervises its sources and maintenance tasks.
 
-mod access;
-mod batching;
 mod builder;
-mod circuit;
-mod completion;
 mod config;
-mod copies;
-mod counters;
-mod driver;
-mod error;
-mod heartbeat;
-mod jobs;
-mod log_check;
-mod notice;
-mod ownership;
-mod replays;
-mod report;
+#[cfg(feature = "kafka")]
+mod kafka;
 mod run;
 mod shutdown;
-mod start;
-mod stored;
-mod sweeper;
-mod topics;
-mod windows;
 
-pub use builder::{ConsumerList, List, Listed, Serves, Worker, WorkerBuilder};
-pub use error::WorkerError;
-use handstamp_ops::Intervals;
-pub use notice::Notice;
+pub use builder::{Serves, Worker, WorkerBuilder};
+#[cfg(feature = "kafka")]
+pub use kafka::{ConsumerList, List, Listed};

@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use super::WorkerError;
+use crate::error::WorkerError;
 use handstamp_ops::signal::termination_signal;
 
 /// Resolves when the user wants a worker to stop.

@@ -217,7 +217,8 @@ impl QueueScheduler {
             }
             // Its attempts would start again with each delivery, so it would never be parked.
             Next::After(delay)
-                if is_attempt
+                if (is_attempt || entry.retry.is_stuck() && self.limits.deliveries.is_some())
+                    && !entry.retry.park
                     && entry.arrival.redelivered
                     && policy.on_failure == OnFailure::Park
                     && expiry.is_some_and(|at| at <= self.now + delay) =>

@@ -10,7 +10,6 @@ use handstamp_flow::Order;
 /// Returns the summary lines for one consumer.
 pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, copies: bool) -> Vec<String> {
     let Registration { name, handler, topics, key_definition, .. } = consumer;
-    let group = consumer.group.unwrap_or(name);
     let start = match options.start_at {
         StartAt::Earliest => "the start of the log",
         StartAt::Latest => "the end of the log",
@@ -50,13 +49,18 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
         format!("parked in {}{copies}{limit}", tables.dead_letters)
     });
     let inbox = if options.by_day { &tables.by_day } else { &tables.inbox };
+    let sources =
+        if topics.is_empty() { "enqueued messages and replays".to_owned() } else { topics.join(", ") };
+    let group = consumer
+        .group
+        .map(|group| format!(", group {group}, new consumers start at {start}"))
+        .unwrap_or_default();
+    let acknowledged =
+        if group.is_empty() { "acknowledged after it" } else { "offsets committed after it, every 100 ms" };
     vec![
-        format!(
-            "consumer {name}: {} → {handler}, group {group}, new consumers start at {start}",
-            topics.join(", ")
-        ),
+        format!("consumer {name}: {sources} → {handler}{group}"),
         format!("  key: {key_definition}, remembered in {inbox} {remembered}; {collisions}"),
-        format!("  order: {order}; {batch} to a transaction, offsets committed after it, every 100 ms"),
+        format!("  order: {order}; {batch} to a transaction, {acknowledged}"),
         format!(
             "  on error: the database's fault is retried for ever, the message's {} times in {}, each try at most {}; \
              then {given_up}; tombstones the handler cannot take are {tombstones}",

@@ -109,6 +109,11 @@ impl<DB: Store> Consumer<DB> {
         DecodedMessage::of(self.spec(), message, &Job::direct()).park_cause.map(|cause| cause.error)
     }
 
+    /// Returns the stored form of a message's key.
+    pub fn stored_key(&self, message: &Message) -> Option<Vec<u8>> {
+        DecodedMessage::of(self.spec(), message, &Job::direct()).stored
+    }
+
     /// Runs a message or a batch in one transaction. Returns the outcomes in message order. If the job fails, the whole
     /// batch is rolled back.
     ///
@@ -153,7 +158,8 @@ impl<DB: Store> Consumer<DB> {
         if let Some(disposition) = self.direct(pool, message).await? {
             return Ok(disposition);
         }
-        consumers::register(pool, &self.registration(None, &[])).await?;
+        let id = consumers::register(pool, &self.registration(None, &[])).await?;
+        crate::retention::declare_option(pool, id, self.spec().options.retention).await?;
         self.direct(pool, message).await?.ok_or_else(|| self.unregistered())
     }
 

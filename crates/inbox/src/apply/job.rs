@@ -2,11 +2,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::SharingReport;
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::store::dead_letters::DeadLetter;
 use crate::store::dead_letters::Reason;
 use crate::store::progress::Tracking;
-use handstamp_flow::{Cause, Coordination, Disposition};
+use handstamp_flow::{AbortReason, Cause, Coordination, Disposition, JobReport, Millis, Outcome};
 
 /// One attempt to process a message, or a batch from one partition, in a single transaction.
 #[derive(Clone, Debug)]
@@ -57,6 +57,16 @@ pub enum Task {
         /// The number of attempts made.
         attempts: u32,
     },
+}
+
+impl Task {
+    /// Parks a message that crashed the process this many times.
+    pub fn park_crashed(times: u32) -> Self {
+        let error = format!(
+            "the process ended {times} times while handling this message: it aborted, ran out of memory or was killed"
+        );
+        Self::Park { reason: Reason::Crashed, error, attempts: times }
+    }
 }
 
 impl Job {
@@ -152,8 +162,47 @@ pub struct JobFailure {
 }
 
 impl JobFailure {
+    /// Returns the reason to record if the message is parked after this failure.
+    pub fn park_reason(&self) -> Option<Reason> {
+        let is_stuck = self.in_handler && self.failure.kind() == FailureKind::Environment;
+        self.failure.reason().or(is_stuck.then_some(Reason::Stuck))
+    }
+
     /// Wraps a failure that occurred outside the transaction's handler steps.
     pub fn elsewhere(failure: Failure) -> Self {
         Self { at: 0, failure, in_handler: false, culprit: None, sharing: SharingReport::default() }
+    }
+}
+
+/// Summarises the result of a job of this many messages for its scheduler.
+pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outcome, JobReport) {
+    let (Ok(JobDone { sharing, .. }) | Err(JobFailure { sharing, .. })) = ended;
+    let report = JobReport {
+        left_state: sharing.left_state.is_some(),
+        uses_snapshot: sharing.uses_snapshot,
+        conflict: sharing.conflict,
+        turn_wait: sharing.turn_wait.map(Millis::from),
+        saw_fallback: sharing.saw_fallback,
+        ..JobReport::default()
+    };
+    match ended {
+        Ok(done) => {
+            let report = JobReport {
+                handlers: done.times.handlers.into(),
+                applied: done.dispositions.iter().filter(|it| **it == Disposition::Applied).count(),
+                parked: done.given_up,
+                waiting: done.blocked,
+                postponed: messages - done.dispositions.len(),
+                ..report
+            };
+            (Outcome::of(&done.dispositions), report)
+        }
+        &Err(JobFailure { ref failure, in_handler, culprit, .. }) => {
+            let retry_after = failure.retry_after().map(Millis::from);
+            (
+                AbortReason::from(failure.kind()).into(),
+                JobReport { retry_after, in_handler, culprit, ..report },
+            )
+        }
     }
 }

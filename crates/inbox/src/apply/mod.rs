@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
 pub use consumer::Consumer;
-pub use job::{Duplicate, Job, JobDone, JobFailure, Origin, Task, Times, UnusableValue};
+pub use job::{Duplicate, Job, JobDone, JobFailure, Origin, Task, Times, UnusableValue, summarise};
 pub use sharing::SharingReport;
 pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};
 

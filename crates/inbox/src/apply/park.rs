@@ -1,3 +1,4 @@
+use super::Origin;
 use super::cause::ParkCause;
 use super::context::BatchContext;
 use crate::failure::{Failure, FailureKind, storable};
@@ -52,6 +53,11 @@ impl ParkCause {
             order_key,
             sequence,
             position: run.position(message),
+            source: if let Origin::Queue(name) = &run.job.origin {
+                name
+            } else {
+                dead_letters::DIRECT_SOURCE
+            },
         }
     }
 }

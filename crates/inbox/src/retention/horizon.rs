@@ -1,4 +1,7 @@
+use std::fmt;
+
 use super::Window;
+use crate::store::queues::NO_PARTITION;
 use crate::store::retention::CatchUpStatus;
 use crate::store::sweep::ProcessedAt;
 
@@ -22,7 +25,7 @@ pub struct Horizon {
     stuck: Vec<Slowest>,
 }
 
-/// A partition that holds back the retention cutoff.
+/// A partition or queue that holds back the retention cutoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slowest {
     /// The topic's name.
@@ -72,6 +75,15 @@ impl Horizon {
     #[must_use]
     pub fn stuck(&self) -> &[Slowest] {
         &self.stuck
+    }
+}
+
+impl fmt::Display for Slowest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.partition {
+            NO_PARTITION => f.write_str(&self.topic),
+            partition => write!(f, "{}[{partition}]", self.topic),
+        }
     }
 }
 

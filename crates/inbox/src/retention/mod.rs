@@ -14,12 +14,12 @@ mod window;
 use sqlx::Pool;
 
 use crate::failure::Failure;
-use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::inbox_stats;
 use crate::store::retention::{CatchUpStatus, SweepRecord};
 use crate::store::sweep::ProcessedAt;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use crate::store::{Store, queues};
 
 pub use days::DayPass;
 pub use days::count_days;
@@ -55,6 +55,19 @@ pub async fn declare<DB: Store>(
         .await
         .map_err(|error| Failure::environment("recording how long keys are remembered", error))?;
     transaction.commit().await
+}
+
+/// Records a handler's `retention`. Unlimited retention needs no record, unless it replaces an earlier limit.
+pub async fn declare_option<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    retention: Option<std::time::Duration>,
+) -> Result<(), Failure> {
+    let window = retention.map(Window::new).transpose()?;
+    if window.is_some() || record(pool, consumer).await?.is_some() {
+        declare(pool, consumer, window).await?;
+    }
+    Ok(())
 }
 
 /// Reads a consumer's sweep record.
@@ -98,6 +111,7 @@ pub async fn horizon<DB: Store>(
         .map_err(|error| Failure::environment("reading how far partitions have been read", error))?;
     reaches.extend(unread);
     drop(connection);
+    reaches.extend(queues::list(pool, consumer).await?.into_iter().map(CatchUpStatus::from));
     // Stored messages hold back the cutoff too: they are still unprocessed, and may duplicate an applied event.
     let waiting = inbox_stats::stored(pool, consumer).await?.oldest;
     let now = waiting.map_or(now, |oldest| now.before(now.unix().saturating_sub(oldest).max(0)));

@@ -39,11 +39,13 @@ pub struct NewDeadLetter<'a> {
     /// The partition and offset. They are unique per consumer, so a redelivery adds no row. Without them,
     /// [`digest`](Self::digest) identifies the message.
     pub position: Option<(&'a TrackedPartition, i64)>,
+    /// The queue's name, or [`DIRECT_SOURCE`]. Unused if the message has a position.
+    pub source: &'a str,
 }
 
 impl NewDeadLetter<'_> {
     /// Identifies a message that has no position by its payload and event key. Headers differ between deliveries of one
-    /// webhook, so they and the message key count only when there is no event key.
+    /// webhook, so they, the message key and its id count only when there is no event key.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
         let part = |bytes: Option<&[u8]>| bytes.map(Sha256::digest);
@@ -51,6 +53,7 @@ impl NewDeadLetter<'_> {
         let mut parts = vec![part(self.message.payload()), part(self.key)];
         if self.key.is_none() {
             parts.extend([part(self.message.key()), part(Some(self.message.headers().as_encoded()))]);
+            parts.extend(self.message.id().map(|id| part(Some(id.as_bytes()))));
         }
         for part in parts {
             digest.update([u8::from(part.is_some())]);
@@ -70,6 +73,8 @@ pub struct DeadLetter {
     pub consumer: String,
     /// The reason, as returned by [`Reason::as_str`].
     pub reason: String,
+    /// The state that the reason implies.
+    pub state: HeldState,
     /// The error text.
     pub error: String,
     /// The number of attempts.
@@ -86,6 +91,8 @@ pub struct DeadLetter {
     pub source: Option<String>,
     /// The stored form of the idempotency key.
     pub event_key: Option<Bytes>,
+    /// The id that a queue broker gave the message.
+    pub message_id: Option<String>,
     /// The Kafka message key.
     pub message_key: Option<Bytes>,
     /// The payload; `None` for a tombstone.
@@ -102,6 +109,10 @@ pub struct DeadLetter {
     pub outcome: Option<String>,
     /// When its replay is due, in Unix seconds, if one is scheduled.
     pub replay_at: Option<i64>,
+    /// Rows with the same order key are processed in order.
+    pub order_key: Option<Vec<u8>>,
+    /// How many workers in a row leased it and reported no outcome.
+    pub crashes: u32,
     /// The number of failed replays.
     pub replays: i32,
     /// The error of the last failed replay.
@@ -112,11 +123,36 @@ pub struct DeadLetter {
     pub relay_error: Option<String>,
 }
 
+/// What an open row of `dead_letters` is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeldState {
+    /// A stored or enqueued message.
+    Queued,
+    /// A message behind a dead letter with its message key.
+    Blocked,
+    /// A message that waits for earlier versions of its sequence.
+    Early,
+    /// A message that failed, and needs an operator.
+    Dead,
+}
+
+impl HeldState {
+    /// Decodes a row's `reason`.
+    pub(super) fn of(reason: &str) -> Self {
+        let states =
+            [(Reason::Stored, Self::Queued), (Reason::Blocked, Self::Blocked), (Reason::Early, Self::Early)];
+        states.into_iter().find(|(known, _)| known.as_str() == reason).map_or(Self::Dead, |(_, state)| state)
+    }
+}
+
 impl DeadLetter {
     /// Reconstructs the original message.
     #[must_use]
     pub fn message(&self) -> Message {
         let mut message = Message::builder();
+        if let Some(id) = &self.message_id {
+            message = message.id(id);
+        }
         if let Some(key) = &self.message_key {
             message = message.key(key);
         }

@@ -6,12 +6,14 @@ use super::dead_letters::DeadLetterStore;
 use super::effects::EffectStore;
 use super::footprint::FootprintStore;
 use super::heartbeats::HeartbeatStore;
+use super::held::HeldStore;
 use super::inbox_stats::StatsStore;
 use super::keys::KeyStore;
 use super::leases::LeaseStore;
 use super::outbox::OutboxStore;
 use super::outbox_admin::OutboxAdminStore;
 use super::progress::ProgressStore;
+use super::queues::QueueStore;
 use super::replays::ReplayStore;
 use super::results::ResultStore;
 use super::retention::RetentionStore;
@@ -41,6 +43,8 @@ pub trait Store:
     + SharingStore
     + ServerInfoStore
     + HeartbeatStore
+    + HeldStore
+    + QueueStore
     + KeyStore
     + SweepStore
     + AuditStore
@@ -69,6 +73,8 @@ impl<
         + SharingStore
         + ServerInfoStore
         + HeartbeatStore
+        + HeldStore
+        + QueueStore
         + KeyStore
         + SweepStore
         + AuditStore

@@ -6,7 +6,7 @@ use sqlx::{Database, Pool};
 
 use super::Store;
 use super::consumers::ConsumerId;
-use super::dead_letters::Reason;
+use super::dead_letters::HeldState;
 use super::sweep::ProcessedAt;
 use super::transaction::{HOUSEKEEPING, acquire, within};
 use crate::failure::Failure;
@@ -64,7 +64,7 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
     }
     for (consumer, reason, count) in letters {
         let share = shares.entry(consumer).or_default();
-        if reason == Reason::Stored.as_str() {
+        if HeldState::of(&reason) == HeldState::Queued {
             share.stored = count;
         } else {
             share.letters.insert(reason, count);

@@ -166,6 +166,7 @@ impl<DB: Store> Inbox<DB> {
             order_key: None,
             sequence: None,
             position: None,
+            source: dead_letters::DIRECT_SOURCE,
         };
         dead_letters::park::<DB>(connection, &letter).await?;
         self.published = self.published.saturating_add(1);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sqlx::{Database, Pool};
 
 use super::consumers::ConsumerId;
-use super::dead_letters::{DeadLetter, Reason, Selection};
+use super::dead_letters::{HeldState, Reason, Selection};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use super::{Store, audit, versions};
 use crate::failure::{Failure, FailureKind, storable};
@@ -174,7 +174,7 @@ pub struct ReplayProgress {
 /// Converts a row of `(id, consumer, order_key, reason)`.
 impl From<(i64, i16, Option<Vec<u8>>, String)> for Standing {
     fn from((id, consumer, order_key, reason): (i64, i16, Option<Vec<u8>>, String)) -> Self {
-        let is_blocked = reason == Reason::Blocked.as_str();
+        let is_blocked = HeldState::of(&reason) == HeldState::Blocked;
         let may_be_done = MAY_BE_DONE.iter().any(|other| reason == other.as_str());
         Self { id, consumer: ConsumerId(consumer), order_key, is_blocked, may_be_done }
     }
@@ -193,7 +193,7 @@ impl FromIterator<(bool, bool, String)> for ReplayProgress {
                 (true, _) => &mut tally.closed,
                 (false, _) if is_asked => &mut tally.waiting,
                 (false, STOPPED) => &mut tally.cancelled,
-                (false, reason) if reason == Reason::Early.as_str() => &mut tally.early,
+                (false, reason) if HeldState::of(reason) == HeldState::Early => &mut tally.early,
                 (false, _) => &mut tally.failed,
             } += 1;
         }
@@ -255,6 +255,7 @@ pub async fn request_limited<DB: Store>(
     let mut plan = planned::<DB>(connection, selection).await?;
     plan.limit(limits.count);
     if plan.letters.is_empty() {
+        transaction.commit().await?;
         return Ok(plan);
     }
     let delays = (0..).map(|index| seconds(limits.delay(index)));
@@ -334,6 +335,8 @@ pub enum ParkedAt {
     Row(i64),
     /// A record, by its consumer and position.
     Record(ConsumerId, Position),
+    /// A queue's message, by its consumer and stored key.
+    Key(ConsumerId, Vec<u8>),
 }
 
 /// Schedules a replay of a message if it is still an open `failed` dead letter. Unlike an operator's request, this
@@ -423,38 +426,6 @@ pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<Replay
     Ok(tally)
 }
 
-/// A dead letter or stored message that a worker has leased.
-#[derive(Clone, Debug)]
-pub struct LeasedMessage {
-    /// The leased row.
-    pub letter: DeadLetter,
-    /// The number of consecutive leases without a reported outcome, including this one.
-    pub times: u32,
-}
-
-/// Leases the next due dead letter that has no open predecessor with its order key. No other worker takes it until
-/// `lease` has passed.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
-pub async fn take<DB: Store>(
-    pool: &Pool<DB>,
-    consumers: &[ConsumerId],
-    lease: Duration,
-) -> Result<Option<LeasedMessage>, Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    let taken = within(DB::STATEMENT_TIMEOUT, DB::take_replay(connection, consumers, seconds(lease)));
-    let Some((id, times)) = taken.await.map_err(unread)? else {
-        // Dropping the transaction would close its connection.
-        transaction.rollback().await.map_err(unread)?;
-        return Ok(None);
-    };
-    let letter = within(DB::STATEMENT_TIMEOUT, DB::letter(connection, id)).await.map_err(unread)?;
-    transaction.commit().await?;
-    Ok(letter.map(|letter| LeasedMessage { letter, times: u32::try_from(times).unwrap_or(1) }))
-}
-
 /// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
 /// changes only if it was `early` or `blocked`, or if its effects may now exist.
 ///
@@ -473,7 +444,7 @@ pub async fn failed<DB: Store>(pool: &Pool<DB>, id: i64, reason: Reason, error: 
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn give_up<DB: Store>(
+pub async fn mark_dead<DB: Store>(
     pool: &Pool<DB>,
     id: i64,
     reason: Reason,
@@ -482,37 +453,9 @@ pub async fn give_up<DB: Store>(
 ) -> Result<(), Failure> {
     let mut connection = acquire(pool).await?;
     let error = storable(error);
-    within(DB::STATEMENT_TIMEOUT, DB::give_up(&mut connection, id, reason, &error, attempts))
+    within(DB::STATEMENT_TIMEOUT, DB::mark_dead(&mut connection, id, reason, &error, attempts))
         .await
         .map_err(|error| Failure::environment("giving up a stored message", error))
-}
-
-/// Extends a dead letter's lease to `lease` from now.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. Another worker may then lease it too.
-pub async fn keep<DB: Store>(pool: &Pool<DB>, taken: &LeasedMessage, lease: Duration) -> Result<(), Failure> {
-    put_off(pool, taken.letter.id, taken.times, lease).await
-}
-
-/// Releases a dead letter that was not run and makes it due after `delay`. This lease is not counted.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. It then becomes due when its lease expires.
-pub async fn not_tried<DB: Store>(
-    pool: &Pool<DB>,
-    taken: &LeasedMessage,
-    delay: Duration,
-) -> Result<(), Failure> {
-    put_off(pool, taken.letter.id, taken.times.saturating_sub(1), delay).await
-}
-
-/// Releases a dead letter, resets its lease count and makes it due after `delay`.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. It then becomes due when its lease expires.
-pub async fn give_back<DB: Store>(pool: &Pool<DB>, id: i64, delay: Duration) -> Result<(), Failure> {
-    put_off(pool, id, 0, delay).await
 }
 
 /// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
@@ -533,15 +476,7 @@ pub async fn try_later<DB: Store>(
         .map_err(|error| Failure::environment("putting off a stored message", error))
 }
 
-async fn put_off<DB: Store>(pool: &Pool<DB>, id: i64, taken: u32, delay: Duration) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
-    let taken = i32::try_from(taken).unwrap_or(i32::MAX);
-    within(DB::STATEMENT_TIMEOUT, DB::put_off(&mut connection, id, taken, seconds(delay)))
-        .await
-        .map_err(|error| Failure::environment("giving a dead letter back", error))
-}
-
-fn seconds(span: Duration) -> i32 {
+pub(super) fn seconds(span: Duration) -> i32 {
     i32::try_from(span.as_secs()).unwrap_or(i32::MAX)
 }
 
@@ -653,14 +588,6 @@ pub trait ReplayStore: Database {
         letters: &[i64],
     ) -> impl Future<Output = sqlx::Result<ReplayProgress>> + Send;
 
-    /// Leases the first due dead letter by postponing it, and increments its lease count. Returns its id and that
-    /// count.
-    fn take_replay(
-        connection: &mut Self::Connection,
-        consumers: &[ConsumerId],
-        seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<Option<(i64, i32)>>> + Send;
-
     /// Records a failed replay, and unschedules it and the later replays with its order key.
     fn replay_failed(
         connection: &mut Self::Connection,
@@ -670,7 +597,7 @@ pub trait ReplayStore: Database {
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Turns a stored message into a dead letter.
-    fn give_up(
+    fn mark_dead(
         connection: &mut Self::Connection,
         id: i64,
         reason: Reason,
@@ -684,14 +611,6 @@ pub trait ReplayStore: Database {
         id: i64,
         attempts: u32,
         error: &str,
-        seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Sets the lease count to `taken` and makes the row due in `seconds`.
-    fn put_off(
-        connection: &mut Self::Connection,
-        id: i64,
-        taken: i32,
         seconds: i32,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

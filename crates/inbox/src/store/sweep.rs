@@ -10,6 +10,13 @@ use super::consumers::ConsumerId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProcessedAt(pub i32);
 
+impl From<ProcessedAt> for std::time::SystemTime {
+    fn from(at: ProcessedAt) -> Self {
+        let seconds = std::time::Duration::from_secs(at.unix().unsigned_abs());
+        if at.unix() < 0 { Self::UNIX_EPOCH - seconds } else { Self::UNIX_EPOCH + seconds }
+    }
+}
+
 impl ProcessedAt {
     /// 2020-01-01 in Unix seconds.
     const EPOCH: i64 = 1_577_836_800;

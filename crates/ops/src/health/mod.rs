@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-pub use report::{HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, Warning};
+pub use report::{
+    HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
+};
 use state::State;
 
 /// A handle to a worker's health. Get it from the builder before calling `run`.

@@ -21,6 +21,52 @@ pub struct HealthReport {
     pub partitions: Vec<PartitionHealth>,
     /// The outbox backlog. `None` until it is first counted, or if none of this worker's handlers can publish.
     pub outbox: Option<OutboxHealth>,
+    /// The queues that the worker reads.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub queues: Vec<QueueHealth>,
+}
+
+/// The state of one consumer on one queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct QueueHealth {
+    /// The consumer.
+    pub consumer: &'static str,
+    /// The source's name.
+    #[serde(serialize_with = "text")]
+    pub source: Arc<str>,
+    /// The number of messages received and not yet acknowledged.
+    pub held: usize,
+    /// The number of unprocessed messages that the broker reported as deleted since the worker started.
+    pub lost: u64,
+    /// Why the worker cannot receive, if it cannot.
+    pub error: Option<String>,
+    /// The database error that one message keeps hitting, if any.
+    pub stuck: Option<String>,
+    /// Broker settings that can lose or reorder messages.
+    pub warnings: Vec<String>,
+}
+
+impl QueueHealth {
+    pub(super) fn problem(&self) -> Option<Problem> {
+        Some(Problem::Source {
+            consumer: self.consumer,
+            source: Arc::clone(&self.source),
+            error: self.error.clone()?,
+        })
+    }
+
+    pub(super) fn warnings(&self) -> impl Iterator<Item = Warning> {
+        let lost =
+            (self.lost > 0).then(|| format!("the broker deleted {} unprocessed message(s)", self.lost));
+        let stuck =
+            self.stuck.as_ref().map(|error| format!("one message keeps hitting a database error: {error}"));
+        lost.into_iter().chain(stuck).map(|error| Warning::Source {
+            consumer: self.consumer,
+            source: Arc::clone(&self.source),
+            error,
+        })
+    }
 }
 
 /// The unpublished events of all consumers in the database, counted about every five seconds.
@@ -137,6 +183,16 @@ pub enum Problem {
         /// What was denied, and how to fix it.
         error: String,
     },
+    /// The worker cannot receive from a queue, and keeps reconnecting.
+    Source {
+        /// The consumer.
+        consumer: &'static str,
+        /// The source's name.
+        #[serde(serialize_with = "text")]
+        source: Arc<str>,
+        /// The cause.
+        error: String,
+    },
 }
 
 /// A condition that needs attention but does not affect readiness. It blocks few or no messages, but worsens over time.
@@ -183,6 +239,16 @@ pub enum Warning {
     OutboxRefused {
         /// The number of refused events.
         events: u64,
+    },
+    /// A queue lost messages, or one of its messages is stuck.
+    Source {
+        /// The consumer.
+        consumer: &'static str,
+        /// The source's name.
+        #[serde(serialize_with = "text")]
+        source: Arc<str>,
+        /// The cause.
+        error: String,
     },
 }
 
@@ -249,6 +315,9 @@ impl fmt::Display for Problem {
                 )
             }
             Self::AccessDenied { group, error } => write!(f, "group {group}: cannot access Kafka: {error}"),
+            Self::Source { consumer, source, error } => {
+                write!(f, "consumer {consumer} cannot receive from {source}: {}", Escaped(error))
+            }
             Self::CircuitOpen { consumer } => {
                 write!(
                     f,
@@ -268,6 +337,9 @@ impl fmt::Display for Warning {
         match self {
             Self::OpenTransaction { topic, partition, offset } => {
                 write!(f, "{topic}[{partition}] waits for the open Kafka transaction at offset {offset}")
+            }
+            Self::Source { consumer, source, error } => {
+                write!(f, "consumer {consumer}: {source}: {}", Escaped(error))
             }
             Self::OutboxRefused { events } => {
                 write!(f, "Kafka refused {events} outbox event(s); see `handstamp outbox list --refused`")

@@ -1,8 +1,10 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::report::{HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, Warning};
+use super::report::{
+    HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
+};
 
 /// How long the database must fail before the worker is unready. A failover or restart is shorter and
 /// needs no operator.
@@ -17,7 +19,8 @@ pub struct State {
     left_out: Vec<Problem>,
     outage: Option<Outage>,
     /// Consumers whose circuit breaker is open.
-    paused: BTreeSet<&'static str>,
+    paused: BTreeMap<&'static str, usize>,
+    queues: BTreeMap<(&'static str, Arc<str>), QueueHealth>,
     /// The consecutive failure count and latest error of each consumer whose last sweep failed.
     sweeps: BTreeMap<&'static str, (u32, String)>,
     outbox: Option<OutboxHealth>,
@@ -97,6 +100,7 @@ impl State {
         if self.is_live() {
             self.phase = Phase::Ended(error);
             self.groups.clear();
+            self.queues.clear();
             self.left_out.clear();
             self.outage = None;
         }
@@ -188,17 +192,31 @@ impl State {
     }
 
     #[doc(hidden)]
-    pub fn circuit(&mut self, consumer: &'static str, is_open: bool) {
-        if is_open {
-            self.paused.insert(consumer);
-        } else {
-            self.paused.remove(consumer);
-        }
+    pub fn circuit(&mut self, consumer: &'static str, is_open: bool) -> bool {
+        // A consumer has one breaker per source.
+        let open =
+            self.paused.remove(consumer).unwrap_or(0).saturating_add_signed(if is_open { 1 } else { -1 });
+        self.paused.extend((open > 0).then_some((consumer, open)));
+        open > 0
+    }
+
+    /// Returns the entry of a queue, and creates it if necessary.
+    #[doc(hidden)]
+    pub fn queue(&mut self, consumer: &'static str, source: &Arc<str>) -> &mut QueueHealth {
+        self.queues.entry((consumer, Arc::clone(source))).or_insert_with(|| QueueHealth {
+            consumer,
+            source: Arc::clone(source),
+            held: 0,
+            lost: 0,
+            error: None,
+            stuck: None,
+            warnings: Vec::new(),
+        })
     }
 
     /// Clears the outage if no partitions are assigned, because no transaction would run to detect a recovery.
     fn rest(&mut self) {
-        if self.groups.values().all(|group| group.partitions.is_empty()) {
+        if self.queues.is_empty() && self.groups.values().all(|group| group.partitions.is_empty()) {
             self.outage = None;
         }
     }
@@ -231,7 +249,8 @@ impl State {
         for (name, group) in &self.groups {
             group.report(name, &mut problems);
         }
-        problems.extend(self.paused.iter().map(|consumer| Problem::CircuitOpen { consumer }));
+        problems.extend(self.paused.keys().map(|consumer| Problem::CircuitOpen { consumer }));
+        problems.extend(self.queues.values().filter_map(QueueHealth::problem));
         problems.extend(self.left_out.iter().cloned());
         let partitions = self.groups.iter().flat_map(|(group, state)| {
             state.partitions.iter().map(|((topic, partition), stage)| PartitionHealth {
@@ -254,6 +273,7 @@ impl State {
         });
         let refused = self.outbox.map(|outbox| outbox.refused).filter(|events| *events > 0);
         let warnings = warnings.chain(refused.map(|events| Warning::OutboxRefused { events }));
+        let warnings = warnings.chain(self.queues.values().flat_map(QueueHealth::warnings));
         let warnings =
             warnings.chain(self.groups.values().flat_map(|group| group.warnings.clone())).collect();
         HealthReport {
@@ -263,6 +283,7 @@ impl State {
             warnings,
             partitions,
             outbox: self.outbox,
+            queues: self.queues.values().cloned().collect(),
         }
     }
 }

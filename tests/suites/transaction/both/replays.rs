@@ -7,7 +7,7 @@ use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{Disposition, Failure, FailureKind, Message, Position};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp_inbox::store::replays::{LeasedMessage, ReplayLimits};
+use handstamp_inbox::store::replays::ReplayLimits;
 use handstamp_inbox::store::{Connections, consumers, replays};
 
 use super::handlers::{ByKey, CommitsAndFails, Credits};
@@ -179,14 +179,11 @@ async fn requests_are_taken_in_order_and_one_that_fails_calls_off_those_behind_i
     let selection = Selection { letters: vec![first], ..Selection::default() };
     let plan = replays::request(&database.pool, &selection).await.unwrap();
     assert_eq!(plan.letters.len(), 3, "what was parked behind it goes with it");
-    let take = async || {
-        let taken = replays::take(&database.pool, &[assigned.id], LEASE).await.unwrap();
-        taken.map(|taken| taken.letter)
-    };
+    let take = async || handstamp_tests::lease_next(&database.pool, assigned.id, LEASE).await;
     let taken = take().await.expect("the first");
     assert_eq!(taken.id, first);
     assert!(take().await.is_none(), "the others wait for the first, which somebody has");
-    replays::give_back(&database.pool, first, Duration::ZERO).await.unwrap();
+    held::reschedule(&database.pool, &[first], 0, Duration::ZERO).await.unwrap();
     assert_eq!(take().await.map(|letter| letter.id), Some(first));
 
     open_account(&database).await;
@@ -220,11 +217,11 @@ async fn what_is_parked_behind_a_letter_after_its_replay_was_asked_for_goes_on_w
     open_account(&database).await;
     for offset in 1..4 {
         assert_eq!(assigned.run(&by_key, &event(offset)).await.unwrap(), Parked);
-        let taken = replays::take(&database.pool, &[assigned.id], LEASE).await.unwrap();
-        replay(&database, &by_key, &taken.expect("the next is asked for").letter).await.unwrap();
+        let taken = handstamp_tests::lease_next(&database.pool, assigned.id, LEASE).await;
+        replay(&database, &by_key, &taken.expect("the next is asked for")).await.unwrap();
     }
-    let taken = replays::take(&database.pool, &[assigned.id], LEASE).await.unwrap();
-    replay(&database, &by_key, &taken.expect("the last is asked for").letter).await.unwrap();
+    let taken = handstamp_tests::lease_next(&database.pool, assigned.id, LEASE).await;
+    replay(&database, &by_key, &taken.expect("the last is asked for")).await.unwrap();
     assert_eq!(assigned.run(&by_key, &event(4)).await.unwrap(), Applied);
     assert_eq!(effects(&database).await, ["account", "evt-0", "evt-1", "evt-2", "evt-3", "evt-4"]);
 }
@@ -236,7 +233,7 @@ async fn what_is_parked_behind_a_letter_that_is_dropped_waits_for_an_operator() 
     let first = letters(&database).await[0].id;
     let selection = Selection { letters: vec![first], ..Selection::default() };
     replays::drop_letters(&database.pool, &selection).await.unwrap();
-    assert!(replays::take(&database.pool, &[assigned.id], LEASE).await.unwrap().is_none());
+    assert!(handstamp_tests::lease_next(&database.pool, assigned.id, LEASE).await.is_none());
 }
 
 #[tokio::test]
@@ -244,18 +241,18 @@ async fn a_letter_that_nobody_gives_back_is_counted_until_somebody_says_how_it_e
     let (database, _, assigned) = parked(0..1).await;
     let selection = Selection::default();
     replays::request(&database.pool, &selection).await.unwrap();
-    let take = async || replays::take(&database.pool, &[assigned.id], Duration::ZERO).await.unwrap();
+    let take = async || handstamp_tests::lease_next(&database.pool, assigned.id, Duration::ZERO).await;
     for times in 1..=3 {
         let taken = take().await.expect("nobody has it");
-        assert_eq!(taken.times, times);
-        replays::keep(&database.pool, &taken, Duration::ZERO).await.unwrap();
+        assert_eq!(taken.crashes + 1, times);
+        held::reschedule(&database.pool, &[taken.id], times, Duration::ZERO).await.unwrap();
     }
     let id = letters(&database).await[0].id;
-    replays::give_back(&database.pool, id, Duration::ZERO).await.unwrap();
-    assert_eq!(take().await.map(|taken| taken.times), Some(1));
+    held::reschedule(&database.pool, &[id], 0, Duration::ZERO).await.unwrap();
+    assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
     replays::failed(&database.pool, id, Reason::Failed, "no").await.unwrap();
     replays::request(&database.pool, &selection).await.unwrap();
-    assert_eq!(take().await.map(|taken| taken.times), Some(1));
+    assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
 }
 
 #[tokio::test]
@@ -294,8 +291,7 @@ async fn close_resent(
     id: consumers::ConsumerId,
 ) -> usize {
     let resent = replays::request_applied(&database.pool, &[id]).await.unwrap();
-    while let Some(LeasedMessage { letter, .. }) = replays::take(&database.pool, &[id], LEASE).await.unwrap()
-    {
+    while let Some(letter) = handstamp_tests::lease_next(&database.pool, id, LEASE).await {
         if let Err(failure) = replay(database, consumer, &letter).await {
             replays::failed(&database.pool, letter.id, Reason::Failed, &failure.to_string()).await.unwrap();
         }
@@ -365,9 +361,9 @@ async fn blocked_key() -> (Database<Store>, Consumer<Store>) {
 async fn replay_due(database: &Database<Store>, by_key: &Consumer<Store>) -> Vec<i64> {
     let consumer = consumers::list(&database.pool).await.unwrap()[0].id;
     let mut ids = Vec::new();
-    while let Some(taken) = replays::take(&database.pool, &[consumer], LEASE).await.unwrap() {
-        assert_eq!(replay(database, by_key, &taken.letter).await.unwrap(), Applied);
-        ids.push(taken.letter.id);
+    while let Some(taken) = handstamp_tests::lease_next(&database.pool, consumer, LEASE).await {
+        assert_eq!(replay(database, by_key, &taken).await.unwrap(), Applied);
+        ids.push(taken.id);
     }
     ids
 }

@@ -73,9 +73,9 @@ impl Model {
     async fn work(&self) {
         let pool = &self.database.pool;
         while let Some(taken) =
-            replays::take(pool, &[self.assigned.id], Duration::from_mins(9)).await.unwrap()
+            handstamp_tests::lease_next(pool, self.assigned.id, Duration::from_mins(9)).await
         {
-            let letter = taken.letter;
+            let letter = taken;
             let job =
                 Job { coordination: None, attempt: 1, origin: Origin::Replay(letter.id), task: Task::Apply };
             let result =

@@ -54,8 +54,8 @@ async fn replay_due(
 ) {
     use handstamp_inbox::store::Connections;
     let lease = std::time::Duration::from_mins(1);
-    while let Some(taken) = replays::take(&database.pool, &[id], lease).await.unwrap() {
-        let letter = taken.letter;
+    while let Some(taken) = handstamp_tests::lease_next(&database.pool, id, lease).await {
+        let letter = taken;
         let job =
             Job { coordination: None, attempt: 2, origin: Origin::Replay(letter.id), task: Task::Apply };
         let message = letter.message();

@@ -38,13 +38,13 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
     let park = Task::Park { reason: Reason::Failed, error: String::new(), attempts: 1 };
     assigned.run_task(&consumer, &first, park).await.unwrap();
     replays::request(pool, &Selection::default()).await.unwrap();
-    let leased = replays::take(pool, &[assigned.id], PATIENCE).await.unwrap().unwrap();
+    let leased = handstamp_tests::lease_next(pool, assigned.id, PATIENCE).await.unwrap();
     let (job, connections) =
-        (Job { origin: Origin::Replay(leased.letter.id), ..Job::direct() }, Connections::of(pool));
+        (Job { origin: Origin::Replay(leased.id), ..Job::direct() }, Connections::of(pool));
 
     let meanwhile = async {
         gate.wait_until_entered().await;
-        replays::keep(pool, &leased, PATIENCE).await.unwrap();
+        handstamp_inbox::store::held::renew(pool, &[leased.id], PATIENCE).await.unwrap();
         let open = async {
             sleep(Duration::from_millis(300)).await;
             gate.open();

@@ -4,7 +4,7 @@ use sqlx::{PgConnection, Postgres, Row};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{
-    DIRECT_SOURCE, DeadLetter, DeadLetterStore, NewDeadLetter, Reason, Refusal, Selection,
+    DeadLetter, DeadLetterStore, HeldState, NewDeadLetter, Reason, Refusal, Selection,
 };
 use crate::store::replays::STOPPED;
 use crate::store::schema::{query, query_scalar};
@@ -19,8 +19,8 @@ impl DeadLetterStore for Postgres {
             r#"INSERT INTO handstamp.dead_letters
                    (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
                     payload_digest, event_key, message_key, payload, headers, timestamp_ms,
-                    order_key, entity, version, replay_at)
-               VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, CASE WHEN $20 THEN now() END)
+                    order_key, entity, version, replay_at, message_id)
+               VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, CASE WHEN $20 THEN now() END, $21)
                ON CONFLICT DO NOTHING"#,
         )
         .bind(letter.consumer.0)
@@ -32,7 +32,7 @@ impl DeadLetterStore for Postgres {
         .bind(partition.map(|partition| partition.topic_id))
         .bind(partition.map(|partition| partition.partition))
         .bind(offset)
-        .bind(direct.map(|_| DIRECT_SOURCE))
+        .bind(direct.map(|_| letter.source))
         .bind(direct.as_ref().map(<[u8; 32]>::as_slice))
         .bind(letter.key)
         .bind(letter.message.key())
@@ -43,6 +43,7 @@ impl DeadLetterStore for Postgres {
         .bind(entity)
         .bind(version)
         .bind(letter.reason == Reason::Stored)
+        .bind(letter.message.id().map(str::as_bytes))
         .execute(connection)
         .await?;
         Ok(written.rows_affected() == 1)
@@ -69,7 +70,7 @@ impl DeadLetterStore for Postgres {
                    WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL AND closed_at IS NOT NULL"#,
             )
             .bind(letter.consumer.0)
-            .bind(DIRECT_SOURCE)
+            .bind(letter.source)
             .bind(letter.digest().as_slice())
             .execute(connection)
             .await?
@@ -78,8 +79,23 @@ impl DeadLetterStore for Postgres {
     }
 
     async fn place_letter(connection: &mut PgConnection, letter: &NewDeadLetter<'_>) -> sqlx::Result<()> {
-        let Some((partition, offset)) = letter.position else { return Ok(()) };
         let (entity, version) = letter.sequence.unzip();
+        let Some((partition, offset)) = letter.position else {
+            return query(
+                r#"UPDATE handstamp.dead_letters
+                   SET order_key = coalesce(order_key, $4), entity = coalesce(entity, $5), version = coalesce(version, $6)
+                   WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL AND closed_at IS NULL"#,
+            )
+            .bind(letter.consumer.0)
+            .bind(letter.source)
+            .bind(letter.digest().as_slice())
+            .bind(letter.order_key)
+            .bind(entity)
+            .bind(version)
+            .execute(connection)
+            .await
+            .map(drop);
+        };
         query(
             r#"UPDATE handstamp.dead_letters
                SET order_key = coalesce(order_key, $7), entity = coalesce(entity, $8), version = coalesce(version, $9)
@@ -212,7 +228,7 @@ pub(super) use selected;
 macro_rules! letters {
     () => {
         r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-                  d.event_key, d.message_key, d.payload, d.headers, d.timestamp_ms,
+                  d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
                   extract(epoch FROM d.parked_at)::int8 AS parked_at,
                   extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome,
                   extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error
@@ -230,6 +246,10 @@ pub(super) fn letter(row: &PgRow) -> sqlx::Result<DeadLetter> {
         id: row.try_get("id")?,
         consumer: row.try_get("name")?,
         reason: row.try_get("reason")?,
+        state: HeldState::of(row.try_get("reason")?),
+        message_id: bytes("message_id")?.map(|id| String::from_utf8_lossy(&id).into_owned()),
+        order_key: row.try_get("order_key")?,
+        crashes: row.try_get::<i32, _>("taken")?.unsigned_abs(),
         error: row.try_get("error")?,
         attempts: row.try_get("attempts")?,
         topic: row.try_get("topic")?,

@@ -100,6 +100,11 @@ impl MigrationStore for Postgres {
             name: "heartbeats",
             sql: include_str!("../../../migrations/postgres/0018_heartbeats.sql"),
         },
+        Migration {
+            version: 19,
+            name: "queues",
+            sql: include_str!("../../../migrations/postgres/0019_queues.sql"),
+        },
     ];
 
     fn misplaced() -> Option<String> {
@@ -182,7 +187,8 @@ GRANT SELECT ON handstamp.migrations, handstamp.processed_messages TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE
     ON handstamp.consumers, handstamp.inbox, handstamp.progress, handstamp.dead_letters, handstamp.blocked,
        handstamp.versions, handstamp.outbox, handstamp.outbox_shards,
-       handstamp.leases, handstamp.results, handstamp.heartbeats, handstamp.activity
+       handstamp.leases, handstamp.results, handstamp.heartbeats, handstamp.activity, handstamp.queues,
+       handstamp.crashes
     TO "{role}";
 GRANT SELECT, INSERT ON handstamp.audit TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE ON handstamp.sweeps, handstamp.caught_up, handstamp.inbox_by_day TO "{role}";

@@ -139,6 +139,12 @@ impl ReplayStore for Postgres {
                  WHERE id = $1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
             )
             .bind(id),
+            ParkedAt::Key(consumer, key) => query(
+                "UPDATE handstamp.dead_letters SET replay_at = now()
+                 WHERE consumer = $1 AND event_key = $2 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
+            )
+            .bind(consumer.0)
+            .bind(key),
             ParkedAt::Record(consumer, position) => query(
                 r#"UPDATE handstamp.dead_letters SET replay_at = now()
                    WHERE id = (SELECT max(id) FROM handstamp.dead_letters
@@ -171,6 +177,15 @@ impl ReplayStore for Postgres {
     }
 
     async fn close(connection: &mut PgConnection, id: i64, outcome: &str) -> sqlx::Result<bool> {
+        // The common case takes one statement.
+        let deleted = query(
+            "DELETE FROM handstamp.dead_letters d
+             WHERE id = $1 AND reason = 'stored' AND $2 <> 'dropped' AND closed_at IS NULL
+               AND NOT EXISTS (SELECT FROM handstamp.blocked b WHERE b.consumer = d.consumer AND b.order_key = d.order_key)",
+        );
+        if deleted.bind(id).bind(outcome).execute(&mut *connection).await?.rows_affected() == 1 {
+            return Ok(true);
+        }
         let blocked = hold_order(connection, id).await?;
         // A stored message is deleted once it is applied.
         let done = query(
@@ -221,27 +236,6 @@ impl ReplayStore for Postgres {
         Ok(rows.into_iter().collect())
     }
 
-    async fn take_replay(
-        connection: &mut PgConnection,
-        consumers: &[ConsumerId],
-        seconds: i32,
-    ) -> sqlx::Result<Option<(i64, i32)>> {
-        query_as(
-            "UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2), taken = taken + 1
-             WHERE id = (SELECT d.id FROM handstamp.dead_letters d
-                         WHERE d.consumer = ANY ($1) AND d.replay_at <= now() AND d.closed_at IS NULL
-                           AND NOT EXISTS (SELECT FROM handstamp.dead_letters before
-                                           WHERE before.consumer = d.consumer AND before.order_key = d.order_key
-                                             AND before.closed_at IS NULL AND before.id < d.id)
-                         ORDER BY d.id LIMIT 1 FOR UPDATE OF d SKIP LOCKED)
-             RETURNING id, taken",
-        )
-        .bind(consumers.iter().map(|consumer| consumer.0).collect::<Vec<_>>())
-        .bind(f64::from(seconds))
-        .fetch_optional(connection)
-        .await
-    }
-
     async fn replay_failed(
         connection: &mut PgConnection,
         id: i64,
@@ -273,7 +267,7 @@ impl ReplayStore for Postgres {
         Ok(())
     }
 
-    async fn give_up(
+    async fn mark_dead(
         connection: &mut PgConnection,
         id: i64,
         reason: Reason,
@@ -311,21 +305,6 @@ impl ReplayStore for Postgres {
         .bind(f64::from(seconds))
         .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
         .bind(error)
-        .execute(connection)
-        .await?;
-        Ok(())
-    }
-
-    async fn put_off(connection: &mut PgConnection, id: i64, taken: i32, seconds: i32) -> sqlx::Result<()> {
-        // A plain renewal does not wait for the replay's own lock, which keeps other workers away as well.
-        query(
-            "UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2), taken = $3
-             WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL
-               AND (taken <> $3 OR EXISTS (SELECT FROM handstamp.dead_letters WHERE id = $1 FOR UPDATE SKIP LOCKED))",
-        )
-        .bind(id)
-        .bind(f64::from(seconds))
-        .bind(taken)
         .execute(connection)
         .await?;
         Ok(())

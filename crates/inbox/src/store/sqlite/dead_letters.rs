@@ -4,7 +4,7 @@ use sqlx::{Row, Sqlite, SqliteConnection};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{
-    DIRECT_SOURCE, DeadLetter, DeadLetterStore, NewDeadLetter, Reason, Refusal, Selection,
+    DeadLetter, DeadLetterStore, HeldState, NewDeadLetter, Reason, Refusal, Selection,
 };
 use crate::store::replays::STOPPED;
 use handstamp_core::message::Headers;
@@ -18,8 +18,8 @@ impl DeadLetterStore for Sqlite {
             r#"INSERT INTO handstamp_dead_letters
                    (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
                     payload_digest, event_key, message_key, payload, headers, timestamp_ms,
-                    order_key, entity, version, replay_at)
-               VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, iif(?, unixepoch(), NULL))
+                    order_key, entity, version, replay_at, message_id)
+               VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, iif(?, unixepoch(), NULL), ?)
                ON CONFLICT DO NOTHING"#,
         )
         .bind(letter.consumer.0)
@@ -31,7 +31,7 @@ impl DeadLetterStore for Sqlite {
         .bind(partition.map(|partition| partition.topic_id))
         .bind(partition.map(|partition| partition.partition))
         .bind(offset)
-        .bind(direct.map(|_| DIRECT_SOURCE))
+        .bind(direct.map(|_| letter.source))
         .bind(direct.as_ref().map(<[u8; 32]>::as_slice))
         .bind(letter.key)
         .bind(letter.message.key())
@@ -42,6 +42,7 @@ impl DeadLetterStore for Sqlite {
         .bind(entity)
         .bind(version)
         .bind(letter.reason == Reason::Stored)
+        .bind(letter.message.id().map(str::as_bytes))
         .execute(connection)
         .await?;
         Ok(written.rows_affected() == 1)
@@ -71,7 +72,7 @@ impl DeadLetterStore for Sqlite {
                    WHERE consumer = ? AND source = ? AND payload_digest = ? AND "offset" IS NULL AND closed_at IS NOT NULL"#,
             )
             .bind(letter.consumer.0)
-            .bind(DIRECT_SOURCE)
+            .bind(letter.source)
             .bind(letter.digest().as_slice())
             .execute(connection)
             .await?
@@ -80,8 +81,23 @@ impl DeadLetterStore for Sqlite {
     }
 
     async fn place_letter(connection: &mut SqliteConnection, letter: &NewDeadLetter<'_>) -> sqlx::Result<()> {
-        let Some((partition, offset)) = letter.position else { return Ok(()) };
         let (entity, version) = letter.sequence.unzip();
+        let Some((partition, offset)) = letter.position else {
+            return sqlx::query(
+                r#"UPDATE handstamp_dead_letters
+                   SET order_key = coalesce(order_key, ?4), entity = coalesce(entity, ?5), version = coalesce(version, ?6)
+                   WHERE consumer = ?1 AND source = ?2 AND payload_digest = ?3 AND "offset" IS NULL AND closed_at IS NULL"#,
+            )
+            .bind(letter.consumer.0)
+            .bind(letter.source)
+            .bind(letter.digest().as_slice())
+            .bind(letter.order_key)
+            .bind(entity)
+            .bind(version)
+            .execute(connection)
+            .await
+            .map(drop);
+        };
         sqlx::query(
             r#"UPDATE handstamp_dead_letters
                SET order_key = coalesce(order_key, ?7), entity = coalesce(entity, ?8), version = coalesce(version, ?9)
@@ -215,7 +231,7 @@ pub(super) use selected;
 macro_rules! letters {
     () => {
         r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-                  d.event_key, d.message_key, d.payload, d.headers, d.timestamp_ms,
+                  d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
                   d.parked_at, d.closed_at, d.outcome, d.replay_at, d.replays, d.replay_error, d.relay_error
            FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer
            "#
@@ -235,6 +251,10 @@ pub(super) fn letter(row: &SqliteRow) -> sqlx::Result<DeadLetter> {
         id: row.try_get("id")?,
         consumer: row.try_get("name")?,
         reason: row.try_get("reason")?,
+        state: HeldState::of(row.try_get("reason")?),
+        message_id: bytes("message_id")?.map(|id| String::from_utf8_lossy(&id).into_owned()),
+        order_key: row.try_get("order_key")?,
+        crashes: row.try_get::<i32, _>("taken")?.unsigned_abs(),
         error: row.try_get("error")?,
         attempts: row.try_get("attempts")?,
         topic: row.try_get("topic")?,

@@ -94,6 +94,11 @@ impl MigrationStore for Sqlite {
             name: "heartbeats",
             sql: include_str!("../../../migrations/sqlite/0018_heartbeats.sql"),
         },
+        Migration {
+            version: 19,
+            name: "queues",
+            sql: include_str!("../../../migrations/sqlite/0019_queues.sql"),
+        },
     ];
 
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {

@@ -139,6 +139,12 @@ impl ReplayStore for Sqlite {
                  WHERE id = ?1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
             )
             .bind(id),
+            ParkedAt::Key(consumer, key) => sqlx::query(
+                "UPDATE handstamp_dead_letters SET replay_at = unixepoch()
+                 WHERE consumer = ?1 AND event_key = ?2 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
+            )
+            .bind(consumer.0)
+            .bind(key),
             ParkedAt::Record(consumer, position) => sqlx::query(
                 r#"UPDATE handstamp_dead_letters SET replay_at = unixepoch()
                    WHERE id = (SELECT max(id) FROM handstamp_dead_letters
@@ -212,27 +218,6 @@ impl ReplayStore for Sqlite {
         Ok(rows.into_iter().collect())
     }
 
-    async fn take_replay(
-        connection: &mut SqliteConnection,
-        consumers: &[ConsumerId],
-        seconds: i32,
-    ) -> sqlx::Result<Option<(i64, i32)>> {
-        sqlx::query_as(
-            "UPDATE handstamp_dead_letters SET replay_at = unixepoch() + ?2, taken = taken + 1
-             WHERE id = (SELECT d.id FROM handstamp_dead_letters d
-                         WHERE d.consumer IN (SELECT value FROM json_each(?1)) AND d.replay_at <= unixepoch() AND d.closed_at IS NULL
-                           AND NOT EXISTS (SELECT 1 FROM handstamp_dead_letters before
-                                           WHERE before.consumer = d.consumer AND before.order_key = d.order_key
-                                             AND before.closed_at IS NULL AND before.id < d.id)
-                         ORDER BY d.id LIMIT 1)
-             RETURNING id, taken",
-        )
-        .bind(json(consumers.iter().map(|consumer| i64::from(consumer.0))))
-        .bind(seconds)
-        .fetch_optional(connection)
-        .await
-    }
-
     async fn replay_failed(
         connection: &mut SqliteConnection,
         id: i64,
@@ -264,7 +249,7 @@ impl ReplayStore for Sqlite {
         Ok(())
     }
 
-    async fn give_up(
+    async fn mark_dead(
         connection: &mut SqliteConnection,
         id: i64,
         reason: Reason,
@@ -301,24 +286,6 @@ impl ReplayStore for Sqlite {
         .bind(seconds)
         .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
         .bind(error)
-        .execute(connection)
-        .await?;
-        Ok(())
-    }
-
-    async fn put_off(
-        connection: &mut SqliteConnection,
-        id: i64,
-        taken: i32,
-        seconds: i32,
-    ) -> sqlx::Result<()> {
-        sqlx::query(
-            "UPDATE handstamp_dead_letters SET replay_at = unixepoch() + ?2, taken = ?3
-             WHERE id = ?1 AND closed_at IS NULL AND replay_at IS NOT NULL",
-        )
-        .bind(id)
-        .bind(seconds)
-        .bind(taken)
         .execute(connection)
         .await?;
         Ok(())

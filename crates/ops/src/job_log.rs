@@ -1,0 +1,204 @@
+//! Logs and counts the results of jobs, for every source.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tracing::{debug, error, info, warn};
+
+use crate::health::Health;
+use crate::limiter::Limiter;
+use crate::metrics::JobMetrics;
+use handstamp_core::escape::Escaped;
+use handstamp_inbox::apply::{Disposition, JobDone, JobFailure, UnusableValue};
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::handler::Options;
+
+/// How many messages a consumer may filter out before its first match without a warning.
+const MAX_UNMATCHED: u64 = 20;
+/// How long a job may exceed twice its handler's timeout before it is reported.
+const OVERDUE: Duration = Duration::from_secs(10);
+
+/// A job that has ended.
+#[derive(Clone, Copy)]
+pub struct JobInfo<'a> {
+    pub consumer: &'static str,
+    pub metrics: &'a JobMetrics,
+    pub messages: usize,
+    pub attempt: u32,
+    pub took: Duration,
+    /// Describes where the message at an index came from.
+    pub position: &'a dyn Fn(usize) -> String,
+}
+
+/// One driver's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
+#[derive(Debug)]
+pub struct JobLog {
+    /// The Kafka group, if the source is Kafka.
+    group: Option<Arc<str>>,
+    health: Health,
+    limiter: Limiter,
+    /// How many messages each consumer has filtered out. `None` once its `when` has matched.
+    unmatched: BTreeMap<&'static str, Option<u64>>,
+}
+
+impl JobLog {
+    pub fn new(group: Option<Arc<str>>, health: &Health) -> Self {
+        Self { group, health: health.clone(), limiter: Limiter::default(), unmatched: BTreeMap::new() }
+    }
+
+    /// Returns how many events of this kind were suppressed, or `None` if this one is to be suppressed too.
+    pub fn should_log(&mut self, consumer: &str, kind: &str) -> Option<u64> {
+        self.limiter.should_log(&format!("{consumer} {kind}"), Instant::now())
+    }
+
+    pub fn done(&mut self, job: JobInfo<'_>, done: &JobDone) {
+        let (consumer, group) = (job.consumer, self.group.clone());
+        let group = group.as_deref();
+        job.metrics.ran(done.dispositions.len(), job.took);
+        job.metrics.done(done);
+        // A job without a transaction proves nothing about the database's health.
+        if !done.times.commit.is_zero() {
+            self.health.database_works();
+            if self.limiter.over(consumer) {
+                info!(group, consumer, "the database is available again");
+            }
+        }
+        for UnusableValue { option, problem } in &done.unusable {
+            if let Some(repeats) = self.should_log(consumer, option) {
+                warn!(group, consumer, option, repeats, "{}", Escaped(problem));
+            }
+        }
+        if done.quoted > 0
+            && let Some(repeats) = self.should_log(consumer, "quoted")
+        {
+            warn!(
+                group,
+                consumer,
+                repeats,
+                "keys begin and end with a quote, so the same id without quotes would be applied again; wrap the key in \
+                 `unquoted(…)`"
+            );
+        }
+        let parked =
+            (0..).zip(&done.dispositions).filter(|(_, disposition)| **disposition == Disposition::Parked);
+        for ((index, _), (reason, error)) in parked.zip(&done.parked) {
+            let (reason, error) = (reason.as_str(), Escaped(error));
+            if let Some(repeats) = self.should_log(consumer, reason) {
+                warn!(
+                    group, consumer, position = %(job.position)(index), reason, repeats,
+                    "a message was parked: {error}; `handstamp dlq list {consumer}` shows all of them"
+                );
+            }
+        }
+        for (index, disposition) in done.dispositions.iter().enumerate() {
+            if let Some(text) = self.skip_warning(consumer, *disposition)
+                && let Some(repeats) = self.should_log(consumer, text)
+            {
+                warn!(group, consumer, position = %(job.position)(index), repeats, "{text}");
+            }
+        }
+    }
+
+    fn skip_warning(&mut self, consumer: &'static str, disposition: Disposition) -> Option<&'static str> {
+        let unmatched = self.unmatched.entry(consumer).or_insert(Some(0));
+        *unmatched = unmatched.filter(|_| disposition == Disposition::Filtered).map(|count| count + 1);
+        Some(match disposition {
+            _ if *unmatched == Some(MAX_UNMATCHED) => {
+                "`when` has matched none of the first 20 messages; if that is unexpected, check its header names and \
+                 JSON pointers against this message"
+            }
+            Disposition::LateDuplicate => {
+                "skipped a late duplicate: its offset was processed, but its key is no longer stored"
+            }
+            Disposition::Expired => "skipped an event that is older than pruned keys (`on_late = skip`)",
+            Disposition::Collision => {
+                "skipped a message whose key was applied with another payload (`on_collision = skip`)"
+            }
+            _ => return None,
+        })
+    }
+
+    /// Returns whether the failure counts. That of a batch usually does not: it is reported once the message runs alone.
+    pub fn failed(&mut self, job: JobInfo<'_>, JobFailure { at, failure, sharing, .. }: &JobFailure) -> bool {
+        let JobInfo { consumer, messages, metrics, .. } = job;
+        let (kind, position) = (failure.kind(), (job.position)(*at));
+        metrics.ran(messages, job.took);
+        if sharing.left_state.is_some() {
+            return false;
+        }
+        if messages > 1 && (sharing.conflict || matches!(kind, FailureKind::Handler | FailureKind::Rejected))
+        {
+            metrics.split();
+            debug!(
+                group = self.group.as_deref(), consumer, %position, messages,
+                "a batch was rolled back; retrying it in smaller parts: {}", Escaped(failure)
+            );
+            return false;
+        }
+        metrics.failed(kind);
+        if matches!(kind, FailureKind::Environment | FailureKind::CommitUnknown) {
+            self.health.database_failed(failure);
+        }
+        self.attempt_failed(consumer, &position, job.attempt, failure);
+        true
+    }
+
+    pub fn attempt_failed(
+        &mut self,
+        consumer: &str,
+        position: &dyn Display,
+        attempt: u32,
+        failure: &Failure,
+    ) {
+        let repeats = match failure.kind() {
+            // Cancellations and immediate retries need no operator action.
+            FailureKind::Cancelled | FailureKind::CommitUnknown => None,
+            // All of a consumer's partitions share one limiter key, so an outage logs one line.
+            FailureKind::Environment => self.limiter.should_log(consumer, Instant::now()),
+            kind => self.should_log(consumer, &format!("{kind:?}")),
+        };
+        let Some(repeats) = repeats else { return };
+        let (group, kind, failure) = (self.group.as_deref(), failure.kind(), Escaped(failure));
+        match kind {
+            FailureKind::Environment => {
+                warn!(group, consumer, %position, repeats, "waiting to retry: {failure}");
+            }
+            FailureKind::TransactionEnded | FailureKind::Configuration => {
+                error!(group, consumer, %position, "stopping: {failure}");
+            }
+            _ => warn!(group, consumer, %position, attempt, repeats, "a message failed: {failure}"),
+        }
+    }
+
+    pub fn stuck(&mut self, consumer: &str, position: &dyn Display, cause: &str) {
+        if let Some(repeats) = self.should_log(consumer, "is stuck") {
+            error!(
+                group = self.group.as_deref(), consumer, %position, repeats,
+                "this message keeps hitting a database error and blocks later ones; look for a lock that its handler \
+                 needs, or set `on_stuck = park`: {}", Escaped(cause)
+            );
+        }
+    }
+
+    /// Logs a job that has outlived its handler's `timeout`, which cannot interrupt a handler that blocks its thread.
+    pub fn check_running(
+        &mut self,
+        consumer: &str,
+        options: &Options,
+        position: &dyn Display,
+        messages: usize,
+        elapsed: Duration,
+    ) {
+        // After an external call, the executor waits for the database indefinitely.
+        let is_overdue = options.lease.is_none() && elapsed > options.timeout * 2 + OVERDUE;
+        if is_overdue && let Some(repeats) = self.should_log(consumer, "overdue") {
+            error!(
+                group = self.group.as_deref(), consumer, %position, messages, repeats,
+                "the handler has been running for {} s despite its `timeout`, so it probably blocks its thread; move \
+                 blocking code to `tokio::task::spawn_blocking`", elapsed.as_secs()
+            );
+        }
+    }
+}

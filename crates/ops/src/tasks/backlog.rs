@@ -1,0 +1,64 @@
+//! Watches the messages that wait in the database.
+
+use std::time::{Duration, Instant};
+
+use sqlx::Pool;
+use tracing::info;
+
+use super::{ConsumerScope, MaintenanceTask};
+use crate::Intervals;
+use crate::maintenance::{CallMetrics, StoredMetrics};
+use handstamp_core::error::BoxError;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::{Store, inbox_stats, leases, replays};
+
+/// Counts stored messages and abandoned calls, and schedules replays of dead letters whose events have since been
+/// applied. Such a replay finds a duplicate and closes its dead letter.
+pub struct BacklogMonitor<DB: Store> {
+    pool: Pool<DB>,
+    intervals: Intervals,
+    consumers: Vec<ConsumerId>,
+    stored: Vec<(ConsumerId, StoredMetrics)>,
+    calls: CallMetrics,
+    searched: Instant,
+}
+
+impl<DB: Store> BacklogMonitor<DB> {
+    /// `has_stored` says whether the consumer with a name has stored messages.
+    pub fn new(
+        pool: &Pool<DB>,
+        scopes: &[ConsumerScope],
+        has_stored: impl Fn(&str) -> bool,
+        intervals: Intervals,
+    ) -> Self {
+        let stored = scopes.iter().filter(|scope| has_stored(scope.name));
+        Self {
+            pool: pool.clone(),
+            intervals,
+            consumers: scopes.iter().map(|scope| scope.id).collect(),
+            stored: stored.map(|scope| (scope.id, StoredMetrics::new(scope.name))).collect(),
+            calls: CallMetrics::new(scopes.iter().map(|scope| scope.name)),
+            searched: Instant::now(),
+        }
+    }
+}
+
+impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
+    const ACTIVITY: &'static str = "checking dead letters and stored messages";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        for (id, metrics) in &self.stored {
+            let waiting = inbox_stats::stored(&self.pool, *id).await?;
+            metrics.waits(waiting.messages, waiting.oldest);
+        }
+        if self.searched.elapsed() >= self.intervals.resent_poll {
+            let letters = replays::request_applied(&self.pool, &self.consumers).await?;
+            if letters > 0 {
+                info!(letters, "closing dead letters whose events were republished and applied");
+            }
+            self.calls.are_abandoned(&leases::abandoned(&self.pool).await?);
+            self.searched = Instant::now();
+        }
+        Ok(self.intervals.inspect)
+    }
+}

@@ -1,0 +1,188 @@
+//! Reports a worker's health and message counts to the database, for the console and `doctor`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use sqlx::Pool;
+use tokio::time::timeout;
+use tracing::debug;
+use uuid::Uuid;
+
+use super::{ConsumerScope, MaintenanceTask, Scopes};
+use crate::counters::MessageCounters;
+use crate::health::{Health, HealthReport, PartitionHealth, Problem, Warning};
+use handstamp_core::error::BoxError;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::heartbeats::{self, AssignedPartition, WorkerStatus};
+use handstamp_inbox::store::{Store, audit};
+
+/// How long a shutdown waits for the last heartbeat.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
+/// The most characters stored of one error.
+const MAX_TEXT: usize = 2_000;
+
+/// Writes a heartbeat for each consumer, and a last one at shutdown.
+pub struct Heartbeat<DB: Store> {
+    pool: Pool<DB>,
+    worker: Uuid,
+    host: String,
+    health: Health,
+    counters: Arc<MessageCounters>,
+    scopes: Scopes,
+    period: Duration,
+    prune_at: Instant,
+    /// Whether heartbeats are the worker's only writes, and so decide whether it reports a database outage.
+    pub probes_database: bool,
+}
+
+impl<DB: Store> Heartbeat<DB> {
+    pub fn new(
+        pool: &Pool<DB>,
+        scopes: Scopes,
+        health: &Health,
+        counters: Arc<MessageCounters>,
+        period: Duration,
+    ) -> Self {
+        let (pool, health, worker, host) = (pool.clone(), health.clone(), Uuid::now_v7(), audit::hostname());
+        Self {
+            pool,
+            worker,
+            host,
+            health,
+            counters,
+            scopes,
+            period,
+            prune_at: Instant::now(),
+            probes_database: false,
+        }
+    }
+
+    async fn write(&mut self, status: impl Fn(&ConsumerScope) -> WorkerStatus) -> Result<(), Failure> {
+        let (scopes, prunes) = (self.scopes.borrow().clone(), Instant::now() >= self.prune_at);
+        for scope in &scopes {
+            let status = WorkerStatus { host: self.host.clone(), ..status(scope) };
+            heartbeats::write(&self.pool, scope.id, self.worker, self.counters.totals(scope.name), &status)
+                .await?;
+            if prunes {
+                self.prune_at = Instant::now() + PRUNE_INTERVAL;
+                heartbeats::prune(&self.pool, scope.id).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<DB: Store> MaintenanceTask for Heartbeat<DB> {
+    const ACTIVITY: &'static str = "writing heartbeats";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        let report = self.health.report();
+        let written = self.write(|scope| scope.status(&report)).await;
+        match &written {
+            _ if !self.probes_database => {}
+            Ok(()) => self.health.database_works(),
+            Err(failure) => self.health.database_failed(failure),
+        }
+        Ok(written.map(|()| self.period)?)
+    }
+
+    async fn finish(&mut self) {
+        // Otherwise the worker's future was dropped, which is no clean exit.
+        let Some(Problem::Stopping { error }) = self.health.report().problems.into_iter().next() else {
+            return;
+        };
+        let status =
+            WorkerStatus { exited: true, error: error.as_ref().map(bounded), ..WorkerStatus::default() };
+        if !matches!(timeout(FINAL_WRITE_TIMEOUT, self.write(|_| status.clone())).await, Ok(Ok(()))) {
+            debug!("the final heartbeat failed");
+        }
+    }
+}
+
+/// Selects the parts of a worker's health report that concern one consumer.
+impl ConsumerScope {
+    fn status(&self, report: &HealthReport) -> WorkerStatus {
+        let mut status = WorkerStatus::default();
+        let mut halted = BTreeMap::new();
+        for problem in &report.problems {
+            match problem {
+                Problem::Refused { group, topic, partition, reason } => {
+                    halted.insert((group, topic, partition), bounded(reason));
+                }
+                // Normal during startup and shutdown.
+                Problem::Opening { .. } | Problem::Stopping { error: None } => {}
+                // The topic was left out, so it is not in `self.topics`.
+                Problem::TopicRefused { group, .. } if self.group.as_ref() == Some(group) => {
+                    status.problems.push(bounded(problem));
+                }
+                _ if !self.includes(problem) => {}
+                Problem::NoAssignment { .. } => status.warnings.push(bounded(problem)),
+                _ => status.problems.push(bounded(problem)),
+            }
+        }
+        // The outbox warning covers the whole database. Readers count each consumer's events in the outbox itself.
+        let warnings =
+            report.warnings.iter().filter(|warning| !matches!(warning, Warning::OutboxRefused { .. }));
+        status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(bounded));
+        for PartitionHealth { group, topic, partition, .. } in &report.partitions {
+            if self.group.as_ref() == Some(group) && self.topics.contains(topic) {
+                let halted = halted.remove(&(group, topic, partition));
+                status.partitions.push(AssignedPartition {
+                    topic: topic.to_string(),
+                    partition: *partition,
+                    halted,
+                });
+            }
+        }
+        status
+    }
+
+    /// Matches on the fields of the probes' JSON, which all problems and warnings name alike.
+    fn includes(&self, condition: &impl Serialize) -> bool {
+        let fields = serde_json::to_value(condition).unwrap_or_default();
+        fields["consumer"].as_str().is_none_or(|name| name == self.name)
+            && fields["group"].as_str().is_none_or(|group| self.group.as_deref() == Some(group))
+            && fields["topic"].as_str().is_none_or(|topic| self.topics.iter().any(|own| **own == *topic))
+    }
+}
+
+fn bounded(text: &impl ToString) -> String {
+    text.to_string().chars().take(MAX_TEXT).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use handstamp_inbox::handler::Options;
+    use handstamp_inbox::store::consumers::ConsumerId;
+
+    #[test]
+    fn a_consumer_reports_only_its_own_problems() {
+        let scope = ConsumerScope {
+            id: ConsumerId(1),
+            name: "own",
+            options: Options::new(),
+            group: Some("own".into()),
+            topics: vec!["own".into()],
+        };
+        let stalled = |group: &str, topic: &str| Problem::Stalled {
+            group: group.into(),
+            topic: topic.into(),
+            partition: 0,
+            offset: 0,
+        };
+        let own = [
+            stalled("own", "own"),
+            Problem::CircuitOpen { consumer: "own" },
+            Problem::Database { seconds: 10, error: String::new() },
+        ];
+        let others =
+            [stalled("other", "own"), stalled("own", "other"), Problem::CircuitOpen { consumer: "other" }];
+        let mut report = Health::default().report();
+        report.problems = [own.clone(), others].concat();
+        assert_eq!(scope.status(&report).problems, own.map(|problem| problem.to_string()));
+    }
+}

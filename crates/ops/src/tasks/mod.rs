@@ -1,0 +1,88 @@
+//! Background work that polls the database. Its failures are logged and retried, and never stop a worker.
+
+pub mod backlog;
+pub mod heartbeat;
+pub mod sweeper;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::limiter::Limiter;
+use handstamp_core::error::BoxError;
+use handstamp_core::escape::Escaped;
+use handstamp_inbox::handler::Options;
+use handstamp_inbox::store::consumers::ConsumerId;
+
+/// A consumer, and the Kafka topics that this worker reads for it.
+#[derive(Clone, Debug)]
+pub struct ConsumerScope {
+    pub id: ConsumerId,
+    pub name: &'static str,
+    pub options: Options,
+    pub group: Option<Arc<str>>,
+    pub topics: Vec<Arc<str>>,
+}
+
+/// A worker's consumers. Their topics change when a pattern matches new ones.
+pub type Scopes = watch::Receiver<Vec<ConsumerScope>>;
+
+/// A job that [`run`] repeats until shutdown.
+pub trait MaintenanceTask: Send {
+    /// What it does, for the log: "sending outbox events".
+    const ACTIVITY: &'static str;
+    /// How long it keeps working through a backlog at shutdown. With `None`, a shutdown interrupts the running pass.
+    const DRAIN: Option<Duration> = None;
+    /// The delay before retrying a failed pass.
+    const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+    /// Does some work, and returns the delay before the next pass: zero if more work is waiting.
+    fn pass(&mut self) -> impl Future<Output = Result<Duration, BoxError>> + Send;
+
+    /// Completes when new work should end the delay early.
+    fn woken(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// Cleans up after the last pass.
+    fn finish(&mut self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+}
+
+/// Runs a task until `stopping` is true or its sender is dropped.
+pub async fn run<T: MaintenanceTask>(mut task: T, mut stopping: watch::Receiver<bool>) {
+    let mut log = Limiter::default();
+    let mut drain_until = None;
+    loop {
+        let result = tokio::select! {
+            result = task.pass() => result,
+            _ = stopping.wait_for(|stop| *stop), if T::DRAIN.is_none() => break,
+        };
+        match &result {
+            Ok(_) if log.over(T::ACTIVITY) => info!("{} works again", T::ACTIVITY),
+            Ok(_) => {}
+            Err(error) => {
+                if let Some(repeats) = log.should_log(T::ACTIVITY, Instant::now()) {
+                    warn!(repeats, "{} failed; retrying: {}", T::ACTIVITY, Escaped(error));
+                }
+            }
+        }
+        let delay = result.unwrap_or(T::RETRY_DELAY);
+        if drain_until.is_some_and(|deadline| !delay.is_zero() || Instant::now() >= deadline) {
+            break;
+        }
+        tokio::select! {
+            biased;
+            _ = stopping.wait_for(|stop| *stop) => {
+                let Some(drain) = T::DRAIN else { break };
+                drain_until.get_or_insert(Instant::now() + drain);
+            }
+            () = task.woken() => {}
+            () = tokio::time::sleep(delay) => {}
+        }
+    }
+    task.finish().await;
+}

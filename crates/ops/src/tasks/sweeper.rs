@@ -1,0 +1,213 @@
+//! Prunes expired keys in the background.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sqlx::Pool;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+use uuid::Uuid;
+
+use super::{ConsumerScope, MaintenanceTask, Scopes};
+use crate::health::Health;
+use crate::limiter::Limiter;
+use crate::maintenance::SweepMetrics;
+use handstamp_core::error::BoxError;
+use handstamp_core::partition::{Ends, TrackedPartition};
+use handstamp_inbox::apply::banner::human;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::retention::{Pass, SweepLease, SweepReport};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::{Store, audit};
+
+/// How often to check whether a sweep is due. Each check costs one small statement per consumer.
+const POLL_INTERVAL: Duration = Duration::from_mins(1);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout for releasing a sweep lease at shutdown.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Fetches the end offsets of partitions, and finds the other partitions of topics. It may block.
+pub type FetchEnds = Arc<dyn Fn(&[TrackedPartition], &[String]) -> Ends + Send + Sync>;
+/// Receives the result of each sweep, with the consumer's name.
+pub type SweepObserver = Box<dyn Fn(&'static str, SweepEvent<'_>) + Send + Sync>;
+
+pub enum SweepEvent<'a> {
+    Finished { report: &'a SweepReport, took: Duration },
+    Failed { error: String, failures: u32 },
+}
+
+pub struct SweeperConfig {
+    /// `None` for a worker without Kafka.
+    pub ends: Option<FetchEnds>,
+    /// Overrides the sweep interval derived from the retention window.
+    pub interval: Option<Duration>,
+    /// The directory to which daily tables are exported before pruning.
+    pub archive: Option<PathBuf>,
+    pub observer: SweepObserver,
+    pub health: Health,
+}
+
+/// Sweeps a worker's consumers, one at a time. A shutdown interrupts a running batch, which the server rolls back.
+pub struct Sweeper<DB: Store> {
+    pool: Pool<DB>,
+    scopes: Scopes,
+    config: SweeperConfig,
+    /// Identifies this sweeper as the holder of a lease.
+    name: Arc<str>,
+    log: Limiter,
+    metrics: SweepMetrics,
+    /// The number of consecutive failed sweeps per consumer.
+    failures: BTreeMap<ConsumerId, u32>,
+}
+
+impl<DB: Store> MaintenanceTask for Sweeper<DB> {
+    const ACTIVITY: &'static str = "pruning expired keys";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        // A pattern that matches nothing may yet match a topic with a backlog.
+        for scope in
+            expiring(&self.scopes).iter().filter(|scope| scope.group.is_none() || !scope.topics.is_empty())
+        {
+            if let Err(failure) = self.sweep(scope).await {
+                self.failed(scope, &failure);
+            } else {
+                self.failures.remove(&scope.id);
+                self.config.health.update(|health| health.swept(scope.name, None));
+            }
+        }
+        Ok(self.config.interval.map_or(POLL_INTERVAL, |every| every.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL)))
+    }
+
+    async fn finish(&mut self) {
+        for ConsumerScope { name: consumer, id, .. } in expiring(&self.scopes) {
+            let release = Pass::release_lease(&self.pool, id, &self.name);
+            if !matches!(timeout(RELEASE_TIMEOUT, release).await, Ok(Ok(()))) {
+                debug!(consumer, "failed to release the sweep lease; it expires in two minutes");
+            }
+        }
+    }
+}
+
+fn expiring(scopes: &Scopes) -> Vec<ConsumerScope> {
+    scopes.borrow().iter().filter(|scope| scope.options.retention.is_some()).cloned().collect()
+}
+
+impl<DB: Store> Sweeper<DB> {
+    pub fn new(pool: &Pool<DB>, scopes: Scopes, config: SweeperConfig) -> Self {
+        let name = format!(
+            "{} process {} sweeper {}",
+            audit::hostname(),
+            std::process::id(),
+            Uuid::now_v7().simple()
+        );
+        let metrics = SweepMetrics::new(expiring(&scopes).iter().map(|scope| scope.name));
+        Self {
+            pool: pool.clone(),
+            scopes,
+            config,
+            name: name.into(),
+            log: Limiter::default(),
+            metrics,
+            failures: BTreeMap::new(),
+        }
+    }
+
+    fn warn(&mut self, consumer: &str, kind: &str, text: &str) {
+        if let Some(repeats) = self.log.should_log(&format!("{consumer} {kind}"), Instant::now()) {
+            warn!(consumer, repeats, "{text}");
+        }
+    }
+
+    fn failed(&mut self, scope: &ConsumerScope, failure: &Failure) {
+        let (consumer, error) = (scope.name, failure.to_string());
+        let failures =
+            *self.failures.entry(scope.id).and_modify(|count| *count = count.saturating_add(1)).or_insert(1);
+        self.metrics.failed(consumer);
+        self.warn(
+            consumer,
+            "sweep",
+            &format!("failed to prune expired keys, so the inbox grows; retrying: {error}"),
+        );
+        self.config.health.update(|health| health.swept(consumer, Some((failures, error.clone()))));
+        (self.config.observer)(consumer, SweepEvent::Failed { error, failures });
+    }
+
+    async fn sweep(&mut self, scope: &ConsumerScope) -> Result<(), Failure> {
+        let Ok(mut lease) = SweepLease::take(&self.pool, scope.id, &self.name, false).await? else {
+            return Ok(());
+        };
+        self.mark_ends(scope, &mut lease).await?;
+        let began = Instant::now();
+        let report = if scope.options.by_day {
+            let Some(pass) = lease.begin_days(scope.name, None, self.config.interval).await? else {
+                return Ok(());
+            };
+            pass.archived_in(self.config.archive.clone()).finish().await?
+        } else {
+            let Some(pass) = lease.begin(None, self.config.interval).await? else { return Ok(()) };
+            pass.finish(true).await?
+        };
+        if let Some(report) = report {
+            self.finished(scope.name, &report, began.elapsed());
+        }
+        Ok(())
+    }
+
+    /// Fetches end offsets and records how far the consumer has caught up. If Kafka does not respond, the retention
+    /// cutoff does not advance.
+    async fn mark_ends(&mut self, scope: &ConsumerScope, lease: &mut SweepLease<DB>) -> Result<(), Failure> {
+        let Some(ends) = self.config.ends.clone() else { return Ok(()) };
+        let (consumer, partitions) = (scope.name, lease.partitions().await?);
+        let topics: Vec<_> = scope.topics.iter().map(ToString::to_string).collect();
+        let found = tokio::task::spawn_blocking(move || ends(&partitions, &topics)).await;
+        let found = found.unwrap_or_else(|panic| Ends { error: Some(panic.to_string()), ..Ends::default() });
+        lease.mark(&found.read).await?;
+        lease.hold_back_for(found.unread);
+        for topic in &found.missing {
+            let text = format!(
+                "topic `{topic}` no longer exists, and its progress prevents pruning; run \
+                 `handstamp progress drop {consumer} --topic {topic}`"
+            );
+            self.warn(consumer, &text, &text);
+        }
+        if let Some(error) = found.error {
+            let text = format!("failed to fetch end offsets; the retention cutoff will not advance: {error}");
+            self.warn(consumer, "ends", &text);
+        }
+        Ok(())
+    }
+
+    fn finished(&mut self, consumer: &'static str, report: &SweepReport, took: Duration) {
+        let SweepReport { deleted, horizon, oldest, vanished, days_until, .. } = report;
+        let window = human(report.window.span());
+        debug!(consumer, deleted, "pruned keys older than {window}");
+        for stuck in horizon.stuck() {
+            let topic = &stuck.topic;
+            let text = format!(
+                "{stuck} has not caught up for more than {window}, which prevents pruning; if no worker reads it any \
+                 more, run `handstamp progress drop {consumer} --topic {topic}`"
+            );
+            self.warn(consumer, &text, &text);
+        }
+        if vanished.is_some() {
+            let text = format!(
+                "something other than handstamp deleted keys younger than {window}, so their events may be applied \
+                 twice; find and stop whatever deletes from the inbox"
+            );
+            self.warn(consumer, "vanished", &text);
+        }
+        self.metrics.swept(
+            consumer,
+            *deleted,
+            report.window.span(),
+            oldest.map(Into::into),
+            vanished.is_some(),
+        );
+        if let Some(day) = days_until {
+            self.metrics.has_days_until(consumer, day.end());
+        }
+        (self.config.observer)(consumer, SweepEvent::Finished { report, took });
+    }
+}

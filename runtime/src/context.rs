@@ -1,0 +1,70 @@
+//! What the drivers of one worker share.
+
+use sqlx::Pool;
+use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::time::Instant;
+
+use crate::notice::Observers;
+use handstamp_flow::Millis;
+use handstamp_inbox::store::Store;
+use handstamp_ops::Intervals;
+use handstamp_ops::health::Health;
+
+pub(crate) struct WorkerContext<DB: Store> {
+    pub(crate) pool: Pool<DB>,
+    pub(crate) observers: Observers,
+    pub(crate) health: Health,
+    pub(crate) intervals: Intervals,
+    /// The maximum number of concurrent jobs of each Kafka group and each queue.
+    pub(crate) max_running: usize,
+    /// Held by every job of a queue driver, and exclusively by one whose message may crash the process.
+    pub(crate) isolation: RwLock<()>,
+    /// Lets one replay at a time use a spare connection.
+    pub(crate) replay_slot: Semaphore,
+}
+
+/// Signals tasks to stop. Also signals on drop, in case the worker's future is dropped.
+#[derive(Default)]
+pub(crate) struct StopSignal(watch::Sender<bool>);
+
+impl StopSignal {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
+        self.0.subscribe()
+    }
+
+    pub(crate) fn send(&self) {
+        self.0.send_replace(true);
+    }
+
+    pub(crate) fn is_sent(&self) -> bool {
+        *self.0.borrow()
+    }
+}
+
+impl Drop for StopSignal {
+    fn drop(&mut self) {
+        self.send();
+    }
+}
+
+/// Completes when a [`StopSignal`] is sent.
+pub(crate) async fn stopped(mut signal: watch::Receiver<bool>) {
+    let _ = signal.wait_for(|stop| *stop).await;
+}
+
+/// Sleeps until `deadline`. Never completes if it is `None`.
+pub(crate) async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns a seed for retry jitter. The process id would be a poor one: it is the same in every container.
+pub(crate) fn seed() -> u64 {
+    uuid::Uuid::now_v7().as_u64_pair().1
+}
+
+pub(crate) fn unix_time() -> Millis {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().into()
+}

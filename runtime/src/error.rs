@@ -1,0 +1,98 @@
+use handstamp_core::escape::Escaped;
+use handstamp_core::message::Position;
+use handstamp_inbox::failure::{BoxError, Failure, FailureKind};
+
+/// Why a worker did not start, or stopped.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum WorkerError {
+    /// The configuration is invalid. The message says what to change.
+    #[error("{0}")]
+    Configuration(String),
+    /// The database was unreachable or not ready at startup.
+    #[error("the database is not ready: {0}")]
+    Database(#[source] BoxError),
+    /// Kafka was unreachable or not ready at startup.
+    #[error("Kafka is not ready: {0}")]
+    Kafka(String),
+    /// A handler ended its own inbox transaction. The worker parked its messages with the reason
+    /// `transaction_ended_by_handler` and stopped reading.
+    #[error(
+        "consumer `{consumer}` stopped: its handler `{handler}` ended the inbox transaction by itself ({}). \
+         Remove COMMIT, ROLLBACK and the like from it, check what it wrote for the messages listed as dead \
+         letters (reason transaction_ended_by_handler), then start again",
+        Escaped(error)
+    )]
+    TransactionEnded {
+        /// The consumer.
+        consumer: String,
+        /// The path of the handler.
+        handler: String,
+        /// A description of what the worker detected.
+        error: String,
+    },
+    /// A message failed permanently in a handler with `on_failure = stop`. Nothing was written and its offset was not
+    /// committed, so the worker resumes with this message after a restart.
+    #[error(
+        "consumer `{consumer}` stopped at {position}: {}. Nothing of this message is written: mend the handler or \
+         the message and start again, or park such messages (`on_failure = park`)",
+        Escaped(error)
+    )]
+    GivenUp {
+        /// The consumer.
+        consumer: String,
+        /// The message's position.
+        position: Position,
+        /// The cause.
+        error: String,
+    },
+    /// A consumer reached its `park_limit`, which suggests a general fault rather than bad messages. The parked
+    /// messages remain dead letters, and unread messages stay in Kafka.
+    #[error(
+        "consumer `{consumer}` stopped: {limit} of the last {} messages or fewer were parked, so the handler is to blame, or what \
+         it needs, rather than single messages. `handstamp dlq list {consumer}` shows them and why; mend the handler, start again, and \
+         have them applied with `handstamp dlq replay --consumer {consumer}`. If so many are to be expected, raise `park_limit`",
+        limit.saturating_mul(2)
+    )]
+    TooManyParked {
+        /// The consumer.
+        consumer: String,
+        /// Its `park_limit`.
+        limit: u32,
+    },
+    /// An internal task or thread ended unexpectedly. Nothing is lost: uncommitted messages are redelivered.
+    #[error("handstamp itself failed: {0}. Nothing is lost; start the worker again, and please report this")]
+    Internal(String),
+    /// A queue's broker was unreachable at startup.
+    #[error("{0}")]
+    Source(String),
+    /// A message from a queue failed permanently in a handler with `on_failure = stop`. It was not acknowledged.
+    #[error(
+        "consumer `{consumer}` stopped at a message from {queue}: {}. The message stays in the queue: fix the handler and \
+         restart, or set `on_failure = park`",
+        Escaped(error)
+    )]
+    MessageFailed {
+        /// The consumer.
+        consumer: String,
+        /// The source's name.
+        queue: String,
+        /// The cause.
+        error: String,
+    },
+}
+
+impl WorkerError {
+    /// Converts a failure at startup.
+    pub(crate) fn startup(failure: Failure) -> Self {
+        match failure.kind() {
+            FailureKind::Configuration => Self::Configuration(failure.to_string()),
+            _ => Self::Database(failure.into()),
+        }
+    }
+
+    /// Flattens the result of a spawned task.
+    pub(crate) fn joined<T>(result: Result<Result<T, Self>, tokio::task::JoinError>) -> Result<T, Self> {
+        result.unwrap_or_else(|panic| Err(Self::Internal(panic.to_string())))
+    }
+}

@@ -1,0 +1,138 @@
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{Driver, Running};
+use crate::error::WorkerError;
+use crate::log::completion::Completion;
+use crate::log::jobs;
+use handstamp_core::failpoint::{self, Point};
+use handstamp_core::message::{Message, Position};
+use handstamp_flow::{Action, Job, StopReason, Task};
+use handstamp_inbox::apply;
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::replays::ParkedAt;
+use handstamp_kafka::Command;
+use handstamp_ops::circuit;
+use handstamp_ops::metrics::Reopened;
+
+/// Executes the scheduler's actions.
+impl<DB: Store> Driver<DB> {
+    pub(super) fn perform(&mut self) {
+        // Some actions cause the scheduler to emit further actions.
+        while !self.actions.is_empty() {
+            for action in std::mem::take(&mut self.actions) {
+                self.act(action);
+            }
+        }
+    }
+
+    pub(super) fn act(&mut self, action: Action<Arc<Message>>) {
+        match action {
+            Action::Start(job) => self.start(job),
+            Action::Cancel { job } => {
+                if let Some(cancel) = self.running.get_mut(&job).and_then(|running| running.cancel.take()) {
+                    let _ended = cancel.send(());
+                }
+            }
+            Action::SaveProgress(saves) => {
+                let (pool, answer) = (self.connections.pool().clone(), self.answer.clone());
+                let rows = saves.iter().map(|save| self.row(save.lane, save.epoch)).collect();
+                tokio::spawn(jobs::save(pool, saves, rows, answer));
+            }
+            Action::Commit(offsets) => {
+                let (broker, answer) = (self.broker.clone(), self.answer.clone());
+                tokio::spawn(async move {
+                    let asked = offsets.iter().map(|(tp, _, next)| (*tp, next.0)).collect();
+                    failpoint::reached(Point::BeforeOffsetCommit);
+                    let result = broker.commit(asked).await;
+                    failpoint::reached(Point::AfterOffsetCommit);
+                    let _gone = answer.send(Completion::Committed(offsets, result));
+                });
+            }
+            Action::Pause { tp, epoch } => self.broker.command(Command::Pause(tp, epoch)),
+            Action::Resume { tp, epoch } => self.broker.command(Command::Resume(tp, epoch)),
+            Action::Reassign { tp, epoch, reason } => {
+                self.log.reassigned(self.topics.name(tp), tp.partition, reason);
+                self.metrics.reopened(Reopened::Core(reason), 1);
+                if self.owned.epoch(tp) == Some(epoch) {
+                    self.open(&[tp]);
+                }
+            }
+            Action::Replay { lane, offset } => {
+                let (_, consumer) = self.handlers[usize::from(lane.tp.topic)][usize::from(lane.handler)];
+                let message = ParkedAt::Record(consumer, self.position(lane.tp, offset.0));
+                tokio::spawn(circuit::replay(self.connections.pool().clone(), message));
+            }
+            Action::BatchMode { topic, handler, mode } => {
+                self.batch_modes[usize::from(topic)][usize::from(handler)].set(mode);
+            }
+            Action::Released { tps } => self.drained.extend(tps),
+            Action::Stop { reason } => {
+                let (StopReason::TransactionEnded { lane, offset }
+                | StopReason::GivenUp { lane, offset }
+                | StopReason::TooManyParked { lane, offset }
+                | StopReason::Misconfigured { lane, offset }) = reason;
+                let position = self.position(lane.tp, offset.0);
+                self.log.stopped(&position);
+                if let Some(error) = self.why_stopped(reason, position) {
+                    self.stopped.get_or_insert(error);
+                }
+                self.begin_to_stop();
+            }
+            Action::Finished => self.finished = true,
+        }
+    }
+
+    /// Returns the error for `run`, or `None` if `job_failed` has already recorded it.
+    fn why_stopped(&self, reason: StopReason, position: Position) -> Option<WorkerError> {
+        match reason {
+            StopReason::GivenUp { lane, offset } => Some(WorkerError::GivenUp {
+                consumer: self.consumer(lane).name().to_owned(),
+                error: self.failures.of(lane, offset).unwrap_or("the cause was not kept").to_owned(),
+                position,
+            }),
+            StopReason::TooManyParked { lane, .. } => {
+                let consumer = self.consumer(lane);
+                let limit = consumer.options().park_limit.unwrap_or_default();
+                Some(WorkerError::TooManyParked { consumer: consumer.name().to_owned(), limit })
+            }
+            StopReason::TransactionEnded { .. } | StopReason::Misconfigured { .. } => None,
+        }
+    }
+
+    pub(super) fn start(&mut self, job: Job<Arc<Message>>) {
+        let (cancel, cancelled) = oneshot::channel();
+        let offsets: Vec<_> = job.records.iter().map(|record| record.offset).collect();
+        let first = offsets.first().copied();
+        let running = Running {
+            lane: job.lane,
+            sub_lane: job.sub_lane,
+            offsets,
+            attempt: job.attempt,
+            started: Instant::now(),
+            cancel: Some(cancel),
+        };
+        self.running.insert(job.id, running);
+        let task = match job.task {
+            Task::Apply => apply::Task::Apply,
+            Task::Park => match job.crashes() {
+                Some(times) => apply::Task::park_crashed(times),
+                None => self.failures.park((job.lane, job.sub_lane), first, job.attempt),
+            },
+        };
+        let (consumer, row) = (self.consumer(job.lane), self.row(job.lane, job.epoch));
+        let (connections, answer) = (self.connections.clone(), self.answer.clone());
+        tokio::spawn(jobs::run(
+            Arc::clone(&self.group),
+            consumer,
+            connections,
+            job,
+            row,
+            task,
+            cancelled,
+            answer,
+        ));
+    }
+}

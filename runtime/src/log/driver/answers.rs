@@ -1,0 +1,114 @@
+use std::sync::Arc;
+
+use super::{Driver, Running};
+use crate::error::WorkerError;
+use crate::log::completion::{Completion, Ended};
+use crate::notice::Notice;
+use handstamp_core::message::Position;
+use handstamp_flow::{Event, JobId, Offset, Saved, SavedResult};
+use handstamp_inbox::apply::{JobFailure, summarise};
+use handstamp_inbox::failure::FailureKind;
+use handstamp_inbox::store::Store;
+use handstamp_ops::job_log::JobInfo;
+use handstamp_ops::metrics::Reopened;
+
+/// Handles the results of spawned tasks.
+impl<DB: Store> Driver<DB> {
+    pub(super) fn answered(&mut self, answer: Completion) {
+        match answer {
+            Completion::Job(job, ended) => self.job_ended(job, ended),
+            Completion::Saved(saved) => {
+                self.progress_saved(&saved);
+                self.step(Event::ProgressSaved { saved });
+            }
+            Completion::Committed(offsets, result) => {
+                self.access_committed(&result);
+                self.log.committed(result.as_ref().err());
+                self.metrics.committed(result.is_ok());
+                let positions = offsets.iter().map(|(tp, _, next)| self.position(*tp, next.0));
+                self.observers.notify(&Notice::OffsetsCommitted {
+                    group: Arc::clone(&self.group),
+                    offsets: positions.collect(),
+                    error: result.as_ref().err().map(ToString::to_string),
+                });
+                self.step(Event::Committed { offsets, ok: result.is_ok() });
+            }
+            Completion::Opened(opened) => self.opened(opened),
+            Completion::TopicIds(ids) => self.compare_topic_ids(&ids),
+            Completion::AccessProbed(hidden) => self.access_probed(hidden.as_deref()),
+            Completion::OffsetOutOfRange(off) => {
+                self.metrics.reopened(Reopened::OffsetOutOfRange, off.len());
+                self.open_again(off);
+            }
+            Completion::Probed(probes) => self.probed(probes),
+        }
+    }
+
+    pub(super) fn job_ended(&mut self, id: JobId, ended: Ended) {
+        let Some(running) = self.running.remove(&id) else { return };
+        let Running { lane, ref offsets, attempt, started, .. } = running;
+        let (outcome, ending) = summarise(&ended, offsets.len());
+        let (consumer, topic) = (self.consumer(lane).name(), Arc::clone(self.topics.name(lane.tp)));
+        let position = |index: usize| Position::new(Arc::clone(&topic), lane.tp.partition, offsets[index].0);
+        let job = JobInfo {
+            consumer,
+            metrics: self.metrics.lane(lane),
+            messages: offsets.len(),
+            attempt,
+            took: started.elapsed(),
+            position: &|index| position(index).to_string(),
+        };
+        match ended {
+            Ok(done) => {
+                self.job_log.done(job, &done);
+                if !done.parked.is_empty() {
+                    self.parked.notify_one();
+                }
+                for (index, disposition) in done.dispositions.into_iter().enumerate() {
+                    self.observers.notify(&Notice::Done { consumer, position: position(index), disposition });
+                }
+            }
+            Err(failed) => {
+                if self.job_log.failed(job, &failed) {
+                    self.job_failed(&running, position(failed.at), &failed);
+                } else if let Some(state) = failed.sharing.left_state {
+                    self.batch_modes[usize::from(lane.tp.topic)][usize::from(lane.handler)].left_state(state);
+                }
+            }
+        }
+        self.step(Event::Finished { job: id, outcome, ending });
+    }
+
+    fn progress_saved(&mut self, saved: &[Saved]) {
+        // A partition that we no longer own has no row, so its failed save is not a database error.
+        let failed =
+            |one: &Saved| one.result == SavedResult::Failed && self.row(one.lane, one.epoch).is_some();
+        if saved.iter().any(failed) {
+            self.metrics.save_failed();
+            self.health.database_failed(&"progress was not written");
+        } else if saved.iter().any(|one| one.result == SavedResult::Ok) {
+            self.health.database_works();
+        }
+    }
+
+    fn job_failed(&mut self, running: &Running, position: Position, failed: &JobFailure) {
+        let Running { lane, sub_lane, attempt, .. } = running;
+        let consumer = self.consumer(*lane);
+        let (name, kind, error) = (consumer.name(), failed.failure.kind(), failed.failure.to_string());
+        self.failures.note((*lane, *sub_lane), Offset(position.offset), failed);
+        if kind == FailureKind::TransactionEnded {
+            self.parked.notify_one();
+        }
+        if matches!(kind, FailureKind::TransactionEnded | FailureKind::Configuration) {
+            self.stopped.get_or_insert_with(|| match kind {
+                FailureKind::TransactionEnded => WorkerError::TransactionEnded {
+                    consumer: name.to_owned(),
+                    handler: consumer.registration(None, &[]).handler.to_owned(),
+                    error: error.clone(),
+                },
+                _ => WorkerError::Configuration(error.clone()),
+            });
+        }
+        self.observers.notify(&Notice::Failed { consumer: name, position, kind, error, attempt: *attempt });
+    }
+}

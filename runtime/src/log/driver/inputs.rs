@@ -1,0 +1,149 @@
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Driver;
+use crate::notice::Notice;
+use handstamp_flow::truncation::Anchor;
+use handstamp_flow::{Epoch, Event, NextOffset, Offset, OrderKey, TopicPartition};
+use handstamp_inbox::store::Store;
+use handstamp_kafka::{ClientError, Fetched, Input};
+use handstamp_ops::metrics::Rebalance;
+
+/// The delay before reopening partitions that librdkafka failed to assign.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+
+/// The approximate overhead per record in bytes, for the scheduler's maps and the allocator.
+const BOOKKEEPING: usize = 300;
+
+/// Handles input from the poll thread.
+impl<DB: Store> Driver<DB> {
+    pub(super) fn take(&mut self, input: Input) {
+        match input {
+            Input::Records(records) => {
+                self.log.broker_answers();
+                for last in
+                    records.chunk_by(|a, b| (a.tp, a.epoch) == (b.tp, b.epoch)).filter_map(<[_]>::last)
+                {
+                    let anchor = Anchor::from(last.id());
+                    self.raise_anchors(last.tp, last.epoch, |_| Some(anchor));
+                }
+                for record in records {
+                    let event = Event::Record {
+                        tp: record.tp,
+                        epoch: record.epoch,
+                        offset: Offset(record.offset),
+                        key: self.order_key(&record),
+                        bytes: record.message.size() + BOOKKEEPING,
+                        handle: record.message,
+                    };
+                    self.step(event);
+                    self.perform();
+                }
+            }
+            Input::Positions(positions) => {
+                for (tp, epoch, position) in positions {
+                    self.raise_anchors(tp, epoch, |anchor| Some(Anchor { end: position, ..anchor? }));
+                    self.step(Event::Position { tp, epoch, position: NextOffset(position) });
+                }
+            }
+            Input::Owned(tps) => {
+                self.heard_of_group = true;
+                self.access.group_accepted();
+                self.metrics.rebalanced(Rebalance::Assigned);
+                self.log.owned(tps.len());
+                if !tps.is_empty() && !self.stopping {
+                    // Discard any work left from an earlier assignment.
+                    self.step(Event::Lost { tps: tps.clone() });
+                    self.open(&tps);
+                }
+                self.measure();
+                // Report the join last: until its partitions are registered, the member would look like a healthy
+                // standby.
+                self.health.update(|health| health.joined(&self.group));
+            }
+            Input::Revoking { tps, released } => {
+                self.metrics.rebalanced(Rebalance::Revoked);
+                let open: BTreeSet<TopicPartition> =
+                    tps.iter().copied().filter(|tp| self.forget(*tp)).collect();
+                self.owned.revoking(open.clone(), released, Instant::now() + self.drain_limit);
+                self.step(Event::Revoke { tps: open.into_iter().collect() });
+            }
+            Input::Lost(tps) => {
+                self.metrics.rebalanced(Rebalance::Lost);
+                self.access.group_lost();
+                self.health.update(|health| health.thrown_out(&self.group));
+                for tp in &tps {
+                    self.forget(*tp);
+                }
+                self.owned.released(&tps);
+                self.step(Event::Lost { tps });
+            }
+            Input::OffsetOutOfRange(positions) => {
+                let stands = positions.into_iter().map(|position| self.stand(position)).collect();
+                let (opening, answer) = (Arc::clone(&self.opening), self.answer.clone());
+                tokio::spawn(async move { opening.off_log(stands, answer).await });
+            }
+            Input::NotAssigned(tps) => {
+                let ours: Vec<TopicPartition> =
+                    tps.into_iter().filter(|tp| self.owned.contains(*tp)).collect();
+                self.step(Event::Lost { tps: ours.clone() });
+                self.open_after(REFUSED_PAUSE, &ours);
+            }
+            Input::Trouble(trouble) => {
+                if let ClientError::Rebuilt { error } = &trouble {
+                    self.metrics.rebuilt();
+                    let (group, error) = (Arc::clone(&self.group), error.clone());
+                    self.observers.notify(&Notice::ClientRebuilt { group, error });
+                }
+                if let ClientError::Denied(denial) = &trouble {
+                    self.access.denied(denial, Instant::now().into_std());
+                }
+                self.log.trouble(&trouble);
+            }
+            Input::Closed => self.poll_thread_ended(),
+        }
+    }
+
+    /// Advances a partition's anchors. Call this before the scheduler sees the offsets, so that progress never passes
+    /// the anchors.
+    fn raise_anchors(
+        &mut self,
+        tp: TopicPartition,
+        epoch: Epoch,
+        new: impl Fn(Option<Anchor>) -> Option<Anchor>,
+    ) {
+        for row in self.rows.get_mut(&(tp, epoch)).into_iter().flatten() {
+            row.anchor = row.anchor.max(new(row.anchor));
+        }
+    }
+
+    /// Hashes a record's message key, if any handler of its topic has `order = key`.
+    fn order_key(&self, record: &Fetched) -> Option<OrderKey> {
+        let by_key = self.by_key.get(usize::from(record.tp.topic)) == Some(&true);
+        record.message.key().filter(|_| by_key).map(order_key)
+    }
+
+    /// Removes a partition that this worker no longer owns. Returns whether it was open.
+    pub(super) fn forget(&mut self, tp: TopicPartition) -> bool {
+        let open = self.owned.remove(tp);
+        self.metrics.closed(tp);
+        let topic = self.topics.name(tp);
+        self.health.update(|health| health.closed(&self.group, topic, tp.partition));
+        if open {
+            let (group, topic) = (Arc::clone(&self.group), Arc::clone(self.topics.name(tp)));
+            self.observers.notify(&Notice::PartitionEnded { group, topic, partition: tp.partition });
+        }
+        open
+    }
+}
+
+/// Hashes a message key. The hash only needs to be stable within one process.
+fn order_key(message_key: &[u8]) -> OrderKey {
+    let mut hasher = DefaultHasher::new();
+    message_key.hash(&mut hasher);
+    OrderKey(hasher.finish())
+}

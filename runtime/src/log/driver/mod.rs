@@ -1,0 +1,283 @@
+mod access;
+mod actions;
+mod answers;
+mod inputs;
+mod partitions;
+mod stalls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use sqlx::Pool;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::access::AccessTracker;
+use super::completion::{Completion, Row};
+use super::jobs::Failures;
+use super::ownership::Owned;
+use super::report::Log;
+use super::start::{Handler, StartResolver};
+use crate::context::sleep_until;
+use crate::error::WorkerError;
+use crate::notice::Observers;
+use handstamp_core::message::{Message, Position};
+use handstamp_flow::{
+    Action, Epoch, Event, JobId, LaneId, LogScheduler, Millis, Offset, Order, StallDetector, TopicPartition,
+};
+use handstamp_inbox::apply;
+use handstamp_inbox::store::{Connections, Store};
+use handstamp_kafka::{Broker, Command, Input, Kafka, Topics};
+use handstamp_ops::Intervals;
+use handstamp_ops::batching::BatchModeReporter;
+use handstamp_ops::circuit::CircuitReporter;
+use handstamp_ops::health::Health;
+use handstamp_ops::job_log::JobLog;
+use handstamp_ops::metrics::GroupMetrics;
+
+/// How long a handover waits for the database to record it.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the first assignment before logging an explanation.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
+/// How long the client may take to leave the group.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The arguments of `Driver::new`.
+pub(super) struct Parts<DB: Store> {
+    pub(super) group: Arc<str>,
+    pub(super) topics: Topics,
+    /// Indexed by topic, then by handler.
+    pub(super) handlers: Vec<Vec<Handler<DB>>>,
+    pub(super) pool: Pool<DB>,
+    pub(super) broker: Broker,
+    pub(super) kafka: Kafka,
+    pub(super) inputs: mpsc::Receiver<Input>,
+    pub(super) core: LogScheduler<Arc<Message>>,
+    pub(super) drain_limit: Duration,
+    pub(super) intervals: Intervals,
+    pub(super) session_timeout: Duration,
+    pub(super) observers: Observers,
+    pub(super) health: Health,
+    pub(super) parked: Arc<tokio::sync::Notify>,
+}
+
+/// Runs one client's scheduler: feeds it events and executes its actions. The scheduler makes the decisions.
+pub(super) struct Driver<DB: Store> {
+    group: Arc<str>,
+    topics: Topics,
+    handlers: Vec<Vec<Handler<DB>>>,
+    /// For each topic, whether any of its handlers has `order = key`.
+    by_key: Vec<bool>,
+    connections: Connections<DB>,
+    broker: Broker,
+    inputs: mpsc::Receiver<Input>,
+    core: LogScheduler<Arc<Message>>,
+    actions: Vec<Action<Arc<Message>>>,
+    drain_limit: Duration,
+    intervals: Intervals,
+    session_timeout: Duration,
+    observers: Observers,
+    health: Health,
+    parked: Arc<tokio::sync::Notify>,
+    opening: Arc<StartResolver<DB>>,
+    answers: mpsc::UnboundedReceiver<Completion>,
+    answer: mpsc::UnboundedSender<Completion>,
+    zero: Instant,
+    owned: Owned,
+    stalls: StallDetector,
+    access: AccessTracker,
+    /// Drained partitions that are yet to be handed back to the group.
+    drained: Vec<TopicPartition>,
+    circuits: Vec<CircuitReporter>,
+    /// Indexed by topic, then by handler.
+    batch_modes: Vec<Vec<BatchModeReporter>>,
+    epochs: u64,
+    /// The progress rows of each partition and epoch, one per lane.
+    rows: BTreeMap<(TopicPartition, Epoch), Vec<Row>>,
+    running: BTreeMap<JobId, Running>,
+    failures: Failures,
+    log: Log,
+    job_log: JobLog,
+    metrics: GroupMetrics,
+    heard_of_group: bool,
+    drain_deadline: Option<Instant>,
+    stopping: bool,
+    finished: bool,
+    stopped: Option<WorkerError>,
+}
+
+struct Running {
+    lane: LaneId,
+    sub_lane: u16,
+    offsets: Vec<Offset>,
+    attempt: u32,
+    started: Instant,
+    cancel: Option<oneshot::Sender<()>>,
+}
+
+impl<DB: Store> Driver<DB> {
+    pub(super) fn new(parts: Parts<DB>) -> Self {
+        let (answer, answers) = mpsc::unbounded_channel();
+        let Parts { group, topics, handlers, pool, broker, inputs, core, drain_limit, .. } = parts;
+        let opening = Arc::new(StartResolver {
+            topics: topics.clone(),
+            handlers: handlers.clone(),
+            pool: pool.clone(),
+            broker: broker.clone(),
+            kafka: parts.kafka,
+            counted: Mutex::default(),
+            group: Arc::clone(&group),
+        });
+        let goes_by_key = |(consumer, _): &Handler<DB>| consumer.options().order == Order::Key;
+        let by_key = handlers.iter().map(|of_topic| of_topic.iter().any(goes_by_key)).collect();
+        let metrics =
+            GroupMetrics::new(&group, topics.all().zip(handlers.iter().map(|handlers| names(handlers))));
+        let consumers: BTreeSet<_> = handlers.iter().flat_map(|handlers| names(handlers)).collect();
+        let batch_modes =
+            topics.all().zip(handlers.iter().map(|handlers| names(handlers))).map(|(topic, names)| {
+                names.into_iter().map(|name| BatchModeReporter::new(name, topic)).collect()
+            });
+        Self {
+            batch_modes: batch_modes.collect(),
+            circuits: consumers.into_iter().map(|name| CircuitReporter::new(name, &parts.health)).collect(),
+            by_key,
+            metrics,
+            job_log: JobLog::new(Some(Arc::clone(&group)), &parts.health),
+            log: Log::new(Arc::clone(&group)),
+            session_timeout: parts.session_timeout,
+            observers: parts.observers,
+            health: parts.health,
+            intervals: parts.intervals,
+            parked: parts.parked,
+            actions: Vec::new(),
+            zero: Instant::now(),
+            owned: Owned::default(),
+            stalls: StallDetector::new(Millis::from(parts.intervals.idle)),
+            access: AccessTracker::default(),
+            drained: Vec::new(),
+            epochs: 0,
+            rows: BTreeMap::new(),
+            running: BTreeMap::new(),
+            failures: Failures::default(),
+            heard_of_group: false,
+            drain_deadline: None,
+            stopping: false,
+            finished: false,
+            stopped: None,
+            group,
+            topics,
+            handlers,
+            connections: Connections::keeping(&pool),
+            broker,
+            inputs,
+            core,
+            drain_limit,
+            opening,
+            answers,
+            answer,
+        }
+    }
+
+    /// Runs until shutdown or a fatal error.
+    pub(super) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<(), WorkerError> {
+        let mut look = tokio::time::interval(self.intervals.inspect);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut explain = self.zero + EXPLAIN_AFTER;
+        let mut answers = Vec::new();
+        while !self.finished {
+            let wake = self.core.next_wakeup().map(|at| self.zero + Duration::from_millis(at.0));
+            tokio::select! {
+                // Check rare events first, so that a backlog cannot delay a shutdown or a deadline.
+                biased;
+                _ = stop.wait_for(|stop| *stop), if !self.stopping => {
+                    self.begin_to_stop();
+                    self.step(Event::Drain);
+                }
+                () = sleep_until(self.drain_deadline) => {
+                    self.drain_deadline = None;
+                    let tps = self.core.snapshot().partitions.iter().map(|partition| partition.tp).collect();
+                    self.step(Event::DrainDeadline { tps });
+                }
+                () = sleep_until(self.owned.deadline()) => {
+                    let tps = self.owned.overdue(Instant::now());
+                    self.step(Event::DrainDeadline { tps });
+                }
+                _ = look.tick() => self.look(),
+                () = tokio::time::sleep_until(explain), if !self.heard_of_group => {
+                    self.log.waiting_for_group(self.session_timeout);
+                    explain = Instant::now() + self.session_timeout.max(EXPLAIN_AFTER);
+                }
+                _ = self.answers.recv_many(&mut answers, 256) => {
+                    for answer in answers.drain(..) {
+                        self.answered(answer);
+                    }
+                }
+                input = self.inputs.recv() => match input {
+                    Some(input) => self.take(input),
+                    None => self.poll_thread_ended(),
+                },
+                () = sleep_until(wake) => self.step(Event::Tick),
+            }
+            self.perform();
+            if !self.drained.is_empty() {
+                self.release().await;
+            }
+        }
+        self.close().await;
+        self.stopped.map_or(Ok(()), Err)
+    }
+
+    /// Handles an unexpected exit of the poll thread. Running jobs finish on their own, and Kafka redelivers their
+    /// records.
+    fn poll_thread_ended(&mut self) {
+        self.finished = true;
+        self.stopped.get_or_insert_with(|| WorkerError::Internal("the poll thread ended".to_owned()));
+    }
+
+    fn begin_to_stop(&mut self) {
+        self.health.update(|health| health.stopping(self.stopped.as_ref().map(ToString::to_string)));
+        self.stopping = true;
+        self.drain_deadline = Some(Instant::now() + self.drain_limit);
+    }
+
+    async fn close(&mut self) {
+        self.broker.command(Command::Close);
+        let closed = async {
+            while let Some(input) = self.inputs.recv().await {
+                match input {
+                    Input::Closed => break,
+                    Input::Revoking { released, .. } => released.tell(),
+                    _ => {}
+                }
+            }
+        };
+        if tokio::time::timeout(CLOSE_TIMEOUT, closed).await.is_err() {
+            self.log.not_closed();
+        }
+    }
+
+    fn step(&mut self, event: Event<Arc<Message>>) {
+        self.core.step(self.now(), event, &mut self.actions);
+    }
+
+    fn now(&self) -> Millis {
+        Millis::from(self.zero.elapsed())
+    }
+
+    fn row(&self, lane: LaneId, epoch: Epoch) -> Option<Row> {
+        self.rows.get(&(lane.tp, epoch))?.get(usize::from(lane.handler)).cloned()
+    }
+
+    fn consumer(&self, lane: LaneId) -> Arc<apply::Consumer<DB>> {
+        Arc::clone(&self.handlers[usize::from(lane.tp.topic)][usize::from(lane.handler)].0)
+    }
+
+    fn position(&self, tp: TopicPartition, offset: i64) -> Position {
+        Position::new(Arc::clone(self.topics.name(tp)), tp.partition, offset)
+    }
+}
+
+fn names<DB: Store>(handlers: &[Handler<DB>]) -> Vec<&'static str> {
+    handlers.iter().map(|(consumer, _)| consumer.name()).collect()
+}

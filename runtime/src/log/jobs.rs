@@ -1,0 +1,176 @@
+//! Tasks spawned for the scheduler, which run jobs and save progress.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sqlx::Pool;
+use tokio::sync::{mpsc, oneshot};
+use tracing::Instrument as _;
+
+use super::completion::{Completion, Ended, Row};
+use handstamp_core::failpoint::{self, Point};
+use handstamp_core::message::Message;
+use handstamp_flow::{
+    Job, JobId, LaneId, Offset, Offsets, OutOfOrderOffsets, Save, Saved, SavedResult, Task,
+};
+use handstamp_inbox::apply::{self, Consumer, JobFailure};
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::store::dead_letters::Reason;
+use handstamp_inbox::store::progress::{self, Remembered, Tracking};
+use handstamp_inbox::store::{Connections, Store};
+use handstamp_ops::spans;
+
+/// The latest failure of each sub-lane's first message, kept for its dead letter.
+#[derive(Debug, Default)]
+pub(super) struct Failures(BTreeMap<(LaneId, u16), (Offset, Reason, String)>);
+
+impl Failures {
+    pub(super) fn note(&mut self, sub_lane: (LaneId, u16), offset: Offset, failed: &JobFailure) {
+        let Some(reason) = failed.park_reason() else { return };
+        self.0.insert(sub_lane, (offset, reason, failed.failure.to_string()));
+    }
+
+    /// Returns the recorded error for a record.
+    pub(super) fn of(&self, lane: LaneId, offset: Offset) -> Option<&str> {
+        let mut noted = self.0.range((lane, 0)..=(lane, u16::MAX));
+        noted.find_map(|(_, (at, _, error))| (*at == offset).then_some(&**error))
+    }
+
+    pub(super) fn park(&self, sub_lane: (LaneId, u16), offset: Option<Offset>, attempts: u32) -> apply::Task {
+        let (reason, error) = match self.0.get(&sub_lane) {
+            Some((at, reason, error)) if Some(*at) == offset => (*reason, error.clone()),
+            _ => (Reason::Failed, "the cause was not kept".to_owned()),
+        };
+        apply::Task::Park { reason, error, attempts }
+    }
+}
+
+/// Sends a job's result to the driver on drop, even if the task panics.
+struct Report {
+    job: JobId,
+    ended: Option<Ended>,
+    answer: mpsc::UnboundedSender<Completion>,
+}
+
+impl Drop for Report {
+    fn drop(&mut self) {
+        let ended = self.ended.take().unwrap_or_else(|| {
+            let failure =
+                Failure::new(FailureKind::CommitUnknown, "the task of this message ended without an answer");
+            Err(JobFailure::elsewhere(failure))
+        });
+        let _gone = self.answer.send(Completion::Job(self.job, ended));
+    }
+}
+
+/// Runs a job's messages. The task owns a connection, so it is never aborted; `cancelled` interrupts only the handler.
+#[expect(clippy::too_many_arguments, reason = "a spawned task owns all of its inputs")]
+pub(super) async fn run<DB: Store>(
+    group: Arc<str>,
+    consumer: Arc<Consumer<DB>>,
+    connections: Connections<DB>,
+    job: Job<Arc<Message>>,
+    row: Option<Row>,
+    task: apply::Task,
+    cancelled: oneshot::Receiver<()>,
+    answer: mpsc::UnboundedSender<Completion>,
+) {
+    let mut report = Report { job: job.id, ended: None, answer };
+    let Some(row) = row else {
+        let failure =
+            Failure::new(FailureKind::Superseded, "the partition was given up before the message ran");
+        report.ended = Some(Err(JobFailure::elsewhere(failure)));
+        return;
+    };
+    let remember = async |restarts| {
+        let partition = Arc::clone(&row.partition);
+        progress::remember(connections.pool(), &[Remembered { consumer: row.consumer, partition, restarts }])
+            .await
+    };
+    let crash_marker = job.crash_marker.filter(|_| job.task == Task::Apply);
+    if let Some(crash_marker) = crash_marker
+        && let Err(failure) = remember(crash_marker.before).await
+    {
+        report.ended = Some(Err(JobFailure::elsewhere(failure)));
+        return;
+    }
+    let tracking = Tracking {
+        partition: Arc::clone(&row.partition),
+        watermark: job.watermark.0,
+        acknowledged: job.acknowledged.0,
+        ahead: job.ahead,
+        anchor: row.anchor,
+    };
+    let apply = apply::Job {
+        attempt: job.attempt,
+        origin: apply::Origin::Log(tracking),
+        task,
+        coordination: Some(job.coordination),
+    };
+    // A dropped sender is not a cancellation.
+    let cancelled = async {
+        if cancelled.await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let messages: Vec<_> = job.records.iter().map(|record| &*record.handle).collect();
+    let span = spans::apply(consumer.name(), &group, &messages, job.attempt);
+    let run = consumer.run(&connections, &messages, &apply, Box::pin(cancelled));
+    report.ended = Some(run.instrument(span).await);
+    if let Some(crash_marker) = crash_marker
+        && let Err(error) = remember(crash_marker.after).await
+    {
+        tracing::debug!(%error, "an end of this process would be put down to a message that it has dealt with");
+    }
+}
+
+/// Saves progress outside a message's transaction. A save whose epoch has ended has no row and is reported as failed.
+pub(super) async fn save<DB: Store>(
+    pool: Pool<DB>,
+    asked: Vec<Save>,
+    rows: Vec<Option<Row>>,
+    answer: mpsc::UnboundedSender<Completion>,
+) {
+    let found: Vec<_> = asked.iter().zip(rows).collect();
+    let writes: Vec<_> = found
+        .iter()
+        .filter_map(|(save, row)| {
+            let row = row.clone()?;
+            let tracking = Tracking {
+                partition: row.partition,
+                watermark: save.watermark.0,
+                acknowledged: save.acknowledged.0,
+                ahead: OutOfOrderOffsets { relied: save.relied.clone(), added: Offsets::default() },
+                anchor: row.anchor,
+            };
+            Some(progress::Save { consumer: row.consumer, tracking })
+        })
+        .collect();
+    failpoint::reached(Point::InProgressSave);
+    let mut written = match progress::save(&pool, &writes).await {
+        Ok(saved) => saved.into_iter().map(result).collect(),
+        Err(error) => {
+            tracing::debug!(%error, "progress was not saved, trying again");
+            vec![SavedResult::Failed; writes.len()]
+        }
+    }
+    .into_iter();
+    let saved = found
+        .into_iter()
+        .map(|(save, row)| Saved {
+            lane: save.lane,
+            epoch: save.epoch,
+            watermark: save.watermark,
+            result: row.and_then(|_| written.next()).unwrap_or(SavedResult::Failed),
+        })
+        .collect();
+    let _gone = answer.send(Completion::Saved(saved));
+}
+
+fn result(saved: progress::Saved) -> SavedResult {
+    match saved {
+        progress::Saved::Written => SavedResult::Ok,
+        progress::Saved::WentBack => SavedResult::WentBack,
+        progress::Saved::Superseded => SavedResult::Superseded,
+    }
+}

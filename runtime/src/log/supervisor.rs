@@ -1,0 +1,279 @@
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+
+use super::config::{LogConfig, Subscription, groups};
+use super::copies::{self, Forwarding};
+use super::driver::{Driver, Parts};
+use super::topics::{Matching, Patterns, unusable};
+use super::windows::{self, ExcludedTopic};
+use crate::context::{StopSignal, WorkerContext, seed, stopped, unix_time};
+use crate::error::WorkerError;
+use crate::startup::register;
+use handstamp_flow::{Config, LogScheduler};
+use handstamp_inbox::apply::banner;
+use handstamp_inbox::store::Store;
+use handstamp_kafka::{self as kafka, Broker, DlqForwarder, Kafka, NotReady, Topics};
+use handstamp_ops::tasks::{self, ConsumerScope};
+
+/// The delay before retrying a resubscription after a database or broker error.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The capacity of the channel from the poll thread to the driver.
+const CHANNEL_CAPACITY: usize = 4;
+
+impl<DB: Store> LogConfig<DB> {
+    /// Validates the subscriptions without I/O, and returns the number of groups.
+    pub(crate) fn check(&self) -> Result<usize, WorkerError> {
+        let refuse = |text: String| Err(WorkerError::Configuration(text));
+        if self.kafka.is_none() && !self.subscriptions.is_empty() {
+            return refuse("the worker has no source: call `.kafka(Kafka::from_env()?)`".to_owned());
+        }
+        if self.copies && self.subscriptions.is_empty() {
+            return refuse(
+                "`.copy_dead_letters()` copies only Kafka records, and the worker reads no topic".to_owned(),
+            );
+        }
+        for (index, one) in self.subscriptions.iter().enumerate() {
+            let handler = one.consumer.spec().path;
+            if let Some(why) = unusable(&one.topic) {
+                return refuse(format!("`{handler}`: {why}"));
+            }
+            for other in
+                self.subscriptions[..index].iter().filter(|other| other.consumer.spec().path == handler)
+            {
+                if one.topic == other.topic {
+                    return refuse(format!(
+                        "`{handler}` is given topic `{}` twice: once is enough",
+                        one.topic
+                    ));
+                }
+                if one.group != other.group {
+                    return refuse(format!("`{handler}` is put into two groups: a consumer has one"));
+                }
+            }
+        }
+        Patterns::new(&self.subscriptions)?;
+        Ok(groups(&self.subscriptions).len())
+    }
+}
+
+/// Runs a worker's Kafka drivers.
+pub(crate) struct LogSupervisor<DB: Store> {
+    context: Arc<WorkerContext<DB>>,
+    kafka: Kafka,
+    subscriptions: Vec<Subscription<DB>>,
+    copies: bool,
+    scopes: watch::Sender<Vec<ConsumerScope>>,
+    matching: Matching,
+    /// The subscriptions with their patterns expanded.
+    reading: Vec<Subscription<DB>>,
+    excluded: Vec<ExcludedTopic<DB>>,
+}
+
+impl<DB: Store> LogSupervisor<DB> {
+    /// Checks the topics and registers their consumers in `scopes`. Returns `None` if the worker reads no topic.
+    pub(crate) async fn prepare(
+        context: &Arc<WorkerContext<DB>>,
+        config: LogConfig<DB>,
+        scopes: &watch::Sender<Vec<ConsumerScope>>,
+    ) -> Result<Option<Self>, WorkerError> {
+        let LogConfig { kafka, subscriptions, copies, .. } = config;
+        let Some(kafka) = kafka.filter(|_| !subscriptions.is_empty()) else { return Ok(None) };
+        let matching = Patterns::new(&subscriptions)?.matching(&kafka).await?;
+        let (context, scopes) = (Arc::clone(context), scopes.clone());
+        let mut this = Self {
+            context,
+            kafka,
+            subscriptions,
+            copies,
+            scopes,
+            matching,
+            reading: Vec::new(),
+            excluded: Vec::new(),
+        };
+        this.subscribe().await?;
+        Ok(Some(this))
+    }
+
+    async fn subscribe(&mut self) -> Result<(), WorkerError> {
+        loop {
+            match self.check_topics().await {
+                Ok(()) => return self.register().await,
+                // A matched topic may have just been deleted.
+                Err(error @ WorkerError::Configuration(_)) => {
+                    match Patterns::new(&self.subscriptions)?.matching(&self.kafka).await {
+                        Ok(matching) if matching != self.matching => self.matching = matching,
+                        _ => return Err(error),
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn check_topics(&mut self) -> Result<(), WorkerError> {
+        let patterns = Patterns::new(&self.subscriptions)?;
+        for pattern in patterns.unmatched(&self.matching) {
+            warn!("no topic matches `{pattern}`; watching for new topics");
+        }
+        self.reading = patterns.on(&self.matching);
+        let (kafka, topics) = (self.kafka.clone(), Vec::from_iter(topics(&self.reading)));
+        let check = move || {
+            kafka::check(&kafka, &topics).map_err(|not_ready| match not_ready {
+                NotReady::Misconfigured(text) => WorkerError::Configuration(text),
+                NotReady::Unavailable(text) => WorkerError::Kafka(text),
+            })
+        };
+        WorkerError::joined(tokio::task::spawn_blocking(check).await)?;
+        self.excluded = windows::check(&mut self.reading, &self.kafka).await?;
+        Ok(())
+    }
+
+    async fn register(&self) -> Result<(), WorkerError> {
+        info!("{}", self.kafka.summary());
+        let mut registered = BTreeSet::new();
+        for Subscription { consumer, group, .. } in &self.subscriptions {
+            if !registered.insert(consumer.name()) {
+                continue;
+            }
+            let topics: Vec<_> = self
+                .reading
+                .iter()
+                .filter(|one| one.consumer.name() == consumer.name())
+                .map(|one| &*one.topic)
+                .collect();
+            let registration = consumer.registration(Some(group), &topics);
+            register(&self.context.pool, consumer, &registration, &self.scopes)
+                .await
+                .map_err(WorkerError::startup)?;
+            for line in banner::lines(&registration, &consumer.options(), &DB::tables(), self.copies) {
+                info!("{line}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs until shutdown or a fatal error.
+    pub(crate) async fn run(mut self, stopping: watch::Receiver<bool>) -> Result<(), WorkerError> {
+        tokio::spawn(windows::look_for_expiry(self.kafka.clone()));
+        while let Some(matching) = self.read_until_change(&stopping).await? {
+            self.matching = matching;
+            let resubscribe = async {
+                loop {
+                    match self.subscribe().await {
+                        Err(error @ (WorkerError::Database(_) | WorkerError::Kafka(_))) => {
+                            warn!("failed to subscribe to the topics that now match; retrying: {error}");
+                            tokio::time::sleep(RETRY_DELAY).await;
+                        }
+                        result => return result,
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = stopped(stopping.clone()) => break,
+                result = resubscribe => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the drivers until shutdown, or until the matching topics change. Returns the new topics in that case.
+    async fn read_until_change(
+        &self,
+        stopping: &watch::Receiver<bool>,
+    ) -> Result<Option<Matching>, WorkerError> {
+        self.context.health.update(|health| {
+            health.running(groups(if self.reading.is_empty() { &self.subscriptions } else { &self.reading }));
+            health.left_out(self.excluded.iter().map(ExcludedTopic::problem).collect());
+        });
+        let (stop, parked, mut drivers) = (StopSignal::default(), Arc::new(Notify::new()), JoinSet::new());
+        for group in groups(&self.reading) {
+            drivers.spawn(self.driver(group, &parked)?.run(stop.subscribe()));
+        }
+        let mut forwarding = JoinSet::new();
+        if self.copies {
+            tokio::spawn(copies::look_for_topics(self.kafka.clone(), topics(&self.reading)));
+            let forwarder = DlqForwarder::new(&self.kafka)
+                .map_err(|error| WorkerError::Configuration(error.to_string()))?;
+            let ids = self.scopes.borrow().iter().map(|scope| scope.id).collect();
+            forwarding.spawn(tasks::run(
+                Forwarding::new(self.context.pool.clone(), forwarder, ids, parked),
+                stop.subscribe(),
+            ));
+        }
+        let patterns = Patterns::new(&self.subscriptions)?;
+        let changed = pin!(patterns.changed(&self.kafka, &self.matching, &self.excluded));
+        let mut result = tokio::select! {
+            () = stopped(stopping.clone()) => Ok(None),
+            matching = changed => {
+                info!("the matching topics changed; finishing running handlers, then resubscribing");
+                Ok(Some(matching))
+            }
+            Some(ended) = drivers.join_next() => WorkerError::joined(ended).map(|()| None),
+        };
+        stop.send();
+        while let Some(ended) = drivers.join_next().await {
+            result = result.and_then(|matching| WorkerError::joined(ended).map(|()| matching));
+        }
+        forwarding.join_next().await;
+        result
+    }
+
+    /// Starts a group's poll thread, and returns its driver.
+    fn driver(&self, group: Arc<str>, parked: &Arc<Notify>) -> Result<Driver<DB>, WorkerError> {
+        let Self { context, kafka, .. } = self;
+        let own = || self.reading.iter().filter(|one| one.group == group);
+        let handler = |one: &Subscription<DB>| {
+            let id = self.scopes.borrow().iter().find(|scope| scope.name == one.consumer.name())?.id;
+            Some((Arc::clone(&one.consumer), id))
+        };
+        let topics = Vec::from_iter(topics(own()));
+        let handlers = topics
+            .iter()
+            .map(|topic| own().filter(|one| one.topic == *topic).filter_map(handler).collect())
+            .collect();
+        let topics = Topics::new(topics);
+        let drain_limit = context.intervals.drain.min(kafka.max_poll_interval() / 4);
+        let (sender, inputs) = mpsc::channel(CHANNEL_CAPACITY);
+        let (broker, poll) = Broker::new(kafka, &group, &topics, sender, drain_limit);
+        std::thread::Builder::new()
+            .name("handstamp-poll".to_owned())
+            .spawn(move || poll.run())
+            .map_err(|error| WorkerError::Configuration(format!("failed to start a thread: {error}")))?;
+        let batch = own().map(|one| one.consumer.options().batch_size()).max().unwrap_or(1);
+        let config = Config {
+            max_running: context.max_running,
+            seed: seed(),
+            unix_time: unix_time(),
+            ..Config::default()
+        };
+        Ok(Driver::new(Parts {
+            group,
+            topics,
+            handlers,
+            pool: context.pool.clone(),
+            broker,
+            kafka: kafka.clone(),
+            inputs,
+            core: LogScheduler::new(config.with_batches_of(batch)),
+            drain_limit,
+            intervals: context.intervals,
+            session_timeout: kafka.session_timeout(),
+            observers: context.observers.clone(),
+            health: context.health.clone(),
+            parked: Arc::clone(parked),
+        }))
+    }
+}
+
+fn topics<'a, DB: Store>(
+    subscriptions: impl IntoIterator<Item = &'a Subscription<DB>>,
+) -> BTreeSet<Arc<str>> {
+    subscriptions.into_iter().map(|subscription| Arc::clone(&subscription.topic)).collect()
+}

@@ -1,0 +1,172 @@
+//! The topics that a worker reads: by name, or all that match a pattern.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use regex_lite::Regex;
+
+use super::config::Subscription;
+use super::windows::{self, ExcludedTopic};
+use crate::error::WorkerError;
+use handstamp_inbox::handler::StartAt;
+use handstamp_inbox::store::Store;
+use handstamp_kafka::{self as kafka, Kafka, NotReady};
+
+/// Kafka's maximum length for a topic name.
+const LONGEST: usize = 249;
+
+/// Returns the reason if `topic` is neither a valid topic name nor a valid pattern.
+pub(super) fn unusable(topic: &str) -> Option<String> {
+    let stray = |byte: &u8| !(byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'));
+    if topic.starts_with('^') {
+        return Regex::new(topic).err().map(|error| format!("`{topic}` is no pattern of topics: {error}"));
+    }
+    let why = if topic.is_empty() || topic == "." || topic == ".." {
+        "give the name of a topic".to_owned()
+    } else if topic.len() > LONGEST {
+        "it is longer than 249 bytes".to_owned()
+    } else if topic.as_bytes().iter().any(stray) {
+        let why = "a name has letters, digits, `.`, `_` and `-` alone";
+        let is_pattern = topic.contains(['*', '+', '?', '[', '(', '|', '\\']);
+        match Regex::new(topic) {
+            Ok(_) if is_pattern => format!("{why}, and a pattern begins with `^`: write `^{topic}`"),
+            _ => why.to_owned(),
+        }
+    } else {
+        return None;
+    };
+    Some(format!("`{topic}` cannot be a topic of Kafka: {why}"))
+}
+
+/// Topics on the brokers that match a pattern.
+pub(super) type Matching = BTreeSet<Arc<str>>;
+
+/// A worker's subscriptions, before patterns are expanded.
+pub(super) struct Patterns<'a, DB: Store> {
+    subscriptions: &'a [Subscription<DB>],
+}
+
+impl<'a, DB: Store> Patterns<'a, DB> {
+    /// # Errors
+    /// Returns `Configuration` if a pattern is combined with `start_at = latest`, which would skip the first records of
+    /// topics created later.
+    pub(super) fn new(subscriptions: &'a [Subscription<DB>]) -> Result<Self, WorkerError> {
+        let skips =
+            |one: &&Subscription<DB>| one.by_pattern && one.consumer.options().start_at == StartAt::Latest;
+        match subscriptions.iter().find(skips) {
+            Some(one) => Err(WorkerError::Configuration(format!(
+                "`{}` reads the topics that match `{}` with `start_at = latest`, and would skip the first records of those that \
+                 are made later: leave `start_at` out, or name the topics",
+                one.consumer.name(),
+                one.topic
+            ))),
+            None => Ok(Self { subscriptions }),
+        }
+    }
+
+    fn patterns(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.subscriptions.iter().filter(|one| one.by_pattern).map(|one| &one.topic)
+    }
+
+    /// Returns the topics that match any pattern. Contacts the brokers only if there is a pattern.
+    pub(super) async fn matching(&self, kafka: &Kafka) -> Result<Matching, WorkerError> {
+        let patterns: Vec<_> = self.patterns().filter_map(|pattern| Regex::new(pattern).ok()).collect();
+        if patterns.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let asked = kafka.clone();
+        let names = tokio::task::spawn_blocking(move || kafka::topic_names(&asked))
+            .await
+            .map_err(|panic| WorkerError::Internal(panic.to_string()))?;
+        let names = names.map_err(|not_ready| match not_ready {
+            NotReady::Misconfigured(text) => WorkerError::Configuration(text),
+            NotReady::Unavailable(text) => WorkerError::Kafka(text),
+        })?;
+        let matching = names.into_iter().filter(|name| patterns.iter().any(|pattern| matches(pattern, name)));
+        Ok(matching.map(Arc::from).collect())
+    }
+
+    /// Expands patterns into one subscription per handler and topic, even if several patterns match that topic.
+    pub(super) fn on(&self, matching: &Matching) -> Vec<Subscription<DB>> {
+        let named = self.subscriptions.iter().filter(|one| !one.by_pattern);
+        let mut subscriptions: Vec<_> = named.map(|one| one.on(&one.topic)).collect();
+        for one in self.subscriptions.iter().filter(|one| one.by_pattern) {
+            let Ok(pattern) = Regex::new(&one.topic) else { continue };
+            for topic in matching.iter().filter(|topic| matches(&pattern, topic)) {
+                let is_it = |other: &Subscription<DB>| {
+                    other.topic == *topic && other.consumer.name() == one.consumer.name()
+                };
+                if !subscriptions.iter().any(is_it) {
+                    subscriptions.push(one.on(topic));
+                }
+            }
+        }
+        subscriptions
+    }
+
+    /// Patterns that no topic matches.
+    pub(super) fn unmatched(&self, matching: &Matching) -> Vec<&str> {
+        let is_matched = |pattern: &str| {
+            Regex::new(pattern).is_ok_and(|regex| matching.iter().any(|t| matches(&regex, t)))
+        };
+        self.patterns().map(AsRef::as_ref).filter(|pattern| !is_matched(pattern)).collect()
+    }
+
+    /// Waits until the set of matching topics changes or an excluded topic becomes readable, and returns the current
+    /// set. Ignores broker errors. Never completes if there is no pattern.
+    pub(super) async fn changed(
+        &self,
+        kafka: &Kafka,
+        matching: &Matching,
+        refused: &[ExcludedTopic<DB>],
+    ) -> Matching {
+        if self.patterns().next().is_none() {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(kafka.refresh_interval().max(Duration::from_millis(100))).await;
+            match self.matching(kafka).await {
+                Ok(now) if now != *matching || windows::fits_any(refused, kafka).await => return now,
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Matches a topic, excluding Kafka's internal topics and dead-letter topics. Reading the latter would make a failing
+/// message loop indefinitely.
+fn matches(pattern: &Regex, topic: &str) -> bool {
+    !topic.starts_with("__") && topic.strip_suffix(".dlq").is_none() && pattern.is_match(topic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c17_a_pattern_begins_with_a_caret_and_leaves_out_dead_letters_and_topics_of_kafka_itself() {
+        let topics = ["orders.eu", "orders.us", "orders.eu.dlq", "orders-old", "__consumer_offsets"];
+        let matched = |pattern: &str| {
+            assert_eq!(unusable(pattern), None);
+            let pattern = Regex::new(pattern).unwrap();
+            topics.into_iter().filter(|topic| matches(&pattern, topic)).collect::<Vec<_>>()
+        };
+        assert_eq!(matched(r"^orders\..*"), ["orders.eu", "orders.us"]);
+        assert_eq!(matched("^orders."), ["orders.eu", "orders.us", "orders-old"]);
+        assert_eq!(matched("^"), ["orders.eu", "orders.us", "orders-old"]);
+        assert!(unusable("^(").unwrap().contains("is no pattern of topics"));
+        assert!(unusable(r"orders\..*").unwrap().contains(r"write `^orders\..*`"));
+    }
+
+    #[test]
+    fn what_kafka_refuses_is_no_topic() {
+        for name in ["", ".", "..", r"orders\..*", "a b", "a/b", "ä"] {
+            assert!(unusable(name).is_some(), "{name}");
+        }
+        assert!(unusable(&"a".repeat(250)).is_some());
+        for name in ["orders.eu", "orders-old_2", "__consumer_offsets", "...", &"a".repeat(249)] {
+            assert_eq!(unusable(name), None);
+        }
+    }
+}

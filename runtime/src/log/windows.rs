@@ -1,0 +1,97 @@
+//! Checks retention windows against their topics.
+
+use std::sync::Arc;
+
+use tracing::{error, warn};
+
+use super::config::Subscription;
+use crate::error::WorkerError;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::retention::{self, RetentionCheck, Window};
+use handstamp_inbox::store::Store;
+use handstamp_kafka::{Kafka, offsets_retention, topic_retention};
+use handstamp_ops::health::Problem;
+
+/// A pattern-matched topic that is skipped because it retains records for longer than the handler retains keys.
+pub(super) struct ExcludedTopic<DB: Store> {
+    subscription: Subscription<DB>,
+    reason: String,
+}
+
+impl<DB: Store> ExcludedTopic<DB> {
+    pub(super) fn problem(&self) -> Problem {
+        let Subscription { group, topic, .. } = &self.subscription;
+        Problem::TopicRefused {
+            group: Arc::clone(group),
+            topic: Arc::clone(topic),
+            reason: self.reason.clone(),
+        }
+    }
+}
+
+/// Fails if a handler's retention is shorter than its topic's. A pattern-matched topic is removed and returned instead,
+/// so that creating one topic cannot stop the worker from reading the others.
+pub(super) async fn check<DB: Store>(
+    subscriptions: &mut Vec<Subscription<DB>>,
+    kafka: &Kafka,
+) -> Result<Vec<ExcludedTopic<DB>>, WorkerError> {
+    let results = evaluate(subscriptions.iter(), kafka).await?;
+    let mut refused = Vec::new();
+    for (subscription, result) in std::mem::take(subscriptions).into_iter().zip(results) {
+        match result {
+            RetentionCheck::Refusal(reason) if subscription.by_pattern => {
+                error!("topic `{}` matches a pattern and is not read: {reason}", subscription.topic);
+                refused.push(ExcludedTopic { subscription, reason });
+                continue;
+            }
+            RetentionCheck::Refusal(text) => return Err(WorkerError::Configuration(text)),
+            RetentionCheck::Warning(text) => warn!("{text}"),
+            RetentionCheck::Fine => {}
+        }
+        subscriptions.push(subscription);
+    }
+    Ok(refused)
+}
+
+/// Returns whether any excluded topic now passes the retention check. A failed lookup does not count as passing.
+pub(super) async fn fits_any<DB: Store>(refused: &[ExcludedTopic<DB>], kafka: &Kafka) -> bool {
+    let results = evaluate(refused.iter().map(|refused| &refused.subscription), kafka).await;
+    results.is_ok_and(|results| results.contains(&RetentionCheck::Fine))
+}
+
+/// Runs the retention check for each subscription.
+async fn evaluate<DB: Store>(
+    subscriptions: impl Iterator<Item = &Subscription<DB>>,
+    kafka: &Kafka,
+) -> Result<Vec<RetentionCheck>, WorkerError> {
+    let mut results = Vec::new();
+    let mut limited = Vec::new();
+    for (index, subscription) in subscriptions.enumerate() {
+        results.push(RetentionCheck::Fine);
+        if let Some(window) = window(subscription).map_err(WorkerError::startup)? {
+            limited.push((index, subscription, window));
+        }
+    }
+    if limited.is_empty() {
+        return Ok(results);
+    }
+    let topics: Vec<&str> = limited.iter().map(|(_, subscription, _)| &*subscription.topic).collect();
+    let answers = topic_retention(kafka, &topics).await;
+    for ((index, subscription, window), answer) in limited.into_iter().zip(answers) {
+        let (consumer, topic) = (subscription.consumer.name(), &subscription.topic);
+        results[index] =
+            retention::evaluate(consumer, topic, window, handstamp_kafka::source_retention(&answer));
+    }
+    Ok(results)
+}
+
+/// Warns if Kafka's retention of committed offsets is short.
+pub(super) async fn look_for_expiry(kafka: Kafka) {
+    if let Some(text) = offsets_retention(&kafka).await.and_then(retention::offsets_expire) {
+        warn!(brokers = kafka.brokers(), "{text}");
+    }
+}
+
+fn window<DB: Store>(subscription: &Subscription<DB>) -> Result<Option<Window>, Failure> {
+    subscription.consumer.options().retention.map(Window::new).transpose()
+}

@@ -1,0 +1,358 @@
+//! Connects the queue driver to a [`Source`](handstamp_core::source::Source).
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{Instrument as _, error, info, warn};
+
+use super::erased::{AnyReceipt, AnySource};
+use super::feed::{Binding, Feed, Item, Items, JobEnd, lock};
+use super::terms;
+use crate::context::{WorkerContext, stopped};
+use crate::error::WorkerError;
+use crate::notice::Notice;
+use handstamp_core::error::BoxError;
+use handstamp_core::escape::Escaped;
+use handstamp_core::failpoint::{self, Point};
+use handstamp_core::source::{Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
+use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement};
+use handstamp_flow::{BatchMode, OrderKey};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::replays::ParkedAt;
+use handstamp_inbox::store::{Store, queues};
+use handstamp_ops::batching::BatchModeReporter;
+use handstamp_ops::health::QueueHealth;
+use handstamp_ops::job_log::JobInfo;
+use handstamp_ops::metrics::{JobMetrics, QueueMetrics};
+use handstamp_ops::spans;
+use handstamp_ops::tasks::MaintenanceTask;
+
+/// How long one receive waits for messages.
+const LONG_POLL: Duration = Duration::from_secs(10);
+/// The timeout for connecting, receiving and asking how far a queue is processed.
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
+/// The timeout for acknowledging and extending.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for releasing, and for closing.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(crate) struct BrokerFeed<DB: Store> {
+    binding: Binding<DB>,
+    source: AnySource,
+    demand: Demand,
+    terms: Mutex<Terms>,
+    is_open: watch::Sender<bool>,
+    hasher: RandomState,
+    jobs: JobMetrics,
+    metrics: QueueMetrics,
+    batch_mode: Mutex<BatchModeReporter>,
+}
+
+impl<DB: Store> BrokerFeed<DB> {
+    /// Opens a source, and checks the handler's options against it.
+    pub(crate) async fn connect(
+        context: &Arc<WorkerContext<DB>>,
+        consumer: Arc<Consumer<DB>>,
+        id: ConsumerId,
+        source: AnySource,
+    ) -> Result<Arc<Self>, WorkerError> {
+        let demand = terms::demand(consumer.spec(), &consumer.options(), context.max_running);
+        let mut binding = Binding::new(context, consumer, id, &source.name());
+        binding.config.max_messages = demand.max_messages;
+        let (consumer, name) = (binding.consumer.name(), Arc::clone(&binding.name));
+        let this = Self {
+            binding,
+            source,
+            demand,
+            terms: Mutex::default(),
+            is_open: watch::Sender::default(),
+            hasher: RandomState::new(),
+            jobs: JobMetrics::new(consumer, &name),
+            metrics: QueueMetrics::new(consumer, &name),
+            batch_mode: Mutex::new(BatchModeReporter::new(consumer, &name)),
+        };
+        this.try_open().await.map_err(|error| {
+            let text = format!("consumer `{consumer}` cannot read {name}: {}", Escaped(&error));
+            if let SourceError::Misconfigured(_) = error {
+                WorkerError::Configuration(text)
+            } else {
+                WorkerError::Source(text)
+            }
+        })?;
+        this.record(None).await.map_err(WorkerError::startup)?;
+        Ok(Arc::new(this))
+    }
+
+    pub(crate) fn catch_up_task(self: &Arc<Self>) -> impl MaintenanceTask + use<DB> {
+        CatchUp(Arc::clone(self))
+    }
+
+    async fn try_open(&self) -> Result<(), SourceError> {
+        let terms = limited(self.source.open(&self.demand)).await?;
+        if let Err(reason) = terms::check(self.binding.consumer.spec(), &terms) {
+            self.close().await;
+            return Err(SourceError::Misconfigured(reason));
+        }
+        let known = std::mem::replace(&mut *lock(&self.terms), terms.clone()).warnings;
+        for warning in terms.warnings.iter().filter(|warning| !known.contains(warning)) {
+            warn!(
+                consumer = self.binding.consumer.name(),
+                source = &*self.binding.name,
+                "{}",
+                Escaped(warning)
+            );
+        }
+        self.update_health(|queue| queue.warnings = terms.warnings);
+        self.is_open.send_replace(true);
+        Ok(())
+    }
+
+    async fn record(&self, done_until: Option<SystemTime>) -> Result<(), Failure> {
+        let (Binding { context, id, name, .. }, terms) = (&self.binding, lock(&self.terms).clone());
+        queues::report(&context.pool, *id, name, &terms, || Some(done_until?.elapsed().unwrap_or_default()))
+            .await
+    }
+
+    fn update_health(&self, update: impl FnOnce(&mut QueueHealth)) {
+        let Binding { context, consumer, name, .. } = &self.binding;
+        context.health.update(|health| update(health.queue(consumer.name(), name)));
+    }
+
+    fn failed(&self, action: &str, error: &SourceError) {
+        let (consumer, source) = (self.binding.consumer.name(), &*self.binding.name);
+        self.metrics.failures.increment(1);
+        if let Some(repeats) = lock(&self.binding.log).should_log(consumer, action) {
+            warn!(consumer, source, repeats, "failed to {action}: {}", Escaped(error));
+        }
+    }
+
+    fn disconnected(&self, error: &SourceError) {
+        self.failed("receive; reconnecting", error);
+        self.update_health(|queue| queue.error = Some(error.to_string()));
+    }
+
+    fn item(&self, delivery: Delivery<AnyReceipt>) -> Item<AnyReceipt> {
+        let Delivery { message, receipt, order, redelivered, identity, malformed, .. } = delivery;
+        let unit = self.binding.consumer.spec().options.order.unit(order.as_deref(), message.key());
+        let arrival = Arrival {
+            unit: unit.map(|unit| OrderKey(self.hasher.hash_one(unit))),
+            bytes: message.size(),
+            redelivered,
+            malformed: malformed.is_some(),
+            failures: 0,
+        };
+        Item { message, receipt, arrival, identity, malformed, crashes: OnceLock::new() }
+    }
+}
+
+async fn limited<T>(request: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+    timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out()))
+}
+
+fn timed_out() -> SourceError {
+    SourceError::unavailable("the broker did not respond in time")
+}
+
+fn crash_ids(items: &[Arc<Item<AnyReceipt>>]) -> Vec<i64> {
+    items.iter().map(|item| queues::crash_id(&item.message)).collect()
+}
+
+#[async_trait]
+impl<DB: Store> Feed for BrokerFeed<DB> {
+    type Database = DB;
+    type Receipt = AnyReceipt;
+
+    fn binding(&self) -> &Binding<DB> {
+        &self.binding
+    }
+
+    fn limits(&self) -> HoldLimits {
+        let Terms { hold, max_hold, delivery_limit, .. } = *lock(&self.terms);
+        HoldLimits {
+            hold: hold.map(Into::into),
+            max_hold: max_hold.map(Into::into),
+            deliveries: delivery_limit,
+        }
+    }
+
+    async fn open(&self) -> bool {
+        self.try_open().await.inspect_err(|error| self.disconnected(error)).is_ok()
+    }
+
+    async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<AnyReceipt>>> {
+        let (consumer, source) = (self.binding.consumer.name(), &*self.binding.name);
+        let received = tokio::select! {
+            biased;
+            received = limited(self.source.receive(room, LONG_POLL)) => received,
+            () = stopped(cancel) => return Some(Vec::new()),
+        };
+        if let Err(loss @ SourceError::Lost { messages, .. }) = &received {
+            error!(consumer, source, "{}", Escaped(loss));
+            self.metrics.lost.increment(*messages);
+            self.update_health(|queue| queue.lost += messages);
+            return Some(Vec::new());
+        }
+        let deliveries = received.inspect_err(|error| self.disconnected(error)).ok()?;
+        self.update_health(|queue| {
+            if queue.error.take().is_some() {
+                info!(consumer, source, "receiving again");
+            }
+        });
+        Some(deliveries.into_iter().map(|delivery| self.item(delivery)).collect())
+    }
+
+    async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {
+        let (action, limit) = match how {
+            Settle::Ack => {
+                failpoint::reached(Point::BeforeOffsetCommit);
+                ("acknowledge messages, which may be redelivered as duplicates", SETTLE_TIMEOUT)
+            }
+            Settle::Extend(_) => ("extend the deadline of messages", SETTLE_TIMEOUT),
+            Settle::Release => ("release messages, which return when their deadline passes", CLOSE_TIMEOUT),
+        };
+        let receipts: Vec<_> = items.iter().map(|item| &item.receipt).collect();
+        let results = timeout(limit, self.source.settle(&receipts, how)).await;
+        let results = results.unwrap_or_else(|_| vec![Settled::Failed(timed_out())]);
+        if let Some(Settled::Failed(error)) =
+            results.iter().find(|result| matches!(result, Settled::Failed(_)))
+        {
+            self.failed(action, error);
+        }
+        let settlement = |result| match result {
+            Settled::Done => Settlement::Done,
+            Settled::Expired => Settlement::Expired,
+            Settled::Failed(_) => Settlement::Failed,
+        };
+        results.into_iter().map(settlement).collect()
+    }
+
+    async fn close(&self) {
+        self.is_open.send_replace(false);
+        let _unanswered = timeout(CLOSE_TIMEOUT, self.source.close()).await;
+    }
+
+    async fn probe(&self) -> bool {
+        let Binding { context, consumer, name, log, .. } = &self.binding;
+        let Err(failure) = self.record(None).await else {
+            // While messages are held, their jobs show whether the outage is over.
+            if !*self.is_open.borrow() {
+                context.health.database_works();
+            }
+            return true;
+        };
+        context.health.database_failed(&failure);
+        lock(log).attempt_failed(consumer.name(), name, 0, &failure);
+        false
+    }
+
+    async fn load_crashes(&self, items: &Items<Self>) -> Result<(), Failure> {
+        let counts = queues::crashes(&self.binding.context.pool, self.binding.id, &crash_ids(items)).await?;
+        for (item, crashes) in items.iter().zip(counts) {
+            item.crashes.get_or_init(|| crashes);
+        }
+        Ok(())
+    }
+
+    async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
+        queues::set_crashes(&self.binding.context.pool, self.binding.id, &crash_ids(items), crashes).await
+    }
+
+    async fn run(
+        &self,
+        items: &Items<Self>,
+        job: &QueueJob,
+        task: Task,
+        cancel: watch::Receiver<bool>,
+    ) -> JobEnd {
+        let Binding { context, consumer: handler, name, connections, log, .. } = &self.binding;
+        let (consumer, attempt, started) = (handler.name(), job.attempt, Instant::now());
+        let messages: Vec<_> = items.iter().map(|item| &item.message).collect();
+        let job = Job {
+            attempt,
+            origin: Origin::Queue(Arc::clone(name)),
+            task,
+            coordination: Some(job.coordination),
+        };
+        let span = spans::queue(consumer, name, &messages, attempt);
+        let ended =
+            handler.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
+
+        let id = |index: usize| messages[index].id().map(str::to_owned);
+        let position =
+            &|index| id(index).map_or_else(|| name.to_string(), |id| format!("{name}@{}", Escaped(id)));
+        let info = JobInfo {
+            consumer,
+            metrics: &self.jobs,
+            messages: messages.len(),
+            attempt,
+            took: started.elapsed(),
+            position,
+        };
+        match &ended {
+            Ok(done) => {
+                lock(log).done(info, done);
+                for (index, &disposition) in done.dispositions.iter().enumerate() {
+                    context.observers.notify(&Notice::QueueDone {
+                        consumer,
+                        source: Arc::clone(name),
+                        id: id(index),
+                        disposition,
+                    });
+                }
+            }
+            Err(failed) if lock(log).failed(info, failed) => {
+                let (source, kind, error) =
+                    (Arc::clone(name), failed.failure.kind(), failed.failure.to_string());
+                context.observers.notify(&Notice::QueueFailed {
+                    consumer,
+                    source,
+                    id: id(failed.at),
+                    kind,
+                    error,
+                    attempt,
+                });
+            }
+            Err(failed) => failed
+                .sharing
+                .left_state
+                .into_iter()
+                .for_each(|state| lock(&self.batch_mode).left_state(state)),
+        }
+        JobEnd::of(&ended, messages.len())
+    }
+
+    fn parked_at(&self, item: &Item<AnyReceipt>) -> Option<ParkedAt> {
+        Some(ParkedAt::Key(self.binding.id, self.binding.consumer.stored_key(&item.message)?))
+    }
+
+    fn report_mode(&self, mode: BatchMode) {
+        lock(&self.batch_mode).set(mode);
+    }
+
+    fn report_state(&self, snapshot: QueueSnapshot, stuck: Option<String>) {
+        self.metrics.holds(snapshot.messages);
+        self.update_health(|queue| (queue.held, queue.stuck) = (snapshot.messages, stuck));
+    }
+}
+
+/// Records how far a queue is processed, which the retention cutoff and the CLI use.
+struct CatchUp<DB: Store>(Arc<BrokerFeed<DB>>);
+
+impl<DB: Store> MaintenanceTask for CatchUp<DB> {
+    const ACTIVITY: &'static str = "recording how far a queue is processed";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        let feed = &self.0;
+        feed.is_open.subscribe().wait_for(|is_open| *is_open).await?;
+        let done_until = limited(feed.source.done_until()).await;
+        let done_until =
+            done_until.inspect_err(|error| feed.failed("ask how far the queue is processed", error));
+        feed.record(done_until.unwrap_or_default()).await?;
+        Ok(feed.binding.context.intervals.catch_up)
+    }
+}

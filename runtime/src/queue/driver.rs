@@ -1,0 +1,316 @@
+//! Feeds events to a [`QueueScheduler`] and executes its actions. The scheduler makes the decisions.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::feed::{Binding, Feed, Item, JobEnd, lock};
+use super::job::{self, JobResult};
+use crate::context::{StopSignal, sleep_until};
+use crate::error::WorkerError;
+use handstamp_core::source::Settle;
+use handstamp_flow::queue::{
+    ParkReason, QueueAction, QueueEvent, QueueJob, QueueScheduler, QueueStop, Settlement, Ticket,
+};
+use handstamp_flow::{JobId, MAX_PARKED};
+use handstamp_inbox::apply::Task;
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::store::replays::ParkedAt;
+use handstamp_ops::circuit::{self, CircuitReporter};
+
+const NEAR_DELIVERY_LIMIT: &str = "the handler made no progress for several deliveries, and the broker would soon have \
+                                   dropped this message; replay it once the handler works";
+
+/// The result of a spawned task.
+enum Completion<R> {
+    Event(QueueEvent),
+    Received(Vec<Item<R>>),
+    Job(QueueJob, JobResult),
+}
+
+struct QueueDriver<F: Feed> {
+    feed: Arc<F>,
+    scheduler: QueueScheduler,
+    zero: Instant,
+    tasks: JoinSet<Completion<F::Receipt>>,
+    /// Writes that the scheduler does not wait for, but a shutdown does.
+    writes: JoinSet<()>,
+    items: HashMap<Ticket, Arc<Item<F::Receipt>>>,
+    /// The messages that a redelivery would duplicate. Excludes those that are being acknowledged.
+    identities: HashMap<String, Ticket>,
+    /// The latest failure of each message, kept for its dead letter.
+    causes: HashMap<Ticket, (Reason, String)>,
+    /// The recent dead letters that the circuit breaker may replay.
+    parked: BTreeMap<Ticket, ParkedAt>,
+    /// The start and size of each running job.
+    running: BTreeMap<JobId, (Instant, usize)>,
+    next_ticket: u64,
+    cancel_receive: StopSignal,
+    cancel_jobs: StopSignal,
+    circuit: CircuitReporter,
+    error: Option<WorkerError>,
+}
+
+/// Runs an open feed until shutdown or a fatal error.
+pub(crate) async fn run<F: Feed>(
+    feed: Arc<F>,
+    mut stopping: watch::Receiver<bool>,
+) -> Result<(), WorkerError> {
+    let mut inspect = tokio::time::interval(feed.binding().context.intervals.inspect);
+    inspect.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut driver, mut is_stopping) = (QueueDriver::new(feed), false);
+    while !driver.scheduler.is_finished() {
+        let wakeup = driver.scheduler.next_wakeup().map(|at| driver.zero + Duration::from(at));
+        let event = tokio::select! {
+            biased;
+            _ = stopping.wait_for(|stop| *stop), if !is_stopping => {
+                is_stopping = true;
+                QueueEvent::Drain
+            }
+            _ = inspect.tick() => {
+                driver.inspect();
+                QueueEvent::Tick
+            }
+            Some(completion) = driver.tasks.join_next() => driver.complete(WorkerError::joined(completion.map(Ok))?),
+            () = sleep_until(wakeup) => QueueEvent::Tick,
+        };
+        for action in driver.scheduler.step(driver.zero.elapsed().into(), event) {
+            driver.act(action);
+        }
+    }
+    driver.inspect();
+    driver.feed.binding().connections.release();
+    while driver.writes.join_next().await.is_some() {}
+    driver.error.map_or(Ok(()), Err)
+}
+
+impl<F: Feed> QueueDriver<F> {
+    fn new(feed: Arc<F>) -> Self {
+        let Binding { context, consumer, config, .. } = feed.binding();
+        Self {
+            scheduler: QueueScheduler::new(*config, feed.limits()),
+            circuit: CircuitReporter::new(consumer.name(), &context.health),
+            zero: Instant::now(),
+            tasks: JoinSet::new(),
+            writes: JoinSet::new(),
+            items: HashMap::new(),
+            identities: HashMap::new(),
+            causes: HashMap::new(),
+            parked: BTreeMap::new(),
+            running: BTreeMap::new(),
+            next_ticket: 0,
+            cancel_receive: StopSignal::default(),
+            cancel_jobs: StopSignal::default(),
+            error: None,
+            feed,
+        }
+    }
+
+    fn complete(&mut self, completion: Completion<F::Receipt>) -> QueueEvent {
+        match completion {
+            Completion::Received(items) => {
+                let arrival = |item: Item<_>| {
+                    Some(item.arrival).zip(self.hold(item)).map(|(arrival, ticket)| (ticket, arrival))
+                };
+                QueueEvent::Received(items.into_iter().filter_map(arrival).collect())
+            }
+            Completion::Job(job, result) => {
+                self.running.remove(&job.id);
+                match result {
+                    JobResult::Suspected(crashes) => QueueEvent::Suspected { job: job.id, crashes },
+                    JobResult::Ended(JobEnd { outcome, report, cause }) => {
+                        self.causes.extend(cause.map(|cause| (job.tickets[0], cause)));
+                        QueueEvent::Finished { job: job.id, outcome, report }
+                    }
+                }
+            }
+            Completion::Event(event) => {
+                if let QueueEvent::Acked(results) = &event {
+                    for (ticket, _) in results.iter().filter(|(_, result)| *result != Settlement::Failed) {
+                        self.forget(*ticket);
+                    }
+                }
+                event
+            }
+        }
+    }
+
+    /// Keeps a received message, and returns its ticket unless it only replaces an earlier delivery.
+    fn hold(&mut self, item: Item<F::Receipt>) -> Option<Ticket> {
+        self.next_ticket += 1;
+        let new = Ticket(self.next_ticket);
+        let ticket =
+            item.identity.clone().map_or(new, |identity| *self.identities.entry(identity).or_insert(new));
+        self.items.insert(ticket, Arc::new(item)).is_none().then_some(ticket)
+    }
+
+    fn forget_identity(&mut self, ticket: Ticket) {
+        let identity = self.items.get(&ticket).and_then(|item| item.identity.as_ref());
+        if let Some(identity) = identity.filter(|identity| self.identities.get(*identity) == Some(&ticket)) {
+            self.identities.remove(identity);
+        }
+    }
+
+    fn forget(&mut self, ticket: Ticket) {
+        self.forget_identity(ticket);
+        self.items.remove(&ticket);
+        self.causes.remove(&ticket);
+    }
+
+    fn items(&self, tickets: &[Ticket]) -> Vec<Arc<Item<F::Receipt>>> {
+        tickets.iter().map(|ticket| Arc::clone(&self.items[ticket])).collect()
+    }
+
+    fn cause(&self, ticket: Ticket) -> (Reason, String) {
+        self.causes
+            .get(&ticket)
+            .cloned()
+            .unwrap_or_else(|| (Reason::Failed, "the cause is unknown".to_owned()))
+    }
+
+    fn spawn(&mut self, task: impl Future<Output = QueueEvent> + Send + 'static) {
+        self.tasks.spawn(async { Completion::Event(task.await) });
+    }
+
+    fn settle(
+        &mut self,
+        tickets: Vec<Ticket>,
+        how: Settle,
+        answer: fn(Vec<(Ticket, Settlement)>) -> QueueEvent,
+    ) {
+        let (feed, items) = (Arc::clone(&self.feed), self.items(&tickets));
+        self.spawn(async move {
+            let results = feed.settle(&items, how).await;
+            answer(
+                tickets
+                    .into_iter()
+                    .zip(results.into_iter().chain(std::iter::repeat(Settlement::Failed)))
+                    .collect(),
+            )
+        });
+    }
+
+    fn act(&mut self, action: QueueAction) {
+        let feed = Arc::clone(&self.feed);
+        match action {
+            QueueAction::Open => {
+                self.spawn(async move { QueueEvent::Opened(feed.open().await.then(|| feed.limits())) })
+            }
+            QueueAction::Probe => self.spawn(async move { QueueEvent::Probed(feed.probe().await) }),
+            QueueAction::Receive(room) => {
+                let cancel = self.cancel_receive.subscribe();
+                self.tasks.spawn(async move {
+                    feed.receive(room, cancel)
+                        .await
+                        .map_or(Completion::Event(QueueEvent::ReceiveFailed), Completion::Received)
+                });
+            }
+            QueueAction::CancelReceive => std::mem::take(&mut self.cancel_receive).send(),
+            QueueAction::Start(job) => self.start(job),
+            QueueAction::CancelJobs => self.cancel_jobs.send(),
+            QueueAction::Ack(tickets) => {
+                for ticket in &tickets {
+                    self.forget_identity(*ticket);
+                }
+                self.settle(tickets, Settle::Ack, QueueEvent::Acked);
+            }
+            QueueAction::Extend(tickets, hold) => {
+                self.settle(tickets, Settle::Extend(hold.into()), QueueEvent::Extended)
+            }
+            QueueAction::Defer { ticket, failures, delay } => {
+                let (item, (_, error)) = (Arc::clone(&self.items[&ticket]), self.cause(ticket));
+                self.writes.spawn(async move { feed.defer(&item, failures, &error, delay.into()).await });
+                self.forget(ticket);
+            }
+            QueueAction::Forget(ticket) => self.forget(ticket),
+            QueueAction::Close(tickets) => {
+                let items = self.items(&tickets);
+                (self.items, self.identities, self.causes) = Default::default();
+                self.spawn(async move {
+                    if !items.is_empty() {
+                        feed.settle(&items, Settle::Release).await;
+                    }
+                    feed.close().await;
+                    QueueEvent::Closed
+                });
+            }
+            QueueAction::Replay(ticket) => {
+                // The message may still be waiting for the job that parks it.
+                if let Some(parked) =
+                    self.parked.remove(&ticket).or_else(|| feed.parked_at(self.items.get(&ticket)?))
+                {
+                    self.writes.spawn(circuit::replay(feed.binding().context.pool.clone(), parked));
+                }
+            }
+            QueueAction::BatchMode(mode) => feed.report_mode(mode),
+            QueueAction::Stop(ticket, reason) => self.stop(ticket, reason),
+        }
+    }
+
+    fn start(&mut self, job: QueueJob) {
+        let (items, first, attempts) = (self.items(&job.tickets), job.tickets[0], job.attempt);
+        let task = match (&items[0].malformed, job.park) {
+            (Some(error), _) => Task::ParkMalformed(error.clone()),
+            (None, None) => Task::Apply,
+            (None, Some(ParkReason::Crashed)) => Task::park_crashed(attempts),
+            (None, Some(ParkReason::DeliveryLimit)) => {
+                Task::Park { reason: Reason::Failed, error: NEAR_DELIVERY_LIMIT.to_owned(), attempts }
+            }
+            (None, Some(ParkReason::Failed)) => {
+                let (reason, error) = self.cause(first);
+                if reason == Reason::Failed {
+                    self.parked.extend(self.feed.parked_at(&items[0]).map(|parked| (first, parked)));
+                }
+                if self.parked.len() > MAX_PARKED {
+                    self.parked.pop_first();
+                }
+                Task::Park { reason, error, attempts }
+            }
+        };
+        let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
+        self.running.insert(job.id, (Instant::now(), items.len()));
+        // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.
+        let running = tokio::spawn(async move {
+            let result = job::run(&*feed, &job, &items, task, cancel).await;
+            Completion::Job(job, result)
+        });
+        self.tasks.spawn(async {
+            running.await.unwrap_or_else(|error| std::panic::resume_unwind(Box::new(error.to_string())))
+        });
+    }
+
+    fn stop(&mut self, ticket: Ticket, reason: QueueStop) {
+        let Binding { context, consumer, name, config, .. } = self.feed.binding();
+        let (handler, consumer, (_, error)) =
+            (consumer.spec().path.to_owned(), consumer.name().to_owned(), self.cause(ticket));
+        let error = self.error.get_or_insert(match reason {
+            QueueStop::TransactionEnded => WorkerError::TransactionEnded { consumer, handler, error },
+            QueueStop::GivenUp => WorkerError::MessageFailed { consumer, queue: name.to_string(), error },
+            QueueStop::TooManyParked => {
+                WorkerError::TooManyParked { consumer, limit: config.park_limit.unwrap_or(0) }
+            }
+            QueueStop::Misconfigured => WorkerError::Configuration(error),
+        });
+        context.health.update(|health| health.stopping(Some(error.to_string())));
+    }
+
+    fn inspect(&mut self) {
+        let Binding { consumer, name, connections, log, .. } = self.feed.binding();
+        let snapshot = self.scheduler.snapshot();
+        let stuck = snapshot.stuck.map(|ticket| self.cause(ticket).1);
+        if let Some(error) = &stuck {
+            lock(log).stuck(consumer.name(), name, error);
+        }
+        for (started, messages) in self.running.values() {
+            lock(log).check_running(consumer.name(), &consumer.options(), name, *messages, started.elapsed());
+        }
+        self.circuit.set(snapshot.is_paused);
+        self.feed.report_state(snapshot, stuck);
+        connections.release_idle();
+        while self.writes.try_join_next().is_some() {}
+    }
+}

@@ -1,0 +1,158 @@
+//! What the queue driver needs from a broker or from the database.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::context::{WorkerContext, seed, unix_time};
+use handstamp_core::message::Message;
+use handstamp_core::source::{Settle, async_trait};
+use handstamp_flow::queue::{Arrival, HoldLimits, QueueConfig, QueueJob, QueueSnapshot, Settlement};
+use handstamp_flow::{BatchMode, JobReport, Millis, Outcome, RetryPolicy};
+use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
+use handstamp_inbox::failure::{Failure, Reason, report};
+use handstamp_inbox::handler::OnStuck;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::replays::ParkedAt;
+use handstamp_inbox::store::{Connections, Store};
+use handstamp_ops::job_log::JobLog;
+
+/// A handler on one feed.
+pub(crate) struct Binding<DB: Store> {
+    pub(super) context: Arc<WorkerContext<DB>>,
+    pub(super) consumer: Arc<Consumer<DB>>,
+    pub(super) id: ConsumerId,
+    /// The feed's name.
+    pub(super) name: Arc<str>,
+    pub(super) config: QueueConfig,
+    pub(super) connections: Connections<DB>,
+    pub(super) log: Mutex<JobLog>,
+}
+
+impl<DB: Store> Binding<DB> {
+    pub(super) fn new(
+        context: &Arc<WorkerContext<DB>>,
+        consumer: Arc<Consumer<DB>>,
+        id: ConsumerId,
+        name: &str,
+    ) -> Self {
+        let options = consumer.options();
+        let config = QueueConfig {
+            max_running: context.max_running,
+            batch: options.batch_size(),
+            max_messages: 1_000,
+            max_bytes: 32 << 20,
+            prefetch: Millis(250),
+            retry: RetryPolicy {
+                attempts: options.attempts.max(1),
+                on_failure: options.on_failure,
+                parks_stuck: options.on_stuck == OnStuck::Park,
+            },
+            park_limit: options.park_limit,
+            circuit_breaker: options.has_circuit_breaker(),
+            defer_after: None,
+            drain: context.intervals.drain.into(),
+            seed: seed(),
+            unix_time: unix_time(),
+        };
+        let (connections, log) =
+            (Connections::keeping(&context.pool), Mutex::new(JobLog::new(None, &context.health)));
+        Self { context: Arc::clone(context), consumer, id, name: name.into(), config, connections, log }
+    }
+}
+
+/// A message that the driver holds.
+pub(crate) struct Item<R> {
+    pub(super) message: Message,
+    pub(super) receipt: R,
+    pub(super) arrival: Arrival,
+    /// See `Delivery::identity`.
+    pub(super) identity: Option<String>,
+    pub(super) malformed: Option<String>,
+    /// Its stored crash count, read before this process changed it.
+    pub(super) crashes: OnceLock<u32>,
+}
+
+pub(super) type Items<F> = [Arc<Item<<F as Feed>::Receipt>>];
+
+/// How a job ended.
+pub(crate) struct JobEnd {
+    pub(super) outcome: Outcome,
+    pub(super) report: JobReport,
+    /// The reason and error to give if the job's first message is parked or stops the worker.
+    pub(super) cause: Option<(Reason, String)>,
+}
+
+impl JobEnd {
+    pub(super) fn of(ended: &Result<JobDone, JobFailure>, messages: usize) -> Self {
+        let (outcome, summary) = summarise(ended, messages);
+        let cause = ended.as_ref().err().and_then(|failed| {
+            let reason =
+                failed.park_reason().or((outcome == Outcome::Misconfigured).then_some(Reason::Failed));
+            Some((reason?, report(&failed.failure)))
+        });
+        Self { outcome, report: summary, cause }
+    }
+
+    pub(super) fn failed(failure: Failure) -> Self {
+        Self::of(&Err(JobFailure::elsewhere(failure)), 0)
+    }
+}
+
+/// Executes the scheduler's actions. Every method reports its own errors.
+#[async_trait]
+pub(crate) trait Feed: Send + Sync + 'static {
+    type Database: Store;
+    type Receipt: Send + Sync + 'static;
+
+    fn binding(&self) -> &Binding<Self::Database>;
+
+    fn limits(&self) -> HoldLimits;
+
+    /// Returns whether it reconnected.
+    async fn open(&self) -> bool {
+        true
+    }
+
+    /// Returns `None` on failure, and returns soon after `cancel`.
+    async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<Self::Receipt>>>;
+
+    async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement>;
+
+    async fn close(&self) {}
+
+    /// Returns whether it is worth receiving and running messages, as far as the database is concerned.
+    async fn probe(&self) -> bool {
+        true
+    }
+
+    /// Fills in each item's `crashes`, unless `receive` did.
+    async fn load_crashes(&self, _items: &Items<Self>) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure>;
+
+    async fn run(
+        &self,
+        items: &Items<Self>,
+        job: &QueueJob,
+        task: Task,
+        cancel: watch::Receiver<bool>,
+    ) -> JobEnd;
+
+    /// Schedules a retry. Called only if the configuration has `defer_after`.
+    async fn defer(&self, _item: &Item<Self::Receipt>, _failures: u32, _error: &str, _delay: Duration) {}
+
+    /// Identifies the dead letter of a message.
+    fn parked_at(&self, item: &Item<Self::Receipt>) -> Option<ParkedAt>;
+
+    fn report_mode(&self, _mode: BatchMode) {}
+
+    fn report_state(&self, _snapshot: QueueSnapshot, _stuck: Option<String>) {}
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,328 @@
+//! Connects the queue driver to the messages held in the database: stored and enqueued messages, and replays.
+//!
+//! A message's own transaction closes its row, so there is nothing to acknowledge. Only the first row of each order key
+//! can be leased, so the scheduler need not order them.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tracing::{Instrument as _, debug, warn};
+
+use super::feed::{Binding, Feed, Item, Items, JobEnd, lock};
+use crate::context::{WorkerContext, stopped};
+use crate::notice::Notice;
+use handstamp_core::escape::Escaped;
+use handstamp_core::source::{Settle, async_trait};
+use handstamp_flow::queue::{Arrival, HeldSearch, HoldLimits, QueueJob, Settlement};
+use handstamp_flow::{JobReport, Millis, OnFailure, Outcome};
+use handstamp_inbox::apply::{Consumer, Disposition, Job, Task};
+use handstamp_inbox::failure::{Failure, Reason};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState};
+use handstamp_inbox::store::held::{self, LeaseRequest};
+use handstamp_inbox::store::replays::{self, ParkedAt};
+use handstamp_inbox::store::{Connections, Store};
+use handstamp_ops::maintenance::ReplayMetrics;
+use handstamp_ops::spans;
+
+/// How long other workers leave a message alone after its lease was last renewed.
+const LEASE: Duration = Duration::from_secs(30);
+/// The most messages leased in one statement, which bounds the memory of large ones.
+const MAX_LEASED: usize = 64;
+/// A longer retry delay is stored in the row, so that it survives a restart.
+const DEFER_AFTER: Millis = Millis(10_000);
+/// The delay before polling again after a database error.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a shutdown waits to lease or release. What it abandons returns when its lease expires.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(crate) struct HeldFeed<DB: Store> {
+    binding: Binding<DB>,
+    /// Whether the consumer only replays, and so has no connections of its own.
+    only_replays: bool,
+    search: tokio::sync::Mutex<HeldSearch>,
+    zero: Instant,
+    /// The order key of each message finished since the last search.
+    finished: Mutex<Vec<Option<Vec<u8>>>>,
+    has_finished: Notify,
+    metrics: ReplayMetrics,
+}
+
+impl<DB: Store> HeldFeed<DB> {
+    /// `workers` is the number of stored messages that may run concurrently, or 0 if the consumer stores none.
+    pub(crate) fn new(
+        context: &Arc<WorkerContext<DB>>,
+        consumer: Arc<Consumer<DB>>,
+        id: ConsumerId,
+        workers: usize,
+    ) -> Arc<Self> {
+        let (metrics, only_replays) = (ReplayMetrics::new([consumer.name()]), workers == 0);
+        let mut binding = Binding::new(context, consumer, id, "database");
+        let config = &mut binding.config;
+        (config.max_running, config.batch, config.defer_after) = (workers.max(1), 1, Some(DEFER_AFTER));
+        config.retry.on_failure = OnFailure::Park;
+        // An operator's cancel or drop does not reach a prefetched message in time.
+        if only_replays || binding.consumer.options().lease.is_some() {
+            config.prefetch = Millis(0);
+        }
+        if only_replays {
+            (config.circuit_breaker, config.park_limit) = (false, None);
+            binding.connections = Connections::of(&context.pool);
+        }
+        let poll = if only_replays { context.intervals.replay_poll } else { context.intervals.stored_poll };
+        let (search, (finished, has_finished)) = (HeldSearch::new(poll.into()).into(), Default::default());
+        Arc::new(Self {
+            binding,
+            only_replays,
+            search,
+            zero: Instant::now(),
+            finished,
+            has_finished,
+            metrics,
+        })
+    }
+
+    /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
+    async fn lease(&self, room: usize, cancel: &watch::Receiver<bool>) -> Vec<DeadLetter> {
+        let Binding { context, consumer, id, name, log, .. } = &self.binding;
+        let (mut search, mut not_before) = (self.search.lock().await, self.zero);
+        loop {
+            let due = not_before.max(self.zero + Duration::from(search.due()));
+            tokio::select! {
+                biased;
+                () = stopped(cancel.clone()) => return Vec::new(),
+                () = self.has_finished.notified() => {}
+                () = sleep_until(due) => {}
+            }
+            let finished = std::mem::take(&mut *lock(&self.finished));
+            if finished.contains(&None) || (consumer.has_sequence() && !finished.is_empty()) {
+                search.expect_more();
+            }
+            let (finished, now): (Vec<_>, _) =
+                (finished.into_iter().flatten().collect(), self.zero.elapsed().into());
+            let request = LeaseRequest {
+                consumer: *id,
+                count: room.min(MAX_LEASED),
+                duration: LEASE,
+                finished: &finished,
+                now,
+            };
+            match held::lease(&context.pool, &mut search, request).await {
+                Ok(letters) if letters.is_empty() => {}
+                Ok(letters) => return letters,
+                Err(failure) => {
+                    lock(log).attempt_failed(consumer.name(), name, 0, &failure);
+                    not_before = Instant::now() + RETRY_DELAY;
+                }
+            }
+        }
+    }
+
+    async fn apply(&self, item: &Item<DeadLetter>, attempt: u32, cancel: watch::Receiver<bool>) -> JobEnd {
+        let Binding { context, consumer, connections, log, .. } = &self.binding;
+        let _slot = if self.only_replays { context.replay_slot.acquire().await.ok() } else { None };
+        let (letter, messages) = (&item.receipt, [&item.message]);
+        let job = Job::replay(letter, attempt.saturating_sub(item.arrival.failures));
+        let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, job.attempt);
+        let ended =
+            consumer.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
+        let end = JobEnd::of(&ended, 1);
+        let unwanted = |reason, text: &str| JobEnd {
+            outcome: Outcome::Rejected,
+            report: end.report,
+            cause: Some((reason, text.to_owned())),
+        };
+        let outcome = match (ended.map(|done| done.dispositions[0]), end.outcome) {
+            (Ok(Disposition::Filtered), _) => {
+                return unwanted(
+                    Reason::Filter,
+                    "the message does not match `when`; drop it, or fix the filter",
+                );
+            }
+            (Ok(Disposition::Skipped), _) => {
+                return unwanted(Reason::Tombstone, "the handler skips messages without a payload; drop it");
+            }
+            (Ok(disposition), outcome) => {
+                context.observers.counters.count(consumer.name(), disposition);
+                self.metrics.closed(consumer.name(), disposition == Disposition::Duplicate);
+                self.notify(letter, None);
+                outcome
+            }
+            // Another worker or an operator closed it.
+            (Err(_), Outcome::Superseded) => Outcome::Done,
+            // It now waits for earlier versions.
+            (Err(failed), _) if failed.failure.reason() == Some(Reason::Early) => {
+                self.notify(letter, Some(failed.failure.to_string()));
+                Outcome::Done
+            }
+            // A replay gets one attempt.
+            (Err(_), Outcome::Failed) if letter.state == HeldState::Dead => Outcome::Rejected,
+            (Err(_), Outcome::TransactionEnded | Outcome::Rejected) => Outcome::Rejected,
+            (Err(failed), outcome) => {
+                lock(log).attempt_failed(consumer.name(), &letter.id, job.attempt, &failed.failure);
+                outcome
+            }
+        };
+        JobEnd { outcome, ..end }
+    }
+
+    /// Records a permanent failure, and leaves the row open for an operator.
+    async fn park(
+        &self,
+        letter: &DeadLetter,
+        reason: Reason,
+        error: String,
+        attempts: u32,
+    ) -> Result<JobEnd, Failure> {
+        let (pool, consumer, is_new) =
+            (&self.binding.context.pool, self.binding.consumer.name(), letter.state == HeldState::Queued);
+        if is_new {
+            replays::mark_dead(pool, letter.id, reason, &error, attempts).await?;
+            warn!(consumer, letter = letter.id, "a stored message was parked: {}", Escaped(&error));
+        } else {
+            replays::failed(pool, letter.id, reason, &error).await?;
+            warn!(
+                consumer,
+                letter = letter.id,
+                "a replay failed; the dead letter stays open: {}",
+                Escaped(&error)
+            );
+        }
+        self.metrics.failed(consumer);
+        self.notify(letter, Some(error.clone()));
+        // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
+        let report =
+            JobReport { parked: (is_new && reason != Reason::Filter).into(), ..JobReport::default() };
+        let outcome = if is_new && reason == Reason::TransactionEnded {
+            Outcome::TransactionEnded
+        } else {
+            Outcome::Done
+        };
+        Ok(JobEnd { outcome, report, cause: Some((reason, error)) })
+    }
+
+    fn notify(&self, letter: &DeadLetter, error: Option<String>) {
+        let Binding { context, consumer, .. } = &self.binding;
+        context.observers.notify(&Notice::Replayed { consumer: consumer.name(), letter: letter.id, error });
+    }
+
+    async fn release(&self, items: &Items<Self>) -> Result<(), Failure> {
+        for alike in items.chunk_by(|one, other| one.receipt.crashes == other.receipt.crashes) {
+            held::reschedule(
+                &self.binding.context.pool,
+                &ids(alike),
+                alike[0].receipt.crashes,
+                Duration::ZERO,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+}
+
+fn ids(items: &[Arc<Item<DeadLetter>>]) -> Vec<i64> {
+    items.iter().map(|item| item.receipt.id).collect()
+}
+
+fn item(mut letter: DeadLetter) -> Item<DeadLetter> {
+    let message = letter.message();
+    letter.payload = None;
+    let failures = if letter.state == HeldState::Dead { 0 } else { letter.attempts.unsigned_abs() };
+    let arrival =
+        Arrival { bytes: message.size(), redelivered: letter.crashes > 0, failures, ..Arrival::default() };
+    // A row that is due again after it was parked is a new message.
+    Item {
+        message,
+        arrival,
+        identity: Some(format!("{} {} {}", letter.id, letter.reason, letter.replays)),
+        malformed: None,
+        crashes: letter.crashes.into(),
+        receipt: letter,
+    }
+}
+
+#[async_trait]
+impl<DB: Store> Feed for HeldFeed<DB> {
+    type Database = DB;
+    type Receipt = DeadLetter;
+
+    fn binding(&self) -> &Binding<DB> {
+        &self.binding
+    }
+
+    fn limits(&self) -> HoldLimits {
+        HoldLimits { hold: Some(LEASE.into()), ..HoldLimits::default() }
+    }
+
+    async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<DeadLetter>>> {
+        let abandoned = async {
+            stopped(cancel.clone()).await;
+            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+        };
+        tokio::select! {
+            letters = self.lease(room, &cancel) => Some(letters.into_iter().map(item).collect()),
+            () = abandoned => None,
+        }
+    }
+
+    async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {
+        match how {
+            Settle::Ack => {
+                lock(&self.finished).extend(items.iter().map(|item| item.receipt.order_key.clone()));
+                self.has_finished.notify_one();
+            }
+            Settle::Extend(lease) => {
+                let ids = ids(items);
+                let Ok(Ok(renewed)) =
+                    timeout(lease / 3, held::renew(&self.binding.context.pool, &ids, lease)).await
+                else {
+                    return vec![Settlement::Failed; items.len()];
+                };
+                return ids
+                    .iter()
+                    .map(|id| if renewed.contains(id) { Settlement::Done } else { Settlement::Expired })
+                    .collect();
+            }
+            Settle::Release => drop(timeout(SHUTDOWN_TIMEOUT, self.release(items)).await),
+        }
+        vec![Settlement::Done; items.len()]
+    }
+
+    async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
+        // Closing or parking the row has already cleared its count.
+        if crashes == 0 {
+            Ok(())
+        } else {
+            held::reschedule(&self.binding.context.pool, &ids(items), crashes, LEASE).await
+        }
+    }
+
+    async fn run(
+        &self,
+        items: &Items<Self>,
+        job: &QueueJob,
+        task: Task,
+        cancel: watch::Receiver<bool>,
+    ) -> JobEnd {
+        if let Task::Park { reason, error, attempts } = task {
+            self.park(&items[0].receipt, reason, error, attempts).await.unwrap_or_else(JobEnd::failed)
+        } else {
+            self.apply(&items[0], job.attempt, cancel).await
+        }
+    }
+
+    async fn defer(&self, item: &Item<DeadLetter>, failures: u32, error: &str, delay: Duration) {
+        let letter = item.receipt.id;
+        if let Err(error) =
+            replays::try_later(&self.binding.context.pool, letter, failures, error, delay).await
+        {
+            debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires");
+        }
+    }
+
+    fn parked_at(&self, item: &Item<DeadLetter>) -> Option<ParkedAt> {
+        Some(ParkedAt::Row(item.receipt.id))
+    }
+}

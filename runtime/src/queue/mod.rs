@@ -1,0 +1,14 @@
+//! The consumer loop for sources that settle single messages: queue brokers, and the messages held in the database.
+
+mod broker;
+mod driver;
+mod erased;
+mod feed;
+mod held;
+mod job;
+mod terms;
+
+pub(crate) use broker::BrokerFeed;
+pub(crate) use driver::run;
+pub(crate) use erased::{AnySource, erase};
+pub(crate) use held::HeldFeed;

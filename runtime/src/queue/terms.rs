@@ -1,0 +1,63 @@
+//! Compares a handler's options with what a queue offers.
+
+use std::time::Duration;
+
+use handstamp_core::source::{Demand, Terms};
+use handstamp_flow::{OnFailure, Order};
+use handstamp_inbox::apply::HandlerSpec;
+use handstamp_inbox::handler::{OnOutOfRange, Options, StartAt};
+use handstamp_inbox::retention::whole_days;
+
+/// The longest that prefetched messages may take if every call nearly times out. A default quorum queue drops a message
+/// that was held for ten hours in total.
+const MAX_PREFETCHED_WORK: Duration = Duration::from_hours(9);
+
+pub(super) fn demand(spec: &HandlerSpec, options: &Options, max_running: usize) -> Demand {
+    let mut demand = Demand::new(spec.consumer);
+    demand.ordered = spec.options.order != Order::None;
+    demand.starts_at_latest = options.start_at == StartAt::Latest;
+    demand.prunes = options.retention.is_some();
+    let calls = usize::try_from(MAX_PREFETCHED_WORK.as_millis() / options.timeout.as_millis().max(1))
+        .unwrap_or(usize::MAX);
+    // Storing a message calls no handler, and a handler that takes larger batches than the default is fast.
+    let is_fast = options.workers.is_some() || options.batch_size() > Options::new().batch_size();
+    let messages = options.batch_size().saturating_mul(2).clamp(256, 10_000);
+    demand.max_messages = if is_fast { messages } else { messages.min(calls) }.max(max_running);
+    demand
+}
+
+/// Returns the reason if the queue cannot honour one of the handler's options.
+pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
+    let options = &spec.options;
+    if spec.key.has_position() {
+        return Err(
+            "a queue has no offsets, so `key = position` cannot work; use the producer's id or `message_id`"
+                .into(),
+        );
+    }
+    if options.on_out_of_range != OnOutOfRange::Stop {
+        return Err("a queue has no offsets, so `on_out_of_range` cannot work; remove it".into());
+    }
+    if let Some(limit) = terms.delivery_limit.filter(|_| options.on_failure != OnFailure::Park) {
+        return Err(format!(
+            "the broker removes a message after {limit} deliveries, so `on_failure = block` or `stop` cannot keep it; \
+             use `on_failure = park`, or remove the delivery limit"
+        ));
+    }
+    if let Some(hold) = terms
+        .max_hold
+        .filter(|hold| options.workers.is_none() && options.timeout > (*hold).max(Options::new().timeout))
+    {
+        return Err(format!(
+            "the broker takes a message back after {hold:?}, which is less than `timeout`; use `mode = stored`"
+        ));
+    }
+    match (options.retention, terms.window) {
+        (Some(retention), Some(window)) if retention < window => Err(format!(
+            "the broker keeps messages for {window}, which is longer than the handler retains keys; set \
+             `retention = \"{window}\"` or more",
+            window = whole_days(window)
+        )),
+        _ => Ok(()),
+    }
+}

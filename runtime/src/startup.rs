@@ -1,0 +1,82 @@
+//! Checks the database and registers consumers when a worker starts.
+
+use std::io;
+use std::time::Duration;
+
+use sqlx::{ConnectOptions, Pool};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::error::WorkerError;
+use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
+use handstamp_inbox::store::{Store, days, pending, server};
+use handstamp_inbox::{migrate, retention};
+use handstamp_ops::tasks::ConsumerScope;
+
+/// The timeout of the direct connection attempt that diagnoses a pool failure.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) async fn check_database<DB: Store>(pool: &Pool<DB>) -> Result<(), WorkerError> {
+    let ready = async {
+        let warnings = server::examine(pool).await?;
+        migrate::require_migrated(pool).await.map(|()| warnings)
+    };
+    match ready.await {
+        Ok(warnings) => warnings.iter().for_each(|warning| warn!("{warning}")),
+        Err(failure) => return Err(unreachable(pool).await.unwrap_or_else(|| WorkerError::startup(failure))),
+    }
+    Ok(())
+}
+
+/// Connects directly and returns the error, if any. The pool would report only a timeout.
+async fn unreachable<DB: Store>(pool: &Pool<DB>) -> Option<WorkerError> {
+    let options = pool.connect_options();
+    let connecting = options.connect();
+    let error = match timeout(CONNECT_TIMEOUT, connecting).await {
+        Ok(Ok(_)) => return None,
+        Ok(Err(error)) => error,
+        Err(_) => {
+            let text = format!("no answer within {} s", CONNECT_TIMEOUT.as_secs());
+            io::Error::new(io::ErrorKind::TimedOut, text).into()
+        }
+    };
+    let advice = DB::advice(&error);
+    let url = options.to_url_lossy();
+    let address = match (url.host_str(), url.port()) {
+        (Some(host), Some(port)) => format!("{host}:{port}"),
+        (host, _) => host.unwrap_or(url.path()).to_owned(),
+    };
+    let text = format!("no connection to {address}: {error}; {advice}");
+    Some(WorkerError::Database(text.into()))
+}
+
+/// Registers a consumer and its retention window, and adds it to `scopes`.
+pub(crate) async fn register<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer<DB>,
+    registration: &Registration<'_>,
+    scopes: &watch::Sender<Vec<ConsumerScope>>,
+) -> Result<ConsumerId, Failure> {
+    let (name, options, id) =
+        (consumer.name(), consumer.options(), consumers::register(pool, registration).await?);
+    if options.lease.is_none() {
+        pending::require_no_calls(pool, name, id).await?;
+    }
+    if !consumer.has_sequence() {
+        pending::require_no_early(pool, name, id).await?;
+    }
+    retention::declare_option(pool, id, options.retention).await?;
+    if options.by_day && options.retention.is_some() {
+        days::prepare(pool, id).await?;
+    }
+    let (group, topics) =
+        (registration.group.map(Into::into), registration.topics.iter().map(|&topic| topic.into()).collect());
+    scopes.send_modify(|scopes| {
+        scopes.retain(|scope| scope.id != id);
+        scopes.push(ConsumerScope { id, name, options, group, topics });
+    });
+    Ok(id)
+}

@@ -1,0 +1,23 @@
+//! Leases held messages as a worker does.
+
+use std::time::Duration;
+
+use handstamp::Store;
+use handstamp_flow::Millis;
+use handstamp_flow::queue::HeldSearch;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::dead_letters::DeadLetter;
+use handstamp_inbox::store::held::{self, LeaseRequest};
+
+/// Leases the oldest message that is due.
+///
+/// # Panics
+/// Panics on a database error.
+pub async fn lease_next<DB: Store>(
+    pool: &sqlx::Pool<DB>,
+    consumer: ConsumerId,
+    duration: Duration,
+) -> Option<DeadLetter> {
+    let request = LeaseRequest { consumer, count: 1, duration, finished: &[], now: Millis(0) };
+    held::lease(pool, &mut HeldSearch::default(), request).await.expect("a lease").pop()
+}
