@@ -8,7 +8,7 @@ use std::process::Command;
 const SQL: &[&str] = &["INSERT INTO ", "SELECT ", "UPDATE ", "DELETE FROM ", "CREATE TABLE "];
 
 /// Each crate, with its direct dependencies among our crates, the database driver and the Kafka client.
-const GRAPH: [(&str, &str); 9] = [
+const GRAPH: [(&str, &str); 10] = [
     ("macros", ""),
     ("flow", ""),
     ("sim", "flow"),
@@ -17,7 +17,8 @@ const GRAPH: [(&str, &str); 9] = [
     ("kafka", "core flow rdkafka"),
     ("ops", "core flow inbox sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
-    ("handstamp", "cli core flow inbox kafka macros ops sqlx"),
+    ("handstamp", "cli core flow inbox kafka macros ops testing sqlx"),
+    ("testing", "core inbox sqlx"),
 ];
 
 #[test]

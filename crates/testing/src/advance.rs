@@ -17,7 +17,7 @@ use handstamp_inbox::store::{Store, consumers, progress};
 /// the number of keys pruned.
 ///
 /// ```
-/// # #[cfg(feature = "sqlite")] {
+/// # {
 /// use std::time::Duration;
 /// use handstamp::testing::advance;
 /// use handstamp::{BoxError, Disposition, Message, apply, idempotent};

@@ -1,0 +1,10 @@
+//! Test tools for handlers.
+//!
+//! This crate is part of `handstamp` and exempt from semver. Use `handstamp::testing` instead.
+#![deny(missing_docs)]
+
+mod advance;
+mod torture;
+
+pub use advance::advance;
+pub use torture::{Fault, Look, TortureError, Trial, torture, torture_with_state};

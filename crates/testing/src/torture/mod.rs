@@ -1,0 +1,287 @@
+//! Runs a handler through cancellation, rollback and redelivery.
+
+mod batch;
+mod report;
+
+use std::fmt::Debug;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use futures_util::future::join;
+use sqlx::Pool;
+
+pub use report::{Fault, TortureError, Trial};
+
+use handstamp_core::message::{Arguments, Message, Provides};
+use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, Job, JobFailure, NeedsOf, Origin};
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::handler::Handler;
+use handstamp_inbox::store::footprint::Footprint;
+use handstamp_inbox::store::{Connections, consumers};
+
+/// The maximum number of cancellation trials per message, spread evenly over its await points.
+const MAX_CUTS: usize = 50;
+/// A poll count that disables cancellation.
+const NEVER: usize = usize::MAX;
+/// An id that no dead letter has. Replaying it makes the transaction roll back after the handler has run.
+const NO_LETTER: i64 = -1;
+
+/// An async closure that reads the state a handler changes.
+pub trait Look {
+    /// The snapshot that is compared before and after each trial.
+    type Seen: PartialEq + Debug;
+
+    /// Reads the current state.
+    fn look(&self) -> impl Future<Output = Self::Seen>;
+}
+
+impl<F: AsyncFn() -> T, T: PartialEq + Debug> Look for F {
+    type Seen = T;
+
+    fn look(&self) -> impl Future<Output = T> {
+        self()
+    }
+}
+
+/// Tests a handler against cancellation, rollback and redelivery, and returns the number of trials.
+///
+/// `look` must read everything that the handler changes: rows, and test doubles such as the call counter of a payment
+/// provider stub. Other state is not checked. The messages must be valid and have distinct keys. Each ends up applied
+/// once. The inbox tables are created if they are missing.
+///
+/// Given two or more messages, it also runs them as one batch and compares the rows written with those of single
+/// transactions. It ignores timestamps, and columns that differ between two runs of the batch. Handlers with
+/// `batch = 1` or a `mode` are exempt.
+///
+/// A handler with `effect = lease(…)` may repeat its external calls under the same idempotency key. Test it with
+/// [`apply`](handstamp_inbox::apply::apply()) and a failing provider instead.
+///
+/// # Errors
+/// Fails if a rolled-back run left an effect behind, an effect happened twice or not at all, or batching changed the
+/// result. The error names the trial and the likely cause.
+///
+/// # Panics
+/// Panics if the inbox cannot be set up in the database, or if the handler has `effect = lease(…)`.
+pub async fn torture<H>(
+    pool: &Pool<DatabaseOf<H>>,
+    messages: &[Message],
+    look: impl Look,
+) -> Result<usize, TortureError>
+where
+    H: Handler<Arguments: Arguments>,
+    (): Provides<NeedsOf<H>>,
+{
+    torture_with_state::<H>(pool, &(), messages, look).await
+}
+
+/// Like [`torture`], for handlers that take [`State`](handstamp_core::message::State).
+///
+/// # Errors
+/// See [`torture`].
+///
+/// # Panics
+/// See [`torture`].
+pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
+    pool: &Pool<DatabaseOf<H>>,
+    state: &impl Provides<NeedsOf<H>>,
+    messages: &[Message],
+    look: impl Look,
+) -> Result<usize, TortureError> {
+    assert!(H::OPTIONS.lease.is_none(), "{}: calls under a lease may be made again, see the docs", H::path());
+    let mut handler = Consumer::of::<H>(state);
+    // A worker cannot detect all transaction-scoped state, so the batch runs without that protection.
+    handler.allow_transaction_state();
+    let ready = async {
+        handstamp_inbox::migrate::migrate(pool).await?;
+        consumers::register(pool, &handler.registration(None, &[])).await
+    };
+    ready.await.unwrap_or_else(|failure| panic!("the inbox cannot be made: {failure}"));
+    let mut torturer = Torturer::<H, _> {
+        handler,
+        pool,
+        look,
+        trials: AtomicUsize::new(0),
+        faults: Vec::new(),
+        ends_transactions: false,
+    };
+    let (mut batches, mut singles) = (None, Some(Footprint::default()));
+    for (index, message) in messages.iter().enumerate() {
+        torturer.undo(index, message).await;
+        if index == 0 && torturer.faults.is_empty() {
+            batches =
+                batch::rehearse::<H>(&torturer.handler, pool, messages).await.unwrap_or_else(|failure| {
+                    torturer.ends_transactions = true;
+                    torturer.faults.push(Fault {
+                        message: 0,
+                        trial: Trial::Batched,
+                        why: failure.to_string(),
+                    });
+                    None
+                });
+        }
+        if torturer.ends_transactions {
+            // The database is now in an unknown state.
+            return Err(TortureError { handler: H::path(), faults: torturer.faults });
+        }
+        torturer.handler.footprint().replace(singles.filter(|_| batches.is_some()));
+        torturer.apply(index, message).await;
+        singles = torturer.handler.footprint().replace(None);
+    }
+    if let (Some(batches), Some(singles), []) = (batches, singles, &*torturer.faults) {
+        let why = batch::difference(&batches, &singles);
+        torturer.faults.extend(why.map(|why| Fault { message: 0, trial: Trial::Batched, why }));
+    }
+    for (index, message) in messages.iter().enumerate().rev() {
+        torturer.repeat(index, message, Trial::Backwards).await;
+    }
+    if torturer.faults.is_empty() {
+        Ok(torturer.trials.into_inner())
+    } else {
+        Err(TortureError { handler: H::path(), faults: torturer.faults })
+    }
+}
+
+struct Torturer<'a, H: Handler<Arguments: Arguments>, L> {
+    handler: Consumer<DatabaseOf<H>>,
+    pool: &'a Pool<DatabaseOf<H>>,
+    look: L,
+    trials: AtomicUsize,
+    faults: Vec<Fault>,
+    /// Whether the handler commits or rolls back by itself.
+    ends_transactions: bool,
+}
+
+impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
+    /// Runs a message without committing: first to completion, then with cancellation at its await points.
+    async fn undo(&mut self, index: usize, message: &Message) {
+        let polls = AtomicUsize::new(0);
+        if !self.undone(index, message, Trial::RolledBack, &polls, NEVER).await {
+            return;
+        }
+        let awaits = polls.into_inner();
+        for cut in (0..awaits).step_by(awaits.div_ceil(MAX_CUTS).max(1)) {
+            if !self.undone(index, message, Trial::CalledOff { after: cut }, &AtomicUsize::new(0), cut).await
+            {
+                return;
+            }
+        }
+    }
+
+    /// Runs one trial that never commits. Returns whether it left the state unchanged.
+    async fn undone(
+        &mut self,
+        index: usize,
+        message: &Message,
+        trial: Trial,
+        polls: &AtomicUsize,
+        cut: usize,
+    ) -> bool {
+        let before = self.look.look().await;
+        let ended = self.run(message, Origin::Replay(NO_LETTER), polls, cut).await;
+        let after = self.look.look().await;
+        let why = match ended {
+            Err(failure) if is_undone(failure.kind()) && before == after => return true,
+            Err(failure) if is_undone(failure.kind()) => changed(&before, &after, STAYED),
+            Err(failure) => {
+                self.ends_transactions = failure.kind() == FailureKind::TransactionEnded;
+                failure.to_string()
+            }
+            Ok(disposition) => {
+                format!("it was not called: {disposition:?}. Each message needs a key of its own")
+            }
+        };
+        self.faults.push(Fault { message: index, trial, why });
+        false
+    }
+
+    /// Delivers a new message twice concurrently.
+    async fn apply(&mut self, index: usize, message: &Message) {
+        let before = self.look.look().await;
+        let never = [AtomicUsize::new(0), AtomicUsize::new(0)];
+        let [one, other] = &never;
+        let (one, other) = join(
+            self.run(message, Origin::Direct, one, NEVER),
+            self.run(message, Origin::Direct, other, NEVER),
+        )
+        .await;
+        let after = self.look.look().await;
+        let why = match (one, other) {
+            (Err(failure), _) | (_, Err(failure)) => failure.to_string(),
+            (Ok(one), Ok(other)) if ![one, other].contains(&Disposition::Applied) => {
+                format!(
+                    "it was not applied: {one:?}, {other:?}. Each message needs a key of its own, and has to be a good one"
+                )
+            }
+            _ if before == after => changed(&before, &after, NOTHING),
+            _ => return self.repeat(index, message, Trial::Again).await,
+        };
+        self.faults.push(Fault { message: index, trial: Trial::Applied, why });
+    }
+
+    /// Redelivers a message that has been applied.
+    async fn repeat(&mut self, index: usize, message: &Message, trial: Trial) {
+        let before = self.look.look().await;
+        let ended = self.run(message, Origin::Direct, &AtomicUsize::new(0), NEVER).await;
+        let after = self.look.look().await;
+        let why = match ended {
+            Err(failure) => failure.to_string(),
+            Ok(_) if before != after && H::OPTIONS.upsert => changed(&before, &after, NO_UPSERT),
+            Ok(_) if before != after => changed(&before, &after, STAYED),
+            Ok(_) => return,
+        };
+        self.faults.push(Fault { message: index, trial, why });
+    }
+
+    /// Runs a message, cancelling it after `cut` polls.
+    async fn run(
+        &self,
+        message: &Message,
+        origin: Origin,
+        polls: &AtomicUsize,
+        cut: usize,
+    ) -> Result<Disposition, Failure> {
+        self.trials.fetch_add(1, Ordering::Relaxed);
+        let job = Job { origin, ..Job::direct() };
+        let cancel = Box::pin(Cut { polls, after: cut });
+        // Acquire the connection first: a cancelled acquire closes it, which would destroy an in-memory database.
+        let connections =
+            if cut == NEVER { Connections::of(self.pool) } else { Connections::prepare(self.pool).await? };
+        let ended = self.handler.run(&connections, &[message], &job, cancel).await;
+        connections.release();
+        let done = ended.map_err(|JobFailure { failure, .. }| failure)?;
+        Ok(done.dispositions.into_iter().next().unwrap_or(Disposition::Skipped))
+    }
+}
+
+const STAYED: &str = "the handler does something that its transaction does not undo: a connection or a pool of its own, a call to another \
+                      service, a static. Write through the connection that it is given; what has to happen outside goes through \
+                      `Inbox::publish`, `Inbox::enqueue` or `effect = lease(…)`";
+const NOTHING: &str = "it was applied, and the closure sees nothing of it: either that does not look at what the handler changes, or \
+                       the handler remembers outside the database that it was called before";
+const NO_UPSERT: &str =
+    "`mode = upsert` says that a second call does no harm: remember keys instead, by leaving it out";
+
+fn changed(before: &impl Debug, after: &impl Debug, why: &str) -> String {
+    format!("before {before:?}, after {after:?}: {why}")
+}
+
+/// Returns whether the trial caused this failure on purpose.
+fn is_undone(kind: FailureKind) -> bool {
+    matches!(kind, FailureKind::Superseded | FailureKind::Cancelled)
+}
+
+/// A future that completes once it has been polled more than `after` times.
+struct Cut<'a> {
+    polls: &'a AtomicUsize,
+    after: usize,
+}
+
+impl Future for Cut<'_> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
+        // No waker is needed: the future that this one races wakes the task.
+        if self.polls.fetch_add(1, Ordering::Relaxed) >= self.after { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
