@@ -94,6 +94,9 @@
 )]
 
 mod context;
+// The conformance suite uses `#[idempotent]`, which names this crate.
+extern crate self as handstamp;
+
 #[cfg(doc)]
 pub mod docs;
 mod error;

@@ -3,13 +3,14 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use handstamp_core::source::Terms;
 use handstamp_inbox::apply::DatabaseOf;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::retention::{SweepLease, Window, declare};
 use handstamp_inbox::store::retention::LogEnd;
 use handstamp_inbox::store::transaction::{HOUSEKEEPING, Transaction, within};
-use handstamp_inbox::store::{Store, consumers, progress};
+use handstamp_inbox::store::{Store, consumers, progress, queues};
 
 /// Simulates the passage of time for a handler's consumer.
 ///
@@ -49,29 +50,29 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, span: Duration) -> 
     let consumer = age(pool, H::CONSUMER, span).await?;
     let Some(window) = H::OPTIONS.retention.map(Window::new).transpose()? else { return Ok(0) };
     declare(pool, consumer, Some(window)).await?;
-    let turn = SweepLease::take(pool, consumer, &Arc::from("handstamp::testing::advance"), true).await?;
-    let turn = turn.map_err(|_| {
-        Failure::new(
-            FailureKind::Configuration,
-            "a worker is forgetting keys at the same time: stop it first",
-        )
+    let lease = SweepLease::take(pool, consumer, &Arc::from("handstamp::testing::advance"), true).await?;
+    let lease = lease.map_err(|_| {
+        Failure::new(FailureKind::Configuration, "a worker is pruning keys at the same time: stop it first")
     })?;
     let progress = progress::list(pool).await?.into_iter().filter(|listed| listed.consumer == H::CONSUMER);
     let read =
         progress.map(|listed| LogEnd { end: listed.progress.next, partition: listed.progress.partition });
-    turn.mark(&read.collect::<Vec<_>>()).await?;
-    let figures = if H::OPTIONS.by_day {
-        match turn.begin_days(H::CONSUMER, Some(window), None).await? {
+    lease.mark(&read.collect::<Vec<_>>()).await?;
+    for queue in queues::list(pool, consumer).await? {
+        queues::report(pool, consumer, &queue.source, &Terms::default(), || Some(Duration::ZERO)).await?;
+    }
+    let report = if H::OPTIONS.by_day {
+        match lease.begin_days(H::CONSUMER, Some(window), None).await? {
             Some(pass) => pass.finish().await?,
             None => None,
         }
     } else {
-        match turn.begin(Some(window), None).await? {
+        match lease.begin(Some(window), None).await? {
             Some(pass) => pass.finish(false).await?,
             None => None,
         }
     };
-    Ok(figures.map_or(0, |figures| figures.deleted))
+    Ok(report.map_or(0, |report| report.deleted))
 }
 
 async fn age<DB: Store>(

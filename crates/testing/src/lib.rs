@@ -4,7 +4,9 @@
 #![deny(missing_docs)]
 
 mod advance;
+mod memory;
 mod torture;
 
 pub use advance::advance;
+pub use memory::{MemoryQueue, MemorySource};
 pub use torture::{Fault, Look, TortureError, Trial, torture, torture_with_state};

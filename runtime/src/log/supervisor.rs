@@ -40,6 +40,11 @@ impl<DB: Store> LogConfig<DB> {
         }
         for (index, one) in self.subscriptions.iter().enumerate() {
             let handler = one.consumer.spec().path;
+            if one.consumer.spec().key.has_message_id() {
+                return refuse(format!(
+                    "`{handler}` has `key = message_id`, but Kafka records have no id; use the producer's id"
+                ));
+            }
             if let Some(why) = unusable(&one.topic) {
                 return refuse(format!("`{handler}`: {why}"));
             }

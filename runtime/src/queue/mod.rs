@@ -10,5 +10,8 @@ mod terms;
 
 pub(crate) use broker::BrokerFeed;
 pub(crate) use driver::run;
+#[cfg(all(feature = "testing", feature = "sqlite"))]
+pub(crate) use erased::AnyReceipt;
 pub(crate) use erased::{AnySource, erase};
 pub(crate) use held::HeldFeed;
+pub(crate) use terms::check_handler;

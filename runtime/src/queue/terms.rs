@@ -26,8 +26,8 @@ pub(super) fn demand(spec: &HandlerSpec, options: &Options, max_running: usize) 
     demand
 }
 
-/// Returns the reason if the queue cannot honour one of the handler's options.
-pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
+/// Returns the reason if no queue can honour one of the handler's options.
+pub(crate) fn check_handler(spec: &HandlerSpec) -> Result<(), String> {
     let options = &spec.options;
     if spec.key.has_position() {
         return Err(
@@ -38,6 +38,12 @@ pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
     if options.on_out_of_range != OnOutOfRange::Stop {
         return Err("a queue has no offsets, so `on_out_of_range` cannot work; remove it".into());
     }
+    Ok(())
+}
+
+/// Returns the reason if this queue cannot honour one of the handler's options.
+pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
+    let options = &spec.options;
     if let Some(limit) = terms.delivery_limit.filter(|_| options.on_failure != OnFailure::Park) {
         return Err(format!(
             "the broker removes a message after {limit} deliveries, so `on_failure = block` or `stop` cannot keep it; \

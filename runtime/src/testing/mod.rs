@@ -35,9 +35,14 @@
 //! ```
 //!
 //! [`MockBroker`] is an in-process Kafka broker for testing a whole worker. [`advance`] simulates the passage of time
-//! for testing `retention`.
+//! for testing `retention`. [`MemoryQueue`] stands in for a queue broker, and [`conformance`] tests a `Source`.
+
+#[cfg(feature = "sqlite")]
+pub mod conformance;
 
 #[cfg(feature = "kafka")]
 pub use handstamp_kafka::MockBroker;
 #[doc(inline)]
-pub use handstamp_testing::{Fault, Look, TortureError, Trial, advance, torture, torture_with_state};
+pub use handstamp_testing::{
+    Fault, Look, MemoryQueue, MemorySource, TortureError, Trial, advance, torture, torture_with_state,
+};

@@ -54,6 +54,15 @@ impl<DB: Store> WorkerConfig<DB> {
                 "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`".to_owned(),
             );
         }
+        for (consumer, source) in &self.queues {
+            if let Err(reason) = crate::queue::check_handler(consumer.spec()) {
+                return refuse(format!(
+                    "consumer `{}` cannot read {}: {reason}",
+                    consumer.name(),
+                    source.name()
+                ));
+            }
+        }
         let sources = self.queues.len();
         #[cfg(feature = "kafka")]
         let sources = sources + self.log.check()?;

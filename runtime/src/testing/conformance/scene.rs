@@ -1,0 +1,207 @@
+//! A queue, a database, and workers that can be killed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+use sqlx::{AssertSqlSafe, SqlitePool};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use super::TestQueue;
+use super::handlers::{by_key, in_order};
+use super::tap::{Controls, Fault, TICK, Tap, event_id};
+use crate::queue::{AnySource, erase};
+use crate::{Message, Worker, WorkerError};
+use handstamp_core::source::{Demand, Source, Terms};
+use handstamp_inbox::store::dead_letters::{self, DeadLetter};
+use handstamp_ops::Intervals;
+
+const PATIENCE: Duration = Duration::from_mins(2);
+
+pub(super) fn event(id: &str, unit: &str) -> Message {
+    Message::builder().header("event_id", id).key(unit).payload(id).build()
+}
+
+/// Returns events that are spread over `units` ordering units.
+pub(super) fn events(numbers: std::ops::Range<usize>, units: usize) -> Vec<Message> {
+    numbers.map(|number| event(&format!("event-{number:04}"), &format!("unit-{}", number % units))).collect()
+}
+
+pub(super) async fn until(what: &str, condition: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        sleep(TICK).await;
+    }
+}
+
+/// A worker with its own Tokio runtime. Dropping that runtime closes its connections as a crash would.
+pub(super) struct Process {
+    pub(super) controls: Arc<Controls>,
+    stop: oneshot::Sender<()>,
+    kill: oneshot::Sender<()>,
+    ended: oneshot::Receiver<Result<(), WorkerError>>,
+}
+
+impl Process {
+    pub(super) fn spawn(database: &SqlitePool, source: AnySource, fault: Fault, orders_by_key: bool) -> Self {
+        let controls = Arc::new(Controls::default());
+        controls.lock().fault = fault;
+        let ((stop, stopped), (kill, killed), (end, ended)) =
+            (oneshot::channel(), oneshot::channel(), oneshot::channel());
+        let (options, tap) = ((*database.connect_options()).clone(), Tap(source, Arc::clone(&controls)));
+        let run = async move {
+            let short = Duration::from_millis(250);
+            let worker = Worker::builder(SqlitePool::connect_lazy_with(options))
+                .state(Arc::clone(&tap.1))
+                .intervals(Intervals {
+                    replay_poll: short,
+                    catch_up: short,
+                    drain: 4 * short,
+                    ..Intervals::default()
+                })
+                .with_graceful_shutdown(async { stopped.await.unwrap_or_default() });
+            let worker = if orders_by_key {
+                worker.consume_from::<by_key>(tap)
+            } else {
+                worker.consume_from::<in_order>(tap)
+            };
+            tokio::select! {
+                result = worker.run() => result,
+                _ = killed => Ok(()),
+            }
+        };
+        std::thread::spawn(move || {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let result = runtime.block_on(run);
+            runtime.shutdown_background();
+            if let Err(error) = &result {
+                eprintln!("a worker ended: {error}");
+            }
+            let _unobserved = end.send(result);
+        });
+        Self { controls, stop, kill, ended }
+    }
+
+    pub(super) async fn kill(self) {
+        drop(self.kill);
+        self.ended.await.expect("the worker does not panic").expect("the worker runs until it is killed");
+    }
+
+    pub(super) async fn stop(self) -> Result<(), WorkerError> {
+        drop(self.stop);
+        let ended = tokio::time::timeout(Duration::from_secs(30), self.ended).await;
+        ended.expect("the worker stops within the grace period").expect("the worker does not panic")
+    }
+}
+
+pub(super) struct Scene<'a, Q> {
+    queue: &'a Q,
+    pub(super) pool: SqlitePool,
+    pub(super) terms: Terms,
+    /// The queue's deadline, or a nominal one.
+    pub(super) hold: Duration,
+    _folder: tempfile::TempDir,
+}
+
+impl<'a, Q: TestQueue> Scene<'a, Q> {
+    pub(super) async fn new(queue: &'a Q, backlog: &[Message]) -> Self {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let options =
+            SqliteConnectOptions::new().filename(folder.path().join("inbox.db")).create_if_missing(true);
+        let pool =
+            SqlitePool::connect_with(options.journal_mode(SqliteJournalMode::Wal)).await.expect("a database");
+        crate::migrate(&pool).await.expect("the migrations");
+        let (source, terms) = open(queue).await;
+        source.close().await;
+        let this = Self {
+            queue,
+            pool,
+            hold: terms.hold.unwrap_or(Duration::from_millis(500)),
+            terms,
+            _folder: folder,
+        };
+        this.execute("CREATE TABLE effects (event TEXT NOT NULL)".into()).await;
+        if !backlog.is_empty() {
+            queue.publish(backlog).await;
+        }
+        this
+    }
+
+    pub(super) fn start(&self, fault: Fault) -> Process {
+        Process::spawn(&self.pool, erase(self.queue.source()), fault, false)
+    }
+
+    pub(super) async fn execute(&self, sql: String) {
+        sqlx::raw_sql(AssertSqlSafe(sql)).execute(&self.pool).await.expect("a statement");
+    }
+
+    /// Makes inserts into these tables of the inbox fail, or work again.
+    pub(super) async fn set_failing(&self, tables: &[&str], is_failing: bool) {
+        for table in tables {
+            self.execute(if is_failing {
+                format!("CREATE TRIGGER {table} BEFORE INSERT ON handstamp_{table} BEGIN SELECT RAISE(ABORT, 'outage'); END")
+            } else {
+                format!("DROP TRIGGER {table}")
+            })
+            .await;
+        }
+    }
+
+    /// Returns the applied events in order.
+    pub(super) async fn effects(&self) -> Vec<String> {
+        sqlx::query_scalar("SELECT event FROM effects ORDER BY rowid")
+            .fetch_all(&self.pool)
+            .await
+            .expect("the effects")
+    }
+
+    pub(super) async fn until_applied(&self, count: usize) {
+        until(&format!("{count} events are applied"), async || self.effects().await.len() >= count).await;
+    }
+
+    pub(super) async fn dead_letters(&self) -> Vec<DeadLetter> {
+        dead_letters::list(&self.pool, None, false, 100).await.expect("the dead letters")
+    }
+
+    /// Lets a worker finish. Then checks that each expected event was applied once, that the open dead letters have
+    /// these reasons, and that the queue is empty.
+    pub(super) async fn verify(&self, worker: Process, expected: &[Message], reasons: &[&str]) {
+        self.until_applied(expected.len()).await;
+        // Deliveries to dead workers return within this time.
+        let quiet = self.hold + Duration::from_secs(1);
+        until("deliveries end", async || {
+            let received = worker.controls.lock().received.len();
+            sleep(quiet).await;
+            let record = worker.controls.lock();
+            record.receives > 0 && record.received.len() == received
+        })
+        .await;
+        worker.stop().await.expect("a clean shutdown");
+        let (mut effects, mut expected) =
+            (self.effects().await, expected.iter().map(event_id).collect::<Vec<_>>());
+        effects.sort();
+        expected.sort();
+        assert_eq!(effects, expected);
+        assert_eq!(
+            self.dead_letters().await.iter().map(|letter| &letter.reason).collect::<Vec<_>>(),
+            reasons
+        );
+        let (source, _) = open(self.queue).await;
+        let left = source.receive(1, quiet).await.expect("a receive");
+        assert_eq!(left.first().map(|delivery| event_id(&delivery.message)), None, "the queue is not empty");
+        source.close().await;
+    }
+}
+
+pub(super) fn demand() -> Demand {
+    Demand::new("conformance")
+}
+
+pub(super) async fn open<Q: TestQueue>(queue: &Q) -> (Q::Source, Terms) {
+    let source = queue.source();
+    let terms = source.open(&demand()).await.expect("the source opens");
+    (source, terms)
+}

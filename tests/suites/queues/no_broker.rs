@@ -1,0 +1,52 @@
+//! A worker for a service that only calls `apply` or receives webhooks.
+
+use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Notice, Problem, apply, idempotent};
+use handstamp_inbox::retention;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_tests::Running;
+use sqlx::Postgres;
+
+use crate::scene::{SOON, Scene, handler, until};
+
+handler!(hook, key = header("event_id"), retention = "2 days");
+
+#[idempotent(consumer = "orders", key = header("event_id"))]
+async fn order(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    Ok(inbox.enqueue("events", &event).await.map(drop)?)
+}
+
+fn event(id: &str) -> Message {
+    Message::builder().header("event_id", id).payload("{}").build()
+}
+
+#[tokio::test]
+async fn it_replays_runs_enqueued_messages_and_prunes() {
+    let scene = Scene::new().await;
+    apply::<hook>(scene.pool(), &event("old")).await.unwrap();
+    assert_eq!(
+        retention::record(scene.pool(), ConsumerId(1)).await.unwrap().unwrap().window,
+        Some(2 * 86_400)
+    );
+    scene.execute("UPDATE handstamp.inbox SET at = at - 3 * 86400").await;
+    assert_eq!(apply::<hook>(scene.pool(), &event("bad")).await.unwrap(), Disposition::Parked);
+    let mut worker = Running::start(scene.worker().consume_enqueued::<hook>());
+    worker.next(SOON, |notice| matches!(notice, Notice::Swept { deleted: 1, .. })).await;
+    scene.fix_and_replay().await;
+    assert_eq!(scene.effects(2).await, ["old", "bad"]);
+    apply::<order>(scene.pool(), &event("order")).await.unwrap();
+    assert_eq!(scene.effects(3).await.len(), 3);
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn its_health_follows_the_database() {
+    let scene = Scene::new().await;
+    let builder = scene.worker().consume_enqueued::<hook>();
+    let (health, worker) = (builder.health(), Running::start(builder));
+    until(async || health.is_ready()).await;
+    scene.execute("ALTER SCHEMA handstamp RENAME TO away").await;
+    until(async || matches!(health.report().problems[..], [Problem::Database { .. }])).await;
+    scene.execute("ALTER SCHEMA away RENAME TO handstamp").await;
+    until(async || health.is_ready()).await;
+    worker.stop().await.unwrap();
+}
