@@ -28,6 +28,8 @@ variable() {
     case $1 in
         postgres) echo DATABASE_URL ;;
         kafka) echo KAFKA_BROKERS ;;
+        pubsub) echo PUBSUB_EMULATOR_HOST ;;
+        *) echo "${1^^}_URL" ;;
     esac
 }
 
@@ -36,7 +38,10 @@ port() { cat "$STATE/$1/port" 2>/dev/null || true; }
 address() {
     case $1 in
         postgres) echo "postgres://postgres@127.0.0.1:$(port postgres)/postgres" ;;
-        kafka) echo "127.0.0.1:$(port kafka)" ;;
+        kafka | pubsub) echo "127.0.0.1:$(port "$1")" ;;
+        rabbitmq) echo "amqp://guest:guest@127.0.0.1:$(port rabbitmq)/%2f" ;;
+        redis) echo "redis://127.0.0.1:$(port redis)" ;;
+        elasticmq | moto) echo "http://127.0.0.1:$(port "$1")" ;;
     esac
 }
 
@@ -94,11 +99,16 @@ take_port() {
     case $1 in
         postgres) port=${POSTGRES_PORT:-25432} ;;
         kafka) port=${KAFKA_PORT:-29192} ;;
+        rabbitmq) port=21672 ;;
+        redis) port=23378 ;;
+        elasticmq) port=23524 ;;
+        moto) port=23700 ;;
+        pubsub) port=23884 ;;
     esac
     port=$(cat "$dir/port" 2>/dev/null || echo "$port")
     (
         flock 9
-        # In steps of two: Kafka's controller listens on the one above.
+        # In steps of two: Kafka's controller, or a broker's TLS listener, is on the one above.
         until port_usable "$port" "$dir" && ! listening "$((port + 1))"; do
             port=$((port + 2))
         done
