@@ -151,6 +151,18 @@ pub use handstamp_macros::idempotent;
 pub use handstamp_ops::health::{
     Health, HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, Warning,
 };
+#[cfg(feature = "pubsub")]
+#[doc(inline)]
+pub use handstamp_pubsub::PubSub;
+#[cfg(feature = "rabbitmq")]
+#[doc(inline)]
+pub use handstamp_rabbitmq::{RabbitMq, RabbitMqSink};
+#[cfg(feature = "redis")]
+#[doc(inline)]
+pub use handstamp_redis::RedisStream;
+#[cfg(feature = "sqs")]
+#[doc(inline)]
+pub use handstamp_sqs::{Sqs, SqsSink};
 #[cfg(feature = "axum")]
 pub use webhook::{Signature, Webhook, webhook, webhook_with_state};
 #[doc(hidden)]

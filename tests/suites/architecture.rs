@@ -8,16 +8,20 @@ use std::process::Command;
 const SQL: &[&str] = &["INSERT INTO ", "SELECT ", "UPDATE ", "DELETE FROM ", "CREATE TABLE "];
 
 /// Each crate, with its direct dependencies among our crates, the database driver and the Kafka client.
-const GRAPH: [(&str, &str); 9] = [
+const GRAPH: [(&str, &str); 13] = [
     ("macros", ""),
     ("flow", ""),
     ("sim", "flow"),
     ("core", "flow"),
     ("inbox", "core flow macros sqlx"),
     ("kafka", "core flow rdkafka"),
+    ("pubsub", "core"),
+    ("rabbitmq", "core"),
+    ("redis", "core redis"),
+    ("sqs", "core"),
     ("ops", "core flow inbox sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
-    ("handstamp", "cli core flow inbox kafka macros ops sqlx"),
+    ("handstamp", "cli core flow inbox kafka macros ops pubsub rabbitmq redis sqs sqlx"),
 ];
 
 #[test]

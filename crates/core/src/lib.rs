@@ -16,6 +16,7 @@ pub mod key;
 pub mod message;
 pub mod partition;
 pub mod record;
+pub mod round;
 pub mod sink;
 pub mod source;
 #[cfg(feature = "otel")]

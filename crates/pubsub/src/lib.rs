@@ -1,0 +1,10 @@
+//! The Google Cloud Pub/Sub source.
+//!
+//! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
+#![cfg(feature = "client")]
+
+mod pull;
+mod source;
+mod subscription;
+
+pub use source::PubSub;

@@ -1,0 +1,228 @@
+//! The source and its options.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use futures_util::future::join_all;
+use google_cloud_auth::credentials::{self, Credentials};
+use google_cloud_pubsub::client::{Subscriber, SubscriptionAdmin};
+use google_cloud_pubsub::subscriber::ShutdownBehavior;
+use handstamp_core::error::report;
+use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use tokio::sync::Mutex;
+
+use crate::pull::Pull;
+use crate::subscription;
+
+const MAX_HOLD: Duration = Duration::from_hours(1);
+/// The longest retention of a topic or subscription.
+const MAX_RETENTION: Duration = Duration::from_hours(31 * 24);
+/// The client reconnects silently and indefinitely, so an idle source checks this often that Pub/Sub answers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A pull subscription on Google Cloud Pub/Sub.
+pub struct PubSub {
+    subscription: String,
+    endpoint: Option<String>,
+    credentials: Option<Credentials>,
+    hold: Duration,
+    session: Mutex<Option<Arc<Session>>>,
+}
+
+struct Session {
+    subscriber: Subscriber,
+    admin: SubscriptionAdmin,
+    demand: Demand,
+    /// Started by the first `receive`.
+    pull: OnceLock<Pull>,
+    answered: Mutex<Instant>,
+}
+
+/// A message's id with the stream that holds it.
+#[derive(Debug)]
+pub struct PubSubReceipt {
+    session: Weak<Session>,
+    id: String,
+}
+
+impl PubSub {
+    /// Creates a source for `projects/PROJECT/subscriptions/NAME`.
+    ///
+    /// It uses Application Default Credentials, or the emulator in `PUBSUB_EMULATOR_HOST` if that is set.
+    pub fn new(subscription: impl Into<String>) -> Self {
+        Self {
+            subscription: subscription.into(),
+            endpoint: None,
+            credentials: None,
+            hold: Duration::from_secs(60),
+            session: Mutex::default(),
+        }
+    }
+
+    /// Sets the service's URL, such as a regional endpoint.
+    #[must_use]
+    pub fn endpoint(mut self, url: impl Into<String>) -> Self {
+        self.endpoint = Some(url.into());
+        self
+    }
+
+    /// Uses these credentials instead of the default ones.
+    #[must_use]
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.credentials = Some(credentials);
+        self
+    }
+
+    /// Connects to the emulator at `host:port`, without TLS or credentials.
+    #[must_use]
+    pub fn emulator(self, address: &str) -> Self {
+        self.endpoint(format!("http://{address}")).credentials(credentials::anonymous::Builder::new().build())
+    }
+
+    /// Sets the acknowledgement deadline, from 10 s to 10 min. The default is 60 s, whatever the subscription's is.
+    #[must_use]
+    pub fn hold(mut self, hold: Duration) -> Self {
+        self.hold = hold;
+        self
+    }
+
+    async fn connect(
+        &self,
+    ) -> Result<(Subscriber, SubscriptionAdmin), google_cloud_gax::client_builder::Error> {
+        #[allow(
+            deprecated,
+            reason = "ring builds much faster than aws-lc, which an application can install first"
+        )]
+        let _already_chosen = rustls::crypto::ring::default_provider().install_default();
+        // Unlike Google's other clients, this one ignores the variable.
+        let emulator = std::env::var("PUBSUB_EMULATOR_HOST")
+            .ok()
+            .filter(|address| !address.is_empty() && self.endpoint.is_none());
+        let emulator = emulator.map(|address| Self::new(&self.subscription).emulator(&address));
+        let Self { endpoint, credentials, .. } = emulator.as_ref().unwrap_or(self);
+        let (mut subscriber, mut admin) = (Subscriber::builder(), SubscriptionAdmin::builder());
+        if let Some(endpoint) = endpoint {
+            (subscriber, admin) = (subscriber.with_endpoint(endpoint), admin.with_endpoint(endpoint));
+        }
+        if let Some(credentials) = credentials {
+            (subscriber, admin) = (
+                subscriber.with_credentials(credentials.clone()),
+                admin.with_credentials(credentials.clone()),
+            );
+        }
+        Ok((subscriber.build().await?, admin.build().await?))
+    }
+
+    fn start_pull(&self, session: &Session) -> Pull {
+        let limit = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
+        let stream = session
+            .subscriber
+            .subscribe(&self.subscription)
+            .set_max_outstanding_messages(limit(session.demand.max_messages))
+            .set_max_outstanding_bytes(limit(session.demand.max_bytes))
+            .set_max_lease_extension(self.hold)
+            // A message can wait in the buffer before the worker starts counting.
+            .set_max_lease(2 * MAX_HOLD)
+            .set_shutdown_behavior(ShutdownBehavior::NackImmediately)
+            .build();
+        Pull::start(stream, self.subscription.clone(), &session.demand)
+    }
+
+    async fn session(&self) -> Result<Arc<Session>, SourceError> {
+        self.session.lock().await.clone().ok_or_else(|| SourceError::unavailable("not connected to Pub/Sub"))
+    }
+}
+
+#[async_trait]
+impl Source for PubSub {
+    type Receipt = PubSubReceipt;
+
+    fn name(&self) -> String {
+        format!(
+            "pubsub:{}",
+            self.subscription.trim_start_matches("projects/").replacen("/subscriptions/", "/", 1)
+        )
+    }
+
+    async fn open(&self, demand: &Demand) -> Result<Terms, SourceError> {
+        let name = &self.subscription;
+        if demand.starts_at_latest {
+            return Err(SourceError::Misconfigured("a Pub/Sub source cannot skip its backlog; remove `start_at = latest` and seek the subscription instead".into()));
+        }
+        if !matches!(name.split('/').collect::<Vec<_>>()[..], ["projects", _, "subscriptions", _]) {
+            return Err(SourceError::Misconfigured(format!(
+                "invalid subscription `{name}`; write projects/PROJECT/subscriptions/NAME"
+            )));
+        }
+        let (subscriber, admin) = self.connect().await.map_err(|error| {
+            SourceError::Misconfigured(format!(
+                "cannot create the Pub/Sub client: {}; check the endpoint and GOOGLE_APPLICATION_CREDENTIALS",
+                report(&error)
+            ))
+        })?;
+        // `hold` stays unset, because the client extends deadlines itself.
+        let mut terms = subscription::terms(subscription::read(&admin, name).await?.as_ref(), demand);
+        terms.max_hold = Some(MAX_HOLD);
+        let session = Session {
+            subscriber,
+            admin,
+            demand: demand.clone(),
+            pull: OnceLock::new(),
+            answered: Mutex::new(Instant::now()),
+        };
+        *self.session.lock().await = Some(Arc::new(session));
+        Ok(terms)
+    }
+
+    async fn receive(
+        &self,
+        room: usize,
+        wait: Duration,
+    ) -> Result<Vec<Delivery<Self::Receipt>>, SourceError> {
+        let session = self.session().await?;
+        let received = session.pull.get_or_init(|| self.start_pull(&session)).receive(room, wait).await?;
+        let mut answered = session.answered.lock().await;
+        if !received.is_empty() {
+            *answered = Instant::now();
+        } else if answered.elapsed() >= PROBE_INTERVAL {
+            subscription::read(&session.admin, &self.subscription).await?;
+            *answered = Instant::now();
+        }
+        let receipt = |id| PubSubReceipt { session: Arc::downgrade(&session), id };
+        Ok(received.into_iter().map(|delivery| delivery.map_receipt(receipt)).collect())
+    }
+
+    async fn settle(&self, receipts: &[&Self::Receipt], how: Settle) -> Vec<Settled> {
+        join_all(receipts.iter().map(|receipt| async move {
+            match receipt.session.upgrade().as_ref().and_then(|session| session.pull.get()) {
+                Some(pull) if how == Settle::Ack => pull.acknowledge(&receipt.id).await,
+                // `close` releases after it ends the stream, which would otherwise receive the message again.
+                Some(_) => Settled::Done,
+                None => Settled::Expired,
+            }
+        }))
+        .await
+    }
+
+    /// Only Cloud Monitoring knows the backlog's age, so this returns the time before which all messages have expired.
+    async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
+        let session = self.session().await?;
+        let settings = subscription::read(&session.admin, &self.subscription).await?;
+        Ok(SystemTime::now()
+            .checked_sub(settings.as_ref().and_then(subscription::window).unwrap_or(MAX_RETENTION)))
+    }
+
+    async fn close(&self) {
+        let session = self.session.lock().await.take();
+        if let Some(pull) = session.as_ref().and_then(|session| session.pull.get()) {
+            pull.close().await;
+        }
+    }
+}
+
+impl fmt::Debug for PubSub {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PubSub").field("subscription", &self.subscription).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,14 @@
+//! The RabbitMQ source and sink.
+//!
+//! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
+#![cfg(feature = "client")]
+
+mod delivery;
+mod endpoint;
+mod management;
+mod session;
+mod sink;
+mod source;
+
+pub use sink::RabbitMqSink;
+pub use source::RabbitMq;

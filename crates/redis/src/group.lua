@@ -1,0 +1,158 @@
+#!lua flags=allow-oom
+-- The atomic operations on a consumer group. They also run when Redis is full, because only consuming frees it.
+
+local stream, lease, state = KEYS[1], KEYS[2], KEYS[3]
+local operation, group, consumer, epoch, hold = unpack(ARGV, 1, 5)
+local FIRST_ARGUMENT = 6
+local START = '0-0'
+local ABANDONED_AFTER_MS = 3600 * 1000
+-- Bounds how long one read blocks the server.
+local MAX_CLAIM_CALLS = 1000
+local MAX_CHUNK = 32
+
+local function to_map(list)
+  local map = {}
+  for i = 1, #list, 2 do map[list[i]] = list[i + 1] end
+  return map
+end
+
+local function group_info()
+  if redis.call('EXISTS', stream) == 0 then return nil end
+  for _, list in ipairs(redis.call('XINFO', 'GROUPS', stream)) do
+    local info = to_map(list)
+    if info.name == group then return info end
+  end
+end
+
+-- Returns how many unread entries were deleted since the last call, given that `count` entries after `from` were just
+-- read. Redis's own `entries-read` skips deleted entries, so `state` counts the entries that the group has passed.
+local function count_lost(from, count)
+  local position = group_info()['last-delivered-id']
+  local info = to_map(redis.call('XINFO', 'STREAM', stream))
+  local saved = redis.call('HMGET', state, 'position', 'passed')
+  -- Another position means that an operator or another client has moved the group.
+  local expected = saved[1] == from and tonumber(saved[2]) + count or nil
+  local passed = expected
+  if #redis.call('XRANGE', stream, '(' .. position, '+', 'COUNT', 1) == 0 then
+    passed = info['entries-added']
+  elseif #redis.call('XRANGE', stream, '-', from, 'COUNT', 1) == 0 then
+    passed = math.max(expected or 0, info['entries-added'] - info.length + count)
+  end
+  if passed and (position ~= saved[1] or passed ~= tonumber(saved[2])) then
+    redis.call('HSET', state, 'position', position, 'passed', passed)
+  end
+  return expected and math.max(0, passed - expected) or 0, position
+end
+
+-- Lets other consumers claim the entries of `name` at once.
+local function release(name)
+  if redis.call('GET', lease) == name then redis.call('DEL', lease) end
+  local pending = redis.call('XPENDING', stream, group, '-', '+', 100000, name)
+  for _, entry in ipairs(pending) do
+    -- XCLAIM would silently drop a trimmed entry.
+    if #redis.call('XRANGE', stream, entry[1], entry[1]) > 0 then
+      redis.call('XCLAIM', stream, group, name, 0, entry[1], 'TIME', 1, 'JUSTID')
+    end
+  end
+  -- DELCONSUMER drops a consumer's pending entries permanently.
+  if #pending == 0 then redis.call('XGROUP', 'DELCONSUMER', stream, group, name) end
+end
+
+local operations = {}
+
+-- Returns the epoch, which changes when the group is recreated, or nil if the stream is missing.
+function operations.open()
+  local start, creates_stream, predecessor = unpack(ARGV, FIRST_ARGUMENT)
+  if creates_stream == '0' and redis.call('EXISTS', stream) == 0 then return nil end
+  if not group_info() then
+    -- If the group has existed before, every entry may be new.
+    if redis.call('DEL', state, lease) > 0 then start = START end
+    redis.call('XGROUP', 'CREATE', stream, group, start, 'MKSTREAM')
+  end
+  if redis.call('HSETNX', state, 'epoch', consumer) == 1 then count_lost(group_info()['last-delivered-id'], 0) end
+  if predecessor ~= '' then release(predecessor) end
+  for _, list in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
+    local other = to_map(list)
+    if other.pending == 0 and other.idle > ABANDONED_AFTER_MS and other.name:find('^handstamp%-') then
+      redis.call('XGROUP', 'DELCONSUMER', stream, group, other.name)
+    end
+  end
+  return redis.call('HGET', state, 'epoch')
+end
+
+-- Claims pending entries from `cursor` on, then reads new ones. Returns nil if another consumer has the lease.
+function operations.read()
+  local ordered, room, bytes, cursor, takes_over = unpack(ARGV, FIRST_ARGUMENT)
+  room, bytes, takes_over = tonumber(room), tonumber(bytes), takes_over == '1'
+  if ordered == '1' then
+    local holder = redis.call('GET', lease)
+    if holder and holder ~= consumer then return nil end
+    if not holder then cursor, takes_over = START, true end
+    redis.call('SET', lease, consumer, 'PX', hold)
+  end
+
+  local entries, largest, lost = {}, 1, 0
+  local function has_room() return #entries < room and bytes > 0 end
+  -- Redis cannot limit a reply's bytes, so chunks grow only while the entries are small.
+  local function chunk() return math.min(room - #entries, #entries + 1, MAX_CHUNK, math.ceil(bytes / largest)) end
+  local function add(found)
+    for _, entry in ipairs(found) do
+      local size = 0
+      for _, text in ipairs(entry[2]) do size = size + #text end
+      entries[#entries + 1], bytes, largest = entry, bytes - size, math.max(largest, size)
+    end
+  end
+
+  for _ = 1, MAX_CLAIM_CALLS do
+    if cursor == '' or not has_room() then break end
+    local reply = redis.call('XAUTOCLAIM', stream, group, consumer, takes_over and 0 or hold, cursor, 'COUNT', chunk())
+    add(reply[2])
+    cursor, lost = reply[1], lost + #reply[3]
+    if cursor == START then cursor, takes_over = '', false end
+  end
+  local claimed, from = #entries, group_info()['last-delivered-id']
+  while cursor == '' and has_room() do
+    local reply = redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', chunk(), 'STREAMS', stream, '>')
+    if not reply then break end
+    add(reply[1][2])
+  end
+  local unread_lost, position = count_lost(from, #entries - claimed)
+  return { entries, claimed, lost + unread_lost, position, cursor, takes_over and 1 or 0 }
+end
+
+function operations.acknowledge()
+  return redis.call('XACK', stream, group, unpack(ARGV, FIRST_ARGUMENT))
+end
+
+-- Returns, for each id, whether this consumer still holds it.
+function operations.extend()
+  if redis.call('GET', lease) == consumer then redis.call('PEXPIRE', lease, hold) end
+  local held = {}
+  for i = FIRST_ARGUMENT, #ARGV do
+    local id = ARGV[i]
+    -- XCLAIM would take the entry back from a new owner, and silently drop a trimmed one.
+    local owned = #redis.call('XPENDING', stream, group, id, id, 1, consumer)
+    if owned == 1 and #redis.call('XRANGE', stream, id, id) > 0 then
+      redis.call('XCLAIM', stream, group, consumer, 0, id, 'JUSTID')
+    end
+    held[#held + 1] = owned
+  end
+  return held
+end
+
+-- Returns the newest id, and the oldest pending and unread ones.
+function operations.progress()
+  local unread = redis.call('XRANGE', stream, '(' .. group_info()['last-delivered-id'], '+', 'COUNT', 1)[1]
+  local pending = redis.call('XPENDING', stream, group, '-', '+', 1)[1]
+  local newest = to_map(redis.call('XINFO', 'STREAM', stream))['last-generated-id']
+  local unfinished = {}
+  for _, entry in pairs({ unread, pending }) do unfinished[#unfinished + 1] = entry[1] end
+  return { newest, unfinished }
+end
+
+function operations.close() release(consumer) end
+
+if operation ~= 'open' and (redis.call('HGET', state, 'epoch') ~= epoch or not group_info()) then
+  return redis.error_reply('NOGROUP the stream or its consumer group was deleted')
+end
+return operations[operation]()

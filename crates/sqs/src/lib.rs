@@ -1,0 +1,13 @@
+//! The Amazon SQS source and sink.
+//!
+//! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
+#![cfg(feature = "client")]
+
+mod client;
+mod delivery;
+mod queue;
+mod sink;
+mod source;
+
+pub use sink::SqsSink;
+pub use source::Sqs;

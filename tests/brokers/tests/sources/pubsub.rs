@@ -1,0 +1,72 @@
+use std::time::{Duration, SystemTime};
+
+use anyhow::Result;
+use handstamp::source::Settle;
+use handstamp::{Message, Source};
+use handstamp_brokers::Queue;
+use handstamp_brokers::pubsub::{PubSubQueue, source};
+use serde_json::json;
+
+use crate::calls::{WAIT, demand, from_latest, headers, numbered, numbers, opened, refuses, settle, take};
+
+#[tokio::test]
+async fn the_ordering_key_is_the_key_and_the_ordering_unit() -> Result<()> {
+    let queue = PubSubQueue::create().await?;
+    queue
+        .publish(&[Message::builder().key("k").header("b", "2").header("a", "1").payload([255]).build()])
+        .await?;
+    let delivery = take(&opened(&queue).await?, 1).await?.remove(0);
+    let message = &delivery.message;
+    assert_eq!([message.key(), delivery.order.as_deref()], [Some(&b"k"[..]); 2]);
+    assert_eq!((message.payload(), &*headers(message)), (Some(&[255][..]), "a=1 b=2"));
+    assert!(message.id().is_some() && message.timestamp().is_some());
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn only_close_releases_and_it_flushes_acks() -> Result<()> {
+    for exactly_once in [false, true] {
+        let queue = PubSubQueue::with_settings(json!({ "enableExactlyOnceDelivery": exactly_once })).await?;
+        queue.publish(&numbered(0..2)).await?;
+        let source = opened(&queue).await?;
+        let (held, dropped) = (take(&source, 1).await?, numbers(&take(&source, 1).await?));
+        assert!(source.receive(1, 5 * WAIT).await?.is_empty());
+        assert_eq!(settle(&source, &held, Settle::Ack).await, "Done");
+        source.close().await;
+        assert_eq!(queue.backlog().await?, 1);
+        source.open(&demand()).await?;
+        assert_eq!(numbers(&take(&source, 1).await?), dropped);
+        assert_eq!(settle(&source, &held, Settle::Ack).await, "Expired");
+        queue.delete().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn settings_that_lose_or_reorder_are_reported() -> Result<()> {
+    let safe = PubSubQueue::create().await?;
+    assert_eq!(safe.source()?.open(&demand()).await?.warnings.concat(), "");
+    let policy = json!({ "deadLetterTopic": safe.topic, "maxDeliveryAttempts": 7 });
+    let risky = PubSubQueue::with_settings(
+        json!({ "deadLetterPolicy": policy, "messageRetentionDuration": "3600s" }),
+    )
+    .await?;
+    let (source, window) = (risky.source()?, Duration::from_hours(1));
+    let terms = source.open(&demand()).await?;
+    assert_eq!((terms.delivery_limit, terms.window), (Some(7), Some(window)));
+    for setting in ["dead-letter", "ordering", "expiration"] {
+        assert!(terms.warnings.concat().contains(setting), "{terms:?}");
+    }
+    let (before, done) = (SystemTime::now(), source.done_until().await?.unwrap());
+    assert!((before..=SystemTime::now()).contains(&(done + window)));
+    risky.delete().await?;
+    safe.delete().await
+}
+
+#[tokio::test]
+async fn misconfiguration_names_its_remedy() -> Result<()> {
+    let missing = "projects/test/subscriptions/missing";
+    refuses(source(missing)?, &demand(), "create it").await?;
+    refuses(source(missing)?, &from_latest(), "seek").await?;
+    refuses(source("deposits")?, &demand(), "projects/PROJECT").await
+}
