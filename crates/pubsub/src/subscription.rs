@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use google_cloud_gax::error::Error;
 use google_cloud_gax::error::rpc::Code;
+use google_cloud_gax::options::RequestOptionsBuilder;
+use google_cloud_gax::retry_policy::{Aip194Strict, RetryPolicyExt};
 use google_cloud_pubsub::client::SubscriptionAdmin;
 use google_cloud_pubsub::model::Subscription;
 use handstamp_core::error::report;
@@ -15,7 +17,10 @@ const DEFAULT_ATTEMPTS: u32 = 5;
 
 /// Returns the settings, or `None` without the permission, which the Subscriber role lacks.
 pub(crate) async fn read(admin: &SubscriptionAdmin, name: &str) -> Result<Option<Subscription>, SourceError> {
-    match tokio::time::timeout(CALL_TIMEOUT, admin.get_subscription().set_subscription(name).send()).await {
+    // The default policy retries past the timeout, which would hide the error.
+    let request =
+        admin.get_subscription().set_subscription(name).with_retry_policy(Aip194Strict.with_attempt_limit(2));
+    match tokio::time::timeout(CALL_TIMEOUT, request.send()).await {
         Ok(Ok(settings)) => Ok(Some(settings)),
         Ok(Err(error)) if code(&error) == Some(Code::PermissionDenied) => Ok(None),
         Ok(Err(error)) => Err(classify(name, &error)),
