@@ -61,7 +61,7 @@ redis_install() {
 
 redis_serve() {
     "$1/bin/redis-server" --bind 127.0.0.1 --port "$2" --appendonly yes --save '' --tls-port "$(($2 + 1))" \
-        --tls-cert-file "$TLS_DIR/admin.pem" --tls-key-file "$TLS_DIR/admin.key" --tls-auth-clients no
+        --tls-cert-file "$TLS_DIR/admin.pem" --tls-key-file "$TLS_DIR/admin.key" --tls-ca-cert-file "$TLS_DIR/ca.pem"
 }
 
 elasticmq_install() {
@@ -88,7 +88,7 @@ pubsub_install() {
     CGO_ENABLED=0 go build -C "$ROOT/tests/provision/pubsub" -buildvcs=false -o "$1/pstest"
 }
 
-pubsub_serve() { "$1/pstest" "127.0.0.1:$2"; }
+pubsub_serve() { "$1/pstest" "127.0.0.1:$2" "127.0.0.1:$(($2 + 1))" "$TLS_DIR/admin.pem" "$TLS_DIR/admin.key"; }
 
 broker_fetch() {
     local prefix
@@ -169,7 +169,7 @@ broker_env() {
             ;;
         redis) set -- REDIS_TLS_URL "rediss://127.0.0.1:$((port + 1))" BROKER_TLS_DIR "$TLS_DIR" ;;
         elasticmq | moto) set -- AWS_EC2_METADATA_DISABLED true ;;
-        *) return ;;
+        pubsub) set -- PUBSUB_TLS_URL "https://127.0.0.1:$((port + 1))" BROKER_TLS_DIR "$TLS_DIR" ;;
     esac
     printf 'export %s=%q\n' "$@"
 }

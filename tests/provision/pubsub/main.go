@@ -1,4 +1,4 @@
-// Serves Google's Pub/Sub fake on the address in the first argument.
+// Serves Google's Pub/Sub fake. Usage: pstest ADDRESS TLS_ADDRESS CERTIFICATE KEY
 //
 // The fake speaks only gRPC. The Rust client administers over REST, so this adds those calls on the same port.
 package main
@@ -73,6 +73,7 @@ func main() {
 		fmt.Fprint(w, count)
 	})
 
+	go func() { log.Fatal(http.ListenAndServeTLS(os.Args[2], os.Args[3], os.Args[4], nil)) }()
 	server := http.Server{Addr: os.Args[1], Protocols: new(http.Protocols)}
 	server.Protocols.SetHTTP1(true)
 	server.Protocols.SetUnencryptedHTTP2(true)

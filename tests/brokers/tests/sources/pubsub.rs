@@ -3,8 +3,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use handstamp::source::Settle;
 use handstamp::{Message, Source};
-use handstamp_brokers::Queue;
 use handstamp_brokers::pubsub::{PubSubQueue, source};
+use handstamp_brokers::{Queue, variable};
 use serde_json::json;
 
 use crate::calls::{WAIT, demand, from_latest, headers, numbered, numbers, opened, refuses, settle, take};
@@ -69,4 +69,24 @@ async fn misconfiguration_names_its_remedy() -> Result<()> {
     refuses(source(missing)?, &demand(), "create it").await?;
     refuses(source(missing)?, &from_latest(), "seek").await?;
     refuses(source("deposits")?, &demand(), "projects/PROJECT").await
+}
+
+/// The client takes its roots from the environment, so the test reruns itself in a process that trusts the test CA.
+#[tokio::test]
+async fn tls_uses_the_system_roots() -> Result<()> {
+    let queue = PubSubQueue::create().await?;
+    let source = queue.source()?.endpoint(variable("PUBSUB_TLS_URL")?);
+    let ca = variable("BROKER_TLS_DIR")? + "/ca.pem";
+    if variable("SSL_CERT_FILE").is_ok_and(|file| file == ca) {
+        queue.publish(&numbered(0..1)).await?;
+        source.open(&demand()).await?;
+        assert_eq!(numbers(&take(&source, 1).await?), [0]);
+    } else {
+        let error = source.open(&demand()).await.unwrap_err();
+        assert!(error.to_string().contains("certificate"), "{error}");
+        let mut rerun = std::process::Command::new(std::env::current_exe()?);
+        let output = rerun.arg("tls_uses_the_system_roots").env("SSL_CERT_FILE", ca).output()?;
+        assert!(str::from_utf8(&output.stdout)?.contains("1 passed"), "{output:?}");
+    }
+    queue.delete().await
 }

@@ -165,7 +165,7 @@ async fn misconfiguration_names_its_remedy() -> Result<()> {
 }
 
 #[tokio::test]
-async fn tls_and_the_documented_acl_suffice() -> Result<()> {
+async fn mutual_tls_and_the_documented_acl_suffice() -> Result<()> {
     let queue = RedisQueue::create().await?;
     let name = queue.name();
     queue.publish(&numbered(0..1)).await?;
@@ -179,6 +179,8 @@ async fn tls_and_the_documented_acl_suffice() -> Result<()> {
         RedisStream::new(&url, name).ca_certificate(pem("other-ca.pem")?).open(&demand()).await.unwrap_err();
     assert!(error.to_string().contains("certificate"), "{error}");
     let source = RedisStream::new(&url, name).group("new").ca_certificate(pem("ca.pem")?);
+    source.open(&demand()).await.unwrap_err();
+    let source = source.client_certificate(pem("app.pem")?, pem("app.key")?);
     assert_eq!(source.open(&demand()).await?.warnings.concat(), "");
     let held = take(&source, 1).await?;
     for how in [Settle::Extend(HOLD), Settle::Ack] {
