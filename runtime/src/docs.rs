@@ -26,11 +26,15 @@ macro_rules! page {
         #[doc = "[metrics]: crate::docs::metrics"]
         #[doc = "[operations]: crate::docs::operations"]
         #[doc = "[pooler]: crate::docs::pooler"]
+        #[doc = "[pubsub]: crate::docs::pubsub"]
+        #[doc = "[rabbitmq]: crate::docs::rabbitmq"]
+        #[doc = "[redis]: crate::docs::redis"]
         #[doc = "[retention]: crate::docs::retention"]
         #[doc = "[runbook]: crate::docs::runbook"]
         #[doc = "[scaling]: crate::docs::scaling"]
         #[doc = "[security]: crate::docs::security"]
         #[doc = "[sources]: crate::docs::sources"]
+        #[doc = "[sqs]: crate::docs::sqs"]
         #[doc = "[testing]: crate::docs::testing"]
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[verification]: crate::docs::verification"]
@@ -70,3 +74,13 @@ page!(testing, "testing.md");
 page!(upgrading, "upgrading.md");
 page!(verification, "verification.md");
 page!(versions, "versions.md");
+
+// tests/brokers runs the doctests of these pages, which need broker clients.
+#[cfg(not(doctest))]
+page!(pubsub, "pubsub.md");
+#[cfg(not(doctest))]
+page!(rabbitmq, "rabbitmq.md");
+#[cfg(not(doctest))]
+page!(redis, "redis.md");
+#[cfg(not(doctest))]
+page!(sqs, "sqs.md");

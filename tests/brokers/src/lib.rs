@@ -58,3 +58,10 @@ pub async fn http(build: impl FnOnce(reqwest::Client) -> reqwest::RequestBuilder
     anyhow::ensure!(status.is_success(), "{status}: {body}");
     Ok(body)
 }
+
+#[cfg(doctest)]
+#[cfg_attr(feature = "pubsub", doc = include_str!("../../../docs/pubsub.md"))]
+#[cfg_attr(feature = "rabbitmq", doc = include_str!("../../../docs/rabbitmq.md"))]
+#[cfg_attr(feature = "redis", doc = include_str!("../../../docs/redis.md"))]
+#[cfg_attr(feature = "sqs", doc = include_str!("../../../docs/sqs.md"))]
+struct Manual;
