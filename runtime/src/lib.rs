@@ -165,6 +165,18 @@ pub use handstamp_ops::health::{
     Health, HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
 };
 pub use notice::Notice;
+#[cfg(feature = "pubsub")]
+#[doc(inline)]
+pub use handstamp_pubsub::PubSub;
+#[cfg(feature = "rabbitmq")]
+#[doc(inline)]
+pub use handstamp_rabbitmq::{RabbitMq, RabbitMqSink};
+#[cfg(feature = "redis")]
+#[doc(inline)]
+pub use handstamp_redis::RedisStream;
+#[cfg(feature = "sqs")]
+#[doc(inline)]
+pub use handstamp_sqs::{Sqs, SqsSink};
 #[cfg(feature = "http")]
 pub use webhook::{Signature, Webhook, webhook, webhook_with_state};
 #[doc(hidden)]

@@ -8,17 +8,21 @@ use std::process::Command;
 const SQL: &[&str] = &["INSERT INTO ", "SELECT ", "UPDATE ", "DELETE FROM ", "CREATE TABLE "];
 
 /// Each crate, with its direct dependencies among our crates, the database driver and the Kafka client.
-const GRAPH: [(&str, &str); 10] = [
+const GRAPH: &[(&str, &str)] = &[
     ("macros", ""),
     ("flow", ""),
     ("sim", "flow"),
     ("core", "flow"),
     ("inbox", "core flow macros sqlx"),
     ("kafka", "core flow rdkafka"),
+    ("pubsub", "core"),
+    ("rabbitmq", "core"),
+    ("redis", "core redis"),
+    ("sqs", "core"),
     ("ops", "core flow inbox sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
-    ("handstamp", "cli core flow inbox kafka macros ops testing sqlx"),
     ("testing", "core inbox sqlx"),
+    ("handstamp", "cli core flow inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
 ];
 
 #[test]
@@ -29,7 +33,7 @@ fn crates_depend_only_on_the_layers_below_them() {
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let name = |package: &serde_json::Value| package["name"].as_str().unwrap().replace("handstamp-", "");
     let is_layer = |name: &String| GRAPH.iter().any(|(layer, _)| layer == name);
-    for (layer, expected) in GRAPH {
+    for &(layer, expected) in GRAPH {
         let package =
             metadata["packages"].as_array().unwrap().iter().find(|package| name(package) == layer).unwrap();
         let normal = package["dependencies"]

@@ -18,7 +18,7 @@ handler!(stored, key = header("event_id"), mode = stored, workers = 4);
 handler!(stops, key = header("event_id"), on_failure = stop);
 handler!(latest, key = header("event_id"), start_at = latest);
 handler!(expires, key = header("event_id"), retention = "2 days", on_failure = block);
-handler!(sequenced, key = header("event_id"), sequence = (message_key, header("version")));
+handler!(sequenced, key = header("event_id"), sequence(header("version"), per = message_key));
 
 #[tokio::test]
 async fn an_event_on_kafka_and_on_a_queue_applies_once() {
