@@ -16,11 +16,12 @@ use crate::pointer;
 use crate::recipe::RECIPES;
 use crate::spelling::suggest;
 
-const FORMS: [&str; 10] = [
+const FORMS: [&str; 11] = [
     "header",
     "http_header",
     "json",
     "message_key",
+    "message_id",
     "cloudevents",
     "content_hash",
     "position",
@@ -37,6 +38,8 @@ pub enum Key {
     Json(LitStr),
     /// The Kafka message key.
     OfMessage,
+    /// The id that a queue broker assigned.
+    MessageId,
     CloudEvents,
     /// A hash of the payload, excluding the fields at these pointers.
     ContentHash(Vec<LitStr>),
@@ -65,6 +68,7 @@ impl Parse for Key {
             "unquoted" => argument(input, &form, "header(\"event_id\")", unquoted),
             "with" => argument(input, &form, "path::to::function", with),
             "message_key" => bare(input, &form, Self::OfMessage),
+            "message_id" => bare(input, &form, Self::MessageId),
             "cloudevents" => bare(input, &form, Self::CloudEvents),
             "position" => bare(input, &form, Self::Position),
             "content_hash" => ignored(input).map(Self::ContentHash),
@@ -157,6 +161,7 @@ fn uuid(input: ParseStream) -> Result<Key> {
         | Key::HttpHeader(_)
         | Key::Json(_)
         | Key::OfMessage
+        | Key::MessageId
         | Key::Unquoted(_)
         | Key::With(_) => return Ok(Key::Uuid(Box::new(inner))),
     };
@@ -223,6 +228,7 @@ impl Key {
             Self::HttpHeader(name) => quote!(HttpHeader(#name)),
             Self::Json(pointer) => quote!(Json(#pointer)),
             Self::OfMessage => quote!(MessageKey),
+            Self::MessageId => quote!(MessageId),
             Self::CloudEvents => quote!(CloudEvents),
             Self::ContentHash(ignored) => quote!(ContentHash(&[#(#ignored),*])),
             Self::Position => quote!(Position),
@@ -264,6 +270,7 @@ impl fmt::Display for Key {
             Self::HttpHeader(name) => write!(f, "http_header({:?})", name.value()),
             Self::Json(pointer) => write!(f, "json({:?})", pointer.value()),
             Self::OfMessage => f.write_str("message_key"),
+            Self::MessageId => f.write_str("message_id"),
             Self::CloudEvents => f.write_str("cloudevents"),
             Self::ContentHash(ignored) => f.write_str(&ignored::written(ignored)),
             Self::Position => f.write_str("position"),

@@ -17,6 +17,7 @@ impl fmt::Display for KeySource {
                 write!(f, "content_hash(ignore = [{}])", ignored.join(", "))
             }
             Self::MessageKey => f.write_str("message_key"),
+            Self::MessageId => f.write_str("message_id"),
             Self::CloudEvents => f.write_str("cloudevents"),
             Self::Position => f.write_str("position"),
             Self::Uuid(inner) => write!(f, "uuid({inner})"),
@@ -69,6 +70,7 @@ mod tests {
         pinned(KeySource::Json("/data/id"), r#"json("/data/id")"#);
         pinned(KeySource::HttpHeader("X-Id"), r#"http_header("X-Id")"#);
         pinned(KeySource::MessageKey, "message_key");
+        pinned(KeySource::MessageId, "message_id");
         pinned(KeySource::CloudEvents, "cloudevents");
         pinned(KeySource::Position, "position");
         pinned(KeySource::ContentHash(&[]), "content_hash");

@@ -41,6 +41,9 @@ pub enum KeySource {
     Composite(&'static [Self]),
     /// `with(path)`: a user-defined function.
     With(KeyFunction),
+    /// `message_id`: the id that a queue broker gave the message. Weaker than a producer's id, because a republished
+    /// event gets a new one.
+    MessageId,
 }
 
 /// A user-defined key function and its path.
@@ -73,6 +76,10 @@ impl KeySource {
             Self::ContentHash(ignored) => content_hash::read(ignored, message),
             Self::Json(pointer) => json::read(pointer, message),
             Self::MessageKey => message_key::read(message),
+            Self::MessageId => message.id().map_or_else(
+                || Err(KeyError::new("the message has no broker id; use a key from a header or the payload")),
+                Key::text,
+            ),
             Self::Position => position::read(message),
             Self::With(function) => (function.read)(message),
         }
@@ -85,6 +92,16 @@ impl KeySource {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::has_position),
             _ => matches!(self, Self::Position),
+        }
+    }
+
+    /// Returns whether the broker's message id is part of the key.
+    #[doc(hidden)]
+    pub fn has_message_id(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::has_message_id),
+            Self::Uuid(inner) | Self::Unquoted(inner) => inner.has_message_id(),
+            _ => matches!(self, Self::MessageId),
         }
     }
 
@@ -118,6 +135,7 @@ impl KeySource {
             Self::Header(_)
             | Self::HttpHeader(_)
             | Self::MessageKey
+            | Self::MessageId
             | Self::CloudEvents
             | Self::Position
             | Self::With(_) => false,
@@ -163,6 +181,15 @@ mod tests {
             KeySource::With(KeyFunction { path: "my::path", read: |_| Err(KeyError::new("no customer")) });
         let error = source.read(&Message::builder().build()).unwrap_err();
         assert_eq!(error.to_string(), "with(my::path): no customer");
+    }
+
+    #[test]
+    fn message_id_reads_the_brokers_id() {
+        let source = KeySource::MessageId;
+        assert_eq!(source.read(&Message::builder().id("17-0").key("k").build()), Key::text("17-0"));
+        assert!(source.read(&Message::builder().key("k").build()).is_err());
+        assert!(KeySource::Composite(&[WITH, KeySource::Uuid(&KeySource::MessageId)]).has_message_id());
+        assert!(!PAIR.has_message_id());
     }
 
     const PAIR: KeySource = KeySource::Composite(&[KeySource::Header("doc"), KeySource::Json("/line")]);

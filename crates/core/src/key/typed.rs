@@ -61,7 +61,7 @@ fn read(rest: &mut &str) -> Option<Shape> {
     let (name, behind) = rest.split_at(end);
     *rest = behind;
     let shape = match name {
-        "message_key" => return Some(Shape::Text),
+        "message_key" | "message_id" => return Some(Shape::Text),
         "position" => return Some(Shape::Position),
         "cloudevents" => return Some(Shape::Composite(vec![Shape::Text, Shape::Text])),
         "content_hash" if !behind.starts_with('(') => return Some(Shape::ContentHash),
@@ -136,6 +136,7 @@ mod tests {
 
     fn message() -> Message {
         Message::builder()
+            .id("17-0")
             .key("a/b~c")
             .payload(format!(r#"{{"id":17,"line":"x/y","uuid":"{ID}"}}"#))
             .header("event_id", ID.to_uppercase())
@@ -160,6 +161,7 @@ mod tests {
             KeySource::HttpHeader("Event_Id"),
             KeySource::Json("/id"),
             KeySource::MessageKey,
+            KeySource::MessageId,
             KeySource::CloudEvents,
             KeySource::ContentHash(&[]),
             KeySource::ContentHash(&["/id", "/a)b"]),
