@@ -164,7 +164,6 @@ pub use handstamp_macros::idempotent;
 pub use handstamp_ops::health::{
     Health, HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
 };
-pub use notice::Notice;
 #[cfg(feature = "pubsub")]
 #[doc(inline)]
 pub use handstamp_pubsub::PubSub;
@@ -177,6 +176,7 @@ pub use handstamp_redis::RedisStream;
 #[cfg(feature = "sqs")]
 #[doc(inline)]
 pub use handstamp_sqs::{Sqs, SqsSink};
+pub use notice::Notice;
 #[cfg(feature = "http")]
 pub use webhook::{Signature, Webhook, webhook, webhook_with_state};
 #[doc(hidden)]

@@ -198,7 +198,7 @@ impl<F: Feed> QueueDriver<F> {
         let feed = Arc::clone(&self.feed);
         match action {
             QueueAction::Open => {
-                self.spawn(async move { QueueEvent::Opened(feed.open().await.then(|| feed.limits())) })
+                self.spawn(async move { QueueEvent::Opened(feed.open().await.then(|| feed.limits())) });
             }
             QueueAction::Probe => self.spawn(async move { QueueEvent::Probed(feed.probe().await) }),
             QueueAction::Receive(room) => {
@@ -219,7 +219,7 @@ impl<F: Feed> QueueDriver<F> {
                 self.settle(tickets, Settle::Ack, QueueEvent::Acked);
             }
             QueueAction::Extend(tickets, hold) => {
-                self.settle(tickets, Settle::Extend(hold.into()), QueueEvent::Extended)
+                self.settle(tickets, Settle::Extend(hold.into()), QueueEvent::Extended);
             }
             QueueAction::Defer { ticket, failures, delay } => {
                 let (item, (_, error)) = (Arc::clone(&self.items[&ticket]), self.cause(ticket));

@@ -8,7 +8,7 @@ use handstamp::{Disposition, Failure, FailureKind, Message, Position};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
 use handstamp_inbox::store::replays::ReplayLimits;
-use handstamp_inbox::store::{Connections, consumers, replays};
+use handstamp_inbox::store::{Connections, consumers, held, replays};
 
 use super::handlers::{ByKey, CommitsAndFails, Credits};
 use super::{Store, effects, execute, keys, new_database};

@@ -176,8 +176,7 @@ async fn a_sequence_waits_for_what_failed_and_goes_on_without_what_is_dropped() 
     let database = new_database().await;
     let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
-    let parked =
-        handstamp_inbox::apply::Task::Park { reason: Reason::Failed, error: "no".to_owned(), attempts: 5 };
+    let parked = Task::Park { reason: Reason::Failed, error: "no".to_owned(), attempts: 5 };
     assert_eq!(assigned.run_task(&counted, &event_at("fails", 1, 0), parked).await.unwrap(), Parked);
     assert_eq!(assigned.run(&counted, &event_at("2", 2, 1)).await.unwrap(), Parked);
     assert_eq!(assigned.run(&counted, &event_at("3", 3, 2)).await.unwrap(), Parked);

@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn an_offset_that_nothing_explains_is_a_danger_with_both_ways_out() {
-        let findings = evaluate(&server_info(&[None], Some(7)));
+        let findings = evaluate(&facts(&[None], Some(7)));
         let remedy = findings[0].remedy.as_deref().unwrap_or_default();
         assert_eq!((findings[0].check, findings[0].severity), ("progress_missing", Danger));
         assert!(remedy.contains("progress adopt") && remedy.contains("progress reset"), "{remedy}");
@@ -236,14 +236,14 @@ mod tests {
         }
         // Like a worker, the check uses the lower of the two offsets.
         assert_eq!(said(&[Some(row(10))], Some(4))[0], "off_the_log");
-        let finding = evaluate(&server_info(&[Some(row(4)), Some(row(10))], None)).remove(0);
+        let finding = evaluate(&facts(&[Some(row(4)), Some(row(10))], None)).remove(0);
         let remedy = finding.remedy.unwrap();
         assert!(remedy.contains("reset consumer-0 ") && remedy.contains("reset consumer-1 "), "{remedy}");
     }
 
     #[test]
     fn starts_that_get_no_further_are_warned_of_until_they_do() {
-        let mut facts = server_info(&[Some(row(10))], None);
+        let mut facts = facts(&[Some(row(10))], None);
         facts.partitions.truncate(1);
         let mut said = |restarts| {
             facts.partitions[0].restarts = vec![restarts];
