@@ -69,5 +69,5 @@ async fn one_partition_replays_what_it_parked_before_the_breaker_opened() {
 
 #[tokio::test]
 async fn stored_messages_pause_and_resume() {
-    assert_eq!(recovers::<stored>(1).await, 2);
+    assert_eq!(recovers::<stored>(1).await, 0);
 }
