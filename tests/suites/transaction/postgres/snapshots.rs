@@ -46,7 +46,11 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
         gate.wait_until_entered().await;
         handstamp_inbox::store::held::renew(pool, &[leased.id], PATIENCE).await.unwrap();
         let open = async {
-            sleep(Duration::from_millis(300)).await;
+            let waits = "SELECT EXISTS (SELECT FROM pg_stat_activity
+                         WHERE datname = current_database() AND wait_event_type = 'Lock')";
+            while !sqlx::query_scalar::<_, bool>(waits).fetch_one(pool).await.unwrap() {
+                sleep(Duration::from_millis(10)).await;
+            }
             gate.open();
         };
         tokio::join!(assigned.run(&consumer, &second), open).0
