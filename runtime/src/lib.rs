@@ -1,4 +1,4 @@
-//! Idempotent Kafka consumers for services that write to PostgreSQL or SQLite.
+//! Idempotent message consumers for services that write to PostgreSQL or SQLite.
 //!
 //! ```no_run
 //! use handstamp::{Json, Kafka, Worker, idempotent};
@@ -30,8 +30,8 @@
 //! ```
 //!
 //! [`#[idempotent]`](idempotent) turns a function into a handler. The message's key, the handler's writes and
-//! the consumer's progress commit in one *inbox transaction*. A [`Worker`] reads Kafka and commits offsets after
-//! that transaction. [`apply()`] runs the same handler for a message from another source.
+//! the consumer's progress commit in one *inbox transaction*. A [`Worker`] reads Kafka or a queue, and acknowledges
+//! after that transaction. [`apply()`] runs the same handler for a message from another source.
 //!
 //! The [manual](docs) starts at [`docs::getting_started`].
 //!
