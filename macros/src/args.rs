@@ -11,9 +11,10 @@ use crate::spelling::{nearest, suggest};
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 28] = [
+const OPTIONS: [&str; 29] = [
     "consumer",
     "key",
+    "format",
     "when",
     "retention",
     "redelivered_by",

@@ -88,6 +88,10 @@ fn implementation(model: &Model) -> TokenStream {
     let Model { root, consumer, handler, .. } = model;
     let Handler { name, access, output, allowed, .. } = handler;
     let key = model.key.expand(root);
+    let format = model.format.as_ref().map(|format| format.expand(root));
+    let format = format.map(|format| {
+        quote!(const FORMAT: ::core::option::Option<#root::handler::Format> = ::core::option::Option::Some(#format);)
+    });
     let filter = model.filter.as_ref().map(|filter| filter.expand(root));
     let filter = filter.map(|filter| quote!(const FILTER: #root::handler::Filter = #filter;));
     let event_time = model.event_time.as_ref().map(|source| source.expand(root));
@@ -118,6 +122,7 @@ fn implementation(model: &Model) -> TokenStream {
         #implement #root::Handler for #name {
             const CONSUMER: &'static ::core::primitive::str = #consumer;
             const KEY: #root::handler::KeySource = #key;
+            #format
             #filter
             #event_time
             #version

@@ -29,6 +29,7 @@ mod errors;
 mod expand;
 mod fallback;
 mod filter;
+mod format;
 mod function;
 mod handler;
 mod ignored;

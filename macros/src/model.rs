@@ -7,6 +7,7 @@ use syn::{Error, LitStr, Path, parse_quote};
 use crate::args::{Args, string};
 use crate::errors::Errors;
 use crate::filter::Filter;
+use crate::format::Format;
 use crate::function::Function;
 use crate::handler::Handler;
 use crate::key::Key;
@@ -25,6 +26,7 @@ pub struct Model {
     pub root: Path,
     pub consumer: LitStr,
     pub key: Key,
+    pub format: Option<Format>,
     pub filter: Option<Filter>,
     /// The source of the event time, if configured.
     pub event_time: Option<Key>,
@@ -49,6 +51,10 @@ impl Model {
         }
         let consumer = args.read("consumer", consumer, &mut errors);
         let key = args.read("key", Key::parse, &mut errors);
+        let format = args.read("format", Format::parse, &mut errors);
+        if let Some(Format::Protobuf(_)) = format {
+            reject_json_pointers(&args, &mut errors);
+        }
         let filter = args.read("when", Filter::parse, &mut errors);
         let event_time = args.read("event_time", event_time, &mut errors);
         let version = Version::read(&args, &mut errors);
@@ -69,6 +75,7 @@ impl Model {
                 root: root?,
                 consumer: consumer?,
                 key: key?,
+                format,
                 filter,
                 event_time,
                 version,
@@ -93,6 +100,20 @@ fn root(args: &Args, errors: &mut Errors) -> Option<Path> {
         })
     };
     args.read("crate", path, errors)
+}
+
+/// Rejects options that read JSON from a Protobuf payload, which has no field names.
+fn reject_json_pointers(args: &Args, errors: &mut Errors) {
+    for name in ["key", "when", "event_time", "newer", "sequence"] {
+        if let Some(value) = args.value(name)
+            && ["json", "content_hash", "stripe", "stripe_object"].iter().any(|form| mentions(value, form))
+        {
+            errors.report(
+                value,
+                format!("`{name}` cannot read JSON with `format = protobuf`; read a header instead"),
+            );
+        }
+    }
 }
 
 /// Rejects options about parking if `on_failure` disables it.

@@ -2,14 +2,15 @@
 
 use std::fmt;
 
+use crate::format::Format;
 use crate::key::{JsonPlace, KeyError, KeySource, json_place, with_header};
 use crate::message::{Excerpt, Message};
 
 /// Selects the messages that a handler receives. `#[idempotent]` generates it from `when = …`.
 ///
 /// A missing or null header or JSON member never compares equal, and a tombstone has no members. The message is parked
-/// if the result is ambiguous: the header or a member on the path is repeated, or the payload is not JSON or is JSON
-/// encoded inside a string.
+/// if the result is ambiguous: the header or a member on the path is repeated, or the payload is not JSON or is wrapped
+/// in a string or an envelope that `format` does not declare.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Filter {
@@ -64,6 +65,15 @@ impl Filter {
     /// As [`Self::matches`]. Sets `near_miss` if a comparison was false only because of a value's type or quoting.
     #[doc(hidden)]
     pub fn evaluate(&self, message: &Message, near_miss: &mut Option<String>) -> Result<bool, KeyError> {
+        self.evaluate_within(self, message, near_miss)
+    }
+
+    fn evaluate_within(
+        &self,
+        root: &Self,
+        message: &Message,
+        near_miss: &mut Option<String>,
+    ) -> Result<bool, KeyError> {
         let mut compared = |source: KeySource, is_equal: bool, found: &[u8], expected: &str| {
             if !is_equal && resembles(found, expected) {
                 let found = Excerpt::text(found);
@@ -88,14 +98,18 @@ impl Filter {
                 Ok(JsonPlace::Value(json)) => {
                     Ok(compared(KeySource::Json(pointer), scalar.is(json), json.as_bytes(), scalar.text()))
                 }
+                Ok(JsonPlace::Missing(error)) if !root.reads_envelope() && is_wrapped(pointer, message) => {
+                    Err(KeyError::new(format!("{error}{}", Format::advice(message)))
+                        .at(&KeySource::Json(pointer)))
+                }
                 Ok(JsonPlace::Missing(_)) => Ok(false),
                 Err(error) => Err(error.at(&KeySource::Json(pointer))),
             },
             Self::With(function) => Ok((function.matches)(message)),
-            Self::Not(inner) => inner.evaluate(message, near_miss).map(|matches| !matches),
+            Self::Not(inner) => inner.evaluate_within(root, message, near_miss).map(|matches| !matches),
             Self::All(filters) => {
                 for filter in *filters {
-                    if !filter.evaluate(message, near_miss)? {
+                    if !filter.evaluate_within(root, message, near_miss)? {
                         return Ok(false);
                     }
                 }
@@ -103,12 +117,22 @@ impl Filter {
             }
             Self::Any(filters) => {
                 for filter in *filters {
-                    if filter.evaluate(message, near_miss)? {
+                    if filter.evaluate_within(root, message, near_miss)? {
                         return Ok(true);
                     }
                 }
                 Ok(false)
             }
+        }
+    }
+
+    /// Returns whether the filter handles Kafka Connect's envelope itself.
+    fn reads_envelope(&self) -> bool {
+        match self {
+            Self::Json(pointer, _) => matches!(pointer.split('/').nth(1), Some("payload" | "schema")),
+            Self::Not(inner) => inner.reads_envelope(),
+            Self::All(filters) | Self::Any(filters) => filters.iter().any(Self::reads_envelope),
+            _ => false,
         }
     }
 
@@ -124,6 +148,14 @@ impl Filter {
             _ => {}
         }
     }
+}
+
+/// Returns whether the value at `pointer` is inside an undeclared envelope. Filtering on its absence would silently skip
+/// a whole topic.
+fn is_wrapped(pointer: &str, message: &Message) -> bool {
+    let format = message.json_bytes().ok().and_then(Format::detect);
+    let unwrapped = format.and_then(|format| format.decode_offline(message));
+    unwrapped.is_some_and(|message| !matches!(json_place(pointer, &message), Ok(JsonPlace::Missing(_))))
 }
 
 /// Compares two values, ignoring quotes, surrounding white space, letter case and a fraction of `.0`.

@@ -12,6 +12,7 @@ pub mod error;
 pub mod escape;
 pub mod failpoint;
 pub mod filter;
+pub mod format;
 pub mod key;
 pub mod message;
 pub mod partition;

@@ -117,6 +117,11 @@ mod tests {
     #[test]
     fn c13_a_payload_that_is_not_json_is_told() {
         let reason = reason(b"\x00\x00\x00\x00\x2a\x02\x06abc");
-        assert!(reason.ends_with("looks like schema-registry framing, schema id 42"), "{reason}");
+        assert!(
+            reason.ends_with(
+                "binary data in a schema-registry frame with schema id 42; for Avro, set `format = avro`"
+            ),
+            "{reason}"
+        );
     }
 }

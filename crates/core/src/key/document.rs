@@ -9,7 +9,10 @@ pub(super) struct Document<'a>(&'a str);
 
 impl<'a> Document<'a> {
     pub(super) fn of(message: &'a Message) -> Result<Self, KeyError> {
-        let payload = message.payload().ok_or_else(|| KeyError::new("the payload is null (a tombstone)"))?;
+        let payload = message.json_bytes().map_err(|error| match error {
+            DecodeError::NoPayload => KeyError::new("the payload is null (a tombstone)"),
+            error => KeyError::new(error.to_string()),
+        })?;
         std::str::from_utf8(payload).map(Self).map_err(|error| not_json(payload, &error))
     }
 

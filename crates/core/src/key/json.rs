@@ -1,6 +1,7 @@
 use super::document::Document;
 use super::pointer::{Child, child};
 use super::{Key, KeyError};
+use crate::format::{Format, holds_json};
 use crate::message::{Excerpt, Message};
 
 /// Reads the string or integer literal at `pointer` (RFC 6901) from the raw payload.
@@ -10,7 +11,7 @@ use crate::message::{Excerpt, Message};
 pub(super) fn read(pointer: &str, message: &Message) -> Result<Key, KeyError> {
     match place(pointer, message)? {
         Place::Value(json) => leaf(json),
-        Place::Missing(error) => Err(error),
+        Place::Missing(error) => Err(KeyError::new(format!("{error}{}", Format::advice(message)))),
     }
 }
 
@@ -44,8 +45,8 @@ pub fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>, KeyEr
                 let kind = kind(value);
                 let text = format!("missing: no `{token}` in {parent}, which is {kind}");
                 // The member may be inside the string, so its absence proves nothing.
-                if value.starts_with('"') && (walked == 0 || holds_json(value)) {
-                    return Err(KeyError::new(text));
+                if value.starts_with('"') && (walked == 0 || holds_json(value.as_bytes())) {
+                    return Err(KeyError::new(text + &Format::advice(message)));
                 }
                 return Ok(Place::Missing(KeyError::new(text)));
             }
@@ -53,14 +54,6 @@ pub fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>, KeyEr
         walked += 1 + token.len();
     }
     Ok(Place::Value(value))
-}
-
-/// Returns whether a JSON string holds an encoded object or array.
-fn holds_json(string: &str) -> bool {
-    serde_json::from_str::<String>(string).is_ok_and(|text| {
-        text.trim_start().starts_with(['{', '['])
-            && serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok()
-    })
 }
 
 fn leaf(json: &str) -> Result<Key, KeyError> {
@@ -178,7 +171,7 @@ mod tests {
 
     #[test]
     fn c13_a_payload_in_registry_framing_is_told() {
-        let reason = "not JSON: first byte 0x00, looks like schema-registry framing, schema id 42";
+        let reason = "not JSON: binary data in a schema-registry frame with schema id 42; for Avro, set `format = avro`";
         refused(b"\x00\x00\x00\x00\x2a\x02\x06abc", reason);
     }
 

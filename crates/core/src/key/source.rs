@@ -1,7 +1,11 @@
 use std::fmt;
 
 use super::{Key, KeyError, cloudevents, content_hash, header, json, message_key, position, unquoted, uuid};
+use crate::format::Format;
 use crate::message::Message;
+
+/// Precedes the format in a stored key definition.
+pub(super) const FORMAT_SEPARATOR: &str = ", format = ";
 
 /// Describes how to read a handler's key. `#[idempotent]` generates it from `key = …`.
 ///
@@ -102,6 +106,23 @@ impl KeySource {
             Self::Composite(parts) => parts.iter().any(Self::has_message_id),
             Self::Uuid(inner) | Self::Unquoted(inner) => inner.has_message_id(),
             _ => matches!(self, Self::MessageId),
+        }
+    }
+
+    /// Returns the definition that the database stores. A content hash also depends on the format, so declaring one
+    /// must count as a change of the key.
+    #[doc(hidden)]
+    pub fn definition(&self, format: Option<Format>) -> String {
+        match format.filter(|_| self.has_content_hash()) {
+            Some(format) => format!("{self}{FORMAT_SEPARATOR}{format}"),
+            None => self.to_string(),
+        }
+    }
+
+    fn has_content_hash(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::has_content_hash),
+            _ => matches!(self, Self::ContentHash(_)),
         }
     }
 

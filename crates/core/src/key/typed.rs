@@ -1,5 +1,6 @@
 use uuid::Uuid;
 
+use super::source::FORMAT_SEPARATOR;
 use super::{Key, KeyError, Value};
 
 /// The structure of the keys that a definition produces. The CLI uses it to parse a [`Key`] from its display form.
@@ -20,7 +21,7 @@ impl Shape {
     pub fn of(definition: &str) -> Option<Self> {
         let mut rest = definition;
         let shape = read(&mut rest)?;
-        rest.is_empty().then_some(shape)
+        (rest.is_empty() || rest.starts_with(FORMAT_SEPARATOR)).then_some(shape)
     }
 
     /// Parses a key that an operator typed.

@@ -84,6 +84,7 @@ impl MessageBuilder {
             headers: self.headers,
             position: self.position,
             timestamp: self.timestamp,
+            decoded: None,
         }
     }
 

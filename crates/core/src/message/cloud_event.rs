@@ -60,7 +60,7 @@ impl<T: DeserializeOwned + Send> FromMessage for CloudEvent<T> {
     const NEEDS_PAYLOAD: bool = true;
 
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
-        let payload = message.payload().ok_or(DecodeError::NoPayload)?;
+        let payload = message.json_bytes()?;
         match content_mode(message)? {
             ContentMode::Binary => Self::of_headers(message, read(payload)?),
             ContentMode::Structured => {

@@ -5,12 +5,15 @@ use std::str::Utf8Error;
 use serde_json::error::Category;
 
 use super::Excerpt;
+use crate::format::frame;
 
 /// An error decoding a payload for a handler argument or a key.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
     #[error("no payload (a tombstone): take an `Option<…>` to handle it")]
     NoPayload,
+    #[error("{0}")]
+    Format(String),
     #[error("not JSON: {0}")]
     NotJson(String),
     #[error("JSON, but not a `{wanted}`: {error}")]
@@ -33,14 +36,13 @@ impl DecodeError {
         let first_bytes = Excerpt::hex(payload);
         Self::NotJson(match payload {
             [] => "the payload is empty (0 bytes)".to_owned(),
-            [0, id @ ..] if let Some(id) = id.first_chunk() => {
-                let id = u32::from_be_bytes(*id);
-                format!("first byte 0x00, looks like schema-registry framing, schema id {id}")
-            }
-            [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            _ if let Some((id, _)) = frame::split(payload) => {
                 format!(
-                    "begins with a byte order mark (first bytes {first_bytes}); JSON is UTF-8 without one"
+                    "binary data in a schema-registry frame with schema id {id}; for Avro, set `format = avro`"
                 )
+            }
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+                format!("the payload has a UTF-16 byte order mark (first bytes {first_bytes}); send UTF-8")
             }
             _ => format!("{error} (first bytes {first_bytes})"),
         })
@@ -112,7 +114,7 @@ mod tests {
     fn c13_registry_framing_is_recognised() {
         assert_eq!(
             reason(b"\x00\x00\x00\x00\x2a\x02\x06abc"),
-            "not JSON: first byte 0x00, looks like schema-registry framing, schema id 42"
+            "not JSON: binary data in a schema-registry frame with schema id 42; for Avro, set `format = avro`"
         );
     }
 
@@ -122,9 +124,9 @@ mod tests {
     }
 
     #[test]
-    fn c13_a_byte_order_mark_is_named() {
-        let reasons =
-            [&b"\xef\xbb\xbf{\"account_id\":7}"[..], b"\xff\xfe{\0}\0", b"\xfe\xff\0{\0}"].map(reason);
+    fn c13_a_utf_8_byte_order_mark_is_skipped_and_others_are_named() {
+        assert_eq!(read("\u{feff}{\"account_id\":7}"), Ok(Json(Deposit { account_id: 7 })));
+        let reasons = [b"\xff\xfe{\0}\0", b"\xfe\xff\0{\0}"].map(reason);
         assert!(reasons.iter().all(|reason| reason.contains("byte order mark (first bytes ")), "{reasons:?}");
     }
 

@@ -73,10 +73,7 @@ impl<T: DeserializeOwned + Send> FromMessage for Json<T> {
     const NEEDS_PAYLOAD: bool = true;
 
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
-        let payload = message.payload().ok_or(DecodeError::NoPayload)?;
-        let value =
-            serde_json::from_slice(payload).map_err(|error| DecodeError::json::<T>(payload, error))?;
-        Ok(Self(value))
+        message.json().map(Self)
     }
 }
 

@@ -13,8 +13,13 @@ mod protobuf;
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use crate::error::BoxError;
+use crate::format::{Decoded, Format, frame};
 
 pub(crate) use decode::DecodeError;
 pub(crate) use excerpt::Excerpt;
@@ -49,6 +54,8 @@ pub struct Message {
     headers: Range<usize>,
     position: Option<Position>,
     timestamp: Option<i64>,
+    /// `None` unless the handler declares a format.
+    decoded: Option<Arc<(Format, Decoded)>>,
 }
 
 impl Message {
@@ -80,6 +87,43 @@ impl Message {
     #[must_use]
     pub fn payload_bytes(&self) -> Option<Bytes> {
         self.payload.clone().map(|range| self.buffer.slice(range))
+    }
+
+    /// Deserializes the payload as [`Json`] does, after removing any framing and the handler's `format`. Use it in key
+    /// functions, filters and custom extractors.
+    ///
+    /// # Errors
+    /// Fails if the message is a tombstone, or its payload cannot be decoded as `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
+        let json = self.json_bytes()?;
+        serde_json::from_slice(json).map_err(|error| {
+            let error = DecodeError::json::<T>(json, error);
+            format!("{error}{}", Format::advice(self)).into()
+        })
+    }
+
+    /// Returns the payload's JSON text, without validating it.
+    pub(crate) fn json_bytes(&self) -> Result<&[u8], DecodeError> {
+        match self.decoded() {
+            None => self.payload().map(frame::json).ok_or(DecodeError::NoPayload),
+            Some(Decoded::Json(json)) => Ok(json),
+            Some(Decoded::Protobuf { .. }) => {
+                Err(DecodeError::NotJson("the handler has `format = protobuf`".into()))
+            }
+            Some(Decoded::Invalid(error)) => Err(DecodeError::Format(error.clone())),
+        }
+    }
+
+    pub(crate) fn format(&self) -> Option<Format> {
+        self.decoded.as_deref().map(|(format, _)| *format)
+    }
+
+    pub(crate) fn decoded(&self) -> Option<&Decoded> {
+        self.decoded.as_deref().map(|(_, decoded)| decoded)
+    }
+
+    pub(crate) fn with_decoded(&self, format: Format, decoded: Decoded) -> Self {
+        Self { decoded: Some(Arc::new((format, decoded))), ..self.clone() }
     }
 
     /// Returns the raw headers in the order sent, including repeats.

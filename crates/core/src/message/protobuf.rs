@@ -1,12 +1,14 @@
 use super::{DecodeError, Excerpt, FromMessage, Message};
 use crate::error::BoxError;
+use crate::format::{Decoded, frame};
 use crate::key::Key;
 
 /// The payload, decoded as a Protocol Buffers message.
 ///
 /// Accepts plain messages and Confluent Schema Registry framing (a five-byte prefix and message indexes). The two are
 /// unambiguous because a plain message never starts with a zero byte. `T` defines the schema: the extractor ignores the
-/// schema id and does not contact the registry.
+/// schema id and does not contact the registry. On a topic with several message types, set
+/// `format = protobuf(index = [1])` to reject the others.
 ///
 /// ```
 /// use handstamp::{FromMessage, Key, Message, Protobuf};
@@ -25,43 +27,20 @@ impl<T: prost::Message + Default> FromMessage for Protobuf<T> {
 
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
         let payload = message.payload().ok_or(DecodeError::NoPayload)?;
-        let not_protobuf = |reason: String| {
-            format!("not Protocol Buffers: {reason} (first bytes {})", Excerpt::hex(payload))
+        let body = match message.decoded() {
+            Some(Decoded::Protobuf { body, .. }) => &body[..],
+            Some(Decoded::Invalid(error)) => return Err(error.as_str().into()),
+            Some(Decoded::Json(_)) => {
+                return Err(
+                    "the handler's `format` yields JSON; use `Json<T>` instead of `Protobuf<T>`".into()
+                );
+            }
+            None => frame::protobuf(payload)?.1,
         };
-        let plain = unframed(payload).map_err(|reason| not_protobuf(reason.to_owned()))?;
-        Ok(Self(T::decode(plain).map_err(|error| not_protobuf(error.to_string()))?))
+        let invalid =
+            |error| format!("not Protocol Buffers: {error} (first bytes {})", Excerpt::hex(payload));
+        Ok(Self(T::decode(body).map_err(invalid)?))
     }
-}
-
-/// Strips Schema Registry framing, if present: a zero byte, a four-byte schema id, and a count-prefixed list of message
-/// indexes. A single zero byte in place of the list means the schema's first message.
-fn unframed(payload: &[u8]) -> Result<&[u8], &'static str> {
-    let [0, _, _, _, _, indexes @ ..] = payload else {
-        let torn = payload.first() == Some(&0);
-        return if torn {
-            Err("it begins like schema-registry framing and is too short for it")
-        } else {
-            Ok(payload)
-        };
-    };
-    let torn = "the message indexes of its schema-registry framing are cut off";
-    let (count, mut rest) = zigzag(indexes).ok_or(torn)?;
-    for _ in 0..count {
-        (_, rest) = zigzag(rest).ok_or(torn)?;
-    }
-    Ok(rest)
-}
-
-/// Splits off a zigzag varint. Returns `None` if it is truncated, or negative and so not a valid count or index.
-fn zigzag(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let mut value = 0_u64;
-    for (index, byte) in bytes.iter().enumerate().take(9) {
-        value |= u64::from(byte & 0x7f) << (7 * index);
-        if byte & 0x80 == 0 {
-            return (value & 1 == 0).then(|| (value >> 1, &bytes[index + 1..]));
-        }
-    }
-    None
 }
 
 #[cfg(test)]
@@ -111,7 +90,7 @@ mod tests {
         let plain = deposit().encode_to_vec();
         assert!(read(&plain[..plain.len() - 1]).unwrap_err().starts_with("not Protocol Buffers: "));
         let torn = read(&[0, 0, 0]).unwrap_err();
-        assert!(torn.ends_with("too short for it (first bytes 000000)"), "{torn}");
+        assert!(torn.ends_with("is truncated (first bytes 000000)"), "{torn}");
         for indexes in [&[][..], &[4, 0], &[0x80], &[1], &[0xff; 12]] {
             let torn = read(&[&[0, 0, 0, 0, 42], indexes].concat()).unwrap_err();
             assert!(torn.contains("message indexes"), "{torn}");

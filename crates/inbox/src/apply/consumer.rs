@@ -5,7 +5,9 @@ use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::Bound;
-use super::{Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, UnusableValue, execute, leased};
+use super::{
+    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, UnusableValue, execute, format, leased,
+};
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::handler::{BULK, Handler, Options};
 use crate::precompiled;
@@ -104,8 +106,13 @@ impl<DB: Store> Consumer<DB> {
         self.0.checked_calls = None;
     }
 
-    /// Returns the error that would park a message before its handler runs, such as a missing key.
+    /// Returns the error that would park a message before its handler runs, such as a missing key. Returns `None`
+    /// if only a schema registry could tell.
     pub fn unreadable(&self, message: &Message) -> Option<String> {
+        let message = match self.spec().format {
+            Some(format) => &format.decode_offline(message)?,
+            None => message,
+        };
         DecodedMessage::of(self.spec(), message, &Job::direct()).park_cause.map(|cause| cause.error)
     }
 
@@ -140,8 +147,12 @@ impl<DB: Store> Consumer<DB> {
         connections: &Connections<DB>,
         messages: &[&Message],
         job: &Job,
-        cancel: Cancel<'_>,
+        mut cancel: Cancel<'_>,
     ) -> Result<JobDone, JobFailure> {
+        let decoded = format::decode_all(self.spec().format, messages, job, cancel.as_mut()).await;
+        let decoded = decoded.map_err(JobFailure::elsewhere)?;
+        let decoded: Option<Vec<_>> = decoded.as_ref().map(|decoded| decoded.iter().collect());
+        let messages = decoded.as_deref().unwrap_or(messages);
         let ended = self.execute(connections, messages, job, cancel).await;
         if let (Err(JobFailure { failure, .. }), Some(guard), Some(letter), [message]) =
             (&ended, self.spec().versions, job.letter(), messages)
@@ -155,6 +166,7 @@ impl<DB: Store> Consumer<DB> {
     }
 
     async fn register_and_apply(&self, pool: &Pool<DB>, message: &Message) -> Result<Disposition, Failure> {
+        let message = &format::decode(self.spec().format, message).await?;
         if let Some(disposition) = self.direct(pool, message).await? {
             return Ok(disposition);
         }

@@ -32,7 +32,11 @@ pub(super) struct HandlerInstance<DB: Store> {
 impl<DB: Store> HandlerInstance<DB> {
     pub(super) fn new(spec: HandlerSpec, code: Box<dyn Invoke<DB>>) -> Self {
         Self {
-            key_definition: format!("{}{}", spec.key, if spec.options.by_day { BY_DAY } else { "" }),
+            key_definition: format!(
+                "{}{}",
+                spec.key.definition(spec.format),
+                if spec.options.by_day { BY_DAY } else { "" }
+            ),
             days: KnownDays::default(),
             versions_are_times: OnceLock::new(),
             forecast: Mutex::default(),

@@ -8,6 +8,7 @@ mod cause;
 mod consumer;
 mod context;
 mod execute;
+mod format;
 mod instance;
 mod job;
 mod leased;
@@ -105,13 +106,14 @@ pub async fn apply_with_state<H: Handler<Arguments: Arguments>>(
 /// ```
 ///
 /// # Errors
-/// Fails with `Key` if the message has no usable key, `Decode` if the result does not deserialize to `T`, or
-/// `Environment` if the database fails.
+/// Fails with `Key` if the message has no usable key, `Decode` if the result does not deserialize to `T`,
+/// `Cancelled` if the schema registry is unavailable, or `Environment` if the database fails.
 pub async fn stored_result<H, T>(pool: &Pool<DatabaseOf<H>>, message: &Message) -> Result<Option<T>, Failure>
 where
     H: Handler,
     T: DeserializeOwned,
 {
+    let message = &format::decode(H::FORMAT, message).await?;
     let key = call::caught(|| H::KEY.read(message)).map_err(|error| Failure::new(FailureKind::Key, error))?;
     let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), read::fingerprint(message)).await?
     else {

@@ -5,7 +5,7 @@ use std::any::{Any, TypeId};
 use futures_util::future::BoxFuture;
 
 use crate::failure::{BoxError, Failure, FailureKind};
-use crate::handler::{Filter, Handler, KeySource, Options, Outcome, VersionGuard};
+use crate::handler::{Filter, Format, Handler, KeySource, Options, Outcome, VersionGuard};
 use crate::store::effects::EffectStore;
 use crate::store::{Access, Inbox, Store};
 use handstamp_core::key::Key;
@@ -20,6 +20,7 @@ pub struct HandlerSpec {
     pub consumer: &'static str,
     pub path: &'static str,
     pub key: KeySource,
+    pub format: Option<Format>,
     pub(super) type_id: TypeId,
     pub(super) filter: Filter,
     pub(super) event_time: Option<KeySource>,
@@ -40,6 +41,7 @@ impl HandlerSpec {
             consumer: H::CONSUMER,
             path: H::path(),
             key: H::KEY,
+            format: H::FORMAT,
             type_id: TypeId::of::<H>(),
             filter: H::FILTER,
             event_time: H::EVENT_TIME,

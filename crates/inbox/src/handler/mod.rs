@@ -13,6 +13,7 @@ use crate::failure::{BoxError, Failure};
 use crate::store::Access;
 pub use crate::store::Isolation;
 pub use handstamp_core::filter::{Filter, FilterFunction, JsonScalar};
+pub use handstamp_core::format::Format;
 pub use handstamp_core::key::{KeyFunction, KeySource};
 pub use handstamp_core::version::VersionGuard;
 pub use handstamp_flow::{OnEqual, OnFailure, OnGap, OnUnknown, Order, Versions};
@@ -27,6 +28,8 @@ pub trait Handler: Send + Sync + 'static {
     const CONSUMER: &'static str;
     /// Where a message's key comes from.
     const KEY: KeySource;
+    /// The declared payload format, if any.
+    const FORMAT: Option<Format> = None;
     /// The `when` filter.
     const FILTER: Filter = Filter::Everything;
     /// Where the event time is read from. `None` uses the time in the key or `CloudEvent`, if any.

@@ -1,0 +1,182 @@
+//! The decoding step: removes the framing and envelopes that a producer put around an event.
+//!
+//! The result is attached to the [`Message`], whose own bytes never change, so a dead letter holds what was received.
+
+mod envelope;
+pub(crate) mod frame;
+mod registry;
+
+use std::fmt;
+
+use bytes::Bytes;
+
+pub(crate) use self::envelope::holds_json;
+pub use self::registry::{Registry, RegistryError, RegistryLookup};
+use crate::message::{Excerpt, Message};
+
+/// How a handler's payloads are encoded. `#[idempotent]` generates it from `format = …`.
+#[derive(Clone, Copy, Debug)]
+pub struct Format {
+    container: Container,
+    json_string: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Container {
+    None,
+    Connect,
+    Avro(RegistryLookup),
+    Protobuf(Option<&'static [u64]>),
+}
+
+/// A payload after its handler's [`Format`] was applied.
+pub(crate) enum Decoded {
+    /// JSON text, whose syntax is not validated yet.
+    Json(Bytes),
+    /// A Protobuf message and its index in the schema.
+    Protobuf { index: Vec<u64>, body: Bytes },
+    /// The error for whatever reads the payload. A filter on a header can still skip the message.
+    Invalid(String),
+}
+
+impl Format {
+    /// `json_string`: JSON inside a JSON string.
+    pub const JSON_STRING: Self = Self::of(Container::None).json_string();
+    /// `connect`: Kafka Connect's envelope of `schema` and `payload`.
+    pub const CONNECT: Self = Self::of(Container::Connect);
+
+    const fn of(container: Container) -> Self {
+        Self { container, json_string: false }
+    }
+
+    /// `avro`: Avro in a schema registry's frame.
+    #[doc(hidden)]
+    pub const fn avro(registry: RegistryLookup) -> Self {
+        Self::of(Container::Avro(registry))
+    }
+
+    /// `protobuf`: Protocol Buffers, optionally with a required message index.
+    pub const fn protobuf(index: Option<&'static [u64]>) -> Self {
+        Self::of(Container::Protobuf(index))
+    }
+
+    /// Declares that the value inside this format is JSON in a string.
+    pub const fn json_string(self) -> Self {
+        Self { json_string: true, ..self }
+    }
+
+    /// Returns the format that `json` appears to be wrapped in, to suggest it in an error.
+    pub(crate) fn detect(json: &[u8]) -> Option<Self> {
+        match envelope::connect_payload(json) {
+            Ok(Some(payload)) => Some(Self { json_string: envelope::holds_json(payload), ..Self::CONNECT }),
+            _ => envelope::holds_json(json).then_some(Self::JSON_STRING),
+        }
+    }
+
+    /// Returns the advice to append to an error about a message's JSON. It is empty unless the JSON is still wrapped.
+    pub(crate) fn advice(message: &Message) -> String {
+        let Some(remaining) = message.json_bytes().ok().and_then(Self::detect) else { return String::new() };
+        let (found, format) = match (remaining.container, message.format()) {
+            (Container::Connect, None | Some(Self { container: Container::None, .. })) => {
+                ("a Kafka Connect envelope", remaining)
+            }
+            (Container::None, declared) if declared.is_none_or(|format| !format.json_string) => {
+                ("JSON inside a string", declared.unwrap_or(remaining).json_string())
+            }
+            _ => return String::new(),
+        };
+        format!("; the payload is {found}, so set `format = {format}` on the handler")
+    }
+
+    /// Checks that the format's schema registry, if any, is configured. Sends no request.
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), RegistryError> {
+        match self.container {
+            Container::Avro(registry) => registry().map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `message` with its decoded payload attached. An invalid payload fails later, when it is read.
+    ///
+    /// # Errors
+    /// Fails if the schema registry is unavailable or not configured, which says nothing about the message.
+    #[doc(hidden)]
+    pub async fn decode(&self, message: &Message) -> Result<Message, RegistryError> {
+        let Some((registry, id, datum)) = self.registry_request(message) else {
+            return Ok(self.decode_locally(message));
+        };
+        let json = registry()?.to_json(id, datum).await?;
+        let decoded = json.and_then(|json| self.unwrap_string(json.into()));
+        Ok(message.with_decoded(*self, decoded.unwrap_or_else(Decoded::Invalid)))
+    }
+
+    /// As [`Self::decode`], but returns `None` if that needs the schema registry.
+    #[doc(hidden)]
+    pub fn decode_offline(&self, message: &Message) -> Option<Message> {
+        self.registry_request(message).is_none().then(|| self.decode_locally(message))
+    }
+
+    fn registry_request<'a>(&self, message: &'a Message) -> Option<(RegistryLookup, u32, &'a [u8])> {
+        let Container::Avro(registry) = self.container else { return None };
+        let (id, datum) = frame::split(message.payload()?)?;
+        Some((registry, id, datum))
+    }
+
+    fn decode_locally(&self, message: &Message) -> Message {
+        let Some(payload) = message.payload_bytes() else { return message.clone() };
+        message.with_decoded(*self, self.unwrap_payload(&payload).unwrap_or_else(Decoded::Invalid))
+    }
+
+    /// Each JSON layer is optional, so a producer can add or drop one without a consumer deployment.
+    fn unwrap_payload(&self, payload: &Bytes) -> Result<Decoded, String> {
+        let json = match frame::split(payload) {
+            Some((_, string @ [b'"', ..])) if self.json_string => string,
+            _ => frame::json(payload),
+        };
+        let json = match self.container {
+            Container::Protobuf(required) => return protobuf(payload, required),
+            Container::Connect => envelope::connect_payload(json)?.unwrap_or(json),
+            Container::Avro(_) if !frame::is_structured(json) && !envelope::holds_json(json) => {
+                return Err(format!(
+                    "the payload has no schema-registry frame (first bytes {}); produce it with a registry serializer",
+                    Excerpt::hex(payload)
+                ));
+            }
+            Container::None | Container::Avro(_) => json,
+        };
+        self.unwrap_string(payload.slice_ref(json))
+    }
+
+    fn unwrap_string(&self, json: Bytes) -> Result<Decoded, String> {
+        let inner = if self.json_string { envelope::string_content(&json)? } else { None };
+        Ok(Decoded::Json(inner.map_or(json, Bytes::from)))
+    }
+}
+
+fn protobuf(payload: &Bytes, required: Option<&[u64]>) -> Result<Decoded, String> {
+    let (index, body) = frame::protobuf(payload)?;
+    if let Some(required) = required
+        && index.as_deref() != Some(required)
+    {
+        let found =
+            index.map_or_else(|| "no message index".to_owned(), |index| format!("message index {index:?}"));
+        return Err(format!(
+            "the Protobuf payload has {found}, but the handler requires {required:?}; use `when` to skip other types"
+        ));
+    }
+    Ok(Decoded::Protobuf { index: index.unwrap_or_else(|| vec![0]), body: payload.slice_ref(body) })
+}
+
+/// Formats the layers in attribute syntax. Key definitions contain this text, so it must not change.
+impl fmt::Display for Format {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let container = match self.container {
+            Container::None => return f.write_str("json_string"),
+            Container::Connect => "connect",
+            Container::Avro(_) => "avro",
+            Container::Protobuf(_) => "protobuf",
+        };
+        write!(f, "{container}{}", if self.json_string { "(json_string)" } else { "" })
+    }
+}

@@ -1,0 +1,25 @@
+//! The interface to a schema registry, which `handstamp-avro` implements.
+
+use async_trait::async_trait;
+
+/// Returns a handler's registry.
+pub type RegistryLookup = fn() -> Result<&'static dyn Registry, RegistryError>;
+
+/// Decodes values with their writers' schemas.
+#[async_trait]
+pub trait Registry: Sync {
+    /// Converts a datum to JSON. The inner error is the message's fault: an unknown schema id or an invalid datum.
+    async fn to_json(&self, id: u32, datum: &[u8]) -> Result<Result<Vec<u8>, String>, RegistryError>;
+}
+
+/// The error returned when a schema registry cannot be used. It never causes a dead letter.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RegistryError {
+    /// A request failed, and may succeed later.
+    #[error("the schema registry is unavailable: {0}")]
+    Unavailable(String),
+    /// A setting is missing or invalid.
+    #[error("invalid schema registry configuration: {0}")]
+    Configuration(String),
+}

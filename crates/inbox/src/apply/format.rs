@@ -1,0 +1,48 @@
+//! Applies a handler's `format` before its transaction opens, so that a slow schema registry holds no locks.
+
+use super::call::{Cancel, cancelled};
+use super::{Job, Task};
+use crate::failure::{Failure, FailureKind};
+use handstamp_core::format::{Format, RegistryError};
+use handstamp_core::message::Message;
+
+/// Decodes a job's messages. Returns `None` if they are to be used as they are.
+pub(super) async fn decode_all(
+    format: Option<Format>,
+    messages: &[&Message],
+    job: &Job,
+    cancel: Cancel<'_>,
+) -> Result<Option<Vec<Message>>, Failure> {
+    let Some(format) = format.filter(|_| !matches!(job.task, Task::ParkMalformed(_))) else {
+        return Ok(None);
+    };
+    let decode = async {
+        let mut decoded = Vec::with_capacity(messages.len());
+        for message in messages {
+            decoded.push(format.decode(message).await.map_err(failure)?);
+        }
+        Ok(Some(decoded))
+    };
+    tokio::select! {
+        biased;
+        decoded = decode => decoded,
+        () = cancel => Err(cancelled()),
+    }
+}
+
+/// Decodes one message outside a job.
+pub(super) async fn decode(format: Option<Format>, message: &Message) -> Result<Message, Failure> {
+    match format {
+        Some(format) => format.decode(message).await.map_err(failure),
+        None => Ok(message.clone()),
+    }
+}
+
+/// An unavailable registry makes the message wait: it costs no attempt, and does not count as a database outage.
+fn failure(error: RegistryError) -> Failure {
+    let kind = match error {
+        RegistryError::Configuration(_) => FailureKind::Configuration,
+        _ => FailureKind::Cancelled,
+    };
+    Failure::new(kind, error)
+}
