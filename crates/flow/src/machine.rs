@@ -313,7 +313,9 @@ impl TransactionMachine {
                     ..*found
                 },
                 row,
-                collides: known.zip(member.fingerprint).is_some_and(|(known, mine)| known != mine),
+                collides: known
+                    .zip(member.fingerprint)
+                    .is_some_and(|(known, mine)| known.collides_with(mine)),
                 blocked: member.intent.task().is_some()
                     && (found.blocked || member.order.is_some_and(|order| halted[order])),
             };

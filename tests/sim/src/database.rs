@@ -148,7 +148,7 @@ impl Database {
             ahead: row.as_ref().is_some_and(|row| row.ahead.contains(&asked.offset.0)),
             expired: asked.event.is_some_and(|event| self.state.is_expired(lane, event)),
             blocked,
-            fingerprint: asked.event.and_then(known).map(Fingerprint),
+            fingerprint: asked.event.and_then(known).map(|raw| Fingerprint::new(raw, None)),
             version: None,
         });
         let found: Vec<_> = found.collect();

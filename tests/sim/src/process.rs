@@ -87,7 +87,7 @@ impl Run {
                 key: job.records.iter().position(twin).filter(|_| is_keyed(handle.kind)),
                 order: ordered(knobs.order, handle.key)
                     .and_then(|key| job.records.iter().position(|other| other.handle.key == Some(key))),
-                fingerprint: is_keyed(handle.kind).then_some(Fingerprint(handle.payload)),
+                fingerprint: is_keyed(handle.kind).then_some(Fingerprint::new(handle.payload, None)),
                 version: None,
             }
         });

@@ -1,8 +1,12 @@
-use std::fmt;
+//! Canonical JSON: RFC 8785, with numbers as in [`number::write`].
+//!
+//! Stored keys and fingerprints are hashes of this output, so it must never change. The parser is our own because
+//! `serde_json` cannot yield a number's digits without parsing each level of a document again.
 
-use serde::Deserialize;
-use serde::de::{Deserializer, MapAccess, Visitor};
-use serde_json::value::RawValue;
+use std::borrow::Cow;
+use std::ops::Range;
+
+use serde::de::IgnoredAny;
 
 use super::document::Document;
 use super::pointer::below;
@@ -12,152 +16,248 @@ use crate::message::Excerpt;
 /// The maximum nesting depth, which matches that of the `Json` extractor.
 const DEPTH: usize = 127;
 
-/// Writes a document in canonical form (RFC 8785, numbers as in [`number::write`]), without the values that
-/// `ignored` points to.
-///
-/// Ignored values are parsed too, so a duplicate member is rejected anywhere in the document. Each level is parsed
-/// separately, so the cost is size times depth. `DEPTH` bounds the depth.
-pub(super) fn canonical(document: Document<'_>, ignored: &[&str]) -> Result<String, KeyError> {
-    let whole: &RawValue =
-        serde_json::from_str(document.text()).map_err(|error| document.not_json(&error))?;
-    let mut out = String::with_capacity(whole.get().len());
-    Writer(&mut out).value(whole, ignored, DEPTH)?;
-    Ok(out)
+/// Why a text has no canonical form.
+pub(super) enum CanonicalError {
+    Syntax,
+    /// A duplicate member, a lone surrogate, a huge exponent or too much nesting.
+    Unsupported(KeyError),
 }
 
-struct Writer<'a>(&'a mut String);
+/// Writes a document in canonical form, without the values that `ignored` points to. Ignored values are checked too.
+pub(super) fn canonical(document: Document<'_>, ignored: &[&str]) -> Result<String, KeyError> {
+    write(document.text(), ignored).map_err(|error| {
+        match (serde_json::from_str::<IgnoredAny>(document.text()), error) {
+            (Err(error), _) => document.not_json(&error),
+            (Ok(_), CanonicalError::Syntax) => document.not_json(&"invalid syntax"),
+            (Ok(_), CanonicalError::Unsupported(error)) => error,
+        }
+    })
+}
 
-impl Writer<'_> {
-    fn value(&mut self, value: &RawValue, ignored: &[&str], depth: usize) -> Result<(), KeyError> {
-        let json = value.get();
-        match json.as_bytes().first() {
-            Some(b'{') => self.object(parse(json)?, ignored, deeper(depth)?),
-            Some(b'[') => self.array(parse(json)?, ignored, deeper(depth)?),
-            Some(b'"') => {
-                self.string(&parse::<String>(json)?);
-                Ok(())
-            }
-            Some(b'-' | b'0'..=b'9') => number::write(json, self.0),
-            _ => {
-                self.0.push_str(json);
-                Ok(())
-            }
+/// As [`canonical`], without describing syntax errors. Reads `json` once.
+pub(super) fn write(json: &str, ignored: &[&str]) -> Result<String, CanonicalError> {
+    // Sorting an object needs room for a second copy of it.
+    let mut writer =
+        Writer { json, at: 0, out: String::with_capacity(2 * json.len()), members: Vec::with_capacity(16) };
+    writer.value(ignored, DEPTH)?;
+    if writer.peek().is_some() { Err(CanonicalError::Syntax) } else { Ok(writer.out) }
+}
+
+struct Writer<'a> {
+    json: &'a str,
+    at: usize,
+    out: String,
+    /// The members of all open objects.
+    members: Vec<Member<'a>>,
+}
+
+struct Member<'a> {
+    name: Cow<'a, str>,
+    /// Where `"name":value,` is in the output. Empty if the member is ignored.
+    output: Range<usize>,
+}
+
+impl<'a> Writer<'a> {
+    fn value(&mut self, ignored: &[&str], depth: usize) -> Result<(), CanonicalError> {
+        match self.peek() {
+            Some(b'{' | b'[') if depth == 0 => Err(unsupported(format!("nested more than {DEPTH} deep"))),
+            Some(b'{') => self.object(ignored, depth - 1),
+            Some(b'[') => self.array(ignored, depth - 1),
+            Some(b'"') => self.string().map(drop),
+            Some(b't') => self.copy("true"),
+            Some(b'f') => self.copy("false"),
+            Some(b'n') => self.copy("null"),
+            _ => self.number(),
         }
     }
 
-    fn object(&mut self, members: Members<'_>, ignored: &[&str], depth: usize) -> Result<(), KeyError> {
-        let Members(mut members) = members;
-        members.sort_by(|(a, _), (b, _)| a.encode_utf16().cmp(b.encode_utf16()));
-        if let Some([(name, _), _]) = members.array_windows().find(|[(a, _), (b, _)]| a == b) {
-            let name = Excerpt::text(name.as_bytes());
-            return Err(KeyError::new(format!(
+    fn object(&mut self, ignored: &[&str], depth: usize) -> Result<(), CanonicalError> {
+        self.copy("{")?;
+        let (first, body) = (self.members.len(), self.out.len());
+        let mut more = self.peek() != Some(b'}');
+        while more {
+            let start = self.out.len();
+            let name = self.string()?;
+            self.copy(":")?;
+            more = self.child(&name, start, ignored, depth)?;
+            self.members.push(Member { name, output: start..self.out.len() });
+        }
+        self.sort(first, body)?;
+        self.members.truncate(first);
+        self.close("}")
+    }
+
+    /// Sorts the members from index `first` on, whose output starts at `body`.
+    fn sort(&mut self, first: usize, body: usize) -> Result<(), CanonicalError> {
+        let order = |a: &Member<'_>, b: &Member<'_>| a.name.encode_utf16().cmp(b.name.encode_utf16());
+        let members = &mut self.members[first..];
+        if members.is_sorted_by(|a, b| order(a, b).is_lt()) {
+            return Ok(());
+        }
+        members.sort_unstable_by(order);
+        if let Some([member, _]) = members.array_windows().find(|[a, b]| a.name == b.name) {
+            let name = Excerpt::text(member.name.as_bytes());
+            return Err(unsupported(format!(
                 "duplicate member: {name} is there more than once, and parsers differ in which one they take"
             )));
         }
-        self.0.push('{');
-        let mut separator = "";
-        for (name, value) in members {
-            let start = self.0.len();
-            self.0.push_str(separator);
-            self.string(&name);
-            self.0.push(':');
-            if self.child(value, ignored, &name, depth)? {
-                separator = ",";
-            } else {
-                self.0.truncate(start);
-            }
+        let unsorted = body..self.out.len();
+        for member in members {
+            self.out.extend_from_within(member.output.clone());
         }
-        self.0.push('}');
+        self.out.drain(unsorted);
         Ok(())
     }
 
-    fn array(&mut self, elements: Vec<&RawValue>, ignored: &[&str], depth: usize) -> Result<(), KeyError> {
-        self.0.push('[');
-        let mut separator = "";
-        for (index, value) in elements.into_iter().enumerate() {
-            let start = self.0.len();
-            self.0.push_str(separator);
-            let index = if ignored.is_empty() { String::new() } else { index.to_string() };
-            if self.child(value, ignored, &index, depth)? {
-                separator = ",";
-            } else {
-                self.0.truncate(start);
-            }
+    fn array(&mut self, ignored: &[&str], depth: usize) -> Result<(), CanonicalError> {
+        self.copy("[")?;
+        let (mut more, mut index) = (self.peek() != Some(b']'), 0_usize);
+        while more {
+            let name = if ignored.is_empty() { String::new() } else { index.to_string() };
+            more = self.child(&name, self.out.len(), ignored, depth)?;
+            index += 1;
         }
-        self.0.push(']');
-        Ok(())
+        self.close("]")
     }
 
-    /// Writes the child called `name`. Returns `false` if it is ignored, and the caller must then discard the output.
+    /// Writes a value and a comma, or truncates the output to `start` if `name` is ignored. Returns whether another
+    /// child follows.
     fn child(
         &mut self,
-        value: &RawValue,
-        ignored: &[&str],
         name: &str,
+        start: usize,
+        ignored: &[&str],
         depth: usize,
-    ) -> Result<bool, KeyError> {
+    ) -> Result<bool, CanonicalError> {
         let ignored: Vec<&str> = ignored.iter().filter_map(|pointer| below(pointer, name)).collect();
-        self.value(value, &ignored, depth)?;
-        Ok(!ignored.contains(&""))
+        self.value(&ignored, depth)?;
+        self.out.push(',');
+        if ignored.contains(&"") {
+            self.out.truncate(start);
+        }
+        self.peek();
+        Ok(self.skip(b","))
     }
 
-    fn string(&mut self, text: &str) {
-        self.0.push('"');
-        for char in text.chars() {
-            match char {
-                '"' => self.0.push_str("\\\""),
-                '\\' => self.0.push_str("\\\\"),
-                '\u{8}' => self.0.push_str("\\b"),
-                '\t' => self.0.push_str("\\t"),
-                '\n' => self.0.push_str("\\n"),
-                '\u{c}' => self.0.push_str("\\f"),
-                '\r' => self.0.push_str("\\r"),
-                '\0'..='\u{1f}' => {
-                    let escaped = format!("\\u{:04x}", u32::from(char));
-                    self.0.push_str(&escaped);
-                }
-                char => self.0.push(char),
+    fn close(&mut self, bracket: &str) -> Result<(), CanonicalError> {
+        if self.out.ends_with(',') {
+            self.out.pop();
+        }
+        self.copy(bracket)
+    }
+
+    fn number(&mut self) -> Result<(), CanonicalError> {
+        let start = self.at;
+        self.skip(b"-");
+        if !self.skip(b"0") {
+            self.digits()?;
+        }
+        let integer_end = self.at;
+        if self.skip(b".") {
+            self.digits()?;
+        }
+        if self.skip(b"eE") {
+            self.skip(b"+-");
+            self.digits()?;
+        }
+        let literal = &self.json[start..self.at];
+        // Integers switch to exponent notation at 22 digits.
+        if self.at == integer_end && literal.len() <= 21 && literal != "-0" {
+            self.out.push_str(literal);
+            return Ok(());
+        }
+        number::write(literal, &mut self.out).map_err(CanonicalError::Unsupported)
+    }
+
+    fn digits(&mut self) -> Result<(), CanonicalError> {
+        let count = self.rest().iter().take_while(|byte| byte.is_ascii_digit()).count();
+        self.at += count;
+        if count == 0 { Err(CanonicalError::Syntax) } else { Ok(()) }
+    }
+
+    /// Writes a string and returns its content.
+    fn string(&mut self) -> Result<Cow<'a, str>, CanonicalError> {
+        if self.peek() != Some(b'"') {
+            return Err(CanonicalError::Syntax);
+        }
+        let (start, mut has_escapes) = (self.at, false);
+        self.at += 1;
+        loop {
+            self.at += self.rest().iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | 0..0x20)).count();
+            match self.rest() {
+                [b'"', ..] => break,
+                [b'\\', _, ..] => (self.at, has_escapes) = (self.at + 2, true),
+                _ => return Err(CanonicalError::Syntax),
             }
         }
-        self.0.push('"');
-    }
-}
-
-/// Parses one level of a document. The syntax is already validated, but strings may still be invalid Unicode.
-fn parse<'de, T: Deserialize<'de>>(json: &'de str) -> Result<T, KeyError> {
-    serde_json::from_str(json)
-        .map_err(|error| KeyError::new(format!("not a string of Unicode text: {error}")))
-}
-
-fn deeper(depth: usize) -> Result<usize, KeyError> {
-    depth.checked_sub(1).ok_or_else(|| KeyError::new(format!("nested more than {DEPTH} deep")))
-}
-
-/// An object's members in document order.
-struct Members<'de>(Vec<(String, &'de RawValue)>);
-
-impl<'de> Deserialize<'de> for Members<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Collect)
-    }
-}
-
-struct Collect;
-
-impl<'de> Visitor<'de> for Collect {
-    type Value = Members<'de>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Members<'de>, A::Error> {
-        let mut members = Vec::new();
-        while let Some(member) = map.next_entry()? {
-            members.push(member);
+        self.at += 1;
+        let literal = &self.json[start..self.at];
+        if !has_escapes {
+            self.out.push_str(literal);
+            return Ok(literal[1..literal.len() - 1].into());
         }
-        Ok(Members(members))
+        let text: String = serde_json::from_str(literal)
+            .map_err(|error| unsupported(format!("not a string of Unicode text: {error}")))?;
+        self.write_escaped(&text);
+        Ok(text.into())
     }
+
+    fn write_escaped(&mut self, text: &str) {
+        self.out.push('"');
+        for char in text.chars() {
+            match char {
+                '"' => self.out.push_str("\\\""),
+                '\\' => self.out.push_str("\\\\"),
+                '\u{8}' => self.out.push_str("\\b"),
+                '\t' => self.out.push_str("\\t"),
+                '\n' => self.out.push_str("\\n"),
+                '\u{c}' => self.out.push_str("\\f"),
+                '\r' => self.out.push_str("\\r"),
+                '\0'..='\u{1f}' => {
+                    let escaped = format!("\\u{:04x}", u32::from(char));
+                    self.out.push_str(&escaped);
+                }
+                char => self.out.push(char),
+            }
+        }
+        self.out.push('"');
+    }
+
+    /// Copies the next token, which must be `token`, to the output.
+    #[inline]
+    fn copy(&mut self, token: &str) -> Result<(), CanonicalError> {
+        self.peek();
+        if !self.rest().starts_with(token.as_bytes()) {
+            return Err(CanonicalError::Syntax);
+        }
+        self.at += token.len();
+        self.out.push_str(token);
+        Ok(())
+    }
+
+    /// Skips white space and returns the next byte.
+    fn peek(&mut self) -> Option<u8> {
+        while let [b' ' | b'\t' | b'\n' | b'\r', ..] = self.rest() {
+            self.at += 1;
+        }
+        self.rest().first().copied()
+    }
+
+    /// Skips the next byte if it is one of `bytes`.
+    #[inline]
+    fn skip(&mut self, bytes: &[u8]) -> bool {
+        let found = self.rest().first().is_some_and(|byte| bytes.contains(byte));
+        self.at += usize::from(found);
+        found
+    }
+
+    fn rest(&self) -> &'a [u8] {
+        &self.json.as_bytes()[self.at..]
+    }
+}
+
+fn unsupported(reason: String) -> CanonicalError {
+    CanonicalError::Unsupported(KeyError::new(reason))
 }
 
 #[cfg(test)]
@@ -255,8 +355,21 @@ mod tests {
 
     #[test]
     fn syntax_is_checked_to_the_end() {
-        for payload in ["", "{", "[1,]", "{} {}", "nul", "01", "1.", "\"\u{1}\"", "{\"a\":1,}", "\u{feff}{}"]
-        {
+        for payload in [
+            "",
+            "{",
+            "[1,]",
+            "{} {}",
+            "nul",
+            "01",
+            "1.",
+            "\"\u{1}\"",
+            "{\"a\":1,}",
+            "-",
+            "1e",
+            "[1}",
+            "\"\\é\"",
+        ] {
             let reason = reason(payload);
             assert!(reason.starts_with("not JSON: "), "{payload}: {reason}");
         }
@@ -267,7 +380,7 @@ mod tests {
         let nested = |depth| ["[".repeat(depth), "]".repeat(depth)].concat();
         assert!(serde_json::from_str::<Value>(&nested(DEPTH)).is_ok());
         assert_eq!(written(nested(DEPTH), &[]), Ok(nested(DEPTH)));
-        for depth in [DEPTH + 1, 10_000] {
+        for depth in [DEPTH + 1, 1_000_000] {
             assert_eq!(reason(&nested(depth)), "nested more than 127 deep");
         }
     }

@@ -95,9 +95,9 @@ fn what_was_dealt_with_before_or_is_left_alone_does_not_wait() {
 
 #[test]
 fn a_course_without_parking_keeps_nothing_where_a_message_would_be_parked() {
-    let collides = ClaimStatus { stamped: false, fingerprint: Some(Fingerprint(1)), ..NEW };
+    let collides = ClaimStatus { stamped: false, fingerprint: Some(Fingerprint::new(1, None)), ..NEW };
     for (intent, found) in [(Intent::Park, NEW), (Intent::Apply, BLOCKED), (Intent::Apply, collides)] {
-        let other = BatchEntry { fingerprint: Some(Fingerprint(2)), ..member(1, intent, 1) };
+        let other = BatchEntry { fingerprint: Some(Fingerprint::new(2, None)), ..member(1, intent, 1) };
         let machine = TransactionMachine::new(vec![member(0, Intent::Apply, 0), other]).without_parking();
         let (steps, end, _) = followed(machine, &[NEW, found]);
         assert_eq!((steps, end), (vec![], Err(AbortReason::Unreadable)), "{intent:?} {found:?}");

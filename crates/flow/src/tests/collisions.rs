@@ -2,7 +2,7 @@ use super::*;
 
 const fn known(fingerprint: Option<i64>) -> ClaimStatus {
     let fingerprint = match fingerprint {
-        Some(bits) => Some(Fingerprint(bits)),
+        Some(bits) => Some(Fingerprint::new(bits, None)),
         None => None,
     };
     ClaimStatus {
@@ -21,7 +21,7 @@ const NEW: ClaimStatus = ClaimStatus { stamped: true, ..known(None) };
 /// Returns a message with this offset and fingerprint that shares the first message's key.
 fn member(offset: i64, fingerprint: i64) -> BatchEntry {
     let place = Place { offset: Offset(offset), acknowledged: NextOffset(0) };
-    let fingerprint = Some(Fingerprint(fingerprint));
+    let fingerprint = Some(Fingerprint::new(fingerprint, None));
     BatchEntry {
         intent: Intent::Apply,
         place: Some(place),

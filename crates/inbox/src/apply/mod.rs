@@ -31,6 +31,7 @@ pub use handstamp_flow::Disposition;
 use crate::failure::{Failure, FailureKind};
 use crate::handler::Handler;
 use crate::store::results;
+use handstamp_core::key::fingerprint;
 use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_flow::AbortReason;
 
@@ -115,8 +116,7 @@ where
 {
     let message = &format::decode(H::FORMAT, message).await?;
     let key = call::caught(|| H::KEY.read(message)).map_err(|error| Failure::new(FailureKind::Key, error))?;
-    let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), read::fingerprint(message)).await?
-    else {
+    let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), fingerprint(message)).await? else {
         return Ok(None);
     };
     let result = serde_json::from_str(&result).map_err(|error| {

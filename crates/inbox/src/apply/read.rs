@@ -9,7 +9,7 @@ use super::{HandlerSpec, Job, Origin, Task, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
 use crate::store::dead_letters::Reason;
-use handstamp_core::key::{EventTime, Key, event_time, made_at};
+use handstamp_core::key::{EventTime, Key, event_time, fingerprint, made_at};
 use handstamp_core::message::Message;
 use handstamp_core::version::Stated;
 use handstamp_flow::{Fingerprint, Intent};
@@ -197,13 +197,4 @@ fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderKe
     digest.update(key);
     let digest: [u8; 32] = digest.finalize().into();
     digest.first_chunk().copied()
-}
-
-/// Returns the first 64 bits of the payload's SHA-256. A tombstone gets 0, which a payload is unlikely to hash to.
-pub(super) fn fingerprint(message: &Message) -> Fingerprint {
-    let first = |payload| {
-        let digest: [u8; 32] = Sha256::digest(payload).into();
-        digest.first_chunk().copied().map_or(0, i64::from_be_bytes)
-    };
-    Fingerprint(message.payload().map_or(0, first))
 }

@@ -96,7 +96,7 @@ pub enum OnOutOfRange {
 
 /// The policy for a message whose key was already applied with a different payload.
 ///
-/// Payloads are compared by the first 64 bits of their SHA-256, which the inbox stores with the key.
+/// Payloads are compared by hashes that the inbox stores with the key. JSON is compared by value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnCollision {
@@ -104,7 +104,7 @@ pub enum OnCollision {
     Park,
     /// Skip the message and report `Disposition::Collision`.
     Skip,
-    /// Treat the message as a duplicate without comparing payloads. Saves 8 bytes per stored key.
+    /// Treat the message as a duplicate without comparing payloads. Saves up to 16 bytes per stored key.
     Off,
 }
 

@@ -80,8 +80,8 @@ pub struct ClaimItem<'a> {
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 impl ClaimItem<'_> {
     /// Returns the fingerprint to store if the key is new.
-    pub(super) fn remembered(&self) -> Option<i64> {
-        self.fingerprint.filter(|_| self.applies).map(|fingerprint| fingerprint.0)
+    pub(super) fn remembered(&self) -> Option<Fingerprint> {
+        self.fingerprint.filter(|_| self.applies)
     }
 
     /// Returns the key if it was in the inbox before this claim.

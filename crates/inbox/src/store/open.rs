@@ -282,7 +282,10 @@ impl<DB: Store> Inbox<DB> {
             .zip(&mut claim.found)
             .filter_map(|(message, found)| {
                 // Include messages without a key, because their dead letters keep their place in the sequence.
-                let collides = found.fingerprint.is_some() && found.fingerprint != message.fingerprint;
+                let collides = found
+                    .fingerprint
+                    .zip(message.fingerprint)
+                    .is_some_and(|(known, mine)| known.collides_with(mine));
                 let is_new = found.stamped || message.key.is_none() || collides;
                 let entity = message.entity.filter(|_| is_new && !found.parked)?;
                 Some((entity, found))

@@ -128,11 +128,13 @@ impl DayStore for Postgres {
             .bind(consumer.0)
             .execute(&mut *connection)
             .await?;
-            "WITH moved AS (DELETE FROM handstamp.inbox WHERE consumer = $1 RETURNING at, consumer, key, fingerprint)
-             INSERT INTO handstamp.inbox_by_day (at, consumer, key, fingerprint) SELECT at, consumer, key, fingerprint FROM moved"
+            "WITH moved AS (DELETE FROM handstamp.inbox WHERE consumer = $1 RETURNING at, consumer, key, fingerprint, canonical)
+             INSERT INTO handstamp.inbox_by_day (at, consumer, key, fingerprint, canonical)
+             SELECT at, consumer, key, fingerprint, canonical FROM moved"
         } else {
-            "WITH moved AS (DELETE FROM handstamp.inbox_by_day WHERE consumer = $1 RETURNING at, consumer, key, fingerprint)
-             INSERT INTO handstamp.inbox (at, consumer, key, fingerprint) SELECT at, consumer, key, fingerprint FROM moved"
+            "WITH moved AS (DELETE FROM handstamp.inbox_by_day WHERE consumer = $1 RETURNING at, consumer, key, fingerprint, canonical)
+             INSERT INTO handstamp.inbox (at, consumer, key, fingerprint, canonical)
+             SELECT at, consumer, key, fingerprint, canonical FROM moved"
         };
         let moved = query(moved).bind(consumer.0).execute(connection).await?;
         Ok(moved.rows_affected())

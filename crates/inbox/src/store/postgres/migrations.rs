@@ -105,6 +105,16 @@ impl MigrationStore for Postgres {
             name: "queues",
             sql: include_str!("../../../migrations/postgres/0019_queues.sql"),
         },
+        Migration {
+            version: 20,
+            name: "canonical",
+            sql: include_str!("../../../migrations/postgres/0020_canonical.sql"),
+        },
+        Migration {
+            version: 21,
+            name: "canonical_days",
+            sql: include_str!("../../../migrations/postgres/0021_canonical_days.sql"),
+        },
     ];
 
     fn misplaced() -> Option<String> {

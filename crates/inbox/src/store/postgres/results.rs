@@ -38,14 +38,14 @@ impl ResultStore for Postgres {
             "SELECT r.result FROM handstamp.results r JOIN handstamp.consumers c ON c.id = r.consumer
              WHERE c.name = $1 AND r.event_key = $2
                AND EXISTS (SELECT 1 FROM handstamp.inbox i WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
-                             AND coalesce(i.fingerprint = $3, true)
+                             AND coalesce(i.fingerprint = $3 OR coalesce(i.canonical, i.fingerprint) = $4, true)
                            UNION ALL
                            SELECT 1 FROM handstamp.inbox_by_day i WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
-                             AND coalesce(i.fingerprint = $3, true))",
+                             AND coalesce(i.fingerprint = $3 OR coalesce(i.canonical, i.fingerprint) = $4, true))",
         )
         .bind(consumer)
         .bind(key)
-        .bind(fingerprint.0)
+        .bind(fingerprint.raw).bind(fingerprint.canonical)
         .fetch_optional(connection)
         .await
     }

@@ -99,6 +99,16 @@ impl MigrationStore for Sqlite {
             name: "queues",
             sql: include_str!("../../../migrations/sqlite/0019_queues.sql"),
         },
+        Migration {
+            version: 20,
+            name: "canonical",
+            sql: include_str!("../../../migrations/sqlite/0020_canonical.sql"),
+        },
+        Migration {
+            version: 21,
+            name: "canonical_days",
+            sql: include_str!("../../../migrations/sqlite/0021_canonical_days.sql"),
+        },
     ];
 
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {

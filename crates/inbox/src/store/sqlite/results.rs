@@ -35,11 +35,11 @@ impl ResultStore for Sqlite {
             "SELECT r.result FROM handstamp_results r JOIN handstamp_consumers c ON c.id = r.consumer
              WHERE c.name = ?1 AND r.event_key = ?2
                AND EXISTS (SELECT 1 FROM handstamp_inbox i WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
-                             AND coalesce(i.fingerprint = ?3, 1))",
+                             AND coalesce(i.fingerprint = ?3 OR coalesce(i.canonical, i.fingerprint) = ?4, 1))",
         )
         .bind(consumer)
         .bind(key)
-        .bind(fingerprint.0)
+        .bind(fingerprint.raw).bind(fingerprint.canonical)
         .fetch_optional(connection)
         .await
     }

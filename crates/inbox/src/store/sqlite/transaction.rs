@@ -128,10 +128,9 @@ impl ClaimStore for Sqlite {
                 None => None,
             };
             found.fingerprint = known
-                .and_then(|(fingerprint, _)| fingerprint)
-                .filter(|_| asked.fingerprint.is_some())
-                .map(Fingerprint);
-            ages.push(known.map(|(_, age)| Duration::from_secs(u64::try_from(age).unwrap_or_default())));
+                .and_then(|(raw, canonical, _)| Some(Fingerprint::new(raw?, canonical)))
+                .filter(|_| asked.fingerprint.is_some());
+            ages.push(known.map(|(_, _, age)| Duration::from_secs(u64::try_from(age).unwrap_or_default())));
         }
         Ok(Claim { consumer, found, ages, row, uses_snapshot: false })
     }
@@ -272,9 +271,9 @@ async fn recall(
     connection: &mut SqliteConnection,
     consumer: ConsumerId,
     key: &[u8],
-) -> sqlx::Result<Option<(Option<i64>, i64)>> {
+) -> sqlx::Result<Option<(Option<i64>, Option<i64>, i64)>> {
     sqlx::query_as(
-        "SELECT fingerprint, unixepoch() - 1577836800 - at FROM handstamp_inbox WHERE consumer = ? AND key = ?",
+        "SELECT fingerprint, canonical, unixepoch() - 1577836800 - at FROM handstamp_inbox WHERE consumer = ? AND key = ?",
     )
     .bind(consumer.0)
     .bind(key)
@@ -286,15 +285,16 @@ async fn stamp(
     connection: &mut SqliteConnection,
     consumer: ConsumerId,
     key: &[u8],
-    fingerprint: Option<i64>,
+    fingerprint: Option<Fingerprint>,
 ) -> sqlx::Result<bool> {
     let inserted = sqlx::query(
-        "INSERT INTO handstamp_inbox (at, consumer, key, fingerprint) VALUES (unixepoch() - 1577836800, ?, ?, ?)
-         ON CONFLICT DO NOTHING",
+        "INSERT INTO handstamp_inbox (at, consumer, key, fingerprint, canonical)
+         VALUES (unixepoch() - 1577836800, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
     )
     .bind(consumer.0)
     .bind(key)
-    .bind(fingerprint)
+    .bind(fingerprint.map(|fingerprint| fingerprint.raw))
+    .bind(fingerprint.and_then(Fingerprint::distinct_canonical))
     .execute(connection)
     .await?;
     Ok(inserted.rows_affected() == 1)

@@ -31,6 +31,7 @@ async fn claim_in_turn(
     let ClaimRequest { partition, messages, .. } = request;
     let keyed = messages.iter().filter_map(|message| Some((message.key?, message.remembered())));
     let (keys, fingerprints): (Vec<_>, Vec<_>) = keyed.unzip();
+    let (raw, canonical) = columns(&fingerprints);
     let one = if let [key] = keys[..] { Some(key) } else { None };
     let order_keys: Vec<_> = messages.iter().filter_map(|message| message.order_key).collect();
     let statements = Statements::of(request.by_day);
@@ -51,9 +52,9 @@ async fn claim_in_turn(
         .bind(partition.map(|partition| partition.incarnation))
         .bind(messages.iter().filter_map(|message| message.offset).min());
     let query = if one.is_some() {
-        query.bind(fingerprints.first().copied().flatten())
+        query.bind(raw.first().copied().flatten()).bind(canonical.first().copied().flatten())
     } else {
-        query.bind(&fingerprints)
+        query.bind(&raw).bind(&canonical)
     };
     let query = if order_keys.is_empty() { query } else { query.bind(&order_keys) };
     let row: Option<InTurn> = query.fetch_optional(&mut *connection).await?;
@@ -84,6 +85,7 @@ async fn claim_whatever_comes(
     let keys: Vec<_> = request.messages.iter().map(|message| message.key).collect();
     let offsets: Vec<_> = request.messages.iter().map(|message| message.offset).collect();
     let fingerprints: Vec<_> = request.messages.iter().map(ClaimItem::remembered).collect();
+    let (raw, canonical) = columns(&fingerprints);
     let order_keys: Vec<_> = request.messages.iter().filter_map(|message| message.order_key).collect();
     let row: ClaimRow = query_as(Statements::of(request.by_day).whatever_comes)
         .bind(request.consumer)
@@ -97,8 +99,9 @@ async fn claim_whatever_comes(
         .bind(partition.map(|partition| partition.incarnation))
         .bind(offsets.iter().flatten().min())
         .bind(request.relied.map(multirange))
-        .bind(&fingerprints)
+        .bind(&raw)
         .bind(&order_keys)
+        .bind(&canonical)
         .fetch_one(&mut *connection)
         .await?;
     let (xid, consumer, stamped, parked, ahead, next, passed, proved, blocked, uses_snapshot) = row;
@@ -124,6 +127,20 @@ async fn claim_whatever_comes(
     Ok((xid, Claim { consumer, found, ages, row, uses_snapshot }))
 }
 
+/// Returns the values of the columns `fingerprint` and `canonical`. The second list omits trailing nulls, which `unnest`
+/// adds back.
+fn columns(fingerprints: &[Option<Fingerprint>]) -> (Vec<Option<i64>>, Vec<Option<i64>>) {
+    let split = |both: &Option<Fingerprint>| {
+        (both.map(|both| both.raw), both.and_then(Fingerprint::distinct_canonical))
+    };
+    let (raw, mut canonical): (Vec<_>, Vec<_>) = fingerprints.iter().map(split).unzip();
+    canonical.truncate(canonical.iter().rposition(Option::is_some).map_or(0, |last| last + 1));
+    (raw, canonical)
+}
+
+/// A stored key, its raw and canonical hashes, and its age in seconds.
+type RecalledRow = (Vec<u8>, Option<i64>, Option<i64>, i32);
+
 /// Reads the stored fingerprints of existing keys into `found` and returns the keys' ages. Skips the query if there are
 /// no such keys.
 async fn recall(
@@ -138,15 +155,18 @@ async fn recall(
     if known.is_empty() {
         return Ok(vec![None; messages.len()]);
     }
-    let known: Vec<(Vec<u8>, Option<i64>, i32)> = query_as(Statements::of(request.by_day).recall)
+    let known: Vec<RecalledRow> = query_as(Statements::of(request.by_day).recall)
         .bind(consumer.0)
         .bind(&known)
         .fetch_all(connection)
         .await?;
-    let known: HashMap<_, _> = known.into_iter().map(|(key, print, age)| (key, (print, age))).collect();
+    let known: HashMap<_, _> = known
+        .into_iter()
+        .map(|(key, raw, canonical, age)| (key, (raw.map(|raw| Fingerprint::new(raw, canonical)), age)))
+        .collect();
     let recalled = messages.iter().zip(found).map(|(message, found)| {
         let (fingerprint, age) = message.known_key(*found).and_then(|key| known.get(key))?;
-        found.fingerprint = fingerprint.map(Fingerprint).filter(|_| message.fingerprint.is_some());
+        found.fingerprint = fingerprint.filter(|_| message.fingerprint.is_some());
         // The age is negative if the transaction that claimed the key began after this one.
         Some(Duration::from_secs(u64::try_from(*age).unwrap_or_default()))
     });
@@ -183,14 +203,16 @@ macro_rules! statements {
             in_turn_unless_blocked: claim_all_in_turn!($table, unless_blocked!()),
             all_new: claim_in_turn!(
                 $table,
-                "SELECT at, id, key, fingerprint
-    FROM tracked, (SELECT unnest($3::bytea[]) AS key, unnest($10::int8[]) AS fingerprint) AS asked ORDER BY key",
+                "SELECT at, id, key, fingerprint, canonical
+    FROM tracked, (SELECT unnest($3::bytea[]) AS key, unnest($10::int8[]) AS fingerprint,
+                          unnest($11::int8[]) AS canonical) AS asked ORDER BY key",
                 "NULL::bytea[]",
                 ""
             ),
             whatever_comes: claim_whatever_comes!($table),
             recall: concat!(
-                "SELECT key, fingerprint, date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - at
+                "SELECT key, fingerprint, canonical,
+                        date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - at
                  FROM ",
                 $table,
                 " WHERE consumer = $1 AND key = ANY ($2)"
@@ -225,7 +247,7 @@ WITH tracked AS (
 ), stamped AS (
     INSERT INTO ",
             $table,
-            " (at, consumer, key, fingerprint)
+            " (at, consumer, key, fingerprint, canonical)
     ",
             $inserted,
             "
@@ -241,7 +263,7 @@ FROM tracked"
 /// The SQL condition that disables the fast path if a dead letter blocks any of the order keys.
 macro_rules! unless_blocked {
     () => {
-        "AND NOT EXISTS (SELECT FROM handstamp.blocked WHERE blocked.consumer = id AND order_key = ANY ($11))"
+        "AND NOT EXISTS (SELECT FROM handstamp.blocked WHERE blocked.consumer = id AND order_key = ANY ($12))"
     };
 }
 
@@ -249,7 +271,7 @@ macro_rules! claim_one_in_turn {
     ($table:literal, $condition:expr) => {
         claim_in_turn!(
             $table,
-            "SELECT at, id, $3::bytea, $10::int8 FROM tracked ON CONFLICT DO NOTHING RETURNING key",
+            "SELECT at, id, $3::bytea, $10::int8, $11::int8 FROM tracked ON CONFLICT DO NOTHING RETURNING key",
             "CASE WHEN NOT EXISTS (SELECT FROM stamped) THEN ARRAY[]::bytea[] END",
             $condition
         )
@@ -260,8 +282,8 @@ macro_rules! claim_all_in_turn {
     ($table:literal, $condition:expr) => {
         claim_in_turn!(
             $table,
-            "SELECT at, id, key, fingerprint
-    FROM tracked, unnest($3::bytea[], $10::int8[]) WITH ORDINALITY AS asked (key, fingerprint, place)
+            "SELECT at, id, key, fingerprint, canonical
+    FROM tracked, unnest($3::bytea[], $10::int8[], $11::int8[]) WITH ORDINALITY AS asked (key, fingerprint, canonical, place)
     ORDER BY key, fingerprint IS NULL, place ON CONFLICT DO NOTHING RETURNING key",
             "CASE WHEN (SELECT count(*) FROM stamped) < cardinality($3) THEN ARRAY (SELECT key FROM stamped) END",
             $condition
@@ -311,11 +333,11 @@ WITH consumer AS (
 ), stamped AS (
     INSERT INTO "#,
             $table,
-            r#" (at, consumer, key, fingerprint)
+            r#" (at, consumer, key, fingerprint, canonical)
     SELECT extract(epoch FROM now() - timestamptz '2020-01-01 00:00:00+00')::int4, consumer.id, asked.key,
-           asked.fingerprint
-    FROM consumer, unnest($3::bytea[], $4::int8[], $12::int8[]) WITH ORDINALITY
-         AS asked (key, "offset", fingerprint, place)
+           asked.fingerprint, asked.canonical
+    FROM consumer, unnest($3::bytea[], $4::int8[], $12::int8[], $14::int8[]) WITH ORDINALITY
+         AS asked (key, "offset", fingerprint, canonical, place)
     WHERE asked.key IS NOT NULL AND NOT EXISTS (SELECT FROM parked WHERE parked."offset" = asked."offset")
     ORDER BY asked.key, asked.fingerprint IS NULL, asked.place
     ON CONFLICT DO NOTHING
