@@ -37,7 +37,8 @@ pub enum KeySource {
     /// `position`: topic, partition and offset. Weaker than an id, because a republished event has a new offset.
     Position,
     /// `uuid(…)`: parses the inner text key as a 16-byte UUID. Unlike a text key, it ignores case, braces, `urn:uuid:`
-    /// and missing hyphens. A UUID of all zeros or all ones is rejected.
+    /// and missing hyphens, and accepts the 16 bytes raw or in padded Base64.
+    /// A UUID of all zeros or all ones is rejected.
     Uuid(&'static Self),
     /// `unquoted(…)`: decodes the inner text key if it is a JSON string, so `"evt-9"` and `evt-9` are the same key.
     Unquoted(&'static Self),
@@ -73,6 +74,7 @@ impl KeySource {
                     parts.iter().map(|part| part.read(message)).collect::<Result<_, _>>()?;
                 Key::composite(parts)
             }
+            Self::Uuid(inner) if let Some(key) = uuid::read_binary(inner, message) => Ok(key),
             Self::Uuid(text) => uuid::parse(&text.read(message)?),
             Self::Unquoted(text) => unquoted::unquote(text.read(message)?),
             Self::Header(name) => header::read(name, message),

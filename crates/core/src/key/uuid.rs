@@ -1,18 +1,43 @@
-use ::uuid::Uuid;
+use ::uuid::{Uuid, Variant};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 
-use super::{Key, KeyError, Value};
-use crate::message::Excerpt;
+use super::{Key, KeyError, KeySource, Value, with_header};
+use crate::message::{Excerpt, Message};
+
+/// Reads a header or message key that holds a UUID as 16 bytes.
+pub(super) fn read_binary(source: &KeySource, message: &Message) -> Option<Key> {
+    match source {
+        KeySource::MessageKey => from_bytes(message.key()?),
+        KeySource::Unquoted(inner) => read_binary(inner, message),
+        _ => with_header(source, message, from_bytes).ok()??,
+    }
+}
+
+/// Requires the variant bits of RFC 9562, which no ASCII text of 16 characters has.
+fn from_bytes(bytes: &[u8]) -> Option<Key> {
+    let uuid = Uuid::from_slice(bytes).ok()?;
+    (uuid.get_variant() == Variant::RFC4122).then_some(Key(Value::Uuid(uuid)))
+}
 
 /// Reads a text key as a UUID.
 pub(super) fn parse(key: &Key) -> Result<Key, KeyError> {
+    if let Value::Bytes(bytes) = &key.0
+        && let Some(key) = from_bytes(bytes)
+    {
+        return Ok(key);
+    }
     let Value::Text(text) = &key.0 else {
         return Err(KeyError::new(match &key.0 {
             Value::Bytes(bytes) => format!("not a UUID: {} is not text", Excerpt::hex(bytes)),
             _ => "not a UUID: the key is not text".to_owned(),
         }));
     };
-    match Uuid::try_parse(text) {
+    // The parser accepts `urn:uuid:` only in lower case.
+    match Uuid::try_parse(text).or_else(|_| Uuid::try_parse(&text.to_ascii_lowercase())) {
         Ok(uuid) => Key::uuid(uuid),
+        Err(_) if let Some(key) = BASE64_STANDARD.decode(&**text).ok().as_deref().and_then(from_bytes) => {
+            Ok(key)
+        }
         Err(_) if is_json_quoted(text) => Err(KeyError::new(format!(
             "not a UUID: the value is JSON-quoted ({text}), as some producers' header mappers do; have it \
              sent without quotes, or say `uuid(unquoted(…))`",
@@ -44,10 +69,12 @@ mod tests {
             "6BA7B810-9DAD-11D1-80B4-00C04FD430C8",
             "{6ba7b810-9dad-11d1-80b4-00c04fd430c8}",
             "6ba7b8109dad11d180b400c04fd430c8",
+            "URN:UUID:6BA7B810-9DAD-11D1-80B4-00C04FD430C8",
+            "a6e4EJ2tEdGAtADAT9QwyA==",
             "urn:uuid:6ba7b810-9dad-11d1-80b4-00c04fd430c8",
         ];
         let keys = spellings.map(|spelling| read(spelling).unwrap().to_string());
-        assert_eq!(keys, [spellings[0]; 5]);
+        assert_eq!(keys, [spellings[0]; 7]);
     }
 
     #[test]
@@ -94,7 +121,17 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_not_a_uuid_even_if_they_are_16() {
+    fn c03_a_binary_uuid_is_the_same_key() {
+        let text = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
+        let bytes = hex::decode(text.replace('-', "")).unwrap();
+        let message = Message::builder().header("event_id", &bytes).key(&bytes).build();
+        assert_eq!(SOURCE.read(&message), read(text));
+        assert_eq!(KeySource::Uuid(&KeySource::MessageKey).read(&message), read(text));
+        assert!(read("order-1234567890").is_err());
+    }
+
+    #[test]
+    fn bytes_without_the_variant_bits_are_not_a_uuid() {
         let source = KeySource::Uuid(&KeySource::MessageKey);
         let error = source.read(&Message::builder().key([0xff; 16]).build()).unwrap_err();
         assert!(error.to_string().ends_with("is not text"), "{error}");
