@@ -1,4 +1,6 @@
-use super::{Key, KeyError, KeySource};
+use percent_encoding::percent_decode;
+
+use super::{Key, KeyError, KeySource, with_header};
 use crate::message::{Excerpt, Message};
 
 const BINARY: [KeySource; 2] = [KeySource::Header("ce_source"), KeySource::Header("ce_id")];
@@ -8,19 +10,44 @@ const STRUCTURED_TYPE: &[u8] = b"application/cloudevents";
 /// Reads a `CloudEvent`'s `source` and `id` from the headers or the payload, depending on its content mode:
 /// <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/bindings/kafka-protocol-binding.md>
 pub(super) fn read(message: &Message) -> Result<Key, KeyError> {
-    let attributes = match content_mode(message)? {
-        ContentMode::Binary => &BINARY,
-        ContentMode::Structured => &STRUCTURED,
+    let [source, id] = match content_mode(message)? {
+        ContentMode::Binary => BINARY.map(|attribute| attribute.read(message)),
+        ContentMode::HttpBinary => ["ce-source", "ce-id"].map(|name| http_key(name, message)),
+        ContentMode::Structured => STRUCTURED.map(|attribute| attribute.read(message)),
     };
-    let [source, id] = attributes.each_ref().map(|attribute| attribute.read(message));
     Key::composite([source?, id?]).map_err(|error| error.at(&KeySource::CloudEvents))
+}
+
+fn http_key(name: &'static str, message: &Message) -> Result<Key, KeyError> {
+    let key =
+        http_attribute(name, message)?.map_or_else(|| Err(KeyError::new("missing")), |text| Key::text(&text));
+    key.map_err(|error| error.at(&KeySource::HttpHeader(name)))
+}
+
+/// Reads an attribute from a header of the HTTP binding.
+pub(crate) fn http_attribute(name: &'static str, message: &Message) -> Result<Option<String>, KeyError> {
+    let source = KeySource::HttpHeader(name);
+    let text = with_header(&source, message, http_value)?.map(String::from_utf8).transpose();
+    text.map_err(|_| KeyError::new("not UTF-8 after percent-decoding").at(&source))
+}
+
+/// Unquotes a header value, then percent-decodes it once, as the HTTP binding requires.
+pub(super) fn http_value(value: &[u8]) -> Vec<u8> {
+    let [b'"', quoted @ .., b'"'] = value else { return percent_decode(value).collect() };
+    let (mut bytes, mut unquoted) = (quoted.iter().copied(), Vec::new());
+    while let Some(byte) = bytes.next() {
+        unquoted.push(if byte == b'\\' { bytes.next().unwrap_or(byte) } else { byte });
+    }
+    percent_decode(&unquoted).collect()
 }
 
 /// The location of a `CloudEvent`'s attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ContentMode {
-    /// In headers.
+    /// In `ce_…` headers.
     Binary,
+    /// In `ce-…` headers.
+    HttpBinary,
     /// In the payload.
     Structured,
 }
@@ -53,14 +80,20 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
             "content type {} is not supported: of the structured formats only application/cloudevents+json is",
             Excerpt::text(media_type)
         ))),
-        None if headers.iter().all(|(name, _)| !matches!(name, b"ce_source" | b"ce_id")) => {
-            Err(KeyError::new(
-                "headers ce_source and ce_id are missing, and no content type says that the payload is the \
+        None if headers.iter().any(|(name, _)| matches!(name, b"ce_source" | b"ce_id")) => {
+            Ok(ContentMode::Binary)
+        }
+        None if headers.iter().any(|(name, _)| {
+            name.eq_ignore_ascii_case(b"ce-source") || name.eq_ignore_ascii_case(b"ce-id")
+        }) =>
+        {
+            Ok(ContentMode::HttpBinary)
+        }
+        None => Err(KeyError::new(
+            "headers ce_source and ce_id are missing, and no content type says that the payload is the \
                  event: have the producer send content-type application/cloudevents+json, or take \
                  key = json(\"/source\", \"/id\"), which gives the same keys",
-            ))
-        }
-        None => Ok(ContentMode::Binary),
+        )),
     }
 }
 
@@ -94,6 +127,13 @@ mod tests {
     #[test]
     fn c11_binary_mode_is_keyed_by_source_and_id() {
         assert_eq!(read_key(binary().header("ce_id", "1234").header("ce_source", "/orders")), Ok(orders()));
+    }
+
+    #[test]
+    fn http_headers_are_unquoted_and_percent_decoded() {
+        let event = |id| Message::builder().header("Ce-Source", "%2Forders").header("ce-id", id);
+        assert_eq!(read_key(event(r#""12\34""#)), Ok(orders()));
+        assert!(reason(event("%C0%A0")).contains("not UTF-8"));
     }
 
     #[test]

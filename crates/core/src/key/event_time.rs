@@ -1,7 +1,8 @@
 use uuid::Uuid;
 
 use super::{
-    ContentMode, JsonPlace, Key, KeyError, KeySource, Value, content_mode, json_place, timestamp, with_header,
+    ContentMode, JsonPlace, Key, KeyError, KeySource, Value, content_mode, http_attribute, json_place,
+    timestamp, with_header,
 };
 use crate::message::{Excerpt, Message};
 
@@ -35,6 +36,7 @@ pub fn event_time(named: Option<&KeySource>, source: &KeySource, key: &Key, mess
     let implied = match (source, &key.0) {
         (KeySource::CloudEvents, _) => match content_mode(message) {
             Ok(ContentMode::Structured) => read(&KeySource::Json("/time"), message),
+            Ok(ContentMode::HttpBinary) => parse(source, http_attribute("ce-time", message)),
             _ => read(&KeySource::Header("ce_time"), message),
         },
         (_, Value::Composite(_)) => of_key(key).map(|_| EventTime::InCompositeKey),
@@ -45,7 +47,11 @@ pub fn event_time(named: Option<&KeySource>, source: &KeySource, key: &Key, mess
 
 /// Returns `None` if the value is missing or null.
 fn read(source: &KeySource, message: &Message) -> Option<EventTime> {
-    let text = match raw(source, message) {
+    parse(source, raw(source, message))
+}
+
+fn parse(source: &KeySource, text: Result<Option<String>, KeyError>) -> Option<EventTime> {
+    let text = match text {
         Ok(text) => text?,
         Err(error) => return Some(EventTime::unreadable(error.to_string())),
     };

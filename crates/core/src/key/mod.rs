@@ -26,7 +26,7 @@ use ::uuid::Uuid;
 
 use crate::message::Excerpt;
 
-pub(crate) use cloudevents::{ContentMode, content_mode};
+pub(crate) use cloudevents::{ContentMode, content_mode, http_attribute};
 pub use error::KeyError;
 pub use event_time::{EventTime, event_time, made_at};
 pub use fingerprint::fingerprint;

@@ -1,16 +1,21 @@
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::Deserialize;
+use serde::de::value::SeqDeserializer;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::{DecodeError, FromMessage, Message};
 use crate::error::BoxError;
-use crate::key::{ContentMode, Key, KeyError, content_mode, header_text};
+use crate::key::{
+    ContentMode, Key, KeyError, KeySource, content_mode, header_text, http_attribute, with_header,
+};
 
 /// Extracts a `CloudEvent` with JSON data.
 ///
 /// Supports both modes of the
 /// [Kafka binding](https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/bindings/kafka-protocol-binding.md),
 /// selected by the content type. In binary mode, the attributes are `ce_…` headers and the payload is the data. In
-/// structured mode, the payload is the whole event.
+/// structured mode, the payload is the whole event. The HTTP binding's `ce-…` headers and `data_base64` work too.
+/// `CloudEvent<Vec<u8>>` receives data whose content type is not JSON.
 ///
 /// To accept events without data, use `CloudEvent<Option<T>>` in structured mode. In binary mode such an event is a
 /// tombstone, so use `Option<CloudEvent<T>>`.
@@ -53,42 +58,76 @@ pub struct CloudEvent<T> {
 /// Detects a structured event whose data is binary instead of JSON.
 #[derive(Deserialize)]
 struct Encoded {
-    data_base64: Option<IgnoredAny>,
+    data_base64: Option<serde_json::Value>,
+    datacontenttype: Option<serde_json::Value>,
 }
 
 impl<T: DeserializeOwned + Send> FromMessage for CloudEvent<T> {
     const NEEDS_PAYLOAD: bool = true;
 
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
-        let payload = message.json_bytes()?;
-        match content_mode(message)? {
-            ContentMode::Binary => Self::of_headers(message, read(payload)?),
-            ContentMode::Structured => {
-                if let Ok(Encoded { data_base64: Some(_) }) = serde_json::from_slice(payload) {
-                    return Err("the event's data is binary (`data_base64`), not JSON: take `Payload`".into());
-                }
-                Ok(read(payload)?)
-            }
+        let payload = message.payload().ok_or(DecodeError::NoPayload)?;
+        let mode = content_mode(message)?;
+        if mode == ContentMode::Structured {
+            return Self::of_payload(message);
         }
+        let is_binary = with_header(&KeySource::HttpHeader("content-type"), message, is_json)? == Some(false);
+        let bytes = if is_binary { byte_vector(payload) } else { None };
+        Self::of_headers(message, mode, bytes.map_or_else(|| message.json(), Ok)?)
     }
 }
 
-impl<T> CloudEvent<T> {
-    fn of_headers(message: &Message, data: T) -> Result<Self, BoxError> {
-        let required = |name| {
-            let text = header_text(name, message)?;
-            text.ok_or_else(|| KeyError::new(format!("the event has no header \"{name}\"")))
+impl<T: DeserializeOwned> CloudEvent<T> {
+    fn of_payload(message: &Message) -> Result<Self, BoxError> {
+        let Ok(Encoded { data_base64: Some(encoded), datacontenttype }) = message.json() else {
+            return message.json();
+        };
+        let CloudEvent::<Option<IgnoredAny>> { id, source, ty, subject, time, data_schema, data: None } =
+            message.json()?
+        else {
+            return Err("the event has both `data` and `data_base64`".into());
+        };
+        let bytes = encoded.as_str().and_then(|text| BASE64_STANDARD.decode(text).ok());
+        let bytes = bytes.ok_or("the event's `data_base64` is not valid Base64")?;
+        let content_type = datacontenttype.as_ref().and_then(serde_json::Value::as_str).unwrap_or_default();
+        let data = if is_json(content_type.as_bytes()) { None } else { byte_vector(&bytes) };
+        let data = data.map_or_else(|| read(&bytes), Ok)?;
+        Ok(Self { id, source, ty, subject, time, data_schema, data })
+    }
+
+    fn of_headers(message: &Message, mode: ContentMode, data: T) -> Result<Self, BoxError> {
+        let is_http = mode == ContentMode::HttpBinary;
+        let optional =
+            |kafka, http| if is_http { http_attribute(http, message) } else { header_text(kafka, message) };
+        let required = |kafka, http| {
+            let name = if is_http { http } else { kafka };
+            optional(kafka, http)?.ok_or_else(|| KeyError::new(format!("the event has no header \"{name}\"")))
         };
         Ok(Self {
-            id: required("ce_id")?,
-            source: required("ce_source")?,
-            ty: required("ce_type")?,
-            subject: header_text("ce_subject", message)?,
-            time: header_text("ce_time", message)?,
-            data_schema: header_text("ce_dataschema", message)?,
+            id: required("ce_id", "ce-id")?,
+            source: required("ce_source", "ce-source")?,
+            ty: required("ce_type", "ce-type")?,
+            subject: optional("ce_subject", "ce-subject")?,
+            time: optional("ce_time", "ce-time")?,
+            data_schema: optional("ce_dataschema", "ce-dataschema")?,
             data,
         })
     }
+}
+
+fn is_json(content_type: &[u8]) -> bool {
+    let media_type = content_type.split(|byte| *byte == b';').next().unwrap_or_default();
+    media_type.trim_ascii().to_ascii_lowercase().ends_with(b"json")
+}
+
+/// Returns `bytes` as a `T` if that is a list of bytes. A type that also accepts larger numbers, such as
+/// `serde_json::Value`, expects JSON.
+fn byte_vector<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let accepts = |json| serde_json::from_str::<T>(json).is_ok();
+    if !accepts("[255]") || accepts("[256]") {
+        return None;
+    }
+    T::deserialize(SeqDeserializer::<_, serde_json::Error>::new(bytes.iter().copied())).ok()
 }
 
 fn read<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
@@ -168,9 +207,13 @@ mod tests {
     }
 
     #[test]
-    fn binary_data_in_a_structured_event_is_told() {
+    fn base64_data_is_read_as_bytes_or_as_json() {
         let event = r#"{"id":"1","source":"/x","type":"y","data_base64":"AAEC"}"#;
-        assert!(reason(structured(event)).contains("`data_base64`"));
+        assert_eq!(from::<Vec<u8>>(structured(event)).unwrap().data, [0, 1, 2]);
+        assert!(from::<serde_json::Value>(structured(event)).is_err());
+        let json = event.replace("AAEC", "eyJhbW91bnQiOjV9");
+        assert_eq!(from::<Order>(structured(&json)).unwrap().data, Order { amount: 5 });
+        assert!(reason(structured(&event.replace("AAEC", "?"))).contains("`data_base64`"));
     }
 
     #[test]

@@ -116,7 +116,8 @@ where
 {
     let message = &format::decode(H::FORMAT, message).await?;
     let key = call::caught(|| H::KEY.read(message)).map_err(|error| Failure::new(FailureKind::Key, error))?;
-    let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), fingerprint(message)).await? else {
+    let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), fingerprint(&H::KEY, message)).await?
+    else {
         return Ok(None);
     };
     let result = serde_json::from_str(&result).map_err(|error| {

@@ -91,7 +91,8 @@ impl<'a> DecodedMessage<'a> {
         let keyed = if spec.options.upsert {
             Self { key: Some(key.clone()), ..nothing }
         } else {
-            let fingerprint = (spec.options.on_collision != OnCollision::Off).then(|| fingerprint(message));
+            let fingerprint =
+                (spec.options.on_collision != OnCollision::Off).then(|| fingerprint(&spec.key, message));
             let event_time = checked_time(spec, message, &key, job);
             Self { stored: Some(key.stored()), key: Some(key.clone()), fingerprint, event_time, ..nothing }
         };
