@@ -18,6 +18,10 @@ pub const CONTENT_HASH: Target = Target { name: "content_hash", run };
 
 fn run(bytes: &[u8]) {
     let key = read(WHOLE, bytes);
+    // The target `formats` covers frames and byte order marks.
+    if matches!(bytes, [0 | 0xef, ..]) {
+        return;
+    }
     if key.is_some() {
         serde_json::from_slice::<IgnoredAny>(bytes).expect("what has a hash is JSON");
         // It refuses more than repeated members, such as numbers beyond doubles.

@@ -4,12 +4,14 @@
 
 mod cloudevents;
 mod content_hash;
+mod formats;
 mod header;
 mod input;
 mod json;
 
 pub use cloudevents::CLOUDEVENTS;
 pub use content_hash::CONTENT_HASH;
+pub use formats::FORMATS;
 pub use header::HEADER;
 pub use json::JSON;
 
@@ -22,7 +24,7 @@ pub struct Target {
 }
 
 /// All of them.
-pub const TARGETS: [Target; 4] = [HEADER, JSON, CONTENT_HASH, CLOUDEVENTS];
+pub const TARGETS: [Target; 5] = [HEADER, JSON, CONTENT_HASH, CLOUDEVENTS, FORMATS];
 
 /// The program that libFuzzer drives; built without it, it only says how to get it.
 #[macro_export]

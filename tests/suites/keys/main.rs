@@ -1,4 +1,5 @@
 //! Keys as the attribute says them, read from messages.
 
+mod encodings;
 mod stored;
 mod webhooks;

@@ -68,8 +68,8 @@ impl Format {
     /// Returns the format that `json` appears to be wrapped in, to suggest it in an error.
     pub(crate) fn detect(json: &[u8]) -> Option<Self> {
         match envelope::connect_payload(json) {
-            Ok(Some(payload)) => Some(Self { json_string: envelope::holds_json(payload), ..Self::CONNECT }),
-            _ => envelope::holds_json(json).then_some(Self::JSON_STRING),
+            Ok(Some(payload)) => Some(Self { json_string: holds_json(payload), ..Self::CONNECT }),
+            _ => holds_json(json).then_some(Self::JSON_STRING),
         }
     }
 
@@ -137,7 +137,7 @@ impl Format {
         let json = match self.container {
             Container::Protobuf(required) => return protobuf(payload, required),
             Container::Connect => envelope::connect_payload(json)?.unwrap_or(json),
-            Container::Avro(_) if !frame::is_structured(json) && !envelope::holds_json(json) => {
+            Container::Avro(_) if !frame::is_structured(json) && !holds_json(json) => {
                 return Err(format!(
                     "the payload has no schema-registry frame (first bytes {}); produce it with a registry serializer",
                     Excerpt::hex(payload)

@@ -88,3 +88,96 @@ fn hash(bytes: &[u8]) -> i64 {
     let digest: [u8; 32] = Sha256::digest(bytes).into();
     digest.first_chunk().copied().map_or(0, i64::from_be_bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+    use serde_json::Value;
+
+    use super::*;
+
+    fn collide(a: &str, b: &str) -> bool {
+        let [a, b] =
+            [a, b].map(|text| fingerprint(&KeySource::MessageKey, &Message::builder().payload(text).build()));
+        a.collides_with(b)
+    }
+
+    #[test]
+    fn spelling_does_not_matter() {
+        assert!(!collide(r#"{"a":[1.50,-0,"\u00e9\/"],"b":1e2}"#, r#" {"b":100, "a":[1.5,0,"é/"]}"#));
+    }
+
+    #[test]
+    fn every_difference_in_value_collides() {
+        for [a, b] in [
+            ["[9007199254740992]", "[9007199254740993]"],
+            ["[0.1]", "[0.10000000000000001]"],
+            ["[1]", r#"["1"]"#],
+            ["[1,2]", "[2,1]"],
+            ["[1 2]", "[12]"],
+            ["[1] a", "[1] b"],
+            ["{}", r#"{"a":null}"#],
+            [r#"{"a":1,"a":2}"#, r#"{"a":2,"a":1}"#],
+            [r#"{"a":1,"a":2}"#, r#"{"a":2}"#],
+            [r#"["\ud800"]"#, r#"["\ud801"]"#],
+            ["1.1", "1.10"],
+            ["\0\0\0\0\x01{x", "\0\0\0\0\x02{x"],
+        ] {
+            assert!(collide(a, b), "{a} {b}");
+        }
+    }
+
+    fn value() -> impl Strategy<Value = Value> {
+        const TEXT: &str = "[a,:\"\\\\\n\u{1}é😀\u{fb33}]{0,3}";
+        let leaf = prop_oneof![
+            any::<Option<bool>>().prop_map(Value::from),
+            any::<i64>().prop_map(Value::from),
+            TEXT.prop_map(Value::from),
+        ];
+        leaf.prop_recursive(4, 32, 4, |inner| {
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
+                prop::collection::vec((TEXT, inner), 0..4).prop_map(Value::from_iter),
+            ]
+        })
+    }
+
+    /// Serializes a value with its members in reverse order.
+    fn reversed(value: &Value) -> String {
+        let member = |(name, value): (&String, _)| format!("{} : {}", Value::from(&**name), reversed(value));
+        match value {
+            Value::Object(members) => {
+                format!("{{ {} }}", members.iter().rev().map(member).collect::<Vec<_>>().join(" ,\n"))
+            }
+            Value::Array(items) => {
+                format!("[ {} ]", items.iter().map(reversed).collect::<Vec<_>>().join("\t,"))
+            }
+            scalar => scalar.to_string(),
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 2_000, rng_seed: RngSeed::Fixed(8785), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_canonical_form_keeps_the_value_and_nothing_else(value in value()) {
+            let form = json_form(reversed(&value).as_bytes()).unwrap();
+            prop_assert_eq!(&serde_json::from_slice::<Value>(&form).unwrap(), &value);
+            prop_assert_eq!(json_form(value.to_string().as_bytes()), Some(form));
+        }
+
+        #[test]
+        fn the_parser_agrees_with_serde_on_damaged_json(value in value(), at: prop::sample::Index, byte in 0_u8..128) {
+            let mut json = value.to_string().into_bytes();
+            *at.get_mut(&mut json) = byte;
+            let json = String::from_utf8_lossy(&json);
+            let is_json = serde_json::from_str::<&RawValue>(&json).is_ok();
+            match canonical::write(&json, &[]) {
+                Ok(_) => prop_assert!(is_json),
+                Err(CanonicalError::Syntax) => prop_assert!(!is_json),
+                Err(CanonicalError::Unsupported(_)) => {}
+            }
+        }
+    }
+}

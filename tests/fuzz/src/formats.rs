@@ -1,0 +1,39 @@
+use handstamp::Message;
+use handstamp::handler::{Format, KeySource};
+use handstamp_core::key::fingerprint;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::Target;
+
+/// Decodes any bytes in each format, and checks that wrapping JSON changes neither its text nor its fingerprint.
+pub const FORMATS: Target = Target { name: "formats", run };
+
+fn run(bytes: &[u8]) {
+    let layered = Format::CONNECT.json_string();
+    let hash = |message: &Message| fingerprint(&KeySource::MessageKey, message);
+    for format in [layered, Format::JSON_STRING, Format::protobuf(None), Format::protobuf(Some(&[1]))] {
+        let decoded = decode(format, bytes);
+        assert_eq!(decoded.payload(), Some(bytes));
+        assert_eq!(hash(&decoded).raw, hash(&Message::builder().payload(bytes).build()).raw);
+    }
+    let Ok(json) = serde_json::from_slice::<&RawValue>(bytes).map(RawValue::get) else { return };
+    if !json.starts_with(['{', '[']) {
+        return;
+    }
+    let (plain, string) = (Message::builder().payload(json).build(), Value::from(json));
+    for (format, wrapped) in [
+        (Format::JSON_STRING, format!("\u{feff}{json}")),
+        (Format::JSON_STRING, format!("\0\0\0\0\x07{string}")),
+        (Format::CONNECT, format!(r#"{{"payload":{json},"schema":{{}}}}"#)),
+        (layered, format!(r#"{{"schema":null,"payload":{string}}}"#)),
+    ] {
+        let decoded = decode(format, wrapped.as_bytes());
+        assert_eq!(decoded.json::<Box<RawValue>>().expect("the JSON is unwrapped").get(), json);
+        assert!(!hash(&decoded).collides_with(hash(&plain)), "{wrapped}");
+    }
+}
+
+fn decode(format: Format, payload: &[u8]) -> Message {
+    format.decode_offline(&Message::builder().payload(payload).build()).expect("no registry is needed")
+}
