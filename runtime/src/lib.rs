@@ -82,6 +82,7 @@
 //! | `postgres` (default) | PostgreSQL 15 or newer |
 //! | `sqlite` | SQLite, for tests and small tools |
 //! | `tls` | TLS for Kafka and PostgreSQL |
+//! | `avro` | `format = avro` and `SchemaRegistry`; needs OpenSSL |
 //! | `protobuf` | The `Protobuf` extractor |
 //! | `http` | `webhook` and `Health::routes`; `axum` enables this and `kafka` |
 //! | `testing` | The [`testing`] module |
@@ -97,6 +98,7 @@ mod context;
 // The conformance suite uses `#[idempotent]`, which names this crate.
 extern crate self as handstamp;
 
+mod avro;
 #[cfg(doc)]
 pub mod docs;
 mod error;
@@ -119,6 +121,9 @@ pub mod cli {
 }
 
 pub use error::WorkerError;
+#[cfg(feature = "avro")]
+#[doc(inline)]
+pub use handstamp_avro::SchemaRegistry;
 #[doc(inline)]
 pub use handstamp_core::key::{Key, KeyError};
 #[cfg(feature = "protobuf")]

@@ -13,6 +13,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("flow", ""),
     ("sim", "flow"),
     ("core", "flow"),
+    ("avro", "core"),
     ("inbox", "core flow macros sqlx"),
     ("kafka", "core flow rdkafka"),
     ("pubsub", "core"),
@@ -22,7 +23,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("ops", "core flow inbox sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
     ("testing", "core inbox sqlx"),
-    ("handstamp", "cli core flow inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
+    ("handstamp", "avro cli core flow inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
 ];
 
 #[test]

@@ -1,0 +1,95 @@
+//! Converts Avro data to JSON. Keys and fingerprints depend on this mapping, so it must not change.
+
+use apache_avro::reader::datum::GenericDatumReader;
+use apache_avro::schema::{NamesRef, ResolvedSchema};
+use apache_avro::types::Value as Avro;
+use apache_avro::{BigDecimal, Schema};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use handstamp_core::error::BoxError;
+use serde_json::{Value as Json, json};
+
+/// Bounds a decimal's scale and its size in bytes, because printing it takes quadratic time.
+const MAX_DECIMAL: u64 = 1_000;
+
+/// The schema that a producer wrote a message with.
+pub(crate) enum WriterSchema {
+    /// The referenced schemas, each after its own references, and then the message's.
+    Avro(Vec<Schema>),
+    /// A JSON Schema, whose data is JSON already.
+    Json,
+}
+
+impl WriterSchema {
+    /// Parses the definitions as the fields of one record, which keeps their order. `Schema::parse_list` does not.
+    pub(crate) fn parse(definitions: &[String]) -> Result<Self, BoxError> {
+        let mut fields = Vec::new();
+        for definition in definitions {
+            fields.push(json!({ "name": format!("f{}", fields.len()), "type": definition.parse::<Json>()? }));
+        }
+        let all = json!({ "type": "record", "name": "HandstampDefinitions", "fields": fields });
+        let Schema::Record(all) = Schema::parse_str(&all.to_string())? else {
+            return Err("expected a record".into());
+        };
+        Ok(Self::Avro(all.fields.into_iter().map(|field| field.schema).collect()))
+    }
+
+    pub(crate) fn to_json(&self, mut datum: &[u8]) -> Result<Vec<u8>, BoxError> {
+        let Self::Avro(schemas) = self else { return Ok(datum.to_vec()) };
+        let root = schemas.last().ok_or("the schema is empty")?;
+        let resolved = ResolvedSchema::new_with_schemata(schemas.iter().collect())?;
+        let reader = GenericDatumReader::builder(root).resolved_writer_schemata(resolved.clone()).build()?;
+        let value = reader.read_value(&mut datum)?;
+        if !datum.is_empty() {
+            return Err(
+                format!("{} trailing bytes; the producer may have used another schema", datum.len()).into()
+            );
+        }
+        Ok(serde_json::to_vec(&convert(value, root, resolved.get_names())?)?)
+    }
+}
+
+/// The library's own conversion turns a decimal into bytes, because only the schema has its scale.
+fn convert(value: Avro, schema: &Schema, names: &NamesRef<'_>) -> Result<Json, BoxError> {
+    let member = |(name, value): (String, Avro), schema| Ok((name, convert(value, schema, names)?));
+    Ok(match (value, schema) {
+        (value, Schema::Ref { name }) => {
+            convert(value, names.get(name).ok_or("unresolved type name")?, names)?
+        }
+        (Avro::Union(index, value), Schema::Union(union)) => {
+            convert(*value, union.variants().get(index as usize).ok_or("invalid union index")?, names)?
+        }
+        (Avro::Record(values), Schema::Record(record)) => {
+            let fields = values.into_iter().zip(&record.fields);
+            fields.map(|(value, field)| member(value, &field.schema)).collect::<Result<_, BoxError>>()?
+        }
+        (Avro::Map(entries), Schema::Map(map)) => {
+            entries.into_iter().map(|entry| member(entry, &map.types)).collect::<Result<_, BoxError>>()?
+        }
+        (Avro::Array(items), Schema::Array(array)) => {
+            items.into_iter().map(|item| convert(item, &array.items, names)).collect::<Result<_, _>>()?
+        }
+        (Avro::Decimal(unscaled), Schema::Decimal(schema)) => {
+            decimal(&BigDecimal::new(unscaled.into(), schema.scale.try_into()?))?
+        }
+        (Avro::BigDecimal(number), _) => decimal(&number)?,
+        (Avro::Bytes(bytes) | Avro::Fixed(_, bytes), _) => BASE64_STANDARD.encode(bytes).into(),
+        (Avro::Duration(duration), _) => BASE64_STANDARD.encode(<[u8; 12]>::from(duration)).into(),
+        // Widening would turn 0.1 into 0.10000000149011612.
+        (Avro::Float(number), _) => float(number.to_string().parse()?),
+        (Avro::Double(number), _) => float(number),
+        (scalar, _) => Json::try_from(scalar)?,
+    })
+}
+
+/// A string keeps every digit. serde would round a JSON number to a double.
+fn decimal(number: &BigDecimal) -> Result<Json, BoxError> {
+    let (digits, scale) = number.as_bigint_and_scale();
+    if digits.bits() > 8 * MAX_DECIMAL || scale.unsigned_abs() > MAX_DECIMAL {
+        return Err(format!("a decimal exceeds {MAX_DECIMAL} bytes or a scale of {MAX_DECIMAL}").into());
+    }
+    Ok(number.to_plain_string().into())
+}
+
+fn float(number: f64) -> Json {
+    if number.is_finite() { number.into() } else { number.to_string().into() }
+}

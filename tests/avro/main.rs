@@ -1,0 +1,260 @@
+//! `format = avro`, with bytes from Confluent's serializers.
+
+mod server;
+
+use std::process::Command;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use anyhow::ensure;
+use handstamp::Disposition::{Applied, Duplicate, Parked, Stored};
+use handstamp::{
+    BoxError, FailureKind, Inbox, Json, Kafka, Message, Notice, SchemaRegistry, Worker, WorkerBuilder, apply,
+    idempotent, stored_result,
+};
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
+use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
+use serde_json::{Value, json};
+use sqlx::{PgPool, Postgres};
+
+use self::server::{DOWN, Server};
+
+const SOON: Duration = Duration::from_mins(1);
+const AMOUNT: i64 = (1 << 53) + 1;
+
+#[derive(serde::Deserialize)]
+struct Deposit {
+    #[serde(alias = "cents")]
+    amount: i64,
+    #[serde(default)]
+    note: String,
+}
+
+macro_rules! handler {
+    ($name:ident, $($option:tt)*) => {
+        #[idempotent(consumer = "deposits", attempts = 1, $($option)*)]
+        async fn $name(Json(deposit): Json<Deposit>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+            Ok(inbox.store_result(&(deposit.amount, deposit.note)).await?)
+        }
+    };
+}
+
+/// Gives a test its own server and schema cache.
+macro_rules! registry {
+    () => {
+        static SERVER: LazyLock<Arc<Server>> = LazyLock::new(|| Server::start().unwrap());
+        static REGISTRY: LazyLock<SchemaRegistry> = LazyLock::new(|| SERVER.client());
+    };
+}
+
+fn sample(name: &str) -> Vec<u8> {
+    std::fs::read(format!("{}/../producers/samples/{name}.bin", env!("CARGO_MANIFEST_DIR"))).expect(name)
+}
+
+fn message(payload: impl AsRef<[u8]>) -> Message {
+    Message::builder().payload(payload).build()
+}
+
+async fn database() -> TestDatabase {
+    TestDatabase::migrated(async |pool| handstamp::migrate(pool).await).await
+}
+
+fn worker(pool: &PgPool) -> WorkerBuilder<Postgres, ()> {
+    Worker::builder(pool.clone()).kafka(Kafka::new(kafka_brokers())).group(&*unique("avro"))
+}
+
+async fn decode(registry: &SchemaRegistry, payload: &[u8]) -> anyhow::Result<Result<Value, String>> {
+    let json =
+        registry.checked()?.to_json(u32::from_be_bytes(payload[1..5].try_into()?), &payload[5..]).await?;
+    Ok(json.map(|json| serde_json::from_slice(&json).expect("the output is JSON")))
+}
+
+/// Ends an outage after the client has failed three more times.
+async fn recover(server: &Server) {
+    let target = server.requests() + 3;
+    eventually(SOON, async || {
+        ensure!(server.requests() >= target);
+        Ok(())
+    })
+    .await;
+    server.set_status(200);
+}
+
+#[tokio::test]
+async fn one_handler_reads_every_writer_schema_and_fetches_each_once() {
+    registry!();
+    handler!(credit, key = json("/id"), format = avro(json_string, registry = REGISTRY));
+    let database = database().await;
+    for (name, expected) in [("avro", (AMOUNT, "café".to_owned())), ("avro_old", (5, String::new()))] {
+        let event = message(sample(name));
+        assert_eq!(apply::<credit>(database.pool(), &event).await.unwrap(), Applied);
+        assert_eq!(stored_result::<credit, _>(database.pool(), &event).await.unwrap(), Some(expected));
+    }
+    for name in ["avro", "avro_reordered", "avro_string", "json_schema", "connect_bare"] {
+        assert_eq!(
+            apply::<credit>(database.pool(), &message(sample(name))).await.unwrap(),
+            Duplicate,
+            "{name}"
+        );
+    }
+    assert_eq!(SERVER.requests(), 5);
+}
+
+#[tokio::test]
+async fn logical_types_and_references_map_to_json() {
+    registry!();
+    let expected = json!({
+        "id": "6ba7b810-9dad-11d1-80b4-00c04fd430c8",
+        "raw_id": "a6e4EJ2tEdGAtADAT9QwyA==",
+        "total": { "value": "-12345678901234567890.05", "currency": "EUR" },
+        "fees": { "wire": { "value": "0.05", "currency": "USD" } },
+        "at": 1_738_166_400_000_000_i64,
+        "day": 2,
+        "rates": [0.1, null, "NaN"],
+        "live": true,
+    });
+    assert_eq!(decode(&REGISTRY, &sample("avro_types")).await.unwrap(), Ok(expected));
+    assert_eq!(
+        decode(&REGISTRY, &sample("avro_recursive")).await.unwrap(),
+        Ok(json!({ "next": { "next": null } }))
+    );
+}
+
+#[tokio::test]
+async fn damaged_data_is_never_an_outage() {
+    registry!();
+    let whole = sample("avro_types");
+    for at in 5..whole.len() {
+        assert!(decode(&REGISTRY, &whole[..at]).await.unwrap().is_err(), "cut at {at}");
+        for byte in [0, 1, 2, 0x7e, 0x80, 0xff] {
+            let mut damaged = whole.clone();
+            damaged[at] = byte;
+            assert!(decode(&REGISTRY, &damaged).await.is_ok());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_bad_message_is_parked_whole_with_its_cause() {
+    registry!();
+    handler!(credit, key = json("/id"), format = avro(registry = REGISTRY));
+    let database = database().await;
+    for (payload, cause) in [
+        (vec![0, 0, 0, 0, 99, 2], "schema id 99: not in the schema registry"),
+        (vec![0, 255, 0, 0, 0, 2], "out of range"),
+        (sample("avro")[5..].to_vec(), "no schema-registry frame"),
+        ([sample("avro"), vec![0, 0]].concat(), "2 trailing bytes"),
+        ([&sample("avro_recursive")[..5], &vec![2; 100_000]].concat(), "recursion"),
+        (sample("protobuf_int64"), "Protobuf, not Avro"),
+        (sample("avro_string"), "`format = avro(json_string)`"),
+    ] {
+        assert_eq!(apply::<credit>(database.pool(), &message(&payload)).await.unwrap(), Parked);
+        let query = sqlx::query_scalar("SELECT error FROM handstamp.dead_letters WHERE payload = $1");
+        let error: String = query.bind(payload).fetch_one(database.pool()).await.unwrap();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn any_other_registry_failure_is_an_outage() {
+    let server = Server::start().unwrap();
+    let untrusting = SchemaRegistry::new(server.url.replace("//", "//user:secret@"));
+    let mut cases =
+        vec![(200, untrusting, "certificate"), (200, server.client().basic_auth("user", "old"), "401")];
+    cases.extend([DOWN, 403, 404, 429, 500, 503].map(|status| (status, server.client(), "is unavailable")));
+    for (status, client, cause) in cases {
+        server.set_status(status);
+        let error = decode(&client, &sample("avro")).await.unwrap_err().to_string();
+        assert!(error.contains(cause) && !format!("{error} {client:?}").contains("secret"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_worker_waits_for_the_registry_and_parks_nothing() {
+    registry!();
+    handler!(credit, key = json("/id"), format = avro(registry = REGISTRY), on_stuck = park);
+    let (database, topic) = (database().await, TestTopic::create(1).await);
+    SERVER.set_status(DOWN);
+    let failure = apply::<credit>(database.pool(), &message(sample("avro"))).await.unwrap_err();
+    assert!(failure.kind() == FailureKind::Cancelled && failure.to_string().contains("schema registry"));
+
+    topic.produce_all(["avro", "avro_reordered", "avro_old"].map(|name| Record::new(sample(name)))).await;
+    let mut running = Running::start(worker(database.pool()).consume::<credit>(topic.name()));
+    recover(&SERVER).await;
+    let outcomes: Vec<_> = running.until_done(3).await.into_iter().map(|(_, outcome)| outcome).collect();
+    assert_eq!(outcomes, [Applied, Duplicate, Applied]);
+    assert!(
+        !running
+            .heard()
+            .iter()
+            .any(|notice| matches!(notice, Notice::Failed { kind: FailureKind::Environment, .. }))
+    );
+    running.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn replays_and_stored_messages_wait_for_the_registry() {
+    registry!();
+    handler!(undeclared, key = header("id"));
+    handler!(credit, key = header("id"), format = avro(registry = REGISTRY), mode = stored);
+    let (database, topic) = (database().await, TestTopic::create(1).await);
+    let pool = database.pool();
+    for id in ["replayed", "stored"] {
+        let event = Message::builder().header("id", id).payload(sample("avro")).build();
+        assert_eq!(apply::<undeclared>(pool, &event).await.unwrap(), Parked);
+    }
+    replays::request(pool, &Selection { consumer: Some("deposits".into()), ..Selection::default() })
+        .await
+        .unwrap();
+    // As if a worker had stored the second message and then restarted with an empty schema cache.
+    let store = "UPDATE handstamp.dead_letters SET reason = 'stored', attempts = 0 WHERE id = 2";
+    assert_eq!(sqlx::query(store).execute(pool).await.unwrap().rows_affected(), 1);
+
+    SERVER.set_status(503);
+    let mut running = Running::start(worker(pool).consume::<credit>(topic.name()));
+    recover(&SERVER).await;
+    topic.produce(Record::new(sample("avro_old")).header("id", "new")).await;
+    assert_eq!(running.until_done(1).await[0].1, Stored);
+    eventually(SOON, async || {
+        let applied: i64 =
+            sqlx::query_scalar("SELECT count(*) FROM handstamp.results").fetch_one(pool).await?;
+        ensure!(applied == 3, "{applied} applied");
+        Ok(())
+    })
+    .await;
+    running.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn invalid_settings_stop_the_worker_at_startup() {
+    static REGISTRY: LazyLock<SchemaRegistry> = LazyLock::new(|| SchemaRegistry::new("no scheme"));
+    handler!(credit, key = json("/id"), format = avro(registry = REGISTRY));
+    let (database, topic) = (database().await, TestTopic::create(1).await);
+    let error =
+        Running::start(worker(database.pool()).consume::<credit>(topic.name())).ended().await.unwrap_err();
+    assert!(error.to_string().contains("invalid schema registry configuration"), "{error}");
+}
+
+/// Runs itself in a child process, because a test cannot safely change its own environment.
+#[tokio::test]
+async fn the_environment_configures_the_default_registry() {
+    handler!(credit, key = json("/id"), format = avro);
+    if std::env::var_os("AVRO_TEST_CHILD").is_some() {
+        let database = database().await;
+        return assert_eq!(
+            apply::<credit>(database.pool(), &message(sample("avro"))).await.unwrap(),
+            Applied
+        );
+    }
+    let (server, file) = (Server::start().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&file, &server.certificate).unwrap();
+    let output = Command::new(std::env::current_exe().unwrap())
+        .arg("the_environment_configures")
+        .envs([("AVRO_TEST_CHILD", "1"), ("SCHEMA_REGISTRY_URL", &server.url)])
+        .envs([("SCHEMA_REGISTRY_USERNAME", "user"), ("SCHEMA_REGISTRY_PASSWORD", "secret\n")])
+        .env("SCHEMA_REGISTRY_CA_FILE", file.path())
+        .output()
+        .unwrap();
+    assert!(output.status.success() && server.requests() == 1, "{output:?}");
+}
