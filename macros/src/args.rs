@@ -80,14 +80,14 @@ impl Args {
         let name = arg.name.to_string();
         if !OPTIONS.contains(&name.as_str()) {
             let suggestion = suggest(&name, &OPTIONS);
-            errors.report(arg.name, format!("`{name}` is not an option of `#[idempotent]`: {suggestion}"));
+            errors.report(arg.name, format!("unknown option `{name}`; {suggestion}"));
             self.misspelt.extend(nearest(&name, &OPTIONS));
         } else if self.given.iter().any(|other| other.name == name) {
-            errors.report(arg.name, format!("`{name}` is given twice"));
+            errors.report(arg.name, format!("duplicate option `{name}`"));
         } else {
             if arg.value.is_none() {
                 let shape = if PARENTHESIZED.contains(&name.as_str()) { "(…)" } else { " = …" };
-                errors.report(&arg.name, format!("`{name}` has no value: write `{name}{shape}`"));
+                errors.report(&arg.name, format!("`{name}` requires a value; write `{name}{shape}`"));
             }
             self.given.push(arg);
         }

@@ -56,19 +56,22 @@ impl Parse for Listed {
         let example = "`credit => \"wallet.deposits\"`";
         let when = input.call(Attribute::parse_outer)?;
         if let Some(other) = when.iter().find(|attribute| !attribute.path().is_ident("cfg")) {
-            return Err(Error::new_spanned(other, "only `#[cfg(…)]` can stand on a handler in this list"));
+            return Err(Error::new_spanned(other, "only `#[cfg(…)]` attributes are allowed in this list"));
         }
         let handler: Path = input.call(Path::parse_mod_style).map_err(|error| {
             Error::new(error.span(), format!("expected a handler and its topic, as in {example}"))
         })?;
         if input.parse::<Option<Token![=>]>>()?.is_none() {
-            let message = format!("which topic does it read? Write {example}");
+            let message = format!("missing topic for this handler; write {example}");
             return Err(Error::new(handler.span(), message));
         }
         if !input.peek(token::Bracket) {
             let topic = expression(input)?;
             if topic.is_empty() {
-                return Err(Error::new(handler.span(), format!("which topic does it read? Write {example}")));
+                return Err(Error::new(
+                    handler.span(),
+                    format!("missing topic for this handler; write {example}"),
+                ));
             }
             return Ok(Self { when, handler, topics: vec![topic] });
         }
@@ -77,7 +80,7 @@ impl Parse for Listed {
         let topics = Punctuated::<TokenStream, Token![,]>::parse_terminated_with(&content, expression)?;
         let topics: Vec<_> = topics.into_iter().filter(|topic| !topic.is_empty()).collect();
         if topics.is_empty() {
-            return Err(Error::new(brackets.span.join(), "a handler reads one topic at the least"));
+            return Err(Error::new(brackets.span.join(), "expected at least one topic"));
         }
         Ok(Self { when, handler, topics })
     }
@@ -94,8 +97,7 @@ fn twice(listed: &[Listed]) -> Option<Error> {
         listed[..index].iter().find(is_same).map(|_| &one.handler)
     })?;
     let name = crate::key::written(again);
-    let message =
-        format!("`{name}` is listed twice: give it all of its topics at once, `{name} => [\"…\", \"…\"]`");
+    let message = format!("`{name}` is listed twice; list its topics together: `{name} => [\"…\", \"…\"]`");
     Some(Error::new(again.span(), message))
 }
 
@@ -152,7 +154,7 @@ fn expand(root: &Path, listed: &[Listed]) -> TokenStream {
 /// compiler never evaluates the array length of an unused alias.
 fn missing((Listed { handler, .. }, name): &(&Listed, &Ident)) -> TokenStream {
     let message = format!(
-        "`{}` is no handler yet: put `#[idempotent(consumer = \"…\", key = …)]` on the function",
+        "`{}` is not a handler; add `#[idempotent(consumer = \"…\", key = …)]` to the function",
         crate::key::written(handler)
     );
     quote_spanned!(name.span()=> #[allow(dead_code)] type #name = [(); ::core::panic!(#message)];)

@@ -17,8 +17,10 @@ pub fn milliseconds(text: &str) -> Result<u64, String> {
     match (number.parse::<u64>(), factor) {
         (Ok(number), Some(factor)) => number.checked_mul(*factor).ok_or_else(|| "is too long".to_owned()),
         (Ok(number), None) if unit.is_empty() => Err(format!("has no unit: write `\"{number} seconds\"`")),
-        _ => Err("is a whole number and a unit (ms, seconds, minutes, hours, days), as in `\"30 seconds\"`"
-            .to_owned()),
+        _ => {
+            Err("must be an integer and a unit (ms, seconds, minutes, hours, days), such as `\"30 seconds\"`"
+                .to_owned())
+        }
     }
 }
 

@@ -242,7 +242,7 @@ fn doc(model: &Model) -> String {
     let order =
         silent(|setting| matches!(setting, Setting::Order(_))).then(|| "`order = partition`".to_owned());
     let kept = silent(|setting| matches!(setting, Setting::RetentionMs(_)))
-        .then(|| "remembered for ever".to_owned());
+        .then(|| "keys retained indefinitely".to_owned());
     let settings = settings.iter().map(|setting| format!("`{setting}`"));
     let facts = std::iter::once(format!("key `{key}`"))
         .chain(kept)

@@ -86,7 +86,7 @@ fn compared(input: ParseStream) -> Result<Filter> {
     let word = form.to_string();
     if !FORMS.contains(&word.as_str()) {
         let message = format!(
-            "`{word}` cannot be compared: {}. For anything else write `with(path)`, a `fn(&Message) -> bool`",
+            "cannot filter on `{word}`; {}. For other conditions, use `with(path)` and a `fn(&Message) -> bool`",
             suggest(&word, &FORMS)
         );
         return Err(Error::new(form.span(), message));
@@ -103,14 +103,14 @@ fn compared(input: ParseStream) -> Result<Filter> {
         Key::Header(name) => Filter::Header(name, text(input)?),
         Key::HttpHeader(name) => Filter::HttpHeader(name, text(input)?),
         Key::Json(pointer) => Filter::Json(pointer, value(input)?),
-        _ => return Err(Error::new(form.span(), "one value is compared: write one pointer")),
+        _ => return Err(Error::new(form.span(), "a comparison takes exactly one JSON pointer")),
     };
     Ok(if is_equal { filter } else { Filter::Not(Box::new(filter)) })
 }
 
 fn with(input: ParseStream) -> Result<Filter> {
     input.parse::<Ident>()?;
-    let message = "`with` takes the path of a `fn(&Message) -> bool`: write e.g. `with(is_deposit)`";
+    let message = "`with` requires the path of a `fn(&Message) -> bool`, such as `with(is_deposit)`";
     if !input.peek(token::Paren) {
         return Err(input.error(message));
     }
@@ -123,13 +123,13 @@ fn with(input: ParseStream) -> Result<Filter> {
 /// Parses the right-hand side of a header comparison.
 fn text(input: ParseStream) -> Result<LitStr> {
     input.parse().map_err(|error| {
-        Error::new(error.span(), "a header holds text: compare it with a string, as in `== \"deposit\"`")
+        Error::new(error.span(), "a header can only be compared with a string, such as `== \"deposit\"`")
     })
 }
 
 /// Parses the right-hand side of a JSON comparison.
 fn value(input: ParseStream) -> Result<Value> {
-    let message = "expected a string, an integer, `true` or `false` to compare it with";
+    let message = "expected a string, an integer, `true` or `false`";
     if input.peek(LitStr) {
         return input.parse().map(Value::Text);
     }

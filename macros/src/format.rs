@@ -11,7 +11,7 @@ use crate::spelling::suggest;
 /// Each format, and an example with all of its arguments.
 const FORMATS: [(&str, &str); 4] = [
     ("connect", "connect(json_string)"),
-    ("json_string", "json_string"),
+    ("json_string", "connect(json_string)"),
     ("avro", "avro(json_string, registry = REGISTRY)"),
     ("protobuf", "protobuf(index = [1])"),
 ];

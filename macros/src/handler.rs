@@ -43,7 +43,11 @@ impl Handler {
     /// Validates the signature. `leased` means that the handler calls an external service.
     pub fn check(function: &Function, leased: bool, errors: &mut Errors) -> Option<Self> {
         if let Some(second) = function.second_attribute() {
-            errors.report(second, "one function, one consumer: write a second function that calls this one");
+            errors.report(
+                second,
+                "a function can have only one `#[idempotent]`; for a second consumer, write another \
+                                   function that calls this one",
+            );
         }
         check_qualifiers(function, errors);
         let (arguments, access) = check_arguments(function, errors);
@@ -71,22 +75,23 @@ impl Handler {
 fn check_qualifiers(function: &Function, errors: &mut Errors) {
     let sig = &function.sig;
     if let Safety::Unsafe(token) = &sig.safety {
-        errors.report(
-            token,
-            "a handler is called by the runtime, which cannot keep an `unsafe` function's promises",
-        );
+        errors.report(token, "a handler cannot be `unsafe`; call the unsafe code from a safe function");
     }
     if let Some(abi) = &sig.abi {
-        errors.report(abi, "a handler is a plain Rust function: leave `extern` out");
+        errors.report(abi, "a handler cannot be `extern`; remove it");
     }
     if let Some(variadic) = &sig.variadic {
-        errors.report(variadic, "a handler takes a fixed list of arguments");
+        errors.report(variadic, "a handler cannot be variadic");
     }
     let generics = &sig.generics;
     if generics.type_params().next().is_some() || generics.const_params().next().is_some() {
-        errors.report(generics, "a handler is not generic: one consumer is one concrete function");
+        errors.report(generics, "a handler cannot be generic; use concrete types");
     } else if generics.lifetimes().next().is_some() {
-        errors.report(generics, "a handler names no lifetimes: it borrows its connection and owns the rest");
+        errors.report(
+            generics,
+            "a handler cannot have lifetime parameters; borrow only the connection, and take other \
+                                 arguments by value",
+        );
     }
 }
 
@@ -100,8 +105,8 @@ fn check_manner(function: &Function, leased: bool, errors: &mut Errors) -> Optio
     if leased {
         let Some(asyncness) = sig.asyncness.as_ref().filter(|_| records) else {
             let message = format!(
-                "with `effect = lease(…)` a handler waits for a service outside the database, and records what is written \
-                 afterwards: write `async fn {}(…, fx: &mut Effects)`",
+                "`effect = lease(…)` requires an async handler that records its writes: `async fn {}(…, fx: &mut \
+                 Effects)`",
                 sig.ident
             );
             errors.report(&sig.ident, message);
@@ -114,8 +119,8 @@ fn check_manner(function: &Function, leased: bool, errors: &mut Errors) -> Optio
         (None, true) => Some(Manner::Plain(sig.fn_token.span())),
         (Some(asyncness), true) => {
             let message = format!(
-                "a handler that records `Effects` has nothing to wait for: write `fn {}`, without `async`; one \
-                 that reads from the database takes {CONNECTION}",
+                "a handler that records `Effects` cannot be `async` without `effect`; write `fn {}`, or to query the \
+                 database, take {CONNECTION}",
                 sig.ident
             );
             errors.report(asyncness, message);
@@ -123,8 +128,7 @@ fn check_manner(function: &Function, leased: bool, errors: &mut Errors) -> Optio
         }
         (None, false) => {
             let message = format!(
-                "a handler is asynchronous: write `async fn {}`; only one that records what it writes in \
-                 `&mut Effects` is a plain `fn`",
+                "a handler must be async unless it takes `&mut Effects`; write `async fn {}`",
                 sig.ident
             );
             errors.report(sig.fn_token, message);
@@ -139,7 +143,8 @@ fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, 
         let argument = match input {
             FnArg::Typed(argument) => argument,
             FnArg::Receiver(receiver) => {
-                let message = "free functions only: move it out of the `impl`, or call it from one";
+                let message = "a handler cannot be a method; move it out of the `impl`, or call it from a free \
+                               function";
                 errors.report(receiver, message);
                 continue;
             }
@@ -167,7 +172,7 @@ fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, 
         check_mistaken(ty, errors);
     }
     if access.is_none() && mistaken.is_empty() && !function.is_method() {
-        let message = format!("a handler takes the connection of its inbox transaction: add {CONNECTION}");
+        let message = format!("missing connection argument; add {CONNECTION}");
         errors.report_missing(function.sig.paren_token.span.join(), message);
     }
     (arguments, access)
@@ -175,15 +180,18 @@ fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, 
 
 fn check_access(argument: &PatType, ty: &Type, taken: bool, errors: &mut Errors) {
     if taken {
-        errors.report(&argument.ty, "a handler has one connection, and this is the second `&mut`");
+        errors.report(
+            &argument.ty,
+            "a handler takes only one `&mut` argument, its connection; remove this one",
+        );
     } else if meant(ty) == Some(Meant::Transaction) {
         check_mistaken(&argument.ty, errors);
     } else {
         check_concrete(ty, errors);
     }
     if let Some(cfg) = argument.attrs.iter().find(|attr| is_cfg(attr)) {
-        let message =
-            "the connection is always there: put `#[cfg(…)]` on the handler, and write one for each case";
+        let message = "the connection argument cannot have `#[cfg(…)]`; put it on the whole handler, and write one handler per \
+             case";
         errors.report(cfg, message);
     }
 }
@@ -194,15 +202,15 @@ fn check_messages(read: &[&Type], errors: &mut Errors) {
         return;
     }
     for ty in read.iter().filter(|ty| messages(ty) == Some(Messages::One)) {
-        let message = "a handler takes one message or many, and a `Vec` stands beside this: put `Vec<…>` around it \
-                       as well, or leave `Vec` out everywhere";
+        let message = "a handler cannot mix batch and single-message arguments; wrap this type in `Vec<…>`, or remove \
+                       `Vec` from the others";
         errors.report(ty, message);
     }
 }
 
 fn check_read(ty: &Type, errors: &mut Errors) {
     if let Type::Reference(_) = ty {
-        let message = "a handler owns what it reads from the message: take it by value, without the `&`";
+        let message = "an extractor must be taken by value; remove the `&`";
         errors.report(ty, message);
     } else {
         check_concrete(ty, errors);
@@ -213,16 +221,15 @@ fn check_read(ty: &Type, errors: &mut Errors) {
 fn check_mistaken(ty: &Type, errors: &mut Errors) {
     let message = match meant(ty) {
         Some(Meant::Connection) => {
-            "a handler borrows its connection mutably: write `&mut` before the type".into()
+            "the connection must be a mutable reference; write `&mut` before the type".into()
         }
-        Some(Meant::Pool) => format!(
-            "a pool would hand out another connection than the one that holds the inbox transaction: take \
-             {CONNECTION}"
-        ),
-        Some(Meant::Effects) => "a handler records in what it is lent: write `&mut Effects`".into(),
+        Some(Meant::Pool) => {
+            format!("queries on a pool would run outside the inbox transaction; take {CONNECTION}")
+        }
+        Some(Meant::Effects) => "`Effects` must be a mutable reference; write `&mut Effects`".into(),
         Some(Meant::Transaction) => format!(
-            "the inbox transaction is open already: take its connection, {CONNECTION}; `conn.begin()` makes a \
-             savepoint in it"
+            "a handler already runs in the inbox transaction; take {CONNECTION}, and call `conn.begin()` for a \
+             savepoint"
         ),
         None => return,
     };
@@ -236,7 +243,8 @@ fn check_output(function: &Function, errors: &mut Errors) -> Option<Type> {
             Some((**ty).clone())
         }
         ReturnType::Default => {
-            let message = "a handler says whether it succeeded: add `-> Result<(), E>`, e.g. with `handstamp::BoxError`";
+            let message = "a handler must return a `Result`; add `-> Result<(), handstamp::BoxError>` or use your own \
+                           error type";
             errors.report_missing(function.name().span(), message);
             None
         }

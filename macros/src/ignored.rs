@@ -17,11 +17,12 @@ pub fn ignored(input: ParseStream) -> Result<Vec<LitStr>> {
     let content;
     let parentheses = parenthesized!(content in input);
     if content.is_empty() {
-        let message =
-            format!("to hash all of the payload write `content_hash`, to leave fields out {EXAMPLE}");
+        let message = format!(
+            "empty arguments; write `content_hash` to hash the whole payload, or {EXAMPLE} to exclude fields"
+        );
         return Err(Error::new(parentheses.span.join(), message));
     }
-    let expected = format!("expected `ignore = […]`: write e.g. {EXAMPLE}");
+    let expected = format!("expected `ignore = […]`, as in {EXAMPLE}");
     let name: Ident = content.parse().map_err(|error| Error::new(error.span(), &expected))?;
     if name != "ignore" || content.parse::<Token![=]>().is_err() {
         return Err(Error::new(name.span(), expected));
@@ -31,7 +32,7 @@ pub fn ignored(input: ParseStream) -> Result<Vec<LitStr>> {
     if content.is_empty() {
         Ok(pointers)
     } else {
-        Err(content.error("`content_hash` takes `ignore` and nothing else"))
+        Err(content.error("`content_hash` accepts only the `ignore` argument"))
     }
 }
 
@@ -47,14 +48,14 @@ pub fn written(pointers: &[LitStr]) -> String {
 
 fn list(input: ParseStream) -> Result<Vec<LitStr>> {
     if !input.peek(token::Bracket) {
-        let message = format!("`ignore` is a list of JSON pointers: write e.g. {EXAMPLE}");
+        let message = format!("`ignore` must be a list of JSON pointers, as in {EXAMPLE}");
         return Err(Error::new(input.span(), message));
     }
     let content;
     let brackets = bracketed!(content in input);
     let pointers = Punctuated::<LitStr, Token![,]>::parse_terminated_with(&content, ignorable)?;
     if pointers.is_empty() {
-        return Err(Error::new(brackets.span.join(), "nothing is ignored: write `content_hash`"));
+        return Err(Error::new(brackets.span.join(), "the `ignore` list is empty; write `content_hash`"));
     }
     let pointers: Vec<LitStr> = pointers.into_iter().collect();
     for (index, pointer) in pointers.iter().enumerate() {
@@ -64,7 +65,7 @@ fn list(input: ParseStream) -> Result<Vec<LitStr>> {
             (rest.starts_with('/') || rest.is_empty() && other < index).then_some(outer)
         });
         if let Some(outer) = outer.next() {
-            let message = format!("{:?} leaves this out already: drop it from the list", outer.value());
+            let message = format!("{:?} already covers this pointer; remove it", outer.value());
             return Err(Error::new(pointer.span(), message));
         }
     }
@@ -75,7 +76,7 @@ fn ignorable(input: ParseStream) -> Result<LitStr> {
     let literal = string(input, "a JSON pointer")?;
     let pointer = literal.value();
     if pointer.is_empty() {
-        let message = "the empty pointer is the whole payload: without it nothing is left to hash";
+        let message = "the empty pointer would ignore the whole payload; point to a field";
         return Err(Error::new(literal.span(), message));
     }
     pointer::check(&pointer).map_err(|message| Error::new(literal.span(), message))?;

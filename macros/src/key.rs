@@ -82,7 +82,7 @@ impl Parse for Key {
 
 fn unknown(form: &Ident, word: &str) -> Error {
     let known: Vec<&str> = FORMS.into_iter().chain(RECIPES.map(|(word, _)| word)).collect();
-    Error::new(form.span(), format!("`{word}` is not a key: {}", suggest(word, &known)))
+    Error::new(form.span(), format!("unknown key form `{word}`; {}", suggest(word, &known)))
 }
 
 /// Parses the parenthesized argument after a form's name.
@@ -92,7 +92,7 @@ fn argument(
     example: &str,
     parse: fn(ParseStream) -> Result<Key>,
 ) -> Result<Key> {
-    let message = format!("`{form}` takes an argument: write e.g. `{form}({example})`");
+    let message = format!("`{form}` requires an argument, as in `{form}({example})`");
     if !input.peek(token::Paren) {
         return Err(Error::new(form.span(), message));
     }
@@ -105,8 +105,7 @@ fn argument(
     if content.is_empty() {
         return Ok(key);
     }
-    let message =
-        format!("`{form}` takes one argument; a key of several parts is a tuple, `({form}(…), {form}(…))`");
+    let message = format!("`{form}` takes one argument; for a composite key, write `({form}(…), {form}(…))`");
     Err(content.error(message))
 }
 
@@ -118,22 +117,22 @@ fn bare(input: ParseStream, form: &Ident, key: Key) -> Result<Key> {
 }
 
 fn header(input: ParseStream) -> Result<Key> {
-    let name = string(input, "the name of a header")?;
+    let name = string(input, "a header name")?;
     let text = name.value();
     if text.is_empty() || text.contains('\0') {
-        let message = "the name of a header is neither empty nor has a NUL byte in it";
+        let message = "a header name cannot be empty or contain a NUL byte";
         return Err(Error::new(name.span(), message));
     }
     Ok(Key::Header(name))
 }
 
 fn http_header(input: ParseStream) -> Result<Key> {
-    let name = string(input, "the name of a header")?;
+    let name = string(input, "a header name")?;
     // RFC 9110, section 5.6.2.
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
     let message = match name.value().chars().find(|c| !is_allowed(*c)) {
-        Some(c) => format!("HTTP has no headers with {c:?} in their name: write e.g. `\"X-Request-Id\"`"),
-        None if name.value().is_empty() => "the name of a header is not empty".to_owned(),
+        Some(c) => format!("an HTTP header name cannot contain {c:?}; use a name such as `\"X-Request-Id\"`"),
+        None if name.value().is_empty() => "a header name cannot be empty".to_owned(),
         None => return Ok(Key::HttpHeader(name)),
     };
     Err(Error::new(name.span(), message))
@@ -152,11 +151,15 @@ fn uuid(input: ParseStream) -> Result<Key> {
     let start = input.fork();
     let inner: Key = input.parse()?;
     let reason = match inner {
-        Key::Composite(_) => "several parts are not one UUID: put `uuid(…)` around the parts that are",
-        Key::CloudEvents => "`cloudevents` is `source` and `id` together, which is not one UUID",
-        Key::Position => "a position is not a UUID",
-        Key::ContentHash(_) => "a content hash is not a UUID; it is stored in 33 bytes as it is",
-        Key::Uuid(_) => "it is a UUID already",
+        Key::Composite(_) => "`uuid` cannot wrap a composite key; wrap the individual parts",
+        Key::CloudEvents => {
+            "`uuid` cannot wrap `cloudevents`, which combines `source` and `id`; remove `uuid`"
+        }
+        Key::Position => "`uuid` cannot wrap `position`; remove `uuid`",
+        Key::ContentHash(_) => {
+            "`uuid` cannot wrap `content_hash`, which is already stored in 33 bytes; remove `uuid`"
+        }
+        Key::Uuid(_) => "this key is already a UUID; remove the outer `uuid`",
         Key::Header(_)
         | Key::HttpHeader(_)
         | Key::Json(_)
@@ -173,12 +176,9 @@ fn unquoted(input: ParseStream) -> Result<Key> {
     let inner: Key = input.parse()?;
     let reason = match inner {
         Key::Header(_) | Key::HttpHeader(_) | Key::OfMessage => return Ok(Key::Unquoted(Box::new(inner))),
-        Key::Uuid(inner) => format!("quotes come off before a UUID is read: write `uuid(unquoted({inner}))`"),
-        Key::Composite(_) => {
-            "several parts are not in one pair of quotes: put `unquoted(…)` around the parts that are".to_owned()
-        }
-        _ => "only the bytes of a header or of the `message_key` may stand in JSON quotes: leave `unquoted` out"
-            .to_owned(),
+        Key::Uuid(inner) => format!("`unquoted` must be inside `uuid`; write `uuid(unquoted({inner}))`"),
+        Key::Composite(_) => "`unquoted` cannot wrap a composite key; wrap the individual parts".to_owned(),
+        _ => "`unquoted` applies only to a header or `message_key`; remove it".to_owned(),
     };
     Err(Error::new_spanned(start.parse::<TokenStream>()?, reason))
 }
@@ -195,7 +195,7 @@ fn tuple(input: ParseStream) -> Result<Key> {
     let parentheses = parenthesized!(content in input);
     let parts = Punctuated::<Key, Token![,]>::parse_terminated(&content)?;
     if parts.len() < 2 {
-        let message = "a composite key has two parts or more: write a single one without these parentheses";
+        let message = "a composite key requires at least two parts; write a single key without parentheses";
         return Err(Error::new(parentheses.span.join(), message));
     }
     Ok(composite(parts))

@@ -16,8 +16,8 @@ use crate::version::Version;
 use crate::window;
 
 const REQUIRED: [(&str, &str); 2] = [
-    ("consumer", "add the name its messages are remembered under, e.g. `consumer = \"wallet-credits\"`"),
-    ("key", "add what makes two deliveries the same message, e.g. `key = header(\"event_id\")`"),
+    ("consumer", "add the name to store its keys under, such as `consumer = \"wallet-credits\"`"),
+    ("key", "add the value that identifies an event, such as `key = header(\"event_id\")`"),
 ];
 const LONGEST_NAME: usize = 200;
 
@@ -46,7 +46,7 @@ impl Model {
         let place = Span::call_site().resolved_at(function.name().span());
         for (name, remedy) in REQUIRED {
             if !args.has(name) {
-                errors.report_missing(place, format!("`{name}` is missing: {remedy}"));
+                errors.report_missing(place, format!("missing option `{name}`; {remedy}"));
             }
         }
         let consumer = args.read("consumer", consumer, &mut errors);
@@ -95,7 +95,7 @@ fn root(args: &Args, errors: &mut Errors) -> Option<Path> {
     let path = |input: ParseStream| {
         let tokens: TokenStream = input.parse()?;
         Path::parse_mod_style.parse2(tokens.clone()).map_err(|_| {
-            let message = "`crate` is the path of handstamp, without quotes: write e.g. `crate = ::stamps`";
+            let message = "`crate` must be the unquoted path of handstamp, such as `crate = ::stamps`";
             Error::new_spanned(tokens, message)
         })
     };
@@ -122,25 +122,25 @@ fn contradictions(args: &Args, errors: &mut Errors) {
     let Some(policy) = ["block", "stop"].into_iter().find(|policy| is("on_failure", policy)) else { return };
     let mut refuse = |name, remedy: &str| {
         if let Some(value) = args.value(name) {
-            errors.report(value, format!("with `on_failure = {policy}` no message is parked: {remedy}"));
+            errors.report(value, format!("`on_failure = {policy}` disables parking; {remedy}"));
         }
     };
-    refuse("park_limit", "leave `park_limit` out");
+    refuse("park_limit", "remove `park_limit`");
     for name in ["on_collision", "on_tombstone", "on_late"] {
         if is(name, PARK.word()) {
-            refuse(name, &format!("leave `{name}` out or say `{name} = skip`"));
+            refuse(name, &format!("remove `{name}` or use `{name} = skip`"));
         }
     }
     if is("on_unknown", PARK.word()) {
-        refuse("on_unknown", "say `on_unknown = retry`");
+        refuse("on_unknown", "use `on_unknown = retry`");
     }
     if is("on_stuck", PARK.word()) {
-        refuse("on_stuck", "leave `on_stuck` out");
+        refuse("on_stuck", "remove `on_stuck`");
     }
     if policy == "block"
         && let Some(attempts) = args.value("attempts")
     {
-        let message = "with `on_failure = block` a message is tried until it works: leave `attempts` out";
+        let message = "`on_failure = block` retries indefinitely; remove `attempts`";
         errors.report(attempts, message);
     }
 }
@@ -149,28 +149,29 @@ fn contradictions(args: &Args, errors: &mut Errors) {
 fn outside(args: &Args, errors: &mut Errors) {
     match (args.value("effect"), args.value("on_unknown")) {
         (Some(effect), None) if !args.has("on_unknown") && !args.has("check") => {
-            let message = "what becomes of a message whose process died while it was calling? Its call may have done its work: \
-                           write `on_unknown = retry` if the provider takes the idempotency key, `check = path` of a function \
-                           that asks if it can be asked, else `on_unknown = park`";
+            let message = "`effect` requires a policy for calls with an unknown outcome, such as after a crash; add \
+                           `on_unknown = retry` if the provider accepts an idempotency key, `check = path` if you can \
+                           query the provider, or else `on_unknown = park`";
             errors.report(effect, message);
         }
         (Some(_), Some(on_unknown)) if args.has("check") => {
-            let message = "`check` finds out what has become of the call: leave `on_unknown` out";
+            let message = "`check` already resolves calls with an unknown outcome; remove `on_unknown`";
             errors.report(on_unknown, message);
         }
         (None, Some(on_unknown)) if !args.has("effect") => {
-            let message = "`on_unknown` is about calls outside the database: add `effect = lease(\"60 seconds\")`, or leave \
-                           it out";
+            let message = "`on_unknown` applies only to external calls; add `effect = lease(\"60 seconds\")` or remove \
+                           `on_unknown`";
             errors.report(on_unknown, message);
         }
         _ => {}
     }
     if let (false, Some(check)) = (args.has("effect"), args.value("check")) {
-        let message = "`check` asks about calls outside the database: add `effect = lease(\"60 seconds\")`, or leave it out";
+        let message =
+            "`check` applies only to external calls; add `effect = lease(\"60 seconds\")` or remove `check`";
         errors.report(check, message);
     }
     if let (true, Some(batch)) = (args.has("effect"), args.value("batch")) {
-        let message = "with `effect = lease(…)` each message has a call and a transaction of its own: leave `batch` out";
+        let message = "`effect = lease(…)` runs one transaction per message; remove `batch`";
         errors.report(batch, message);
     }
 }
@@ -180,14 +181,12 @@ fn in_sequence(args: &Args, errors: &mut Errors) {
     let Some(sequence) = args.value("sequence") else { return };
     let is = |name, word: &str| args.value(name).is_some_and(|value| value.to_string() == word);
     if is("order", "none") {
-        let message = "with `order = none` events come in any order, and most of a sequence would have to wait: leave \
-                       `order` out, or say `order = key`";
+        let message = "`sequence` requires ordered messages; remove `order = none` or use `order = key`";
         errors.report(sequence, message);
     }
     if let Some(policy) = ["block", "stop"].into_iter().find(|policy| is("on_failure", policy)) {
         let message = format!(
-            "with `on_failure = {policy}` nothing is parked, also what comes before its turn in a sequence: leave \
-             `on_failure` out"
+            "`sequence` parks early events, but `on_failure = {policy}` disables parking; remove `on_failure`"
         );
         errors.report(sequence, message);
     }
@@ -199,39 +198,37 @@ fn stored_first(args: &Args, errors: &mut Errors) {
     let is = |name, word: &str| args.value(name).is_some_and(|value| value.to_string() == word);
     if !is("mode", "stored") {
         if let Some(workers) = args.value("workers") {
-            let message = "`workers` is about messages that are stored first: add `mode = stored`, or leave it out. How many \
-                           others are handled at a time follows from the partitions and the size of the pool";
+            let message = "`workers` requires `mode = stored`; add that or remove `workers`. Otherwise, the partitions \
+                           and the pool size set the concurrency";
             errors.report(workers, message);
         }
         return;
     }
     let mut refuse = |name, remedy: &str| {
         if let Some(value) = args.value(name) {
-            errors.report(value, format!("with `mode = stored` {remedy}"));
+            errors.report(value, format!("`mode = stored` {remedy}"));
         }
     };
     if is("order", "partition") {
         refuse(
             "order",
-            "several messages of a partition are worked at a time: leave `order` out, and those of one message key keep \
-             theirs, or say `order = none`",
+            "processes a partition's messages concurrently; remove `order` to order them by message key, or use `order \
+             = none`",
         );
     }
     if ["block", "stop"].iter().any(|policy| is("on_failure", policy)) {
         refuse(
             "on_failure",
-            "the offset moves before the handler is called, and what fails becomes a dead letter: leave `on_failure` out",
+            "commits the offset before the handler runs, so failed messages are always parked; remove `on_failure`",
         );
     }
     refuse(
         "on_stuck",
-        "a message that meets a failing database holds up only those of its message key, and is tried again for ever: leave \
-         `on_stuck` out",
+        "retries database failures indefinitely and blocks only the same message key; remove `on_stuck`",
     );
     refuse(
         "sequence",
-        "messages of one message key are worked in the order in which they came, and none waits for its number: leave \
-         `sequence` out, or `mode`",
+        "processes messages in arrival order and cannot wait for a version; remove `sequence` or `mode`",
     );
 }
 
@@ -242,10 +239,7 @@ fn not_remembered(args: &Args, errors: &mut Errors) {
     }
     for name in ["retention", "redelivered_by", "on_collision", "on_late", "event_time", "inbox", "effect"] {
         if let Some(value) = args.value(name) {
-            errors.report(
-                value,
-                format!("with `mode = upsert` no key is remembered: leave `{name}` out, or `mode`"),
-            );
+            errors.report(value, format!("`mode = upsert` stores no keys; remove `{name}` or `mode`"));
         }
     }
 }
@@ -258,8 +252,8 @@ fn needs_retention(args: &Args, errors: &mut Errors) {
     for name in ["on_late", "event_time"] {
         if let Some(value) = args.value(name) {
             let message = format!(
-                "`{name}` is about events that are older than what is remembered, and keys are remembered for ever: \
-                 say for how long, as in `retention = \"14 days\"`, or leave `{name}` out"
+                "`{name}` has no effect while keys are retained indefinitely; add a limit such as `retention = \"14 \
+                 days\"`, or remove `{name}`"
             );
             errors.report(value, message);
         }
@@ -270,13 +264,13 @@ fn needs_retention(args: &Args, errors: &mut Errors) {
 fn by_day(key: Option<&Key>, args: &Args, errors: &mut Errors) {
     let Some(value) = args.value("inbox").filter(|value| value.to_string() == "by_day") else { return };
     if key.is_some_and(|key| !matches!(key, Key::Uuid(_))) {
-        let message = "keys are kept by the day in which they were made, which a UUID of version 7 tells: write e.g. \
-                       `key = uuid(header(\"event_id\"))`, or leave `inbox` out";
+        let message = "`inbox = by_day` requires a version 7 UUID key, such as `key = uuid(header(\"event_id\"))`; \
+                       change `key` or remove `inbox`";
         errors.report(value, message);
     }
     if !args.has("retention") && !args.has("redelivered_by") {
-        let message = "with `inbox = by_day` keys are forgotten day by day, and these are remembered for ever: say for how \
-                       long, as in `retention = \"14 days\"`, or leave `inbox` out";
+        let message = "`inbox = by_day` requires a retention period; add one such as `retention = \"14 days\"`, or \
+                       remove `inbox`";
         errors.report(value, message);
     }
 }
@@ -288,7 +282,7 @@ fn event_time(input: ParseStream) -> syn::Result<Key> {
     if let Key::Header(_) | Key::HttpHeader(_) | Key::Json(_) = source {
         return Ok(source);
     }
-    let message = "the time of an event is in a header or in the payload: write e.g. `json(\"/created_at\")`";
+    let message = "`event_time` must be a header or one JSON pointer, such as `json(\"/created_at\")`";
     Err(Error::new_spanned(start.parse::<TokenStream>()?, message))
 }
 
@@ -297,8 +291,8 @@ fn collisions(key: &Key, args: &Args, errors: &mut Errors) -> Option<Setting> {
     let by_definition = key.is_of_content_or_place();
     if let Some(given) = args.value("on_collision") {
         if by_definition {
-            let message = "with a `content_hash` or a `position` in its key no event has two payloads: leave \
-                           `on_collision` out";
+            let message =
+                "a key that contains `content_hash` or `position` cannot collide; remove `on_collision`";
             errors.report(given, message);
         }
         return None;
@@ -331,11 +325,14 @@ fn consumer(input: ParseStream) -> syn::Result<LitStr> {
     let name = literal.value();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let problem = match name.chars().find(|c| !is_plain(*c)) {
-        Some(c) => format!("has the character {c:?} in it"),
+        Some(c) => format!("contains {c:?}"),
         None if name.is_empty() => "is empty".to_owned(),
         None if name.len() > LONGEST_NAME => format!("has {} characters", name.len()),
         None => return Ok(literal),
     };
-    let message = format!("the name {problem}: use 1 to {LONGEST_NAME} of a-z, A-Z, 0-9, `.`, `_` and `-`");
+    let message = format!(
+        "the consumer name {problem}; use 1 to {LONGEST_NAME} characters from a-z, A-Z, 0-9, `.`, \
+                           `_` and `-`"
+    );
     Err(Error::new(literal.span(), message))
 }

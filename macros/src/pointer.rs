@@ -3,17 +3,14 @@
 /// Checks that `text` points to a part of a payload. The error suggests a correction.
 pub fn check(text: &str) -> Result<(), String> {
     if text.is_empty() {
-        return Err(
-            "the empty pointer is the whole payload, which is no key: point to a field, as in `\"/id\"`"
-                .into(),
-        );
+        return Err("the empty pointer selects the whole payload; point to a field, such as `\"/id\"`".into());
     }
     if !text.starts_with('/') {
-        return Err(format!("a JSON pointer starts with `/`: write {:?}", pointer_for(text)));
+        return Err(format!("a JSON pointer must start with `/`: write {:?}", pointer_for(text)));
     }
     let stray = text.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1']));
     if stray {
-        return Err("in a JSON pointer `~0` stands for `~` and `~1` for `/`; a `~` before anything else has no meaning".into());
+        return Err("invalid escape in a JSON pointer; write `~0` for `~` and `~1` for `/`".into());
     }
     Ok(())
 }

@@ -134,7 +134,7 @@ fn attempts(input: ParseStream) -> Result<u32> {
         .and_then(|literal| literal.base10_parse())
         .ok()
         .filter(|attempts| *attempts >= 1)
-        .ok_or_else(|| Error::new_spanned(tokens, "`attempts` is a whole number, 1 or more"))
+        .ok_or_else(|| Error::new_spanned(tokens, "`attempts` must be a positive integer"))
 }
 
 fn batch(input: ParseStream) -> Result<usize> {
@@ -145,8 +145,7 @@ fn batch(input: ParseStream) -> Result<usize> {
         .filter(|messages| (1..=MAX_BATCH).contains(messages))
         .ok_or_else(|| {
             let message = format!(
-                "`batch` is how many messages one transaction may hold: a whole number from 1 (each on its own) to \
-                 {MAX_BATCH}"
+                "`batch`, the maximum number of messages per transaction, must be an integer from 1 to {MAX_BATCH}"
             );
             Error::new_spanned(tokens, message)
         })
@@ -162,8 +161,7 @@ fn park_limit(input: ParseStream) -> Result<u32> {
         .ok()
         .filter(|messages| *messages >= 1)
         .ok_or_else(|| {
-            let message = "`park_limit` is how many messages may be parked of twice as many before the worker stops: a \
-                           whole number, 1 or more, or `off`";
+            let message = "`park_limit` must be a positive integer or `off`";
             Error::new_spanned(tokens, message)
         })
 }
@@ -175,24 +173,23 @@ fn workers(input: ParseStream) -> Result<u16> {
         .ok()
         .filter(|workers| (1..=1_000).contains(workers))
         .ok_or_else(|| {
-            let message = "`workers` is how many stored messages a process works at a time, each with a connection of its \
-                           own: a whole number from 1 to 1,000";
+            let message = "`workers` must be an integer from 1 to 1,000";
             Error::new_spanned(tokens, message)
         })
 }
 
 fn mode(input: ParseStream) -> Result<Mode> {
     let tokens: TokenStream = input.parse()?;
-    let why = "say why a second call does no harm, for whoever changes the handler next: write e.g. \
-               `mode = upsert(\"the row is replaced whole\")`";
+    let why = "`upsert` requires a reason why repeating the handler is safe, such as `mode = upsert(\"the row is \
+               replaced whole\")`";
     let parser = |input: ParseStream| {
         let word: Ident = input.parse()?;
         if word == "stored" {
             return Ok(Mode::Stored);
         }
         if word != "upsert" {
-            let message = "`mode` is `stored`, so that messages are written down first and worked later, or `upsert(\"…\")`, so \
-                           that no key is remembered";
+            let message = "`mode` must be `stored` (persist messages, then process them) or `upsert(\"…\")` (store no \
+                           keys)";
             return Err(Error::new(word.span(), message));
         }
         if input.is_empty() {
@@ -215,7 +212,7 @@ fn by_day(input: ParseStream) -> Result<()> {
     if parse2::<Ident>(tokens.clone()).is_ok_and(|word| word == "by_day") {
         return Ok(());
     }
-    let message = "`inbox` says how keys are kept: `by_day`, in a table for each day; left out, in one table";
+    let message = "`inbox` must be `by_day` (one table per day); omit it for a single table";
     Err(Error::new_spanned(tokens, message))
 }
 
@@ -224,8 +221,7 @@ const SHORTEST_LEASE_MS: u64 = 1_000;
 
 fn lease(input: ParseStream) -> Result<u64> {
     let tokens: TokenStream = input.parse()?;
-    let message = "`effect` says how long the handler's call outside the database is left to one process that is not heard \
-                   of: write e.g. `effect = lease(\"60 seconds\")`";
+    let message = "`effect` must be a lease with a duration, such as `effect = lease(\"60 seconds\")`";
     let parser = |input: ParseStream| {
         let word: Ident = input.parse()?;
         let content;
@@ -240,7 +236,7 @@ fn lease(input: ParseStream) -> Result<u64> {
         SHORTEST_LEASE_MS..=DAY_MS => Ok(milliseconds),
         _ => Err(Error::new(
             literal.span(),
-            "a lease lasts from 1 second to 1 day; it is renewed while the call is made",
+            "a lease must be between 1 second and 1 day; the worker renews it during the call",
         )),
     }
 }
@@ -248,8 +244,7 @@ fn lease(input: ParseStream) -> Result<u64> {
 fn check(input: ParseStream) -> Result<Path> {
     let tokens: TokenStream = input.parse()?;
     Path::parse_mod_style.parse2(tokens.clone()).map_err(|_| {
-        let message = "`check` is the path of a function that asks whether the call has done its work: write e.g. \
-                       `check = was_charged`";
+        let message = "`check` must be the unquoted path of a function, such as `check = was_charged`";
         Error::new_spanned(tokens, message)
     })
 }
@@ -257,9 +252,9 @@ fn check(input: ParseStream) -> Result<Path> {
 fn timeout(input: ParseStream) -> Result<u64> {
     let (literal, milliseconds) = span(input, "`timeout`", "30 seconds")?;
     let message = match milliseconds {
-        0 => "a handler needs more than no time at all: write e.g. `\"30 seconds\"`",
+        0 => "`timeout` must be greater than zero, such as `\"30 seconds\"`",
         1..=DAY_MS => return Ok(milliseconds),
-        _ => "a handler's transaction may stay open for 1 day at the most",
+        _ => "`timeout` cannot exceed 1 day",
     };
     Err(Error::new(literal.span(), message))
 }
@@ -268,7 +263,7 @@ fn timeout(input: ParseStream) -> Result<u64> {
 pub fn span(input: ParseStream, what: &str, example: &str) -> Result<(LitStr, u64)> {
     let tokens = expression(input)?;
     let Ok(literal) = parse2::<LitStr>(tokens.clone()) else {
-        let message = format!("{what} is a string with a number and a unit: write e.g. `\"{example}\"`");
+        let message = format!("{what} must be a string with a number and a unit, such as `\"{example}\"`");
         return Err(Error::new_spanned(tokens, message));
     };
     match duration::milliseconds(&literal.value()) {
@@ -285,7 +280,7 @@ pub fn choice<const N: usize>(input: ParseStream, option: &str, choices: [Choice
         let words = choices.map(|choice| format!("`{}`", choice.word));
         let (last, others) =
             words.split_last().map_or(("", &[][..]), |(last, others)| (last.as_str(), others));
-        Error::new_spanned(tokens, format!("`{option}` is one of the words {} and {last}", others.join(", ")))
+        Error::new_spanned(tokens, format!("`{option}` must be {} or {last}", others.join(", ")))
     })
 }
 

@@ -10,8 +10,8 @@ pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
 pub fn suggest(word: &str, known: &[&str]) -> String {
     let listed = known.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ");
     match nearest(word, known) {
-        Some(meant) => format!("did you mean `{meant}`? There are {listed}"),
-        None => format!("there are {listed}"),
+        Some(meant) => format!("did you mean `{meant}`? Expected one of {listed}"),
+        None => format!("expected one of {listed}"),
     }
 }
 

@@ -63,14 +63,14 @@ pub fn messages(ty: &Type) -> Option<Messages> {
 pub fn check_concrete(ty: &Type, errors: &mut Errors) {
     let tokens = flat(ty.to_token_stream());
     if let Some(token) = tokens.iter().find(|token| is(token, "impl")) {
-        errors.report(token, "a handler's types are concrete: name the type instead of `impl …`");
+        errors.report(token, "`impl Trait` is not allowed in a handler's signature; use a concrete type");
     }
     // Function pointers and trait objects may have lifetimes of their own.
     if tokens.iter().any(|token| ["fn", "for", "dyn"].iter().any(|word| is(token, word))) {
         return;
     }
     let message =
-        "a handler's types have no lifetimes: take what owns its data, e.g. `String` instead of `&str`";
+        "a handler's types cannot have lifetimes; use an owned type, such as `String` instead of `&str`";
     let following = tokens.iter().skip(1).map(Some).chain([None]);
     for (token, next) in tokens.iter().zip(following) {
         let quoted = next.is_some_and(|next| is(next, "'"));

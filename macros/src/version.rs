@@ -34,7 +34,7 @@ impl Version {
         let newer = args.read("newer", newer, errors);
         let sequence = args.read("sequence", sequence, errors);
         if let (Some(_), Some(second)) = (args.value("newer"), args.value("sequence")) {
-            errors.report(second, "a sequence applies no older version by itself: leave `newer` out");
+            errors.report(second, "`sequence` already skips older versions; remove `newer`");
         }
         newer.or(sequence)
     }
@@ -69,11 +69,13 @@ fn newer(input: ParseStream) -> Result<Version> {
     let missing =
         |message: String| Error::new_spanned(start.parse::<TokenStream>().unwrap_or_default(), message);
     let Some(per) = per else {
-        return Err(missing(format!("`newer` does not say what the version is of: write e.g. {NEWER}")));
+        return Err(missing(format!(
+            "`newer` requires `per`, the entity that a version belongs to, as in {NEWER}"
+        )));
     };
     let Some(equal) = equal else {
-        let message = "`newer` does not say what becomes of a second event with the same version: write `equal = apply` \
-                       where two events can carry one time, `equal = skip`, or `equal = park`";
+        let message = "`newer` requires a policy for equal versions; add `equal = apply` (if two events can share a \
+                       timestamp), `equal = skip` or `equal = park`";
         return Err(missing(message.to_owned()));
     };
     Ok(Version { source, per, rule: Rule::Newer { equal } })
@@ -90,7 +92,7 @@ fn sequence(input: ParseStream) -> Result<Version> {
                     parse2::<LitInt>(value.clone()).and_then(|first| first.base10_parse()).map_err(|_| {
                         Error::new_spanned(
                             value,
-                            "`first` is the version of the first event: a whole number, such as 0",
+                            "`first` must be a non-negative integer, the version of the first event",
                         )
                     })?;
             }
@@ -103,7 +105,8 @@ fn sequence(input: ParseStream) -> Result<Version> {
         Ok(())
     })?;
     let Some(per) = per else {
-        let message = format!("`sequence` does not say what is counted: write e.g. {SEQUENCE}");
+        let message =
+            format!("`sequence` requires `per`, the entity that a version belongs to, as in {SEQUENCE}");
         return Err(Error::new_spanned(start.parse::<TokenStream>()?, message));
     };
     Ok(Version { source, per, rule: Rule::Sequence { first, gaps } })
@@ -118,7 +121,7 @@ fn source(input: ParseStream, example: &str) -> Result<Key> {
         Err(error) if ["header", "http_header", "json"].contains(&first.as_str()) => Err(error),
         _ => {
             let message =
-                format!("expected the header or the field that has the version: write e.g. {example}");
+                format!("expected the header or JSON field that holds the version, as in {example}");
             Err(Error::new_spanned(tokens, message))
         }
     }
@@ -135,7 +138,7 @@ fn options(input: ParseStream, mut each: impl FnMut(&Ident, TokenStream) -> Resu
 }
 
 fn unknown(name: &Ident, word: &str, known: &str) -> Error {
-    Error::new(name.span(), format!("`{word}` is unknown here: there are {known}"))
+    Error::new(name.span(), format!("unknown argument `{word}`; the arguments are {known}"))
 }
 
 /// Formats the option in attribute syntax.

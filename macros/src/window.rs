@@ -68,8 +68,8 @@ pub fn check(args: &Args, errors: &mut Errors) -> Option<u64> {
         && retention < needed
     {
         let message = format!(
-            "keys are forgotten after {}, but `{}` delivers again for up to {}, and a message may wait for a day \
-             before it is applied: write `retention = \"{}\"` or more",
+            "keys are pruned after {}, but `{}` can redeliver for {}, and a message may wait another day; set \
+             `retention = \"{}\"` or longer",
             written(retention),
             source.name,
             written(source.window),
@@ -83,8 +83,7 @@ pub fn check(args: &Args, errors: &mut Errors) -> Option<u64> {
 fn retention(input: ParseStream) -> Result<(LitStr, u64)> {
     let (literal, milliseconds) = span(input, "`retention`", "14 days")?;
     if milliseconds < SHORTEST_MS {
-        let message =
-            "a key is remembered for `\"1 day\"` at the least: a handler's `timeout` may be as long";
+        let message = "`retention` must be at least `\"1 day\"`, the longest handler `timeout`";
         return Err(Error::new(literal.span(), message));
     }
     Ok((literal, milliseconds))
@@ -92,13 +91,13 @@ fn retention(input: ParseStream) -> Result<(LitStr, u64)> {
 
 fn sources(input: ParseStream) -> Result<Vec<Source>> {
     if !input.peek(token::Bracket) {
-        return Err(input.error("`redelivered_by` is a list: write e.g. `[kafka, stripe(\"3 days\")]`"));
+        return Err(input.error("`redelivered_by` must be a list, such as `[kafka, stripe(\"3 days\")]`"));
     }
     let content;
     let brackets = bracketed!(content in input);
     let sources = Punctuated::<Source, Token![,]>::parse_terminated_with(&content, source)?;
     if sources.is_empty() {
-        let message = "say what delivers messages again, as in `[kafka]`, or leave `redelivered_by` out";
+        let message = "`redelivered_by` is empty; list a source, such as `[kafka]`, or remove the option";
         return Err(Error::new(brackets.span.join(), message));
     }
     Ok(sources.into_iter().collect())
@@ -112,8 +111,7 @@ fn source(input: ParseStream) -> Result<Source> {
     let Some((_, known)) = SOURCES.iter().find(|(source, _)| *source == word) else {
         let words = SOURCES.map(|(source, _)| source);
         let message = format!(
-            "`{word}` is not a source whose redeliveries are known: {}. For another one name none, and make \
-             `retention` longer than it delivers again",
+            "unknown source `{word}`; {}. For any other source, set `retention` longer than its redelivery window",
             suggest(&word, &words)
         );
         return Err(Error::new(name.span(), message));
@@ -123,9 +121,12 @@ fn source(input: ParseStream) -> Result<Source> {
     }
     let content;
     parenthesized!(content in input);
-    let (_, window) = span(&content, &format!("how long `{word}` delivers again"), "3 days")?;
+    let (_, window) = span(&content, &format!("the redelivery window of `{word}`"), "3 days")?;
     if window == 0 {
-        return Err(Error::new(name.span(), format!("`{word}` delivers again for more than no time at all")));
+        return Err(Error::new(
+            name.span(),
+            format!("the redelivery window of `{word}` must be greater than zero"),
+        ));
     }
     if content.is_empty() { Ok(Source { name, window }) } else { Err(content.error("expected one duration")) }
 }

@@ -78,7 +78,8 @@ impl Filter {
             if !is_equal && resembles(found, expected) {
                 let found = Excerpt::text(found);
                 *near_miss = Some(format!(
-                    "{source} is {found}: the expected value, but in another type or spelling, so it does not match"
+                    "{source} is {found}, which differs from the expected value only in type or spelling; check the \
+                     `when` filter"
                 ));
             }
             is_equal
@@ -243,7 +244,7 @@ mod tests {
     fn a_header_that_is_there_twice_cannot_be_judged() {
         let twice = Message::builder().header("type", "deposit").header("type", "refund").build();
         let reason = DEPOSIT.matches(&twice).unwrap_err().to_string();
-        assert_eq!(reason, r#"header("type"): repeated (2 headers of that name)"#);
+        assert_eq!(reason, r#"header("type"): repeated (2 headers have this name; expected one)"#);
     }
 
     #[test]

@@ -66,10 +66,10 @@ impl VersionGuard {
         };
         let (kind, number) = read.ok_or_else(|| {
             let expected = match self.versions {
-                Versions::Newer { .. } => "neither a whole number from 0 nor a date and time with a zone",
-                Versions::Sequence { .. } => "no whole number from 0",
+                Versions::Newer { .. } => "expected a non-negative integer or a timestamp with a time zone",
+                Versions::Sequence { .. } => "expected a non-negative integer",
             };
-            KeyError::new(format!("{expected}: `{text}`")).at(&self.version)
+            KeyError::new(format!("{expected}, found `{text}`")).at(&self.version)
         })?;
         let mut entity = vec![kind];
         if let Versions::Newer { .. } = self.versions {
@@ -138,7 +138,11 @@ mod tests {
             assert!(error.starts_with(r#"json("/version"): "#), "{error}");
         }
         let sequence = Versions::Sequence { first: 1, gaps: OnGap::Buffer };
-        assert!(read(sequence, r#""2026-01-01T00:00:00Z""#).unwrap_err().contains("no whole number"));
+        assert!(
+            read(sequence, r#""2026-01-01T00:00:00Z""#)
+                .unwrap_err()
+                .contains("expected a non-negative integer")
+        );
     }
 
     #[test]

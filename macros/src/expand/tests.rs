@@ -23,7 +23,7 @@ fn a_handler_is_implemented_for_a_type_of_its_name() {
             async fn credit(Json(d): Json<Deposit>, conn: &mut PgConnection) -> sqlx::Result<()> {}
         },
         &expect![[r#"
-            /// The handler `credit` of the consumer `wallet-credits`: key `header("event_id")`, remembered for ever, `order = partition`.
+            /// The handler `credit` of the consumer `wallet-credits`: key `header("event_id")`, keys retained indefinitely, `order = partition`.
             #[allow(non_camel_case_types, dead_code, unreachable_pub, missing_debug_implementations)]
             struct credit {}
             #[automatically_derived]
@@ -97,7 +97,7 @@ fn one_that_records_is_called_without_waiting() {
             fn credit(Json(d): Json<Deposit>, fx: &mut Effects) -> Result<(), BoxError> {}
         },
         &expect![[r#"
-            /// The handler `credit` of the consumer `wallet-credits`: key `position`, remembered for ever, `order = partition`, `on_collision = off`.
+            /// The handler `credit` of the consumer `wallet-credits`: key `position`, keys retained indefinitely, `order = partition`, `on_collision = off`.
             #[allow(non_camel_case_types, dead_code, unreachable_pub, missing_debug_implementations)]
             struct credit {}
             #[automatically_derived]
@@ -144,7 +144,7 @@ fn options_conditions_and_raw_names_are_carried_over() {
             ) -> Result<(), BoxError> {}
         },
         &expect![[r#"
-            /// The handler `r#type` of the consumer `audit`: key `(uuid(header("id")), json("/a"), json("/b"), with(keys::tenant))`, remembered for ever, `order = key`, `attempts = 3`, `timeout = "2 minutes"`, `on_tombstone = park`.
+            /// The handler `r#type` of the consumer `audit`: key `(uuid(header("id")), json("/a"), json("/b"), with(keys::tenant))`, keys retained indefinitely, `order = key`, `attempts = 3`, `timeout = "2 minutes"`, `on_tombstone = park`.
             #[allow(non_camel_case_types, dead_code, unreachable_pub, missing_debug_implementations)]
             pub struct r#type {}
             #[cfg(all(feature = "audit"))]

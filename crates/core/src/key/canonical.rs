@@ -60,7 +60,9 @@ struct Member<'a> {
 impl<'a> Writer<'a> {
     fn value(&mut self, ignored: &[&str], depth: usize) -> Result<(), CanonicalError> {
         match self.peek() {
-            Some(b'{' | b'[') if depth == 0 => Err(unsupported(format!("nested more than {DEPTH} deep"))),
+            Some(b'{' | b'[') if depth == 0 => {
+                Err(unsupported(format!("the JSON is nested more than {DEPTH} levels deep")))
+            }
             Some(b'{') => self.object(ignored, depth - 1),
             Some(b'[') => self.array(ignored, depth - 1),
             Some(b'"') => self.string().map(drop),
@@ -98,7 +100,7 @@ impl<'a> Writer<'a> {
         if let Some([member, _]) = members.array_windows().find(|[a, b]| a.name == b.name) {
             let name = Excerpt::text(member.name.as_bytes());
             return Err(unsupported(format!(
-                "duplicate member: {name} is there more than once, and parsers differ in which one they take"
+                "duplicate member: {name} occurs more than once, so its value is ambiguous"
             )));
         }
         let unsorted = body..self.out.len();
@@ -197,7 +199,7 @@ impl<'a> Writer<'a> {
             return Ok(literal[1..literal.len() - 1].into());
         }
         let text: String = serde_json::from_str(literal)
-            .map_err(|error| unsupported(format!("not a string of Unicode text: {error}")))?;
+            .map_err(|error| unsupported(format!("invalid Unicode in a JSON string: {error}")))?;
         self.write_escaped(&text);
         Ok(text.into())
     }
@@ -330,8 +332,7 @@ mod tests {
 
     #[test]
     fn c08_a_repeated_member_is_refused_at_any_depth() {
-        let refused =
-            "duplicate member: `a` is there more than once, and parsers differ in which one they take";
+        let refused = "duplicate member: `a` occurs more than once, so its value is ambiguous";
         for payload in [r#"{"a":1,"a":1}"#, r#"[{"b":{"a":1,"c":2,"\u0061":3}}]"#] {
             assert_eq!(reason(payload), refused);
         }
@@ -349,7 +350,7 @@ mod tests {
     fn a_lone_surrogate_is_refused_in_values_and_in_names() {
         for payload in [r#"["\ud800"]"#, r#"{"\ud800":1}"#, r#"["\udead"]"#] {
             let reason = reason(payload);
-            assert!(reason.starts_with("not a string of Unicode text: "), "{payload}: {reason}");
+            assert!(reason.starts_with("invalid Unicode in a JSON string: "), "{payload}: {reason}");
         }
     }
 
@@ -381,7 +382,7 @@ mod tests {
         assert!(serde_json::from_str::<Value>(&nested(DEPTH)).is_ok());
         assert_eq!(written(nested(DEPTH), &[]), Ok(nested(DEPTH)));
         for depth in [DEPTH + 1, 1_000_000] {
-            assert_eq!(reason(&nested(depth)), "nested more than 127 deep");
+            assert_eq!(reason(&nested(depth)), "the JSON is nested more than 127 levels deep");
         }
     }
 

@@ -63,7 +63,7 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
         headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"content-type")).map(|(_, value)| value);
     let content_type = types.next().flatten();
     if types.next().is_some() {
-        return Err(KeyError::new("header \"content-type\" is repeated, so the content mode is not clear"));
+        return Err(KeyError::new("header \"content-type\" is repeated, so the content mode is ambiguous"));
     }
 
     let media_type = content_type.unwrap_or_default().split(|&byte| byte == b';').next().unwrap_or_default();
@@ -74,10 +74,10 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
     match format {
         Some(format) if format.eq_ignore_ascii_case(b"+json") => Ok(ContentMode::Structured),
         Some(format) if format.to_ascii_lowercase().starts_with(b"-batch") => {
-            Err(KeyError::new("batch mode is not supported: have the producer send one event a message"))
+            Err(KeyError::new("batch mode is not supported; send one event per message"))
         }
         Some(_) => Err(KeyError::new(format!(
-            "content type {} is not supported: of the structured formats only application/cloudevents+json is",
+            "content type {} is not supported; structured mode requires application/cloudevents+json",
             Excerpt::text(media_type)
         ))),
         None if headers.iter().any(|(name, _)| matches!(name, b"ce_source" | b"ce_id")) => {
@@ -90,9 +90,8 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
             Ok(ContentMode::HttpBinary)
         }
         None => Err(KeyError::new(
-            "headers ce_source and ce_id are missing, and no content type says that the payload is the \
-                 event: have the producer send content-type application/cloudevents+json, or take \
-                 key = json(\"/source\", \"/id\"), which gives the same keys",
+            "headers ce_source and ce_id are missing; if the payload is the event, send content-type \
+             application/cloudevents+json, or use key = json(\"/source\", \"/id\"), which gives the same keys",
         )),
     }
 }
@@ -154,7 +153,7 @@ mod tests {
     #[test]
     fn c11_an_event_without_headers_gets_a_hint() {
         let reason = reason(Message::builder().payload(EVENT));
-        assert!(reason.contains(r#"take key = json("/source", "/id")"#), "{reason}");
+        assert!(reason.contains(r#"use key = json("/source", "/id")"#), "{reason}");
     }
 
     #[test]
@@ -180,7 +179,7 @@ mod tests {
     #[test]
     fn c11_a_repeated_attribute_is_named() {
         let message = binary().header("ce_source", "/orders").header("ce_id", "1").header("ce_id", "2");
-        assert_eq!(reason(message), r#"header("ce_id"): repeated (2 headers of that name)"#);
+        assert_eq!(reason(message), r#"header("ce_id"): repeated (2 headers have this name; expected one)"#);
     }
 
     #[test]
@@ -225,7 +224,7 @@ mod tests {
             ["application/cloudevents", "application/cloudevents+jsonl", "application/cloudeventsx"]
         {
             let reason = reason(sent_as(content_type).payload(EVENT));
-            assert!(reason.contains("is not supported: of the structured formats only"), "{reason}");
+            assert!(reason.contains("is not supported; structured mode requires"), "{reason}");
         }
     }
 

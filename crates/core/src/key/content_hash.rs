@@ -12,7 +12,7 @@ pub(super) fn read(ignored: &[&str], message: &Message) -> Result<Key, KeyError>
     let canonical = canonical(Document::of(message)?, ignored)?;
     // All empty payloads would share one hash and be deduplicated as one event.
     if matches!(canonical.as_str(), "{}" | "[]" | "\"\"" | "null") {
-        let left = if ignored.is_empty() { "is" } else { "without what is ignored is" };
+        let left = if ignored.is_empty() { "is" } else { "without the ignored fields is" };
         return Err(KeyError::new(format!("nothing to hash: the payload {left} {canonical}")));
     }
     Ok(Key(Value::ContentHash(Sha256::digest(canonical).into())))
@@ -110,7 +110,7 @@ mod tests {
     fn a_payload_of_ignored_values_alone_is_refused() {
         assert_eq!(
             reason(r#"{"trace_id":"x"}"#),
-            r#"content_hash(ignore = ["/sent/at", "/trace_id"]): nothing to hash: the payload without what is ignored is {}"#
+            r#"content_hash(ignore = ["/sent/at", "/trace_id"]): nothing to hash: the payload without the ignored fields is {}"#
         );
     }
 

@@ -21,6 +21,18 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
+    /// Returns a form for logs and errors, such as `("/orders/eu", "1234")`. Unlike `Display`, it leaves slashes as they
+    /// are and escapes control characters. It may change, so do not store or parse it.
+    pub fn readable(&self) -> String {
+        match &self.0 {
+            Value::Text(text) => format!("{text:?}"),
+            Value::Composite(parts) => {
+                format!("({})", parts.iter().map(Self::readable).collect::<Vec<_>>().join(", "))
+            }
+            Value::Uuid(_) | Value::Bytes(_) | Value::ContentHash(_) => self.to_string(),
+        }
+    }
+
     fn show(&self, out: &mut dyn Write) -> fmt::Result {
         match &self.0 {
             Value::Uuid(uuid) => write!(out, "{uuid}"),
@@ -98,6 +110,12 @@ mod tests {
     fn c09_a_composite_in_a_composite_can_be_taken_apart() {
         let inner = Key::composite([text("a/b"), text("c")]).unwrap();
         assert_eq!(Key::composite([inner, text("d")]).unwrap().to_string(), "a~01b~1c/d");
+    }
+
+    #[test]
+    fn the_readable_form_keeps_slashes_and_escapes_controls() {
+        let key = Key::composite([text("/orders/eu"), text("12\n34")]).unwrap();
+        assert_eq!(key.readable(), r#"("/orders/eu", "12\n34")"#);
     }
 
     #[test]

@@ -69,7 +69,7 @@ fn one<T>(
     let Some(value) = values.next() else { return Ok(None) };
     match values.count() {
         0 => Ok(Some(take(value))),
-        more => Err(KeyError::new(format!("repeated ({} headers of that name)", more + 1))),
+        more => Err(KeyError::new(format!("repeated ({} headers have this name; expected one)", more + 1))),
     }
 }
 
@@ -161,12 +161,18 @@ mod tests {
     fn a_header_of_http_that_is_there_in_two_letter_cases_is_repeated() {
         let message = Message::builder().header("X-Id", "a").header("x-id", "a").build();
         let error = KeySource::HttpHeader("x-id").read(&message).unwrap_err();
-        assert_eq!(error.to_string(), r#"http_header("x-id"): repeated (2 headers of that name)"#);
+        assert_eq!(
+            error.to_string(),
+            r#"http_header("x-id"): repeated (2 headers have this name; expected one)"#
+        );
     }
 
     #[test]
     fn a_repeated_header_is_refused_even_if_the_values_agree() {
         let message = Message::builder().header("event_id", "evt-1").header("event_id", "evt-1");
-        assert_eq!(reason(message), r#"header("event_id"): repeated (2 headers of that name)"#);
+        assert_eq!(
+            reason(message),
+            r#"header("event_id"): repeated (2 headers have this name; expected one)"#
+        );
     }
 }

@@ -26,7 +26,7 @@ pub enum Place<'a> {
 /// Resolves `pointer` (RFC 6901) in the payload.
 pub fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>, KeyError> {
     let Some(path) = pointer.strip_prefix('/') else {
-        return Err(KeyError::new("not a JSON pointer: it begins with `/`"));
+        return Err(KeyError::new("not a JSON pointer: it must start with `/`"));
     };
     let document = Document::of(message)?;
     let mut value = document.text().trim_start_matches([' ', '\t', '\n', '\r']);
@@ -36,8 +36,7 @@ pub fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>, KeyEr
             Child::Once(child) => value = child,
             Child::Repeated => {
                 return Err(KeyError::new(format!(
-                    "duplicate member on the key path: `{token}` is there more than once, and parsers differ \
-                     in which one they take"
+                    "duplicate member on the key path: `{token}` occurs more than once, so its value is ambiguous"
                 )));
             }
             Child::Missing => {
@@ -60,7 +59,7 @@ fn leaf(json: &str) -> Result<Key, KeyError> {
     match json.as_bytes().first() {
         Some(b'"') => match serde_json::from_str::<String>(json) {
             Ok(text) => Key::text(&text),
-            Err(error) => Err(KeyError::new(format!("not a string of Unicode text: {error}"))),
+            Err(error) => Err(KeyError::new(format!("invalid Unicode in a JSON string: {error}"))),
         },
         Some(b'-' | b'0'..=b'9') => {
             let digits = json.strip_prefix('-').unwrap_or(json);
@@ -71,10 +70,8 @@ fn leaf(json: &str) -> Result<Key, KeyError> {
             Key::text(json)
         }
         Some(b'n') => Err(KeyError::new("null")),
-        Some(b't' | b'f') => Err(KeyError::new("a boolean where a string or an integer is needed")),
-        _ => {
-            Err(KeyError::new(format!("not a scalar: {} where a string or an integer is needed", kind(json))))
-        }
+        Some(b't' | b'f') => Err(KeyError::new("expected a string or an integer, found a boolean")),
+        _ => Err(KeyError::new(format!("expected a string or an integer, found {}", kind(json)))),
     }
 }
 
@@ -145,17 +142,17 @@ mod tests {
 
     #[test]
     fn c06_an_array_is_told() {
-        refused(r#"{"id":["a"]}"#, "not a scalar: an array where a string or an integer is needed");
+        refused(r#"{"id":["a"]}"#, "expected a string or an integer, found an array");
     }
 
     #[test]
     fn c06_an_object_is_told() {
-        refused(r#"{"id":{}}"#, "not a scalar: an object where a string or an integer is needed");
+        refused(r#"{"id":{}}"#, "expected a string or an integer, found an object");
     }
 
     #[test]
     fn c06_a_boolean_is_told() {
-        refused(r#"{"id":true}"#, "a boolean where a string or an integer is needed");
+        refused(r#"{"id":true}"#, "expected a string or an integer, found a boolean");
     }
 
     #[test]
@@ -200,7 +197,7 @@ mod tests {
     #[test]
     fn a_lone_surrogate_is_refused_and_not_replaced() {
         let reason = read("/id", r#"{"id":"\ud800"}"#).unwrap_err().to_string();
-        assert!(reason.contains("not a string of Unicode text"), "{reason}");
+        assert!(reason.contains("invalid Unicode in a JSON string"), "{reason}");
     }
 
     #[test]

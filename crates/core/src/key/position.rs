@@ -5,7 +5,9 @@ use crate::message::Message;
 /// restarts at offset 0.
 pub(super) fn read(message: &Message) -> Result<Key, KeyError> {
     let Some(position) = message.position() else {
-        return Err(KeyError::new("the message's source has no positions: take another key for it"));
+        return Err(KeyError::new(
+            "the message has no Kafka position; use a key from a header or the payload",
+        ));
     };
     let mut parts = vec![Key::text(&position.topic)?];
     if let Some(topic_id) = position.topic_id {
@@ -45,7 +47,7 @@ mod tests {
         let error = KeySource::Position.read(&Message::builder().build()).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "position: the message's source has no positions: take another key for it"
+            "position: the message has no Kafka position; use a key from a header or the payload"
         );
     }
 }

@@ -38,8 +38,8 @@ impl Shape {
                 let parts: Vec<_> = typed.split('/').collect();
                 if parts.len() != shapes.len() {
                     return Err(KeyError::new(format!(
-                        "it has {} parts instead of {}: they are joined by `/`, and `~` and `/` in them are written \
-                         `~0` and `~1`",
+                        "the key has {} parts instead of {}; join the parts with `/`, and escape `~` as `~0` and `/` \
+                         as `~1` inside a part",
                         parts.len(),
                         shapes.len()
                     )));
@@ -119,7 +119,7 @@ fn uuid(typed: &str) -> Result<Key, KeyError> {
 
 fn content_hash(typed: &str) -> Result<Key, KeyError> {
     let hash = typed.strip_prefix("h1:").and_then(|digits| hex::decode(digits).ok()?.try_into().ok());
-    let hash = hash.ok_or_else(|| KeyError::new("not `h1:` and 64 hexadecimal digits"))?;
+    let hash = hash.ok_or_else(|| KeyError::new("expected `h1:` followed by 64 hexadecimal digits"))?;
     Ok(Key(Value::ContentHash(hash)))
 }
 

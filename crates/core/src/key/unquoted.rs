@@ -12,7 +12,9 @@ pub(super) fn unquote(key: Key) -> Result<Key, KeyError> {
         Ok(unquoted) if text.ends_with('"') => Key::text(&unquoted),
         _ => {
             let text = Excerpt::text(text.as_bytes());
-            Err(KeyError::new(format!("begins with a quote and is not a JSON string: {text}")))
+            Err(KeyError::new(format!(
+                "the value starts with a quote but is not a valid JSON string: {text}"
+            )))
         }
     }
 }
@@ -62,7 +64,10 @@ mod tests {
     fn c04_a_lone_quote_is_refused_and_not_repaired() {
         for id in ["\"evt", "\"", "\"evt\" ", "\"evt\"\""] {
             let reason = reason(id);
-            assert!(reason.contains("begins with a quote and is not a JSON string: `"), "{id}: {reason}");
+            assert!(
+                reason.contains("starts with a quote but is not a valid JSON string: `"),
+                "{id}: {reason}"
+            );
         }
     }
 

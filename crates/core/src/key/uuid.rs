@@ -39,8 +39,7 @@ pub(super) fn parse(key: &Key) -> Result<Key, KeyError> {
             Ok(key)
         }
         Err(_) if is_json_quoted(text) => Err(KeyError::new(format!(
-            "not a UUID: the value is JSON-quoted ({text}), as some producers' header mappers do; have it \
-             sent without quotes, or say `uuid(unquoted(…))`",
+            "not a UUID: the value is JSON-quoted ({text}); send it without quotes, or use `uuid(unquoted(…))`",
             text = Excerpt::text(text.as_bytes()),
         ))),
         Err(_) => Err(KeyError::new(format!("not a UUID: {}", Excerpt::text(text.as_bytes())))),
@@ -104,7 +103,7 @@ mod tests {
     fn c04_a_uuid_in_json_quotes_is_told() {
         let reason = read("\"6ba7b810-9dad-11d1-80b4-00c04fd430c8\"").unwrap_err().to_string();
         assert!(reason.contains("the value is JSON-quoted"), "{reason}");
-        assert!(reason.ends_with("say `uuid(unquoted(…))`"), "{reason}");
+        assert!(reason.ends_with("use `uuid(unquoted(…))`"), "{reason}");
     }
 
     #[test]

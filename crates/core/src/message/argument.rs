@@ -8,7 +8,8 @@ use crate::key::Key;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be read from a message",
     label = "not an extractor",
-    note = "take `Json<T>` where `T: serde::Deserialize` (of many messages, `Vec<Json<T>>`), or implement `handstamp::FromMessage` for it"
+    note = "use `Json<T>` where `T: serde::Deserialize` (`Vec<Json<T>>` for a batch), or implement \
+            `handstamp::FromMessage`"
 )]
 pub trait Argument: Sized + Send {
     /// The state that the argument requires: [`Nothing`] or [`Needs`].
@@ -203,7 +204,10 @@ impl Span {
             (Self::One, Self::One) => Self::One,
             (Self::Many, Self::Many) => Self::Many,
             (Self::One, Self::Many) | (Self::Many, Self::One) => {
-                panic!("a handler takes one message (`Json<T>`) or many (`Vec<Json<T>>`), not both")
+                panic!(
+                    "a handler cannot mix single-message arguments (`Json<T>`) with batch arguments \
+                        (`Vec<Json<T>>`)"
+                )
             }
         }
     }
@@ -233,8 +237,8 @@ impl Span {
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "a handler takes `State<{Self}>`, which the state `{S}` does not hold",
-    label = "needs a state that gives `{Self}`",
+    message = "the handler requires `State<{Self}>`, which the state `{S}` does not provide",
+    label = "requires a state that provides `{Self}`",
     note = "call `.state(…)` with a `{Self}` before `.consume(…)`, or implement `FromRef<{S}>` for `{Self}`"
 )]
 pub trait FromRef<S> {

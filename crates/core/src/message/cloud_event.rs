@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn an_attribute_that_is_there_twice_is_refused() {
         let reason = reason(binary().header("ce_type", "order.lost"));
-        assert_eq!(reason, r#"header("ce_type"): repeated (2 headers of that name)"#);
+        assert_eq!(reason, r#"header("ce_type"): repeated (2 headers have this name; expected one)"#);
     }
 
     #[test]

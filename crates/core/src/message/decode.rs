@@ -10,13 +10,13 @@ use crate::format::frame;
 /// An error decoding a payload for a handler argument or a key.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
-    #[error("no payload (a tombstone): take an `Option<…>` to handle it")]
+    #[error("the message has no payload (a tombstone); wrap the extractor in `Option` to accept it")]
     NoPayload,
     #[error("{0}")]
     Format(String),
     #[error("not JSON: {0}")]
     NotJson(String),
-    #[error("JSON, but not a `{wanted}`: {error}")]
+    #[error("failed to deserialize JSON as `{wanted}`: {error}")]
     OtherJson { wanted: &'static str, error: serde_json::Error },
     #[error("not UTF-8 text: {error} (first bytes {first_bytes})")]
     NotText { first_bytes: String, error: Utf8Error },
@@ -107,7 +107,10 @@ mod tests {
             from::<Text>(&tombstone).unwrap_err(),
             from::<Payload>(&tombstone).unwrap_err(),
         ];
-        assert_eq!(reasons, ["no payload (a tombstone): take an `Option<…>` to handle it"; 3]);
+        assert_eq!(
+            reasons,
+            ["the message has no payload (a tombstone); wrap the extractor in `Option` to accept it"; 3]
+        );
     }
 
     #[test]
@@ -139,7 +142,7 @@ mod tests {
     #[test]
     fn json_of_another_shape_is_not_called_no_json() {
         let reason = reason("{}");
-        assert!(reason.starts_with("JSON, but not a `"), "{reason}");
+        assert!(reason.starts_with("failed to deserialize JSON as `"), "{reason}");
         assert!(reason.ends_with("::Deposit`: missing field `account_id` at line 1 column 2"), "{reason}");
     }
 

@@ -34,7 +34,8 @@ use crate::key::Key;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be read from a message",
     label = "not an extractor",
-    note = "take `Json<T>` where `T: serde::Deserialize` (of many messages, `Vec<Json<T>>`), or implement `handstamp::FromMessage` for it"
+    note = "use `Json<T>` where `T: serde::Deserialize` (`Vec<Json<T>>` for a batch), or implement \
+            `handstamp::FromMessage`"
 )]
 pub trait FromMessage: Sized + Send {
     /// Whether the extractor requires a payload. If so, `on_tombstone` handles tombstones and the handler
@@ -109,7 +110,9 @@ impl FromMessage for EventId {
 
 impl FromMessage for Position {
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
-        message.position().cloned().ok_or_else(|| "the message's source has no positions".into())
+        message.position().cloned().ok_or_else(|| {
+            "the message has no Kafka position; remove the handler's `Position` argument".into()
+        })
     }
 }
 

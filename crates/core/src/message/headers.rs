@@ -91,7 +91,7 @@ fn decode(bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
 pub fn encode(out: &mut Vec<u8>, name: &[u8], value: Option<&[u8]>) {
     for bytes in [Some(name), value] {
         let length = bytes.map_or(Some(NULL), |bytes| u32::try_from(bytes.len()).ok().filter(|&n| n != NULL));
-        out.extend_from_slice(&length.expect("a header of 4 GiB").to_be_bytes());
+        out.extend_from_slice(&length.expect("a header must be smaller than 4 GiB").to_be_bytes());
         out.extend_from_slice(bytes.unwrap_or_default());
     }
 }

@@ -386,7 +386,7 @@ impl<DB: Store> Executor<'_, DB> {
         }
         decoded.and_then(|decoded| decoded.park_cause.take()).unwrap_or_else(|| ParkCause {
             reason: Reason::Failed,
-            error: "the cause was not kept".to_owned(),
+            error: "the original error was not recorded".to_owned(),
             attempts,
         })
     }
@@ -453,7 +453,7 @@ impl<DB: Store> Executor<'_, DB> {
             }
             CallPhase::Before | CallPhase::Due => {
                 *self.phase = CallPhase::Due;
-                let text = "its call outside the database comes first";
+                let text = "the external call must run before the transaction";
                 return self.failed(Failure::new(FailureKind::Cancelled, text));
             }
         }
@@ -646,6 +646,6 @@ fn role_for(step: Step) -> Option<Role> {
 fn unexplained() -> Failure {
     Failure::new(
         FailureKind::Environment,
-        "the steps of a message were taken out of order (a bug of handstamp)",
+        "transaction steps ran out of order; this is a bug in handstamp, please report it",
     )
 }

@@ -81,17 +81,17 @@ pub(super) async fn run<DB: Store>(
         }
         (CallDecision::Park, _) => {
             let text = format!(
-                "the handler was called for it before and never heard of again, so what it does outside the database may \
-                 be done: find out by its idempotency key `{idempotency_key}`, then `handstamp dlq replay` calls it again and \
-                 `handstamp dlq drop` does not"
+                "the outcome of an earlier external call is unknown; look up idempotency key `{idempotency_key}` at \
+                 the provider, then use `handstamp dlq replay` to call again or `handstamp dlq drop` to discard the \
+                 message"
             );
             let failure = Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown);
             return park(handler, connections, message, job, &failure).await;
         }
         _ => {
             let text = format!(
-                "another process is calling for `{idempotency_key}`, or died while it was: it is tried again until the \
-                 lease of {span:?} is over"
+                "another process is calling for `{idempotency_key}` or crashed during the call; retrying until its \
+                 lease of {span:?} ends"
             );
             return Err(JobFailure::elsewhere(Failure::new(FailureKind::Cancelled, text)));
         }
@@ -168,7 +168,7 @@ async fn park<DB: Store>(
 /// Logs a failed lease update. No retry is needed, because the lease expires.
 fn log_failure(left: Result<(), Failure>) {
     if let Err(error) = left {
-        tracing::debug!(%error, "a lease was not let go: it ends by itself");
+        tracing::debug!(%error, "failed to release a lease; it will expire");
     }
 }
 
@@ -244,7 +244,7 @@ impl<DB: Store> Leased<'_, DB> {
             done = limited(&self.handler.spec, work, cancel) => done,
             () = lost(self.pool, self.lease, self.span, &mut self.since) => Err(Failure::new(
                 FailureKind::Cancelled,
-                "its lease was over before it could be renewed, so another process may be calling",
+                "the lease expired before it could be renewed, so another process may be making the external call",
             )),
         }
     }

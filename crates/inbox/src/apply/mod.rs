@@ -121,8 +121,11 @@ where
         return Ok(None);
     };
     let result = serde_json::from_str(&result).map_err(|error| {
-        let text =
-            format!("the result of `{}` for {key} is another type than is asked for: {error}", H::CONSUMER);
+        let key = key.readable();
+        let text = format!(
+            "failed to deserialize the stored result of `{}` for key {key} as the requested type: {error}",
+            H::CONSUMER
+        );
         Failure::new(FailureKind::Decode, text)
     })?;
     Ok(Some(result))

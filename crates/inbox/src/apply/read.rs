@@ -163,17 +163,15 @@ const FIRST_DAY: i64 = 1_577_836_800_000;
 /// future would outlive the retention window.
 fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
     let Some(time) = made_at(key) else {
-        return Err(format!(
-            "its key {key} is not a UUID of version 7, by whose time keys are kept (`inbox = by_day`)"
-        ));
+        return Err(format!("key {key} is not a version 7 UUID, which `inbox = by_day` requires"));
     };
     let latest = now.duration_since(UNIX_EPOCH).unwrap_or_default() + Duration::from_hours(24);
     if time < FIRST_DAY {
-        return Err(format!("its key {key} was made before 2020, by the time in it: a clock was wrong"));
+        return Err(format!("key {key} has a timestamp before 2020; check the producer's clock"));
     }
     if i128::from(time) > i128::try_from(latest.as_millis()).unwrap_or(i128::MAX) {
         return Err(format!(
-            "its key {key} is made more than a day from now, by the time in it: a clock is wrong, there or here"
+            "key {key} has a timestamp more than a day from now; check the clocks of the producer and this worker"
         ));
     }
     Ok(())

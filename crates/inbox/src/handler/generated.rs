@@ -9,8 +9,8 @@ pub type Checked = Option<Result<bool, Failure>>;
 
 /// The return type of a `check = path` function, which reports whether an external call took effect.
 #[diagnostic::on_unimplemented(
-    message = "a check cannot return `{Self}`",
-    label = "expected `Result<bool, E>`: `true` if the call has done its work"
+    message = "a `check` function cannot return `{Self}`",
+    label = "expected `Result<bool, E>`, with `true` if the external call took effect"
 )]
 pub trait Findings: Send {
     #[doc(hidden)]
@@ -33,7 +33,7 @@ pub fn checked(found: impl Findings) -> Checked {
 /// The return type of a `key = with(path)` function.
 #[doc(hidden)]
 #[diagnostic::on_unimplemented(
-    message = "a key cannot be read from `{Self}`",
+    message = "a key function cannot return `{Self}`",
     label = "expected a `fn(&Message) -> Result<Key, KeyError>`"
 )]
 pub trait ReadKey {
@@ -55,7 +55,7 @@ pub fn key(read: impl ReadKey) -> Result<Key, KeyError> {
 /// The return type of a `when = with(path)` function.
 #[doc(hidden)]
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` does not say whether a message is the handler's",
+    message = "a `when` function cannot return `{Self}`",
     label = "expected a `fn(&Message) -> bool`"
 )]
 pub trait Matches {
@@ -91,8 +91,8 @@ pub const fn assert_name_is_free(name: &str, taken: &[&str]) {
     while index < taken.len() {
         assert!(
             !is_same(name, taken[index]),
-            "a handler before this one has the same consumer name, so each would skip what the other has applied: \
-             give one of them another `consumer`"
+            "an earlier handler has the same consumer name, so each would skip the other's events; give one a \
+             different `consumer`"
         );
         index += 1;
     }

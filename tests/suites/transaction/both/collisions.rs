@@ -164,7 +164,7 @@ async fn what_may_be_for_the_handler_or_not_is_parked() {
     assert_eq!(apply::<ForDeposits>(&database.pool, &twice.build()).await.unwrap(), Parked);
     let letters = dead_letters::list(&database.pool, None, false, 9).await.unwrap();
     assert_eq!(letters[0].reason, Reason::Filter.as_str());
-    assert_eq!(letters[0].error, r#"header("type"): repeated (2 headers of that name)"#);
+    assert_eq!(letters[0].error, r#"header("type"): repeated (2 headers have this name; expected one)"#);
 }
 
 #[tokio::test]

@@ -167,7 +167,7 @@ async fn a_key_without_a_day_is_parked() {
             .await
             .unwrap();
     for (error, words) in
-        errors.iter().zip(["not a UUID of version 7", "more than a day from now", "before 2020"])
+        errors.iter().zip(["not a version 7 UUID", "more than a day from now", "before 2020"])
     {
         assert!(error.contains(words), "{error}");
     }

@@ -367,7 +367,7 @@ async fn c29_who_cannot_renew_the_lease_gives_the_call_up_before_another_makes_i
     sqlx::query("ALTER TABLE handstamp.leases RENAME TO elsewhere").execute(&database.pool).await.unwrap();
     let given_up = tokio::time::timeout(Duration::from_secs(4), cut_off).await.expect("its lease is over");
     let failure = given_up.unwrap().unwrap_err();
-    assert!(failure.to_string().contains("another process may be calling"), "{failure}");
+    assert!(failure.to_string().contains("another process may be making"), "{failure}");
 }
 
 #[tokio::test]
