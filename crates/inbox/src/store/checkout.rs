@@ -2,9 +2,11 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use sqlx::pool::PoolConnection;
+use sqlx::{Database, Pool};
 use tokio::time::Instant;
 
 use super::Store;
+use crate::failure::Failure;
 
 /// A pooled connection with its checkout time and cached settings.
 #[derive(Debug)]
@@ -44,4 +46,8 @@ impl<DB: Store> DerefMut for CheckedOutConnection<DB> {
     fn deref_mut(&mut self) -> &mut PoolConnection<DB> {
         &mut self.connection
     }
+}
+
+pub async fn acquire<DB: Database>(pool: &Pool<DB>) -> Result<PoolConnection<DB>, Failure> {
+    pool.acquire().await.map_err(|error| Failure::environment("taking a connection out of the pool", error))
 }

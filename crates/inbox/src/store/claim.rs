@@ -3,8 +3,9 @@ use std::time::Duration;
 
 use sqlx::{Database, Pool};
 
-use super::consumers::ConsumerId;
-use super::progress::{TrackedPartition, Tracking};
+use super::consumer::ConsumerId;
+use super::tracking::Tracking;
+use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Offsets};
 
 /// The isolation level of a handler's transactions on PostgreSQL. SQLite is always serializable.

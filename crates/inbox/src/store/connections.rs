@@ -6,8 +6,7 @@ use sqlx::pool::PoolConnection;
 use tokio::time::{Instant, timeout};
 
 use super::Store;
-use super::checkout::CheckedOutConnection;
-use super::transaction::acquire;
+use super::checkout::{CheckedOutConnection, acquire};
 use crate::failure::Failure;
 
 /// How long after its last use a connection can be reused without a ping.

@@ -6,7 +6,7 @@ pub use super::consumer::{Consumer, ConsumerId};
 pub use super::registration::Registration;
 use super::registration::{RegistrationStatus, next_id};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use super::{Store, days};
+use super::{Store, layout};
 use crate::failure::{Failure, FailureKind};
 
 /// An operator's change to a consumer.
@@ -29,7 +29,7 @@ pub async fn register<DB: Store>(
     pool: &Pool<DB>,
     registration: &Registration<'_>,
 ) -> Result<ConsumerId, Failure> {
-    if days::split(registration.key_definition).1 == days::InboxLayout::ByDay && !DB::BY_DAY {
+    if layout::split(registration.key_definition).1 == layout::InboxLayout::ByDay && !DB::BY_DAY {
         let name = registration.name;
         let text = format!("consumer `{name}` says `inbox = by_day`, which needs PostgreSQL: leave it out");
         return Err(Failure::new(FailureKind::Configuration, text));

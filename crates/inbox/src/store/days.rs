@@ -14,6 +14,8 @@ use time::OffsetDateTime;
 
 use super::connections::Connections;
 use super::consumers::{self, ConsumerId, Edit};
+use super::layout::MOVING;
+pub use super::layout::{BY_DAY, InboxLayout, split};
 use super::sweep::ProcessedAt;
 use super::transaction::{HOUSEKEEPING, Transaction, within};
 use super::{Store, audit};
@@ -21,46 +23,12 @@ use crate::failure::{Failure, FailureKind};
 
 const DAY_MS: i64 = 86_400_000;
 
-/// The suffix of the key definition of a consumer with daily tables. It prevents a worker that expects the other layout
-/// from claiming.
-pub const BY_DAY: &str = ", by day";
-
-/// The suffix of the key definition while keys are being moved between layouts.
-const MOVING: &str = ", being moved";
-
 /// How many times to retry waiting for open claims. Other claims proceed during the pause between tries.
 const CLAIM_TRIES: u32 = 20;
 const BETWEEN_TRIES: Duration = Duration::from_secs(1);
 
 /// The timeout for moving a consumer's keys.
 const MOVE_TIMEOUT: Duration = Duration::from_hours(2);
-
-/// The table layout of a consumer's keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InboxLayout {
-    /// One table for all keys.
-    Together,
-    /// One table per day.
-    ByDay,
-    /// The keys are being moved between layouts.
-    Moving,
-}
-
-impl InboxLayout {
-    fn of(by_day: bool) -> Self {
-        if by_day { Self::ByDay } else { Self::Together }
-    }
-}
-
-/// Splits a stored key definition into the key source and the layout.
-pub fn split(definition: &str) -> (&str, InboxLayout) {
-    if let Some(definition) = definition.strip_suffix(BY_DAY) {
-        return (definition, InboxLayout::ByDay);
-    }
-    definition
-        .strip_suffix(MOVING)
-        .map_or((definition, InboxLayout::Together), |definition| (definition, InboxLayout::Moving))
-}
 
 /// A day in UTC, in days since 1970-01-01.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

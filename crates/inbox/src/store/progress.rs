@@ -11,6 +11,7 @@ use sqlx::{Database, Pool};
 use uuid::Uuid;
 
 use super::consumers::{self, Consumer, ConsumerId};
+pub use super::tracking::Tracking;
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use super::{Store, audit};
 use crate::failure::{Failure, FailureKind};
@@ -22,22 +23,7 @@ use handstamp_flow::truncation::Anchor;
 use handstamp_flow::truncation::RecordId;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 use handstamp_flow::{Crashed, Offset, Offsets};
-use handstamp_flow::{NextOffset, OutOfOrderOffsets, ProcessedOffsets, Restarts};
-
-/// The progress that a transaction writes for its partition.
-#[derive(Clone, Debug)]
-pub struct Tracking {
-    /// The partition, as it was assigned.
-    pub partition: Arc<TrackedPartition>,
-    /// The offset below which every record is processed once this transaction commits.
-    pub watermark: i64,
-    /// The highest `next` whose COMMIT was acknowledged since the assignment.
-    pub acknowledged: i64,
-    /// The offsets processed out of order. Empty if only one transaction writes at a time.
-    pub ahead: OutOfOrderOffsets,
-    /// The newest record fetched. The row keeps the later of this and its own.
-    pub anchor: Option<Anchor>,
-}
+use handstamp_flow::{NextOffset, ProcessedOffsets, Restarts};
 
 /// The value of [`Progress::log_end`] when the log was truncated at an unknown offset.
 pub const UNKNOWN_END: i64 = -1;

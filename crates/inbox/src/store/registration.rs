@@ -1,5 +1,5 @@
 use super::consumer::{Consumer, ConsumerId};
-use super::days::{InboxLayout, split};
+use super::layout::{InboxLayout, split};
 use crate::failure::{Failure, FailureKind};
 
 /// The identity that a consumer declares at startup.

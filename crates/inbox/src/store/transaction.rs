@@ -1,12 +1,12 @@
 use std::io;
 use std::time::Duration;
 
-use sqlx::pool::PoolConnection;
 use sqlx::{Connection, Database, Pool};
 use sqlx_core::transaction::TransactionManager;
 use tokio::time::timeout;
 
 use super::checkout::CheckedOutConnection;
+pub use super::checkout::acquire;
 use super::claim::{Begin, Guard, Guarded};
 use super::{Connections, Store};
 use crate::failure::{Class, Failure, FailureKind, outcome_is_open};
@@ -140,10 +140,6 @@ impl<DB: Store> Transaction<DB> {
         self.home.give_back(self.connection);
         Ok(())
     }
-}
-
-pub async fn acquire<DB: Database>(pool: &Pool<DB>) -> Result<PoolConnection<DB>, Failure> {
-    pool.acquire().await.map_err(|error| Failure::environment("taking a connection out of the pool", error))
 }
 
 /// Runs a statement with a timeout. The caller must close the connection on an error of kind `TimedOut`.
