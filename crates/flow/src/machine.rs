@@ -458,11 +458,11 @@ impl TransactionMachine {
 
     /// Ends the batch before this message, so that the earlier ones commit now.
     fn postpone_from(&mut self, first: usize) -> Step {
-        let Some(place) = self.entries.get(first).and_then(|member| member.place) else {
+        let Some(place) = self.entries.get(first).map(|member| member.place) else {
             return self.next(first);
         };
         let step = self.release_keys(first..self.entries.len());
-        self.postponed_from = Some(place.offset);
+        self.postponed_from = place.map(|place| place.offset);
         self.entries.truncate(first);
         self.decisions.truncate(first);
         step

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use tokio::sync::watch;
+use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::timeout;
 use tracing::{Instrument as _, error, info, warn};
 
@@ -38,6 +38,8 @@ const LONG_POLL: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// The timeout for acknowledging and extending.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most deliveries that must be settled within one timeout.
+const MAX_SETTLED: usize = 500;
 /// The timeout for releasing, and for closing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -47,6 +49,8 @@ pub(crate) struct BrokerFeed<DB: Store> {
     demand: Demand,
     terms: Mutex<Terms>,
     is_open: watch::Sender<bool>,
+    /// Crash counts that an outage left too high, with their right values.
+    unrestored: Mutex<Vec<(Vec<i64>, u32)>>,
     hasher: RandomState,
     jobs: JobMetrics,
     metrics: QueueMetrics,
@@ -71,6 +75,7 @@ impl<DB: Store> BrokerFeed<DB> {
             demand,
             terms: Mutex::default(),
             is_open: watch::Sender::default(),
+            unrestored: Mutex::default(),
             hasher: RandomState::new(),
             jobs: JobMetrics::new(consumer, &name),
             metrics: QueueMetrics::new(consumer, &name),
@@ -112,10 +117,25 @@ impl<DB: Store> BrokerFeed<DB> {
         Ok(())
     }
 
+    /// Writes the queue's row, and reports whether the database works.
     async fn record(&self, done_until: Option<SystemTime>) -> Result<(), Failure> {
-        let (Binding { context, id, name, .. }, terms) = (&self.binding, lock(&self.terms).clone());
-        queues::report(&context.pool, *id, name, &terms, || Some(done_until?.elapsed().unwrap_or_default()))
+        let (Binding { context, id, name, connections, .. }, terms) =
+            (&self.binding, lock(&self.terms).clone());
+        let lag = || Some(done_until?.elapsed().unwrap_or_default());
+        queues::report(&context.pool, *id, name, &terms, lag)
             .await
+            .inspect_err(|failure| context.health.database_failed(failure))?;
+        // While messages are held, their jobs show whether an outage is over.
+        let mut is_idle = false;
+        self.update_health(|queue| is_idle = queue.held == 0);
+        if is_idle {
+            context.health.database_works();
+        }
+        let unrestored = std::mem::take(&mut *lock(&self.unrestored));
+        for (messages, crashes) in unrestored {
+            queues::set_crashes(connections, *id, &messages, crashes).await?;
+        }
+        Ok(())
     }
 
     fn update_health(&self, update: impl FnOnce(&mut QueueHealth)) {
@@ -180,6 +200,10 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         }
     }
 
+    fn gates(&self) -> (&RwLock<()>, Option<&Semaphore>) {
+        (&self.binding.context.queue_isolation, None)
+    }
+
     async fn open(&self) -> bool {
         self.try_open().await.inspect_err(|error| self.disconnected(error)).is_ok()
     }
@@ -216,8 +240,17 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             Settle::Release => ("release messages, which return when their deadline passes", CLOSE_TIMEOUT),
         };
         let receipts: Vec<_> = items.iter().map(|item| &item.receipt).collect();
-        let results = timeout(limit, self.source.settle(&receipts, how)).await;
-        let results = results.unwrap_or_else(|_| vec![Settled::Failed(timed_out())]);
+        let mut results = Vec::new();
+        for receipts in receipts.chunks(MAX_SETTLED) {
+            match timeout(limit, self.source.settle(receipts, how)).await {
+                Ok(settled) if settled.len() == receipts.len() => results.extend(settled),
+                // The driver counts the remaining ones as failed too.
+                _ => {
+                    results.push(Settled::Failed(timed_out()));
+                    break;
+                }
+            }
+        }
         if let Some(Settled::Failed(error)) =
             results.iter().find(|result| matches!(result, Settled::Failed(_)))
         {
@@ -237,21 +270,15 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     async fn probe(&self) -> bool {
-        let Binding { context, consumer, name, log, .. } = &self.binding;
-        let Err(failure) = self.record(None).await else {
-            // While messages are held, their jobs show whether the outage is over.
-            if !*self.is_open.borrow() {
-                context.health.database_works();
-            }
-            return true;
-        };
-        context.health.database_failed(&failure);
-        lock(log).attempt_failed(consumer.name(), name, 0, &failure);
-        false
+        let Binding { consumer, name, log, .. } = &self.binding;
+        self.record(None)
+            .await
+            .inspect_err(|failure| lock(log).attempt_failed(consumer.name(), name, 0, failure))
+            .is_ok()
     }
 
     async fn load_crashes(&self, items: &Items<Self>) -> Result<(), Failure> {
-        let counts = queues::crashes(&self.binding.context.pool, self.binding.id, &crash_ids(items)).await?;
+        let counts = queues::crashes(&self.binding.connections, self.binding.id, &crash_ids(items)).await?;
         for (item, crashes) in items.iter().zip(counts) {
             item.crashes.get_or_init(|| crashes);
         }
@@ -259,7 +286,13 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
-        queues::set_crashes(&self.binding.context.pool, self.binding.id, &crash_ids(items), crashes).await
+        queues::set_crashes(&self.binding.connections, self.binding.id, &crash_ids(items), crashes).await
+    }
+
+    async fn restore_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
+        self.set_crashes(items, crashes)
+            .await
+            .inspect_err(|_| lock(&self.unrestored).push((crash_ids(items), crashes)))
     }
 
     async fn run(

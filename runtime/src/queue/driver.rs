@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::feed::{Binding, Feed, Item, JobEnd, lock};
+use super::feed::{Binding, Feed, Item, JobEnd, SHUTDOWN_TIMEOUT, lock};
 use super::job::{self, JobResult};
 use crate::context::{StopSignal, sleep_until};
 use crate::error::WorkerError;
@@ -30,6 +30,7 @@ enum Completion<R> {
     Event(QueueEvent),
     Received(Vec<Item<R>>),
     Job(QueueJob, JobResult),
+    Settled(Settle, Vec<(Ticket, Arc<Item<R>>)>, Vec<Settlement>),
 }
 
 struct QueueDriver<F: Feed> {
@@ -84,7 +85,7 @@ pub(crate) async fn run<F: Feed>(
     }
     driver.inspect();
     driver.feed.binding().connections.release();
-    while driver.writes.join_next().await.is_some() {}
+    let _abandoned = tokio::time::timeout(SHUTDOWN_TIMEOUT, driver.writes.join_all()).await;
     driver.error.map_or(Ok(()), Err)
 }
 
@@ -128,14 +129,24 @@ impl<F: Feed> QueueDriver<F> {
                     }
                 }
             }
-            Completion::Event(event) => {
-                if let QueueEvent::Acked(results) = &event {
-                    for (ticket, _) in results.iter().filter(|(_, result)| *result != Settlement::Failed) {
-                        self.forget(*ticket);
+            Completion::Settled(how, asked, results) => {
+                let results = results.into_iter().chain(std::iter::repeat(Settlement::Failed));
+                let results = asked.into_iter().zip(results).map(|((ticket, item), result)| {
+                    // The result says nothing about a receipt that has replaced this one.
+                    let is_current =
+                        self.items.get(&ticket).is_some_and(|current| Arc::ptr_eq(current, &item));
+                    if how == Settle::Ack && result != Settlement::Failed {
+                        self.forget(ticket);
                     }
+                    (ticket, if is_current { result } else { Settlement::Failed })
+                });
+                if how == Settle::Ack {
+                    QueueEvent::Acked(results.collect())
+                } else {
+                    QueueEvent::Extended(results.collect())
                 }
-                event
             }
+            Completion::Event(event) => event,
         }
     }
 
@@ -176,21 +187,11 @@ impl<F: Feed> QueueDriver<F> {
         self.tasks.spawn(async { Completion::Event(task.await) });
     }
 
-    fn settle(
-        &mut self,
-        tickets: Vec<Ticket>,
-        how: Settle,
-        answer: fn(Vec<(Ticket, Settlement)>) -> QueueEvent,
-    ) {
+    fn settle(&mut self, tickets: Vec<Ticket>, how: Settle) {
         let (feed, items) = (Arc::clone(&self.feed), self.items(&tickets));
-        self.spawn(async move {
+        self.tasks.spawn(async move {
             let results = feed.settle(&items, how).await;
-            answer(
-                tickets
-                    .into_iter()
-                    .zip(results.into_iter().chain(std::iter::repeat(Settlement::Failed)))
-                    .collect(),
-            )
+            Completion::Settled(how, tickets.into_iter().zip(items).collect(), results)
         });
     }
 
@@ -216,10 +217,10 @@ impl<F: Feed> QueueDriver<F> {
                 for ticket in &tickets {
                     self.forget_identity(*ticket);
                 }
-                self.settle(tickets, Settle::Ack, QueueEvent::Acked);
+                self.settle(tickets, Settle::Ack);
             }
             QueueAction::Extend(tickets, hold) => {
-                self.settle(tickets, Settle::Extend(hold.into()), QueueEvent::Extended);
+                self.settle(tickets, Settle::Extend(hold.into()));
             }
             QueueAction::Defer { ticket, failures, delay } => {
                 let (item, (_, error)) = (Arc::clone(&self.items[&ticket]), self.cause(ticket));
@@ -262,15 +263,15 @@ impl<F: Feed> QueueDriver<F> {
             }
             (None, Some(ParkReason::Failed)) => {
                 let (reason, error) = self.cause(first);
-                if reason == Reason::Failed {
-                    self.parked.extend(self.feed.parked_at(&items[0]).map(|parked| (first, parked)));
-                }
-                if self.parked.len() > MAX_PARKED {
-                    self.parked.pop_first();
-                }
                 Task::Park { reason, error, attempts }
             }
         };
+        if let Task::Park { reason: Reason::Failed, .. } = task {
+            self.parked.extend(self.feed.parked_at(&items[0]).map(|parked| (first, parked)));
+            if self.parked.len() > MAX_PARKED.max(self.feed.binding().config.max_messages) {
+                self.parked.pop_first();
+            }
+        }
         let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
         self.running.insert(job.id, (Instant::now(), items.len()));
         // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.

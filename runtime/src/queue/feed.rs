@@ -3,15 +3,15 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{RwLock, Semaphore, watch};
 
-use crate::context::{WorkerContext, seed, unix_time};
+use crate::context::{WorkerContext, seed, stopped, unix_time};
 use handstamp_core::message::Message;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueConfig, QueueJob, QueueSnapshot, Settlement};
 use handstamp_flow::{BatchMode, JobReport, Millis, Outcome, RetryPolicy};
 use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
-use handstamp_inbox::failure::{Failure, Reason, report};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::handler::OnStuck;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::replays::ParkedAt;
@@ -110,6 +110,9 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     fn limits(&self) -> HoldLimits;
 
+    /// Returns the lock that isolates a job, and the limit on jobs that this feed shares with others, if any.
+    fn gates(&self) -> (&RwLock<()>, Option<&Semaphore>);
+
     /// Returns whether it reconnected.
     async fn open(&self) -> bool {
         true
@@ -134,6 +137,11 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure>;
 
+    /// Lowers the count again, because the process survived.
+    async fn restore_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
+        self.set_crashes(items, crashes).await
+    }
+
     async fn run(
         &self,
         items: &Items<Self>,
@@ -155,4 +163,22 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// How long a shutdown waits for a statement outside an inbox transaction. A lease or a redelivery covers what it abandons.
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs `work`, but no longer than [`SHUTDOWN_TIMEOUT`] after `cancel`.
+pub(super) async fn until_abandoned<T>(
+    cancel: &watch::Receiver<bool>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let abandoned = async {
+        stopped(cancel.clone()).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    };
+    tokio::select! {
+        result = work => result,
+        () = abandoned => Err(Failure::new(FailureKind::Cancelled, "the worker is shutting down")),
+    }
 }

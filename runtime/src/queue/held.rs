@@ -6,11 +6,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, RwLock, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{Instrument as _, debug, warn};
 
-use super::feed::{Binding, Feed, Item, Items, JobEnd, lock};
+use super::feed::{Binding, Feed, Item, Items, JobEnd, SHUTDOWN_TIMEOUT, lock, until_abandoned};
 use crate::context::{WorkerContext, stopped};
 use crate::notice::Notice;
 use handstamp_core::escape::Escaped;
@@ -35,8 +35,19 @@ const MAX_LEASED: usize = 64;
 const DEFER_AFTER: Millis = Millis(10_000);
 /// The delay before polling again after a database error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a shutdown waits to lease or release. What it abandons returns when its lease expires.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A leased row.
+pub(crate) struct Lease {
+    letter: DeadLetter,
+    /// When the lease expires. It stays expired, because another worker may then have taken and parked the row.
+    until: Mutex<Instant>,
+}
+
+impl Lease {
+    fn is_valid(&self) -> bool {
+        Instant::now() < *lock(&self.until)
+    }
+}
 
 pub(crate) struct HeldFeed<DB: Store> {
     binding: Binding<DB>,
@@ -120,10 +131,9 @@ impl<DB: Store> HeldFeed<DB> {
         }
     }
 
-    async fn apply(&self, item: &Item<DeadLetter>, attempt: u32, cancel: watch::Receiver<bool>) -> JobEnd {
+    async fn apply(&self, item: &Item<Lease>, attempt: u32, cancel: watch::Receiver<bool>) -> JobEnd {
         let Binding { context, consumer, connections, log, .. } = &self.binding;
-        let _slot = if self.only_replays { context.replay_slot.acquire().await.ok() } else { None };
-        let (letter, messages) = (&item.receipt, [&item.message]);
+        let (letter, messages) = (&item.receipt.letter, [&item.message]);
         let job = Job::replay(letter, attempt.saturating_sub(item.arrival.failures));
         let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, job.attempt);
         let ended =
@@ -208,12 +218,21 @@ impl<DB: Store> HeldFeed<DB> {
         context.observers.notify(&Notice::Replayed { consumer: consumer.name(), letter: letter.id, error });
     }
 
+    async fn renew(&self, items: &Items<Self>) -> Result<(), Failure> {
+        let asked = Instant::now();
+        let scheduled = held::renew(&self.binding.context.pool, &ids(items), LEASE).await?;
+        for lease in items.iter().map(|item| &item.receipt).filter(|lease| lease.is_valid()) {
+            *lock(&lease.until) = if scheduled.contains(&lease.letter.id) { asked + LEASE } else { asked };
+        }
+        Ok(())
+    }
+
     async fn release(&self, items: &Items<Self>) -> Result<(), Failure> {
-        for alike in items.chunk_by(|one, other| one.receipt.crashes == other.receipt.crashes) {
+        for alike in items.chunk_by(|one, other| one.receipt.letter.crashes == other.receipt.letter.crashes) {
             held::reschedule(
                 &self.binding.context.pool,
                 &ids(alike),
-                alike[0].receipt.crashes,
+                alike[0].receipt.letter.crashes,
                 Duration::ZERO,
             )
             .await?;
@@ -222,11 +241,11 @@ impl<DB: Store> HeldFeed<DB> {
     }
 }
 
-fn ids(items: &[Arc<Item<DeadLetter>>]) -> Vec<i64> {
-    items.iter().map(|item| item.receipt.id).collect()
+fn ids(items: &[Arc<Item<Lease>>]) -> Vec<i64> {
+    items.iter().map(|item| item.receipt.letter.id).collect()
 }
 
-fn item(mut letter: DeadLetter) -> Item<DeadLetter> {
+fn item(mut letter: DeadLetter) -> Item<Lease> {
     let message = letter.message();
     letter.payload = None;
     let failures = if letter.state == HeldState::Dead { 0 } else { letter.attempts.unsigned_abs() };
@@ -239,14 +258,14 @@ fn item(mut letter: DeadLetter) -> Item<DeadLetter> {
         identity: Some(format!("{} {} {}", letter.id, letter.reason, letter.replays)),
         malformed: None,
         crashes: letter.crashes.into(),
-        receipt: letter,
+        receipt: Lease { letter, until: Mutex::new(Instant::now() + LEASE) },
     }
 }
 
 #[async_trait]
 impl<DB: Store> Feed for HeldFeed<DB> {
     type Database = DB;
-    type Receipt = DeadLetter;
+    type Receipt = Lease;
 
     fn binding(&self) -> &Binding<DB> {
         &self.binding
@@ -256,33 +275,29 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         HoldLimits { hold: Some(LEASE.into()), ..HoldLimits::default() }
     }
 
-    async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<DeadLetter>>> {
-        let abandoned = async {
-            stopped(cancel.clone()).await;
-            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-        };
-        tokio::select! {
-            letters = self.lease(room, &cancel) => Some(letters.into_iter().map(item).collect()),
-            () = abandoned => None,
-        }
+    async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<Lease>>> {
+        let letters = until_abandoned(&cancel, async { Ok(self.lease(room, &cancel).await) }).await.ok()?;
+        Some(letters.into_iter().map(item).collect())
+    }
+
+    fn gates(&self) -> (&RwLock<()>, Option<&Semaphore>) {
+        let context = &self.binding.context;
+        (&context.held_isolation, self.only_replays.then_some(&context.replay_slot))
     }
 
     async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {
         match how {
             Settle::Ack => {
-                lock(&self.finished).extend(items.iter().map(|item| item.receipt.order_key.clone()));
+                lock(&self.finished).extend(items.iter().map(|item| item.receipt.letter.order_key.clone()));
                 self.has_finished.notify_one();
             }
-            Settle::Extend(lease) => {
-                let ids = ids(items);
-                let Ok(Ok(renewed)) =
-                    timeout(lease / 3, held::renew(&self.binding.context.pool, &ids, lease)).await
-                else {
+            Settle::Extend(_) => {
+                let Ok(Ok(())) = timeout(LEASE / 3, self.renew(items)).await else {
                     return vec![Settlement::Failed; items.len()];
                 };
-                return ids
+                return items
                     .iter()
-                    .map(|id| if renewed.contains(id) { Settlement::Done } else { Settlement::Expired })
+                    .map(|item| if item.receipt.is_valid() { Settlement::Done } else { Settlement::Expired })
                     .collect();
             }
             Settle::Release => drop(timeout(SHUTDOWN_TIMEOUT, self.release(items)).await),
@@ -292,7 +307,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
         // Closing or parking the row has already cleared its count.
-        if crashes == 0 {
+        if crashes == 0 || !items[0].receipt.is_valid() {
             Ok(())
         } else {
             held::reschedule(&self.binding.context.pool, &ids(items), crashes, LEASE).await
@@ -306,15 +321,26 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         task: Task,
         cancel: watch::Receiver<bool>,
     ) -> JobEnd {
+        let lease = &items[0].receipt;
         if let Task::Park { reason, error, attempts } = task {
-            self.park(&items[0].receipt, reason, error, attempts).await.unwrap_or_else(JobEnd::failed)
-        } else {
-            self.apply(&items[0], job.attempt, cancel).await
+            return until_abandoned(&cancel, self.park(&lease.letter, reason, error, attempts))
+                .await
+                .unwrap_or_else(JobEnd::failed);
         }
+        // An operator may have cancelled the replay while it waited.
+        if lease.letter.state != HeldState::Queued
+            && let Err(failure) = until_abandoned(&cancel, self.renew(items)).await
+        {
+            return JobEnd::failed(failure);
+        }
+        if !lease.is_valid() {
+            return JobEnd { outcome: Outcome::Skipped, report: JobReport::default(), cause: None };
+        }
+        self.apply(&items[0], job.attempt, cancel).await
     }
 
-    async fn defer(&self, item: &Item<DeadLetter>, failures: u32, error: &str, delay: Duration) {
-        let letter = item.receipt.id;
+    async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {
+        let letter = item.receipt.letter.id;
         if let Err(error) =
             replays::try_later(&self.binding.context.pool, letter, failures, error, delay).await
         {
@@ -322,7 +348,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         }
     }
 
-    fn parked_at(&self, item: &Item<DeadLetter>) -> Option<ParkedAt> {
-        Some(ParkedAt::Row(item.receipt.id))
+    fn parked_at(&self, item: &Item<Lease>) -> Option<ParkedAt> {
+        Some(ParkedAt::Row(item.receipt.letter.id))
     }
 }

@@ -1,14 +1,13 @@
 //! Runs one job, and counts a crash against its messages while it does.
 
-use futures_util::future::Either;
-use tokio::sync::watch;
+use futures_util::future::{Either, OptionFuture};
+use tokio::sync::{Semaphore, watch};
 
-use super::feed::{Feed, Items, JobEnd, lock};
-use crate::context::stopped;
+use super::feed::{Feed, Items, JobEnd, lock, until_abandoned};
 use handstamp_flow::Outcome;
 use handstamp_flow::queue::QueueJob;
 use handstamp_inbox::apply::Task;
-use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::failure::Failure;
 
 pub(super) enum JobResult {
     Ended(JobEnd),
@@ -37,29 +36,35 @@ async fn marked<F: Feed>(
     task: Task,
     cancel: watch::Receiver<bool>,
 ) -> Result<JobResult, Failure> {
-    let isolation = &feed.binding().context.isolation;
-    let _turn = tokio::select! {
-        biased;
-        turn = isolation.read(), if !job.isolated => Either::Left(turn),
-        turn = isolation.write(), if job.isolated => Either::Right(turn),
-        () = stopped(cancel.clone()) => return Err(Failure::new(FailureKind::Cancelled, "the worker is shutting down")),
+    let turn = async {
+        let (isolation, slots) = feed.gates();
+        let slot = OptionFuture::from(slots.map(Semaphore::acquire)).await;
+        Ok((
+            slot,
+            if job.isolated {
+                Either::Left(isolation.write().await)
+            } else {
+                Either::Right(isolation.read().await)
+            },
+        ))
     };
+    let _turn = until_abandoned(&cancel, turn).await?;
     let Some(assumed) = job.crashes else {
         return Ok(JobResult::Ended(feed.run(items, job, task, cancel).await));
     };
     if job.verifies_crashes {
-        feed.load_crashes(items).await?;
+        until_abandoned(&cancel, feed.load_crashes(items)).await?;
         let stored: Vec<_> = items.iter().map(|item| item.crashes.get().copied().unwrap_or(0)).collect();
         if stored.iter().any(|crashes| *crashes != assumed) {
             return Ok(JobResult::Suspected(stored));
         }
     }
     if job.park.is_none() {
-        feed.set_crashes(items, assumed.saturating_add(1)).await?;
+        until_abandoned(&cancel, feed.set_crashes(items, assumed.saturating_add(1))).await?;
     }
-    let end = feed.run(items, job, task, cancel).await;
+    let end = feed.run(items, job, task, cancel.clone()).await;
     let remaining = if matches!(end.outcome, Outcome::Done | Outcome::Skipped) { 0 } else { assumed };
-    if let Err(error) = feed.set_crashes(items, remaining).await {
+    if let Err(error) = until_abandoned(&cancel, feed.restore_crashes(items, remaining)).await {
         tracing::debug!(%error, "failed to clear a crash marker");
     }
     Ok(JobResult::Ended(end))

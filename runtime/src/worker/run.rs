@@ -71,7 +71,8 @@ impl<DB: Store> Supervisor<DB> {
             health: health.clone(),
             intervals,
             max_running,
-            isolation: RwLock::default(),
+            queue_isolation: RwLock::default(),
+            held_isolation: RwLock::default(),
             replay_slot: Semaphore::new(1),
         });
 

@@ -1,10 +1,15 @@
 //! A worker for a service that only calls `apply` or receives webhooks.
 
+use std::time::Duration;
+
 use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Notice, Problem, apply, idempotent};
 use handstamp_inbox::retention;
 use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::replays;
 use handstamp_tests::Running;
 use sqlx::Postgres;
+use tokio::time::sleep;
 
 use crate::scene::{SOON, Scene, handler, until};
 
@@ -49,4 +54,21 @@ async fn its_health_follows_the_database() {
     scene.execute("ALTER SCHEMA away RENAME TO handstamp").await;
     until(async || health.is_ready()).await;
     worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_replay_that_is_cancelled_during_an_outage_does_not_run() {
+    let scene = Scene::new().await;
+    apply::<hook>(scene.pool(), &event("bad-1")).await.unwrap();
+    scene.execute("ALTER TABLE handstamp.inbox RENAME TO away").await;
+    scene.fix_and_replay().await;
+    let worker = Running::start(scene.worker().consume_enqueued::<hook>());
+    until(async || scene.dead_letters().await[0].crashes == 1).await;
+    replays::cancel(scene.pool(), &Selection::default()).await.unwrap();
+    // Let an attempt that began before the cancellation fail, and later give the worker time to retry.
+    sleep(Duration::from_secs(1)).await;
+    scene.execute("ALTER TABLE handstamp.away RENAME TO inbox").await;
+    sleep(Duration::from_secs(3)).await;
+    worker.stop().await.unwrap();
+    assert_eq!((scene.effects(0).await.len(), scene.dead_letters().await.len()), (0, 1));
 }

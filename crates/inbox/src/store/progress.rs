@@ -23,7 +23,7 @@ use handstamp_flow::truncation::Anchor;
 use handstamp_flow::truncation::RecordId;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 use handstamp_flow::{Crashed, Offset, Offsets};
-use handstamp_flow::{NextOffset, ProcessedOffsets, Restarts};
+use handstamp_flow::{NextOffset, OutOfOrderOffsets, ProcessedOffsets, Restarts};
 
 /// The value of [`Progress::log_end`] when the log was truncated at an unknown offset.
 pub const UNKNOWN_END: i64 = -1;

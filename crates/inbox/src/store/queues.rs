@@ -6,12 +6,12 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use sqlx::{Database, Pool};
 
-use super::Store;
 use super::consumers::ConsumerId;
 use super::progress::TrackedPartition;
 use super::retention::CatchUpStatus;
 use super::sweep::ProcessedAt;
-use super::transaction::{acquire, within};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::{Connections, Store};
 use crate::failure::Failure;
 use handstamp_core::message::Message;
 use handstamp_core::source::Terms;
@@ -106,31 +106,34 @@ pub fn crash_id(message: &Message) -> i64 {
 
 /// Returns the crash count of each message.
 pub async fn crashes<DB: Store>(
-    pool: &Pool<DB>,
+    connections: &Connections<DB>,
     consumer: ConsumerId,
     messages: &[i64],
 ) -> Result<Vec<u32>, Failure> {
-    let rows =
-        within(DB::STATEMENT_TIMEOUT, DB::crashes(&mut *acquire(pool).await?, consumer, messages)).await;
+    let mut transaction =
+        Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
+    let rows = within(DB::STATEMENT_TIMEOUT, DB::crashes(transaction.connection(), consumer, messages)).await;
     let rows: HashMap<_, _> = rows.map_err(uncounted)?.into_iter().collect();
+    transaction.commit().await?;
     Ok(messages.iter().map(|message| rows.get(message).map_or(0, |crashes| crashes.unsigned_abs())).collect())
 }
 
 /// Sets the crash count of messages.
 pub async fn set_crashes<DB: Store>(
-    pool: &Pool<DB>,
+    connections: &Connections<DB>,
     consumer: ConsumerId,
     messages: &[i64],
     crashes: u32,
 ) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
+    let mut transaction =
+        Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
     match crashes.cast_signed() {
-        0 => within(DB::STATEMENT_TIMEOUT, DB::clear_crashes(&mut connection, consumer, messages)).await,
-        count => {
-            within(DB::STATEMENT_TIMEOUT, DB::set_crashes(&mut connection, consumer, messages, count)).await
-        }
+        0 => within(DB::STATEMENT_TIMEOUT, DB::clear_crashes(connection, consumer, messages)).await,
+        count => within(DB::STATEMENT_TIMEOUT, DB::set_crashes(connection, consumer, messages, count)).await,
     }
-    .map_err(uncounted)
+    .map_err(uncounted)?;
+    transaction.commit().await
 }
 
 fn uncounted(error: sqlx::Error) -> Failure {

@@ -1,7 +1,7 @@
 use std::io;
 use std::time::Duration;
 
-use sqlx::{Connection, Database, Pool};
+use sqlx::{Connection, Pool};
 use sqlx_core::transaction::TransactionManager;
 use tokio::time::timeout;
 

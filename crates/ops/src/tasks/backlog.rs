@@ -52,12 +52,12 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
             metrics.waits(waiting.messages, waiting.oldest);
         }
         if self.searched.elapsed() >= self.intervals.resent_poll {
+            self.searched = Instant::now();
             let letters = replays::request_applied(&self.pool, &self.consumers).await?;
             if letters > 0 {
                 info!(letters, "closing dead letters whose events were republished and applied");
             }
             self.calls.are_abandoned(&leases::abandoned(&self.pool).await?);
-            self.searched = Instant::now();
         }
         Ok(self.intervals.inspect)
     }

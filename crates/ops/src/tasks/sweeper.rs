@@ -138,6 +138,13 @@ impl<DB: Store> Sweeper<DB> {
         let Ok(mut lease) = SweepLease::take(&self.pool, scope.id, &self.name, false).await? else {
             return Ok(());
         };
+        // Only a worker with Kafka sees the partitions that have no progress row yet.
+        if self.config.ends.is_none() && !lease.partitions().await?.is_empty() {
+            let text = "this worker has no Kafka, so it does not prune a consumer with Kafka progress; if no other worker \
+                        reads those topics, `handstamp doctor` shows how to drop it";
+            self.warn(scope.name, "has topics", text);
+            return Pass::release_lease(&self.pool, scope.id, &self.name).await;
+        }
         self.mark_ends(scope, &mut lease).await?;
         let began = Instant::now();
         let report = if scope.options.by_day {

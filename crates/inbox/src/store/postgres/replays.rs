@@ -278,7 +278,7 @@ impl ReplayStore for Postgres {
             "UPDATE handstamp.dead_letters
              SET reason = $2, error = $3, attempts = $4, parked_at = now(), replay_at = NULL, taken = 0,
                  order_key = CASE WHEN $2 <> 'filter' THEN order_key END
-             WHERE id = $1 AND closed_at IS NULL",
+             WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL",
         )
         .bind(id)
         .bind(reason.as_str())
