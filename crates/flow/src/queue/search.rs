@@ -77,9 +77,9 @@ impl HeldSearch {
         }
     }
 
-    /// Adds the successors of finished messages. The front cursor will find those that it has not passed.
+    /// Adds the successors of finished messages.
     pub fn follow(&mut self, successors: impl IntoIterator<Item = i64>) {
-        self.candidates.extend(successors.into_iter().filter(|id| *id <= self.front.after));
+        self.candidates.extend(successors);
     }
 
     /// Scans at once if no candidate is left, because a finished message may have made others due.
@@ -98,5 +98,98 @@ impl HeldSearch {
     #[must_use]
     pub fn due(&self) -> Millis {
         if self.candidates.is_empty() { self.front.due.min(self.rear.due) } else { Millis(0) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    const POLL: u64 = 250;
+
+    /// A table, and a worker that finishes one row per millisecond.
+    #[derive(Default)]
+    struct Table {
+        /// Each open row's order key, and when it is due.
+        rows: BTreeMap<i64, (i64, u64)>,
+        by_key: BTreeSet<(i64, i64)>,
+        examined: usize,
+        /// When each row was finished.
+        finished: BTreeMap<i64, u64>,
+    }
+
+    impl Table {
+        fn of(rows: i64, row: impl Fn(i64) -> (i64, u64)) -> Self {
+            let rows: BTreeMap<_, _> = (1..=rows).map(|id| (id, row(id))).collect();
+            Self { by_key: rows.iter().map(|(id, (key, _))| (*key, *id)).collect(), rows, ..Self::default() }
+        }
+
+        fn head(&self, key: i64) -> Option<i64> {
+            self.by_key.range((key, 0)..(key + 1, 0)).next().map(|(_, id)| *id)
+        }
+
+        fn run(mut self, until: u64) -> Self {
+            let (mut search, mut now) = (HeldSearch::new(Millis(POLL)), 0);
+            while now < until && !self.rows.is_empty() {
+                for scan in search.scans(Millis(now)) {
+                    let rows = self.rows.range(scan.after + 1..).take_while(|(id, _)| **id <= scan.until);
+                    let due = rows.filter(|(_, (_, due))| *due <= now).take(scan.limit);
+                    let page: Page = due.map(|(id, (key, _))| (*id, self.head(*key) == Some(*id))).collect();
+                    self.examined += page.len();
+                    search.scanned(Millis(now), scan, &page);
+                }
+                for id in search.take(1) {
+                    let Some(&(key, _)) = self.rows.get(&id).filter(|(_, due)| *due <= now) else { continue };
+                    assert_eq!(self.head(key), Some(id));
+                    self.rows.remove(&id);
+                    self.by_key.remove(&(key, id));
+                    self.finished.insert(id, now);
+                    search.follow(self.head(key));
+                }
+                now = search.due().0.max(now + 1);
+            }
+            self
+        }
+    }
+
+    #[test]
+    fn finds_rows_that_become_due_in_any_order() {
+        for keys in [1, 7, 3_000] {
+            let table = Table::of(3_000, |id| (id % keys, id.unsigned_abs() * 7_919 % 5_000)).run(20_000);
+            assert_eq!(table.finished.len(), 3_000, "{keys} keys");
+        }
+    }
+
+    #[test]
+    fn work_is_linear_in_the_backlog() {
+        for (rows, keys) in [(2_000, 1), (16_000, 1), (16_000, 10), (16_000, 16_000)] {
+            let table = Table::of(rows, |id| (id % keys, 0)).run(2 * rows.unsigned_abs());
+            assert!(table.rows.is_empty(), "{rows} rows, {keys} keys");
+            assert!(table.examined <= 8 * table.finished.len(), "{} of {rows}, {keys} keys", table.examined);
+        }
+    }
+
+    #[test]
+    fn a_backlog_does_not_starve_rate_limited_replays() {
+        let due = |id: i64| if id <= 10 { id.unsigned_abs() * 1_000 } else { 0 };
+        for keys in [1, 20_000] {
+            let table = Table::of(20_000, |id| (if id <= 10 { -id } else { id % keys }, due(id))).run(15_000);
+            assert!(!table.rows.is_empty());
+            // The rear cursor takes four seconds to pass this backlog.
+            assert!((1..=10).all(|id| table.finished[&id] <= due(id) + 4_000 + POLL), "{keys} keys");
+        }
+    }
+
+    #[test]
+    fn a_successor_does_not_wait_for_the_next_poll() {
+        let mut search = HeldSearch::new(Millis(POLL));
+        for scan in search.scans(Millis(0)) {
+            search.scanned(Millis(0), scan, &Page::new());
+        }
+        assert_eq!(search.due(), Millis(POLL));
+        search.follow([2]);
+        assert_eq!(search.take(1), [2]);
     }
 }
