@@ -19,6 +19,8 @@ pub(super) struct Entry {
     pub(super) crashes: Option<u32>,
     /// The size of the largest batch that it may join. Failed batches lower it.
     pub(super) max_batch: usize,
+    /// How often the database failed inside its handler call.
+    pub(super) aborts: u32,
     pub(super) is_running: bool,
     has_predecessor: bool,
     successor: Option<Ticket>,
@@ -35,25 +37,29 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn push(&mut self, now: Millis, ticket: Ticket, arrival: Arrival) -> &mut Entry {
+    pub(super) fn push(&mut self, now: Millis, ticket: Ticket, arrival: Arrival) {
         let predecessor = arrival.unit.and_then(|unit| self.tails.insert(unit, ticket));
         match predecessor.and_then(|predecessor| self.entries.get_mut(&predecessor)) {
             Some(predecessor) => predecessor.successor = Some(ticket),
             None => drop(self.ready.insert(ticket)),
         }
         self.bytes += arrival.bytes;
-        self.entries.entry(ticket).or_insert(Entry {
-            arrival,
-            received: now,
-            extended: now,
-            retry: RetryState::after(arrival.failures),
-            park_reason: ParkReason::Failed,
-            crashes: (!arrival.redelivered).then_some(0),
-            max_batch: if arrival.malformed { 1 } else { usize::MAX },
-            is_running: false,
-            has_predecessor: predecessor.is_some(),
-            successor: None,
-        })
+        self.entries.insert(
+            ticket,
+            Entry {
+                arrival,
+                received: now,
+                extended: now,
+                retry: RetryState::after(arrival.failures),
+                park_reason: ParkReason::Failed,
+                crashes: (!arrival.redelivered).then_some(0),
+                max_batch: if arrival.malformed { 1 } else { usize::MAX },
+                aborts: 0,
+                is_running: false,
+                has_predecessor: predecessor.is_some(),
+                successor: None,
+            },
+        );
     }
 
     /// Starts a batch with the ready message `first`, followed by the oldest messages that can run with it.
@@ -107,6 +113,14 @@ impl Backlog {
             self.waiting.pop_first();
             self.ready.extend(self.entries.contains_key(&ticket).then_some(ticket));
         }
+    }
+
+    /// Ends the retry delay of every redelivered message.
+    pub(super) fn wake_redelivered(&mut self) {
+        let is_redelivered =
+            |ticket: &Ticket| self.entries.get(ticket).is_some_and(|entry| entry.arrival.redelivered);
+        let woken = self.waiting.extract_if(.., |(_, ticket)| is_redelivered(ticket));
+        self.ready.extend(woken.map(|(_, ticket)| ticket));
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Millis> {

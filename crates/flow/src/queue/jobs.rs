@@ -6,10 +6,12 @@ use crate::admission::TURN_TIMEOUT;
 use crate::contention::Sample;
 use crate::retry::{Next, RetryState};
 use crate::sizer::JobTimes;
-use crate::{BatchMode, Coordination, JobId, JobReport, Millis, OnFailure, Outcome};
+use crate::{BatchMode, Coordination, JobId, JobReport, MAX_PARKED, Millis, OnFailure, Outcome};
 
 /// How many messages an open circuit breaker pauses before it also rations untried ones.
 const MAX_PAUSED: usize = 16;
+/// How many database failures in its handler call make a message count as stuck at the end of its hold.
+const MIN_ABORTS: u32 = 3;
 
 impl QueueScheduler {
     pub(super) fn dispatch(&mut self) {
@@ -22,6 +24,7 @@ impl QueueScheduler {
             self.has_trial = true;
             self.backlog.schedule(ticket, self.now);
         }
+        self.check_rescue();
         self.backlog.wake(self.now);
         let slots = if self.mode == BatchMode::Turns { 1 } else { self.config.max_running };
         while self.jobs.len() < slots
@@ -36,18 +39,18 @@ impl QueueScheduler {
         let admits_untried = self.paused.len() < MAX_PAUSED || self.has_trial;
         self.backlog.ready.iter().copied().find(|ticket| {
             let entry = &self.backlog.entries[ticket];
+            let parks = entry.retry.park || self.is_endangered(*ticket);
             match self.link {
-                Link::Open => {
-                    admits_untried || entry.retry.park || entry.retry.failures > entry.arrival.failures
-                }
+                Link::Open => admits_untried || parks || entry.retry.failures > entry.arrival.failures,
                 // Finish parking, or the next worker would call the handler again.
-                Link::Draining(deadline) => entry.retry.park && self.now < deadline,
+                Link::Draining(deadline) => parks && self.now < deadline,
                 Link::Closing | Link::Closed(_) | Link::Opening => false,
             }
         })
     }
 
     fn start(&mut self, first: Ticket) {
+        self.park_if_endangered(first);
         let batches = matches!(self.mode, BatchMode::Parallel | BatchMode::Turns) && !self.breaker.is_open();
         let tickets =
             self.backlog.take(first, if batches { self.sizer.limit() } else { 1 }, self.config.max_bytes / 8);
@@ -132,9 +135,17 @@ impl QueueScheduler {
             self.backlog.schedule(ticket, self.now);
         }
         self.streaks.database = 0;
+        if report.applied + report.parked > 0 {
+            self.last_write = self.now;
+        }
+        if job.park == Some(ParkReason::DeliveryLimit) && self.rescued.len() < MAX_PARKED {
+            self.rescued.extend(done);
+        }
         self.adapt(done.len(), took, report);
         if report.applied > 0 {
-            (self.has_trial, self.streaks.holds) = (true, 0);
+            self.has_trial = true;
+            self.cancel_rescue();
+            self.replay_rescued();
             let parked = self.breaker.succeeded(report.applied, job.attempt > 1);
             self.actions.extend(parked.into_iter().map(QueueAction::Replay));
         }
@@ -194,7 +205,9 @@ impl QueueScheduler {
     }
 
     fn message_failed(&mut self, ticket: Ticket, job: &QueueJob, outcome: Outcome, report: JobReport) {
-        let expiry = self.backlog.entries.get(&ticket).and_then(|entry| self.expiry(entry.received));
+        let is_endangered = self.is_endangered(ticket);
+        let deadline =
+            self.backlog.entries.get(&ticket).and_then(|entry| self.retry_deadline(entry.received));
         let Some(entry) = self.backlog.entries.get_mut(&ticket) else { return };
         let (policy, is_attempt) = (self.config.retry, outcome == Outcome::Failed && job.park.is_none());
         let is_paused = is_attempt
@@ -206,8 +219,14 @@ impl QueueScheduler {
             entry.retry.failed(policy, outcome, report, self.config.seed, job.id)
         };
         entry.max_batch = 1;
+        let is_abort = outcome == Outcome::Environment && report.in_handler;
+        entry.aborts = entry.aborts.saturating_add(is_abort.into());
+        let parks_as_stuck = is_abort
+            && entry.aborts >= MIN_ABORTS
+            && (policy.parks_stuck || self.limits.deliveries.is_some());
         match next {
             Next::Stop => self.stop(ticket, QueueStop::GivenUp),
+            _ if is_attempt && is_endangered => self.backlog.schedule(ticket, self.now),
             Next::Probe => self.paused.push_back(ticket),
             Next::After(delay)
                 if is_attempt && self.config.defer_after.is_some_and(|longest| delay > longest) =>
@@ -217,13 +236,16 @@ impl QueueScheduler {
             }
             // Its attempts would start again with each delivery, so it would never be parked.
             Next::After(delay)
-                if (is_attempt || entry.retry.is_stuck() && self.limits.deliveries.is_some())
+                if (is_attempt || parks_as_stuck)
                     && !entry.retry.park
                     && entry.arrival.redelivered
                     && policy.on_failure == OnFailure::Park
-                    && expiry.is_some_and(|at| at <= self.now + delay) =>
+                    && deadline.is_some_and(|at| at <= self.now + delay) =>
             {
                 entry.retry.park = true;
+                if is_paused && self.limits.deliveries.is_some() {
+                    entry.park_reason = ParkReason::DeliveryLimit;
+                }
                 self.backlog.schedule(ticket, self.now);
             }
             Next::After(delay) => self.backlog.schedule(ticket, self.now + delay),

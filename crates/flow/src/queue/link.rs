@@ -1,7 +1,7 @@
 //! Decides when to receive, extend, acknowledge, close and reconnect.
 
 use super::scheduler::{Link, Request};
-use super::{Arrival, HoldLimits, ParkReason, QueueAction, QueueScheduler, Settlement, Ticket};
+use super::{Arrival, HoldLimits, QueueAction, QueueScheduler, Settlement, Ticket};
 use crate::{Millis, outage_delay};
 
 /// The longest wait between two probes of the database. It is short because all messages wait for the probe.
@@ -31,16 +31,8 @@ impl QueueScheduler {
         self.receive = Request::NotBefore(if arrivals.is_empty() { self.now + IDLE_DELAY } else { self.now });
         self.streaks.source = 0;
         for (ticket, arrival) in arrivals {
-            let is_endangered = self.is_near_delivery_limit();
-            let entry = self.backlog.push(self.now, ticket, arrival);
-            if is_endangered && arrival.redelivered {
-                (entry.retry.park, entry.park_reason) = (true, ParkReason::DeliveryLimit);
-            }
+            self.backlog.push(self.now, ticket, arrival);
         }
-    }
-
-    fn is_near_delivery_limit(&self) -> bool {
-        self.limits.deliveries.is_some_and(|limit| self.streaks.holds >= limit.div_ceil(2).max(1))
     }
 
     pub(super) fn receive_failed(&mut self) {
@@ -86,9 +78,11 @@ impl QueueScheduler {
 
     pub(super) fn probed(&mut self, works: bool) {
         self.probe = None;
-        if !works {
+        if works {
+            self.last_write = self.now;
+        } else {
             // An outage costs one delivery however long it lasts, because the source stays closed.
-            self.streaks.holds = 0;
+            self.cancel_rescue();
             self.database_failed();
         }
     }
@@ -117,7 +111,7 @@ impl QueueScheduler {
     }
 
     /// Returns when a message received at this time must be returned, with a margin for draining.
-    pub(super) fn expiry(&self, received: Millis) -> Option<Millis> {
+    fn expiry(&self, received: Millis) -> Option<Millis> {
         self.limits.max_hold.map(|Millis(max)| received + Millis(max / 5 * 4))
     }
 
@@ -128,11 +122,14 @@ impl QueueScheduler {
     pub(super) fn maintain_link(&mut self) {
         let now = self.now;
         if self.link == Link::Open && self.hold_deadline().is_some_and(|at| at <= now) {
-            self.streaks.holds = self.streaks.holds.saturating_add(1);
+            self.hold_ran_out();
             self.drain();
         }
         if self.cancel_at.take_if(|at| *at <= now).is_some() {
             self.actions.push(QueueAction::CancelJobs);
+        }
+        if self.may_miss_outage() {
+            self.probe.get_or_insert(Request::NotBefore(now));
         }
         if !self.is_stopping && self.probe.as_mut().is_some_and(|probe| probe.start(now)) {
             self.actions.push(QueueAction::Probe);
@@ -166,6 +163,13 @@ impl QueueScheduler {
             }
             _ => {}
         }
+    }
+
+    /// Returns whether to probe although nothing has failed. Otherwise each idle worker in turn would take the messages
+    /// that another returns during an outage, until the broker drops them.
+    fn may_miss_outage(&self) -> bool {
+        self.limits.deliveries.is_some()
+            && self.limits.max_hold.is_some_and(|Millis(max)| self.last_write + Millis(max / 2) < self.now)
     }
 
     fn request_extension(&mut self) {

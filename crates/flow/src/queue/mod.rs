@@ -8,6 +8,7 @@ mod backlog;
 mod jobs;
 mod link;
 mod protocol;
+mod rescue;
 mod scheduler;
 mod search;
 

@@ -130,7 +130,7 @@ pub enum QueueAction {
     Close(Vec<Ticket>),
     /// Write to the database, and answer with `Probed`.
     Probe,
-    /// Request a replay of a message that was parked while the circuit breaker was open.
+    /// Request a replay of a message that was parked while the circuit breaker was open, or for the delivery limit.
     Replay(Ticket),
     /// Report that the batch mode changed.
     BatchMode(BatchMode),

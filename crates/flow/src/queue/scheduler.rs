@@ -69,6 +69,8 @@ pub struct QueueScheduler {
     pub(super) extend_sent: Millis,
     /// Set while the database is not known to work.
     pub(super) probe: Option<Request>,
+    /// When the database last accepted a write.
+    pub(super) last_write: Millis,
     pub(super) backlog: Backlog,
     /// The size of each committed message that is not acknowledged yet.
     pub(super) committed: BTreeMap<Ticket, usize>,
@@ -85,6 +87,10 @@ pub struct QueueScheduler {
     pub(super) paused: VecDeque<Ticket>,
     /// Whether the open breaker lets one more untried message run.
     pub(super) has_trial: bool,
+    /// Until this time, redelivered messages are parked instead of run.
+    pub(super) rescue_until: Millis,
+    /// The messages parked that way, to be replayed.
+    pub(super) rescued: Vec<Ticket>,
     pub(super) park_limiter: ParkLimiter,
 }
 
@@ -117,6 +123,7 @@ impl QueueScheduler {
             extend: idle,
             extend_sent: Millis(0),
             probe: None,
+            last_write: Millis(0),
             backlog: Backlog::default(),
             committed: BTreeMap::new(),
             jobs: BTreeMap::new(),
@@ -128,6 +135,8 @@ impl QueueScheduler {
             breaker: CircuitBreaker::default(),
             paused: VecDeque::new(),
             has_trial: false,
+            rescue_until: Millis(0),
+            rescued: Vec::new(),
             park_limiter: ParkLimiter::default(),
         }
     }
@@ -165,6 +174,7 @@ impl QueueScheduler {
             self.receive.due(),
             self.probe.and_then(Request::due),
             self.turn_deadline(),
+            self.rescue_deadline(),
             self.cancel_at,
             match self.link {
                 Link::Open => self.hold_deadline(),
