@@ -1,7 +1,8 @@
 //! A deterministic simulation of the environment around the production state machines in [`handstamp_flow`].
 //!
 //! It models Kafka (offset gaps, evictions, offsets that move back), the database (locks, crashes, unacknowledged
-//! commits, restores), misbehaving handlers and worker processes.
+//! commits, restores), misbehaving handlers and worker processes. Each seed also runs the queue scheduler against a
+//! model of a broker.
 //!
 //! A seed determines every rate. Each run has a fault phase, a quiet phase in which all records must be processed, and
 //! a graceful shutdown.
@@ -23,6 +24,7 @@ mod locks;
 mod moves;
 mod oracle;
 mod process;
+mod queue;
 pub mod random;
 mod report;
 pub mod seeds;
@@ -30,6 +32,7 @@ mod state;
 mod topics;
 mod world;
 
+use self::queue::QueueWorld;
 pub use self::report::{Promise, Report, Violation};
 use self::world::World;
 
@@ -38,12 +41,14 @@ const REGRESSIONS: &str = include_str!("regressions.txt");
 
 /// Runs one seed. With `trace`, prints its parameters and every step.
 pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
-    let mut world = World::new(seed, trace);
-    let verdict = world.run();
-    let mut report = world.report;
+    let (mut world, mut queue) = (World::new(seed, trace), QueueWorld::new(seed, trace));
+    let verdict = world
+        .run()
+        .and_then(|()| queue.run().map_err(|(promise, facts)| (promise, format!("queue: {facts}"))));
+    let mut report = Report { queue_steps: queue.steps, ..world.report };
     let violation = verdict.err().map(|(promise, facts)| {
         report.violations = 1;
-        Violation { seed, step: report.steps, promise, facts }
+        Violation { seed, step: report.steps + report.queue_steps, promise, facts }
     });
     (report, violation)
 }

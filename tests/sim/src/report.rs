@@ -49,6 +49,8 @@ pub struct Report {
     pub turns: u64,
     /// Records that an overdue batch left for the next.
     pub postponed: u64,
+    /// Steps of the queue simulation. The other events are those of the Kafka simulation.
+    pub queue_steps: u64,
 }
 
 impl AddAssign for Report {
@@ -89,6 +91,7 @@ impl AddAssign for Report {
         self.conflicts += other.conflicts;
         self.turns += other.turns;
         self.postponed += other.postponed;
+        self.queue_steps += other.queue_steps;
     }
 }
 
@@ -119,6 +122,16 @@ pub enum Promise {
     OneJobPerTrack,
     /// Everything drains once the faults are over.
     Liveness,
+    /// A queue message is acknowledged only after it is applied or parked.
+    AckAfterCommit,
+    /// A worker that knows of a database outage neither receives nor reconnects.
+    NoReceiveInOutage,
+    /// No delivery expires while its worker and the broker are healthy.
+    HoldsKept,
+    /// A worker stays within its limits for messages, bytes and jobs.
+    Bounded,
+    /// The queue driver can execute every action.
+    DriverContract,
 }
 
 impl fmt::Display for Violation {

@@ -1,0 +1,129 @@
+//! The inbox, the crash counts and the handler. Checks each commit.
+
+use handstamp_flow::queue::{ParkReason, QueueJob};
+use handstamp_flow::{JobReport, Millis, Outcome};
+
+use super::broker::Receipt;
+use super::check::{Checked, ensure};
+use super::scenario::{Behaviour, Faults, Scenario};
+use crate::random::Random;
+use crate::report::Promise;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Row {
+    /// Whether the message is applied or parked.
+    pub(super) is_processed: bool,
+    pub(super) crashes: u32,
+    pub(super) was_isolated: bool,
+    /// How often the handler failed on it.
+    failures: u32,
+}
+
+/// One job's transaction, which takes effect at the instant when the job ends.
+pub(super) struct Transaction<'a> {
+    pub(super) scenario: &'a Scenario,
+    pub(super) random: &'a mut Random,
+    pub(super) rows: &'a mut [Row],
+    pub(super) dropped: &'a [usize],
+    pub(super) now: u64,
+}
+
+impl Transaction<'_> {
+    /// Returns `None` if the handler crashes the process.
+    pub(super) fn run(&mut self, job: &QueueJob, batch: &[Receipt]) -> Checked<Option<(Outcome, JobReport)>> {
+        let mut report = JobReport { handlers: Millis(batch.len() as u64), ..JobReport::default() };
+        if self.scenario.database_outage.contains(&self.now) || self.fails() {
+            return Ok(Some((Outcome::Environment, report)));
+        }
+        if batch.len() > 1 && self.fails() {
+            return Ok(Some((Outcome::Environment, JobReport { conflict: true, ..report })));
+        }
+        if self.fails() {
+            report.postponed = self.random.index(batch.len());
+        }
+        let batch = &batch[..batch.len() - report.postponed];
+        for (index, receipt) in batch.iter().enumerate().filter(|_| job.park.is_none()) {
+            let Some(outcome) = self.call(receipt.message) else { return Ok(None) };
+            if outcome != Outcome::Done {
+                // A handler that takes a whole batch names no culprit.
+                let culprit = self.random.chance(700).then_some(index);
+                let retry_after = self.scenario.retry_after.filter(|_| outcome == Outcome::Failed);
+                return Ok(Some((
+                    outcome,
+                    JobReport { in_handler: true, culprit, retry_after, ..JobReport::default() },
+                )));
+            }
+        }
+        let is_unknown = self.fails();
+        if !is_unknown || self.random.chance(500) {
+            for receipt in batch {
+                self.commit(job, *receipt, &mut report)?;
+            }
+        }
+        Ok(Some(if is_unknown { (Outcome::Unknown, JobReport::default()) } else { (Outcome::Done, report) }))
+    }
+
+    fn fails(&mut self) -> bool {
+        self.scenario.fails(self.now, self.random)
+    }
+
+    fn call(&mut self, message: usize) -> Option<Outcome> {
+        let row = &mut self.rows[message];
+        let outcome = match self.scenario.messages[message].behaviour {
+            _ if row.is_processed => Outcome::Done,
+            Behaviour::Crashes => return None,
+            Behaviour::Rejects => Outcome::Rejected,
+            Behaviour::BreaksConnection => Outcome::Environment,
+            Behaviour::Fails => Outcome::Failed,
+            Behaviour::FailsOnce if row.failures == 0 => Outcome::Failed,
+            Behaviour::Works if self.scenario.downstream_outage.contains(&self.now) => Outcome::Failed,
+            _ => Outcome::Done,
+        };
+        row.failures += u32::from(outcome != Outcome::Done);
+        Some(outcome)
+    }
+
+    fn commit(&mut self, job: &QueueJob, receipt: Receipt, report: &mut JobReport) -> Checked {
+        let (messages, index) = (&self.scenario.messages, receipt.message);
+        if std::mem::replace(&mut self.rows[index].is_processed, true) {
+            return Ok(());
+        }
+        let message = messages[index];
+        let overtaken = (0..index).find(|earlier| {
+            !self.rows[*earlier].is_processed
+                && message.unit.is_some()
+                && messages[*earlier].unit == message.unit
+                && !self.dropped.contains(earlier)
+        });
+        ensure(overtaken.is_none(), Promise::Order, || format!("message {index} overtook {overtaken:?}"))?;
+        if job.park.is_none() && message.behaviour != Behaviour::Malformed {
+            report.applied += 1;
+            return Ok(());
+        }
+        report.parked += 1;
+        let is_justified =
+            job.tickets.len() == 1 && job.park.is_none_or(|reason| self.may_park(receipt, reason));
+        ensure(is_justified, Promise::OnlyBadParked, || {
+            format!("{job:?} parked {message:?} with {:?}", self.rows[index])
+        })
+    }
+
+    fn may_park(&self, receipt: Receipt, reason: ParkReason) -> bool {
+        let Scenario { faults, config, limits, messages, .. } = self.scenario;
+        let (row, behaviour) = (&self.rows[receipt.message], messages[receipt.message].behaviour);
+        let outlasted_hold = limits.max_hold.is_some() && receipt.delivery > 1;
+        match reason {
+            ParkReason::Failed if behaviour == Behaviour::Rejects || outlasted_hold => row.failures > 0,
+            ParkReason::Failed => row.failures >= config.retry.attempts,
+            // A kill during an isolated job looks the same as a crash.
+            ParkReason::Crashed => {
+                behaviour == Behaviour::Crashes || (*faults == Faults::All && row.was_isolated)
+            }
+            ParkReason::DeliveryLimit => {
+                outlasted_hold
+                    && limits.deliveries.is_some()
+                    && matches!(faults, Faults::DownstreamOutage | Faults::All)
+            }
+        }
+    }
+}
