@@ -1,33 +1,12 @@
 //! Holds back the sub-lanes that a handler's batch mode does not let run now.
 
-use super::contention::{ContentionPolicy, Sample};
+use super::contention::Sample;
+use super::pending::Admission;
 use super::scheduler::LogScheduler;
 use super::{Action, BatchMode, Coordination, LaneId, Millis, SubLaneId};
 
 /// How long one job may keep a handler's other sub-lanes waiting for their turn.
 pub(crate) const TURN_TIMEOUT: Millis = Millis(2_000);
-
-/// The batching state of one handler on one topic.
-#[derive(Debug, Default)]
-pub(crate) struct Admission {
-    pub(crate) policy: ContentionPolicy,
-    /// Sub-lanes that are ready, and wait for another job of the handler to end.
-    pub(crate) deferred: Vec<SubLaneId>,
-    /// When the job that has the turn is overdue.
-    turn_deadline: Option<Millis>,
-    /// Whether the handler has left state in a transaction. This lasts as long as the scheduler.
-    pub(crate) leaves_state: bool,
-    /// Whether its transactions read from one snapshot. Of those that update one progress row concurrently, only one
-    /// could commit, so a lane then runs one job at a time.
-    pub(crate) uses_snapshot: bool,
-    reported: BatchMode,
-}
-
-impl Admission {
-    fn mode(&self) -> BatchMode {
-        if self.leaves_state { BatchMode::Isolated } else { self.policy.mode() }
-    }
-}
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn admission(&mut self, lane: LaneId) -> &mut Admission {

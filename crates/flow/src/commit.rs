@@ -1,34 +1,6 @@
-use std::collections::BTreeSet;
-
 use super::partition::Partition;
 use super::scheduler::LogScheduler;
 use super::{Action, Epoch, Millis, NextOffset, TopicPartition};
-
-/// The schedule of Kafka offset commits. A failed commit is superseded by the next one instead of being retried.
-#[derive(Debug, Default)]
-pub(crate) struct Commits {
-    /// Partitions whose durable offset may have moved.
-    touched: BTreeSet<TopicPartition>,
-    in_flight: BTreeSet<TopicPartition>,
-    failed: bool,
-    not_before: Millis,
-    /// When all offsets are next recommitted, including unchanged ones.
-    pub(crate) assert_at: Millis,
-}
-
-impl Commits {
-    pub(crate) fn touch(&mut self, tp: TopicPartition) {
-        self.touched.insert(tp);
-    }
-
-    pub(crate) fn carries(&self, tp: TopicPartition) -> bool {
-        self.in_flight.contains(&tp)
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.in_flight.is_empty()
-    }
-}
 
 impl<R: Clone> LogScheduler<R> {
     /// Requests an offset commit if one is due.

@@ -1,16 +1,8 @@
 //! Holds the failed records of a handler whose circuit breaker is open.
 
-use std::collections::VecDeque;
-
+use super::pending::Circuit;
 use super::scheduler::LogScheduler;
-use super::{Action, CircuitBreaker, LaneId, Millis, Offset, SubLaneId};
-
-/// One handler's breaker on one topic, and the sub-lanes that wait for it.
-#[derive(Debug, Default)]
-pub(crate) struct Circuit {
-    pub(crate) breaker: CircuitBreaker<(LaneId, Offset)>,
-    pub(crate) held: VecDeque<SubLaneId>,
-}
+use super::{Action, LaneId, Millis};
 
 impl<R: Clone> LogScheduler<R> {
     /// Records that a handler applied records, and replays what it parked if that ends an outage.

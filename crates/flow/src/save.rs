@@ -4,38 +4,6 @@ use super::retry::{self, Cause};
 use super::scheduler::LogScheduler;
 use super::{Action, JobId, LaneId, Millis, ReassignReason, Save, Saved, SavedResult};
 
-/// The schedule of progress updates outside jobs: for skipped records, idle positions and periodic verification.
-#[derive(Debug, Default)]
-pub(crate) struct Saves {
-    /// Lanes whose watermark may be above their row.
-    touched: BTreeSet<LaneId>,
-    /// Lanes whose progress row needs verifying, even if their watermark has not moved.
-    unconfirmed: BTreeSet<LaneId>,
-    in_flight: BTreeSet<LaneId>,
-    failed: u32,
-    not_before: Millis,
-    /// When progress rows are next verified.
-    pub(crate) confirm_at: Millis,
-}
-
-impl Saves {
-    pub(crate) fn touch(&mut self, lanes: impl IntoIterator<Item = LaneId>) {
-        self.touched.extend(lanes);
-    }
-
-    pub(crate) fn carries(&self, lane: LaneId) -> bool {
-        self.in_flight.contains(&lane)
-    }
-
-    fn is_idle(&self) -> bool {
-        self.in_flight.is_empty()
-    }
-
-    fn is_wanted(&self) -> bool {
-        !self.touched.is_empty() || !self.unconfirmed.is_empty()
-    }
-}
-
 impl<R: Clone> LogScheduler<R> {
     /// Requests a save if one is due.
     pub(crate) fn save(&mut self, actions: &mut Vec<Action<R>>) {
