@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use handstamp_flow::queue::{QueueAction, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket};
+use handstamp_flow::queue::{
+    ParkReason, QueueAction, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket,
+};
 use handstamp_flow::{JobId, JobReport, Millis, Outcome};
 
 use super::broker::{Broker, Receipt};
@@ -59,6 +61,8 @@ pub(super) struct Driver {
     connection: Connection,
     items: BTreeMap<Ticket, Receipt>,
     identities: BTreeMap<usize, Ticket>,
+    /// The messages parked for the delivery limit and not replayed yet.
+    rescued: Vec<Ticket>,
     next_ticket: u64,
     /// The room and the deadline of the pending receive.
     receive: Option<(usize, u64)>,
@@ -82,6 +86,7 @@ impl Driver {
             connection: Connection::Open,
             items: BTreeMap::new(),
             identities: BTreeMap::new(),
+            rescued: Vec::new(),
             next_ticket: 0,
             receive: None,
             waiting: VecDeque::new(),
@@ -222,7 +227,7 @@ impl Driver {
                 self.reply(env, Input::Ack(receipts));
             }
             QueueAction::Extend(tickets, hold) => {
-                self.reply(env, Input::Extend(self.receipts(&tickets)?, hold))
+                self.reply(env, Input::Extend(self.receipts(&tickets)?, hold));
             }
             QueueAction::Defer { ticket, failures, delay } => {
                 env.broker.defer(now, self.receipt(ticket)?, failures, delay);
@@ -249,7 +254,8 @@ impl Driver {
                     format!("stopped: {reason:?}")
                 })?;
             }
-            QueueAction::Replay(_) | QueueAction::BatchMode(_) => {}
+            QueueAction::Replay(ticket) => self.rescued.retain(|rescued| *rescued != ticket),
+            QueueAction::BatchMode(_) => {}
         }
         Ok(())
     }
@@ -362,6 +368,12 @@ impl Driver {
                 env.rows[item.message].crashes = if outcome == Outcome::Done { 0 } else { assumed };
             }
         }
-        self.step(env, QueueEvent::Finished { job: id, outcome, report })
+        if job.park == Some(ParkReason::DeliveryLimit) && outcome == Outcome::Done {
+            self.rescued.extend(job.tickets);
+        }
+        self.step(env, QueueEvent::Finished { job: id, outcome, report })?;
+        ensure(report.applied == 0 || self.rescued.is_empty(), Promise::OnlyBadParked, || {
+            format!("{:?} stay parked although the handler works", self.rescued)
+        })
     }
 }
