@@ -124,6 +124,7 @@ impl QueueScheduler {
         if self.link == Link::Open && self.hold_deadline().is_some_and(|at| at <= now) {
             self.hold_ran_out();
             self.drain();
+            self.dispatch();
         }
         if self.cancel_at.take_if(|at| *at <= now).is_some() {
             self.actions.push(QueueAction::CancelJobs);
@@ -168,8 +169,7 @@ impl QueueScheduler {
     /// Returns whether to probe although nothing has failed. Otherwise each idle worker in turn would take the messages
     /// that another returns during an outage, until the broker drops them.
     fn may_miss_outage(&self) -> bool {
-        self.limits.deliveries.is_some()
-            && self.limits.max_hold.is_some_and(|Millis(max)| self.last_write + Millis(max / 2) < self.now)
+        self.half_a_hold_since(self.last_write)
     }
 
     fn request_extension(&mut self) {
@@ -189,6 +189,7 @@ impl QueueScheduler {
     /// blocked unit does not starve the others.
     fn request_messages(&mut self) {
         if self.probe.is_some()
+            || self.is_about_to_return()
             || self.receive == Request::Pending
             || self.held_bytes() >= self.config.max_bytes
         {

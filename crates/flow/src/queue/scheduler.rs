@@ -46,8 +46,6 @@ pub(super) struct Streaks {
     pub(super) database: u32,
     pub(super) source: u32,
     pub(super) acks: u32,
-    /// Holds that ran out since a message was last applied.
-    pub(super) holds: u32,
 }
 
 /// Decides what to receive, run, extend and acknowledge. It starts with an open source and a working database.
@@ -87,6 +85,8 @@ pub struct QueueScheduler {
     pub(super) paused: VecDeque<Ticket>,
     /// Whether the open breaker lets one more untried message run.
     pub(super) has_trial: bool,
+    /// When the handler last applied a message, or a database outage last kept it from running.
+    pub(super) last_progress: Millis,
     /// Until this time, redelivered messages are parked instead of run.
     pub(super) rescue_until: Millis,
     /// The messages parked that way, to be replayed.
@@ -135,6 +135,7 @@ impl QueueScheduler {
             breaker: CircuitBreaker::default(),
             paused: VecDeque::new(),
             has_trial: false,
+            last_progress: Millis(0),
             rescue_until: Millis(0),
             rescued: Vec::new(),
             park_limiter: ParkLimiter::default(),

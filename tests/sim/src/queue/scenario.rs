@@ -104,7 +104,7 @@ impl Scenario {
         };
         Self {
             faults,
-            workers: random.pick(&[1, 1, 2, 2, 3, 6]),
+            workers: random.pick(if quiet_from > 3 * MAX_HOLD { &[2, 6] } else { &[1, 1, 2, 2, 3, 6] }),
             config,
             limits,
             has_identities: random.chance(600),
@@ -128,7 +128,9 @@ fn messages(random: &mut Random, faults: Faults, may_order: bool) -> Vec<Message
     let units = if may_order { random.pick(&[0, 0, 1, 3, 10]) } else { 0 };
     let bad_rate = if faults == Faults::All { random.pick(&[0, 50, 200]) } else { 0 };
     let (gap, mut sent, mut messages) = (random.pick(&[1, 100, 1_000]), random.below(1_000), Vec::new());
-    for _ in 0..random.between(1, 40) {
+    // With few messages, most workers are idle.
+    let most = if faults == Faults::DatabaseOutage { random.pick(&[1, 40]) } else { 40 };
+    for _ in 0..random.between(1, most) {
         sent += random.below(gap);
         let bad = random.pick(&[Slow, FailsOnce, Fails, Rejects, BreaksConnection, Crashes, Malformed]);
         messages.push(Message {
