@@ -46,8 +46,6 @@ pub(super) struct Streaks {
     pub(super) database: u32,
     pub(super) source: u32,
     pub(super) acks: u32,
-    /// Holds that ran out since a message was last applied.
-    pub(super) holds: u32,
 }
 
 /// Decides what to receive, run, extend and acknowledge. It starts with an open source and a working database.
@@ -69,6 +67,8 @@ pub struct QueueScheduler {
     pub(super) extend_sent: Millis,
     /// Set while the database is not known to work.
     pub(super) probe: Option<Request>,
+    /// When the database last accepted a write.
+    pub(super) last_write: Millis,
     pub(super) backlog: Backlog,
     /// The size of each committed message that is not acknowledged yet.
     pub(super) committed: BTreeMap<Ticket, usize>,
@@ -85,6 +85,12 @@ pub struct QueueScheduler {
     pub(super) paused: VecDeque<Ticket>,
     /// Whether the open breaker lets one more untried message run.
     pub(super) has_trial: bool,
+    /// When the handler last applied a message, or a database outage last kept it from running.
+    pub(super) last_progress: Millis,
+    /// Until this time, redelivered messages are parked instead of run.
+    pub(super) rescue_until: Millis,
+    /// The messages parked that way, to be replayed.
+    pub(super) rescued: Vec<Ticket>,
     pub(super) park_limiter: ParkLimiter,
 }
 
@@ -117,6 +123,7 @@ impl QueueScheduler {
             extend: idle,
             extend_sent: Millis(0),
             probe: None,
+            last_write: Millis(0),
             backlog: Backlog::default(),
             committed: BTreeMap::new(),
             jobs: BTreeMap::new(),
@@ -128,6 +135,9 @@ impl QueueScheduler {
             breaker: CircuitBreaker::default(),
             paused: VecDeque::new(),
             has_trial: false,
+            last_progress: Millis(0),
+            rescue_until: Millis(0),
+            rescued: Vec::new(),
             park_limiter: ParkLimiter::default(),
         }
     }
@@ -165,6 +175,7 @@ impl QueueScheduler {
             self.receive.due(),
             self.probe.and_then(Request::due),
             self.turn_deadline(),
+            self.rescue_deadline(),
             self.cancel_at,
             match self.link {
                 Link::Open => self.hold_deadline(),
