@@ -28,6 +28,19 @@ CREATE INDEX dead_letters_head ON handstamp.dead_letters (consumer, order_key, i
     WHERE order_key IS NOT NULL AND closed_at IS NULL;
 DROP INDEX handstamp.dead_letters_order;
 
+-- Deletes a processed stored message, unless its order key is blocked. A plan that was cached while the table was empty
+-- would scan the whole backlog.
+CREATE FUNCTION handstamp.delete_stored(message int8) RETURNS boolean
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    DELETE FROM handstamp.dead_letters d
+    WHERE id = message AND (reason = 'stored' AND closed_at IS NULL) IS TRUE
+      AND NOT EXISTS (SELECT FROM handstamp.blocked b WHERE b.consumer = d.consumer AND b.order_key = d.order_key);
+    RETURN FOUND;
+END $$;
+-- It runs with the caller's privileges.
+GRANT EXECUTE ON FUNCTION handstamp.delete_stored TO PUBLIC;
+
 -- Copy the privileges of the progress table, so that existing roles need no new GRANT.
 DO $$
 DECLARE

@@ -11,7 +11,7 @@ use super::Store;
 use super::consumers::ConsumerId;
 use super::dead_letters::DeadLetter;
 use super::replays::seconds;
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::transaction::{HOUSEKEEPING, Transaction, within};
 use crate::failure::Failure;
 use handstamp_flow::Millis;
 use handstamp_flow::queue::{HeldSearch, Page, Scan};
@@ -59,9 +59,12 @@ pub async fn lease<DB: Store>(
 
 /// Extends leases. Returns the ids that are still scheduled, which excludes dropped messages and cancelled replays.
 pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) -> Result<Vec<i64>, Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::renew_held(&mut *acquire(pool).await?, ids, seconds(duration)))
-        .await
-        .map_err(failed)
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let scheduled =
+        within(DB::STATEMENT_TIMEOUT, DB::renew_held(transaction.connection(), ids, seconds(duration)))
+            .await
+            .map_err(failed)?;
+    transaction.commit().await.map(|()| scheduled)
 }
 
 /// Sets the crash count of leased messages, and makes them due after `delay`.
@@ -71,9 +74,10 @@ pub async fn reschedule<DB: Store>(
     crashes: u32,
     delay: Duration,
 ) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
-    let update = DB::reschedule_held(&mut connection, ids, crashes.cast_signed(), seconds(delay));
-    within(DB::STATEMENT_TIMEOUT, update).await.map_err(failed)
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let update = DB::reschedule_held(transaction.connection(), ids, crashes.cast_signed(), seconds(delay));
+    within(DB::STATEMENT_TIMEOUT, update).await.map_err(failed)?;
+    transaction.commit().await
 }
 
 fn failed(error: sqlx::Error) -> Failure {

@@ -451,11 +451,12 @@ pub async fn mark_dead<DB: Store>(
     error: &str,
     attempts: u32,
 ) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let error = storable(error);
-    within(DB::STATEMENT_TIMEOUT, DB::mark_dead(&mut connection, id, reason, &error, attempts))
+    within(DB::STATEMENT_TIMEOUT, DB::mark_dead(transaction.connection(), id, reason, &error, attempts))
         .await
-        .map_err(|error| Failure::environment("giving up a stored message", error))
+        .map_err(|error| Failure::environment("giving up a stored message", error))?;
+    transaction.commit().await
 }
 
 /// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
@@ -469,11 +470,15 @@ pub async fn try_later<DB: Store>(
     error: &str,
     delay: Duration,
 ) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let error = storable(error);
-    within(DB::STATEMENT_TIMEOUT, DB::try_later(&mut connection, id, attempts, &error, seconds(delay)))
-        .await
-        .map_err(|error| Failure::environment("putting off a stored message", error))
+    within(
+        DB::STATEMENT_TIMEOUT,
+        DB::try_later(transaction.connection(), id, attempts, &error, seconds(delay)),
+    )
+    .await
+    .map_err(|error| Failure::environment("putting off a stored message", error))?;
+    transaction.commit().await
 }
 
 pub(super) fn seconds(span: Duration) -> i32 {

@@ -81,7 +81,7 @@ impl HeldStore for Postgres {
              )
              SELECT id FROM handstamp.dead_letters WHERE id = ANY ($1) AND replay_at IS NOT NULL",
         );
-        renewed.bind(ids).bind(f64::from(seconds)).fetch_all(connection).await
+        renewed.persistent(false).bind(ids).bind(f64::from(seconds)).fetch_all(connection).await
     }
 
     async fn reschedule_held(
@@ -94,6 +94,13 @@ impl HeldStore for Postgres {
             "UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $3), taken = $2
              WHERE id = ANY ($1) AND replay_at IS NOT NULL AND taken > 0",
         );
-        update.bind(ids).bind(crashes).bind(f64::from(seconds)).execute(connection).await.map(drop)
+        update
+            .persistent(false)
+            .bind(ids)
+            .bind(crashes)
+            .bind(f64::from(seconds))
+            .execute(connection)
+            .await
+            .map(drop)
     }
 }

@@ -1,3 +1,6 @@
+//! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
+//! statistics are updated, so a cached plan would scan it. They run in transactions, as a pooler requires of such statements.
+
 use sqlx::{PgConnection, Postgres};
 
 use super::dead_letters::selected;
@@ -170,6 +173,7 @@ impl ReplayStore for Postgres {
     async fn lock_for_replay(connection: &mut PgConnection, id: i64) -> sqlx::Result<()> {
         hold_order(connection, id).await?;
         query("SELECT FROM handstamp.dead_letters WHERE id = $1 FOR UPDATE")
+            .persistent(false)
             .bind(id)
             .execute(connection)
             .await
@@ -178,12 +182,8 @@ impl ReplayStore for Postgres {
 
     async fn close(connection: &mut PgConnection, id: i64, outcome: &str) -> sqlx::Result<bool> {
         // The common case takes one statement.
-        let deleted = query(
-            "DELETE FROM handstamp.dead_letters d
-             WHERE id = $1 AND reason = 'stored' AND $2 <> 'dropped' AND closed_at IS NULL
-               AND NOT EXISTS (SELECT FROM handstamp.blocked b WHERE b.consumer = d.consumer AND b.order_key = d.order_key)",
-        );
-        if deleted.bind(id).bind(outcome).execute(&mut *connection).await?.rows_affected() == 1 {
+        let deleted = query_scalar("SELECT handstamp.delete_stored($1)").bind(id);
+        if outcome != DROPPED && deleted.fetch_one(&mut *connection).await? {
             return Ok(true);
         }
         let blocked = hold_order(connection, id).await?;
@@ -191,7 +191,7 @@ impl ReplayStore for Postgres {
         let done = query(
             "DELETE FROM handstamp.dead_letters WHERE id = $1 AND reason = 'stored' AND $2 <> 'dropped' AND closed_at IS NULL",
         )
-        .bind(id)
+        .persistent(false).bind(id)
         .bind(outcome)
         .execute(&mut *connection)
         .await?;
@@ -199,6 +199,7 @@ impl ReplayStore for Postgres {
             "UPDATE handstamp.dead_letters SET closed_at = now(), outcome = $2, replay_at = NULL
              WHERE id = $1 AND closed_at IS NULL",
         )
+        .persistent(false)
         .bind(id)
         .bind(outcome)
         .execute(&mut *connection)
@@ -219,7 +220,7 @@ impl ReplayStore for Postgres {
              SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL, taken = 0
              WHERE id = $1 AND closed_at IS NULL",
         )
-        .bind(id).bind(entity).bind(version).bind(error).execute(&mut *connection).await?;
+        .persistent(false).bind(id).bind(entity).bind(version).bind(error).execute(&mut *connection).await?;
         release_order(connection, blocked, true).await
     }
 
@@ -249,7 +250,7 @@ impl ReplayStore for Postgres {
                                THEN $3 ELSE reason END
              WHERE id = $1 AND closed_at IS NULL",
         )
-        .bind(id)
+        .persistent(false).bind(id)
         .bind(error)
         .bind(reason.as_str())
         .execute(&mut *connection)
@@ -260,7 +261,7 @@ impl ReplayStore for Postgres {
              WHERE failed.id = $1 AND behind.consumer = failed.consumer AND behind.order_key = failed.order_key
                AND behind.id > $1 AND behind.closed_at IS NULL AND behind.replay_at IS NOT NULL AND behind.reason <> 'stored'",
         )
-        .bind(id)
+        .persistent(false).bind(id)
         .bind(behind_failed(id))
         .execute(connection)
         .await?;
@@ -280,6 +281,7 @@ impl ReplayStore for Postgres {
                  order_key = CASE WHEN $2 <> 'filter' THEN order_key END
              WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL",
         )
+        .persistent(false)
         .bind(id)
         .bind(reason.as_str())
         .bind(error)
@@ -301,6 +303,7 @@ impl ReplayStore for Postgres {
              SET replay_at = now() + make_interval(secs => $2), taken = 0, attempts = $3, error = $4
              WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL",
         )
+        .persistent(false)
         .bind(id)
         .bind(f64::from(seconds))
         .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
@@ -316,6 +319,7 @@ async fn hold_order(connection: &mut PgConnection, id: i64) -> sqlx::Result<Opti
     let order: Option<(i16, Option<Vec<u8>>)> = query_as(
         "SELECT consumer, order_key FROM handstamp.dead_letters WHERE id = $1 AND closed_at IS NULL",
     )
+    .persistent(false)
     .bind(id)
     .fetch_optional(&mut *connection)
     .await?;
