@@ -26,10 +26,10 @@ struct Payments(Arc<Mutex<BTreeSet<String>>>);
 
 impl Payments {
     fn charge(&self, key: &str, cents: i64) {
-        let new = self.0.lock().expect("nobody panics").insert(key.to_owned());
+        let new = self.0.lock().expect("the lock is not poisoned").insert(key.to_owned());
         println!(
             "{key}: {}",
-            if new { format!("charged {cents} cents") } else { "charged before".to_owned() }
+            if new { format!("charged {cents} cents") } else { "already charged".to_owned() }
         );
     }
 }
@@ -52,7 +52,7 @@ async fn charge(
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let url = std::env::var("DATABASE_URL")
-        .context("set DATABASE_URL, for instance as `tests/services env` says")?;
+        .context("set DATABASE_URL to a PostgreSQL URL; `tests/services env` prints one")?;
     let pool = PgPool::connect(&url).await?;
     handstamp::migrate(&pool).await?;
     sqlx::raw_sql("CREATE TABLE IF NOT EXISTS example_receipts (order_id int8)").execute(&pool).await?;

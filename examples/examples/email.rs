@@ -48,7 +48,7 @@ async fn welcome(
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let url = std::env::var("DATABASE_URL")
-        .context("set DATABASE_URL, for instance as `tests/services env` says")?;
+        .context("set DATABASE_URL to a PostgreSQL URL; `tests/services env` prints one")?;
     let pool = PgPool::connect(&url).await?;
     handstamp::migrate(&pool).await?;
     sqlx::raw_sql("CREATE TABLE IF NOT EXISTS example_welcomes (address text)").execute(&pool).await?;
@@ -64,6 +64,6 @@ async fn main() -> anyhow::Result<()> {
         }
     }
     println!("e-mails sent: {}", server.0.load(Ordering::Relaxed));
-    println!("`handstamp dlq list` shows what somebody has to look up");
+    println!("`handstamp dlq list` shows the calls that an operator must check");
     Ok(())
 }

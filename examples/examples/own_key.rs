@@ -25,7 +25,7 @@ fn version(message: &Message) -> Result<Key, KeyError> {
 #[idempotent(consumer = "prices", key = with(version))]
 async fn price(price: Option<Json<Price>>, conn: &mut SqliteConnection) -> Result<(), BoxError> {
     let cents = match price {
-        Some(Json(Price { cents })) if cents <= 0 => return Err(reject("a price is positive").into()),
+        Some(Json(Price { cents })) if cents <= 0 => return Err(reject("the price must be positive").into()),
         Some(Json(Price { cents })) => Some(cents),
         None => None,
     };

@@ -49,7 +49,7 @@ async fn invoice(Json(order): Json<Order>, conn: &mut PgConnection) -> sqlx::Res
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let url = std::env::var("DATABASE_URL")
-        .context("set DATABASE_URL, for instance as `tests/services env` says")?;
+        .context("set DATABASE_URL to a PostgreSQL URL; `tests/services env` prints one")?;
     let pool = PgPool::connect(&url).await?;
     let kafka = Kafka::from_env()?.partitioner(Partitioner::Java);
     handstamp::migrate(&pool).await?;

@@ -29,8 +29,8 @@ async fn credit(Json(deposit): Json<Deposit>, conn: &mut PgConnection) -> sqlx::
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
-    let url =
-        std::env::var("DATABASE_URL").context("set DATABASE_URL to a PostgreSQL with a table `accounts`")?;
+    let url = std::env::var("DATABASE_URL")
+        .context("set DATABASE_URL to a PostgreSQL database with an `accounts` table")?;
     let pool = PgPool::connect(&url).await?;
     handstamp::migrate(&pool).await?;
     Worker::builder(pool)

@@ -25,7 +25,7 @@ struct Wanted {
 // The request is in the database before its offset moves; two processes with this handler work four at a time.
 #[idempotent(consumer = "example-reports", key = header("event_id"), mode = stored, workers = 2, timeout = "30 minutes")]
 async fn report(Json(wanted): Json<Wanted>, conn: &mut PgConnection) -> sqlx::Result<()> {
-    println!("{}: begun", wanted.year);
+    println!("{}: started", wanted.year);
     tokio::time::sleep(Duration::from_secs(5)).await;
     sqlx::query("INSERT INTO example_reports VALUES ($1)").bind(wanted.year).execute(conn).await?;
     println!("{}: done", wanted.year);
@@ -35,7 +35,7 @@ async fn report(Json(wanted): Json<Wanted>, conn: &mut PgConnection) -> sqlx::Re
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let url = std::env::var("DATABASE_URL")
-        .context("set DATABASE_URL, for instance as `tests/services env` says")?;
+        .context("set DATABASE_URL to a PostgreSQL URL; `tests/services env` prints one")?;
     let pool = PgPool::connect(&url).await?;
     let kafka = Kafka::from_env()?.partitioner(Partitioner::Java);
     handstamp::migrate(&pool).await?;

@@ -55,7 +55,7 @@ async fn database(folder: &TempDir) -> sqlx::Result<SqlitePool> {
 /// What is seen of a handler: the balance, and what went out.
 async fn look(pool: &SqlitePool) -> (i64, i64) {
     let balance = sqlx::query_scalar("SELECT balance FROM account").fetch_one(pool).await;
-    (balance.expect("it is there"), SENT.load(Ordering::Relaxed))
+    (balance.expect("the query succeeds"), SENT.load(Ordering::Relaxed))
 }
 
 fn tell(ended: Result<usize, TortureError>) {

@@ -18,9 +18,9 @@ pub enum WorkerError {
     /// A handler ended its own inbox transaction. The worker parked its messages with the reason
     /// `transaction_ended_by_handler` and stopped reading.
     #[error(
-        "consumer `{consumer}` stopped: its handler `{handler}` ended the inbox transaction by itself ({}). \
-         Remove COMMIT, ROLLBACK and the like from it, check what it wrote for the messages listed as dead \
-         letters (reason transaction_ended_by_handler), then start again",
+        "consumer `{consumer}` stopped: its handler `{handler}` ended the inbox transaction ({}). Remove \
+         COMMIT and ROLLBACK from it, check its writes for the dead letters with reason \
+         transaction_ended_by_handler, then restart",
         Escaped(error)
     )]
     TransactionEnded {
@@ -34,8 +34,8 @@ pub enum WorkerError {
     /// A message failed permanently in a handler with `on_failure = stop`. Nothing was written and its offset was not
     /// committed, so the worker resumes with this message after a restart.
     #[error(
-        "consumer `{consumer}` stopped at {position}: {}. Nothing of this message is written: mend the handler or \
-         the message and start again, or park such messages (`on_failure = park`)",
+        "consumer `{consumer}` stopped at {position}: {}. Nothing was committed for this message: fix the \
+         handler and restart, or set `on_failure = park`",
         Escaped(error)
     )]
     GivenUp {
@@ -49,9 +49,10 @@ pub enum WorkerError {
     /// A consumer reached its `park_limit`, which suggests a general fault rather than bad messages. The parked
     /// messages remain dead letters, and unread messages stay in Kafka.
     #[error(
-        "consumer `{consumer}` stopped: {limit} of the last {} messages or fewer were parked, so the handler is to blame, or what \
-         it needs, rather than single messages. `handstamp dlq list {consumer}` shows them and why; mend the handler, start again, and \
-         have them applied with `handstamp dlq replay --consumer {consumer}`. If so many are to be expected, raise `park_limit`",
+        "consumer `{consumer}` stopped: {limit} of the last {} messages or fewer were parked, which \
+         suggests a fault in the handler or a dependency. See the errors with \
+         `handstamp dlq list {consumer}`, fix the cause, restart, then run \
+         `handstamp dlq replay --consumer {consumer}`. If this rate is expected, raise `park_limit`",
         limit.saturating_mul(2)
     )]
     TooManyParked {
@@ -61,7 +62,9 @@ pub enum WorkerError {
         limit: u32,
     },
     /// An internal task or thread ended unexpectedly. Nothing is lost: uncommitted messages are redelivered.
-    #[error("handstamp itself failed: {0}. Nothing is lost; start the worker again, and please report this")]
+    #[error(
+        "internal error in handstamp: {0}. No messages are lost; restart the worker, and please report this bug"
+    )]
     Internal(String),
     /// A queue's broker was unreachable at startup.
     #[error("{0}")]

@@ -39,7 +39,7 @@ async fn unreachable<DB: Store>(pool: &Pool<DB>) -> Option<WorkerError> {
         Ok(Ok(_)) => return None,
         Ok(Err(error)) => error,
         Err(_) => {
-            let text = format!("no answer within {} s", CONNECT_TIMEOUT.as_secs());
+            let text = format!("timed out after {} s", CONNECT_TIMEOUT.as_secs());
             io::Error::new(io::ErrorKind::TimedOut, text).into()
         }
     };
@@ -49,7 +49,7 @@ async fn unreachable<DB: Store>(pool: &Pool<DB>) -> Option<WorkerError> {
         (Some(host), Some(port)) => format!("{host}:{port}"),
         (host, _) => host.unwrap_or(url.path()).to_owned(),
     };
-    let text = format!("no connection to {address}: {error}; {advice}");
+    let text = format!("cannot connect to {address}: {error}; {advice}");
     Some(WorkerError::Database(text.into()))
 }
 

@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_mins(1);
 /// What each says at the end, and whether it is a service, which goes on until it is told to stop.
 const ENDINGS: [(&str, &str, bool); 11] = [
     ("any_source", "paid: 1250 cents", false),
-    ("charge", "charged before", false),
+    ("charge", "already charged", false),
     ("email", "e-mails sent: 1", false),
     ("keys", "3 messages by uuid: 2 applied", false),
     ("own_key", "Applied: the price is None", false),

@@ -23,7 +23,7 @@ impl Order {
     pub fn describe(self) -> &'static str {
         match self {
             Self::Partition => "by partition",
-            Self::Key => "by message key, no other",
+            Self::Key => "by message key",
             Self::None => "none",
         }
     }

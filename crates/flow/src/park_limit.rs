@@ -17,7 +17,7 @@ impl OnFailure {
     pub fn describe(self, parked: impl FnOnce() -> String) -> String {
         match self {
             Self::Park => parked(),
-            Self::Block => "tried again until it works, and what follows waits".to_owned(),
+            Self::Block => "retried until it succeeds, blocking later messages".to_owned(),
             Self::Stop => "the worker stops".to_owned(),
         }
     }

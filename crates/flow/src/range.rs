@@ -45,10 +45,10 @@ impl OutOfRange {
 impl fmt::Display for OutOfRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { asked, low, high } = self;
-        write!(f, "asked for {asked}, the log is {low}..{high}: ")?;
+        write!(f, "requested offset {asked}, but the log is {low}..{high}: ")?;
         match asked.0.saturating_sub(high.0) {
             ahead if ahead > 0 => write!(f, "{ahead} ahead of the log end"),
-            _ => write!(f, "{} gone", self.gone()),
+            _ => write!(f, "{} deleted", self.gone()),
         }
     }
 }
@@ -60,10 +60,13 @@ mod tests {
     #[test]
     fn c18_offset_off_the_log_says_how_far() {
         let find = |asked| OutOfRange::find(NextOffset(asked), NextOffset(420), NextOffset(850));
-        assert_eq!(find(300).unwrap().to_string(), "asked for 300, the log is 420..850: 120 gone");
+        assert_eq!(
+            find(300).unwrap().to_string(),
+            "requested offset 300, but the log is 420..850: 120 deleted"
+        );
         assert_eq!(
             find(900).unwrap().to_string(),
-            "asked for 900, the log is 420..850: 50 ahead of the log end"
+            "requested offset 900, but the log is 420..850: 50 ahead of the log end"
         );
         assert_eq!((find(420), find(850)), (None, None));
     }

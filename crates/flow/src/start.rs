@@ -128,8 +128,8 @@ pub enum Note {
 pub enum Refusal {
     /// The topic id differs from the one in the progress row.
     #[error(
-        "the topic was deleted and created again: the progress of `{consumer}` is that of topic id {stored}, \
-         the topic's id is {actual}; to read the new topic from its start run \
+        "the topic was recreated: `{consumer}` has progress for topic id {stored}, but the current id is \
+         {actual}; to read the new topic from its start, run \
          `handstamp progress reset {consumer} --topic {topic} --to-start`"
     )]
     TopicRecreated {
@@ -144,8 +144,8 @@ pub enum Refusal {
     },
     /// The cluster id differs from the one in the progress row.
     #[error(
-        "this is another Kafka cluster: the progress of `{consumer}` is that of cluster `{stored}`, the brokers \
-         belong to `{actual}`; correct the bootstrap servers, or, if the topic has moved here, run \
+        "this is another Kafka cluster: `{consumer}` has progress for cluster `{stored}`, but the brokers \
+         belong to `{actual}`; correct the bootstrap servers or, if the topic has moved here, run \
          `handstamp progress reset {consumer} --topic {topic} --to-start`"
     )]
     OtherCluster {
@@ -160,9 +160,9 @@ pub enum Refusal {
     },
     /// Kafka has a committed offset, but the database has no progress row.
     #[error(
-        "the group has committed offset {committed}, but the database knows nothing of `{consumer}` on this \
-         topic: it may be a wrong or restored database, or a consumer that ran without handstamp; run \
-         `handstamp progress adopt {consumer} --topic {topic}` to go on at {committed}, or \
+        "the group has committed offset {committed}, but the database has no progress for `{consumer}` on \
+         this topic: this is the wrong database, it was restored, or the consumer ran without handstamp; \
+         run `handstamp progress adopt {consumer} --topic {topic}` to resume at {committed}, or \
          `handstamp progress reset {consumer} --topic {topic} --to-start` to read everything again"
     )]
     UnknownProgress {
@@ -276,13 +276,14 @@ impl fmt::Display for Note {
             Self::KafkaBelowFloor { place: Place { topic, partition }, consumer, committed, floor } => {
                 write!(
                     f,
-                    "Kafka's offset {committed} is below {floor}, where an operator let `{consumer}` go on: starting \
-                 there; if the offset was moved back to read records again, run `handstamp progress reset \
-                 {consumer} --topic {topic} --partition {partition} --to {committed}`"
+                    "Kafka's offset {committed} is below {floor}, the start offset that an operator set for \
+                     `{consumer}`: starting there; if the offset was moved back to read records again, run \
+                     `handstamp progress reset {consumer} --topic {topic} --partition {partition} --to \
+                     {committed}`"
                 )
             }
             Self::NewPartition { consumer } => {
-                write!(f, "a partition `{consumer}` has not read before: starting at the start of its log")
+                write!(f, "`{consumer}` has not read this partition before: starting at the earliest offset")
             }
         }
     }

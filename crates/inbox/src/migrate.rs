@@ -135,7 +135,8 @@ fn unread(error: sqlx::Error) -> Failure {
         return Failure::environment("reading the version of the inbox tables", error);
     }
     let text = format!(
-        "this role may not use the inbox tables: have their owner run the GRANTs that `handstamp migrate --print` ends with: {error}"
+        "this role lacks privileges on the inbox tables; have their owner run the GRANTs at the end of \
+         `handstamp migrate --print`: {error}"
     );
     Failure::new(FailureKind::Configuration, text)
 }
@@ -154,8 +155,8 @@ fn pending<DB: Store>(migrated: &[Migrated]) -> Result<Vec<&'static Migration>, 
         if done.checksum.as_deref().is_some_and(|checksum| checksum != migration.checksum()) {
             let Migration { version, name, .. } = migration;
             let text = format!(
-                "migration {version} ({name}) is not the one that was applied to this database; use a release \
-                 of handstamp, whose migrations never change"
+                "migration {version} ({name}) differs from the one applied to this database; use a released \
+                 version of handstamp"
             );
             return Err(Failure::new(FailureKind::Configuration, text));
         }
@@ -175,10 +176,10 @@ async fn refused<DB: Store>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
         Ok(mut connection) => DB::missing_right(&mut connection).await,
         Err(failure) => return failure,
     };
-    let right = right.unwrap_or_else(|_| "a right that it lacks".to_owned());
+    let right = right.unwrap_or_else(|_| "a privilege that this role lacks".to_owned());
     let text = format!(
-        "migrate needs {right}. Run it with a role that has the right, or give the output of \
-         `handstamp migrate --print` to whoever may create tables: {error}"
+        "migrate needs {right}. Use a role with that privilege, or have an administrator run the output of \
+         `handstamp migrate --print`: {error}"
     );
     Failure::new(FailureKind::Configuration, text)
 }

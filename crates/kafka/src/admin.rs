@@ -86,7 +86,7 @@ impl Admin {
             let (low, high) = self
                 .client
                 .fetch_watermarks(topic, partition, LIMIT)
-                .map_err(|error| failed("the log", &error))?;
+                .map_err(|error| failed("the offset range", &error))?;
             Ok(PartitionLog { partition, low, high })
         });
         Ok(Some(TopicLog { cluster, id, partitions: partitions.collect::<Result<_, String>>()? }))

@@ -256,7 +256,7 @@ fn pause(consumer: &Consumer, topics: &Topics, tp: TopicPartition) {
     if let Ok(list) = list(topics, [(tp, None)])
         && let Err(error) = consumer.pause(&list)
     {
-        tracing::debug!(topic = &**topics.name(tp), partition = tp.partition, %error, "not paused");
+        tracing::debug!(topic = &**topics.name(tp), partition = tp.partition, %error, "failed to pause a partition");
     }
 }
 
@@ -264,7 +264,7 @@ fn resume(consumer: &Consumer, partitions: &TopicPartitionList) {
     if partitions.count() > 0
         && let Err(error) = consumer.resume(partitions)
     {
-        tracing::debug!(%error, "not resumed");
+        tracing::debug!(%error, "failed to resume a partition");
     }
 }
 

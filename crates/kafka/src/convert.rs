@@ -18,7 +18,7 @@ pub(super) fn message(record: &BorrowedMessage<'_>, topic: &Arc<str>, topic_id: 
     if let Err(code) = counted {
         tracing::warn!(
             topic = &**topic, partition = record.partition(), offset = record.offset(), %code,
-            "the headers of a record cannot be read: it is handled as a record without headers"
+            "failed to read a record's headers; processing it without headers"
         );
     }
     let mut builder = MessageBuilder::with_capacity(size);

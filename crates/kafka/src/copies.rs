@@ -31,13 +31,13 @@ pub struct Copy<'a> {
 pub enum SendError {
     #[error("topic `{0}` does not exist: create it")]
     NoTopic(String),
-    #[error("the record is larger than topic `{0}` takes: raise its max.message.bytes")]
+    #[error("the record is too large for topic `{0}`: raise its max.message.bytes")]
     TooLarge(String),
     #[error("topic name `{0}` is longer than the {LONGEST_NAME} characters that Kafka allows")]
     NameTooLong(String),
-    #[error("this client may not write to topic `{0}`: grant it WRITE")]
+    #[error("not authorized to write to topic `{0}`: grant WRITE on it")]
     NotAllowed(String),
-    #[error("topic `{topic}` does not take it: {code}")]
+    #[error("topic `{topic}` rejected the record: {code}")]
     Invalid { topic: String, code: RDKafkaErrorCode },
     #[error("{0}")]
     Kafka(#[from] KafkaError),

@@ -66,14 +66,16 @@ fn of_topic(
         cluster_id(client, Some(topic)).map_err(|error| format!("cannot read the cluster id: {error}"))?;
     let ids = ffi::topic_ids(client, &[topic], LIMIT);
     let id = ids.map_err(|code| code.to_string())?.into_iter().next();
-    let id = id.unwrap_or(Ok(Uuid::nil())).map_err(|code| format!("the id of topic `{topic}`: {code}"))?;
+    let id = id
+        .unwrap_or(Ok(Uuid::nil()))
+        .map_err(|code| format!("cannot read the id of topic `{topic}`: {code}"))?;
     let same = |row: &&&TrackedPartition| {
         *row.cluster == *cluster && row.topic_id == id && numbers.contains(&row.partition)
     };
     let end = |row: &&TrackedPartition| {
         let (_, end) = client
             .fetch_watermarks(topic, row.partition, LIMIT)
-            .map_err(|error| format!("the end of {topic}[{}]: {error}", row.partition))?;
+            .map_err(|error| format!("cannot read the end offset of {topic}[{}]: {error}", row.partition))?;
         Ok(LogEnd { partition: (*row).clone(), end })
     };
     let read = rows.iter().filter(same).map(end).collect::<Result<_, String>>()?;

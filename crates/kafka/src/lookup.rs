@@ -31,9 +31,9 @@ pub struct Broker {
 pub enum LookupError {
     #[error("the client is being recreated")]
     NoClient,
-    #[error("{what}: {code}")]
+    #[error("failed to {what}: {code}")]
     Code { what: &'static str, code: RDKafkaErrorCode },
-    #[error("{what}: {text}")]
+    #[error("failed to {what}: {text}")]
     Other { what: &'static str, text: String },
 }
 
@@ -114,7 +114,7 @@ impl Broker {
         let topics = self.topics.clone();
         let asked = tokio::task::spawn_blocking(move || ask(&consumer, &topics)).await;
         asked.unwrap_or_else(|panic| {
-            Err(LookupError::Other { what: "ask the broker", text: panic.to_string() })
+            Err(LookupError::Other { what: "query the broker", text: panic.to_string() })
         })
     }
 
@@ -199,7 +199,7 @@ impl Broker {
 
     /// Returns the extent of a partition's log and the epoch of its leader.
     pub async fn log_range(&self, tp: TopicPartition) -> Result<LogRange, LookupError> {
-        const WHAT: &str = "read the log's range";
+        const WHAT: &str = "read the partition's offset range";
         self.ask(move |consumer, topics| {
             let lookup = |which| {
                 let mut list = TopicPartitionList::new();

@@ -262,7 +262,7 @@ impl Poll {
                     consumer = Some(shared);
                 }
                 Err(shared) => {
-                    tracing::warn!("a request to the broker did not end; its client is left behind");
+                    tracing::warn!("a broker request is still pending; abandoning its Kafka client");
                     std::mem::forget(shared);
                 }
             }

@@ -83,7 +83,7 @@ fn explain(producer: &Producer, error: &KafkaError, topic: &str) -> BoxError {
             format!("topic `{topic}` does not exist: create it first").into()
         }
         Some(RDKafkaErrorCode::QueueFull) => {
-            "the producer's queue stayed full: is a broker reachable?".into()
+            "the producer's queue stayed full; check that a broker is reachable".into()
         }
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => {
             format!("not authorized to write to topic `{topic}`: grant WRITE on it").into()

@@ -85,7 +85,7 @@ async fn age<DB: Store>(
     let consumer = consumers::find::<DB>(transaction.connection(), consumer).await?.id;
     within(HOUSEKEEPING, DB::age(transaction.connection(), consumer, seconds))
         .await
-        .map_err(|error| Failure::environment("making keys older", error))?;
+        .map_err(|error| Failure::environment("backdating keys", error))?;
     transaction.commit().await?;
     Ok(consumer)
 }

@@ -58,16 +58,19 @@ impl Broker {
     pub async fn create_topic(&self, plan: &Plan) -> Result<()> {
         let topic = plan.run.as_str();
         match self {
-            Self::Mock(cluster) => {
-                cluster.create_topic(topic, plan.partitions, 1).context("the embedded broker made no topic")
-            }
+            Self::Mock(cluster) => cluster
+                .create_topic(topic, plan.partitions, 1)
+                .context("cannot create the topic on the embedded broker"),
             Self::Kafka(_) => {
                 let topic = NewTopic::new(topic, plan.partitions, TopicReplication::Fixed(-1));
                 let created = self.admin()?.create_topics([&topic], &limited()).await;
                 let created = created.with_context(|| self.unreachable())?;
                 for outcome in created {
                     outcome.map_err(|(topic, code)| {
-                        anyhow::anyhow!("Kafka refused to create the topic `{topic}`: {code}; may this client create topics?")
+                        anyhow::anyhow!(
+                            "Kafka refused to create the topic `{topic}`: {code}; check that this client \
+                             may create topics"
+                        )
                     })?;
                 }
                 Ok(())
@@ -129,7 +132,10 @@ impl Broker {
     }
 
     fn unreachable(&self) -> String {
-        format!("no answer from Kafka at {}: is KAFKA_BROKERS right, and the broker up?", self.servers())
+        format!(
+            "no response from Kafka at {}: check KAFKA_BROKERS and that the broker is running",
+            self.servers()
+        )
     }
 }
 

@@ -88,16 +88,16 @@ impl Database {
 
     async fn create_on_server(services: &Services, name: &str) -> Result<Self> {
         let options = PgConnectOptions::from_str(&services.database).context(
-            "DATABASE_URL is no PostgreSQL URL: expected postgres://user:password@host:port/database",
+            "DATABASE_URL is not a PostgreSQL URL: expected postgres://user:password@host:port/database",
         )?;
-        let mut connection =
-            options.connect().await.context("cannot connect to DATABASE_URL: is PostgreSQL up?")?;
+        let mut connection = options
+            .connect()
+            .await
+            .context("cannot connect to DATABASE_URL: check that PostgreSQL is running")?;
         sqlx::query(AssertSqlSafe(format!("CREATE DATABASE {name}")))
             .execute(&mut connection)
             .await
-            .context(
-                "the run works in a database of its own and could not create it: give the role CREATEDB",
-            )?;
+            .context("cannot create a temporary database: give the role CREATEDB")?;
         let url = options.database(name).to_url_lossy().to_string();
         Ok(Self { url, product: Product::Postgres })
     }

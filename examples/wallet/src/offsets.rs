@@ -57,12 +57,11 @@ fn read(client: &BaseConsumer, topic: &str, partitions: i32) -> Result<Vec<Parti
     let mut list = TopicPartitionList::new();
     list.add_partition_range(topic, 0, partitions - 1);
     let committed =
-        client.committed_offsets(list, LIMIT).context("Kafka does not say what the group has committed")?;
+        client.committed_offsets(list, LIMIT).context("cannot fetch the group's committed offsets")?;
     (0..partitions)
         .map(|number| {
-            let (start, end) = client
-                .fetch_watermarks(topic, number, LIMIT)
-                .context("Kafka does not say where its log ends")?;
+            let (start, end) =
+                client.fetch_watermarks(topic, number, LIMIT).context("cannot fetch end offsets")?;
             let committed = match committed.find_partition(topic, number).map(|partition| partition.offset())
             {
                 Some(Offset::Offset(offset)) => Some(offset),

@@ -113,7 +113,7 @@ impl Services {
         let read = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
         match (read("KAFKA_BROKERS"), read("DATABASE_URL")) {
             (Some(_), Some(database)) if !database.starts_with("postgres") => bail!(
-                "DATABASE_URL does not name a PostgreSQL: expected postgres://user:password@host:port/database"
+                "DATABASE_URL is not a PostgreSQL URL: expected postgres://user:password@host:port/database"
             ),
             (Some(brokers), Some(database)) => Ok(Some(Self { brokers, database })),
             (None, None) => Ok(None),
@@ -172,11 +172,11 @@ impl Plan {
             services,
         };
         if plan.min_pause > plan.max_pause {
-            bail!("--min-pause is longer than --max-pause: kills come between the two after each other");
+            bail!("--min-pause must not be longer than --max-pause");
         }
         if plan.kills >= plan.events {
             bail!(
-                "--kills {} needs more than {} events: each kill strikes while others are applied",
+                "--kills {} needs more than {} events: raise --events or lower --kills",
                 plan.kills,
                 plan.events
             );

@@ -37,7 +37,7 @@ pub async fn run(options: &WorkerOptions, brokers: &str, pool: &Pool, work: Work
         apply(pool, deposit, event, work).await?;
         tell(Report::Applied);
         if let Err(error) = block_in_place(|| consumer.commit_message(&message, CommitMode::Sync)) {
-            tracing::warn!("offset not committed: {error}");
+            tracing::warn!("failed to commit an offset: {error}");
         }
     }
 }
@@ -60,7 +60,7 @@ async fn apply(pool: &Pool, deposit: Deposit, event: String, work: Work) -> Resu
 
 fn read(message: &BorrowedMessage<'_>) -> Result<(Deposit, String)> {
     let deposit = serde_json::from_slice(message.payload().unwrap_or_default())?;
-    let headers = message.headers().context("a record without headers")?;
+    let headers = message.headers().context("the record has no headers")?;
     let event = headers.iter().find(|header| header.key == "event_id").and_then(|header| header.value);
-    Ok((deposit, String::from_utf8(event.context("a record without event_id")?.to_vec())?))
+    Ok((deposit, String::from_utf8(event.context("the record has no event_id header")?.to_vec())?))
 }

@@ -86,7 +86,7 @@ async fn work_goes_on(workers: &mut Workers, told: u64) -> Result<()> {
     let mut tally = workers.tally();
     if timeout(PATIENCE, tally.wait_for(|tally| tally.total() > told)).await.is_err() {
         workers.check()?;
-        bail!("no worker has told anything for {} s: {}", PATIENCE.as_secs(), workers.logs());
+        bail!("no worker has reported progress for {} s: {}", PATIENCE.as_secs(), workers.logs());
     }
     Ok(())
 }

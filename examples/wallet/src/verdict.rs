@@ -103,13 +103,13 @@ impl Verdict {
         match (self.holds(), self.inbox) {
             (true, true) => "Every event was applied exactly once.".to_owned(),
             (true, false) => {
-                "Every event was applied exactly once, by luck: there was no inbox to see to it.".to_owned()
+                "Every event was applied exactly once, by luck: the inbox was disabled.".to_owned()
             }
             (false, true) if self.problems.is_empty() => "The guarantee does not hold.".to_owned(),
-            (false, true) => "The run was not complete, so it shows nothing.".to_owned(),
+            (false, true) => "The run was incomplete, so it is inconclusive.".to_owned(),
             (false, false) => format!(
-                "This is what happens without an inbox: {} effects too many because messages were delivered again, \
-                 the others because they were sent again.",
+                "This is what happens without an inbox: {} duplicate effects came from redeliveries, and \
+                 the rest from events that were sent twice.",
                 grouped(self.applied_by_redelivery)
             ),
         }
@@ -131,7 +131,7 @@ impl fmt::Display for Verdict {
         ] {
             writeln!(f, "  {name:<20}{:>9}", grouped(count))?;
         }
-        let pace = if self.kills > 0 { ", at the pace of the kills" } else { "" };
+        let pace = if self.kills > 0 { ", throttled to fit the kills" } else { "" };
         writeln!(f, "  in {:.1} s, {:.0} messages/s{pace}", self.seconds, self.messages_per_second)?;
         for problem in &self.problems {
             writeln!(f, "  ! {problem}")?;
@@ -149,7 +149,7 @@ fn problems(plan: &Plan, counts: &Counts, course: &Course) -> Vec<String> {
         problems.push(format!("{} of {} kills were carried out", course.tally.kills, plan.kills));
     }
     if course.tally.skipped == 0 && plan.sent_twice > 0 && !plan.without_inbox {
-        problems.push("no worker told of a duplicate, so the run shows nothing".to_owned());
+        problems.push("no worker reported a duplicate, so the run is inconclusive".to_owned());
     }
     if course.tally.parked > 0 {
         problems.push(format!("{} messages were parked as dead letters", course.tally.parked));

@@ -14,10 +14,10 @@ use crate::plain;
 use crate::report::{Report, tell};
 
 pub async fn run(options: WorkerOptions) -> Result<()> {
-    let brokers =
-        std::env::var("KAFKA_BROKERS").context("a worker is started by the demonstration, not by hand")?;
-    let database =
-        std::env::var("DATABASE_URL").context("a worker is started by the demonstration, not by hand")?;
+    let brokers = std::env::var("KAFKA_BROKERS")
+        .context("only the demo can start a worker; run `wallet` without this subcommand")?;
+    let database = std::env::var("DATABASE_URL")
+        .context("only the demo can start a worker; run `wallet` without this subcommand")?;
     let pool = Pool::connect(&database).await?;
     let work = Work(Duration::from_millis(options.handler_sleep));
     let orphaned = orphaned();

@@ -66,7 +66,7 @@ impl Workers {
         self.check()?;
         let mut busy = self.tally.borrow().busy();
         let Some(pick) = choice.checked_rem(busy.len() as u64) else {
-            bail!("no worker has done anything since it was started: {}", self.logs());
+            bail!("no worker has made progress since startup: {}", self.logs());
         };
         let number = busy.swap_remove(usize::try_from(pick)?);
         self.workers[number].kill_and_restart(&self.tally).await
@@ -76,7 +76,11 @@ impl Workers {
     pub fn check(&mut self) -> Result<()> {
         for Worker { launch, child, .. } in &mut self.workers {
             if let Some(status) = child.try_wait()? {
-                bail!("worker {} ended by itself ({status}): see {}", launch.number, launch.log.display());
+                bail!(
+                    "worker {} exited unexpectedly ({status}): see {}",
+                    launch.number,
+                    launch.log.display()
+                );
             }
         }
         Ok(())
@@ -134,7 +138,7 @@ impl Launch {
             .kill_on_drop(true)
             .spawn()
             .context("cannot start a worker process")?;
-        let told = child.stdout.take().context("a worker process without standard output")?;
+        let told = child.stdout.take().context("cannot capture a worker's standard output")?;
         Ok((child, tokio::spawn(listen(told, self.number, tally.clone()))))
     }
 }

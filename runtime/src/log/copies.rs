@@ -53,7 +53,9 @@ pub(super) async fn look_for_topics(kafka: Kafka, topics: BTreeSet<Arc<str>>) {
             Err(error) => Err(text(error)),
         };
         if let Err(error) = found {
-            warn!("dead letters of `{topic}` are not copied, the database has them all: {error}");
+            warn!(
+                "failed to copy the dead letters of `{topic}` to Kafka; they remain in the database: {error}"
+            );
         }
     }
 }
@@ -151,7 +153,7 @@ async fn one_batch<DB: Store>(
                 if let Some(repeats) = log.should_log(&error.to_string(), Instant::now()) {
                     warn!(
                         letter = letter.id,
-                        repeats, "a dead letter was not copied, the database has it: {error}"
+                        repeats, "failed to copy a dead letter to Kafka; it remains in the database: {error}"
                     );
                 }
                 let again_in = again_in(refused, now() - letter.parked_at);

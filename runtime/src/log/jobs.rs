@@ -39,7 +39,7 @@ impl Failures {
     pub(super) fn park(&self, sub_lane: (LaneId, u16), offset: Option<Offset>, attempts: u32) -> apply::Task {
         let (reason, error) = match self.0.get(&sub_lane) {
             Some((at, reason, error)) if Some(*at) == offset => (*reason, error.clone()),
-            _ => (Reason::Failed, "the cause was not kept".to_owned()),
+            _ => (Reason::Failed, "the cause was not recorded".to_owned()),
         };
         apply::Task::Park { reason, error, attempts }
     }
@@ -56,7 +56,7 @@ impl Drop for Report {
     fn drop(&mut self) {
         let ended = self.ended.take().unwrap_or_else(|| {
             let failure =
-                Failure::new(FailureKind::CommitUnknown, "the task of this message ended without an answer");
+                Failure::new(FailureKind::CommitUnknown, "the message's task ended without a result");
             Err(JobFailure::elsewhere(failure))
         });
         let _gone = self.answer.send(Completion::Job(self.job, ended));
@@ -78,7 +78,7 @@ pub(super) async fn run<DB: Store>(
     let mut report = Report { job: job.id, ended: None, answer };
     let Some(row) = row else {
         let failure =
-            Failure::new(FailureKind::Superseded, "the partition was given up before the message ran");
+            Failure::new(FailureKind::Superseded, "the partition was revoked before the message ran");
         report.ended = Some(Err(JobFailure::elsewhere(failure)));
         return;
     };
@@ -120,7 +120,7 @@ pub(super) async fn run<DB: Store>(
     if let Some(crash_marker) = crash_marker
         && let Err(error) = remember(crash_marker.after).await
     {
-        tracing::debug!(%error, "an end of this process would be put down to a message that it has dealt with");
+        tracing::debug!(%error, "failed to clear the crash marker; a crash now would be attributed to a processed message");
     }
 }
 
@@ -150,7 +150,7 @@ pub(super) async fn save<DB: Store>(
     let mut written = match progress::save(&pool, &writes).await {
         Ok(saved) => saved.into_iter().map(result).collect(),
         Err(error) => {
-            tracing::debug!(%error, "progress was not saved, trying again");
+            tracing::debug!(%error, "failed to save progress; retrying");
             vec![SavedResult::Failed; writes.len()]
         }
     }

@@ -102,7 +102,7 @@ impl LogCheck {
         });
         task.await
             .unwrap_or_else(|panic| Err(panic.to_string()))
-            .map_err(|error| format!("check the log for truncation: {error}"))
+            .map_err(|error| format!("failed to check the log for truncation: {error}"))
     }
 }
 

@@ -30,8 +30,8 @@ impl Log {
     pub(super) fn waiting_for_group(&self, session: Duration) {
         info!(
             group = &*self.group,
-            "no partitions yet: if a process of this group died without leaving, its session has to end first \
-             ({} by session.timeout.ms); a static member (group_instance_id) comes back at once",
+            "no partitions yet: if a group member crashed, the broker waits for its session to expire ({}, \
+             session.timeout.ms); set group_instance_id to rejoin without this delay",
             human(session)
         );
     }
@@ -54,12 +54,12 @@ impl Log {
 
     pub(super) fn opening_failed(&mut self, cause: &str) {
         if let Some(repeats) = self.should_log("opening") {
-            warn!(group = &*self.group, repeats, "cannot look up where to start, trying again: {cause}");
+            warn!(group = &*self.group, repeats, "failed to resolve start offsets; retrying: {cause}");
         }
     }
 
     pub(super) fn refused(&self, topic: &str, partition: i32, reason: &str) {
-        error!(group = &*self.group, "{topic}[{partition}] is not read: {reason}");
+        error!(group = &*self.group, "{topic}[{partition}] is halted: {reason}");
     }
 
     pub(super) fn truncated(&self, topic: &str, partition: i32, message: &str) {
@@ -69,11 +69,10 @@ impl Log {
     pub(super) fn reassigned(&self, topic: &str, partition: i32, reason: ReassignReason) {
         let reason = match reason {
             ReassignReason::WentBack => {
-                "the database went back in time (restored or failed over to an older state): reading again from \
-                 what it remembers"
+                "the database lost commits in a restore or failover; resuming from its stored progress"
             }
             ReassignReason::Superseded => {
-                "its progress was changed by an operator: looking up its start again"
+                "an operator changed the progress; resolving the start offset again"
             }
         };
         warn!(group = &*self.group, "{topic}[{partition}]: {reason}");
@@ -90,7 +89,10 @@ impl Log {
     }
 
     pub(super) fn stopped(&self, position: &Position) {
-        error!(group = &*self.group, %position, "nothing is read any more: finishing what runs");
+        error!(
+            group = &*self.group, %position,
+            "stopped consuming at this message or its batch; waiting for running handlers"
+        );
     }
 
     pub(super) fn committed(&mut self, error: Option<&LookupError>) {
@@ -100,14 +102,14 @@ impl Log {
                     warn!(
                         group = &*self.group,
                         repeats,
-                        "offsets were not committed, the next commit replaces it (nothing is lost, the inbox \
-                         knows what was applied): {cause}"
+                        "failed to commit offsets; the next commit covers them, and the inbox skips any \
+                         redeliveries: {cause}"
                     );
                 }
             }
             None => {
                 if self.limiter.over("commit") {
-                    info!(group = &*self.group, "offsets are committed again");
+                    info!(group = &*self.group, "offset commits have recovered");
                 }
             }
         }
@@ -115,20 +117,27 @@ impl Log {
 
     pub(super) fn broker_answers(&mut self) {
         if self.limiter.over("broker") {
-            info!(group = &*self.group, "the brokers answer again");
+            info!(group = &*self.group, "the brokers are reachable again");
         }
     }
 
     pub(super) fn trouble(&mut self, trouble: &ClientError) {
         let (kind, text) = match trouble {
-            ClientError::Broker { code } => ("broker", format!("Kafka is in trouble, the client keeps trying; if it lasts, check the brokers and their addresses: {code}")),
+            ClientError::Broker { code } => (
+                "broker",
+                format!(
+                    "Kafka client error; retrying. If this persists, check the brokers and their addresses: {code}"
+                ),
+            ),
             ClientError::Evicted => (
                 "evicted",
-                "this process was too late and the group went on without it (max.poll.interval.ms); it joins \
-                 again, and what it was doing is skipped by whoever comes second"
+                "this worker exceeded max.poll.interval.ms and was evicted from the group; rejoining. The \
+                 inbox skips any redeliveries"
                     .to_owned(),
             ),
-            ClientError::Denied(denial) => ("not allowed", format!("cannot access Kafka, retrying: {denial}")),
+            ClientError::Denied(denial) => {
+                ("not allowed", format!("cannot access Kafka, retrying: {denial}"))
+            }
             ClientError::Settings { code } => (
                 "settings",
                 format!(
@@ -136,8 +145,12 @@ impl Log {
                      broker's limits and partition.assignment.strategy with the other members'"
                 ),
             ),
-            ClientError::Rebalance { what, error } => ("rebalance", format!("{what} was refused, trying again: {error}")),
-            ClientError::Rebuilt { error } => ("rebuilt", format!("the Kafka client is beyond repair and is made anew: {error}")),
+            ClientError::Rebalance { what, error } => {
+                ("rebalance", format!("failed to {what} partitions; retrying: {error}"))
+            }
+            ClientError::Rebuilt { error } => {
+                ("rebuilt", format!("recreating the Kafka client after a fatal error: {error}"))
+            }
         };
         if let Some(repeats) = self.should_log(kind) {
             warn!(group = &*self.group, repeats, "{text}");
@@ -147,7 +160,7 @@ impl Log {
     pub(super) fn not_closed(&self) {
         warn!(
             group = &*self.group,
-            "the Kafka client did not leave its group in time; the group goes on after its session timeout"
+            "timed out leaving the consumer group; it will rebalance after the session timeout"
         );
     }
 }

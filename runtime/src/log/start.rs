@@ -115,7 +115,7 @@ impl<DB: Store> StartResolver<DB> {
             restarts: lane.start.restarts,
         });
         if let Err(error) = progress::remember(&self.pool, &rows.collect::<Vec<_>>()).await {
-            tracing::debug!(%error, "this start is not counted");
+            tracing::debug!(%error, "failed to update the restart count");
         }
     }
 
@@ -270,7 +270,7 @@ impl<DB: Store> StartResolver<DB> {
     ) -> Result<Found, String> {
         if let Some(name) = read.draining.get(&tp) {
             return Err(format!(
-                "`{name}` applies its stored messages before it reads on without `mode = stored`; \
+                "`{name}` must apply its stored messages before it resumes without `mode = stored`; \
                  `handstamp stats {name}` counts them, and the dead letters that may block them"
             ));
         }
@@ -278,7 +278,7 @@ impl<DB: Store> StartResolver<DB> {
         let committed = match read.committed.get(&tp) {
             Some(Ok(committed)) => committed.map(NextOffset),
             Some(Err(error)) => return Err(error.to_string()),
-            None => return Err("the group's committed offset was not told".to_owned()),
+            None => return Err("the broker did not return the group's committed offset".to_owned()),
         };
         let resolve = |committed, read: &Read| {
             start::decide(&self.place(tp), committed, &actual, &self.known(tp, read))
@@ -337,7 +337,7 @@ impl<DB: Store> StartResolver<DB> {
                     progress::pass_over(&self.pool, (consumer.name(), *id), row, low).await.map_err(text)?;
                 }
             }
-            notes.push(format!("{off}: going on at the start of the log (on_out_of_range = earliest)"));
+            notes.push(format!("{off}: resuming at the earliest offset (on_out_of_range = earliest)"));
         }
         let at = wanted.max(low);
         let mut lanes = Vec::with_capacity(handlers.len());
@@ -348,7 +348,7 @@ impl<DB: Store> StartResolver<DB> {
                 let partition = self.tracked(tp, read, read.identity(tp)?.topic_id);
                 let row = progress::create(&self.pool, *id, &partition, at).await.map_err(text)?;
                 if row.next != at {
-                    return Err("another member made the progress row meanwhile".to_owned());
+                    return Err("another worker created the progress row concurrently".to_owned());
                 }
                 row
             };
@@ -482,15 +482,13 @@ fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, rest
 fn careful(consumer: &str, restarts: &Restarts) -> String {
     let why = match restarts.crashed {
         Some(Crashed { offset, times }) if times > 0 => {
-            format!("{times} time(s) a process ended while `{consumer}` handled offset {offset}")
+            format!("a worker crashed {times} time(s) while `{consumer}` handled offset {offset}")
         }
         _ => {
             format!("`{consumer}` was started {} times in a row with little or no progress", restarts.count)
         }
     };
-    format!(
-        "{why}: handling one message at a time until it has got further, to find one that ends the process"
-    )
+    format!("{why}: handling one message at a time to find the one that crashes the worker")
 }
 
 /// Returns the reason for halting a partition whose topic id no longer matches its progress row.

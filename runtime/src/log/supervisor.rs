@@ -53,12 +53,12 @@ impl<DB: Store> LogConfig<DB> {
             {
                 if one.topic == other.topic {
                     return refuse(format!(
-                        "`{handler}` is given topic `{}` twice: once is enough",
+                        "`{handler}` subscribes to topic `{}` twice; remove one subscription",
                         one.topic
                     ));
                 }
                 if one.group != other.group {
-                    return refuse(format!("`{handler}` is put into two groups: a consumer has one"));
+                    return refuse(format!("`{handler}` is assigned to two groups; choose one"));
                 }
             }
         }

@@ -20,14 +20,16 @@ const LONGEST: usize = 249;
 pub(super) fn unusable(topic: &str) -> Option<String> {
     let stray = |byte: &u8| !(byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'));
     if topic.starts_with('^') {
-        return Regex::new(topic).err().map(|error| format!("`{topic}` is no pattern of topics: {error}"));
+        return Regex::new(topic)
+            .err()
+            .map(|error| format!("`{topic}` is not a valid topic pattern: {error}"));
     }
     let why = if topic.is_empty() || topic == "." || topic == ".." {
-        "give the name of a topic".to_owned()
+        "the name is empty".to_owned()
     } else if topic.len() > LONGEST {
         "it is longer than 249 bytes".to_owned()
     } else if topic.as_bytes().iter().any(stray) {
-        let why = "a name has letters, digits, `.`, `_` and `-` alone";
+        let why = "a name may contain only letters, digits, `.`, `_` and `-`";
         let is_pattern = topic.contains(['*', '+', '?', '[', '(', '|', '\\']);
         match Regex::new(topic) {
             Ok(_) if is_pattern => format!("{why}, and a pattern begins with `^`: write `^{topic}`"),
@@ -36,7 +38,7 @@ pub(super) fn unusable(topic: &str) -> Option<String> {
     } else {
         return None;
     };
-    Some(format!("`{topic}` cannot be a topic of Kafka: {why}"))
+    Some(format!("`{topic}` is not a valid Kafka topic name: {why}"))
 }
 
 /// Topics on the brokers that match a pattern.
@@ -56,8 +58,8 @@ impl<'a, DB: Store> Patterns<'a, DB> {
             |one: &&Subscription<DB>| one.by_pattern && one.consumer.options().start_at == StartAt::Latest;
         match subscriptions.iter().find(skips) {
             Some(one) => Err(WorkerError::Configuration(format!(
-                "`{}` reads the topics that match `{}` with `start_at = latest`, and would skip the first records of those that \
-                 are made later: leave `start_at` out, or name the topics",
+                "`{}` reads the topics that match `{}` with `start_at = latest`, and would skip the first \
+                 records of topics created later: remove `start_at`, or name the topics",
                 one.consumer.name(),
                 one.topic
             ))),
@@ -155,7 +157,7 @@ mod tests {
         assert_eq!(matched(r"^orders\..*"), ["orders.eu", "orders.us"]);
         assert_eq!(matched("^orders."), ["orders.eu", "orders.us", "orders-old"]);
         assert_eq!(matched("^"), ["orders.eu", "orders.us", "orders-old"]);
-        assert!(unusable("^(").unwrap().contains("is no pattern of topics"));
+        assert!(unusable("^(").unwrap().contains("is not a valid topic pattern"));
         assert!(unusable(r"orders\..*").unwrap().contains(r"write `^orders\..*`"));
     }
 

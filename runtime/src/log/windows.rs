@@ -40,7 +40,7 @@ pub(super) async fn check<DB: Store>(
     for (subscription, result) in std::mem::take(subscriptions).into_iter().zip(results) {
         match result {
             RetentionCheck::Refusal(reason) if subscription.by_pattern => {
-                error!("topic `{}` matches a pattern and is not read: {reason}", subscription.topic);
+                error!("topic `{}` matches a pattern but is skipped: {reason}", subscription.topic);
                 refused.push(ExcludedTopic { subscription, reason });
                 continue;
             }

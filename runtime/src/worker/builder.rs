@@ -192,7 +192,7 @@ impl<DB: Store, S> fmt::Debug for WorkerBuilder<DB, S> {
 /// Requires a worker and its handlers to use the same type of database.
 #[diagnostic::on_unimplemented(
     message = "this worker's pool is of `{Self}`, but the handler writes to `{Other}`",
-    label = "a handler of another database",
+    label = "this handler uses another database",
     note = "effects and inbox commit in one transaction: build a second worker with a `Pool<{Other}>`"
 )]
 pub trait Serves<Other: Store>: Store {

@@ -74,8 +74,8 @@ impl<DB: Store> WorkerConfig<DB> {
             let (here, there) = (one.spec().path, other.spec().path);
             if here != there {
                 return refuse(format!(
-                    "`{there}` and `{here}` both say consumer = \"{name}\": each would take the other's messages for \
-                     duplicates; give one of them another name"
+                    "`{there}` and `{here}` both set consumer = \"{name}\", so each would skip the other's \
+                     messages as duplicates; give one of them another name"
                 ));
             }
             if self.enqueued.contains(&name) {

@@ -17,7 +17,8 @@ pub(super) async fn wait(signal: Option<Signal>) -> Result<(), WorkerError> {
         }
         None => termination_signal().await.map_err(|error| {
             WorkerError::Configuration(format!(
-                "cannot listen for signals ({error}): call `.with_graceful_shutdown(…)` to say when to stop"
+                "cannot listen for signals ({error}): call `.with_graceful_shutdown(…)` with your own \
+                 shutdown signal"
             ))
         }),
     }

@@ -145,7 +145,7 @@ async fn what_is_forgotten_is_recorded_with_the_reason_or_not_forgotten() {
     let tool = Tool::on(&database.url());
     let forget = ["forget", CONSUMER, "evt-1", "--reason", "ticket 17", "--yes"];
     execute(pool, "ALTER TABLE handstamp.audit RENAME TO elsewhere").await;
-    assert!(tool.run(forget).await.refused().contains("recording what is done"));
+    assert!(tool.run(forget).await.refused().contains("writing the audit log"));
     execute(pool, "ALTER TABLE handstamp.elsewhere RENAME TO audit").await;
     tool.run(["seen", CONSUMER, "evt-1"]).await.done();
 

@@ -38,7 +38,7 @@ async fn a_database_restored_to_an_older_state_under_a_running_worker_loses_noth
     }
     scene.until_at(0, 41).await;
     scene.until_at(1, 40).await;
-    log::says(&scene.group, "the database went back in time", SOON).await;
+    log::says(&scene.group, "the database lost commits", SOON).await;
     running.stop().await.expect("a clean stop");
     let expected = ["gone0-", "gone1-", "kept0-", "kept1-"].map(|prefix| ids(prefix, 0..20)).concat();
     assert_eq!(scene.applied().await, [expected, ids("next0-", 0..1)].concat());
@@ -60,7 +60,7 @@ async fn progress_that_is_reset_under_a_running_worker_is_noticed_and_read_from_
     let done: Vec<_> = done.iter().map(|(position, disposition)| (position.offset, *disposition)).collect();
     let duplicates = [2, 3, 4].map(|offset| (offset, Disposition::Duplicate));
     assert_eq!(done, [&duplicates[..], &[(5, Disposition::Applied)]].concat());
-    log::says(&scene.group, "its progress was changed by an operator", SOON).await;
+    log::says(&scene.group, "an operator changed the progress", SOON).await;
     scene.until_at(0, 6).await;
     running.stop().await.expect("a clean stop");
     assert_eq!(scene.applied().await, [ids("e", 0..5), ids("f", 0..1)].concat());

@@ -107,7 +107,7 @@ async fn a_handler_that_blocks_its_thread_is_named() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..1)).await;
     let mut running = Running::start(scene.builder(scene.kafka()).consume::<block>(scene.topic.name()));
-    log::says(&scene.group, "does it block its thread", SOON).await;
+    log::says(&scene.group, "probably blocks its thread", SOON).await;
     running.until_done(1).await;
     running.stop().await.expect("a clean stop");
     assert_eq!(scene.applied_by("blocking").await, ids("e", 0..1));

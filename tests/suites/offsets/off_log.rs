@@ -56,7 +56,7 @@ async fn c18_offset_that_has_fallen_off_the_log_stops_its_partition_and_says_wha
     let mut running = worker(&scene);
     let (partition, reason) = refusal(&mut running).await;
     assert_eq!(partition, 0);
-    assert!(reason.contains("asked for 5, the log is 8..15: 3 gone"), "{reason}");
+    assert!(reason.contains("requested offset 5, but the log is 8..15: 3 deleted"), "{reason}");
     let command = format!("progress reset ledger --topic {} --partition 0 --to 8", scene.topic.name());
     assert!(reason.contains(&command) && reason.contains("on_out_of_range = earliest"), "{reason}");
     running.stop().await.expect("a clean stop");
@@ -93,7 +93,7 @@ async fn c18_on_out_of_range_earliest_goes_on_at_the_start_of_the_log_and_tells_
     fall_off(&scene).await;
     let mut running = forgiving_worker(&scene);
     running.next(SOON, |notice| started(notice) == Some((0, 8))).await;
-    log::says(&scene.group, "asked for 5, the log is 8..15: 3 gone", SOON).await;
+    log::says(&scene.group, "requested offset 5, but the log is 8..15: 3 deleted", SOON).await;
     scene.until_at(0, 15).await;
     scene.until_at(1, 6).await;
     running.stop().await.expect("a clean stop");
@@ -155,7 +155,7 @@ async fn c18_log_that_is_cut_under_a_running_worker_stops_its_partition_and_the_
     gate.open_up();
     let (partition, reason) = refusal(&mut running).await;
     assert_eq!(partition, 0);
-    assert!(reason.contains("gone"), "{reason}");
+    assert!(reason.contains("deleted"), "{reason}");
     scene.topic.produce(event("one000000").partition(1)).await;
     running.next(SOON, |n| matches!(n, Notice::Done { position, .. } if position.partition == 1)).await;
     running.stop().await.expect("a clean stop");

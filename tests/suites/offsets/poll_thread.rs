@@ -17,7 +17,7 @@ async fn a_panic_while_polling_ends_the_client_and_a_new_one_goes_on() {
     let mut running = Running::start(scene.worker());
     scene.produce(0, ids("e", 0..3)).await;
     running.until_done(3).await;
-    log::says(kafka.brokers(), "forgets the offsets of a group 1 hour after", SOON).await;
+    log::says(kafka.brokers(), "deletes a group's offsets 1 hour after", SOON).await;
 
     log::panic_at(kafka.brokers());
     kafka.kill().await;

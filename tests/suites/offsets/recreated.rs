@@ -68,7 +68,7 @@ async fn recreated_while_stopped(new: usize) {
     produce(&scene.topic, &ids("f", 0..new)).await;
     let mut running = with_other(&scene, &other);
     let reason = refusal(&mut running).await;
-    assert!(reason.contains("deleted and created again"), "{reason}");
+    assert!(reason.contains("the topic was recreated"), "{reason}");
     let command = format!("`handstamp progress reset ledger --topic {} --to-start`", scene.topic.name());
     assert!(reason.contains(&command), "{reason}");
     let ids_told = topic_ids(&reason);
@@ -110,7 +110,7 @@ async fn recreated_while_running(refresh: &str, new: usize) {
     scene.topic.recreate(1).await;
     produce(&scene.topic, &ids("f", 0..new)).await;
     let reason = refusal(&mut running).await;
-    assert!(reason.contains("deleted and created again"), "{reason}");
+    assert!(reason.contains("the topic was recreated"), "{reason}");
     produce(&other, &ids("other", 0..1)).await;
     running.next(SOON, |notice| is_done_on(notice, &other)).await;
 
@@ -201,7 +201,9 @@ async fn a_topic_id_is_stored_when_the_brokers_first_report_one() {
     scene.topic.recreate(1).await;
     let mut running = Running::start(scene.worker());
     running
-        .next(SOON, |notice| refused(notice).is_some_and(|(_, reason)| reason.contains("created again")))
+        .next(SOON, |notice| {
+            refused(notice).is_some_and(|(_, reason)| reason.contains("the topic was recreated"))
+        })
         .await;
     running.stop().await.expect("a clean stop");
 }

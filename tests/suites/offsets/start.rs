@@ -80,7 +80,7 @@ async fn partition_that_was_added_starts_at_the_start_of_the_log() {
     let mut running = Running::start(scene.worker());
     assert_eq!(start_of(&mut running, 1).await, 0);
     running.until_done(4).await;
-    log::says(&scene.group, "a partition `ledger` has not read before", SOON).await;
+    log::says(&scene.group, "`ledger` has not read this partition before", SOON).await;
     running.stop().await.expect("a clean stop");
     assert_eq!(scene.applied().await, [ids("e", 0..5), ids("f", 0..4)].concat());
 }
@@ -143,7 +143,7 @@ async fn offset_without_any_progress_is_refused_until_an_operator_says_where_to_
     let mut running = Running::start(scene.worker());
     let reason = refusal_of(&mut running, 0).await;
     let topic = scene.topic.name();
-    let adopt_it = format!("`handstamp progress adopt ledger --topic {topic}` to go on at 3");
+    let adopt_it = format!("`handstamp progress adopt ledger --topic {topic}` to resume at 3");
     let reset_it = format!("`handstamp progress reset ledger --topic {topic} --to-start`");
     assert!(reason.contains(&adopt_it) && reason.contains(&reset_it), "{reason}");
     assert_eq!(scene.applied().await, ids("e", 0..0));

@@ -43,7 +43,7 @@ async fn a_message_that_ends_its_process_is_given_up_and_everything_else_is_appl
     }
     let letters = scene.dead_letters().await;
     assert_eq!((letters.len(), &*letters[0].reason, letters[0].attempts), (1, "crashed", 3));
-    assert!(letters[0].error.contains("the process ended 3 times"), "{}", letters[0].error);
+    assert!(letters[0].error.contains("the worker crashed 3 times"), "{}", letters[0].error);
     let mut effects = scene.effects().await;
     effects.sort();
     let others = (0..EVENTS).filter(|number| *number != 10).map(id);

@@ -61,7 +61,7 @@ async fn a_consumer_that_stops_names_the_message_and_goes_on_with_it_after_the_n
     let start = || Running::start(scene.worker().consume::<stopping>(scene.topic.name()));
     let error = start().ended().await.expect_err("it stops");
     assert!(matches!(&error, WorkerError::GivenUp { position, .. } if position.offset == 1), "{error}");
-    for fact in ["`stopping`", "there is no account", "Nothing of this message is written"] {
+    for fact in ["`stopping`", "there is no account", "Nothing was committed for this message"] {
         assert!(error.to_string().contains(fact), "{error}");
     }
     assert_eq!(scene.effects().await, ["evt-1"]);

@@ -71,12 +71,12 @@ async fn a_panicking_handler_is_parked_and_the_partition_goes_on() {
 
 #[tokio::test]
 async fn a_handler_over_its_timeout_is_parked_and_the_partition_goes_on() {
-    assert_parked("hangs", "took longer than 200ms").await;
+    assert_parked("hangs", "timed out after 200ms").await;
 }
 
 #[tokio::test]
 async fn a_handler_that_swallows_a_database_error_is_caught_and_its_message_parked() {
-    assert_parked("swallows", "hid an error of the database").await;
+    assert_parked("swallows", "swallowed a database error").await;
 }
 
 #[tokio::test]
@@ -108,12 +108,12 @@ async fn assert_stopped(name: &str, how: &str, effects: &[&str]) {
 
 #[tokio::test]
 async fn a_handler_that_commits_by_itself_stops_its_consumer_and_the_message_is_listed() {
-    assert_stopped("commits", "committed its inbox transaction by itself", &["commits"]).await;
+    assert_stopped("commits", "committed its inbox transaction", &["commits"]).await;
 }
 
 #[tokio::test]
 async fn a_handler_that_rolls_back_by_itself_stops_its_consumer_and_the_message_is_listed() {
-    assert_stopped("rolls back", "rolled back its inbox transaction by itself", &[]).await;
+    assert_stopped("rolls back", "rolled back its inbox transaction", &[]).await;
 }
 
 #[tokio::test]

@@ -143,7 +143,7 @@ async fn c27_a_missing_dlq_topic_is_told_before_anything_is_parked() {
     let scene = Scene::new(1).await;
     let worker = Running::start(scene.worker().copy_dead_letters().consume::<credit>(scene.topic.name()));
     let topic = scene.topic.name();
-    logs.wait_for(&format!("dead letters of `{topic}` are not copied, the database has them all")).await;
+    logs.wait_for(&format!("failed to copy the dead letters of `{topic}` to Kafka")).await;
     worker.stop().await.expect("a good end");
 }
 

@@ -41,7 +41,7 @@ async fn c17_a_pattern_without_its_caret_is_refused_with_the_corrected_one() {
     let text = refusal(scene.worker().consume::<credit>(r"orders\..*")).await;
     assert!(text.contains(r"write `^orders\..*`") && text.contains("credit"), "{text}");
     let text = refusal(scene.worker().consume::<credit>("^(")).await;
-    assert!(text.contains("`^(` is no pattern of topics"), "{text}");
+    assert!(text.contains("`^(` is not a valid topic pattern"), "{text}");
 }
 
 /// Starts behind what is there.
@@ -54,14 +54,14 @@ async fn latest(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Resul
 async fn a_pattern_whose_handler_would_skip_the_first_records_of_later_topics_is_refused() {
     let scene = Scene::new(1).await;
     let text = refusal(scene.worker().consume::<latest>("^orders")).await;
-    assert!(text.contains("leave `start_at` out, or name the topics"), "{text}");
+    assert!(text.contains("remove `start_at`, or name the topics"), "{text}");
 }
 
 #[tokio::test]
 async fn a_worker_without_handlers_says_which_call_is_missing() {
     let scene = Scene::new(1).await;
     let refusal = refusal(scene.worker()).await;
-    assert_eq!(refusal, "the worker has nothing to do: call `.consume::<handler>(\"topic\")`");
+    assert_eq!(refusal, "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`");
 }
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn an_unreachable_database_is_named_with_the_cause() {
     let pool = PgPoolOptions::new().acquire_timeout(Duration::from_secs(1)).connect_lazy_with(options);
     let worker = Worker::builder(pool).kafka(Kafka::new(kafka_brokers())).consume::<credit>("deposits");
     let refusal = refusal(worker).await;
-    assert!(refusal.contains("the database is not ready: no connection to 127.0.0.1:1: "), "{refusal}");
+    assert!(refusal.contains("the database is not ready: cannot connect to 127.0.0.1:1: "), "{refusal}");
     assert!(refusal.contains("Connection refused"), "{refusal}");
     assert!(refusal.contains("check the address"), "{refusal}");
 }
@@ -136,7 +136,7 @@ async fn auto_commit_cannot_be_switched_on() {
     let kafka = scene.kafka().property("enable.auto.commit", "true");
     let refusal = refusal(scene.worker().kafka(kafka).consume::<credit>(scene.topic.name())).await;
     assert!(refusal.contains("`enable.auto.commit` cannot be set"), "{refusal}");
-    assert!(refusal.contains("offsets are committed by the runtime, after the database"), "{refusal}");
+    assert!(refusal.contains("the worker commits offsets after the database"), "{refusal}");
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn a_pool_that_is_too_small_says_how_large_it_must_be() {
     let worker = Worker::builder(pool).kafka(scene.kafka()).consume::<credit>(scene.topic.name());
     let refusal = refusal(worker).await;
     assert!(refusal.contains("the pool has 2 connections"), "{refusal}");
-    assert!(refusal.contains("need at least 3"), "{refusal}");
+    assert!(refusal.contains("needs at least 3"), "{refusal}");
     assert!(refusal.contains("raise `max_connections`"), "{refusal}");
 }
 
@@ -165,7 +165,7 @@ async fn c23_two_handlers_of_one_name_in_one_worker_are_both_named() {
     let worker = scene.worker().consume::<credit>(scene.topic.name()).consume::<impostor>(scene.topic.name());
     let refusal = refusal(worker).await;
     assert!(refusal.contains("`worker::credit::credit` and `worker::refusals::impostor`"), "{refusal}");
-    assert!(refusal.contains("both say consumer = \"credits\""), "{refusal}");
+    assert!(refusal.contains("both set consumer = \"credits\""), "{refusal}");
     assert!(refusal.contains("give one of them another name"), "{refusal}");
 }
 
@@ -187,7 +187,7 @@ async fn a_handler_given_one_topic_twice_is_refused() {
     let scene = Scene::new(1).await;
     let worker = scene.worker().consume::<credit>(scene.topic.name()).consume::<credit>(scene.topic.name());
     let refusal = refusal(worker).await;
-    assert!(refusal.contains(&format!("is given topic `{}` twice", scene.topic.name())), "{refusal}");
+    assert!(refusal.contains(&format!("subscribes to topic `{}` twice", scene.topic.name())), "{refusal}");
 }
 
 #[tokio::test]
@@ -207,9 +207,9 @@ async fn the_start_says_in_a_few_lines_what_matters() {
         "worker::credit::credit",
         &scene.group,
         r#"key: header("event_id")"#,
-        "remembered in handstamp.inbox",
+        "retained in handstamp.inbox",
         "order: by partition",
-        "offsets committed after it",
+        "offsets committed after COMMIT",
         "3 times",
         "30 s",
         "handstamp.dead_letters",

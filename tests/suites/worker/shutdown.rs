@@ -41,7 +41,7 @@ async fn a_drain_waits_for_the_running_handler_and_commits_it() {
     let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
     gate.wait_for_handlers(1).await;
     worker.ask_to_stop();
-    logs.wait_for("stopping: finishing what runs").await;
+    logs.wait_for("shutting down: finishing running handlers").await;
     gate.open().await;
     worker.ended().await.expect("a good end");
     assert_eq!(scene.effects().await, ["evt-1"]);
@@ -74,7 +74,7 @@ async fn sigterm_drains_and_exits_with_success() {
     let mut process = scene.process(&[]);
     gate.wait_for_handlers(1).await;
     process.signal(Signal::Terminate);
-    process.wait_for_line("stopping: finishing what runs", SOON).await;
+    process.wait_for_line("shutting down: finishing running handlers", SOON).await;
     gate.open().await;
     assert!(process.wait(SOON).await.success(), "{}", process.output());
     assert_eq!(scene.effects().await, ["evt-1"]);

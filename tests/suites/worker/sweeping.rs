@@ -281,7 +281,7 @@ async fn keys_that_somebody_deletes_are_missed_loudly() {
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { oldest: Some(_), .. })).await;
     sqlx::query("TRUNCATE handstamp.inbox").execute(&mut scene.connect().await).await.expect("it is ours");
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { vanished: Some(_), .. })).await;
-    logs.wait_for("handstamp has not deleted them").await;
+    logs.wait_for("something other than handstamp deleted keys").await;
     worker.stop().await.expect("a good end");
 }
 
@@ -323,7 +323,7 @@ async fn a_window_shorter_than_the_topics_retention_is_refused_at_start() {
 #[tokio::test]
 async fn a_topic_that_keeps_records_for_ever_is_told_of_at_start() {
     for (property, value, told) in
-        [("retention.ms", "-1", "keeps records for ever"), ("cleanup.policy", "compact", "is compacted")]
+        [("retention.ms", "-1", "keeps records indefinitely"), ("cleanup.policy", "compact", "is compacted")]
     {
         let (logs, scene) = (Logs::capture(), Scene::new(1).await);
         let topic = TestTopic::with(1, &[(property, value)]).await;

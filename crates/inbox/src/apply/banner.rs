@@ -11,8 +11,8 @@ use handstamp_flow::Order;
 pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, copies: bool) -> Vec<String> {
     let Registration { name, handler, topics, key_definition, .. } = consumer;
     let start = match options.start_at {
-        StartAt::Earliest => "the start of the log",
-        StartAt::Latest => "the end of the log",
+        StartAt::Earliest => "the earliest offset",
+        StartAt::Latest => "the latest offset",
     };
     let tombstones = match options.on_tombstone {
         OnTombstone::Skip => "skipped",
@@ -22,25 +22,26 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
     let order = match options.workers {
         Some(workers) => {
             let order = if options.order == Order::None { order } else { "by message key" };
-            format!("{order}; messages are stored first, and up to {workers} worked at a time")
+            format!("{order}; messages are stored first, then processed up to {workers} at a time")
         }
         None => order.to_owned(),
     };
     let batch = match options.batch_size() {
         1 => "one message".to_owned(),
-        most => format!("up to {most} messages of a backlog"),
+        most => format!("up to {most} messages"),
     };
-    let remembered = match options.retention {
-        _ if options.upsert => "not at all (`mode = upsert`)".to_owned(),
-        None => "for ever".to_owned(),
-        Some(retention) => format!("for {} at the least", human(retention)),
+    let inbox = if options.by_day { &tables.by_day } else { &tables.inbox };
+    let retention = match options.retention {
+        _ if options.upsert => "not stored (`mode = upsert`)".to_owned(),
+        None => format!("retained in {inbox} indefinitely"),
+        Some(retention) => format!("retained in {inbox} for at least {}", human(retention)),
     };
     let collisions = match options.on_collision {
-        OnCollision::Park => "one that comes with another payload is parked",
-        OnCollision::Skip => "one that comes with another payload is skipped",
+        OnCollision::Park => "a key reused with another payload is parked",
+        OnCollision::Skip => "a key reused with another payload is skipped",
         OnCollision::Off => "payloads are not compared",
     };
-    let given_up = options.on_failure.describe(|| {
+    let on_failure = options.on_failure.describe(|| {
         let copies = if copies { " and copied to <topic>.dlq" } else { "" };
         let limit = match options.park_limit {
             Some(limit) => format!(" (the worker stops at {limit} of {})", limit.saturating_mul(2)),
@@ -48,24 +49,25 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
         };
         format!("parked in {}{copies}{limit}", tables.dead_letters)
     });
-    let inbox = if options.by_day { &tables.by_day } else { &tables.inbox };
     let sources =
         if topics.is_empty() { "enqueued messages and replays".to_owned() } else { topics.join(", ") };
     let group = consumer
         .group
         .map(|group| format!(", group {group}, new consumers start at {start}"))
         .unwrap_or_default();
-    let acknowledged =
-        if group.is_empty() { "acknowledged after it" } else { "offsets committed after it, every 100 ms" };
+    let acknowledged = if group.is_empty() {
+        "acknowledged after COMMIT"
+    } else {
+        "offsets committed after COMMIT, every 100 ms"
+    };
     vec![
         format!("consumer {name}: {sources} → {handler}{group}"),
-        format!("  key: {key_definition}, remembered in {inbox} {remembered}; {collisions}"),
-        format!("  order: {order}; {batch} to a transaction, {acknowledged}"),
+        format!("  key: {key_definition}, {retention}; {collisions}"),
+        format!("  order: {order}; {batch} per transaction, {acknowledged}"),
         format!(
-            "  on error: the database's fault is retried for ever, the message's {} times in {}, each try at most {}; \
-             then {given_up}; tombstones the handler cannot take are {tombstones}",
+            "  on error: database failures are retried; a failing message is tried {} times with backoff \
+             (timeout {}), then {on_failure}; tombstones that the handler cannot accept are {tombstones}",
             options.attempts,
-            "place with back-off",
             human(options.timeout),
         ),
     ]

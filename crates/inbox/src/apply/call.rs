@@ -56,8 +56,7 @@ pub(super) async fn limited<T>(
         () = cancel => Err(cancelled()),
         () = sleep(limit) => {
             let text = format!(
-                "the handler {} took longer than {limit:?} and was stopped; make it faster or give it more \
-                 time with `timeout = \"…\"`",
+                "the handler {} timed out after {limit:?}; make it faster or raise its `timeout`",
                 spec.path
             );
             Err(Failure::new(FailureKind::Handler, text))
@@ -81,7 +80,7 @@ pub(super) fn caught<T, E: ToString>(read: impl FnOnce() -> Result<T, E>) -> Res
 }
 
 pub(super) fn cancelled() -> Failure {
-    Failure::new(FailureKind::Cancelled, "called off before it was committed")
+    Failure::new(FailureKind::Cancelled, "cancelled before commit")
 }
 
 fn panicked(spec: &HandlerSpec, panic: &(dyn Any + Send)) -> Failure {
@@ -91,5 +90,5 @@ fn panicked(spec: &HandlerSpec, panic: &(dyn Any + Send)) -> Failure {
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a text")
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no panic message")
 }

@@ -15,8 +15,8 @@ pub(super) struct ParkCause {
 pub(super) fn collision(key: Option<&Key>, attempts: u32) -> ParkCause {
     let key = key.map(|key| format!(" {key}")).unwrap_or_default();
     let error = format!(
-        "its key{key} was applied before with another payload: if these are two events, have their producer give \
-         them two keys; if they are one that is written in two ways, set `on_collision = skip`"
+        "key{key} was already applied with another payload. If these are different events, fix the producer \
+         to give each its own key; if they are the same event, set `on_collision = skip`"
     );
     ParkCause { reason: Reason::Collision, error, attempts }
 }
@@ -25,31 +25,30 @@ pub(super) fn collision(key: Option<&Key>, attempts: u32) -> ParkCause {
 pub(super) fn late(event_time: Option<&EventTime>, attempts: u32) -> ParkCause {
     let cause = match event_time {
         Some(EventTime::Unreadable { error, .. }) => {
-            format!("its event time is unusable ({error}) and keys have been pruned")
+            format!("the event time is unusable ({error}) and keys have been pruned")
         }
-        Some(EventTime::At(time)) => format!("its event is older ({time} ms since 1970) than pruned keys"),
-        _ => "its event is older than pruned keys".to_owned(),
+        Some(EventTime::At(time)) => format!("the event ({time}) is older than pruned keys"),
+        _ => "the event is older than pruned keys".to_owned(),
     };
     let error = format!(
-        "{cause}, so it may have been applied before: find out, \
-         then `handstamp dlq replay` applies it and `handstamp dlq drop` does not; keys are kept longer with a larger \
-         `retention`, and `on_late` says what else is to become of such messages"
+        "{cause}, so it may already have been applied. Check, then apply it with `handstamp dlq replay` or \
+         discard it with `handstamp dlq drop`. To avoid this, raise `retention` or set `on_late`"
     );
     ParkCause { reason: Reason::Late, error, attempts }
 }
 
 /// Describes a message blocked by an earlier dead letter with the same message key.
 pub(super) fn blocked() -> ParkCause {
-    let error = "a message before it, of the same message key, is an open dead letter: it is applied after that one \
-                 is replayed (`order = key`)";
+    let error = "blocked by an earlier dead letter with the same message key (`order = key`); replay that \
+                 dead letter first";
     ParkCause { reason: Reason::Blocked, error: error.to_owned(), attempts: 0 }
 }
 
 /// Describes an event whose version another event already used.
 pub(super) fn version_conflict(version: i64, attempts: u32) -> ParkCause {
     let error = format!(
-        "another event was applied as version {version}, or as the first: if both are right, have their producer count \
-         them, or say `equal = apply`"
+        "version conflict: another event was already applied as version {version}, or it is the initial \
+         version; if both events are valid, give them distinct versions or set `equal = apply`"
     );
     ParkCause { reason: Reason::Version, error, attempts }
 }

@@ -63,7 +63,8 @@ impl Task {
     /// Parks a message that crashed the process this many times.
     pub fn park_crashed(times: u32) -> Self {
         let error = format!(
-            "the process ended {times} times while handling this message: it aborted, ran out of memory or was killed"
+            "the worker crashed {times} times while handling this message (abort, out of memory or kill); \
+             fix the cause, then replay it"
         );
         Self::Park { reason: Reason::Crashed, error, attempts: times }
     }

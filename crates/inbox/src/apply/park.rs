@@ -26,8 +26,7 @@ pub(super) async fn list_ended<DB: Store>(
     match listed.await {
         Ok(()) => failure,
         Err(unlisted) => {
-            let text =
-                format!("{failure} (and what it was for could not be listed as dead letters: {unlisted})");
+            let text = format!("{failure} (parking the affected messages also failed: {unlisted})");
             Failure::new(FailureKind::TransactionEnded, text)
         }
     }
@@ -71,7 +70,7 @@ pub(super) async fn hold_up<DB: Store>(
     letter: &NewDeadLetter<'_>,
 ) -> Result<(), Failure> {
     let Some(order_key) = letter.order_key else { return Ok(()) };
-    let failed = |error| Failure::environment("holding up what follows a dead letter", error);
+    let failed = |error| Failure::environment("blocking messages behind a dead letter", error);
     let connection = transaction.connection();
     // Stored messages are already processed in order.
     if letter.reason == Reason::Stored {
@@ -85,7 +84,7 @@ pub(super) async fn hold_up<DB: Store>(
     if within(DB::STATEMENT_TIMEOUT, is_blocked).await.map_err(failed)? {
         return Ok(());
     }
-    Err(Failure::new(FailureKind::Cancelled, "the message before it was replayed or dropped meanwhile"))
+    Err(Failure::new(FailureKind::Cancelled, "the blocking dead letter was replayed or dropped concurrently"))
 }
 
 /// Closes a dead letter in the transaction that replays it.
@@ -102,7 +101,7 @@ pub(super) async fn close<DB: Store>(
     }
     Err(Failure::new(
         FailureKind::Superseded,
-        format!("letter {letter} was closed by somebody else meanwhile"),
+        format!("dead letter {letter} was closed by another worker or an operator"),
     ))
 }
 

@@ -194,7 +194,7 @@ impl<DB: Store> DayPass<DB> {
         let unfinished = path.with_extension("csv.part");
         let failed = |error: std::io::Error| {
             let text =
-                format!("keys are not forgotten before they are written to {}: {error}", path.display());
+                format!("failed to archive keys to {}, so they were not pruned: {error}", path.display());
             Failure::new(FailureKind::Environment, text)
         };
         let mut file = File::create(&unfinished).await.map_err(failed)?;
@@ -297,11 +297,11 @@ async fn busy<DB: Store>(transaction: Transaction<DB>, error: sqlx::Error) -> Re
         let _lost = transaction.rollback().await;
         return Ok(Went::Busy);
     }
-    Err(Failure::environment("forgetting a day of keys", error))
+    Err(Failure::environment("pruning a daily table", error))
 }
 
 fn reading(error: sqlx::Error) -> Failure {
-    Failure::environment("reading the days of the inbox", error)
+    Failure::environment("listing daily tables", error)
 }
 
 /// Whether two files have the same content.

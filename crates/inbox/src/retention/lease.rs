@@ -27,8 +27,8 @@ pub(super) fn clocks_apart(database: ProcessedAt, here: SystemTime) -> Option<St
     let apart = u64::try_from(database.unix()).unwrap_or_default().abs_diff(here);
     (apart > APART).then(|| {
         format!(
-            "the clocks of the database and of this machine are {apart} s apart: no key is forgotten until they agree, since one that \
-             is still needed could seem to be old; set the one that is wrong"
+            "the clocks of the database and this machine are {apart} s apart; pruning is suspended until \
+             you synchronise them"
         )
     })
 }

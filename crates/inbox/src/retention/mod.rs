@@ -53,7 +53,7 @@ pub async fn declare<DB: Store>(
     let declare = DB::declare_window(transaction.connection(), consumer, seconds);
     within(DB::STATEMENT_TIMEOUT, declare)
         .await
-        .map_err(|error| Failure::environment("recording how long keys are remembered", error))?;
+        .map_err(|error| Failure::environment("recording the retention window", error))?;
     transaction.commit().await
 }
 
@@ -81,7 +81,7 @@ pub async fn record<DB: Store>(
     let mut connection = acquire(pool).await?;
     within(DB::STATEMENT_TIMEOUT, DB::sweep_record(&mut connection, consumer))
         .await
-        .map_err(|error| Failure::environment("reading the record of sweeps", error))
+        .map_err(|error| Failure::environment("reading the sweep status", error))
 }
 
 /// Reads the database's clock, which timestamps keys.
@@ -108,7 +108,7 @@ pub async fn horizon<DB: Store>(
     let now = within(DB::STATEMENT_TIMEOUT, DB::now(&mut connection)).await.map_err(clock)?;
     let mut reaches = within(DB::STATEMENT_TIMEOUT, DB::reaches(&mut connection, consumer))
         .await
-        .map_err(|error| Failure::environment("reading how far partitions have been read", error))?;
+        .map_err(|error| Failure::environment("reading catch-up times", error))?;
     reaches.extend(unread);
     drop(connection);
     reaches.extend(queues::list(pool, consumer).await?.into_iter().map(CatchUpStatus::from));

@@ -273,8 +273,8 @@ impl<DB: Store> Pass<DB> {
                     }
                 }
                 Step::CutOff => {
-                    let text = "the server cuts off even the smallest batch: raise the statement_timeout of the \
-                                role, or look for what holds locks on old rows of the inbox";
+                    let text = "even the smallest delete timed out; raise the role's statement_timeout, or \
+                         find the session that locks old inbox rows";
                     return Err(Failure::new(FailureKind::Environment, text));
                 }
                 Step::Lost => return Ok(None),
@@ -324,9 +324,9 @@ pub(super) fn is_cut_off(error: &sqlx::Error) -> bool {
 }
 
 pub(super) fn turn(error: sqlx::Error) -> Failure {
-    Failure::environment("looking whose turn it is to sweep", error)
+    Failure::environment("acquiring the sweep lease", error)
 }
 
 fn reading(error: sqlx::Error) -> Failure {
-    Failure::environment("taking note of how far partitions have been read", error)
+    Failure::environment("recording catch-up times", error)
 }

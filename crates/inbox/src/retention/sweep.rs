@@ -11,7 +11,7 @@ use crate::store::sweep::{ProcessedAt, Scope, Swept};
 use crate::store::transaction::{Transaction, acquire, within};
 
 /// The maximum number of keys that one batch deletes.
-pub(super) const BATCH: NonZeroU32 = NonZeroU32::new(10_000).expect("it is above zero");
+pub(super) const BATCH: NonZeroU32 = NonZeroU32::new(10_000).expect("the value is not zero");
 
 /// A scan of the inbox that deletes one consumer's expired keys in batches.
 ///
@@ -104,7 +104,7 @@ pub async fn count<DB: Store>(
         let mut connection = acquire(pool).await?;
         let stretch = within(DB::STATEMENT_TIMEOUT, DB::count(&mut connection, &scope, &place))
             .await
-            .map_err(|error| Failure::environment("counting what has expired", error))?;
+            .map_err(|error| Failure::environment("counting expired keys", error))?;
         counted += stretch.deleted;
         if stretch.ended {
             return Ok(counted);

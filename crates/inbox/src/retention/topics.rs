@@ -18,26 +18,27 @@ pub enum RetentionCheck {
 /// Checks that a consumer retains keys for at least as long as the topic retains records.
 #[must_use]
 pub fn evaluate(consumer: &str, topic: &str, window: Window, kept: SourceRetention<'_>) -> RetentionCheck {
-    let forgets = format!("consumer `{consumer}` forgets keys after {}", days(window.span()));
-    let limits = "Records that are read again are recognised by the progress row, as late duplicates; events that \
-                  are published again so late are not, and are applied a second time";
+    let forgets = format!("consumer `{consumer}` prunes keys after {}", days(window.span()));
+    let limits = "Redelivered records are still skipped by offset, as late duplicates, but an event that is \
+         republished after its key was pruned is applied a second time";
     match kept {
         SourceRetention::For(span) if window.span() < span => RetentionCheck::Refusal(format!(
-            "{forgets}, but topic `{topic}` keeps records for {kept} (retention.ms = {milliseconds}): write \
+            "{forgets}, but topic `{topic}` keeps records for {kept} (retention.ms = {milliseconds}): set \
              `retention = \"{kept}\"` or more on the handler, or lower the topic's retention.ms",
             kept = whole_days(span),
             milliseconds = span.as_millis(),
         )),
         SourceRetention::For(_) => RetentionCheck::Fine,
         SourceRetention::ForEver => RetentionCheck::Warning(format!(
-            "{forgets}, but topic `{topic}` keeps records for ever. {limits}"
+            "{forgets}, but topic `{topic}` keeps records indefinitely. {limits}"
         )),
         SourceRetention::Compacted => RetentionCheck::Warning(format!(
-            "{forgets}, but topic `{topic}` is compacted and keeps the last record of each key for ever. {limits}"
+            "{forgets}, but topic `{topic}` is compacted and keeps the last record of each key \
+             indefinitely. {limits}"
         )),
         SourceRetention::Unknown(why) => RetentionCheck::Warning(format!(
-            "{forgets}; whether topic `{topic}` keeps records for longer is not known ({why}): allow this client \
-             DESCRIBE_CONFIGS on the topic, or see to it yourself that `retention` is longer than its retention.ms"
+            "{forgets}, and the retention of topic `{topic}` is unknown ({why}); grant DESCRIBE_CONFIGS on \
+             the topic, or check that `retention` exceeds its retention.ms"
         )),
     }
 }
@@ -49,9 +50,9 @@ pub const LONGEST_OUTAGE: Duration = Duration::from_hours(7 * 24);
 pub fn offsets_expire(kept: Duration) -> Option<String> {
     (kept < LONGEST_OUTAGE).then(|| {
         format!(
-            "Kafka forgets the offsets of a group {} after its last member left (offsets.retention.minutes). Its consumers then go \
-             on where the database's progress says; one that is restored to an old backup has nothing to compare with: set it \
-             to a week or more",
+            "Kafka deletes a group's offsets {} after its last member leaves (offsets.retention.minutes). \
+             Consumers then resume from the database's progress, and cannot detect a restore from an old \
+             backup; set it to a week or more",
             spelled(kept)
         )
     })
@@ -93,7 +94,7 @@ mod tests {
     #[test]
     fn what_cannot_be_outlasted_or_is_not_told_is_a_warning() {
         for (kept, fact) in [
-            (SourceRetention::ForEver, "for ever"),
+            (SourceRetention::ForEver, "indefinitely"),
             (SourceRetention::Compacted, "compacted"),
             (SourceRetention::Unknown("no right"), "DESCRIBE_CONFIGS"),
         ] {

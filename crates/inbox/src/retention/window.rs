@@ -20,8 +20,8 @@ impl Window {
     pub fn new(window: Duration) -> Result<Self, Failure> {
         if window < Self::SHORTEST {
             let text = format!(
-                "keys cannot be forgotten after {window:?}: remember them for a day at the least, and for longer \
-                 than their messages can be delivered again"
+                "a retention of {window:?} is too short: retain keys for at least a day, and for longer \
+                 than messages can be redelivered"
             );
             return Err(Failure::new(FailureKind::Configuration, text));
         }

@@ -31,7 +31,7 @@ pub async fn record<DB: Store>(
     let intervention = AuditEntry { action, consumer, details: &details.to_string() };
     within(DB::STATEMENT_TIMEOUT, DB::record(connection, &intervention))
         .await
-        .map_err(|error| Failure::environment("recording what is done", error))
+        .map_err(|error| Failure::environment("writing the audit log", error))
 }
 
 /// Returns `user@host` for the operating system user who runs this process.

@@ -49,5 +49,5 @@ impl<DB: Store> DerefMut for CheckedOutConnection<DB> {
 }
 
 pub async fn acquire<DB: Database>(pool: &Pool<DB>) -> Result<PoolConnection<DB>, Failure> {
-    pool.acquire().await.map_err(|error| Failure::environment("taking a connection out of the pool", error))
+    pool.acquire().await.map_err(|error| Failure::environment("acquiring a connection from the pool", error))
 }

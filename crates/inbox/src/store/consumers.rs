@@ -31,7 +31,8 @@ pub async fn register<DB: Store>(
 ) -> Result<ConsumerId, Failure> {
     if layout::split(registration.key_definition).1 == layout::InboxLayout::ByDay && !DB::BY_DAY {
         let name = registration.name;
-        let text = format!("consumer `{name}` says `inbox = by_day`, which needs PostgreSQL: leave it out");
+        let text =
+            format!("consumer `{name}` sets `inbox = by_day`, which needs PostgreSQL: remove the option");
         return Err(Failure::new(FailureKind::Configuration, text));
     }
     if let RegistrationStatus::Known(id) = registration.evaluate(&list(pool).await?)? {

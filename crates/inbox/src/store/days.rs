@@ -142,7 +142,7 @@ pub async fn make<DB: Store>(
 ) -> Result<(), Failure> {
     within(DB::STATEMENT_TIMEOUT, DB::make_day(connection, consumer, day))
         .await
-        .map_err(|error| Failure::environment("making the table for a day of keys", error))
+        .map_err(|error| Failure::environment("creating a daily table", error))
 }
 
 /// Creates today's table, so that a missing privilege is reported at startup and not at midnight.
@@ -154,11 +154,11 @@ pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result
     let connection = transaction.connection();
     let failed = |error: sqlx::Error| {
         if error.as_database_error().and_then(DatabaseError::code).as_deref() != Some("42501") {
-            return Failure::environment("making the table for a day of keys", error);
+            return Failure::environment("creating a daily table", error);
         }
         let text = format!(
-            "keys are to be kept by day (`inbox = by_day`), and the database role may not make the tables for that: `handstamp migrate \
-             --print` prints the GRANTs that it needs ({error})"
+            "the database role may not create the daily tables for `inbox = by_day`; run the GRANTs from \
+             `handstamp migrate --print` ({error})"
         );
         Failure::new(FailureKind::Configuration, text)
     };

@@ -51,7 +51,7 @@ pub struct KeyCount {
 /// # Errors
 /// `Environment`.
 pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
-    let unread = |error| Failure::environment("counting what the tables hold", error);
+    let unread = |error| Failure::environment("reading inbox statistics", error);
     let mut connection = acquire(pool).await?;
     let keys = within(HOUSEKEEPING, DB::key_counts(&mut connection, pages)).await;
     let (counted, keys) = keys.map_err(unread)?;
@@ -93,7 +93,7 @@ pub async fn stored<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<
     let mut connection = acquire(pool).await?;
     within(DB::STATEMENT_TIMEOUT, DB::stored_messages(&mut connection, consumer))
         .await
-        .map_err(|error| Failure::environment("counting what is stored", error))
+        .map_err(|error| Failure::environment("counting stored messages", error))
 }
 
 /// The SQL for table statistics.

@@ -107,7 +107,7 @@ impl Known {
 }
 
 fn unread(error: sqlx::Error) -> Failure {
-    Failure::environment("looking for a key", error)
+    Failure::environment("looking up a key", error)
 }
 
 fn untold(error: sqlx::Error) -> Failure {

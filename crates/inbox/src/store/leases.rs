@@ -97,7 +97,7 @@ pub(super) fn provider_key(key: &str) -> String {
 /// # Errors
 /// `Environment` or `CommitUnknown`. Nothing was called.
 pub async fn take<DB: Store>(pool: &Pool<DB>, asked: &Asked<'_>) -> Result<Option<Taken>, Failure> {
-    let failed = |error| Failure::environment("taking a lease", error);
+    let failed = |error| Failure::environment("acquiring a lease", error);
     let effect = effect(asked.idempotency_key);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
@@ -162,7 +162,7 @@ pub async fn let_go<DB: Store>(pool: &Pool<DB>, lease: Lease, may_have_acted: bo
     let mut connection = acquire(pool).await?;
     within(DB::STATEMENT_TIMEOUT, DB::end_call(&mut connection, lease, may_have_acted))
         .await
-        .map_err(|error| Failure::environment("letting a lease go", error))
+        .map_err(|error| Failure::environment("releasing a lease", error))
 }
 
 /// Records that no earlier call took effect.
@@ -184,7 +184,7 @@ pub async fn finish<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Fail
     let mut connection = acquire(pool).await?;
     within(DB::STATEMENT_TIMEOUT, DB::finish_call(&mut connection, lease))
         .await
-        .map_err(|error| Failure::environment("letting a lease go", error))?;
+        .map_err(|error| Failure::environment("releasing a lease", error))?;
     Ok(())
 }
 

@@ -188,7 +188,7 @@ impl<DB: Store> Inbox<DB> {
     async fn write_result(&mut self, result: &str) -> sqlx::Result<()> {
         let refused = |text: &str| Err(sqlx::Error::Configuration(text.into()));
         let Some(key) = self.key.as_ref().map(Key::stored) else {
-            return refused("a result is that of one message, and this handler takes many at a time");
+            return refused("cannot store a result from a handler that takes a batch of messages");
         };
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
@@ -196,7 +196,7 @@ impl<DB: Store> Inbox<DB> {
         if self.return_to_handler(written).await? {
             return Ok(());
         }
-        refused("a result is kept with the key of its message, and with `mode = upsert` no key is")
+        refused("cannot store a result with `mode = upsert`, which stores no keys")
     }
 
     /// Writes the result and events of the last handler call, if the handler takes `Effects`.
@@ -223,7 +223,7 @@ impl<DB: Store> Inbox<DB> {
             sqlx::Error::Database(refused) if refused.code().is_some_and(|code| code.starts_with("22")) => {
                 Failure::from_handler(error)
             }
-            _ => Failure::environment("writing what a handler says", error),
+            _ => Failure::environment("writing the handler's output", error),
         })
     }
 
@@ -334,7 +334,7 @@ impl<DB: Store> Inbox<DB> {
         let record = DB::sweep_record(self.transaction.connection(), consumer);
         let record = within(DB::STATEMENT_TIMEOUT, record)
             .await
-            .map_err(|error| Failure::environment("reading what is forgotten", error))?;
+            .map_err(|error| Failure::environment("reading the retention cutoff", error))?;
         let Some(forgotten_before) = record.and_then(|record| record.forgotten_before) else { return Ok(()) };
         for (time, found) in &mut old {
             found.expired = forgotten_before.is_after(*time);
@@ -392,12 +392,11 @@ impl<DB: Store> Inbox<DB> {
     pub(crate) async fn finish_call(&mut self, lease: Lease) -> Result<(), Failure> {
         let finished = within(DB::STATEMENT_TIMEOUT, DB::finish_call(self.transaction.connection(), lease))
             .await
-            .map_err(|error| Failure::environment("letting a lease go", error))?;
+            .map_err(|error| Failure::environment("releasing a lease", error))?;
         if finished {
             return Ok(());
         }
-        let text =
-            "its lease was over, and another process has called for it since: what that one does counts";
+        let text = "the lease expired and another process took over the call; this attempt was rolled back";
         Err(Failure::new(FailureKind::Cancelled, text))
     }
 
@@ -436,7 +435,7 @@ impl<DB: Store> Inbox<DB> {
             Ok(true) => self.broken(GuardFailure::Ended { committed: None }, 0),
             _ if hung => Failure::new(
                 FailureKind::Environment,
-                "the database stopped answering while the handler was running",
+                "the database stopped responding while the handler was running",
             ),
             // A connection that does not answer is closed by the rollback.
             Ok(false) | Err(_) => failure,
@@ -454,7 +453,7 @@ impl<DB: Store> Inbox<DB> {
         let unclaim = DB::unclaim(self.transaction.connection(), consumer, by_day, keys);
         within(DB::STATEMENT_TIMEOUT, unclaim)
             .await
-            .map_err(|error| Failure::environment("giving keys back", error))
+            .map_err(|error| Failure::environment("releasing unused claims", error))
     }
 
     /// Checks that the transaction may commit, and writes the progress.
@@ -472,7 +471,7 @@ impl<DB: Store> Inbox<DB> {
         let (connection, mark) = self.transaction.parts();
         let broken = within(DB::STATEMENT_TIMEOUT, DB::diagnose(connection, mark, guard))
             .await
-            .map_err(|error| Failure::environment("looking for what broke the guard", error))?;
+            .map_err(|error| Failure::environment("diagnosing a guard failure", error))?;
         Err(self.broken(broken, acknowledged))
     }
 
@@ -493,8 +492,10 @@ impl<DB: Store> Inbox<DB> {
         }
         match self.transaction.rollback().await {
             Err(lost) if failure.is_uncertain() && breaks_connection(&lost) => {
-                let text =
-                    format!("the connection was lost under the handler, which said: {failure}: {lost}");
+                let text = format!(
+                    "the connection was lost while the handler was running ({lost}); the handler \
+                         returned: {failure}"
+                );
                 Failure::new(FailureKind::Environment, text)
             }
             _ => failure,
@@ -509,8 +510,8 @@ impl<DB: Store> Inbox<DB> {
 
     fn forgotten(&self) -> Failure {
         let text = format!(
-            "the handler of `{}` left a nested transaction open, so that COMMIT would only have released it; \
-             commit or roll back what `begin()` gives, and do not `mem::forget` it",
+            "the handler of `{}` left a nested transaction open; commit or roll back the transaction from \
+             `begin()`, and do not `mem::forget` it",
             self.consumer
         );
         Failure::new(FailureKind::Handler, text)
@@ -520,14 +521,16 @@ impl<DB: Store> Inbox<DB> {
         match sqlstate(&error).as_deref() {
             Some("25P02") => {
                 let text = format!(
-                    "the handler of `{}` hid an error of the database: one of its statements failed, which \
-                     aborted the transaction, and it returned Ok; return the error, or run what may fail in \
-                     a nested transaction (`conn.begin()`)",
+                    "the handler of `{}` swallowed a database error: it returned Ok after a failed \
+                     statement aborted the transaction; return the error, or run the statement in a nested \
+                     transaction (`conn.begin()`)",
                     self.consumer
                 );
                 Failure::new(FailureKind::Handler, text)
             }
-            Some("25P03") => Failure::at(FailureKind::Handler, "the handler idled too long", error),
+            Some("25P03") => {
+                Failure::at(FailureKind::Handler, "the handler left its transaction idle for too long", error)
+            }
             _ => Failure::environment("writing the progress", error),
         }
     }
@@ -542,40 +545,38 @@ impl<DB: Store> Inbox<DB> {
                     None => "ended",
                 };
                 let text = format!(
-                    "the handler of `{consumer}` {how} its inbox transaction by itself; what it wrote may be \
-                     there, so the message is not run again. Remove COMMIT, ROLLBACK and BEGIN from the \
-                     handler (`conn.begin()` gives a nested transaction), look for what it wrote, and start \
-                     again"
+                    "the handler of `{consumer}` {how} its inbox transaction; its writes may be committed, \
+                     so the message is not retried. Remove COMMIT, ROLLBACK and BEGIN from the handler (use \
+                     `conn.begin()` for a nested transaction), check its writes, then restart"
                 );
                 Failure::new(FailureKind::TransactionEnded, text)
             }
             GuardFailure::WentBack { stored } => {
                 let text = format!(
-                    "the database went back in time: the progress of `{consumer}` is {stored}, but \
-                     {acknowledged} was committed before; it was restored or failed over to an older state, \
-                     and the partition starts again from there"
+                    "the database lost commits in a restore or failover: the progress of `{consumer}` is \
+                     {stored}, but {acknowledged} had been committed; the partition restarts from the \
+                     stored progress"
                 );
                 Failure::new(FailureKind::WentBack, text)
             }
             GuardFailure::Forgot { stored } => {
                 let text = format!(
-                    "the database went back in time: messages behind offset {stored} that `{consumer}` had committed \
-                     out of turn are not there any more; it was restored or failed over to an older state, and the \
-                     partition starts again from {stored}"
+                    "the database lost commits in a restore or failover: messages after offset {stored} \
+                     that `{consumer}` had committed out of order are missing; the partition restarts from \
+                     {stored}"
                 );
                 Failure::new(FailureKind::WentBack, text)
             }
             GuardFailure::Superseded => {
                 let text = format!(
                     "the progress of `{consumer}` on this partition was reset or removed since it was \
-                     assigned; the partition starts again from what is stored"
+                     assigned; the partition restarts from the stored progress"
                 );
                 Failure::new(FailureKind::Superseded, text)
             }
             GuardFailure::Overtaken => {
                 let text = format!(
-                    "another member of `{consumer}` dealt with this message while it was run; it is judged \
-                     again"
+                    "another worker of `{consumer}` processed this message concurrently; checking it again"
                 );
                 Failure::new(FailureKind::Environment, text)
             }
@@ -590,7 +591,8 @@ fn claim_failed(error: sqlx::Error) -> Failure {
             "the inbox tables are missing or older than this program: run `handstamp migrate`"
         }
         Some("42501") => {
-            "the database role lacks a right on the inbox: `handstamp migrate --print` prints the GRANTs it needs"
+            "the database role lacks a privilege on the inbox: `handstamp migrate --print` prints the \
+             GRANTs it needs"
         }
         _ => "claiming",
     };

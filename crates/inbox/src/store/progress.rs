@@ -116,7 +116,8 @@ pub(super) fn offsets(multirange: &str) -> sqlx::Result<Offsets> {
     for span in multirange.trim_matches(['{', '}']).split_terminator(')') {
         let ends = span.trim_start_matches([',', '[']).split_once(',');
         let ends = ends.and_then(|(first, end)| Some((first.parse().ok()?, end.parse().ok()?)));
-        let unreadable = || sqlx::Error::Decode(format!("`{multirange}` is no set of offsets").into());
+        let unreadable =
+            || sqlx::Error::Decode(format!("`{multirange}` is not a valid set of offsets").into());
         let (first, end) = ends.ok_or_else(unreadable)?;
         offsets.insert(Offset(first), NextOffset(end));
     }
@@ -200,7 +201,7 @@ pub async fn create<DB: Store>(
     partition: &TrackedPartition,
     next: i64,
 ) -> Result<Progress, Failure> {
-    let failed = |error| Failure::environment("making a progress row", error);
+    let failed = |error| Failure::environment("creating a progress row", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let create = DB::create_progress(connection, consumer, partition, next);
@@ -225,7 +226,7 @@ pub async fn begin<DB: Store>(
         let create = DB::create_progress(transaction.connection(), *consumer, partition, *next);
         within(DB::STATEMENT_TIMEOUT, create)
             .await
-            .map_err(|error| Failure::environment("making progress rows", error))?;
+            .map_err(|error| Failure::environment("creating progress rows", error))?;
     }
     transaction.commit().await
 }
@@ -241,7 +242,7 @@ pub async fn remember<DB: Store>(pool: &Pool<DB>, rows: &[Remembered]) -> Result
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     within(DB::STATEMENT_TIMEOUT, DB::remember_restarts(transaction.connection(), rows))
         .await
-        .map_err(|error| Failure::environment("counting starts", error))?;
+        .map_err(|error| Failure::environment("counting restarts", error))?;
     transaction.commit().await
 }
 
@@ -257,7 +258,7 @@ pub async fn uncount_starts<DB: Store>(
     for (consumer, partition) in rows {
         within(DB::STATEMENT_TIMEOUT, DB::uncount_start(&mut connection, *consumer, partition))
             .await
-            .map_err(|error| Failure::environment("counting starts", error))?;
+            .map_err(|error| Failure::environment("counting restarts", error))?;
     }
     Ok(())
 }
@@ -288,9 +289,9 @@ pub async fn pass_over<DB: Store>(
     let save = [Save { consumer, tracking }];
     let written = within(DB::STATEMENT_TIMEOUT, DB::save_progress(connection, &save))
         .await
-        .map_err(|error| Failure::environment("passing over what is gone", error))?;
+        .map_err(|error| Failure::environment("skipping deleted offsets", error))?;
     if !written.contains(&true) {
-        let text = "the progress was reset or removed meanwhile";
+        let text = "the progress was reset or removed concurrently";
         return Err(Failure::new(FailureKind::Superseded, text));
     }
     audit::record::<DB>(connection, "gap", Some(name), &details).await?;

@@ -32,7 +32,7 @@ pub(super) enum RegistrationStatus {
 pub(super) fn next_id(consumers: &[Consumer]) -> Result<ConsumerId, Failure> {
     let highest = consumers.iter().map(|consumer| consumer.id.0).max().unwrap_or(0);
     highest.checked_add(1).map(ConsumerId).ok_or_else(|| {
-        Failure::new(FailureKind::Configuration, "the inbox holds as many consumers as it can number (32767)")
+        Failure::new(FailureKind::Configuration, "the inbox has reached its limit of 32767 consumers")
     })
 }
 
@@ -89,9 +89,9 @@ impl Registration<'_> {
         let ((mine, wanted), (theirs, is)) = (split(key_definition), split(&known.key_definition));
         let moved = match (wanted, is) {
             _ if mine != theirs => None,
-            (InboxLayout::ByDay, InboxLayout::Together) => Some(("now says `inbox = by_day`", "--by-day")),
+            (InboxLayout::ByDay, InboxLayout::Together) => Some(("now sets `inbox = by_day`", "--by-day")),
             (InboxLayout::Together, InboxLayout::ByDay) => {
-                Some(("does not say `inbox = by_day` any more", "--one-table"))
+                Some(("no longer sets `inbox = by_day`", "--one-table"))
             }
             (InboxLayout::ByDay, InboxLayout::Moving) => {
                 Some(("cannot start while its keys are being moved", "--by-day"))
@@ -101,15 +101,15 @@ impl Registration<'_> {
         };
         if let Some((says, option)) = moved {
             let text = format!(
-                "consumer `{name}` {says}, and its keys are not where it would look for them: every message that is delivered \
-                 again would be applied again. Restore the attribute, or stop its workers and move the keys: `handstamp \
-                 consumers move {name} {option}`"
+                "consumer `{name}` {says}: it would miss keys in the other table and apply redelivered \
+                 messages twice. Restore the attribute, or stop its workers and move the keys: \
+                 `handstamp consumers move {name} {option}`"
             );
             return Failure::new(FailureKind::Configuration, text);
         }
         let text = format!(
-            "consumer `{name}` is registered with key {} and now says {key_definition}: every message that is \
-             delivered again would be applied again. Restore the old key, or, if that is meant, run \
+            "consumer `{name}` is registered with key {} but now uses {key_definition}, so redelivered \
+             messages would be applied twice. Restore the old key or, if the change is intended, run \
              `handstamp consumers accept-key {name} {}`",
             known.key_definition,
             in_shell(key_definition),
@@ -121,9 +121,9 @@ impl Registration<'_> {
         let Self { name, handler, .. } = self;
         let old = &old.name;
         let text = format!(
-            "handler {handler} is registered as consumer `{old}` and now says `{name}`: under a new name every \
-             message that is delivered again would be applied again. Keep the old name, or rename its inbox \
-             with it: `handstamp consumers rename {old} {name}`; or, if every message is to be applied anew, run \
+            "handler {handler} is registered as consumer `{old}` but now uses `{name}`, so redelivered \
+             messages would be applied twice. Keep the old name, or rename the consumer with \
+             `handstamp consumers rename {old} {name}`. To apply every message again, run \
              `handstamp consumers release {old}` first"
         );
         Failure::new(FailureKind::Configuration, text)
@@ -134,8 +134,8 @@ impl Registration<'_> {
         let mine = owner(self.handler, self.group, self.topics.join(", "));
         let theirs = owner(&known.handler, known.group.as_deref(), known.topics.join(", "));
         let text = format!(
-            "consumer `{name}` belongs to {theirs}, and {mine} uses the same name: each would skip what the \
-             other has applied. Give one of them another name; if it is one consumer that has moved: \
+            "consumer `{name}` belongs to {theirs}, and {mine} uses the same name, so each would skip the \
+             other's messages. Give one of them another name or, if the consumer has moved, run \
              `handstamp consumers release {name}`"
         );
         Failure::new(FailureKind::Configuration, text)
@@ -221,7 +221,7 @@ mod tests {
     fn another_table_for_the_keys_is_refused_with_the_command_that_moves_them() {
         let by_day = format!("{}{BY_DAY}", SAME.key_definition);
         let text = refusal(&Registration { key_definition: &by_day, ..SAME });
-        assert!(text.contains("now says `inbox = by_day`"), "{text}");
+        assert!(text.contains("now sets `inbox = by_day`"), "{text}");
         assert!(text.contains("`handstamp consumers move wallet-credits --by-day`"), "{text}");
         let known = Consumer { key_definition: by_day, ..registered() };
         let text = SAME.evaluate(&[known]).unwrap_err().to_string();

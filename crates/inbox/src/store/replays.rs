@@ -204,7 +204,7 @@ impl FromIterator<(bool, bool, String)> for ReplayProgress {
 /// Returns the `replay_error` for dead letters queued behind one whose replay failed.
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(super) fn behind_failed(id: i64) -> String {
-    format!("not tried: the replay of letter {id} before it failed")
+    format!("not tried: the replay of the earlier dead letter {id} failed")
 }
 
 /// Returns the ids of the open dead letters that match a selection, in ascending order.
@@ -323,7 +323,7 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
     let plan = Plan::of(&applied.iter().copied().collect(), &open, true);
     within(DB::STATEMENT_TIMEOUT, DB::request_replays(connection, &plan.letters))
         .await
-        .map_err(|error| Failure::environment("asking for replays", error))?;
+        .map_err(|error| Failure::environment("requesting replays", error))?;
     transaction.commit().await?;
     Ok(applied.len())
 }
@@ -347,7 +347,7 @@ pub enum ParkedAt {
 pub async fn retry_parked<DB: Store>(pool: &Pool<DB>, message: &ParkedAt) -> Result<(), Failure> {
     within(DB::STATEMENT_TIMEOUT, DB::retry_parked(&mut *acquire(pool).await?, message))
         .await
-        .map_err(|error| Failure::environment("asking for replays", error))
+        .map_err(|error| Failure::environment("requesting replays", error))
 }
 
 /// Closes dead letters permanently without applying them. An order key is unblocked once all its dead letters are
@@ -379,7 +379,7 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
     }
     within(DB::STATEMENT_TIMEOUT, DB::drop_calls(connection, &dropped))
         .await
-        .map_err(|error| Failure::environment("dealing with the calls of dead letters", error))?;
+        .map_err(|error| Failure::environment("resolving the external calls of dead letters", error))?;
     record::<DB>(connection, "dlq drop", selection, &dropped).await?;
     transaction.commit().await?;
     Ok(dropped)
@@ -432,7 +432,7 @@ pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<Replay
 /// # Errors
 /// `Environment` or `CommitUnknown`.
 pub async fn failed<DB: Store>(pool: &Pool<DB>, id: i64, reason: Reason, error: &str) -> Result<(), Failure> {
-    let failed = |error| Failure::environment("noting that a replay failed", error);
+    let failed = |error| Failure::environment("recording a failed replay", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let error = storable(error);
     let noted = DB::replay_failed(transaction.connection(), id, reason, &error);
@@ -455,7 +455,7 @@ pub async fn mark_dead<DB: Store>(
     let error = storable(error);
     within(DB::STATEMENT_TIMEOUT, DB::mark_dead(transaction.connection(), id, reason, &error, attempts))
         .await
-        .map_err(|error| Failure::environment("giving up a stored message", error))?;
+        .map_err(|error| Failure::environment("parking a stored message", error))?;
     transaction.commit().await
 }
 
@@ -477,7 +477,7 @@ pub async fn try_later<DB: Store>(
         DB::try_later(transaction.connection(), id, attempts, &error, seconds(delay)),
     )
     .await
-    .map_err(|error| Failure::environment("putting off a stored message", error))?;
+    .map_err(|error| Failure::environment("rescheduling a stored message", error))?;
     transaction.commit().await
 }
 

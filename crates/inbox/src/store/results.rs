@@ -35,7 +35,7 @@ pub async fn forget<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, forgotten_
     if let Some(before) = forgotten_before
         && let Err(failure) = forget_before(pool, consumer, before).await
     {
-        tracing::warn!("results of messages whose keys have expired are still stored: {failure}");
+        tracing::warn!("failed to prune the stored results of expired keys: {failure}");
     }
 }
 
@@ -49,7 +49,7 @@ async fn forget_before<DB: Store>(
         let forgotten = DB::forget_results(&mut connection, consumer, before, BATCH);
         let forgotten = within(DB::STATEMENT_TIMEOUT, forgotten)
             .await
-            .map_err(|error| Failure::environment("forgetting stored results", error))?;
+            .map_err(|error| Failure::environment("pruning stored results", error))?;
         if forgotten < u64::from(BATCH) {
             return Ok(());
         }

@@ -35,8 +35,8 @@ fn why_unusable(schema: &str) -> Option<String> {
         && !schema.starts_with("pg_");
     (!is_usable).then(|| {
         format!(
-            "{VARIABLE} is `{schema}`, and a schema for the inbox is named with up to {LONGEST} small letters, digits and `_`, \
-             begins with no digit and not with `pg_`: correct it, or leave it out for `{DEFAULT}`"
+            "{VARIABLE} is `{schema}`, which is not a valid schema name: use up to {LONGEST} lowercase \
+             letters, digits and `_`, not starting with a digit or `pg_`, or unset it to use `{DEFAULT}`"
         )
     })
 }

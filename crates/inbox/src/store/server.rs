@@ -17,7 +17,7 @@ pub async fn examine<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure>
     DB::examine(pool).await
 }
 
-pub const CHECK_THE_ADDRESS: &str = "check the address, the role and that the server runs";
+pub const CHECK_THE_ADDRESS: &str = "check the address and the role, and that the server is running";
 
 /// The database-specific startup checks.
 pub trait ServerStore: Database {

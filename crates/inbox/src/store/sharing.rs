@@ -59,7 +59,7 @@ impl<DB: Store> Inbox<DB> {
         let consumer = self.consumer;
         within(DB::STATEMENT_TIMEOUT, DB::take_turn(self.transaction().connection(), consumer))
             .await
-            .map_err(|error| Failure::environment("waiting for the consumer's turn", error))
+            .map_err(|error| Failure::environment("waiting for the consumer's batch lock", error))
     }
 
     pub(crate) async fn enter_batch(&mut self) -> Result<Duration, Failure> {

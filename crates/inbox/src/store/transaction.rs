@@ -145,7 +145,7 @@ impl<DB: Store> Transaction<DB> {
 /// Runs a statement with a timeout. The caller must close the connection on an error of kind `TimedOut`.
 pub async fn within<T>(limit: Duration, statement: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
     timeout(limit, statement).await.unwrap_or_else(|_| {
-        let text = format!("the database did not answer within {limit:?}");
+        let text = format!("the database did not respond within {limit:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
     })
 }

@@ -38,7 +38,7 @@ pub async fn recover<DB: Store>(
         Ok((known, rows.into_iter().find(|row| row.partition == *partition), history))
     });
     let (Some(known), Some(row), history) = state.await.map_err(failed)? else {
-        return Err(Failure::new(FailureKind::Superseded, "the progress was reset or removed meanwhile"));
+        return Err(Failure::new(FailureKind::Superseded, "the progress was reset or removed concurrently"));
     };
     let recovery = divergence.recovery(log, &known, handler, history);
     if let Recovery::Rewind(offset) = recovery {

@@ -62,7 +62,7 @@ pub(crate) async fn is_crowded<DB: Store>(
 ) -> Result<bool, Failure> {
     let early = within(DB::STATEMENT_TIMEOUT, DB::early_letters(connection, consumer, WAITING + 1))
         .await
-        .map_err(|error| Failure::environment("counting what waits for its turn", error))?;
+        .map_err(|error| Failure::environment("counting events that wait for earlier versions", error))?;
     Ok(early > i64::from(WAITING))
 }
 
@@ -74,7 +74,7 @@ pub async fn raise<DB: Store>(
     versions: Versions,
     mut reached: Reached,
 ) -> Result<(), Failure> {
-    let failed = |error| Failure::environment("writing how far versions have got", error);
+    let failed = |error| Failure::environment("writing versions", error);
     if reached.is_empty() {
         return Ok(());
     }
@@ -122,7 +122,7 @@ fn go_on(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
 
 /// Advances a sequence past a dropped dead letter, if its version was next.
 pub async fn pass_over<DB: Store>(connection: &mut DB::Connection, letter: i64) -> Result<(), Failure> {
-    let failed = |error| Failure::environment("passing over a dead letter", error);
+    let failed = |error| Failure::environment("skipping a dead letter's version", error);
     let place =
         within(DB::STATEMENT_TIMEOUT, DB::place_in_sequence(connection, letter)).await.map_err(failed)?;
     let Some((consumer, entity)) = place else { return Ok(()) };

@@ -41,7 +41,7 @@ pub struct Kafka {
 #[non_exhaustive]
 pub enum KafkaConfigError {
     /// The environment names no brokers.
-    #[error("KAFKA_BROKERS is not set: give host:port of one or more brokers, separated by commas")]
+    #[error("KAFKA_BROKERS is not set: set it to a comma-separated list of host:port")]
     NoBrokers,
     /// A property that the runtime must control.
     #[error("`{property}` cannot be set: {instead}")]
@@ -68,11 +68,11 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 const RESERVED: [(&str, &str); 5] = [
     (
         "enable.auto.commit",
-        "offsets are committed by the runtime, after the database; an automatic commit loses messages",
+        "the worker commits offsets after the database commits; automatic commits would lose messages",
     ),
     (
         "enable.auto.offset.store",
-        "offsets are committed by the runtime, after the database; a stored offset would run ahead of it",
+        "the worker commits offsets after the database commits; an automatically stored offset could skip messages",
     ),
     ("auto.offset.reset", "set `start_at = earliest` or `start_at = latest` on the handler"),
     ("group.id", "the group is the consumer's name, unless `.group(\"…\")` sets it"),

@@ -285,28 +285,33 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotStarted => f.write_str("the worker was not started: call `run`"),
-            Self::Starting => f.write_str("the worker is starting: asking the database and Kafka"),
-            Self::Stopping { error: None } => f.write_str("the worker is stopping: finishing what runs"),
+            Self::Starting => {
+                f.write_str("the worker is starting: connecting to the database and the brokers")
+            }
+            Self::Stopping { error: None } => {
+                f.write_str("the worker is stopping: waiting for running handlers")
+            }
             Self::Stopping { error: Some(error) } => write!(f, "the worker is stopping: {error}"),
             Self::Ended { error: None } => f.write_str("the worker was stopped"),
-            Self::Ended { error: Some(error) } => write!(f, "the worker has ended: {error}"),
+            Self::Ended { error: Some(error) } => write!(f, "the worker failed: {error}"),
             Self::NoAssignment { group } => {
                 write!(
                     f,
-                    "group {group} has not given this process any place: if it lasts, are the brokers reachable?"
+                    "group {group}: waiting for a partition assignment; if this persists, check that the \
+                     brokers are reachable"
                 )
             }
             Self::Opening { group, topic, partition } => {
-                write!(f, "group {group}: looking up where {topic}[{partition}] starts")
+                write!(f, "group {group}: resolving the start offset of {topic}[{partition}]")
             }
             Self::CannotOpen { group, error } => {
-                write!(f, "group {group}: cannot look up where to start, trying again: {error}")
+                write!(f, "group {group}: failed to resolve start offsets; retrying: {error}")
             }
             Self::Refused { group, topic, partition, reason } => {
-                write!(f, "group {group}: {topic}[{partition}] is not read: {reason}")
+                write!(f, "group {group}: {topic}[{partition}] is halted: {reason}")
             }
             Self::TopicRefused { group, topic, reason } => {
-                write!(f, "group {group}: topic {topic} is not read: {reason}")
+                write!(f, "group {group}: topic {topic} is skipped: {reason}")
             }
             Self::Stalled { group, topic, partition, offset } => {
                 write!(
@@ -326,7 +331,7 @@ impl fmt::Display for Problem {
             }
             Self::Database { seconds, error } => {
                 let error = Escaped(error);
-                write!(f, "nothing that was asked of the database for {seconds} s has worked: {error}")
+                write!(f, "every database request has failed for {seconds} s: {error}")
             }
         }
     }
@@ -347,15 +352,15 @@ impl fmt::Display for Warning {
             Self::Sweeps { consumer, failures, error } => {
                 write!(
                     f,
-                    "consumer {consumer}: expired keys were not forgotten {failures} times in a row: {error}"
+                    "consumer {consumer}: pruning expired keys failed {failures} times in a row: {error}"
                 )
             }
             Self::Stuck { consumer, topic, partition, offset, error } => {
                 let error = Escaped(error);
                 write!(
                     f,
-                    "consumer {consumer}: the database fails for {topic}[{partition}] offset {offset} alone, and what follows waits: \
-                     {error}"
+                    "consumer {consumer}: {topic}[{partition}] offset {offset} keeps hitting a database \
+                     error and blocks later messages: {error}"
                 )
             }
         }

@@ -88,7 +88,11 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
     messages: &[Message],
     look: impl Look,
 ) -> Result<usize, TortureError> {
-    assert!(H::OPTIONS.lease.is_none(), "{}: calls under a lease may be made again, see the docs", H::path());
+    assert!(
+        H::OPTIONS.lease.is_none(),
+        "{}: `torture` does not support `effect = lease(…)`, because external calls may be repeated",
+        H::path()
+    );
     let mut handler = Consumer::of::<H>(state);
     // A worker cannot detect all transaction-scoped state, so the batch runs without that protection.
     handler.allow_transaction_state();
@@ -96,7 +100,7 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
         handstamp_inbox::migrate::migrate(pool).await?;
         consumers::register(pool, &handler.registration(None, &[])).await
     };
-    ready.await.unwrap_or_else(|failure| panic!("the inbox cannot be made: {failure}"));
+    ready.await.unwrap_or_else(|failure| panic!("failed to create the inbox tables: {failure}"));
     let mut torturer = Torturer::<H, _> {
         handler,
         pool,
@@ -188,7 +192,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
                 failure.to_string()
             }
             Ok(disposition) => {
-                format!("it was not called: {disposition:?}. Each message needs a key of its own")
+                format!("the handler was not called: {disposition:?}. Each message needs a key of its own")
             }
         };
         self.faults.push(Fault { message: index, trial, why });
@@ -210,7 +214,8 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
             (Err(failure), _) | (_, Err(failure)) => failure.to_string(),
             (Ok(one), Ok(other)) if ![one, other].contains(&Disposition::Applied) => {
                 format!(
-                    "it was not applied: {one:?}, {other:?}. Each message needs a key of its own, and has to be a good one"
+                    "the message was not applied: {one:?}, {other:?}. Each message must be valid and needs \
+                     a key of its own"
                 )
             }
             _ if before == after => changed(&before, &after, NOTHING),
@@ -254,13 +259,13 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
     }
 }
 
-const STAYED: &str = "the handler does something that its transaction does not undo: a connection or a pool of its own, a call to another \
-                      service, a static. Write through the connection that it is given; what has to happen outside goes through \
-                      `Inbox::publish`, `Inbox::enqueue` or `effect = lease(…)`";
-const NOTHING: &str = "it was applied, and the closure sees nothing of it: either that does not look at what the handler changes, or \
-                       the handler remembers outside the database that it was called before";
+const STAYED: &str = "the handler has a side effect that a rollback does not undo, such as using its own \
+     connection or pool, calling another service or changing a static. Write through the connection that it \
+     is given, and use `Inbox::publish`, `Inbox::enqueue` or `effect = lease(…)` for external effects";
+const NOTHING: &str = "the message was applied, but the closure saw no change: either it does not read the \
+     data that the handler writes, or the handler keeps state outside the database";
 const NO_UPSERT: &str =
-    "`mode = upsert` says that a second call does no harm: remember keys instead, by leaving it out";
+    "`mode = upsert` requires a handler that is safe to repeat; remove the option to deduplicate by key";
 
 fn changed(before: &impl Debug, after: &impl Debug, why: &str) -> String {
     format!("before {before:?}, after {after:?}: {why}")

@@ -71,12 +71,12 @@ impl fmt::Debug for TortureError {
 impl fmt::Display for Trial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::CalledOff { after } => write!(f, "called off after {after} awaits"),
+            Self::CalledOff { after } => write!(f, "cancelled after {after} awaits"),
             Self::RolledBack => f.write_str("rolled back after the handler had returned"),
-            Self::Applied => f.write_str("delivered to two at the same time"),
+            Self::Applied => f.write_str("delivered twice concurrently"),
             Self::Batched => f.write_str("in one batch with the later messages"),
-            Self::Again => f.write_str("delivered again"),
-            Self::Backwards => f.write_str("delivered again after all others"),
+            Self::Again => f.write_str("redelivered"),
+            Self::Backwards => f.write_str("redelivered after all other messages"),
         }
     }
 }

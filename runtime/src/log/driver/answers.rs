@@ -85,7 +85,7 @@ impl<DB: Store> Driver<DB> {
             |one: &Saved| one.result == SavedResult::Failed && self.row(one.lane, one.epoch).is_some();
         if saved.iter().any(failed) {
             self.metrics.save_failed();
-            self.health.database_failed(&"progress was not written");
+            self.health.database_failed(&"failed to save progress");
         } else if saved.iter().any(|one| one.result == SavedResult::Ok) {
             self.health.database_works();
         }

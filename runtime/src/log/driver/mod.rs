@@ -232,7 +232,8 @@ impl<DB: Store> Driver<DB> {
     /// records.
     fn poll_thread_ended(&mut self) {
         self.finished = true;
-        self.stopped.get_or_insert_with(|| WorkerError::Internal("the poll thread ended".to_owned()));
+        self.stopped
+            .get_or_insert_with(|| WorkerError::Internal("the poll thread exited unexpectedly".to_owned()));
     }
 
     fn begin_to_stop(&mut self) {

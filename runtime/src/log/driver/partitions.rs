@@ -167,7 +167,7 @@ impl<DB: Store> Driver<DB> {
                     let (consumer, position) =
                         (self.consumer(lane_id).name(), self.position(partition.tp, offset.0));
                     let error =
-                        self.failures.of(lane_id, offset).unwrap_or("the cause was not kept").to_owned();
+                        self.failures.of(lane_id, offset).unwrap_or("the cause was not recorded").to_owned();
                     self.job_log.stuck(consumer, &position, &error);
                     let Position { topic, partition, offset, .. } = position;
                     warnings.push(Warning::Stuck { consumer, topic, partition, offset, error });
@@ -206,7 +206,7 @@ impl<DB: Store> Driver<DB> {
         let pool = self.connections.pool().clone();
         let recorded = tokio::spawn(async move {
             if let Err(error) = progress::uncount_starts(&pool, &rows).await {
-                tracing::debug!(%error, "a clean handover was not recorded");
+                tracing::debug!(%error, "failed to record a clean handover");
             }
         });
         // The next owner reads and rewrites the count, so this must come first.

@@ -77,7 +77,7 @@ async fn a_window_shorter_than_the_topics_retention_is_a_danger_with_what_to_wri
     let id = consumers::get(scene.database.pool(), CONSUMER).await.expect("it is registered").id;
     let days = |days: u64| Window::new(Duration::from_hours(24 * days)).expect("it is long");
     declare(scene.database.pool(), id, Some(days(9))).await.expect("it is recorded");
-    scene.findings().await.assert("window", "danger", &["forgets keys after 9 days", r#"\"10 days\""#]);
+    scene.findings().await.assert("window", "danger", &["prunes keys after 9 days", r#"\"10 days\""#]);
     declare(scene.database.pool(), id, Some(days(10))).await.expect("it is recorded");
     scene.findings().await.assert("window", "ok", &[]);
 }

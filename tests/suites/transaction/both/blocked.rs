@@ -51,7 +51,7 @@ async fn what_follows_a_parked_message_of_its_kafka_key_is_parked_behind_it_and_
     assert_eq!(keys(&database).await, 2, "what waits has no key in the inbox");
     let letters = letters(&database).await;
     assert_eq!(reasons(&letters), [(0, "failed"), (1, "blocked"), (4, "blocked")]);
-    assert!(letters[1].error.contains("applied after that one is replayed"), "{}", letters[1].error);
+    assert!(letters[1].error.contains("blocked by an earlier dead letter"), "{}", letters[1].error);
     assert_eq!(assigned.progress().await.next, 5);
     // Once more, as after a crash.
     assert_eq!(assigned.run(&by_key, &event("a2", "a", 1)).await.unwrap(), AlreadyParked);

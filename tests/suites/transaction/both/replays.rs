@@ -195,7 +195,7 @@ async fn requests_are_taken_in_order_and_one_that_fails_calls_off_those_behind_i
     let tally = replays::tally(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.failed, tally.waiting), (1, 2, 0));
     let third = letters(&database).await.remove(2);
-    assert!(third.replay_error.unwrap().contains(&format!("letter {} before it failed", second.id)));
+    assert!(third.replay_error.unwrap().contains(&format!("earlier dead letter {} failed", second.id)));
 
     let all = Selection { consumer: Some("ByKey".into()), ..Selection::default() };
     let plan = replays::request(&database.pool, &all).await.unwrap();

@@ -62,7 +62,7 @@ async fn says_and_forgets(inbox: &mut Inbox<Store>) -> Result<(), BoxError> {
 async fn a_result_is_that_of_one_message_whose_key_is_remembered() {
     let database = new_database().await;
     let refused = apply::<says_of_many>(&database.pool, &message("a")).await.unwrap_err();
-    assert!(refused.to_string().contains("many at a time"), "{refused}");
+    assert!(refused.to_string().contains("takes a batch of messages"), "{refused}");
     let refused = apply::<says_and_forgets>(&database.pool, &message("a")).await.unwrap_err();
     assert!(refused.to_string().contains("`mode = upsert`"), "{refused}");
     assert_eq!(keys(&database).await, 0);

@@ -66,7 +66,7 @@ async fn a_call_to_another_service_is_found_by_what_a_rollback_leaves() {
     let look = async || calls.load(Ordering::Relaxed);
     let error = torture_with_state::<calls_out>(&database.pool, &calls, &events(), look).await.unwrap_err();
     assert_eq!(error.faults()[0].trial, Trial::RolledBack);
-    for fact in ["calls_out", "before 0, after 1", "a call to another service"] {
+    for fact in ["calls_out", "before 0, after 1", "calling another service"] {
         assert!(error.to_string().contains(fact), "{error}");
     }
 }
@@ -78,7 +78,7 @@ async fn a_handler_that_remembers_outside_the_database_is_found_by_what_it_does_
     let error =
         torture_with_state::<once_a_process>(&database.pool, &calls, &events(), look).await.unwrap_err();
     assert_eq!(error.faults()[0].trial, Trial::Applied);
-    assert!(error.to_string().contains("remembers outside the database"), "{error}");
+    assert!(error.to_string().contains("keeps state outside the database"), "{error}");
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn an_upsert_that_is_none_is_found_when_it_is_called_twice() {
     let look = async || effects(&database).await;
     let error = torture::<adds>(&database.pool, &events()[..1], look).await.unwrap_err();
     assert_eq!(error.faults()[0].trial, Trial::Again, "{error}");
-    assert!(error.to_string().contains("a second call does no harm"), "{error}");
+    assert!(error.to_string().contains("safe to repeat"), "{error}");
 }
 
 #[idempotent(consumer = "expires", key = header("event_id"), retention = "14 days")]

@@ -117,7 +117,7 @@ async fn c30_two_events_that_say_what_one_version_is_are_a_conflict() {
     assert_eq!(effects(&database).await, ["a", "b", "e", "f"]);
     let letters = open_letters(&database).await;
     assert!(letters.iter().all(|(reason, _)| reason == Reason::Version.as_str()), "{letters:?}");
-    assert!(letters[0].1.contains("another event was applied as version 6"), "{letters:?}");
+    assert!(letters[0].1.contains("another event was already applied as version 6"), "{letters:?}");
 }
 
 #[tokio::test]

@@ -310,7 +310,7 @@ async fn days_are_written_down_before_they_go() {
         pass.archived_in(Some(folder)).finish().await
     };
     let failed = take(folder.path().join("missing")).await.unwrap_err();
-    assert!(failed.to_string().contains("not forgotten before they are written"), "{failed}");
+    assert!(failed.to_string().contains("failed to archive keys"), "{failed}");
     assert_eq!(stored(&database).await, 1);
     assert_eq!(take(folder.path().to_owned()).await.unwrap().unwrap().deleted, 1);
     let file = folder.path().join(format!("dated-{}.csv", Day::of(now_of(key))));

@@ -39,7 +39,7 @@ async fn a_swallowed_database_error_is_caught_and_nothing_is_lost() {
     for _ in 0..=POOL {
         let failure = apply::<Swallows>(&database.pool, &message("evt-1")).await.unwrap_err();
         assert_eq!(failure.kind(), FailureKind::Handler);
-        assert!(failure.to_string().contains("hid an error of the database"), "{failure}");
+        assert!(failure.to_string().contains("swallowed a database error"), "{failure}");
     }
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
 }

@@ -23,11 +23,12 @@ impl ServerStore for Postgres {
             return refuse(format!("the server is PostgreSQL {major}; handstamp needs 15 or newer"));
         }
         if encoding != "UTF8" {
-            let text = "handstamp needs a database that can hold any text: create one with ENCODING 'UTF8'";
-            return refuse(format!("the database is encoded in {encoding}; {text}"));
+            let text = "handstamp needs a database created with ENCODING 'UTF8'";
+            return refuse(format!("the database encoding is {encoding}; {text}"));
         }
         if recovering {
-            let text = "the server is a standby and only reads: give the address of the primary, or start again after a promotion";
+            let text =
+                "the server is a read-only standby: connect to the primary, or restart after a promotion";
             return Err(Failure::new(FailureKind::Environment, text));
         }
         // The pooler probe needs two connections.
@@ -36,7 +37,8 @@ impl ServerStore for Postgres {
         {
             return Err(refusal);
         }
-        let warning = "fsync is off: a crash of the server's machine loses what was acknowledged";
+        let warning =
+            "fsync is off: a crash of the database host can lose committed transactions; turn it on";
         Ok(if fsync { Vec::new() } else { vec![warning.to_owned()] })
     }
 

@@ -30,7 +30,7 @@ impl ServerInfoStore for Postgres {
         let mut connection = acquire(pool).await?;
         let facts = within(HOUSEKEEPING, read(&mut connection));
         let mut facts =
-            facts.await.map_err(|error| Failure::environment("reading what the server is like", error))?;
+            facts.await.map_err(|error| Failure::environment("reading server information", error))?;
         drop(connection);
         // The probe opens a read-write transaction, which a standby rejects.
         if !facts.recovering {

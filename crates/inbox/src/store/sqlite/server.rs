@@ -15,7 +15,8 @@ impl ServerStore for Sqlite {
         let synchronous: i64 = within(Sqlite::STATEMENT_TIMEOUT, synchronous)
             .await
             .map_err(|error| Failure::environment("reading the database's settings", error))?;
-        let warning = "`synchronous` is below FULL: a crash of the machine loses what was acknowledged";
+        let warning =
+            "`synchronous` is below FULL: a host crash can lose committed transactions; set it to FULL";
         Ok(if synchronous < FULL { vec![warning.to_owned()] } else { Vec::new() })
     }
 }

@@ -12,7 +12,7 @@ impl ServerInfoStore for Sqlite {
         within(Sqlite::STATEMENT_TIMEOUT, read(&mut connection))
             .await
             .map(ServerInfo::Sqlite)
-            .map_err(|error| Failure::environment("reading what the database is like", error))
+            .map_err(|error| Failure::environment("reading database information", error))
     }
 }
 

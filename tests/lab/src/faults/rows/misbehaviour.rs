@@ -113,9 +113,9 @@ async fn misbehave(trial: &Trial, stage: &Stage) -> Result<()> {
 async fn observe(trial: &Trial, connection: &mut PgConnection, dropping: &[i64]) -> Result<i64> {
     let mut letters = Vec::new();
     for (fault, says) in [
-        (Fault::HiddenErrors, "hid an error of the database"),
-        (Fault::OwnCommits, "committed its inbox transaction by itself"),
-        (Fault::OwnRollbacks, "rolled back its inbox transaction by itself"),
+        (Fault::HiddenErrors, "swallowed a database error"),
+        (Fault::OwnCommits, "committed its inbox transaction"),
+        (Fault::OwnRollbacks, "rolled back its inbox transaction"),
         (Fault::Panics, "panicked"),
         (Fault::ForgottenTransactions, "left a nested transaction open"),
     ] {

@@ -214,7 +214,7 @@ async fn forget(brokers: &str, group: &str) -> Result<()> {
 
 /// What a refusal says was asked for: the lower of Kafka's offset and the database's.
 fn asked(refusal: &str) -> Option<i64> {
-    refusal.split_once("asked for ")?.1.split_once(',')?.0.parse().ok()
+    refusal.split_once("requested offset ")?.1.split_once(',')?.0.parse().ok()
 }
 
 /// An offset behind `low`, up to `high`.

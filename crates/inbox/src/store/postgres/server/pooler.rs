@@ -77,9 +77,9 @@ async fn try_once(home: &Connections<Postgres>, first: &mut PgConnection, number
 pub(super) fn advice(refused: &sqlx::Error) -> Option<&'static str> {
     let said = refused.as_database_error().filter(|_| is(refused, &["08P01"]))?.message();
     said.contains("startup parameter").then_some(
-        "the pooler in front of the database refuses what connections say at their start: set \
-         `ignore_startup_parameters = extra_float_digits` in PgBouncer; if it names `options`, take those out of the \
-         connection and set them by ALTER ROLE",
+        "the connection pooler rejects a startup parameter: set \
+         `ignore_startup_parameters = extra_float_digits` in PgBouncer; if the parameter is `options`, \
+         remove it from the URL and use ALTER ROLE instead",
     )
 }
 
@@ -90,7 +90,7 @@ async fn probe(connection: &mut PgConnection, number: i64) -> sqlx::Result<i32> 
     if answered == number {
         Ok(backend)
     } else {
-        Err(sqlx::Error::Decode("another statement was run".into()))
+        Err(sqlx::Error::Decode("the server ran a different prepared statement".into()))
     }
 }
 
@@ -117,7 +117,7 @@ impl Probe {
             Self::Statement(error) if is_of_another_statement(&error) => {
                 Ok(Pooling::WithoutPreparedStatements(error.to_string()))
             }
-            Self::Statement(error) => Err(Failure::environment("trying prepared statements", error)),
+            Self::Statement(error) => Err(Failure::environment("testing prepared statements", error)),
         }
     }
 }
@@ -127,13 +127,13 @@ pub(super) fn refusal(pooling: &Pooling) -> Option<Failure> {
     let text = match pooling {
         Pooling::Own | Pooling::ByTransaction => return None,
         Pooling::ByStatement(error) => format!(
-            "the pooler in front of the database refuses transactions: set `pool_mode = transaction` (or `session`) in \
-             PgBouncer, or connect to the server itself ({error})"
+            "the connection pooler refuses transactions: set `pool_mode = transaction` (or `session`) in \
+             PgBouncer, or connect to the server directly ({error})"
         ),
         Pooling::WithoutPreparedStatements(error) => format!(
-            "the pooler in front of the database does not support prepared statements, so that a wrong statement could \
-             be run: use PgBouncer 1.21 or newer with `max_prepared_statements` above 0, or connect to the server \
-             itself ({error})"
+            "the connection pooler does not support prepared statements, so the wrong statement could run: \
+             use PgBouncer 1.21 or newer with `max_prepared_statements` above 0, or connect to the server \
+             directly ({error})"
         ),
     };
     Some(Failure::new(FailureKind::Configuration, text))
