@@ -1,9 +1,11 @@
+use std::fmt;
+
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::Position;
 use handstamp_inbox::failure::{BoxError, Failure, FailureKind};
 
 /// Why a worker did not start, or stopped.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkerError {
     /// The configuration is invalid. The message says what to change.
@@ -83,6 +85,13 @@ pub enum WorkerError {
         /// The cause.
         error: String,
     },
+}
+
+/// Prints the message, because a `main` that returns an error shows its `Debug` form.
+impl fmt::Debug for WorkerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 impl WorkerError {

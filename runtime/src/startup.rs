@@ -10,7 +10,7 @@ use tracing::warn;
 
 use crate::error::WorkerError;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::failure::Failure;
+use handstamp_inbox::failure::{Failure, describe};
 use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
 use handstamp_inbox::store::{Store, days, pending, server};
 use handstamp_inbox::{migrate, retention};
@@ -49,6 +49,7 @@ async fn unreachable<DB: Store>(pool: &Pool<DB>) -> Option<WorkerError> {
         (Some(host), Some(port)) => format!("{host}:{port}"),
         (host, _) => host.unwrap_or(url.path()).to_owned(),
     };
+    let error = describe(&error);
     let text = format!("cannot connect to {address}: {error}; {advice}");
     Some(WorkerError::Database(text.into()))
 }

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use sqlx::error::DatabaseError;
 use sqlx::{Database, Pool};
 
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Failure, FailureKind, describe};
 use crate::store::Store;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 
@@ -134,6 +134,7 @@ fn unread(error: sqlx::Error) -> Failure {
     if !is_denied(&error) {
         return Failure::environment("reading the version of the inbox tables", error);
     }
+    let error = describe(&error);
     let text = format!(
         "this role lacks privileges on the inbox tables; have their owner run the GRANTs at the end of \
          `handstamp migrate --print`: {error}"
@@ -177,6 +178,7 @@ async fn refused<DB: Store>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
         Err(failure) => return failure,
     };
     let right = right.unwrap_or_else(|_| "a privilege that this role lacks".to_owned());
+    let error = describe(&error);
     let text = format!(
         "migrate needs {right}. Use a role with that privilege, or have an administrator run the output of \
          `handstamp migrate --print`: {error}"

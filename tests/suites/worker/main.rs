@@ -10,6 +10,7 @@ mod credit;
 mod delivery;
 mod downstream;
 mod environment;
+mod error_text;
 mod fencing;
 mod filters;
 mod gate;

@@ -3,18 +3,21 @@
 mod class;
 mod marker;
 mod reason;
+mod text;
 
 use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
+use handstamp_core::escape::Escaped;
+
 pub(crate) use class::{Class, outcome_is_open, sqlstate};
-pub use handstamp_core::error::{BoxError, report, storable};
+pub use handstamp_core::error::{BoxError, storable};
 pub use marker::{MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after};
 pub use reason::Reason;
+pub use text::{describe, report};
 
 /// An error processing a message. Nothing was committed, unless the kind is `CommitUnknown` or `TransactionEnded`.
-#[derive(Debug)]
 pub struct Failure {
     kind: FailureKind,
     error: BoxError,
@@ -167,7 +170,14 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.error, f)
+        if f.alternate() { f.write_str(&report(&*self.error)) } else { f.pad(&describe(&*self.error)) }
+    }
+}
+
+/// Prints the message, because a `main` that returns an error shows its `Debug` form.
+impl fmt::Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", Escaped(&report(self)))
     }
 }
 

@@ -19,7 +19,7 @@ pub use super::layout::{BY_DAY, InboxLayout, split};
 use super::sweep::ProcessedAt;
 use super::transaction::{HOUSEKEEPING, Transaction, within};
 use super::{Store, audit};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Failure, FailureKind, describe};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -156,6 +156,7 @@ pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result
         if error.as_database_error().and_then(DatabaseError::code).as_deref() != Some("42501") {
             return Failure::environment("creating a daily table", error);
         }
+        let error = describe(&error);
         let text = format!(
             "the database role may not create the daily tables for `inbox = by_day`; run the GRANTs from \
              `handstamp migrate --print` ({error})"

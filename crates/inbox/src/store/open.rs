@@ -16,7 +16,7 @@ use super::role::Role;
 use super::transaction::{Transaction, within};
 use super::versions::{self, Reached};
 use super::{Connections, Store};
-use crate::failure::{Class, Failure, FailureKind, sqlstate};
+use crate::failure::{Class, Failure, FailureKind, describe, sqlstate};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
@@ -492,6 +492,7 @@ impl<DB: Store> Inbox<DB> {
         }
         match self.transaction.rollback().await {
             Err(lost) if failure.is_uncertain() && breaks_connection(&lost) => {
+                let lost = describe(&lost);
                 let text = format!(
                     "the connection was lost while the handler was running ({lost}); the handler \
                          returned: {failure}"

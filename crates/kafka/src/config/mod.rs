@@ -4,6 +4,7 @@ mod partitioner;
 mod security;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub struct Kafka {
 }
 
 /// A Kafka configuration that cannot work, or that would break the guarantee.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KafkaConfigError {
     /// The environment names no brokers.
@@ -57,6 +58,13 @@ pub enum KafkaConfigError {
     /// A variable, a properties file or a combination of settings is invalid.
     #[error("invalid Kafka configuration: {0}")]
     Invalid(String),
+}
+
+/// Prints the message, because a `main` that returns an error shows its `Debug` form.
+impl fmt::Debug for KafkaConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 /// librdkafka's default for `max.poll.interval.ms`.

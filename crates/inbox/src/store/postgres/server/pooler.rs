@@ -5,7 +5,7 @@ use std::time::Duration;
 use sqlx::{PgConnection, Pool, Postgres};
 use tokio::time::timeout;
 
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Failure, FailureKind, describe};
 use crate::store::Connections;
 use crate::store::claim::ClaimStore;
 use crate::store::schema::query_as;
@@ -115,7 +115,7 @@ impl Probe {
             }
             Self::Begin(failure) => Err(failure),
             Self::Statement(error) if is_of_another_statement(&error) => {
-                Ok(Pooling::WithoutPreparedStatements(error.to_string()))
+                Ok(Pooling::WithoutPreparedStatements(describe(&error)))
             }
             Self::Statement(error) => Err(Failure::environment("testing prepared statements", error)),
         }

@@ -1,0 +1,37 @@
+//! Formats errors that may contain a database error.
+
+use std::error::Error;
+use std::iter;
+
+use super::storable;
+
+/// Formats an error. sqlx ends a PostgreSQL error with a line number in the server's source code, which this replaces
+/// with the SQLSTATE.
+pub fn describe(error: &(dyn Error + 'static)) -> String {
+    #[cfg(feature = "postgres")]
+    if let Some(cause) = chain(error).find_map(as_postgres) {
+        let (text, clear) = (error.to_string(), format!("{} (SQLSTATE {})", cause.message(), cause.code()));
+        // A nested `Failure` has already made the replacement.
+        return if text.contains(&clear) { text } else { text.replace(&cause.to_string(), &clear) };
+    }
+    error.to_string()
+}
+
+/// Formats an error and its sources for storage.
+pub fn report(error: &(dyn Error + 'static)) -> String {
+    // Many errors print their source themselves.
+    let join =
+        |text: String, next: String| if text.contains(&next) { text } else { format!("{text}: {next}") };
+    storable(&chain(error).map(describe).reduce(join).unwrap_or_default())
+}
+
+fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    iter::successors(Some(error), |&error| error.source())
+}
+
+#[cfg(feature = "postgres")]
+fn as_postgres<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a sqlx::postgres::PgDatabaseError> {
+    error
+        .downcast_ref()
+        .or_else(|| error.downcast_ref::<Box<dyn sqlx::error::DatabaseError>>()?.try_downcast_ref())
+}

@@ -1,0 +1,36 @@
+//! Errors and dead letters are readable without the source code.
+
+use anyhow::Context as _;
+use handstamp::{EventId, KafkaConfigError, Message, WorkerError, apply, idempotent};
+use handstamp_inbox::failure::Failure;
+use sqlx::PgConnection;
+
+use crate::scene::Scene;
+
+#[test]
+fn main_prints_errors_as_messages() {
+    let failure = Failure::environment("migrating", sqlx::Error::PoolClosed);
+    let text = format!("migrating: {}", sqlx::Error::PoolClosed);
+    assert_eq!(format!("{failure:?}"), text);
+    let error = WorkerError::Database(failure.into());
+    assert_eq!(format!("{error:?}"), format!("the database is not ready: {text}"));
+    assert!(format!("{:?}", KafkaConfigError::NoBrokers).starts_with("KAFKA_BROKERS is not set"));
+}
+
+#[idempotent(consumer = "divides", key = header("event_id"))]
+async fn divides(EventId(id): EventId, connection: &mut PgConnection) -> anyhow::Result<()> {
+    sqlx::query("SELECT 1 / 0").execute(connection).await.context(id)?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn database_errors_give_the_sqlstate_instead_of_a_source_line() {
+    const CAUSE: &str = "error returned from database: division by zero (SQLSTATE 22012)";
+    let scene = Scene::new(1).await;
+    let pool = scene.database.pool();
+    let error = sqlx::query("SELECT 1 / 0").execute(pool).await.expect_err("the query fails");
+    assert_eq!(Failure::environment("dividing", error).to_string(), format!("dividing: {CAUSE}"));
+    let message = Message::builder().header("event_id", "evt-1").payload("{}").build();
+    let failure = apply::<divides>(pool, &message).await.expect_err("the handler fails");
+    assert_eq!(format!("{failure:?}"), format!("evt-1: {CAUSE}"));
+}
