@@ -37,6 +37,8 @@ pub struct TransactionMachine {
     keeps_early: bool,
     /// The decision for each message, available after the claim.
     decisions: Vec<ClaimDecision>,
+    /// Each early message's index, and the first version that its entity lacks after this batch.
+    gaps: Vec<(usize, i64)>,
     /// Whether each message's claim is unused and must be released. Set for only one message per key.
     released: Vec<bool>,
     /// The message to continue with after claims are released in the middle of the batch.
@@ -121,6 +123,7 @@ impl TransactionMachine {
             versions: None,
             keeps_early: true,
             decisions: Vec::new(),
+            gaps: Vec::new(),
             released: Vec::new(),
             resume_at: None,
             culprit: None,
@@ -184,6 +187,12 @@ impl TransactionMachine {
     #[must_use]
     pub fn is_early(&self, member: usize) -> bool {
         self.decisions.get(member) == Some(&ClaimDecision::Early)
+    }
+
+    /// Returns the first missing version of an early message's entity.
+    #[must_use]
+    pub fn missing_version(&self, member: usize) -> Option<i64> {
+        self.gaps.iter().find(|(index, _)| *index == member).map(|(_, version)| *version)
     }
 
     /// Returns whether a message is to be persisted for background processing.
@@ -346,6 +355,11 @@ impl TransactionMachine {
                 halted[order] = true;
             }
         }
+        let gap = |index: usize| {
+            let last = reached[self.entries[index].version?.entity].or(found[index].version);
+            Some((index, last.or(self.versions?.start())?.saturating_add(1)))
+        };
+        self.gaps = (0..self.entries.len()).filter(|index| self.is_early(*index)).filter_map(gap).collect();
         if !self.keeps_early && (0..self.entries.len()).any(|member| self.is_early(member)) {
             return Step::RollBack(AbortReason::Cancelled);
         }

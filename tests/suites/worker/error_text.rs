@@ -5,6 +5,7 @@ use handstamp::{EventId, KafkaConfigError, Message, WorkerError, apply, idempote
 use handstamp_inbox::failure::Failure;
 use sqlx::PgConnection;
 
+use crate::credit::write_effect;
 use crate::scene::Scene;
 
 #[test]
@@ -33,4 +34,21 @@ async fn database_errors_give_the_sqlstate_instead_of_a_source_line() {
     let message = Message::builder().header("event_id", "evt-1").payload("{}").build();
     let failure = apply::<divides>(pool, &message).await.expect_err("the handler fails");
     assert_eq!(format!("{failure:?}"), format!("evt-1: {CAUSE}"));
+}
+
+#[idempotent(consumer = "paths", key = (json("/source"), json("/id")))]
+async fn paths(EventId(id): EventId, connection: &mut PgConnection) -> sqlx::Result<()> {
+    write_effect(connection, &id, 1).await
+}
+
+#[tokio::test]
+async fn a_dead_letter_shows_the_parts_of_a_key_unescaped() {
+    let scene = Scene::new(1).await;
+    for amount in [1, 2] {
+        let payload = format!(r#"{{"source": "/orders/eu", "id": "a1", "amount": {amount}}}"#);
+        let message = Message::builder().payload(payload).build();
+        apply::<paths>(scene.database.pool(), &message).await.expect("process the message");
+    }
+    let error = scene.dead_letters().await.remove(0).error;
+    assert!(error.starts_with(r#"key ("/orders/eu", "a1") was already applied"#), "{error}");
 }

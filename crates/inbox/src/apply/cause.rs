@@ -1,5 +1,7 @@
 //! The reasons and error texts of the messages that the inbox itself parks.
 
+use time::OffsetDateTime;
+
 use crate::failure::Reason;
 use handstamp_core::key::{EventTime, Key};
 use handstamp_core::version::Stated;
@@ -13,7 +15,7 @@ pub(super) struct ParkCause {
 
 /// Describes a key that was already applied with a different payload.
 pub(super) fn collision(key: Option<&Key>, attempts: u32) -> ParkCause {
-    let key = key.map(|key| format!(" {key}")).unwrap_or_default();
+    let key = key.map(|key| format!(" {}", key.readable())).unwrap_or_default();
     let error = format!(
         "key{key} was already applied with another payload. If these are different events, fix the producer \
          to give each its own key; if they are the same event, set `on_collision = skip`"
@@ -27,7 +29,9 @@ pub(super) fn late(event_time: Option<&EventTime>, attempts: u32) -> ParkCause {
         Some(EventTime::Unreadable { error, .. }) => {
             format!("the event time is unusable ({error}) and keys have been pruned")
         }
-        Some(EventTime::At(time)) => format!("the event ({time}) is older than pruned keys"),
+        Some(EventTime::At(time)) => {
+            format!("the event ({}) is older than pruned keys", date(i128::from(*time) * 1_000_000))
+        }
         _ => "the event is older than pruned keys".to_owned(),
     };
     let error = format!(
@@ -45,7 +49,8 @@ pub(super) fn blocked() -> ParkCause {
 }
 
 /// Describes an event whose version another event already used.
-pub(super) fn version_conflict(version: i64, attempts: u32) -> ParkCause {
+pub(super) fn version_conflict(stated: &Stated, attempts: u32) -> ParkCause {
+    let version = if stated.is_time() { date(stated.number.into()) } else { stated.number.to_string() };
     let error = format!(
         "version conflict: another event was already applied as version {version}, or it is the initial \
          version; if both events are valid, give them distinct versions or set `equal = apply`"
@@ -53,17 +58,57 @@ pub(super) fn version_conflict(version: i64, attempts: u32) -> ParkCause {
     ParkCause { reason: Reason::Version, error, attempts }
 }
 
-/// The error for an early message that is returned to the caller instead of parked.
-pub(super) const GIVEN_BACK: &str =
-    "it comes before others of its sequence that are not applied yet: hand it in again after them";
+/// A message that arrived before an earlier version of its entity.
+pub(super) struct Gap<'a> {
+    pub(super) entity: Option<Key>,
+    pub(super) stated: &'a Stated,
+    /// The first version that has not been applied.
+    pub(super) missing: i64,
+}
 
-/// Describes a message that is waiting for earlier versions in its sequence.
-pub(super) fn early(consumer: &str, stated: &Stated) -> ParkCause {
-    let (version, previous, entity) = (stated.number, stated.number - 1, hex::encode(stated.sequence_key()));
-    let error = format!(
-        "version {version} came before others of its sequence: it is applied after them, or once those that failed are \
-         replayed or dropped. If they will never arrive, skip them with \
-         `handstamp set-version {consumer} {entity} --as stored --to {previous} --reason gap`"
-    );
-    ParkCause { reason: Reason::Early, error, attempts: 0 }
+impl Gap<'_> {
+    fn summary(&self) -> String {
+        let version = self.stated.number;
+        let entity =
+            self.entity.as_ref().map_or_else(|| hex::encode(self.stated.sequence_key()), Key::readable);
+        // A later message of the same batch may have filled the gap.
+        let missing = self.missing.min(version - 1);
+        format!("sequence gap: version {version} of entity {entity} is waiting for version {missing}")
+    }
+
+    /// Describes the message when it is returned to the caller.
+    pub(super) fn returned(&self) -> String {
+        format!("{}; resubmit this message after the earlier versions", self.summary())
+    }
+
+    /// Describes the message when it is parked.
+    pub(super) fn parked(&self, consumer: &str) -> ParkCause {
+        let (previous, entity) = (self.stated.number - 1, hex::encode(self.stated.sequence_key()));
+        let error = format!(
+            "{}. It runs once all earlier versions are applied or dropped. If they will never arrive, skip them with \
+             `handstamp set-version {consumer} {entity} --as stored --to {previous} --reason gap`",
+            self.summary()
+        );
+        ParkCause { reason: Reason::Early, error, attempts: 0 }
+    }
+}
+
+/// Formats Unix nanoseconds as an RFC 3339 timestamp.
+fn date(nanoseconds: i128) -> String {
+    let Ok(time) = OffsetDateTime::from_unix_timestamp_nanos(nanoseconds) else {
+        return "a date out of range".to_owned();
+    };
+    let (hour, minute, second, millisecond) = time.to_hms_milli();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z", time.date())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_event_shows_its_date() {
+        let error = late(Some(&EventTime::At(1_700_000_000_071)), 1).error;
+        assert!(error.starts_with("the event (2023-11-14T22:13:20.071Z) is older"), "{error}");
+    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::call::{Cancel, call, cancelled, write};
-use super::cause::{GIVEN_BACK, ParkCause, blocked, collision, early, late, version_conflict};
+use super::cause::{Gap, ParkCause, blocked, collision, late, version_conflict};
 use super::context::{BatchContext, CallPhase};
 use super::instance::HandlerInstance;
 use super::park;
@@ -343,7 +343,8 @@ impl<DB: Store> Executor<'_, DB> {
             self.failure = Some(match machine.given_up() {
                 Some(member) if abort_reason == AbortReason::Unreadable => self.unreadable(machine, member),
                 _ if abort_reason == AbortReason::Cancelled => {
-                    Failure::new(FailureKind::Cancelled, GIVEN_BACK)
+                    let gap = (0..self.batch.len()).find_map(|member| self.gap(machine, member));
+                    gap.map_or_else(cancelled, |gap| Failure::new(FailureKind::Cancelled, gap.returned()))
                 }
                 _ => inbox.refused(abort_reason, claim.row, self.run.acknowledged()),
             });
@@ -363,8 +364,18 @@ impl<DB: Store> Executor<'_, DB> {
         Failure::new(kind, park_cause.error).with_reason(park_cause.reason)
     }
 
+    /// Returns the sequence gap that a message follows, if any.
+    fn gap(&self, machine: &TransactionMachine, member: usize) -> Option<Gap<'_>> {
+        let (missing, decoded) = (machine.missing_version(member)?, self.batch.get(member)?);
+        let stated = decoded.version.as_ref()?;
+        Some(Gap { entity: self.handler.spec.versions?.per.read(decoded.message).ok(), stated, missing })
+    }
+
     /// Returns why a message is being parked.
     fn park_cause(&mut self, machine: &TransactionMachine, member: usize) -> ParkCause {
+        if let Some(gap) = self.gap(machine, member) {
+            return gap.parked(self.handler.spec.consumer);
+        }
         let attempts = self.run.job.attempt;
         let decoded = self.batch.get_mut(member);
         if machine.is_collision(member) {
@@ -376,13 +387,10 @@ impl<DB: Store> Executor<'_, DB> {
         if machine.is_blocked(member) {
             return blocked();
         }
-        if let Some(version) = decoded.as_ref().and_then(|decoded| decoded.version.as_ref()) {
-            if machine.is_version_conflict(member) {
-                return version_conflict(version.number, attempts);
-            }
-            if machine.is_early(member) {
-                return early(self.handler.spec.consumer, version);
-            }
+        if let Some(version) = decoded.as_ref().and_then(|decoded| decoded.version.as_ref())
+            && machine.is_version_conflict(member)
+        {
+            return version_conflict(version, attempts);
         }
         decoded.and_then(|decoded| decoded.park_cause.take()).unwrap_or_else(|| ParkCause {
             reason: Reason::Failed,

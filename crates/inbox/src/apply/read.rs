@@ -163,7 +163,10 @@ const FIRST_DAY: i64 = 1_577_836_800_000;
 /// future would outlive the retention window.
 fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
     let Some(time) = made_at(key) else {
-        return Err(format!("key {key} is not a version 7 UUID, which `inbox = by_day` requires"));
+        return Err(format!(
+            "key {} is not a version 7 UUID, which `inbox = by_day` requires",
+            key.readable()
+        ));
     };
     let latest = now.duration_since(UNIX_EPOCH).unwrap_or_default() + Duration::from_hours(24);
     if time < FIRST_DAY {

@@ -31,7 +31,7 @@ async fn a_known_key_with_another_payload_is_parked_byte_for_byte_and_applied_on
     let [letter] = &letters[..] else { panic!("{letters:?}") };
     assert_eq!((letter.reason.as_str(), letter.offset), (Reason::Collision.as_str(), Some(1)));
     assert_eq!(letter.payload.as_deref(), Some(&b"6"[..]));
-    assert!(letter.error.contains("key a was already applied with another payload"), "{}", letter.error);
+    assert!(letter.error.contains(r#"key "a" was already applied with another payload"#), "{}", letter.error);
     assert!(letter.error.contains("`on_collision = skip`"), "{}", letter.error);
     assert_eq!(assigned.progress().await.next, 2);
     // Both once more, as after a crash.

@@ -250,3 +250,17 @@ async fn versions_that_mix_numbers_and_dates_are_reported() {
     let done = assigned.run_whole(&consumer, events, 0).await.unwrap();
     assert_eq!(done.unusable.iter().map(|value| value.option).collect::<Vec<_>>(), ["newer"]);
 }
+
+#[tokio::test]
+async fn a_sequence_gap_names_the_entity_and_the_missing_version() {
+    let (database, consumer) = (new_database().await, Consumer::of::<counted>(&()));
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    let events = [event_at("a", 3, 0), event_at("b", 1, 1)];
+    assert_eq!(assigned.run_batch(&consumer, events, 2).await.unwrap(), [Parked, Applied]);
+    assert_eq!(assigned.run(&consumer, &event_at("c", 5, 2)).await.unwrap(), Parked);
+    let letters = open_letters(&database).await;
+    for (index, version) in [(0, 3), (1, 5)] {
+        let text = format!(r#"version {version} of entity "account" is waiting for version 2"#);
+        assert!(letters[index].1.contains(&text), "{letters:?}");
+    }
+}
