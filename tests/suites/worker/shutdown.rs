@@ -80,3 +80,22 @@ async fn sigterm_drains_and_exits_with_success() {
     assert_eq!(scene.effects().await, ["evt-1"]);
     assert_eq!(scene.committed(0).await, Some(1));
 }
+
+#[tokio::test]
+async fn sigterm_logs_no_warning() {
+    const SHUTDOWN: &str = "shutting down: finishing running handlers";
+    let scene = Scene::new(1).await;
+    scene.topic.produce_all(events(2)).await;
+    let mut process = scene.process(&[]);
+    process.wait_for_line("done 1 Applied", SOON).await;
+    // Startup may warn about the test servers' settings.
+    let startup = process.output().lines().count();
+    process.signal(Signal::Terminate);
+    process.wait_for_line(SHUTDOWN, SOON).await;
+    assert!(process.wait(SOON).await.success(), "{}", process.output());
+    let output = process.output();
+    assert!(
+        !output.lines().skip(startup).any(|line| line.contains("WARN") || line.contains("ERROR")),
+        "{output}"
+    );
+}
