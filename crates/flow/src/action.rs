@@ -184,14 +184,14 @@ pub enum StopReason {
     TooManyParked {
         /// The handler's lane.
         lane: LaneId,
-        /// The first record of the job that reached the limit.
+        /// The last parked record of the job that reached the limit.
         offset: Offset,
     },
     /// A configuration error prevents this lane from running.
     Misconfigured {
         /// The handler's lane.
         lane: LaneId,
-        /// The first record of the job that hit the error.
+        /// The record that hit the error, or the job's first if that is unknown.
         offset: Offset,
     },
 }

@@ -123,7 +123,8 @@ pub struct JobReport {
     pub retry_after: Option<Millis>,
     /// Whether the failure occurred in the handler, after BEGIN and the claim succeeded.
     pub in_handler: bool,
-    /// The index of the record whose handler call failed, if the failure belongs to one call.
+    /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed job, the
+    /// index of its last parked record.
     pub culprit: Option<usize>,
     /// Whether a batch or a turn failed because of another transaction's locks or writes.
     pub conflict: bool,

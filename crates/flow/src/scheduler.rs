@@ -202,7 +202,7 @@ impl<R: Clone> LogScheduler<R> {
         let watermark = postponed.first().map_or(watermark, |first| watermark.min(NextOffset(first.0)));
         let took = JobTimes { all: Millis(self.now.0.saturating_sub(started.0)), handlers: ending.handlers };
         let lane = sub_lane.lane;
-        let offset = offsets.first().copied().unwrap_or(Offset(watermark.0));
+        let offset = offsets.get(ending.culprit.unwrap_or(0)).copied().unwrap_or(Offset(watermark.0));
         self.busy.remove(&sub_lane);
         self.readmit(lane);
         self.admission(lane).leaves_state |= ending.left_state;

@@ -188,6 +188,14 @@ fn a_batch_whose_handler_ended_the_transaction_is_not_run_again() {
     assert!(shell.has(&Action::Stop { reason }));
 }
 
+#[test]
+fn a_stop_names_the_failing_record_of_a_batch() {
+    let (mut shell, batch) = under_way(5);
+    shell.finish_as(batch.id, Outcome::Misconfigured, JobReport { culprit: Some(2), ..JobReport::default() });
+    let reason = StopReason::Misconfigured { lane: LANE, offset: Offset(3) };
+    assert!(shell.has(&Action::Stop { reason }));
+}
+
 /// Runs a transaction machine to its end. The handler call fails for the message at index `fails`.
 fn steps(
     members: Vec<BatchEntry>,

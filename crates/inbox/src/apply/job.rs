@@ -193,6 +193,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
                 applied: done.dispositions.iter().filter(|it| **it == Disposition::Applied).count(),
                 parked: done.given_up,
                 waiting: done.blocked,
+                culprit: done.dispositions.iter().rposition(|it| *it == Disposition::Parked),
                 postponed: messages - done.dispositions.len(),
                 ..report
             };
