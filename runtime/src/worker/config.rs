@@ -68,6 +68,9 @@ impl<DB: Store> WorkerConfig<DB> {
         let sources = sources + self.log.check()?;
         for (index, one) in self.consumers.iter().enumerate() {
             let name = one.name();
+            if let Some(Err(error)) = one.spec().format.map(|format| format.check()) {
+                return refuse(format!("consumer `{name}`: {error}"));
+            }
             let Some(other) = self.consumers[..index].iter().find(|other| other.name() == name) else {
                 continue;
             };
