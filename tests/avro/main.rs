@@ -12,8 +12,9 @@ use handstamp::{
     BoxError, FailureKind, Inbox, Json, Kafka, Message, Notice, SchemaRegistry, Worker, WorkerBuilder, apply,
     idempotent, stored_result,
 };
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::store::dead_letters::{Reason, Selection};
+use handstamp_inbox::store::{Connections, replays};
 use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
 use serde_json::{Value, json};
 use sqlx::{PgPool, Postgres};
@@ -98,7 +99,22 @@ async fn one_handler_reads_every_writer_schema_and_fetches_each_once() {
             "{name}"
         );
     }
+    assert_eq!(Consumer::of::<credit>(&()).stored_key(&message(sample("avro"))).unwrap(), b"\x02e1");
     assert_eq!(SERVER.requests(), 5);
+}
+
+#[tokio::test]
+async fn a_queue_message_at_its_delivery_limit_is_saved_without_the_registry() {
+    registry!();
+    handler!(credit, key = json("/id"), format = avro(registry = REGISTRY));
+    let (database, consumer) = (database().await, Consumer::of::<credit>(&()));
+    SERVER.set_status(DOWN);
+    consumer.apply(database.pool(), &message(sample("connect_bare"))).await.unwrap();
+    let task = Task::Park { reason: Reason::Failed, error: "delivery limit".into(), attempts: 1 };
+    let job = Job { task, origin: Origin::Queue("deposits".into()), ..Job::direct() };
+    let (connections, never) = (Connections::of(database.pool()), Box::pin(std::future::pending()));
+    let done = consumer.run(&connections, &[&message(sample("avro_old"))], &job, never).await.unwrap();
+    assert_eq!(done.dispositions, [Parked]);
 }
 
 #[tokio::test]

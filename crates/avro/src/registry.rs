@@ -76,13 +76,16 @@ impl SchemaRegistry {
         client.as_ref().map_err(|error| RegistryError::Configuration(error.clone()))
     }
 
+    fn cached(&self, id: u32) -> Option<Arc<WriterSchema>> {
+        self.schemas.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
     async fn schema(&self, client: &SrSettings, id: u32) -> Result<Arc<WriterSchema>, FetchError> {
-        let cached = || self.schemas.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
-        if let Some(schema) = cached() {
+        if let Some(schema) = self.cached(id) {
             return Ok(schema);
         }
         let mut failures = self.failures.lock().await;
-        if let Some(schema) = cached() {
+        if let Some(schema) = self.cached(id) {
             return Ok(schema);
         }
         failures.retain(|_, (failed_at, _)| failed_at.elapsed() < FAILURE_TTL);
@@ -109,13 +112,19 @@ impl SchemaRegistry {
 impl Registry for SchemaRegistry {
     async fn to_json(&self, id: u32, datum: &[u8]) -> Result<Result<Vec<u8>, String>, RegistryError> {
         match self.schema(self.client()?, id).await {
-            Ok(schema) => {
-                Ok(schema.to_json(datum).map_err(|error| format!("invalid Avro for schema id {id}: {error}")))
-            }
+            Ok(schema) => Ok(convert(&schema, id, datum)),
             Err(FetchError::Unusable(cause)) => Ok(Err(format!("schema id {id}: {cause}"))),
             Err(FetchError::Unavailable(cause)) => Err(RegistryError::Unavailable(cause)),
         }
     }
+
+    fn to_json_cached(&self, id: u32, datum: &[u8]) -> Option<Result<Vec<u8>, String>> {
+        self.cached(id).map(|schema| convert(&schema, id, datum))
+    }
+}
+
+fn convert(schema: &WriterSchema, id: u32, datum: &[u8]) -> Result<Vec<u8>, String> {
+    schema.to_json(datum).map_err(|error| format!("invalid Avro for schema id {id}: {error}"))
 }
 
 /// Omits the settings, which contain credentials.

@@ -106,15 +106,23 @@ impl Format {
         let Some((registry, id, datum)) = self.registry_request(message) else {
             return Ok(self.decode_locally(message));
         };
-        let json = registry()?.to_json(id, datum).await?;
-        let decoded = json.and_then(|json| self.unwrap_string(json.into()));
-        Ok(message.with_decoded(*self, decoded.unwrap_or_else(Decoded::Invalid)))
+        Ok(self.attach_json(message, registry()?.to_json(id, datum).await?))
     }
 
-    /// As [`Self::decode`], but returns `None` if that needs the schema registry.
+    /// As [`Self::decode`], but returns `None` if that needs a request to the schema registry.
     #[doc(hidden)]
     pub fn decode_offline(&self, message: &Message) -> Option<Message> {
-        self.registry_request(message).is_none().then(|| self.decode_locally(message))
+        Some(match self.registry_request(message) {
+            Some((registry, id, datum)) => {
+                self.attach_json(message, registry().ok()?.to_json_cached(id, datum)?)
+            }
+            None => self.decode_locally(message),
+        })
+    }
+
+    fn attach_json(&self, message: &Message, json: Result<Vec<u8>, String>) -> Message {
+        let decoded = json.and_then(|json| self.unwrap_string(json.into()));
+        message.with_decoded(*self, decoded.unwrap_or_else(Decoded::Invalid))
     }
 
     fn registry_request<'a>(&self, message: &'a Message) -> Option<(RegistryLookup, u32, &'a [u8])> {

@@ -10,6 +10,9 @@ pub type RegistryLookup = fn() -> Result<&'static dyn Registry, RegistryError>;
 pub trait Registry: Sync {
     /// Converts a datum to JSON. The inner error is the message's fault: an unknown schema id or an invalid datum.
     async fn to_json(&self, id: u32, datum: &[u8]) -> Result<Result<Vec<u8>, String>, RegistryError>;
+
+    /// As [`Self::to_json`], but returns `None` instead of fetching the schema.
+    fn to_json_cached(&self, id: u32, datum: &[u8]) -> Option<Result<Vec<u8>, String>>;
 }
 
 /// The error returned when a schema registry cannot be used. It never causes a dead letter.

@@ -6,7 +6,8 @@ use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::Bound;
 use super::{
-    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, UnusableValue, execute, format, leased,
+    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, UnusableValue, execute,
+    format, leased,
 };
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::handler::{BULK, Handler, Options};
@@ -107,17 +108,15 @@ impl<DB: Store> Consumer<DB> {
     }
 
     /// Returns the error that would park a message before its handler runs, such as a missing key. Returns `None`
-    /// if only a schema registry could tell.
+    /// if its Avro schema is not cached yet.
     pub fn unreadable(&self, message: &Message) -> Option<String> {
-        let message = match self.spec().format {
-            Some(format) => &format.decode_offline(message)?,
-            None => message,
-        };
+        let message = &format::decode_offline(self.spec().format, message)?;
         DecodedMessage::of(self.spec(), message, &Job::direct()).park_cause.map(|cause| cause.error)
     }
 
-    /// Returns the stored form of a message's key.
+    /// Returns the stored form of a message's key. An Avro message must have run before, which caches its schema.
     pub fn stored_key(&self, message: &Message) -> Option<Vec<u8>> {
+        let message = &format::decode_offline(self.spec().format, message)?;
         DecodedMessage::of(self.spec(), message, &Job::direct()).stored
     }
 
@@ -150,7 +149,13 @@ impl<DB: Store> Consumer<DB> {
         mut cancel: Cancel<'_>,
     ) -> Result<JobDone, JobFailure> {
         let decoded = format::decode_all(self.spec().format, messages, job, cancel.as_mut()).await;
-        let decoded = decoded.map_err(JobFailure::elsewhere)?;
+        let (decoded, job) = match (decoded, &job.task, &job.origin) {
+            // The broker may be about to drop this message, so parking cannot wait for the schema registry.
+            (Err(failure), Task::Park { error, .. }, Origin::Queue(_)) => {
+                (None, &Job { task: Task::ParkMalformed(format!("{failure}; {error}")), ..job.clone() })
+            }
+            (decoded, ..) => (decoded.map_err(JobFailure::elsewhere)?, job),
+        };
         let decoded: Option<Vec<_>> = decoded.as_ref().map(|decoded| decoded.iter().collect());
         let messages = decoded.as_deref().unwrap_or(messages);
         let ended = self.execute(connections, messages, job, cancel).await;

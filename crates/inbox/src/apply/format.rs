@@ -38,6 +38,11 @@ pub(super) async fn decode(format: Option<Format>, message: &Message) -> Result<
     }
 }
 
+/// Decodes one message without I/O. Returns `None` if its schema is not cached.
+pub(super) fn decode_offline(format: Option<Format>, message: &Message) -> Option<Message> {
+    format.map_or_else(|| Some(message.clone()), |format| format.decode_offline(message))
+}
+
 /// An unavailable registry makes the message wait: it costs no attempt, and does not count as a database outage.
 fn failure(error: RegistryError) -> Failure {
     let kind = match error {
