@@ -240,6 +240,7 @@ async fn declaring_a_format_counts_as_changing_a_content_hash_key() {
 #[tokio::test]
 async fn protobuf_with_another_message_index_is_parked() {
     #[idempotent(consumer = "numbers", key = header("id"), format = protobuf(index = [2]))]
+    #[expect(clippy::unused_async, reason = "handlers must be async")]
     async fn number(Protobuf(value): Protobuf<i64>, _: &mut PgConnection) -> sqlx::Result<()> {
         assert_eq!(value, 7);
         Ok(())
@@ -260,6 +261,7 @@ async fn protobuf_with_another_message_index_is_parked() {
 #[tokio::test]
 async fn a_cloud_event_is_the_same_in_every_content_mode() {
     #[idempotent(consumer = "events", key = cloudevents)]
+    #[expect(clippy::unused_async, reason = "handlers must be async")]
     async fn receive(event: CloudEvent<Deposit>, _: &mut PgConnection) -> sqlx::Result<()> {
         assert_eq!(event.data.amount, AMOUNT);
         Ok(())

@@ -69,10 +69,10 @@ fn cloud_event_form(message: &Message, payload: &[u8]) -> Option<Vec<u8>> {
         for (name, value) in &message.headers() {
             match (mode, name.to_ascii_lowercase().split_at_checked(3), value) {
                 (ContentMode::Binary, Some((b"ce_", name)), Some(value)) => {
-                    fields.push((name.into(), value.into()))
+                    fields.push((name.into(), value.into()));
                 }
                 (ContentMode::HttpBinary, Some((b"ce-", name)), Some(value)) => {
-                    fields.push((name.into(), http_value(value)))
+                    fields.push((name.into(), http_value(value)));
                 }
                 _ => {}
             }
