@@ -43,7 +43,7 @@ impl FootprintRecorder {
         let read = Box::pin(DB::extend_footprint(connection, &mut footprint)).await;
         self.replace(
             read.inspect_err(|error| {
-                tracing::warn!("failed to read what the handler wrote: {}", crate::failure::describe(error))
+                tracing::warn!("failed to read what the handler wrote: {}", crate::failure::describe(error));
             })
             .ok()
             .map(|()| footprint),
