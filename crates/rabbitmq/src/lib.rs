@@ -6,6 +6,7 @@
 mod delivery;
 mod endpoint;
 mod management;
+mod prefetch;
 mod session;
 mod sink;
 mod source;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::endpoint::{CALL_TIMEOUT, Endpoint};
 
 /// The broker's default `consumer_timeout`.
-const CONSUMER_TIMEOUT: Duration = Duration::from_mins(30);
+pub(crate) const CONSUMER_TIMEOUT: Duration = Duration::from_mins(30);
 /// The default `delivery-limit` of quorum queues since RabbitMQ 4.0.
 const DELIVERY_LIMIT: i64 = 20;
 

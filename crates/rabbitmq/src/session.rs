@@ -58,11 +58,9 @@ impl Session {
     pub async fn new(
         connection: Connection,
         queue: ShortString,
-        prefetch: u16,
         max_bytes: usize,
     ) -> Result<Self, SourceError> {
         let channel = call(connection.create_channel()).await?;
-        call(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
         let session = Self {
             connection,
             channel,
@@ -76,6 +74,14 @@ impl Session {
         };
         session.inspect().await?;
         Ok(session)
+    }
+
+    pub async fn set_prefetch(&self, count: u16) -> Result<(), SourceError> {
+        call(self.channel.basic_qos(count, BasicQosOptions::default())).await
+    }
+
+    pub async fn holds_nothing(&self) -> bool {
+        self.tags.lock().await.unacknowledged.is_empty()
     }
 
     async fn inspect(&self) -> Result<Queue, SourceError> {

@@ -10,7 +10,8 @@ use tokio::sync::Mutex;
 
 use crate::delivery::message;
 use crate::endpoint::{Endpoint, short};
-use crate::management::{Management, assumed_terms};
+use crate::management::{CONSUMER_TIMEOUT, Management, assumed_terms};
+use crate::prefetch::Prefetch;
 use crate::session::Session;
 
 /// A classic or quorum queue on RabbitMQ.
@@ -19,7 +20,8 @@ pub struct RabbitMq {
     queue: String,
     management: Option<String>,
     key_header: String,
-    prefetch: Option<u16>,
+    max_prefetch: Option<u16>,
+    prefetch: Mutex<Prefetch>,
     session: Mutex<Option<Arc<Session>>>,
 }
 
@@ -38,7 +40,8 @@ impl RabbitMq {
             queue: queue.into(),
             management: None,
             key_header: KEY_HEADER.to_owned(),
-            prefetch: None,
+            max_prefetch: None,
+            prefetch: Mutex::default(),
             session: Mutex::default(),
         }
     }
@@ -61,7 +64,7 @@ impl RabbitMq {
     /// Limits the number of unacknowledged messages. RabbitMQ cannot limit their bytes, so set this for large messages.
     #[must_use]
     pub fn prefetch(mut self, messages: u16) -> Self {
-        self.prefetch = Some(messages);
+        self.max_prefetch = Some(messages);
         self
     }
 
@@ -118,11 +121,13 @@ impl Source for RabbitMq {
             ));
         }
         let queue = short("queue name", &self.queue).map_err(SourceError::Misconfigured)?;
-        // To the broker, 0 means no limit.
-        let prefetch = self.prefetch.unwrap_or(u16::try_from(demand.max_messages).unwrap_or(u16::MAX)).max(1);
         let connection = self.endpoint.connect(&demand.consumer).await?;
-        let mut session = Session::new(connection, queue, prefetch, demand.max_bytes).await?;
+        let mut session = Session::new(connection, queue, demand.max_bytes).await?;
         let terms = self.read_terms(&mut session, demand).await?;
+        // To the broker, 0 means no limit.
+        let max = self.max_prefetch.unwrap_or(u16::try_from(demand.max_messages).unwrap_or(u16::MAX)).max(1);
+        let count = self.prefetch.lock().await.open(max, terms.max_hold.unwrap_or(CONSUMER_TIMEOUT));
+        session.set_prefetch(count).await?;
         *self.session.lock().await = Some(Arc::new(session));
         Ok(terms)
     }
@@ -133,7 +138,16 @@ impl Source for RabbitMq {
         wait: Duration,
     ) -> Result<Vec<Delivery<Self::Receipt>>, SourceError> {
         let session = self.session().await?;
-        let deliveries = session.receive(room, wait).await?.into_iter().map(|received| {
+        if self.prefetch.lock().await.is_outgrown() {
+            return Err(SourceError::unavailable("raising the prefetch count needs a new channel"));
+        }
+        let received = session.receive(room, wait).await?;
+        if session.holds_nothing().await {
+            self.prefetch.lock().await.idle();
+        } else {
+            self.prefetch.lock().await.received();
+        }
+        let deliveries = received.into_iter().map(|received| {
             let receipt = RabbitMqReceipt { session: Arc::downgrade(&session), tag: received.delivery_tag };
             let mut delivery = Delivery::new(message(&received, &self.key_header), receipt);
             delivery.order = Some("queue".into());
@@ -151,6 +165,9 @@ impl Source for RabbitMq {
         let tags = receipts.iter().filter(|receipt| is_current(receipt)).map(|receipt| receipt.tag).collect();
         // `close` releases in order. A nack would redeliver to this consumer at once, and count against the limit.
         let done = how != Settle::Ack || session.acknowledge(tags).await;
+        if done && how == Settle::Ack {
+            self.prefetch.lock().await.acknowledged(receipts.len());
+        }
         receipts
             .iter()
             .map(|receipt| if done && is_current(receipt) { Settled::Done } else { Settled::Expired })
@@ -162,6 +179,7 @@ impl Source for RabbitMq {
     }
 
     async fn close(&self) {
+        self.prefetch.lock().await.close();
         let session = self.session.lock().await.take();
         if let Some(session) = session {
             session.close().await;

@@ -172,3 +172,24 @@ async fn mutual_tls_verifies_both_sides() -> Result<()> {
     assert_eq!(numbers(&take(&source, 1).await?), [0]);
     queue.delete().await
 }
+
+#[tokio::test]
+async fn prefetch_follows_the_speed_of_the_handler() -> Result<()> {
+    let queue = RabbitQueue::with_arguments("classic", &[("x-consumer-timeout", 10_000.into())]).await?;
+    queue.publish(&numbered(0..250)).await?;
+    let source = opened(&queue).await?;
+    take(&source, 250).await?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    source.close().await;
+    source.open(&demand()).await?;
+    for round in 1..=8 {
+        let held = take(&source, 16).await?;
+        assert_eq!(queue.backlog().await?, 250 - 16 * round);
+        settle(&source, &held, Settle::Ack).await;
+    }
+    source.receive(1, WAIT).await.unwrap_err();
+    source.close().await;
+    source.open(&demand()).await?;
+    take(&source, 250 - 16 * 8).await?;
+    queue.delete().await
+}
