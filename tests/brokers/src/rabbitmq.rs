@@ -29,13 +29,17 @@ impl RabbitQueue {
     }
 
     pub async fn with_arguments(kind: &str, extra: &[(&str, AMQPValue)]) -> Result<Self> {
+        Self::create_at(&variable("RABBITMQ_URL")?, kind, extra).await
+    }
+
+    /// Creates a queue on another server than the one that [`source`] reads.
+    pub async fn create_at(url: &str, kind: &str, extra: &[(&str, AMQPValue)]) -> Result<Self> {
         let mut arguments = FieldTable::default();
         arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         for (name, value) in extra {
             arguments.insert((*name).into(), value.clone());
         }
-        let connection =
-            Connection::connect(&variable("RABBITMQ_URL")?, ConnectionProperties::default()).await?;
+        let connection = Connection::connect(url, ConnectionProperties::default()).await?;
         let queue = Self { channel: connection.create_channel().await?, name: unique_name(), arguments };
         queue.channel.confirm_select(ConfirmSelectOptions::default()).await?;
         queue.declare().await?;

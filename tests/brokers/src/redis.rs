@@ -27,8 +27,13 @@ pub fn source(name: &str) -> Result<RedisStream> {
 impl RedisQueue {
     /// Creates an empty stream with the group [`GROUP`].
     pub async fn create() -> Result<Self> {
+        Self::create_at(&variable("REDIS_URL")?).await
+    }
+
+    /// Creates a stream on another server than the one that [`source`] reads.
+    pub async fn create_at(url: &str) -> Result<Self> {
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(Duration::from_secs(30)));
-        let client = redis::Client::open(variable("REDIS_URL")?)?;
+        let client = redis::Client::open(url)?;
         let queue = Self {
             connection: client.get_multiplexed_async_connection_with_config(&config).await?,
             name: unique_name(),

@@ -45,7 +45,7 @@ pub struct SqsQueue {
     pub client: Client,
     pub url: String,
     pub is_fifo: bool,
-    emulator: Emulator,
+    pub emulator: Emulator,
     name: String,
     /// The SNS topic through which `publish` sends.
     topic: Option<String>,

@@ -1,6 +1,8 @@
 //! Each broker's source and sink, against its server. Run them with `tests/brokers/run`.
 
 mod calls;
+mod conformance;
+mod examples;
 mod pubsub;
 mod rabbitmq;
 mod redis;

@@ -1,0 +1,96 @@
+//! The public conformance suite on every kind of queue.
+
+use anyhow::Result;
+use handstamp::source::async_trait;
+use handstamp::testing::conformance::TestQueue;
+use handstamp::{Message, RabbitMq, RedisStream};
+use handstamp_brokers::pubsub::PubSubQueue;
+use handstamp_brokers::rabbitmq::RabbitQueue;
+use handstamp_brokers::redis::RedisQueue;
+use handstamp_brokers::sqs::Emulator::{ElasticMq, Moto};
+use handstamp_brokers::sqs::SqsQueue;
+use handstamp_brokers::{self as brokers, Queue, variable};
+
+struct Tested<Q>(Q);
+
+/// Implements `TestQueue` for a fixture, given its misconfigured sources and any further methods.
+macro_rules! test_queue {
+    ($fixture:ty, $misconfigured:expr; $($method:item)*) => {
+        #[async_trait]
+        impl TestQueue for Tested<$fixture> {
+            type Source = <$fixture as Queue>::Source;
+
+            fn source(&self) -> Self::Source {
+                self.0.source().expect("a source")
+            }
+
+            async fn publish(&self, messages: &[Message]) {
+                self.0.publish(messages).await.expect("the broker accepts the messages");
+            }
+
+            async fn recreate(&self) {
+                self.0.delete().await.expect("the broker deletes the queue");
+                self.0.declare().await.expect("the broker creates the queue");
+            }
+
+            async fn misconfigured(&self, secret: &str) -> Vec<Self::Source> {
+                let sources: fn(&$fixture, &str) -> Result<Vec<Self::Source>> = $misconfigured;
+                sources(&self.0, secret).expect("the sources")
+            }
+
+            $($method)*
+        }
+    };
+}
+
+test_queue! {
+    RabbitQueue, |queue, secret| {
+        let url = variable("RABBITMQ_URL")?.replace(":guest", &format!(":{secret}"));
+        Ok(vec![brokers::rabbitmq::source("missing")?, RabbitMq::new(url, queue.name())])
+    };
+}
+
+test_queue! {
+    RedisQueue, |queue, secret| {
+        let url = variable("REDIS_URL")?.replace("//", &format!("//app:{secret}@"));
+        Ok(vec![brokers::redis::source("missing")?, RedisStream::new(url, queue.name())])
+    };
+}
+
+test_queue! {
+    SqsQueue, |queue, _| Ok(vec![brokers::sqs::source(queue.emulator, "missing")?]);
+
+    fn payloads(&self) -> Vec<Vec<u8>> {
+        vec!["<é \"𝄞\"\t\\&\n>".into(), vec![b'x'; 250_000]]
+    }
+
+    fn is_ordered(&self) -> bool {
+        self.0.is_fifo
+    }
+}
+
+test_queue! {
+    PubSubQueue, |_, _| Ok(vec![brokers::pubsub::source("projects/test/subscriptions/missing")?]);
+}
+
+macro_rules! suites {
+    ($($name:ident: $create:expr,)*) => {$(
+        mod $name {
+            use super::*;
+
+            handstamp::testing::conformance::tests!(Tested($create.await.expect("a queue")));
+        }
+    )*};
+}
+
+suites! {
+    rabbitmq_classic: RabbitQueue::create("classic"),
+    rabbitmq_quorum: RabbitQueue::create("quorum"),
+    redis: RedisQueue::create(),
+    elasticmq_standard: SqsQueue::standard(ElasticMq),
+    elasticmq_fifo: SqsQueue::fifo(ElasticMq),
+    moto_standard: SqsQueue::standard(Moto),
+    moto_fifo: SqsQueue::fifo(Moto),
+    moto_sns: SqsQueue::behind_sns(),
+    pubsub: PubSubQueue::create(),
+}
