@@ -81,7 +81,9 @@ moto_install() {
     "$1/bin/pip" install --quiet --disable-pip-version-check --no-compile "moto[sns,sqs]==$(broker_version moto)" flask flask-cors
 }
 
-moto_serve() { AWS_EC2_METADATA_DISABLED=true "$1/bin/moto_server" --host 127.0.0.1 --port "$2"; }
+moto_serve() {
+    AWS_EC2_METADATA_DISABLED=true "$1/bin/python" "$ROOT/tests/provision/moto_server.py" --host 127.0.0.1 --port "$2"
+}
 
 pubsub_install() {
     broker_needs pubsub go

@@ -50,7 +50,7 @@ func rest[In, Out proto.Message](field protoreflect.Name, call func(context.Cont
 
 func main() {
 	fake := pstest.NewServerWithAddress("127.0.0.1:0")
-	service := &fake.GServer
+	service := &pubsub{GServer: &fake.GServer}
 	rpc := grpc.NewServer(grpc.MaxRecvMsgSize(16 << 20))
 	pb.RegisterPublisherServer(rpc, service)
 	pb.RegisterSubscriberServer(rpc, service)

@@ -11,7 +11,16 @@ use handstamp_brokers::sqs::Emulator::{ElasticMq, Moto};
 use handstamp_brokers::sqs::SqsQueue;
 use handstamp_brokers::{self as brokers, Queue, variable};
 
-struct Tested<Q>(Q);
+struct Tested<Q: Queue>(Q);
+
+impl<Q: Queue> Drop for Tested<Q> {
+    fn drop(&mut self) {
+        let runtime = tokio::runtime::Handle::current();
+        if let Err(error) = tokio::task::block_in_place(|| runtime.block_on(self.0.delete())) {
+            eprintln!("{error}");
+        }
+    }
+}
 
 /// Implements `TestQueue` for a fixture, given its misconfigured sources and any further methods.
 macro_rules! test_queue {
@@ -65,7 +74,8 @@ test_queue! {
     }
 
     fn is_ordered(&self) -> bool {
-        self.0.is_fifo
+        // When a group's messages time out, moto redelivers the last one first.
+        self.0.is_fifo && matches!(self.0.emulator, ElasticMq)
     }
 }
 
