@@ -29,6 +29,19 @@ pub async fn credit_alone(
     Ok(work.credit(conn, &event, &deposit).await?)
 }
 
+/// Stores each message first, and applies it from the database.
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), mode = stored)]
+pub async fn credit_stored(
+    EventId(event): EventId,
+    Json(deposit): Json<Deposit>,
+    State(work): State<Work>,
+    conn: &mut PgConnection,
+) -> Result<(), BoxError> {
+    work.on_call.tell();
+    deposit.validate()?;
+    Ok(work.credit(conn, &event, &deposit).await?)
+}
+
 /// All messages of a transaction at once.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 5_000)]
 pub async fn credit_all(

@@ -2,7 +2,7 @@ use handstamp::{Kafka, Notice, Worker, WorkerError};
 use sqlx::PgPool;
 
 use crate::Work;
-use crate::handlers::{credit, credit_all, credit_alone, record};
+use crate::handlers::{credit, credit_all, credit_alone, credit_stored, record};
 
 /// Where a worker reads, and from whom.
 #[derive(Clone, Debug)]
@@ -28,6 +28,8 @@ pub enum Handling {
     Bulk,
     /// Without waiting: what is written is recorded.
     WriteOnly,
+    /// With `mode = stored`.
+    Stored,
 }
 
 /// A message that a worker has dealt with.
@@ -64,6 +66,7 @@ pub async fn run(
         Handling::Batch1 => worker.consume::<credit_alone>(source.topic),
         Handling::Bulk => worker.consume::<credit_all>(source.topic),
         Handling::WriteOnly => worker.consume::<record>(source.topic),
+        Handling::Stored => worker.consume::<credit_stored>(source.topic),
     };
     worker.run().await
 }

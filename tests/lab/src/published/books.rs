@@ -93,11 +93,42 @@ impl Books {
         self.number("SELECT count(*) FROM stalls").await
     }
 
-    /// Holds the effects against the ledger of what Kafka has acknowledged.
+    /// Counts the stored messages that are waiting.
+    pub async fn stored(&mut self) -> Result<u64> {
+        self.number("SELECT count(*) FROM handstamp.dead_letters WHERE reason = 'stored'").await
+    }
+
+    /// Counts the applied deposits, without the cost of scanning their effects.
+    pub async fn credited(&mut self) -> Result<u64> {
+        Ok(self.number("SELECT sum(balance)::int8 FROM accounts").await? / AMOUNT.unsigned_abs())
+    }
+
+    /// Replays the messages that were parked because several kills hit them, as an operator would.
+    pub async fn replay_crashed(&mut self) -> Result<()> {
+        let replay = "UPDATE handstamp.dead_letters SET replay_at = now()
+                      WHERE reason = 'crashed' AND closed_at IS NULL AND replay_at IS NULL AND replays = 0";
+        sqlx::query(replay).execute(&mut self.auditor).await?;
+        Ok(())
+    }
+
+    /// Returns the event id of every effect.
+    pub async fn events(&mut self) -> Result<Vec<String>> {
+        Ok(sqlx::query_scalar("SELECT event FROM effects").fetch_all(&mut self.auditor).await?)
+    }
+
+    /// Compares the effects with the ledger of events that the broker has confirmed.
     pub async fn audit(&mut self, ledger: &[String]) -> Result<Counts> {
-        let effects: Vec<String> =
-            sqlx::query_scalar("SELECT event FROM effects").fetch_all(&mut self.auditor).await?;
-        Ok(Counts::of(ledger, &effects))
+        Ok(Counts::of(ledger, &self.events().await?))
+    }
+
+    /// Checks that the balances, the effects and the inbox agree, and that no event has two effects.
+    pub async fn verify_applied_once(&mut self) -> Result<()> {
+        // A terminated consumer's last COMMIT may still be running, so all counts use one snapshot.
+        sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ").execute(&mut self.auditor).await?;
+        let deposits = self.credited().await?;
+        let mismatch = self.balance(deposits, true).await?;
+        sqlx::raw_sql("COMMIT").execute(&mut self.auditor).await?;
+        mismatch.map_or(Ok(()), |mismatch| Err(anyhow::anyhow!(mismatch)))
     }
 
     /// What is wrong after so many different deposits were applied once each, if anything is.

@@ -8,12 +8,15 @@ use handstamp_tests::{ChildProcess, Signal, kafka_brokers};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
+use super::books::Books;
 use super::consumers::{Consumer, EVICTED, FINISHED, Reading, WORKING};
 
 /// How long a process may take to die, and to say its last words.
 const SOON: Duration = Duration::from_secs(30);
 /// How often what it has printed is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time for a consumer to open its connections and settle on a batch size.
+const WARM_UP: Duration = Duration::from_secs(1);
 
 /// What a consumer process is started with.
 #[derive(Clone, Debug)]
@@ -50,7 +53,33 @@ impl Launch {
     }
 }
 
+impl From<ChildProcess> for Member {
+    fn from(process: ChildProcess) -> Self {
+        Self { process }
+    }
+}
+
 impl Member {
+    /// Waits until it has been crediting deposits for [`WARM_UP`].
+    pub async fn warm_up(&self, books: &mut Books) -> Result<()> {
+        let (before, started) = (books.credited().await?, Instant::now());
+        while books.credited().await? == before {
+            ensure!(started.elapsed() < SOON, "no deposit was credited within {SOON:?}; {}", self.said());
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep(WARM_UP).await;
+        Ok(())
+    }
+
+    /// Returns its peak resident memory in MB. Fails if it has exited.
+    pub fn peak_mb(&self) -> Result<f64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+        let kibibytes: f64 =
+            peak.with_context(|| format!("the consumer exited; {}", self.said()))?.parse()?;
+        Ok(kibibytes * 1024.0 / 1e6)
+    }
+
     /// Whether it has finished a message.
     pub fn has_worked(&self) -> bool {
         self.process.output().lines().any(|line| line == WORKING)

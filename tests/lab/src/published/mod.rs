@@ -5,6 +5,7 @@ mod abreast;
 mod attribute;
 mod books;
 mod chart;
+mod comparison;
 mod consumers;
 mod end;
 mod feed;
@@ -13,10 +14,12 @@ mod inbox;
 mod kill;
 mod member;
 mod output;
+mod queues;
 mod record;
 mod relay;
 mod statistics;
 mod storage;
+mod stored;
 mod sweep;
 mod throughput;
 mod windows;
@@ -34,6 +37,10 @@ pub enum Experiment {
     Zombie(zombie::Arguments),
     /// One consumer and a full topic.
     Throughput(throughput::Arguments),
+    /// Measure throughput and memory on RabbitMQ and Redis.
+    Queues(queues::Arguments),
+    /// Measure how fast `mode = stored` applies messages while it ingests a backlog.
+    Stored(stored::Arguments),
     /// Bytes that the database needs to remember an id.
     Storage(storage::Arguments),
     /// B4: what forgetting costs those who apply.
@@ -63,6 +70,8 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Kill(arguments) => kill::run(arguments).await,
             Experiment::Zombie(arguments) => zombie::run(arguments).await,
             Experiment::Throughput(arguments) => throughput::run(arguments).await,
+            Experiment::Queues(arguments) => queues::run(arguments).await,
+            Experiment::Stored(arguments) => stored::run(arguments).await,
             Experiment::Storage(arguments) => storage::run(arguments).await,
             Experiment::Sweep(arguments) => sweep::run(arguments).await,
             Experiment::Windows(arguments) => windows::run(arguments).await,

@@ -41,6 +41,8 @@ pub enum Consumer {
     Bulk,
     /// c with a handler that records what it writes.
     WriteOnly,
+    /// c with `mode = stored`.
+    Stored,
     SeedLoop,
     Handwritten,
     HandwrittenKept,
@@ -96,7 +98,7 @@ struct Task {
 }
 
 /// Connections that handstamp keeps beside those of its handlers.
-const SPARE_CONNECTIONS: u32 = 2;
+pub const SPARE_CONNECTIONS: u32 = 2;
 
 impl Consumer {
     pub fn name(self) -> String {
@@ -110,6 +112,7 @@ impl Consumer {
             Self::Batch1 => Some(Handling::Batch1),
             Self::Bulk => Some(Handling::Bulk),
             Self::WriteOnly => Some(Handling::WriteOnly),
+            Self::Stored => Some(Handling::Stored),
             _ => None,
         }
     }

@@ -1,24 +1,26 @@
-//! One consumer, killed and restarted at once, again and again.
+//! Kills a consumer repeatedly, and restarts it at once.
 //!
-//! A kill follows 1 to 8 seconds after the consumer has gone to work. Counted from the kill before it instead,
-//! more than half would hit a process that still waits for the session of its predecessor to end: they show
-//! nothing, and the duplicates that were published, 182 a kill, could not have come about.
+//! On Kafka, a kill comes 1 to 8 seconds after the consumer starts processing. Timed from the previous kill, most would
+//! hit a process that is still waiting for its predecessor's session to expire.
 
+mod queue;
 mod report;
 mod schedule;
 mod trial;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
+use self::queue::QueuePlan;
 use self::report::{Published, Summary, failing};
 use self::trial::Plan;
 use super::abreast::abreast;
 use super::consumers::Consumer;
 use super::output::{Output, Progress};
+use super::queues::program;
 use super::record::Record;
 use crate::services;
 
@@ -38,14 +40,19 @@ struct Variant {
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// a1: auto-commit, one by one; a2: auto-commit, 100 at a time; b: the offset after the database; c: handstamp.
+    /// The broker. For a queue, the lab builds `lab-queues` with Cargo, unless `LAB_QUEUES_BIN` has its path.
+    #[arg(long, default_value = "kafka", value_parser = ["kafka", "rabbitmq", "sqs", "redis", "pubsub"])]
+    source: String,
+    /// The consumer. a1: auto-commit, one message at a time; a2: auto-commit, 100 at a time; b: no inbox, acknowledges
+    /// after COMMIT; c: handstamp. Queues have only b and c.
     #[arg(long, default_value = "all", value_parser = PossibleValuesParser::new(["a1", "a2", "b", "c", "all"]))]
     variant: String,
     #[arg(long, default_value_t = 5)]
     runs: u64,
-    #[arg(long, default_value_t = 10_000)]
-    messages: u64,
-    /// Hard kills in each run, each 1 to 8 seconds after the consumer went to work.
+    /// Messages per run [default: 10000 on Kafka, 2000 on a queue].
+    #[arg(long)]
+    messages: Option<u64>,
+    /// Kills per run. Each sends SIGKILL to a consumer that is processing messages.
     #[arg(long, default_value_t = 20)]
     kills: usize,
     /// Decides when the consumers die, in all variants alike.
@@ -58,16 +65,38 @@ pub struct Arguments {
     output: Output,
 }
 
-/// Runs the variants beside each other. Returns what is wrong.
+impl Arguments {
+    fn is_kafka(&self) -> bool {
+        self.source == "kafka"
+    }
+
+    fn messages(&self) -> u64 {
+        self.messages.unwrap_or(if self.is_kafka() { 10_000 } else { 2_000 })
+    }
+}
+
+/// Runs the variants concurrently, and returns the failures.
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
-    services::require()?;
+    let chosen: Vec<_> = VARIANTS
+        .iter()
+        .filter(|variant| ["all", variant.name].contains(&&*arguments.variant))
+        .filter(|variant| arguments.is_kafka() || matches!(variant.consumer, Consumer::B | Consumer::C))
+        .collect();
+    ensure!(!chosen.is_empty(), "variant {} needs Kafka; use b, c or all", arguments.variant);
+    services::require_for(&[&arguments.source])?;
+    let program = if arguments.is_kafka() { None } else { Some(program::for_kills()?) };
     let record = Record::open(arguments.record.as_deref())?;
     let progress = Progress::default();
-    let chosen = VARIANTS.iter().filter(|variant| ["all", variant.name].contains(&&*arguments.variant));
-    let runs = chosen.map(|variant| run_variant(variant, arguments, &record, &progress));
+    let runs =
+        chosen.iter().map(|variant| run_variant(variant, arguments, program.as_deref(), &record, &progress));
     let (summaries, mut failings) = abreast(runs).await;
     if failings.is_empty() {
-        arguments.output.draw("kill", &report::chart(&summaries, arguments.messages, arguments.kills))?;
+        let name =
+            if arguments.is_kafka() { "kill".to_owned() } else { format!("kill-{}", arguments.source) };
+        arguments.output.draw(
+            &name,
+            &report::chart(&summaries, &arguments.source, arguments.messages(), arguments.kills),
+        )?;
     }
     arguments.output.print(&summaries, &report::table(&summaries))?;
     failings.extend(summaries.iter().flat_map(|summary| failing(summary, arguments.kills as u64)));
@@ -77,18 +106,27 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
 async fn run_variant(
     variant: &Variant,
     arguments: &Arguments,
+    queue_program: Option<&Path>,
     record: &Record,
     progress: &Progress,
 ) -> Result<Summary> {
-    let Arguments { runs, messages, kills, seed, .. } = *arguments;
+    let Arguments { runs, kills, seed, .. } = *arguments;
+    let (source, messages) = (&*arguments.source, arguments.messages());
     let line = progress.line(variant.name, messages);
     let mut trials = Vec::new();
     for run in 1..=runs {
         let name = variant.name;
         let of = format!("kill {name}, run {run}, seed {seed}, {messages} messages, {kills} kills");
-        let plan = Plan { consumer: variant.consumer, messages, pauses: schedule::pauses(seed, run, kills) };
-        trials.push(record.get_or_make(of, async || plan.run(run, &line).await).await?);
+        trials.push(if let Some(program) = queue_program {
+            let has_inbox = variant.consumer == Consumer::C;
+            let plan = QueuePlan { program, broker: source, has_inbox, messages, kills: kills as u64, seed };
+            record.get_or_make(format!("{of}, {source}"), async || plan.run(run, &line).await).await?
+        } else {
+            let plan =
+                Plan { consumer: variant.consumer, messages, pauses: schedule::pauses(seed, run, kills) };
+            record.get_or_make(of, async || plan.run(run, &line).await).await?
+        });
     }
     line.finish_and_clear();
-    Ok(Summary::of(variant.name, variant.published, trials))
+    Ok(Summary::of(source, variant.name, arguments.is_kafka().then_some(variant.published), trials))
 }

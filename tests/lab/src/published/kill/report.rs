@@ -16,6 +16,7 @@ pub struct Published {
 #[derive(Serialize)]
 pub struct Summary {
     experiment: &'static str,
+    source: String,
     pub variant: &'static str,
     runs: usize,
     /// In all runs together.
@@ -27,18 +28,19 @@ pub struct Summary {
     /// In all runs together.
     duplicates_total: u64,
     lost_total: u64,
-    published: Published,
+    published: Option<Published>,
     trials: Vec<Trial>,
 }
 
 impl Summary {
-    pub fn of(variant: &'static str, published: Published, trials: Vec<Trial>) -> Self {
+    pub fn of(source: &str, variant: &'static str, published: Option<Published>, trials: Vec<Trial>) -> Self {
         let sum = |what: fn(&Trial) -> u64| trials.iter().map(what).sum();
         let middle = |what: fn(&Trial) -> u64| median(trials.iter().map(what));
         #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
         let rate = |trial: &Trial| trial.counts.events as f64 / trial.seconds;
         Self {
             experiment: "kill",
+            source: source.to_owned(),
             variant,
             runs: trials.len(),
             kills: sum(|trial| trial.kills),
@@ -57,11 +59,16 @@ impl Summary {
 pub fn failing(summary: &Summary, asked: u64) -> Vec<String> {
     let variant = summary.variant;
     let mut failings = Vec::new();
-    // It commits every few seconds: kills that double nothing struck nobody at work, or nobody counts.
-    if variant == "a1" && summary.duplicates_total == 0 {
-        failings.push("a1 doubled nothing: these kills show nothing".to_owned());
+    // On Kafka, b commits its offset so soon that it can survive every kill without a duplicate.
+    let control = if summary.source == "kafka" { "a1" } else { "b" };
+    if variant == control && summary.duplicates_total == 0 {
+        failings.push(format!("{control} has no duplicates, so the run is inconclusive"));
     }
-    for Trial { run, kills, counts, .. } in &summary.trials {
+    for Trial { run, kills, counts, recovery, .. } in &summary.trials {
+        if recovery.is_some_and(|recovery| recovery.redelivered_after_commit == 0) {
+            failings
+                .push(format!("{variant}, run {run}: no kill fell between a COMMIT and its acknowledgement"));
+        }
         if variant == "c" && (counts.duplicates, counts.lost) != (0, 0) {
             failings.push(format!(
                 "{variant}, run {run}: {} applied twice, {} lost",
@@ -107,7 +114,7 @@ pub fn table(summaries: &[Summary]) -> Table {
     table
 }
 
-pub fn chart(summaries: &[Summary], messages: u64, kills: usize) -> Chart {
+pub fn chart(summaries: &[Summary], source: &str, messages: u64, kills: usize) -> Chart {
     let runs = summaries.iter().map(|summary| summary.runs).max().unwrap_or(0);
     let groups = |published: fn(&Published) -> u64, here: fn(&Trial) -> u64| {
         summaries
@@ -124,8 +131,10 @@ pub fn chart(summaries: &[Summary], messages: u64, kills: usize) -> Chart {
             "A consumer that is killed {kills} times while it credits {} deposits",
             number(count(messages))
         ),
-        subtitle: "session.timeout.ms = 6 s, the handler sleeps 10 ms, each lives 1 to 8 s at work"
-            .to_owned(),
+        subtitle: match source {
+            "kafka" => "session.timeout.ms = 6 s, 10 ms handler, a kill after 1 to 8 s of work".to_owned(),
+            _ => format!("{source}, a kill after a random number of handler calls"),
+        },
         here: median_of(runs),
         panels: vec![
             Panel {
@@ -144,7 +153,7 @@ fn name(variant: &str) -> Vec<String> {
     let explained: &[&str] = match variant {
         "a1" => &["auto-commit,", "one by one"],
         "a2" => &["auto-commit,", "100 at a time"],
-        "b" => &["offset after", "the database"],
+        "b" => &["no inbox, ack", "after COMMIT"],
         _ => &["handstamp"],
     };
     std::iter::once(variant).chain(explained.iter().copied()).map(str::to_owned).collect()
@@ -158,14 +167,15 @@ fn count(of: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::super::super::books::Counts;
+    use super::super::trial::Recovery;
     use super::*;
 
     const ASKED: u64 = 20;
 
     fn failings(variant: &'static str, kills: u64, duplicates: u64, lost: u64) -> usize {
         let counts = Counts { events: 10, duplicates, lost, unknown: 0 };
-        let trials = vec![Trial { run: 1, kills, counts, seconds: 1.0 }];
-        failing(&Summary::of(variant, Published { duplicates: 0, lost: 0 }, trials), ASKED).len()
+        let trials = vec![Trial { run: 1, kills, counts, seconds: 1.0, recovery: None }];
+        failing(&Summary::of("kafka", variant, None, trials), ASKED).len()
     }
 
     #[test]
@@ -173,6 +183,18 @@ mod tests {
         assert_eq!(failings("c", ASKED, 0, 0), 0);
         assert_eq!(failings("c", ASKED, 1, 0), 1);
         assert_eq!(failings("c", ASKED, 0, 1), 1);
+    }
+
+    #[test]
+    fn a_queue_run_fails_if_its_kills_did_not_need_the_inbox() {
+        let fails = |variant, duplicates, redelivered_after_commit| {
+            let counts = Counts { events: 10, duplicates, lost: 0, unknown: 0 };
+            let recovery = Some(Recovery { redelivered_after_commit, parked: 0 });
+            let trials = vec![Trial { run: 1, kills: ASKED, counts, seconds: 1.0, recovery }];
+            !failing(&Summary::of("redis", variant, None, trials), ASKED).is_empty()
+        };
+        assert_eq!([fails("c", 0, 3), fails("c", 0, 0)], [false, true]);
+        assert_eq!([fails("b", 3, 3), fails("b", 0, 3)], [false, true]);
     }
 
     #[test]

@@ -30,6 +30,18 @@ pub struct Trial {
     #[serde(flatten)]
     pub counts: Counts,
     pub seconds: f64,
+    /// Measured on queues only.
+    #[serde(flatten)]
+    pub recovery: Option<Recovery>,
+}
+
+/// The work that the kills left for later processes.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct Recovery {
+    /// Deliveries of events that an earlier process had committed.
+    pub redelivered_after_commit: u64,
+    /// Dead letters. One counts as lost too, unless its reason was `crashed` and its replay applied it.
+    pub parked: u64,
 }
 
 /// How long a consumer that nobody kills any more may take.
@@ -74,6 +86,6 @@ impl Plan {
         member.stop().await;
         let counts = books.audit(feed.ledger()).await?;
         feed.close().await;
-        Ok(Trial { run, kills, counts, seconds })
+        Ok(Trial { run, kills, counts, seconds, recovery: None })
     }
 }

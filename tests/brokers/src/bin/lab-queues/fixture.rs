@@ -1,0 +1,58 @@
+//! Creates a queue, prints its name, and deletes it when standard input closes.
+//!
+//! Each input line is a JSON array of `[event id, key, payload]` to publish. The reply is the queue's backlog.
+
+use anyhow::{Result, bail};
+use handstamp::Message;
+use handstamp_brokers::Queue;
+use handstamp_brokers::rabbitmq::RabbitQueue;
+use handstamp_brokers::redis::RedisQueue;
+
+/// RabbitMQ's default for quorum queues. Every restart counts against every prefetched message.
+const DELIVERY_LIMIT: i32 = 20;
+
+pub async fn run(broker: &str, restarts: i32) -> Result<()> {
+    match broker {
+        "rabbitmq" => {
+            let arguments = [
+                ("x-single-active-consumer", true.into()),
+                ("x-delivery-limit", restarts.max(DELIVERY_LIMIT).into()),
+            ];
+            serve(RabbitQueue::with_arguments("quorum", &arguments).await?).await
+        }
+        "redis" => serve(RedisQueue::create().await?).await,
+        // These two are unordered, so that a new worker need not wait for a dead worker's deadlines.
+        #[cfg(feature = "sqs")]
+        "sqs" => {
+            use handstamp_brokers::sqs::{Emulator, SqsQueue};
+            serve(SqsQueue::standard(Emulator::ElasticMq).await?).await
+        }
+        #[cfg(feature = "pubsub")]
+        "pubsub" => {
+            let settings = serde_json::json!({ "expirationPolicy": {} });
+            serve(handstamp_brokers::pubsub::PubSubQueue::with_settings(settings).await?).await
+        }
+        _ => bail!("this build has no client for `{broker}`"),
+    }
+}
+
+async fn serve(queue: impl Queue) -> Result<()> {
+    println!("{}", queue.name());
+    let answered = answer(&queue).await;
+    answered.and(queue.delete().await)
+}
+
+async fn answer(queue: &impl Queue) -> Result<()> {
+    // This blocks only the main thread. The clients run on the runtime's workers.
+    for line in std::io::stdin().lines() {
+        let messages: Vec<_> = serde_json::from_str::<Vec<[String; 3]>>(&line?)?
+            .into_iter()
+            .map(|[event, key, payload]| {
+                Message::builder().key(key).payload(payload).header("event_id", event).build()
+            })
+            .collect();
+        queue.publish(&messages).await?;
+        println!("{}", queue.backlog().await?);
+    }
+    Ok(())
+}
