@@ -1,4 +1,4 @@
-//! The laboratory: experiments that try to break the promise.
+//! Fault tests and benchmarks for handstamp.
 
 mod faults;
 mod guard;
@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Experiments that try to break the promise.
+/// Fault tests and benchmarks for handstamp.
 #[derive(Debug, Parser)]
 #[command(name = "lab")]
 struct Lab {
@@ -21,15 +21,15 @@ struct Lab {
 
 #[derive(Debug, Subcommand)]
 enum Experiment {
-    /// The decision core in a simulated world, one seed after the other.
+    /// Run the scheduler and the transaction state machine in a seeded simulation.
     Sim(simulate::Arguments),
-    /// Known-bad changes, one after the other: the simulation must catch each.
+    /// Check that the simulation detects each deliberate bug in tests/mutants.
     Mutants(mutants::Arguments),
-    /// Real Kafka, real PostgreSQL, and worker processes that are killed, frozen and cut off.
+    /// Kill, freeze and disconnect workers on real Kafka and PostgreSQL servers.
     Faults(faults::Arguments),
-    /// Seeded combinations of handler options, group protocols, backlogs and overlapping faults.
+    /// Run seeded combinations of handler options, group protocols, backlogs and overlapping faults.
     Soak(faults::soak::Arguments),
-    /// A process for the fault laboratory to break.
+    /// Run one worker process of a fault scenario.
     #[command(hide = true)]
     Worker(faults::WorkerArguments),
     #[command(flatten)]

@@ -15,10 +15,10 @@ pub struct Arguments {
     /// How many seeds to run, from 0.
     #[arg(long, default_value_t = 10_000)]
     seeds: u64,
-    /// Run this seed alone and print its knobs and every step.
+    /// Run only this seed, and print its parameters and every step.
     #[arg(long, conflicts_with_all = ["seeds", "json"])]
     seed: Option<u64>,
-    /// End with one JSON object.
+    /// Print the summary as one JSON object.
     #[arg(long)]
     json: bool,
 }

@@ -1,4 +1,4 @@
-//! What all variants of the published experiments do to the database, and those that are handstamp as it ships.
+//! The writes that every benchmark variant makes, and the variants that use handstamp.
 
 mod deposit;
 mod handlers;

@@ -61,25 +61,25 @@ pub use self::worker::{WorkerArguments, work};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
+    /// How many faults each scenario injects.
     #[arg(long, value_enum, default_value_t = Size::Ci)]
     size: Size,
-    /// These rows alone.
+    /// Run only these scenarios, such as F1,F2.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// End with one JSON object.
+    /// Print the summary as one JSON object.
     #[arg(long)]
     json: bool,
-    /// Where finished rows are kept [default: a file in the folder for temporary files].
+    /// The file that records finished scenarios [default: a file in the temporary folder].
     #[arg(long)]
     state: Option<PathBuf>,
-    /// Run finished rows again.
+    /// Rerun finished scenarios.
     #[arg(long)]
     fresh: bool,
-    /// Keep the logs of workers of rows that pass, too.
+    /// Also keep the worker logs of scenarios that pass.
     #[arg(long)]
     keep_logs: bool,
-    /// Of what is drawn by lot. Processes and servers have a will of their own: the same seed does not give
-    /// the same run.
+    /// The seed for random choices. It does not fix the timing of processes and servers.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Runs workers that break the promise, to see that the oracle notices: the run must fail.
@@ -158,7 +158,7 @@ async fn run_row(arena: Arc<Arena>, row: Row, size: Size) -> RowReport {
 async fn ended(run: impl Future<Output = Result<()>>, limit: Duration) -> Result<()> {
     match AssertUnwindSafe(timeout(limit, run)).catch_unwind().await {
         Ok(Ok(ended)) => ended,
-        Ok(Err(_)) => bail!("not at its end after {limit:?}, and given up"),
+        Ok(Err(_)) => bail!("timed out after {limit:?}"),
         // What the tests share panics where it fails, and has told why by then.
         Err(_) => bail!("it panicked, see above"),
     }
@@ -166,7 +166,7 @@ async fn ended(run: impl Future<Output = Result<()>>, limit: Duration) -> Result
 
 fn chosen(only: &[String]) -> Result<Vec<&'static Row>> {
     for id in only {
-        ensure!(rows::ALL.iter().any(|row| row.id == id), "there is no row {id}");
+        ensure!(rows::ALL.iter().any(|row| row.id == id), "unknown scenario {id}");
     }
     let wanted = |row: &&Row| only.is_empty() || only.iter().any(|id| id == row.id);
     Ok(rows::ALL.iter().filter(wanted).collect())
@@ -181,6 +181,6 @@ mod tests {
     #[tokio::test]
     async fn a_row_without_end_fails() {
         let error = ended(pending(), Duration::ZERO).await.expect_err("it did not end");
-        assert!(error.to_string().contains("not at its end"), "{error}");
+        assert!(error.to_string().contains("timed out"), "{error}");
     }
 }

@@ -83,15 +83,18 @@ impl RowReport {
         }
         for (wrong, reason) in [
             (self.deliveries == 0, "nothing was delivered"),
-            (expects.duplicates && self.redeliveries == 0, "no record came again"),
-            (expects.takeovers && self.takeovers == 0, "no partition changed hands unasked"),
-            (expects.no_redelivery && self.redeliveries > 0, "records came again after a clean end"),
+            (expects.duplicates && self.redeliveries == 0, "no record was redelivered"),
+            (expects.takeovers && self.takeovers == 0, "no partition was taken over"),
+            (
+                expects.no_redelivery && self.redeliveries > 0,
+                "records were redelivered after a graceful shutdown",
+            ),
             (self.idle_transactions > 0, "transactions were left open"),
-            (self.resident_mb > RESIDENT_LIMIT_MB, "a worker grew without bound"),
-            (self.verdict.breaches() > 0, "a promise was broken"),
+            (self.resident_mb > RESIDENT_LIMIT_MB, "a worker exceeded the memory limit"),
+            (self.verdict.breaches() > 0, "the oracle found a violation"),
             (
                 self.verdict.given_up * u64::from(MAX_CRASHES) > injected,
-                "more records were given up for processes that ended than can have",
+                "more records were parked as `crashed` than the kills explain",
             ),
         ] {
             if wrong {
@@ -196,7 +199,7 @@ impl fmt::Display for Summary {
         writeln!(f, "{}", observed.join(", "))?;
         write!(
             f,
-            "{}; {} of {} rows failed; {:.0} s",
+            "{}; {} of {} scenarios failed; {:.0} s",
             self.verdict,
             self.failed_rows.len(),
             self.rows.len(),

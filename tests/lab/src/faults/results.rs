@@ -66,7 +66,7 @@ impl Results {
     pub fn open(path: &Path, origin: Origin) -> Result<Self> {
         let mut results = Self::fresh(path, origin);
         if let Ok(text) = fs::read(path) {
-            let not_ours = || format!("{} is not ours; --fresh writes it anew", path.display());
+            let not_ours = || format!("{} is not a results file; --fresh overwrites it", path.display());
             // Another build may have other rows: they are not even read.
             let Header { origin } = serde_json::from_slice(&text).with_context(not_ours)?;
             if origin == results.kept.origin {

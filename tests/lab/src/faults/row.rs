@@ -49,9 +49,9 @@ pub enum Size {
     /// A tenth of `ci`: shows that the laboratory works.
     #[value(hide = true)]
     Smoke,
-    /// All rows in minutes.
+    /// The standard number of faults.
     Ci,
-    /// All rows in about an hour.
+    /// About ten times as many faults.
     Full,
 }
 

@@ -23,10 +23,10 @@ pub struct Arguments {
     /// How many handlers the crate has.
     #[arg(long, default_value_t = 200)]
     handlers: u32,
-    /// How often each is checked, one after the other.
+    /// The number of times to check each crate.
     #[arg(long, default_value_t = 7)]
     rounds: u32,
-    /// Count the compiler's instructions with valgrind instead of its time, once: slow, but nothing disturbs it
+    /// Count instructions with valgrind instead of measuring CPU time. This is slow but repeatable.
     #[arg(long)]
     instructions: bool,
     #[command(flatten)]
@@ -145,7 +145,7 @@ fn count(project: &Project) -> Result<f64> {
     );
     std::fs::write(&wrapper, script)?;
     std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
-    let environment = [("RUSTC_WORKSPACE_WRAPPER", wrapper.to_str().context("the path is text")?)];
+    let environment = [("RUSTC_WORKSPACE_WRAPPER", wrapper.to_str().context("the path is not UTF-8")?)];
     project
         .check_in(&environment)
         .map_err(|said| anyhow!("is valgrind installed? The crate was not checked:\n{said}"))?;
@@ -157,7 +157,7 @@ fn count(project: &Project) -> Result<f64> {
             counted.unwrap_or_default().rsplit(':').next().unwrap_or_default().replace([',', ' '], "");
         most = most.max(digits.parse().unwrap_or(0.0));
     }
-    ensure!(most > 0.0, "valgrind has counted nothing");
+    ensure!(most > 0.0, "valgrind counted no instructions");
     Ok(most / 1e9)
 }
 

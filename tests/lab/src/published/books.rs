@@ -37,7 +37,7 @@ impl Books {
         let database = TestDatabase::new().await;
         let mut auditor = PgConnection::connect_with(&database.options())
             .await
-            .context("no connection to the run's own database")?;
+            .context("failed to connect to the run's database")?;
         let [tables @ .., insert] = SCHEMA;
         for table in tables {
             sqlx::query(table).execute(&mut auditor).await?;
@@ -171,7 +171,7 @@ impl Books {
                 .bind(setting)
                 .fetch_one(&mut self.auditor)
                 .await?;
-            anyhow::ensure!(value == "on", "{setting} is {value}: without it every figure is worth nothing");
+            anyhow::ensure!(value == "on", "{setting} is {value}; benchmarks need it on");
         }
         Ok(())
     }

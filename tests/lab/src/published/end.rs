@@ -76,7 +76,7 @@ impl End {
         let still = self.still_since.elapsed().as_secs();
         let committed = match self.group.committed().await? {
             Some(committed) => format!("committed up to {committed}"),
-            None => "Kafka does not tell what is committed".to_owned(),
+            None => "failed to fetch the committed offsets".to_owned(),
         };
         Ok(format!("{effects} effects of {messages} messages, the last {still} s ago; {committed}"))
     }

@@ -23,7 +23,7 @@ impl Group {
             .set("bootstrap.servers", handstamp_tests::kafka_brokers())
             .set("group.id", name)
             .create()
-            .context("no Kafka client can be made")?;
+            .context("failed to create a Kafka client")?;
         Ok(Self { client: Arc::new(client), topic: topic.into() })
     }
 

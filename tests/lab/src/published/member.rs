@@ -87,7 +87,7 @@ impl Member {
 
     /// What it has printed.
     pub fn said(&self) -> String {
-        format!("it said:\n{}", self.process.output())
+        format!("output:\n{}", self.process.output())
     }
 
     /// How often its client was told that it polled too late.
@@ -102,7 +102,7 @@ impl Member {
         let status = self.process.wait(SOON).await;
         ensure!(
             status.signal() == Some(libc::SIGKILL),
-            "the consumer had ended by itself ({status}):\n{}",
+            "the consumer exited before the kill ({status}):\n{}",
             self.process.output()
         );
         Ok(())
@@ -130,10 +130,10 @@ impl Member {
         while started.elapsed() < within {
             let output = self.process.output();
             if let Some(reading) = output.lines().find_map(|line| line.strip_prefix(FINISHED)) {
-                return serde_json::from_str(reading).context("the consumer's reading");
+                return serde_json::from_str(reading).context("failed to parse the consumer's measurements");
             }
             sleep(POLL_INTERVAL).await;
         }
-        bail!("not finished within {within:?}; it said:\n{}", self.process.output())
+        bail!("not finished within {within:?}; output:\n{}", self.process.output())
     }
 }

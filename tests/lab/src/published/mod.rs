@@ -1,5 +1,4 @@
-//! The published experiments, run again: consumers as they are often written beside handstamp, under the same
-//! kills, stalls and load, counted by somebody who shares nothing with them.
+//! Benchmarks, and comparisons of handstamp with hand-written consumers under the same kills, stalls and load.
 
 mod abreast;
 mod attribute;
@@ -31,25 +30,25 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub enum Experiment {
-    /// Consumers that are killed while they credit.
+    /// Kill consumers with and without an inbox, and count lost and duplicate effects.
     Kill(kill::Arguments),
-    /// Consumers that stall for longer than max.poll.interval.ms, and go on as if nothing had happened.
+    /// Stall consumers beyond max.poll.interval.ms, and count evictions and duplicate effects.
     Zombie(zombie::Arguments),
-    /// One consumer and a full topic.
+    /// Measure throughput and latency on Kafka.
     Throughput(throughput::Arguments),
     /// Measure throughput and memory on RabbitMQ and Redis.
     Queues(queues::Arguments),
     /// Measure how fast `mode = stored` applies messages while it ingests a backlog.
     Stored(stored::Arguments),
-    /// Bytes that the database needs to remember an id.
+    /// Measure storage per key, and claim time by inbox size.
     Storage(storage::Arguments),
-    /// B4: what forgetting costs those who apply.
+    /// Measure latency during pruning.
     Sweep(sweep::Arguments),
-    /// What the inbox takes over many windows.
+    /// Measure the inbox's size over many retention windows.
     Windows(windows::Arguments),
-    /// How fast what handlers publish is sent.
+    /// Measure the outbox relay's throughput.
     Relay(relay::Arguments),
-    /// B6: what the attribute costs the compiler.
+    /// Measure the attribute's compile time.
     Attribute(attribute::Arguments),
     /// One consumer process of an experiment.
     #[command(hide = true)]
@@ -61,7 +60,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("no threads can be started: {error}");
+            eprintln!("failed to start the runtime: {error}");
             return ExitCode::FAILURE;
         }
     };

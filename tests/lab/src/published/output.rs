@@ -12,7 +12,7 @@ use super::chart::Chart;
 
 #[derive(Debug, Args)]
 pub struct Output {
-    /// Print JSON objects, one a line, and nothing else.
+    /// Print the results as JSON, one object per line.
     #[arg(long)]
     json: bool,
     /// Write an SVG chart into this folder, unless a variant failed to run.

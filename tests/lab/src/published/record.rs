@@ -28,7 +28,7 @@ impl Record {
         if let Some(path) = path.filter(|path| path.exists()) {
             for line in fs::read_to_string(path)?.lines() {
                 let entry = serde_json::from_str(line)
-                    .with_context(|| format!("{} holds a line that is no run: {line}", path.display()))?;
+                    .with_context(|| format!("{} has an invalid line: {line}", path.display()))?;
                 done.push(entry);
             }
         }

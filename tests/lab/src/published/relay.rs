@@ -21,10 +21,10 @@ use crate::services;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// How many events are sent at a time.
+    /// Events per round.
     #[arg(long, default_value_t = 400_000)]
     events: i64,
-    /// How often, each way in turn.
+    /// The number of interleaved rounds.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     #[command(flatten)]
@@ -66,8 +66,12 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     }
     let expected = arguments.events * i64::from(arguments.rounds) * 2;
     let (relayed, by_hand) = (median(relayed), median(by_hand));
-    let mut table = Table::with_head(["", "events/s", "to by hand"]);
-    table.add(["a loop by hand over a plain table".to_owned(), format!("{by_hand:.0}"), "1.00".to_owned()]);
+    let mut table = Table::with_head(["", "events/s", "vs hand-written"]);
+    table.add([
+        "hand-written loop over a plain table".to_owned(),
+        format!("{by_hand:.0}"),
+        "1.00".to_owned(),
+    ]);
     table.add(["handstamp".to_owned(), format!("{relayed:.0}"), format!("{:.2}", relayed / by_hand)]);
     let result = json!({
         "experiment": "relay",
@@ -81,7 +85,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         failings.push(format!("{sent} events are in Kafka instead of {expected}"));
     }
     if relayed < AT_LEAST {
-        failings.push(format!("one relay sends {relayed:.0} events a second, less than {AT_LEAST}"));
+        failings.push(format!("one relay sends {relayed:.0} events per second, less than {AT_LEAST}"));
     }
     Ok(failings)
 }
@@ -98,7 +102,7 @@ async fn relay(pool: &PgPool, idle: &TestTopic, events: &TestTopic, count: i64) 
     });
     let registered = "SELECT count(*) FROM handstamp.consumers WHERE name = 'publishing'";
     while sqlx::query_scalar::<_, i64>(registered).fetch_one(pool).await? == 0 {
-        ensure!(!worker.is_finished(), "the worker has ended");
+        ensure!(!worker.is_finished(), "the worker exited");
         sleep(Duration::from_millis(10)).await;
     }
     // What a thousand entities have to say, each in a shard of its own.
@@ -114,7 +118,7 @@ async fn relay(pool: &PgPool, idle: &TestTopic, events: &TestTopic, count: i64) 
     .await?;
     let begun = Instant::now();
     while sqlx::query_scalar("SELECT EXISTS (SELECT FROM handstamp.outbox)").fetch_one(pool).await? {
-        ensure!(!worker.is_finished(), "the worker has ended");
+        ensure!(!worker.is_finished(), "the worker exited");
         sleep(Duration::from_millis(20)).await;
     }
     let took = begun.elapsed();
@@ -153,7 +157,7 @@ async fn send_by_hand(pool: &PgPool, events: &TestTopic, count: i64) -> Result<f
             })
             .collect::<Result<_, _>>()?;
         for delivery in sent {
-            delivery.await.context("the producer is there")?.map_err(|(error, _)| error)?;
+            delivery.await.context("the producer was dropped")?.map_err(|(error, _)| error)?;
         }
         sqlx::query("DELETE FROM outbox_by_hand WHERE id <= $1")
             .bind(last)

@@ -1,4 +1,4 @@
-//! B4: what forgetting costs those who apply. Messages come at a steady rate, and a large inbox is swept beside them.
+//! Measure latency during pruning. Messages come at a steady rate, and a large inbox is swept beside them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,16 +23,16 @@ use crate::services;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// How many expired keys there are.
+    /// The number of expired keys.
     #[arg(long, default_value_t = 10_000_000)]
     keys: u64,
-    /// Messages a second.
+    /// Messages per second.
     #[arg(long, default_value_t = 2_000)]
     rate: u64,
-    /// How long each rate is held.
+    /// The duration of each measurement.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// How often it is measured, with and without a sweep in turn.
+    /// The number of rounds, each with and without a sweep.
     #[arg(long, default_value_t = 3)]
     rounds: u64,
     #[command(flatten)]
@@ -79,9 +79,9 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         swept.push(forgotten);
     }
     report(arguments, &alone, &beside, &swept)?;
-    let failings = swept.iter().filter(|swept| swept.keys == 0).map(|_| "a sweep forgot nothing".to_owned());
+    let failings = swept.iter().filter(|swept| swept.keys == 0).map(|_| "a sweep pruned no keys".to_owned());
     let failings = failings.chain(swept.iter().any(|swept| swept.over).then(|| {
-        format!("the sweep was over before the messages were: {keys} keys are too few for {rounds} rounds of {seconds} s")
+        format!("the sweep finished early: {keys} keys are too few for {rounds} rounds of {seconds} s")
     }));
     Ok(failings.collect())
 }
@@ -160,7 +160,7 @@ fn report(arguments: &Arguments, alone: &[Latency], beside: &[Latency], swept: &
     let forgotten: u64 = swept.iter().map(|swept| swept.keys).sum();
     let batches: u64 = swept.iter().map(|swept| swept.batches).sum();
     let mut table = Table::with_head(["", "p50 ms", "p99 ms", "p99.9 ms"]);
-    for (what, rounds) in [("alone", alone), ("beside a sweep", beside)] {
+    for (what, rounds) in [("no sweep", alone), ("during a sweep", beside)] {
         let of = |figure: fn(&Latency) -> f64| format!("{:.1}", median(rounds.iter().map(figure)));
         table.add([what.to_owned(), of(|it| it.p50_ms), of(|it| it.p99_ms), of(|it| it.p999_ms)]);
     }
@@ -172,7 +172,7 @@ fn report(arguments: &Arguments, alone: &[Latency], beside: &[Latency], swept: &
         String::new(),
     ]);
     table.add([
-        format!("{forgotten} keys forgotten in {batches} batches"),
+        format!("{forgotten} keys pruned in {batches} batches"),
         String::new(),
         String::new(),
         String::new(),

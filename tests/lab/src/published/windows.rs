@@ -21,10 +21,10 @@ use crate::services;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// How many keys come in a window.
+    /// Keys per retention window.
     #[arg(long, default_value_t = 200_000)]
     keys: u64,
-    /// How many windows go by.
+    /// The number of windows to simulate.
     #[arg(long, default_value_t = 12)]
     windows: u32,
     #[command(flatten)]
@@ -257,7 +257,7 @@ fn failings(windows: &[Size], forgotten: u64, kind: Kind) -> Vec<String> {
         failings.push(format!("{kind}: {} windows are too few to compare", windows.len()));
     }
     if forgotten == 0 {
-        failings.push(format!("{kind}: nothing was forgotten"));
+        failings.push(format!("{kind}: no keys were pruned"));
     }
     let ratio = ratio(windows);
     if ratio.is_nan() || ratio > AT_MOST {
@@ -269,7 +269,7 @@ fn failings(windows: &[Size], forgotten: u64, kind: Kind) -> Vec<String> {
 }
 
 fn report(arguments: &Arguments, courses: &[Course]) -> Result<()> {
-    let mut table = Table::with_head(["window", "keys", "table MiB", "index MiB", "of the first full one"]);
+    let mut table = Table::with_head(["window", "keys", "table MiB", "index MiB", "vs first full window"]);
     let mib = |bytes: i64| format!("{:.1}", float(bytes) / f64::from(1 << 20));
     for course in courses {
         let full = course.windows.get(FULL - 1).map_or(f64::NAN, |size| float(size.bytes()));

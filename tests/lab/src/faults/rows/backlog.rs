@@ -14,7 +14,7 @@ use crate::faults::worker::APPLICATION;
 
 pub const ROW: Row = Row {
     id: "F22",
-    what: "slow handlers before a large backlog",
+    what: "slow handlers with a large backlog",
     asks: &[Ask::new(Fault::LongHandlers, 8, 200)],
     expects: Expects { duplicates: false, takeovers: false, no_redelivery: true },
     run: |trial| Box::pin(run(trial)),

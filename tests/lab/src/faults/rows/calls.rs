@@ -14,7 +14,7 @@ use crate::faults::worker::Trigger;
 
 pub const ROW: Row = Row {
     id: "F24",
-    what: "hard kills around calls outside the database",
+    what: "hard kills around external calls",
     asks: &[Ask::new(Fault::CrashPointKills, 200, 1_000), Ask::new(Fault::CallsRepeated, 20, 100)],
     expects: Expects { duplicates: true, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run(trial)),

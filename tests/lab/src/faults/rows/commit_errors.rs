@@ -18,7 +18,7 @@ use crate::faults::trial::Trial;
 
 pub const ROW: Row = Row {
     id: "F14",
-    what: "offset commits that are answered with errors",
+    what: "offset commit errors",
     asks: &[Ask::new(Fault::CommitErrors, 20, 300), Ask::new(Fault::CommitErrorKinds, 10, 10)],
     expects: Expects { duplicates: false, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run(trial)),

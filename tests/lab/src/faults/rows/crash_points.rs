@@ -17,7 +17,7 @@ use handstamp_sim::random::Random;
 
 pub const ROW: Row = Row {
     id: "F2",
-    what: "hard kills at each point between two steps",
+    what: "hard kills at each failpoint",
     asks: &[Ask::new(Fault::CrashPointKills, 112, 640), Ask::new(Fault::CrashPoints, 16, 16)],
     expects: Expects { duplicates: true, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run(trial)),

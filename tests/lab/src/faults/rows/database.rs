@@ -13,7 +13,7 @@ use crate::faults::worker::APPLICATION;
 
 pub const ROW: Row = Row {
     id: "F7",
-    what: "PostgreSQL stopped at once, and crashed by a backend",
+    what: "PostgreSQL immediate shutdowns and backend crashes",
     asks: &[Ask::new(Fault::DatabaseCrashes, 10, 150), Ask::new(Fault::BackendKills, 3, 50)],
     expects: Expects { duplicates: false, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run(trial)),

@@ -38,7 +38,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 
 pub const TOGETHER: Row = Row {
     id: "F27",
-    what: "hard kills while messages are handled together, or record what they write",
+    what: "hard kills with Vec and Effects handlers",
     asks: &[Ask::new(Fault::Kills, 60, 600)],
     expects: Expects { duplicates: true, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run_together(trial)),

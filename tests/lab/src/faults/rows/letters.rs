@@ -15,7 +15,7 @@ use crate::faults::trial::Trial;
 
 pub const ROW: Row = Row {
     id: "F21",
-    what: "topics for dead letters that are missing, too small or on a broker that is killed",
+    what: "missing, undersized and unavailable dead-letter topics",
     asks: &[
         Ask::new(Fault::MissingLetterTopics, 2, 20),
         Ask::new(Fault::SmallLetterTopics, 2, 20),

@@ -17,7 +17,7 @@ use crate::faults::worker::{Mischief, Trouble};
 
 pub const ROW: Row = Row {
     id: "F12",
-    what: "handlers that do what they must not",
+    what: "faulty handlers",
     asks: &[
         Ask::new(Fault::HiddenErrors, 50, 200),
         Ask::new(Fault::OwnCommits, 20, 200),

@@ -17,7 +17,7 @@ use handstamp_sim::random::Random;
 
 pub const ROW: Row = Row {
     id: "F16",
-    what: "committed offsets moved back and ahead",
+    what: "committed offsets rewound and advanced",
     asks: &[
         Ask::new(Fault::OffsetsMovedBack, 40, 240),
         Ask::new(Fault::OffsetsMovedBackAtRest, 16, 120),

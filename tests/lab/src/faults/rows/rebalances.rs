@@ -13,7 +13,7 @@ use crate::faults::trial::Trial;
 
 pub const ROW: Row = Row {
     id: "F5",
-    what: "members that join and leave without end",
+    what: "continual membership changes",
     asks: &[Ask::new(Fault::MembershipChanges, 40, 500)],
     expects: Expects { duplicates: false, takeovers: false, no_redelivery: true },
     run: |trial| Box::pin(run(trial)),

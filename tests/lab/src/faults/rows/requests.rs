@@ -25,7 +25,7 @@ use crate::faults::trial::Trial;
 
 pub const ROW: Row = Row {
     id: "F15",
-    what: "requests to the brokers that are answered with errors, and coordinators that move",
+    what: "broker request errors and coordinator moves",
     asks: &[
         Ask::new(Fault::GroupErrors, 18, 90),
         Ask::new(Fault::OffsetReadErrors, 7, 35),

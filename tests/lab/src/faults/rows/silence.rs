@@ -12,7 +12,7 @@ use crate::faults::trial::Trial;
 
 pub const ROW: Row = Row {
     id: "F10",
-    what: "links to PostgreSQL that are open and silent",
+    what: "database connections that go silent",
     asks: &[Ask::new(Fault::SilentLinks, 3, 30)],
     expects: Expects { duplicates: false, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run(trial)),

@@ -12,7 +12,7 @@ use crate::faults::trial::Trial;
 
 pub const ROW: Row = Row {
     id: "F26",
-    what: "hard kills while stored messages are worked",
+    what: "hard kills with mode = stored",
     asks: &[Ask::new(Fault::Kills, 60, 600)],
     expects: Expects { duplicates: false, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run(trial)),

@@ -12,7 +12,7 @@ use crate::faults::trial::Trial;
 
 pub const ROW: Row = Row {
     id: "F9",
-    what: "links cut behind and before a COMMIT",
+    what: "connections cut before and after COMMIT",
     asks: &[Ask::new(Fault::CommitsDoneUnheard, 100, 750), Ask::new(Fault::CommitsUndone, 100, 750)],
     expects: Expects { duplicates: false, takeovers: false, no_redelivery: false },
     run: |trial| Box::pin(run(trial)),

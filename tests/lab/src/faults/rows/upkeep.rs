@@ -20,7 +20,7 @@ use handstamp_sim::random::Random;
 
 pub const ROW: Row = Row {
     id: "F23",
-    what: "keys forgotten, dead letters copied and replayed, under kills and offsets moved back",
+    what: "pruning, dead-letter copies and replays under kills and rewinds",
     asks: &[
         Ask::new(Fault::Kills, 15, 120),
         Ask::new(Fault::WindowsPassed, 12, 100),

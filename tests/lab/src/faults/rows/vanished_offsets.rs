@@ -21,7 +21,7 @@ use handstamp_sim::random::Random;
 
 pub const ROW: Row = Row {
     id: "F17",
-    what: "group offsets deleted, logs cut",
+    what: "group offsets and records deleted",
     asks: &[
         Ask::new(Fault::GroupsForgotten, 2, 10),
         Ask::new(Fault::LogsCutBehind, 8, 40),

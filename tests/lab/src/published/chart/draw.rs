@@ -11,8 +11,7 @@ use super::{Chart, Group, Panel};
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
-const PUBLISHED: RGBColor = RGBColor(176, 176, 176);
-const HERE: RGBColor = RGBColor(31, 98, 165);
+const BAR: RGBColor = RGBColor(31, 98, 165);
 const RUN: RGBColor = RGBColor(235, 130, 30);
 const INK: RGBColor = RGBColor(40, 40, 40);
 const LINES: RGBColor = RGBColor(225, 225, 225);
@@ -56,16 +55,10 @@ fn draw(chart: &Chart, area: &Area<'_>) -> Result<(), Box<dyn std::error::Error>
 
 fn legend(area: &Area<'_>, chart: &Chart) -> Result<(), Box<dyn std::error::Error>> {
     let bottom = HEAD + PLOT + FOOT - 22;
-    let mut left = 16;
-    let published =
-        chart.panels.iter().flat_map(|panel| &panel.groups).any(|group| group.published.is_some());
-    let published = published.then_some((PUBLISHED, "published"));
-    for (color, name) in published.into_iter().chain([(HERE, &*chart.here)]) {
-        area.draw(&Rectangle::new([(left, bottom), (left + 12, bottom + 12)], color.filled()))?;
-        text(area, name, (left + 18, bottom), 12, HPos::Left)?;
-        left += 44 + 7 * i32::try_from(name.len())?;
-    }
-    if chart.panels.iter().flat_map(|panel| &panel.groups).any(|group| group.here.len() > 1) {
+    area.draw(&Rectangle::new([(16, bottom), (28, bottom + 12)], BAR.filled()))?;
+    text(area, &chart.legend, (34, bottom), 12, HPos::Left)?;
+    let left = 60 + 7 * i32::try_from(chart.legend.len())?;
+    if chart.panels.iter().flat_map(|panel| &panel.groups).any(|group| group.runs.len() > 1) {
         area.draw(&Circle::new((left + 6, bottom + 6), 3, RUN.filled()))?;
         text(area, "one run", (left + 16, bottom), 12, HPos::Left)?;
     }
@@ -73,7 +66,7 @@ fn legend(area: &Area<'_>, chart: &Chart) -> Result<(), Box<dyn std::error::Erro
 }
 
 fn draw_panel(area: &Area<'_>, panel: &Panel, left: i32) -> Result<(), Box<dyn std::error::Error>> {
-    let values = panel.groups.iter().flat_map(|group| group.here.iter().copied().chain(group.published));
+    let values = panel.groups.iter().flat_map(|group| group.runs.iter().copied());
     let axis = Axis::up_to(values.fold(0.0, f64::max));
     let right = left + width(panel) - 14;
     text(area, &panel.title, (left + LEFT, HEAD - 28), 14, HPos::Left)?;
@@ -96,20 +89,15 @@ fn draw_group(
     group: &Group,
     middle: i32,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let here = median(group.here.iter().copied());
-    let left = if group.published.is_some() { middle + 3 } else { middle - BAR_WIDTH / 2 };
-    let published = group.published.map(|published| (published, PUBLISHED, middle - BAR_WIDTH - 3));
-    for (value, color, x) in published.into_iter().chain([(here, HERE, left)]) {
-        let top = y(axis, value);
-        area.draw(&Rectangle::new([(x, top), (x + BAR_WIDTH, y(axis, 0.0))], color.filled()))?;
-        let above = if color == HERE { clear_of_dots(axis, value, &group.here) } else { value };
-        text(area, &number(value), (x + BAR_WIDTH / 2, y(axis, above) - 17), 12, HPos::Center)?;
-    }
-    if group.here.len() > 1 {
+    let (value, left) = (median(group.runs.iter().copied()), middle - BAR_WIDTH / 2);
+    area.draw(&Rectangle::new([(left, y(axis, value)), (left + BAR_WIDTH, y(axis, 0.0))], BAR.filled()))?;
+    let above = clear_of_dots(axis, value, &group.runs);
+    text(area, &number(value), (middle, y(axis, above) - 17), 12, HPos::Center)?;
+    if group.runs.len() > 1 {
         let mut x = left + 6;
-        for run in &group.here {
+        for run in &group.runs {
             area.draw(&Circle::new((x, y(axis, *run)), 3, RUN.filled()))?;
-            x += (BAR_WIDTH - 12) / i32::try_from(group.here.len() - 1)?;
+            x += (BAR_WIDTH - 12) / i32::try_from(group.runs.len() - 1)?;
         }
     }
     for (line, row) in group.label.iter().zip(0..) {

@@ -1,4 +1,4 @@
-//! Bars beside each other: what was published, and what was measured here.
+//! Bar charts of the results.
 
 mod axis;
 mod draw;
@@ -13,8 +13,8 @@ pub use draw::number;
 pub struct Chart {
     pub title: String,
     pub subtitle: String,
-    /// What the bars are that are not published ones.
-    pub here: String,
+    /// The legend of the bars.
+    pub legend: String,
     pub panels: Vec<Panel>,
 }
 
@@ -28,9 +28,8 @@ pub struct Panel {
 pub struct Group {
     /// Its lines.
     pub label: Vec<String>,
-    pub published: Option<f64>,
     /// Every run; the bar is as high as their median.
-    pub here: Vec<f64>,
+    pub runs: Vec<f64>,
 }
 
 impl Chart {
@@ -39,7 +38,7 @@ impl Chart {
     }
 }
 
-/// What bars are whose runs are shown as dots.
+/// Returns the legend for bars whose runs are shown as dots.
 pub fn median_of(runs: usize) -> String {
-    if runs == 1 { "measured here, once".to_owned() } else { format!("measured here, median of {runs} runs") }
+    if runs == 1 { "single run".to_owned() } else { format!("median of {runs} runs") }
 }

@@ -71,7 +71,7 @@ pub struct Arguments {
     /// How long each message takes besides its statements.
     #[arg(long, default_value_t = 0)]
     pause_ms: u64,
-    /// One message in so many stalls, the first time that it is handled.
+    /// Stall one in this many messages, on its first delivery.
     #[arg(long)]
     stall_every: Option<u64>,
     #[arg(long, default_value_t = 12_000)]

@@ -24,7 +24,6 @@ use super::queues::program;
 use super::record::Record;
 use crate::services;
 
-/// Each with what was published of it: medians of five runs, of a consumer in Python.
 const VARIANTS: [Variant; 4] = [
     Variant { name: "a1", consumer: Consumer::A1, published: Published { duplicates: 3_648, lost: 0 } },
     Variant { name: "a2", consumer: Consumer::A2, published: Published { duplicates: 2_881, lost: 63 } },
@@ -47,6 +46,7 @@ pub struct Arguments {
     /// after COMMIT; c: handstamp. Queues have only b and c.
     #[arg(long, default_value = "all", value_parser = PossibleValuesParser::new(["a1", "a2", "b", "c", "all"]))]
     variant: String,
+    /// Runs per variant.
     #[arg(long, default_value_t = 5)]
     runs: u64,
     /// Messages per run [default: 10000 on Kafka, 2000 on a queue].
@@ -55,10 +55,10 @@ pub struct Arguments {
     /// Kills per run. Each sends SIGKILL to a consumer that is processing messages.
     #[arg(long, default_value_t = 20)]
     kills: usize,
-    /// Decides when the consumers die, in all variants alike.
+    /// The seed for the kill schedule, which all variants share.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Enters finished runs here, and does not repeat those that are there.
+    /// Append finished runs to this file, and skip the runs that it already has.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
     #[command(flatten)]

@@ -5,7 +5,7 @@ use super::super::output::Table;
 use super::super::statistics::median;
 use super::trial::Trial;
 
-/// What was published of a variant: medians.
+/// Fixed reference values, kept only for compatibility of the JSON output.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Published {
     pub duplicates: u64,
@@ -76,25 +76,19 @@ pub fn failing(summary: &Summary, asked: u64) -> Vec<String> {
             ));
         }
         if counts.unknown > 0 {
-            failings.push(format!("{variant}, run {run}: {} effects of no event", counts.unknown));
+            failings.push(format!("{variant}, run {run}: {} effects match no event", counts.unknown));
         }
         if *kills < asked {
-            failings.push(format!("{variant}, run {run}: all was done after {kills} kills of {asked}"));
+            failings
+                .push(format!("{variant}, run {run}: the messages ran out after {kills} of {asked} kills"));
         }
     }
     failings
 }
 
 pub fn table(summaries: &[Summary]) -> Table {
-    let mut table = Table::with_head([
-        "variant",
-        "duplicates",
-        "published",
-        "lost",
-        "published",
-        "kills",
-        "every run (duplicates/lost)",
-    ]);
+    let mut table =
+        Table::with_head(["variant", "duplicates", "lost", "kills", "each run (duplicates/lost)"]);
     for summary in summaries {
         let runs: Vec<_> = summary
             .trials
@@ -104,9 +98,7 @@ pub fn table(summaries: &[Summary]) -> Table {
         table.add([
             summary.variant.to_owned(),
             summary.duplicates.to_string(),
-            summary.published.duplicates.to_string(),
             summary.lost.to_string(),
-            summary.published.lost.to_string(),
             summary.kills.to_string(),
             runs.join(" "),
         ]);
@@ -116,13 +108,12 @@ pub fn table(summaries: &[Summary]) -> Table {
 
 pub fn chart(summaries: &[Summary], source: &str, messages: u64, kills: usize) -> Chart {
     let runs = summaries.iter().map(|summary| summary.runs).max().unwrap_or(0);
-    let groups = |published: fn(&Published) -> u64, here: fn(&Trial) -> u64| {
+    let groups = |value: fn(&Trial) -> u64| {
         summaries
             .iter()
             .map(|summary| Group {
                 label: name(summary.variant),
-                published: Some(count(published(&summary.published))),
-                here: summary.trials.iter().map(|trial| count(here(trial))).collect(),
+                runs: summary.trials.iter().map(|trial| count(value(trial))).collect(),
             })
             .collect()
     };
@@ -135,16 +126,10 @@ pub fn chart(summaries: &[Summary], source: &str, messages: u64, kills: usize) -
             "kafka" => "session.timeout.ms = 6 s, 10 ms handler, a kill after 1 to 8 s of work".to_owned(),
             _ => format!("{source}, a kill after a random number of handler calls"),
         },
-        here: median_of(runs),
+        legend: median_of(runs),
         panels: vec![
-            Panel {
-                title: "credited twice".to_owned(),
-                groups: groups(|published| published.duplicates, |trial| trial.counts.duplicates),
-            },
-            Panel {
-                title: "lost".to_owned(),
-                groups: groups(|published| published.lost, |trial| trial.counts.lost),
-            },
+            Panel { title: "credited twice".to_owned(), groups: groups(|trial| trial.counts.duplicates) },
+            Panel { title: "lost".to_owned(), groups: groups(|trial| trial.counts.lost) },
         ],
     }
 }

@@ -60,7 +60,7 @@ async fn per_key(connection: &mut PgConnection, ids: Ids, warm_up: u64) -> Resul
         let claimed = sqlx::query(CLAIM).bind(keys).execute(&mut *transaction).await?;
         let elapsed = started.elapsed();
         transaction.commit().await?;
-        ensure!(claimed.rows_affected() == KEYS, "new keys were known already");
+        ensure!(claimed.rows_affected() == KEYS, "the inbox already had some of the new keys");
         if claim >= warm_up {
             took.push(elapsed);
         }

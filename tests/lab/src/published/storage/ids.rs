@@ -22,7 +22,7 @@ impl Ids {
         }
     }
 
-    /// Bytes per remembered id, in the plain table, as published.
+    /// Fixed reference values, kept only for compatibility of the JSON output.
     pub fn published(self) -> f64 {
         match self {
             Self::Text => 194.5,

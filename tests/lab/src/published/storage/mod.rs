@@ -17,13 +17,13 @@ use crate::services;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// How many ids each table remembers.
+    /// The number of keys in each table.
     #[arg(long, default_value_t = 1_000_000)]
     rows: u64,
-    /// How many rows an inbox has when claims in it are timed first.
+    /// The inbox's row count for the first claim measurement.
     #[arg(long, default_value_t = 100_000)]
     small: u64,
-    /// How many it has when they are timed again. 100 million take 10 GB for each kind of id.
+    /// The row count for the second measurement. 100 million rows take 10 GB per key type.
     #[arg(long, default_value_t = 1_000_000)]
     large: u64,
     #[command(flatten)]
@@ -32,7 +32,7 @@ pub struct Arguments {
 
 /// Fills one table after the other.
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
-    ensure!(arguments.small < arguments.large, "--small has to be less than --large");
+    ensure!(arguments.small < arguments.large, "--small must be less than --large");
     services::require()?;
     let progress = Progress::default();
     let sizes = [arguments.small, arguments.large];

@@ -52,13 +52,11 @@ impl Report {
     }
 
     fn bytes(&self) -> Table {
-        let mut table =
-            Table::with_head(["ids", "plain table", "published", "handstamp", "of the plain table"]);
+        let mut table = Table::with_head(["ids", "plain table", "handstamp", "ratio"]);
         for (ids, plain, handstamp) in self.lines() {
             table.add([
                 ids.name().to_owned(),
                 format!("{plain:.1}"),
-                format!("{:.1}", ids.published()),
                 format!("{handstamp:.1}"),
                 format!("{:.0} %", handstamp / plain * 100.0),
             ]);
@@ -67,8 +65,16 @@ impl Report {
     }
 
     fn claims(&self) -> Table {
-        let mut table =
-            Table::with_head(["claims", "rows", "µs a key", "rows", "µs a key", "ratio", "at most", "met"]);
+        let mut table = Table::with_head([
+            "claims",
+            "rows",
+            "µs per key",
+            "rows",
+            "µs per key",
+            "ratio",
+            "at most",
+            "met",
+        ]);
         for claim in &self.claims {
             let [rows, more_rows] = claim.rows;
             let [micros, more_micros] = claim.micros;
@@ -91,19 +97,18 @@ impl Report {
         let rows = self.rows as f64;
         let mut groups = Vec::new();
         for (ids, plain, handstamp) in self.lines() {
-            let bar = |table: &str, published, here| Group {
+            let bar = |table: &str, bytes| Group {
                 label: vec![ids.name().replace('_', " "), table.to_owned()],
-                published,
-                here: vec![here],
+                runs: vec![bytes],
             };
-            groups.push(bar("plain table", Some(ids.published()), plain));
-            groups.push(bar("handstamp", None, handstamp));
+            groups.push(bar("plain table", plain));
+            groups.push(bar("handstamp", handstamp));
         }
         Chart {
-            title: "What a remembered id costs in PostgreSQL".to_owned(),
+            title: "Storage per key in PostgreSQL".to_owned(),
             subtitle: format!("table and index after VACUUM, {} rows", number(rows)),
-            here: "measured here".to_owned(),
-            panels: vec![Panel { title: "bytes per id".to_owned(), groups }],
+            legend: "single run".to_owned(),
+            panels: vec![Panel { title: "bytes per key".to_owned(), groups }],
         }
     }
 

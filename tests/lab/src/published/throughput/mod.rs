@@ -1,4 +1,4 @@
-//! One consumer and a full topic, as the published ones, as people write them for speed, and as handstamp.
+//! Throughput and latency on Kafka, against hand-written consumers.
 
 mod contents;
 mod latency;
@@ -33,25 +33,25 @@ const LOADS: [u64; 3] = [20, 50, 80];
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// How many the fastest get; slow ones get a part of them.
+    /// The backlog of the fastest variants. Slower variants get a fraction of it.
     #[arg(long, default_value_t = 200_000)]
     messages: u64,
-    /// How often each variant runs, in turn with the others.
+    /// The number of interleaved rounds.
     #[arg(long, default_value_t = 3)]
     rounds: u64,
-    /// Only these variants and workloads.
+    /// Run only these variants and workloads.
     #[arg(long, value_delimiter = ',', value_parser = names())]
     only: Vec<String>,
     /// How long each handler runs on each workload, unless it finishes the backlog sooner.
     #[arg(long, default_value_t = 10)]
     workload_seconds: u64,
-    /// How long each rate is held for which latency is measured; 0 leaves it out.
+    /// How long to measure latency at each load; 0 skips it.
     #[arg(long, default_value_t = 6)]
     latency_seconds: u64,
-    /// Instead of all this: so many minutes of handstamp beside a snapshot that is never let go.
+    /// Measure only handstamp, for this many minutes, while another session holds a snapshot open.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["messages", "rounds", "only", "record"])]
     old_snapshot: Option<f64>,
-    /// Enters finished runs here, and does not repeat those that are there.
+    /// Append finished runs to this file, and skip the runs that it already has.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
     #[command(flatten)]

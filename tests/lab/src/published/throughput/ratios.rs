@@ -38,7 +38,7 @@ const fn claim(name: &'static str, of: &'static str, to: &'static str, at_least:
 
 /// What came of the claims, in their order; none where a variant was not run.
 pub struct Ratios {
-    /// Name, measured ratio, target, and the ratio that the raw limit allows.
+    /// Name, measured ratio, target, and the ratio that upper bound.
     claims: Vec<(&'static str, Option<f64>, f64, Option<f64>)>,
     idle: Option<f64>,
 }
@@ -66,7 +66,7 @@ impl Ratios {
     }
 
     pub fn table(&self) -> Table {
-        let mut table = Table::with_head(["ratio", "measured", "target", "met", "the raw limit allows"]);
+        let mut table = Table::with_head(["ratio", "measured", "target", "met", "upper bound"]);
         for (name, ratio, target, limit) in &self.claims {
             table.add([
                 (*name).to_owned(),

@@ -43,13 +43,12 @@ impl Report {
             "variant",
             "messages",
             "messages/s",
-            "to seed_loop",
-            "published",
-            "a transaction",
-            "CPU ms per 1,000",
-            "of PostgreSQL",
+            "vs seed_loop",
+            "batch size",
+            "CPU µs/message",
+            "PostgreSQL CPU",
             "peak MB",
-            "every round",
+            "each round",
         ]);
         let figure = |figure: Option<f64>, digits| {
             figure.map_or_else(|| "-".to_owned(), |figure| format!("{figure:.digits$}"))
@@ -62,7 +61,6 @@ impl Report {
                 summary.messages().to_string(),
                 figure(Some(summary.messages_per_second()), 0),
                 figure(ratio(&self.summaries, variant.name, "seed_loop"), 2),
-                figure(variant.published, 1),
                 figure(Some(summary.messages_per_transaction()), 1),
                 figure(Some(summary.consumer_cpu_ms()), 1),
                 figure(summary.database_cpu_ms(), 1),
@@ -94,12 +92,12 @@ impl Report {
         table
     }
 
-    /// By name: those with a transaction for each message were published in part.
+    /// Returns each chart with its file name.
     pub fn charts(&self) -> [(&'static str, Chart); 2] {
-        let each = [("messages a second, a transaction for each message", Kind::Each)];
+        let each = [("messages per second, one transaction per message", Kind::Each)];
         let many = [
-            ("messages a second, a statement after the other", Kind::Batch),
-            ("messages a second, a statement for all", Kind::Bulk),
+            ("messages per second, batched", Kind::Batch),
+            ("messages per second, set-based SQL", Kind::Bulk),
         ];
         [("throughput", self.chart(&each)), ("throughput-batches", self.chart(&many))]
     }
@@ -119,9 +117,8 @@ impl Report {
         };
         Chart {
             title: format!("One consumer reads up to {} deposits into PostgreSQL", number(messages)),
-            subtitle: "published figures are of a consumer in Python on another machine: compare the ratios"
-                .to_owned(),
-            here: median_of(rounds),
+            subtitle: "absolute rates depend on the machine; compare the ratios".to_owned(),
+            legend: median_of(rounds),
             panels: panels.iter().map(panel).collect(),
         }
     }
@@ -144,7 +141,6 @@ fn group(summary: &Summary) -> Group {
     let label = summary.variant.name.split('_').map(str::to_owned);
     Group {
         label: label.collect(),
-        published: summary.variant.published,
-        here: summary.trials.iter().map(|trial| trial.messages_per_second().round()).collect(),
+        runs: summary.trials.iter().map(|trial| trial.messages_per_second().round()).collect(),
     }
 }

@@ -27,7 +27,7 @@ pub enum Kind {
 /// six lanes and a pool to match, unless they say that they have one.
 pub const VARIANTS: [Variant; 18] = [
     published("a1", Consumer::A1, 445.1, "one lane, no inbox, automatic offset commits"),
-    published("a2", Consumer::A2, 447.5, "the same, 100 taken at a time"),
+    published("a2", Consumer::A2, 447.5, "the same, 100 messages at a time"),
     published("b", Consumer::B, 347.8, "one lane, no inbox, an offset commit for each message"),
     published("seed_loop", Consumer::SeedLoop, 323.0, "one lane, inbox, an offset commit for each message"),
     variant(
@@ -45,35 +45,23 @@ pub const VARIANTS: [Variant; 18] = [
         "the same, on a connection that the lane keeps",
     ),
     variant("batch1", Consumer::Batch1, Kind::Each, 40, "handstamp with batch = 1"),
-    variant("raw_each", Consumer::RawEach, Kind::Each, 40, "the statements alone, from memory"),
-    variant(
-        "handwritten_batch",
-        Consumer::HandwrittenBatch,
-        Kind::Batch,
-        8,
-        "one lane, 500 to a transaction",
-    ),
-    variant("pipelined", Consumer::Pipelined, Kind::Batch, 4, "500 to a transaction, statements pipelined"),
-    variant("no_inbox", Consumer::NoInbox, Kind::Batch, 4, "500 to a transaction, nothing remembered"),
-    variant("adaptive", Consumer::C, Kind::Batch, 4, "handstamp as it is without options"),
-    variant(
-        "write_only",
-        Consumer::WriteOnly,
-        Kind::Batch,
-        4,
-        "handstamp with a handler that records what it writes",
-    ),
-    variant("raw", Consumer::Raw, Kind::Batch, 4, "the statements alone, 500 to a transaction, from memory"),
+    variant("raw_each", Consumer::RawEach, Kind::Each, 40, "statements only, from memory"),
+    variant("handwritten_batch", Consumer::HandwrittenBatch, Kind::Batch, 8, "one lane, 500 per transaction"),
+    variant("pipelined", Consumer::Pipelined, Kind::Batch, 4, "500 per transaction, statements pipelined"),
+    variant("no_inbox", Consumer::NoInbox, Kind::Batch, 4, "500 per transaction, no inbox"),
+    variant("adaptive", Consumer::C, Kind::Batch, 4, "handstamp with default options"),
+    variant("write_only", Consumer::WriteOnly, Kind::Batch, 4, "handstamp with an Effects handler"),
+    variant("raw", Consumer::Raw, Kind::Batch, 4, "statements only, 500 per transaction, from memory"),
     variant(
         "handwritten_bulk",
         Consumer::HandwrittenBulk,
         Kind::Bulk,
         1,
-        "set-based, up to 5,000 to a transaction",
+        "set-based, up to 5,000 per transaction",
     ),
-    variant("bulk_no_inbox", Consumer::BulkNoInbox, Kind::Bulk, 1, "the same, nothing remembered"),
-    variant("bulk", Consumer::Bulk, Kind::Bulk, 1, "handstamp with a handler that takes Vecs"),
-    variant("bulk_raw", Consumer::BulkRaw, Kind::Bulk, 1, "the set-based statements alone, from memory"),
+    variant("bulk_no_inbox", Consumer::BulkNoInbox, Kind::Bulk, 1, "the same, no inbox"),
+    variant("bulk", Consumer::Bulk, Kind::Bulk, 1, "handstamp with a Vec handler"),
+    variant("bulk_raw", Consumer::BulkRaw, Kind::Bulk, 1, "set-based statements only, from memory"),
 ];
 
 const fn variant(

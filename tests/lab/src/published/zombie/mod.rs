@@ -17,7 +17,6 @@ use super::output::{Output, Progress};
 use super::record::Record;
 use crate::services;
 
-/// Each with what was published of it: in five runs together, of consumers in Python.
 const VARIANTS: [Variant; 3] = [
     Variant {
         name: "b",
@@ -44,18 +43,20 @@ struct Variant {
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// b: the offset after the database, and no inbox; c: handstamp, its polling thread stalled together with the
-    /// handler; `c_handler`: handstamp as it ships, where a stalled handler gets nobody evicted.
+    /// The consumer. b: no inbox, commits the offset after the database; c: handstamp, with its poll thread stalled
+    /// too; `c_handler`: handstamp, with only the handler stalled.
     #[arg(long, default_value = "all", value_parser = PossibleValuesParser::new(["b", "c", "c_handler", "all"]))]
     variant: String,
+    /// Runs per variant.
     #[arg(long, default_value_t = 5)]
     runs: u64,
+    /// Messages per run.
     #[arg(long, default_value_t = 5_000)]
     messages: u64,
-    /// One message in so many stalls, the first time that it is handled.
+    /// Stall one in this many messages, on its first delivery.
     #[arg(long, default_value_t = 500)]
     stall_every: u64,
-    /// Enters finished runs here, and does not repeat those that are there.
+    /// Append finished runs to this file, and skip the runs that it already has.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
     #[command(flatten)]

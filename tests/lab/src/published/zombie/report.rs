@@ -4,14 +4,14 @@ use super::super::chart::{Chart, Group, Panel};
 use super::super::output::Table;
 use super::trial::Trial;
 
-/// What was published of a variant, in five runs together.
+/// Fixed reference values, kept only for compatibility of the JSON output.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Published {
     pub evictions: u64,
     pub duplicates: u64,
 }
 
-/// All runs of a variant together, as they were published.
+/// The totals of a variant's runs.
 #[derive(Serialize)]
 pub struct Summary {
     experiment: &'static str,
@@ -57,7 +57,7 @@ pub fn failing(summary: &Summary) -> Vec<String> {
     let variant = summary.variant;
     let mut failings = Vec::new();
     if variant == "b" && summary.duplicates == 0 {
-        failings.push("b doubled nothing: these stalls show nothing".to_owned());
+        failings.push("b has no duplicates, so the run is inconclusive".to_owned());
     }
     for Trial { run, stalls, evictions, counts, .. } in &summary.trials {
         let mut fail = |what: String| failings.push(format!("{variant}, run {run}: {what}"));
@@ -65,16 +65,16 @@ pub fn failing(summary: &Summary) -> Vec<String> {
             fail(format!("{} applied twice, {} lost", counts.duplicates, counts.lost));
         }
         if counts.unknown > 0 {
-            fail(format!("{} effects of no event", counts.unknown));
+            fail(format!("{} effects match no event", counts.unknown));
         }
         if *stalls == 0 {
             fail("no message stalled".to_owned());
         }
         if summary.evicted && evictions < stalls {
-            fail(format!("{stalls} stalls led to {evictions} evictions only"));
+            fail(format!("{stalls} stalls caused only {evictions} evictions"));
         }
         if !summary.evicted && *evictions > 0 {
-            fail(format!("a stalled handler got its process evicted, {evictions} times"));
+            fail(format!("stalled handlers caused {evictions} evictions"));
         }
     }
     failings
@@ -85,16 +85,11 @@ pub fn table(summaries: &[Summary]) -> Table {
         "variant",
         "stalls",
         "evictions",
-        "published",
         "duplicates",
-        "published",
         "lost",
-        "every run (evictions/duplicates/lost)",
+        "each run (evictions/duplicates/lost)",
     ]);
     for summary in summaries {
-        let published = |what: fn(Published) -> u64| {
-            summary.published.map_or_else(|| "-".to_owned(), |published| what(published).to_string())
-        };
         let runs: Vec<_> = summary
             .trials
             .iter()
@@ -106,9 +101,7 @@ pub fn table(summaries: &[Summary]) -> Table {
             summary.variant.to_owned(),
             summary.stalls.to_string(),
             summary.evictions.to_string(),
-            published(|published| published.evictions),
             summary.duplicates.to_string(),
-            published(|published| published.duplicates),
             summary.lost.to_string(),
             runs.join(" "),
         ]);
@@ -119,36 +112,27 @@ pub fn table(summaries: &[Summary]) -> Table {
 #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
 pub fn chart(summaries: &[Summary], stall_every: u64) -> Chart {
     let runs = summaries.iter().map(|summary| summary.runs).max().unwrap_or(0);
-    let groups = |published: fn(Published) -> u64, here: fn(&Summary) -> u64| {
-        let group = |summary: &Summary| Group {
-            label: name(summary.variant),
-            published: summary.published.map(|figures| published(figures) as f64),
-            here: vec![here(summary) as f64],
-        };
+    let groups = |value: fn(&Summary) -> u64| {
+        let group =
+            |summary: &Summary| Group { label: name(summary.variant), runs: vec![value(summary) as f64] };
         summaries.iter().map(group).collect()
     };
     Chart {
-        title: format!("Three consumers, of which one stalls 12 s at one message in {stall_every}"),
-        subtitle: format!("max.poll.interval.ms = 10 s; published: 5 runs together; here: {runs}"),
-        here: "measured here".to_owned(),
+        title: format!("Three consumers; one message in {stall_every} stalls for 12 s"),
+        subtitle: "max.poll.interval.ms = 10 s".to_owned(),
+        legend: format!("total of {runs} runs"),
         panels: vec![
-            Panel {
-                title: "evictions".to_owned(),
-                groups: groups(|published| published.evictions, |summary| summary.evictions),
-            },
-            Panel {
-                title: "credited twice".to_owned(),
-                groups: groups(|published| published.duplicates, |summary| summary.duplicates),
-            },
+            Panel { title: "evictions".to_owned(), groups: groups(|summary| summary.evictions) },
+            Panel { title: "credited twice".to_owned(), groups: groups(|summary| summary.duplicates) },
         ],
     }
 }
 
 fn name(variant: &str) -> Vec<String> {
     let explained: &[&str] = match variant {
-        "b" => &["offset after", "the database"],
+        "b" => &["no inbox, ack", "after COMMIT"],
         "c" => &["handstamp,", "polling stalls", "as well"],
-        _ => &["handstamp,", "as it ships"],
+        _ => &["handstamp,", "handler stalls"],
     };
     std::iter::once(variant).chain(explained.iter().copied()).map(str::to_owned).collect()
 }
