@@ -71,13 +71,13 @@ impl Member {
         Ok(())
     }
 
-    /// Returns its peak resident memory in MB. Fails if it has exited.
+    /// Returns its peak resident memory in MiB. Fails if it has exited.
     pub fn peak_mb(&self) -> Result<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
         let kibibytes: f64 =
             peak.with_context(|| format!("the consumer exited; {}", self.said()))?.parse()?;
-        Ok(kibibytes * 1024.0 / 1e6)
+        Ok(kibibytes / 1024.0)
     }
 
     /// Whether it has finished a message.
