@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use crate::wallet;
 
 const HANDLER_PAUSE: Duration = Duration::from_millis(1);
-/// On loopback, few kills would otherwise fall between a COMMIT and its acknowledgement.
-const ACK_DELAY: Duration = Duration::from_millis(30);
+/// On loopback, few kills would otherwise fall between a batch's COMMIT and its acknowledgement.
+const ACK_DELAY: Duration = Duration::from_millis(100);
 /// The number of messages that the consumer without an inbox receives and acknowledges at once. It is SQS's maximum.
 const RECEIVE: usize = 10;
 
@@ -30,12 +30,12 @@ async fn apply(conn: &mut PgConnection, event: &str, deposit: &Value) -> Result<
 }
 
 pub async fn with_inbox(source: impl Source, pool: PgPool) -> Result<()> {
-    Ok(Worker::builder(pool).consume_from::<credit>(Observed(source)).run().await?)
+    Ok(Worker::builder(pool).consume_from::<credit>(Observed { source, ack_delay: ACK_DELAY }).run().await?)
 }
 
 /// Commits each message and acknowledges it afterwards, which applies it at least once.
 pub async fn without_inbox(source: impl Source, pool: PgPool) -> Result<()> {
-    let source = Observed(source);
+    let source = Observed { source, ack_delay: Duration::ZERO };
     source.open(&Demand::new("wallet-credits")).await?;
     loop {
         let deliveries = match source.receive(RECEIVE, Duration::from_secs(1)).await {
@@ -64,22 +64,25 @@ fn event_id(message: &Message) -> String {
 }
 
 /// Prints a source's deliveries and delays its acknowledgements.
-struct Observed<S>(S);
+struct Observed<S> {
+    source: S,
+    ack_delay: Duration,
+}
 
 #[async_trait]
 impl<S: Source> Source for Observed<S> {
     type Receipt = S::Receipt;
 
     fn name(&self) -> String {
-        self.0.name()
+        self.source.name()
     }
 
     async fn open(&self, demand: &Demand) -> Result<Terms, SourceError> {
-        self.0.open(demand).await
+        self.source.open(demand).await
     }
 
     async fn receive(&self, room: usize, wait: Duration) -> Result<Vec<Delivery<S::Receipt>>, SourceError> {
-        let deliveries = self.0.receive(room, wait).await?;
+        let deliveries = self.source.receive(room, wait).await?;
         for delivery in &deliveries {
             println!("received {}", event_id(&delivery.message));
         }
@@ -88,16 +91,16 @@ impl<S: Source> Source for Observed<S> {
 
     async fn settle(&self, receipts: &[&S::Receipt], how: Settle) -> Vec<Settled> {
         if how == Settle::Ack {
-            sleep(ACK_DELAY).await;
+            sleep(self.ack_delay).await;
         }
-        self.0.settle(receipts, how).await
+        self.source.settle(receipts, how).await
     }
 
     async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
-        self.0.done_until().await
+        self.source.done_until().await
     }
 
     async fn close(&self) {
-        self.0.close().await;
+        self.source.close().await;
     }
 }
