@@ -8,12 +8,15 @@ use handstamp_tests::{ChildProcess, Signal, kafka_brokers};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
+use super::books::Books;
 use super::consumers::{Consumer, EVICTED, FINISHED, Reading, WORKING};
 
 /// How long a process may take to die, and to say its last words.
 const SOON: Duration = Duration::from_secs(30);
 /// How often what it has printed is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time for a consumer to open its connections and settle on a batch size.
+const WARM_UP: Duration = Duration::from_secs(1);
 
 /// What a consumer process is started with.
 #[derive(Clone, Debug)]
@@ -50,7 +53,33 @@ impl Launch {
     }
 }
 
+impl From<ChildProcess> for Member {
+    fn from(process: ChildProcess) -> Self {
+        Self { process }
+    }
+}
+
 impl Member {
+    /// Waits until it has been crediting deposits for [`WARM_UP`].
+    pub async fn warm_up(&self, books: &mut Books) -> Result<()> {
+        let (before, started) = (books.credited().await?, Instant::now());
+        while books.credited().await? == before {
+            ensure!(started.elapsed() < SOON, "no deposit was credited within {SOON:?}; {}", self.said());
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep(WARM_UP).await;
+        Ok(())
+    }
+
+    /// Returns its peak resident memory in MiB. Fails if it has exited.
+    pub fn peak_mb(&self) -> Result<f64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+        let kibibytes: f64 =
+            peak.with_context(|| format!("the consumer exited; {}", self.said()))?.parse()?;
+        Ok(kibibytes / 1024.0)
+    }
+
     /// Whether it has finished a message.
     pub fn has_worked(&self) -> bool {
         self.process.output().lines().any(|line| line == WORKING)
@@ -58,7 +87,7 @@ impl Member {
 
     /// What it has printed.
     pub fn said(&self) -> String {
-        format!("it said:\n{}", self.process.output())
+        format!("output:\n{}", self.process.output())
     }
 
     /// How often its client was told that it polled too late.
@@ -73,7 +102,7 @@ impl Member {
         let status = self.process.wait(SOON).await;
         ensure!(
             status.signal() == Some(libc::SIGKILL),
-            "the consumer had ended by itself ({status}):\n{}",
+            "the consumer exited before the kill ({status}):\n{}",
             self.process.output()
         );
         Ok(())
@@ -101,10 +130,10 @@ impl Member {
         while started.elapsed() < within {
             let output = self.process.output();
             if let Some(reading) = output.lines().find_map(|line| line.strip_prefix(FINISHED)) {
-                return serde_json::from_str(reading).context("the consumer's reading");
+                return serde_json::from_str(reading).context("failed to parse the consumer's measurements");
             }
             sleep(POLL_INTERVAL).await;
         }
-        bail!("not finished within {within:?}; it said:\n{}", self.process.output())
+        bail!("not finished within {within:?}; output:\n{}", self.process.output())
     }
 }

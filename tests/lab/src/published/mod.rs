@@ -1,10 +1,10 @@
-//! The published experiments, run again: consumers as they are often written beside handstamp, under the same
-//! kills, stalls and load, counted by somebody who shares nothing with them.
+//! Benchmarks, and comparisons of handstamp with hand-written consumers under the same kills, stalls and load.
 
 mod abreast;
 mod attribute;
 mod books;
 mod chart;
+mod comparison;
 mod consumers;
 mod end;
 mod feed;
@@ -13,10 +13,12 @@ mod inbox;
 mod kill;
 mod member;
 mod output;
+mod queues;
 mod record;
 mod relay;
 mod statistics;
 mod storage;
+mod stored;
 mod sweep;
 mod throughput;
 mod windows;
@@ -28,21 +30,25 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub enum Experiment {
-    /// Consumers that are killed while they credit.
+    /// Kill consumers with and without an inbox, and count lost and duplicate effects.
     Kill(kill::Arguments),
-    /// Consumers that stall for longer than max.poll.interval.ms, and go on as if nothing had happened.
+    /// Stall consumers beyond max.poll.interval.ms, and count evictions and duplicate effects.
     Zombie(zombie::Arguments),
-    /// One consumer and a full topic.
+    /// Measure throughput and latency on Kafka.
     Throughput(throughput::Arguments),
-    /// Bytes that the database needs to remember an id.
+    /// Measure throughput and memory on RabbitMQ and Redis.
+    Queues(queues::Arguments),
+    /// Measure how fast `mode = stored` applies messages while it ingests a backlog.
+    Stored(stored::Arguments),
+    /// Measure storage per key, and claim time by inbox size.
     Storage(storage::Arguments),
-    /// B4: what forgetting costs those who apply.
+    /// Measure latency during pruning.
     Sweep(sweep::Arguments),
-    /// What the inbox takes over many windows.
+    /// Measure the inbox's size over many retention windows.
     Windows(windows::Arguments),
-    /// How fast what handlers publish is sent.
+    /// Measure the outbox relay's throughput.
     Relay(relay::Arguments),
-    /// B6: what the attribute costs the compiler.
+    /// Measure the attribute's compile time.
     Attribute(attribute::Arguments),
     /// One consumer process of an experiment.
     #[command(hide = true)]
@@ -54,7 +60,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("no threads can be started: {error}");
+            eprintln!("failed to start the runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -63,6 +69,8 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Kill(arguments) => kill::run(arguments).await,
             Experiment::Zombie(arguments) => zombie::run(arguments).await,
             Experiment::Throughput(arguments) => throughput::run(arguments).await,
+            Experiment::Queues(arguments) => queues::run(arguments).await,
+            Experiment::Stored(arguments) => stored::run(arguments).await,
             Experiment::Storage(arguments) => storage::run(arguments).await,
             Experiment::Sweep(arguments) => sweep::run(arguments).await,
             Experiment::Windows(arguments) => windows::run(arguments).await,

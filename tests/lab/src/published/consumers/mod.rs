@@ -41,6 +41,8 @@ pub enum Consumer {
     Bulk,
     /// c with a handler that records what it writes.
     WriteOnly,
+    /// c with `mode = stored`.
+    Stored,
     SeedLoop,
     Handwritten,
     HandwrittenKept,
@@ -69,7 +71,7 @@ pub struct Arguments {
     /// How long each message takes besides its statements.
     #[arg(long, default_value_t = 0)]
     pause_ms: u64,
-    /// One message in so many stalls, the first time that it is handled.
+    /// Stall one in this many messages, on its first delivery.
     #[arg(long)]
     stall_every: Option<u64>,
     #[arg(long, default_value_t = 12_000)]
@@ -96,7 +98,7 @@ struct Task {
 }
 
 /// Connections that handstamp keeps beside those of its handlers.
-const SPARE_CONNECTIONS: u32 = 2;
+pub const SPARE_CONNECTIONS: u32 = 2;
 
 impl Consumer {
     pub fn name(self) -> String {
@@ -110,6 +112,7 @@ impl Consumer {
             Self::Batch1 => Some(Handling::Batch1),
             Self::Bulk => Some(Handling::Bulk),
             Self::WriteOnly => Some(Handling::WriteOnly),
+            Self::Stored => Some(Handling::Stored),
             _ => None,
         }
     }
