@@ -139,6 +139,8 @@ pub use handstamp_core::message::{
 #[doc(inline)]
 pub use handstamp_core::record::{PublishError, Record};
 #[doc(inline)]
+pub use handstamp_core::sink::{self, Sink};
+#[doc(inline)]
 pub use handstamp_core::source::{self, Source};
 #[doc(inline)]
 pub use handstamp_inbox::apply::{Disposition, apply, apply_with_state, stored_result};

@@ -15,6 +15,7 @@ use handstamp_ops::signal::termination_signal;
 /// Publish outbox events to Kafka until Ctrl-C or SIGTERM
 ///
 /// Workers relay their own events. Use this for handlers that run without a worker, or to take load off workers.
+/// Events for other destinations need a worker with `publish_to`.
 /// Several relays can run concurrently. Set `HANDSTAMP_KAFKA_PARTITIONER` to the partitioner that your workers use.
 #[derive(Debug, Args)]
 pub(super) struct Relay {
@@ -30,7 +31,7 @@ pub(super) struct Relay {
 impl database::Command for Relay {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let kafka = self.brokers.required()?;
-        let relay = OutboxRelay::new(pool, handstamp_kafka::Sender::new(&kafka));
+        let relay = OutboxRelay::new(pool, outbox::KAFKA, handstamp_kafka::Sender::new(&kafka));
         if self.once {
             relay.drain().await.map_err(CliError::failed)?;
         } else {
@@ -45,7 +46,11 @@ impl database::Command for Relay {
             stop.send_replace(true);
             relay.await.map_err(|panic| CliError::failed(panic.to_string()))?;
         }
-        let left = outbox::depth(pool).await?.events;
+        let mut depths = outbox::depths(pool).await?;
+        let left = depths.remove(outbox::KAFKA).unwrap_or_default().events;
+        for (destination, depth) in depths {
+            eprintln!("{} event(s) for {destination:?} wait for a worker with that sink", depth.events);
+        }
         if self.told.json {
             output::json(&json!({ "waiting": left }))?;
         }

@@ -5,6 +5,7 @@ use sha2::{Digest, Sha256};
 
 use crate::error::BoxError;
 use crate::message::{Headers, Message};
+use crate::sink::{KAFKA, check_destination};
 #[cfg(feature = "otel")]
 use crate::trace;
 
@@ -17,6 +18,7 @@ const SHARDS: u8 = 64;
 /// A record to publish.
 #[derive(Clone, Debug)]
 pub struct Record {
+    destination: Option<String>,
     topic: String,
     key: Option<Vec<u8>>,
     payload: Option<Vec<u8>>,
@@ -66,10 +68,44 @@ impl Record {
     /// Creates an empty record for `topic`.
     #[must_use]
     pub fn to(topic: impl Into<String>) -> Self {
-        Self { topic: topic.into(), key: None, payload: None, event_id: None, headers: Vec::new() }
+        Self {
+            destination: None,
+            topic: topic.into(),
+            key: None,
+            payload: None,
+            event_id: None,
+            headers: Vec::new(),
+        }
     }
 
-    /// Sets the Kafka key, typically an entity's id. Records with the same key stay in order.
+    /// Sends the record through the sink that `WorkerBuilder::publish_to` registers as `destination`, instead of Kafka.
+    ///
+    /// The event stays in the outbox until a worker with that sink runs. `Publisher` rejects such a record.
+    #[must_use]
+    pub fn via(mut self, destination: impl Into<String>) -> Self {
+        self.destination = Some(destination.into());
+        self
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn destination(&self) -> &str {
+        self.destination.as_deref().unwrap_or(KAFKA)
+    }
+
+    /// Fails if the record is for a sink.
+    #[doc(hidden)]
+    pub fn require_kafka(self) -> Result<Self, PublishError> {
+        let reason = match self.destination() {
+            KAFKA => return Ok(self),
+            other => {
+                format!("`Publisher` sends only to Kafka; remove `via({other:?})`, or publish from a handler")
+            }
+        };
+        Err(PublishError::Invalid { topic: self.topic, reason })
+    }
+
+    /// Sets the message key, typically an entity's id. Records with the same key stay in order.
     #[must_use]
     pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.key = Some(key.into());
@@ -109,7 +145,7 @@ impl Record {
     /// Converts the record to an outbox event. Calls `id` if the record has no event id.
     ///
     /// # Errors
-    /// Returns `PublishError::Invalid` if the id is empty or a header name is not allowed.
+    /// Returns `PublishError::Invalid` if the id is empty, or the destination or a header name is not allowed.
     #[doc(hidden)]
     pub fn into_event(self, id: impl FnOnce() -> String) -> Result<NewEvent, PublishError> {
         if let Some(reason) = self.refusal() {
@@ -119,7 +155,7 @@ impl Record {
         let this = self.in_trace();
         #[cfg(not(feature = "otel"))]
         let this = self;
-        let Self { topic, key, payload, event_id, headers } = this;
+        let Self { topic, key, payload, event_id, headers, .. } = this;
         let headers = headers
             .into_iter()
             .fold(Message::builder(), |message, (name, value)| message.header(name, value));
@@ -140,6 +176,9 @@ impl Record {
 
     /// Returns why the record is invalid, if consumers would park it or the client would reject it.
     fn refusal(&self) -> Option<String> {
+        if let Err(reason) = check_destination(self.destination()) {
+            return Some(reason);
+        }
         if self.event_id.as_deref() == Some("") {
             return Some("its id is empty: leave `event_id` out for a new one".to_owned());
         }
@@ -158,11 +197,11 @@ impl Record {
 /// A validated event, ready to publish.
 #[derive(Clone, Debug)]
 pub struct NewEvent {
-    /// The event's id.
+    /// The event's id. A sink sends it as the `event_id` header.
     pub event_id: String,
     /// The destination topic.
     pub topic: String,
-    /// The Kafka key. Events with the same key stay in order.
+    /// The message key. Events with the same key stay in order.
     pub key: Option<Vec<u8>>,
     /// The payload, or `None` for a tombstone.
     pub payload: Option<Vec<u8>>,
@@ -172,6 +211,7 @@ pub struct NewEvent {
 
 impl NewEvent {
     /// Returns the outbox shard. Events with the same topic and key share a shard, which preserves their order.
+    #[doc(hidden)]
     #[must_use]
     pub fn shard(&self) -> i16 {
         let mut digest = Sha256::new();

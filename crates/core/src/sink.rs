@@ -1,13 +1,33 @@
-//! The destination of outbox events.
+//! The interface between the outbox relay and a broker.
 
 use std::time::Duration;
 
 use crate::error::BoxError;
-use crate::record::NewEvent;
+pub use crate::record::NewEvent;
 
-/// Sends outbox events to a broker, keeping those of one topic and key in order.
+/// The destination of records without `via`.
+#[doc(hidden)]
+pub const KAFKA: &str = "kafka";
+
+/// Returns the reason if `name` cannot name a destination.
+#[doc(hidden)]
+pub fn check_destination(name: &str) -> Result<(), String> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if is_plain && (1..=64).contains(&name.len()) {
+        return Ok(());
+    }
+    Err(format!("invalid destination {name:?}: use 1 to 64 ASCII letters, digits, `-`, `_` or `.`"))
+}
+
+/// Sends outbox events to a broker. Register it with `WorkerBuilder::publish_to`.
 pub trait Sink: Send {
-    /// Sends events and waits up to `limit`. Returns one result per event.
+    /// Sends events and waits up to `limit`. Returns one result per event, in the same order.
+    ///
+    /// Events with the same topic and key must arrive in order: if one is not acknowledged, leave the later ones
+    /// [`Pending`](Sent::Pending). The relay drops the future after twice `limit`.
+    ///
+    /// # Errors
+    /// After an error, a panic or a timeout, the relay sends all the events again.
     fn send(
         &mut self,
         events: &[&NewEvent],
@@ -18,13 +38,18 @@ pub trait Sink: Send {
 /// The outcome of sending an event.
 #[derive(Debug)]
 pub enum Sent {
-    /// The broker acknowledged the event.
+    /// The broker stored the event durably. The relay deletes it.
     Acknowledged,
-    /// The record or its topic was rejected.
-    Refused { error: String, refused: RefusalScope },
+    /// The record or its topic was rejected. The relay retries it every ten seconds, and holds back its key.
+    Refused {
+        /// The reason, which `handstamp outbox list` shows.
+        error: String,
+        /// The events that the rejection applies to.
+        refused: RefusalScope,
+    },
     /// The event has not been sent yet.
     Pending,
-    /// The broker may or may not have received the event.
+    /// The broker may or may not have received the event. The relay logs this error and sends the event again.
     Unknown(String),
 }
 

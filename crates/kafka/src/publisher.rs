@@ -44,10 +44,11 @@ impl Publisher {
     /// Dropping the future does not cancel the send.
     ///
     /// # Errors
-    /// Fails if the record is invalid or was not acknowledged. An unacknowledged record may still have arrived. Until a
-    /// publisher has delivered its first record, a TLS or authentication failure is returned after five seconds.
+    /// Fails if the record is invalid, uses [`Record::via`] or was not acknowledged. An unacknowledged record may still
+    /// have arrived. Until a publisher has delivered its first record, a TLS or authentication failure is returned
+    /// after five seconds.
     pub async fn publish(&self, record: Record) -> Result<String, PublishError> {
-        let record = record.into_event(|| Uuid::now_v7().to_string())?;
+        let record = record.require_kafka()?.into_event(|| Uuid::now_v7().to_string())?;
         let mut headers =
             OwnedHeaders::new().insert(Header { key: EVENT_ID, value: Some(record.event_id.as_bytes()) });
         for (name, value) in &record.headers {

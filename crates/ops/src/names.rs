@@ -316,7 +316,7 @@ pub const ALL: &[Metric] = &[
 pub(super) const PUBLISHED: Metric = counted(
     "handstamp_published_events_total",
     &["result"],
-    "Attempts to send outbox events to Kafka, by result: `sent` (deleted from the outbox), `refused` \
+    "Attempts to send outbox events, by result: `sent` (deleted from the outbox), `refused` \
      (retried every 10 seconds) or `failed` (retried).",
 );
 pub(super) const OUTBOX_EVENTS: Metric = gauged(

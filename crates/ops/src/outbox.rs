@@ -3,36 +3,33 @@
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
+use tokio::time::timeout;
 use tracing::warn;
 
-use crate::health::Health;
 use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, Relayed};
 use crate::tasks::MaintenanceTask;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
-use handstamp_core::sink::{Sent, Sink};
+use handstamp_core::sink::{KAFKA, NewEvent, Sent, Sink};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::{self, Held, RefusedEvent};
+use handstamp_inbox::store::outbox::{Held, RefusedEvent};
 
 /// How often the relay polls an empty outbox. This bounds a new event's wait while the relay is idle.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The timeout for broker acknowledgements. The relay locks the shards meanwhile, or the whole database on SQLite.
+/// The timeout for broker acknowledgements. Twice this must fit in a relay's lease.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the relay counts the backlog.
-const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before retrying a rejected event, in seconds.
 const AGAIN_IN: i32 = 10;
 
-/// Sends outbox events, and deletes them once the broker acknowledges them.
+/// Sends one destination's events, and deletes them once the broker acknowledges them.
 pub struct OutboxRelay<DB: Store, S> {
     pool: Pool<DB>,
+    destination: String,
     sender: S,
     log: Limiter,
     metrics: OutboxMetrics,
-    health: Health,
-    counted: Option<Instant>,
 }
 
 /// The numbers of events sent and rejected in one pass.
@@ -47,28 +44,16 @@ impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
     const DRAIN: Option<Duration> = Some(Duration::from_secs(5));
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        self.count().await;
-        let Passed { sent, refused } = self.send_next().await?;
+        let Passed { sent, refused } =
+            self.send_next().await.map_err(|error| format!("{}: {error}", self.destination))?;
         Ok(if sent + refused == 0 { POLL_INTERVAL } else { Duration::ZERO })
     }
 }
 
 impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
-    pub fn new(pool: &Pool<DB>, sender: S) -> Self {
-        let metrics = OutboxMetrics::new();
-        Self {
-            pool: pool.clone(),
-            sender,
-            log: Limiter::default(),
-            metrics,
-            health: Health::default(),
-            counted: None,
-        }
-    }
-
-    /// Reports the backlog to a worker's health.
-    pub fn with_health(self, health: &Health) -> Self {
-        Self { health: health.clone(), ..self }
+    pub fn new(pool: &Pool<DB>, destination: &str, sender: S) -> Self {
+        let (pool, destination) = (pool.clone(), destination.to_owned());
+        Self { pool, destination, sender, log: Limiter::default(), metrics: OutboxMetrics::new() }
     }
 
     /// Sends events until none are due, or until a whole retry interval has produced only rejections.
@@ -87,9 +72,11 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
 
     /// Sends the next events.
     async fn send_next(&mut self) -> Result<Passed, String> {
-        let Some(held) = Held::next(&self.pool).await.map_err(text)? else { return Ok(Passed::default()) };
+        let Some(held) = Held::next(&self.pool, &self.destination).await.map_err(text)? else {
+            return Ok(Passed::default());
+        };
         let events: Vec<_> = held.events.iter().map(|waiting| &waiting.event).collect();
-        let answers = self.sender.send(&events, SEND_TIMEOUT).await.map_err(|error| error.to_string())?;
+        let answers = self.send(&events).await;
         let (mut sent, mut refused, mut failed) = (Vec::new(), Vec::new(), None);
         for (waiting, answer) in held.events.iter().zip(answers) {
             let (shard, id) = (waiting.shard, waiting.id);
@@ -103,9 +90,13 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                         let error = Escaped(&error);
                         warn!(
                             event,
-                            repeats, "an event is not published, and what follows of its key waits: {error}"
+                            destination = self.destination,
+                            repeats,
+                            "the broker refused an event, which blocks its key: {error}"
                         );
                     }
+                    // PostgreSQL cannot store NUL in text.
+                    let error = error.replace('\0', "\\0");
                     refused.push(RefusedEvent { shard, id, error, again_in: AGAIN_IN });
                 }
                 Sent::Pending => {}
@@ -123,17 +114,26 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         Ok(Passed { sent: sent.len(), refused: refused.len() })
     }
 
-    async fn count(&mut self) {
-        if self.counted.is_some_and(|counted| counted.elapsed() < COUNT_INTERVAL) {
-            return;
-        }
-        self.counted = Some(Instant::now());
-        // Ignore the error: the next pass reports database outages.
-        if let Ok(depth) = outbox::depth(&self.pool).await {
-            self.metrics.waits(depth.events, depth.oldest);
-            let (pending, refused) = (depth.events.unsigned_abs(), depth.refused.unsigned_abs());
-            self.health.update(|health| health.outbox_counted(pending, refused));
-        }
+    /// Returns one result per event, even if the sink fails or hangs.
+    async fn send(&mut self, events: &[&NewEvent]) -> Vec<Sent> {
+        let error = match timeout(SEND_TIMEOUT * 2, self.sender.send(events, SEND_TIMEOUT)).await {
+            Ok(Ok(results)) if results.len() == events.len() => return results,
+            Ok(Ok(results)) => {
+                format!("the sink returned {} result(s) for {} event(s)", results.len(), events.len())
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "the broker did not respond in time".to_owned(),
+        };
+        events.iter().map(|_| Sent::Unknown(error.clone())).collect()
+    }
+}
+
+/// Says what to check when events for `destination` are not being sent.
+pub fn relay_advice(destination: &str) -> String {
+    match destination {
+        KAFKA => "Check that a worker with `.kafka(…)` or `handstamp relay` is running and can reach Kafka, or select \
+                  another broker with `Record::via`".to_owned(),
+        sink => format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker"),
     }
 }
 

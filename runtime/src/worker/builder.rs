@@ -8,9 +8,11 @@ use sqlx::Pool;
 use super::config::WorkerConfig;
 use super::run::Run;
 use super::shutdown::Signal;
+use super::sink::AnySink;
 use crate::error::WorkerError;
 use crate::notice::Notice;
 use handstamp_core::message::{Arguments, Provides};
+use handstamp_core::sink::Sink;
 use handstamp_core::source::Source;
 use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
 use handstamp_inbox::handler::Handler;
@@ -57,6 +59,7 @@ impl Worker {
                 #[cfg(feature = "kafka")]
                 log: crate::log::LogConfig::new(),
                 queues: Vec::new(),
+                sinks: Vec::new(),
                 enqueued: Vec::new(),
                 intervals: Intervals::default(),
                 sweep_every: None,
@@ -121,6 +124,15 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     {
         self.add::<H>();
         self.config.enqueued.push(H::CONSUMER);
+        self
+    }
+
+    /// Relays the outbox events that were published with [`via(destination)`](crate::Record::via) through `sink`.
+    ///
+    /// The name is shared by every consumer in the database, so all workers must give it the same meaning. See
+    /// [`docs::external_calls`](crate::docs::external_calls).
+    pub fn publish_to(mut self, destination: impl Into<String>, sink: impl Sink + 'static) -> Self {
+        self.config.sinks.push((destination.into(), AnySink::new(sink)));
         self
     }
 

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use super::sink::AnySink;
 use crate::error::WorkerError;
 use crate::notice::Observer;
 use crate::queue::AnySource;
+use handstamp_core::sink::{KAFKA, check_destination};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::Store;
 use handstamp_ops::Intervals;
@@ -24,6 +26,7 @@ pub(super) struct WorkerConfig<DB: Store> {
     #[cfg(feature = "kafka")]
     pub(super) log: crate::log::LogConfig<DB>,
     pub(super) queues: Vec<(Arc<Consumer<DB>>, AnySource)>,
+    pub(super) sinks: Vec<(String, AnySink)>,
     /// The consumers added with `consume_enqueued`.
     pub(super) enqueued: Vec<&'static str>,
     pub(super) intervals: Intervals,
@@ -53,6 +56,15 @@ impl<DB: Store> WorkerConfig<DB> {
             return refuse(
                 "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`".to_owned(),
             );
+        }
+        let mut destinations = BTreeSet::from([KAFKA]);
+        for (name, _) in &self.sinks {
+            check_destination(name).map_err(WorkerError::Configuration)?;
+            if !destinations.insert(name) {
+                return refuse(format!(
+                    "the destination `{name}` is taken: pass another name to `publish_to`"
+                ));
+            }
         }
         for (consumer, source) in &self.queues {
             if let Err(reason) = crate::queue::check_handler(consumer.spec()) {

@@ -6,6 +6,7 @@ mod config;
 mod kafka;
 mod run;
 mod shutdown;
+mod sink;
 
 pub use builder::{Serves, Worker, WorkerBuilder};
 #[cfg(feature = "kafka")]

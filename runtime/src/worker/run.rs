@@ -17,8 +17,10 @@ use crate::queue::{self, AnySource, BrokerFeed, HeldFeed};
 use crate::startup;
 use handstamp_inbox::apply::{Consumer, banner};
 use handstamp_inbox::store::Store;
+use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::tasks::backlog::BacklogMonitor;
 use handstamp_ops::tasks::heartbeat::Heartbeat;
+use handstamp_ops::tasks::outbox_monitor::OutboxMonitor;
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
 use handstamp_ops::tasks::{self, ConsumerScope, MaintenanceTask};
 use handstamp_ops::{batching, names};
@@ -76,9 +78,15 @@ impl<DB: Store> Supervisor<DB> {
             replay_slot: Semaphore::new(1),
         });
 
+        let publishes = consumers.iter().any(|(consumer, _)| consumer.publishes());
+        if publishes || !config.sinks.is_empty() {
+            this.maintain(OutboxMonitor::new(&pool, &health, intervals.inspect));
+        }
+        for (destination, sink) in config.sinks {
+            this.maintain(OutboxRelay::new(&pool, &destination, sink));
+        }
         #[cfg(feature = "kafka")]
-        let ends =
-            this.add_kafka(config.log, consumers.iter().any(|(consumer, _)| consumer.publishes())).await?;
+        let ends = this.add_kafka(config.log, publishes).await?;
         #[cfg(not(feature = "kafka"))]
         let ends: Option<FetchEnds> = None;
         let reads_kafka = !this.drivers.is_empty();
@@ -136,11 +144,8 @@ impl<DB: Store> Supervisor<DB> {
             self.drivers.push(Box::pin(log.run(self.stop_drivers.subscribe())));
         }
         if publishes {
-            let relay = handstamp_ops::outbox::OutboxRelay::new(
-                &self.context.pool,
-                handstamp_kafka::Sender::new(&kafka),
-            );
-            self.maintain(relay.with_health(&self.context.health));
+            let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(&kafka));
+            self.maintain(OutboxRelay::new(&self.context.pool, handstamp_core::sink::KAFKA, sink));
         }
         Ok(Some(Arc::new(move |partitions, topics| handstamp_kafka::ends(&kafka, partitions, topics))))
     }

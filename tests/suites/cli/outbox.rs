@@ -131,7 +131,8 @@ async fn an_invalid_selection_drops_nothing() {
 #[tokio::test]
 async fn an_event_that_a_relay_is_publishing_is_not_reported_as_dropped() {
     let (database, tool) = published_to("invoices").await;
-    let held = Held::next(database.pool()).await.expect("read the outbox").expect("events are queued");
+    let held =
+        Held::next(database.pool(), "kafka").await.expect("read the outbox").expect("events are queued");
     let relay = async {
         eventually(TIMEOUT, async || {
             let waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";

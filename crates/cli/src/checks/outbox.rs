@@ -1,24 +1,21 @@
-//! Checks that outbox events reach Kafka.
+//! Checks that outbox events reach their brokers.
 
-use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::Finding;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::outbox_admin::OutboxCounts;
+use handstamp_inbox::store::outbox_admin::{Backlog, OutboxCounts};
+use handstamp_ops::outbox::relay_advice;
 
 const CHECK: &str = "outbox";
 /// An event that has waited this long suggests that no relay is working.
 const MAX_AGE_MINUTES: u64 = 5;
 
-/// Returns a finding for each consumer that has unpublished events.
-pub(crate) fn evaluate(
-    counts: Result<BTreeMap<String, OutboxCounts>, Failure>,
-    now: SystemTime,
-) -> Vec<Finding> {
+/// Returns a finding for each consumer and destination that has unpublished events.
+pub(crate) fn evaluate(counts: Result<Vec<Backlog>, Failure>, now: SystemTime) -> Vec<Finding> {
     match counts {
         Ok(counts) if counts.is_empty() => vec![Finding::ok(CHECK, "outbox", "no pending events")],
-        Ok(counts) => counts.iter().map(|(consumer, counts)| backlog(consumer, *counts, now)).collect(),
+        Ok(counts) => counts.iter().map(|one| backlog(one, now)).collect(),
         Err(failure) => vec![Finding::warning(
             CHECK,
             "the outbox could not be checked",
@@ -28,14 +25,16 @@ pub(crate) fn evaluate(
     }
 }
 
-fn backlog(consumer: &str, counts: OutboxCounts, now: SystemTime) -> Finding {
-    let OutboxCounts { pending, refused, blocked, oldest } = counts;
-    let subject = format!("outbox of `{consumer}`: {pending} pending, {refused} refused, {blocked} blocked");
+fn backlog(Backlog { consumer, destination, counts }: &Backlog, now: SystemTime) -> Finding {
+    let OutboxCounts { pending, refused, blocked, oldest } = *counts;
+    let subject = format!(
+        "outbox of `{consumer}` via {destination}: {pending} pending, {refused} refused, {blocked} blocked"
+    );
     if refused + blocked > 0 {
         return Finding::warning(
             CHECK,
             subject,
-            "each event that Kafka refuses blocks later events with the same topic and key",
+            "each event that the broker refuses blocks later events with the same topic and key",
             "Find the cause with `handstamp outbox list --refused`, then fix the topic or use `handstamp outbox drop`",
         );
     }
@@ -48,6 +47,6 @@ fn backlog(consumer: &str, counts: OutboxCounts, now: SystemTime) -> Finding {
         CHECK,
         subject,
         format!("the oldest event has waited {minutes} minutes"),
-        "Check that a worker or `handstamp relay` is running and can reach Kafka",
+        relay_advice(destination),
     )
 }

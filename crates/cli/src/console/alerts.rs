@@ -9,6 +9,8 @@ use super::snapshot::ConsumerSnapshot;
 use super::state::ConsumerState;
 use crate::printable::one_line;
 use crate::utc::utc;
+use handstamp_inbox::store::outbox_admin::Backlog;
+use handstamp_ops::outbox::relay_advice;
 
 /// The age in seconds at which an unpublished event is reported.
 const OUTBOX_DELAY: i64 = 60;
@@ -62,7 +64,7 @@ pub(super) fn collect(snapshots: &[ConsumerSnapshot], lag_error: Option<&str>, n
         alerts.extend(halts(snapshot));
         alerts.extend(state(snapshot, now));
         alerts.extend(worker_reports(snapshot));
-        alerts.extend(outbox(snapshot, now));
+        alerts.extend(snapshot.outbox.iter().filter_map(|backlog| outbox(backlog, now)));
         alerts.extend(dead_letters(snapshot));
         alerts.extend(abandoned_calls(snapshot));
     }
@@ -142,22 +144,19 @@ fn worker_reports(snapshot: &ConsumerSnapshot) -> Vec<Alert> {
         .collect()
 }
 
-fn outbox(snapshot: &ConsumerSnapshot, now: i64) -> Option<Alert> {
-    let (name, outbox) = (&snapshot.consumer.name, snapshot.outbox);
+fn outbox(backlog: &Backlog, now: i64) -> Option<Alert> {
+    let Backlog { consumer: name, destination, counts: outbox } = backlog;
     if outbox.refused > 0 {
         let advice = html! {
             @if outbox.blocked > 0 { "This blocks " (count(outbox.blocked, "later event")) ". " }
-            a href=(url("/outbox", &[("consumer", name), ("refused", "1")])) { "Read Kafka's error" }
+            a href=(url("/outbox", &[("consumer", name), ("refused", "1")])) { "Read the broker's error" }
             " and fix the cause. The relay retries automatically."
         };
         return Some(Alert::error(format!("{name} has {}", count(outbox.refused, "refused event")), advice));
     }
     let age = now - outbox.oldest?;
     (age >= OUTBOX_DELAY).then(|| {
-        let advice = format!(
-            "The oldest is {} old. Check that a worker or `handstamp relay` is running and can reach Kafka.",
-            duration(age)
-        );
+        let advice = format!("The oldest is {} old. {}.", duration(age), relay_advice(destination));
         Alert::warning(format!("{name} has {}", count(outbox.pending, "unpublished event")), prose(&advice))
     })
 }

@@ -52,10 +52,11 @@ pub(super) async fn show<DB: Store>(
         }
         @if !events.is_empty() {
             div.card.scroll { table {
-                thead { tr { @for name in ["ID", "Consumer", "Topic", "Key", "Age", "State"] { th { (name) } } } }
+                thead { tr { @for name in ["ID", "Consumer", "Via", "Topic", "Key", "Age", "State"] { th { (name) } } } }
                 tbody { @for event in &events { tr {
                     td { (event.id) }
                     td { (event.consumer) }
+                    td { (event.destination) }
                     td { (one_line(&event.topic, TEXT_WIDTH)) }
                     td { (short_key(event.key.as_deref())) }
                     td { (duration(now() - event.written_at)) }

@@ -78,7 +78,7 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
                 (cell(snapshot.lag.total()))
                 (cell(snapshot.totals().map(|totals| totals.applied)))
                 (cell(snapshot.totals().map(|totals| totals.duplicates)))
-                @for (path, total) in [("/letters", snapshot.dead_letters()), ("/outbox", snapshot.outbox.pending)] {
+                @for (path, total) in [("/letters", snapshot.dead_letters()), ("/outbox", snapshot.unpublished())] {
                     td.number {
                         @if total == 0 { "0" } @else { a href=(url(path, &[("consumer", name)])) { (number(total)) } }
                     }

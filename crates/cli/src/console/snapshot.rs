@@ -9,7 +9,7 @@ use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::heartbeats::{self, HaltedPartition, Heartbeat, MessageCounts, WorkerStatus};
-use handstamp_inbox::store::outbox_admin::{self, OutboxCounts};
+use handstamp_inbox::store::outbox_admin::{self, Backlog};
 
 /// Everything that the overview shows about one consumer.
 pub(super) struct ConsumerSnapshot {
@@ -23,12 +23,16 @@ pub(super) struct ConsumerSnapshot {
     /// One entry per interval of the time range, or none if the consumer was idle.
     pub(super) activity: Vec<MessageCounts>,
     pub(super) lag: ConsumerLag,
-    pub(super) outbox: OutboxCounts,
+    pub(super) outbox: Vec<Backlog>,
 }
 
 impl ConsumerSnapshot {
     pub(super) fn live_workers(&self) -> impl Iterator<Item = &WorkerStatus> {
         self.heartbeats.iter().filter(|heartbeat| heartbeat.is_live()).map(|heartbeat| &heartbeat.status)
+    }
+
+    pub(super) fn unpublished(&self) -> u64 {
+        self.outbox.iter().map(|backlog| backlog.counts.pending).sum()
     }
 
     pub(super) fn dead_letters(&self) -> u64 {
@@ -56,7 +60,7 @@ pub(super) async fn load<DB: Store>(
     let mut heartbeats = heartbeats::latest(pool).await?;
     let mut halted = heartbeats::halted_partitions(pool).await?;
     let mut activity = heartbeats::activity(pool, range.step, range.intervals).await?;
-    let outbox = outbox_admin::counts(pool).await?;
+    let mut outbox = outbox_admin::backlogs(pool).await?;
 
     let mut snapshots = Vec::new();
     for figures in figures {
@@ -77,7 +81,7 @@ pub(super) async fn load<DB: Store>(
             halted,
             activity: activity.remove(&consumer.id).unwrap_or_default(),
             lag: context.lag().of(&consumer.name, now),
-            outbox: outbox.get(&consumer.name).copied().unwrap_or_default(),
+            outbox: outbox.extract_if(.., |backlog| backlog.consumer == consumer.name).collect(),
         });
     }
     snapshots.sort_by_key(|snapshot| snapshot.state);

@@ -50,7 +50,7 @@ impl database::Command for Doctor {
             });
         }
         if has_tables {
-            findings.extend(checks::outbox::evaluate(outbox_admin::counts(pool).await, SystemTime::now()));
+            findings.extend(checks::outbox::evaluate(outbox_admin::backlogs(pool).await, SystemTime::now()));
             findings.extend(checks::halted::evaluate(halted_partitions(pool).await, &self.topic));
         }
         // Sort by descending severity, keeping the order of the checks within each level.

@@ -16,7 +16,7 @@ use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
 pub(crate) struct DropEvents {
     #[command(flatten)]
     selection: EventSelection,
-    /// With --consumer or --topic, also drop blocked and queued events
+    /// With --consumer, --via or --topic, also drop blocked and queued events
     #[arg(long, conflicts_with = "ids")]
     all: bool,
     /// Apply the change instead of previewing it

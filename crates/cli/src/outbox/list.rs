@@ -16,10 +16,13 @@ const CELL_WIDTH: usize = 60;
 pub(crate) struct ListEvents {
     /// Only events published by this consumer
     consumer: Option<String>,
-    /// Only this destination topic
+    /// Only this destination: a sink's name, or `kafka`
+    #[arg(long, value_name = "DESTINATION")]
+    via: Option<String>,
+    /// Only this topic
     #[arg(long)]
     topic: Option<String>,
-    /// Only events that Kafka refused
+    /// Only events that the broker refused
     #[arg(long)]
     refused: bool,
     /// Maximum number of rows
@@ -32,23 +35,25 @@ pub(crate) struct ListEvents {
 
 impl database::Command for ListEvents {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer, topic, refused, limit, json } = self;
+        let Self { consumer, via, topic, refused, limit, json } = self;
         if let Some(consumer) = &consumer {
             consumers::get(pool, consumer).await?;
         }
-        let filter = OutboxFilter { ids: Vec::new(), consumer, topic, refused_only: refused };
+        let filter =
+            OutboxFilter { ids: Vec::new(), consumer, destination: via, topic, refused_only: refused };
         let mut entries = outbox_admin::list(pool, &filter, limit.saturating_add(1)).await?;
         let more = entries.len() > limit as usize;
         entries.truncate(limit as usize);
         if json {
             return output::json(&entries.iter().map(document).collect::<Vec<_>>());
         }
-        let mut table = output::table(["id", "consumer", "topic", "key", "written", "state", "cause"]);
+        let mut table = output::table(["id", "consumer", "via", "topic", "key", "written", "state", "cause"]);
         for entry in &entries {
             let cause = entry.error.clone().or_else(|| entry.blocked_by.map(|id| format!("event {id}")));
             table.add_row([
                 entry.id.to_string(),
                 entry.consumer.clone(),
+                entry.destination.clone(),
                 one_line(&entry.topic, CELL_WIDTH),
                 one_line(&printable(entry.key.as_deref().unwrap_or(b"-")), CELL_WIDTH),
                 utc(entry.written_at),

@@ -13,7 +13,7 @@ use super::printable::lossless;
 use super::utc::utc;
 use handstamp_inbox::store::outbox_admin::OutboxEntry;
 
-/// Inspect, retry and drop events that have not reached Kafka yet
+/// Inspect, retry and drop events that have not reached their broker yet
 #[derive(Debug, Subcommand)]
 pub(super) enum Outbox {
     List(list::ListEvents),
@@ -43,6 +43,7 @@ fn document(entry: &OutboxEntry) -> Value {
     json!({
         "id": entry.id,
         "consumer": entry.consumer,
+        "destination": entry.destination,
         "event_id": entry.event_id,
         "topic": entry.topic,
         "message_key": entry.key.as_deref().map(lossless),

@@ -38,6 +38,7 @@ impl database::Command for ShowEvent {
         }
         let title = format!("outbox event {id} of `{}`, {}", entry.consumer, entry.state());
         let mut details = Details::new(title, full);
+        details.field("via", &entry.destination);
         details.field("topic", &entry.topic);
         details.field("event id", &entry.event_id);
         details.field("written", utc(entry.written_at));

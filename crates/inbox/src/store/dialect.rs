@@ -14,6 +14,7 @@ use super::outbox::OutboxStore;
 use super::outbox_admin::OutboxAdminStore;
 use super::progress::ProgressStore;
 use super::queues::QueueStore;
+use super::relay_leases::RelayLeaseStore;
 use super::replays::ReplayStore;
 use super::results::ResultStore;
 use super::retention::RetentionStore;
@@ -53,6 +54,7 @@ pub trait Store:
     + VersionStore
     + OutboxStore
     + OutboxAdminStore
+    + RelayLeaseStore
     + LeaseStore
     + ResultStore
 {
@@ -83,6 +85,7 @@ impl<
         + VersionStore
         + OutboxStore
         + OutboxAdminStore
+        + RelayLeaseStore
         + LeaseStore
         + ResultStore,
 > Store for DB

@@ -29,6 +29,7 @@ pub mod pending;
 pub mod progress;
 pub mod queues;
 mod registration;
+pub mod relay_leases;
 pub mod replays;
 pub mod results;
 pub mod retention;

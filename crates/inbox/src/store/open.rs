@@ -76,6 +76,7 @@ impl<DB: Store> Inbox<DB> {
     ///
     /// The event is written to the outbox in this transaction. After the commit, it is sent to Kafka by a worker whose
     /// handlers take an `Inbox` or `Effects`, or by `handstamp relay`. All of these need write access to the topics.
+    /// [`Record::via`] selects another broker.
     /// Delivery is at least once. Events with the same topic and key are sent in the order they were written, except
     /// that an event whose transaction commits late is sent later.
     ///
@@ -102,11 +103,12 @@ impl<DB: Store> Inbox<DB> {
     /// # Errors
     /// Fails if the record is invalid or the database fails.
     pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
+        let destination = record.destination().to_owned();
         let event =
             record.into_event(|| self.next_id()).map_err(|error| sqlx::Error::Encode(error.into()))?;
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
-        let written = DB::write_event(self.transaction.connection(), consumer, &event).await;
+        let written = DB::write_event(self.transaction.connection(), consumer, &destination, &event).await;
         self.return_to_handler(written).await?;
         self.published = self.published.saturating_add(1);
         Ok(event.event_id)

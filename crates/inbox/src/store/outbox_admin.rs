@@ -1,6 +1,7 @@
 //! Operator access to the outbox.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::json;
@@ -11,17 +12,28 @@ use super::{Store, audit};
 use crate::failure::Failure;
 use handstamp_core::message::Headers;
 
+/// How often a change checks whether a relay has released its lease.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Counts of one consumer's unpublished events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutboxCounts {
     /// All unpublished events, including refused and blocked ones.
     pub pending: u64,
-    /// Events that Kafka refused.
+    /// Events that the broker refused.
     pub refused: u64,
     /// Other events that wait behind a refused event with the same topic and key.
     pub blocked: u64,
     /// When the oldest event was written, in Unix seconds.
     pub oldest: Option<i64>,
+}
+
+/// One consumer's unpublished events for one destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Backlog {
+    pub consumer: String,
+    pub destination: String,
+    pub counts: OutboxCounts,
 }
 
 /// Selects the events that match every field that is set.
@@ -31,9 +43,11 @@ pub struct OutboxFilter {
     pub ids: Vec<i64>,
     /// The consumer that published the event.
     pub consumer: Option<String>,
+    /// A sink's name, or `kafka`.
+    pub destination: Option<String>,
     /// The destination topic.
     pub topic: Option<String>,
-    /// Whether to match only events that Kafka refused.
+    /// Whether to match only events that the broker refused.
     pub refused_only: bool,
 }
 
@@ -44,6 +58,8 @@ pub struct OutboxEntry {
     pub id: i64,
     /// The consumer that published the event.
     pub consumer: String,
+    /// A sink's name, or `kafka`.
+    pub destination: String,
     /// The value of the `event_id` header.
     pub event_id: String,
     /// The destination topic.
@@ -56,7 +72,7 @@ pub struct OutboxEntry {
     pub written_at: i64,
     /// When a refused event is next retried, in Unix seconds.
     pub retry_at: Option<i64>,
-    /// Why Kafka last refused the event.
+    /// Why the broker last refused the event.
     pub error: Option<String>,
     /// The earliest refused event that precedes this one with the same topic and key.
     pub blocked_by: Option<i64>,
@@ -79,11 +95,28 @@ impl OutboxEntry {
 /// # Errors
 /// `Environment`.
 pub async fn counts<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, OutboxCounts>, Failure> {
+    let mut totals = BTreeMap::<String, OutboxCounts>::new();
+    for Backlog { consumer, counts, .. } in backlogs(pool).await? {
+        let total = totals.entry(consumer).or_default();
+        total.pending += counts.pending;
+        total.refused += counts.refused;
+        total.blocked += counts.blocked;
+        total.oldest = total.oldest.into_iter().chain(counts.oldest).min();
+    }
+    Ok(totals)
+}
+
+/// Counts unpublished events by consumer and destination.
+///
+/// # Errors
+/// `Environment`.
+pub async fn backlogs<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Backlog>, Failure> {
     let mut connection = acquire(pool).await?;
-    let rows = within(HOUSEKEEPING, DB::outbox_counts(&mut connection)).await.map_err(read_failed)?;
-    let counts = rows.into_iter().map(|(consumer, pending, refused, blocked, oldest)| {
+    let mut rows = within(HOUSEKEEPING, DB::outbox_counts(&mut connection)).await.map_err(read_failed)?;
+    rows.sort_unstable();
+    let counts = rows.into_iter().map(|(consumer, destination, pending, refused, blocked, oldest)| {
         let [pending, refused, blocked] = [pending, refused, blocked].map(i64::unsigned_abs);
-        (consumer, OutboxCounts { pending, refused, blocked, oldest })
+        Backlog { consumer, destination, counts: OutboxCounts { pending, refused, blocked, oldest } }
     });
     Ok(counts.collect())
 }
@@ -136,10 +169,16 @@ pub async fn change<DB: Store>(
     change: OutboxChange,
     ids: &[i64],
 ) -> Result<Vec<i64>, Failure> {
+    let failed = |error| Failure::environment("changing the outbox", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    while !within(HOUSEKEEPING, DB::pause_relays(transaction.connection(), ids)).await.map_err(failed)? {
+        transaction.commit().await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    }
     let connection = transaction.connection();
     let changed = within(HOUSEKEEPING, DB::change_outbox(connection, change, ids)).await;
-    let mut changed = changed.map_err(|error| Failure::environment("changing the outbox", error))?;
+    let mut changed = changed.map_err(failed)?;
     changed.sort_unstable();
     if !changed.is_empty() {
         let action = match change {
@@ -157,20 +196,45 @@ pub async fn change<DB: Store>(
 }
 
 fn entry(row: EntryRow) -> OutboxEntry {
-    let (id, consumer, event_id, topic, key, payload_bytes, written_at, retry_at, error, blocked_by) = row;
-    OutboxEntry { id, consumer, event_id, topic, key, payload_bytes, written_at, retry_at, error, blocked_by }
+    let (
+        id,
+        consumer,
+        destination,
+        event_id,
+        topic,
+        key,
+        payload_bytes,
+        written_at,
+        retry_at,
+        error,
+        blocked_by,
+    ) = row;
+    OutboxEntry {
+        id,
+        consumer,
+        destination,
+        event_id,
+        topic,
+        key,
+        payload_bytes,
+        written_at,
+        retry_at,
+        error,
+        blocked_by,
+    }
 }
 
 fn read_failed(error: sqlx::Error) -> Failure {
     Failure::environment("reading the outbox", error)
 }
 
-/// A consumer name, followed by the fields of [`OutboxCounts`] in order.
-pub type CountsRow = (String, i64, i64, i64, Option<i64>);
+/// A consumer name and a destination, followed by the fields of [`OutboxCounts`] in order.
+pub type CountsRow = (String, String, i64, i64, i64, Option<i64>);
 
 /// The fields of [`OutboxEntry`], in order.
 pub type EntryRow = (
     i64,
+    String,
     String,
     String,
     String,
@@ -187,7 +251,7 @@ pub type ContentRow = (Vec<u8>, Option<Vec<u8>>);
 
 /// The SQL behind this module.
 pub trait OutboxAdminStore: Database {
-    /// Counts events per consumer.
+    /// Counts events per consumer and destination.
     fn outbox_counts(
         connection: &mut Self::Connection,
     ) -> impl Future<Output = sqlx::Result<Vec<CountsRow>>> + Send;
@@ -205,7 +269,7 @@ pub trait OutboxAdminStore: Database {
         id: i64,
     ) -> impl Future<Output = sqlx::Result<Option<ContentRow>>> + Send;
 
-    /// Locks out relays and applies a change. Returns the row ID, event ID and topic of each affected event.
+    /// Locks the shards, if any, and applies a change. Returns the row ID, event ID and topic of each affected event.
     fn change_outbox(
         connection: &mut Self::Connection,
         change: OutboxChange,

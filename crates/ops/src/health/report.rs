@@ -19,7 +19,7 @@ pub struct HealthReport {
     pub warnings: Vec<Warning>,
     /// The assigned partitions, sorted by group, topic and partition.
     pub partitions: Vec<PartitionHealth>,
-    /// The outbox backlog. `None` until it is first counted, or if none of this worker's handlers can publish.
+    /// The outbox backlog. `None` until it is first counted, or if this worker neither publishes nor has a sink.
     pub outbox: Option<OutboxHealth>,
     /// The queues that the worker reads.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -75,7 +75,7 @@ impl QueueHealth {
 pub struct OutboxHealth {
     /// All unpublished events, up to 100,000.
     pub pending: u64,
-    /// Events that Kafka refused, up to 100,000.
+    /// Events that a broker refused, up to 100,000.
     pub refused: u64,
 }
 
@@ -235,9 +235,16 @@ pub enum Warning {
         /// The next offset to process.
         offset: i64,
     },
-    /// Kafka refused outbox events. Each blocks later events with the same topic and key.
+    /// A broker refused outbox events. Each blocks later events with the same topic and key.
     OutboxRefused {
         /// The number of refused events.
+        events: u64,
+    },
+    /// An outbox event has waited for a minute: no worker relays its destination, or the broker is down or too slow.
+    OutboxDelayed {
+        /// A sink's name, or `kafka`.
+        destination: String,
+        /// The number of unsent events for this destination.
         events: u64,
     },
     /// A queue lost messages, or one of its messages is stuck.
@@ -341,8 +348,12 @@ impl fmt::Display for Warning {
             Self::Source { consumer, source, error } => {
                 write!(f, "consumer {consumer}: {source}: {}", Escaped(error))
             }
+            Self::OutboxDelayed { destination, events } => {
+                let advice = crate::outbox::relay_advice(destination);
+                write!(f, "{events} outbox event(s) for `{destination}` are delayed. {advice}")
+            }
             Self::OutboxRefused { events } => {
-                write!(f, "Kafka refused {events} outbox event(s); see `handstamp outbox list --refused`")
+                write!(f, "a broker refused {events} outbox event(s); see `handstamp outbox list --refused`")
             }
             Self::Sweeps { consumer, failures, error } => {
                 write!(

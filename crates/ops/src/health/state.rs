@@ -24,6 +24,7 @@ pub struct State {
     /// The consecutive failure count and latest error of each consumer whose last sweep failed.
     sweeps: BTreeMap<&'static str, (u32, String)>,
     outbox: Option<OutboxHealth>,
+    outbox_delays: Vec<Warning>,
 }
 
 /// The number of consecutive sweep failures that triggers a warning.
@@ -187,7 +188,8 @@ impl State {
         self.change(group, |group| (group.problems, group.warnings) = (problems, warnings));
     }
 
-    pub(crate) fn outbox_counted(&mut self, pending: u64, refused: u64) {
+    pub(crate) fn outbox_counted(&mut self, pending: u64, refused: u64, delays: Vec<Warning>) {
+        self.outbox_delays = delays;
         self.outbox = Some(OutboxHealth { pending, refused });
     }
 
@@ -273,6 +275,7 @@ impl State {
         });
         let refused = self.outbox.map(|outbox| outbox.refused).filter(|events| *events > 0);
         let warnings = warnings.chain(refused.map(|events| Warning::OutboxRefused { events }));
+        let warnings = warnings.chain(self.outbox_delays.iter().cloned());
         let warnings = warnings.chain(self.queues.values().flat_map(QueueHealth::warnings));
         let warnings =
             warnings.chain(self.groups.values().flat_map(|group| group.warnings.clone())).collect();

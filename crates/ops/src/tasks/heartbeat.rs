@@ -123,9 +123,10 @@ impl ConsumerScope {
                 _ => status.problems.push(bounded(problem)),
             }
         }
-        // The outbox warning covers the whole database. Readers count each consumer's events in the outbox itself.
-        let warnings =
-            report.warnings.iter().filter(|warning| !matches!(warning, Warning::OutboxRefused { .. }));
+        // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself.
+        let warnings = report.warnings.iter().filter(|warning| {
+            !matches!(warning, Warning::OutboxRefused { .. } | Warning::OutboxDelayed { .. })
+        });
         status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(bounded));
         for PartitionHealth { group, topic, partition, .. } in &report.partitions {
             if self.group.as_ref() == Some(group) && self.topics.contains(topic) {

@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod heartbeat;
+pub mod outbox_monitor;
 pub mod sweeper;
 
 use std::sync::Arc;

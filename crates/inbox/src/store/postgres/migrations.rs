@@ -115,6 +115,11 @@ impl MigrationStore for Postgres {
             name: "canonical_days",
             sql: include_str!("../../../migrations/postgres/0021_canonical_days.sql"),
         },
+        Migration {
+            version: 22,
+            name: "sinks",
+            sql: include_str!("../../../migrations/postgres/0022_sinks.sql"),
+        },
     ];
 
     fn misplaced() -> Option<String> {
@@ -198,7 +203,7 @@ GRANT SELECT, INSERT, UPDATE, DELETE
     ON handstamp.consumers, handstamp.inbox, handstamp.progress, handstamp.dead_letters, handstamp.blocked,
        handstamp.versions, handstamp.outbox, handstamp.outbox_shards,
        handstamp.leases, handstamp.results, handstamp.heartbeats, handstamp.activity, handstamp.queues,
-       handstamp.crashes
+       handstamp.crashes, handstamp.sink_outbox, handstamp.relay_leases
     TO "{role}";
 GRANT SELECT, INSERT ON handstamp.audit TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE ON handstamp.sweeps, handstamp.caught_up, handstamp.inbox_by_day TO "{role}";

@@ -17,6 +17,7 @@ mod outbox;
 mod outbox_admin;
 mod progress;
 mod queues;
+mod relay_leases;
 mod replays;
 mod results;
 mod retention;

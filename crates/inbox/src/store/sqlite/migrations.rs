@@ -109,6 +109,11 @@ impl MigrationStore for Sqlite {
             name: "canonical_days",
             sql: include_str!("../../../migrations/sqlite/0021_canonical_days.sql"),
         },
+        Migration {
+            version: 22,
+            name: "sinks",
+            sql: include_str!("../../../migrations/sqlite/0022_sinks.sql"),
+        },
     ];
 
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {
