@@ -80,3 +80,15 @@ pub(crate) async fn register<DB: Store>(
     });
     Ok(id)
 }
+
+/// Warns about the Kafka topics that a consumer used to read, when this worker reads only queues for it.
+pub(crate) async fn warn_of_unread_topics<DB: Store>(pool: &Pool<DB>, consumer: &str) -> Result<(), Failure> {
+    for topic in consumers::get(pool, consumer).await?.topics {
+        warn!(
+            consumer,
+            "this worker does not read the registered Kafka topic `{topic}`; if no other worker does, its offsets \
+             prevent pruning until you run `handstamp progress drop {consumer} --topic {topic}`"
+        );
+    }
+    Ok(())
+}

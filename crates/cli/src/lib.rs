@@ -20,6 +20,7 @@ mod printable;
 mod progress;
 mod prune;
 mod publish;
+mod queues;
 mod relay;
 mod span;
 mod stats;

@@ -14,6 +14,7 @@ use super::{database, output};
 use handstamp_inbox::retention::{self, Horizon, Pass, SweepLease, Window};
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::days::{self, InboxLayout};
+use handstamp_inbox::store::queues::NO_PARTITION;
 use handstamp_inbox::store::{Store, sweep::ProcessedAt};
 use handstamp_kafka::{self as kafka, Kafka};
 
@@ -90,7 +91,7 @@ impl database::Command for Prune {
             let documents: Vec<_> = pruned.iter().map(|pruned| pruned.document(dry_run)).collect();
             return output::json(&documents);
         }
-        let mut table = output::table(["consumer", "retention", "cutoff", verb, "slowest partition"]);
+        let mut table = output::table(["consumer", "retention", "cutoff", verb, "slowest source"]);
         table.add_rows(pruned.iter().map(Pruned::cells));
         let empty = "no consumer has a retention period; set `retention` on a handler, or name a consumer and pass \
              --older-than";
@@ -238,13 +239,14 @@ impl Pruned {
 
     fn held_back_by(&self) -> String {
         match self.horizon.slowest() {
-            None => "no partitions".to_owned(),
+            None => "none".to_owned(),
             Some(slowest) => {
+                let hint = if slowest.partition == NO_PARTITION { "" } else { " (pass --brokers to check)" };
                 let read = slowest.caught_up_at.map_or_else(
-                    || "not known to have caught up (pass --brokers to check)".to_owned(),
+                    || format!("not known to have caught up{hint}"),
                     |read| format!("last caught up at {}", at(read)),
                 );
-                format!("{}[{}], {read}", slowest.topic, slowest.partition)
+                format!("{slowest}, {read}")
             }
         }
     }
@@ -259,7 +261,7 @@ impl Pruned {
             "keys": self.keys,
             "held_back_by": slowest.map(|slowest| json!({
                 "topic": slowest.topic,
-                "partition": slowest.partition,
+                "partition": (slowest.partition != NO_PARTITION).then_some(slowest.partition),
                 "caught_up_at": slowest.caught_up_at.map(at),
             })),
         })

@@ -19,6 +19,7 @@ use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
 use handstamp_inbox::store::leases::{self, AbandonedCall};
 use handstamp_inbox::store::outbox_admin::{self, OutboxCounts};
 use handstamp_inbox::store::progress::{self, Listed};
+use handstamp_inbox::store::queues::{self, Queue};
 use handstamp_inbox::store::retention::SweepRecord;
 use handstamp_inbox::store::sweep::ProcessedAt;
 use handstamp_kafka::Kafka;
@@ -26,7 +27,7 @@ use handstamp_kafka::Kafka;
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
 const PAGES: u32 = 2_000;
 
-/// Show key, dead-letter and outbox counts per consumer, and lag with --brokers
+/// Show key, dead-letter and outbox counts and queues per consumer, and lag with --brokers
 #[derive(Debug, Args)]
 pub(super) struct Stats {
     /// Only this consumer
@@ -50,6 +51,7 @@ pub(super) struct StatsReport {
     pub(super) calls: Vec<AbandonedCall>,
     /// The progress rows, each with Kafka's view if it was fetched.
     pub(super) progress: Vec<(Listed, Option<Seen>)>,
+    pub(super) queues: Vec<Queue>,
 }
 
 /// Loads the progress of one consumer or all of them. Also returns the error if the Kafka lookup failed.
@@ -87,25 +89,39 @@ pub(super) async fn progress<DB: Store>(
         counted: false,
         record: SweepRecord::default(),
         calls: Vec::new(),
+        queues: Vec::new(),
         progress: progress.remove(&name).unwrap_or_default(),
         consumer: name,
     });
     Ok((figures.collect(), error))
 }
 
-/// Like `progress`, but also loads table counts, sweep records and abandoned calls.
+/// Like `progress`, but also loads queues and sweep records.
+pub(super) async fn sources<DB: Store>(
+    pool: &Pool<DB>,
+    kafka: Option<Kafka>,
+    consumer: Option<&str>,
+) -> Result<(Vec<StatsReport>, Option<String>), Failure> {
+    let (mut reports, error) = progress(pool, kafka, consumer).await?;
+    for report in &mut reports {
+        report.record = retention::record(pool, report.id).await?.unwrap_or_default();
+        report.queues = queues::list(pool, report.id).await?;
+    }
+    Ok((reports, error))
+}
+
+/// Like `sources`, but also loads table counts and abandoned calls.
 pub(super) async fn figures<DB: Store>(
     pool: &Pool<DB>,
     kafka: Option<Kafka>,
     consumer: Option<&str>,
 ) -> Result<(Vec<StatsReport>, Option<String>), Failure> {
-    let (mut figures, error) = progress(pool, kafka, consumer).await?;
+    let (mut figures, error) = sources(pool, kafka, consumer).await?;
     let calls = leases::abandoned(pool).await?;
     let mut census = inbox_stats(pool, PAGES).await?;
     for one in &mut figures {
         one.share = census.shares.remove(&one.id).unwrap_or_default();
         one.counted = census.counted;
-        one.record = retention::record(pool, one.id).await?.unwrap_or_default();
         one.calls = calls.iter().filter(|call| call.consumer == one.consumer).cloned().collect();
     }
     Ok((figures, error))
@@ -140,6 +156,9 @@ impl database::Command for Stats {
             if figures.iter().any(|figures| !figures.counted) {
                 output::text("a key count marked ~ is an estimate from a sample of the table")?;
             }
+            crate::queues::print(
+                figures.iter().flat_map(|one| one.queues.iter().map(|queue| (&one.consumer, queue))),
+            )?;
             for call in figures.iter().flat_map(|figures| &figures.calls) {
                 let (key, since) = (Escaped(&call.idempotency_key), utc(call.called_at));
                 output::text(format!(
@@ -220,6 +239,7 @@ impl StatsReport {
                 "blocked": outbox.blocked,
                 "oldest": outbox.oldest.map(utc),
             },
+            "queues": self.queues.iter().map(crate::queues::document).collect::<Vec<_>>(),
             "progress": progress.collect::<Vec<_>>(),
         })
     }

@@ -175,6 +175,11 @@ impl<DB: Store> Supervisor<DB> {
                 info!("{line}");
             }
         }
+        if known.is_none() && !queues.is_empty() {
+            startup::warn_of_unread_topics(&self.context.pool, consumer.name())
+                .await
+                .map_err(WorkerError::startup)?;
+        }
         for (consumer, source) in queues {
             let feed = BrokerFeed::connect(&self.context, consumer, id, source).await?;
             self.maintain(feed.catch_up_task());

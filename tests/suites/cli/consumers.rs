@@ -14,6 +14,7 @@ async fn consumers_are_listed_with_what_they_are_known_by() {
     let listed = tool.run(["consumers", "list"]).await;
     assert!(row(&listed, &[CONSUMER, r#"header("event_id")"#, "tests::credit", "wallet", "deposits"]));
     let document = json!([{
+        "queues": [],
         "name": CONSUMER,
         "key_definition": r#"header("event_id")"#,
         "handler": "tests::credit",

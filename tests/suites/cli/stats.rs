@@ -33,6 +33,7 @@ async fn each_consumer_is_shown_with_what_it_remembers_and_has_given_up() {
     execute(database.pool(), rows).await;
     let document = tool.json(["stats", "--json"]).await;
     let expected = json!([{
+        "queues": [],
         "consumer": CONSUMER,
         "window_seconds": 604_800,
         "keys": 2,

@@ -5,6 +5,7 @@ pub(crate) mod halted;
 pub(crate) mod kafka;
 pub(crate) mod outbox;
 mod postgres;
+pub(crate) mod queues;
 mod replication;
 mod schema;
 mod settings;

@@ -7,7 +7,9 @@ use maud::{Markup, Render, html};
 use super::format::{count, duration, prose, url};
 use super::snapshot::ConsumerSnapshot;
 use super::state::ConsumerState;
+use crate::checks;
 use crate::printable::one_line;
+use crate::queues::TEXT_WIDTH;
 use crate::utc::utc;
 use handstamp_inbox::store::outbox_admin::Backlog;
 use handstamp_ops::outbox::relay_advice;
@@ -65,6 +67,7 @@ pub(super) fn collect(snapshots: &[ConsumerSnapshot], lag_error: Option<&str>, n
         alerts.extend(state(snapshot, now));
         alerts.extend(worker_reports(snapshot));
         alerts.extend(snapshot.outbox.iter().filter_map(|backlog| outbox(backlog, now)));
+        alerts.extend(queues(snapshot, now));
         alerts.extend(dead_letters(snapshot));
         alerts.extend(abandoned_calls(snapshot));
     }
@@ -142,6 +145,14 @@ fn worker_reports(snapshot: &ConsumerSnapshot) -> Vec<Alert> {
             advice: prose(text),
         })
         .collect()
+}
+
+fn queues(snapshot: &ConsumerSnapshot, now: i64) -> impl Iterator<Item = Alert> {
+    checks::queues::evaluate(&snapshot.stats, &[], now).into_iter().filter_map(|finding| {
+        let advice = prose(&format!("Impact: {}. {}.", finding.meaning, finding.remedy?));
+        let alert = if finding.severity == checks::Severity::Danger { Alert::error } else { Alert::warning };
+        Some(alert(one_line(&finding.subject.replace('`', ""), TEXT_WIDTH), advice))
+    })
 }
 
 fn outbox(backlog: &Backlog, now: i64) -> Option<Alert> {

@@ -8,7 +8,10 @@ use maud::{Markup, html};
 use super::chart::{self, TimeRange};
 use super::format::{count, duration, number};
 use super::snapshot::ConsumerSnapshot;
+use crate::printable::one_line;
+use crate::queues::{TEXT_WIDTH, window};
 use handstamp_inbox::retention::spelled;
+use handstamp_inbox::store::queues::Queue;
 
 #[derive(Default)]
 struct PartitionRow<'a> {
@@ -38,7 +41,25 @@ pub(super) fn render(snapshot: &ConsumerSnapshot, range: TimeRange, now: i64) ->
                 @if let Some(totals) = snapshot.totals() { (chart::messages(&snapshot.activity, totals, range)) }
                 @if !snapshot.lag.samples.is_empty() { (chart::lag(&snapshot.lag, range, now)) }
                 (partitions(snapshot))
+                (queues(&stats.queues, now))
             }
+        }
+    }
+}
+
+fn queues(queues: &[Queue], now: i64) -> Markup {
+    html! {
+        @if !queues.is_empty() {
+            div.scroll.partitions tabindex="0" { table {
+                thead { tr { @for name in ["Queue", "Broker retention", "Last seen", "Caught up"] { th { (name) } } } }
+                tbody { @for queue in queues { tr {
+                    td { (one_line(&queue.source, TEXT_WIDTH)) }
+                    td { (window(queue)) }
+                    @for time in [Some(queue.seen_at), queue.caught_up_at] {
+                        td { @if let Some(time) = time { (duration(now - time.unix())) " ago" } @else { "not yet" } }
+                    }
+                } } }
+            } }
         }
     }
 }

@@ -48,7 +48,9 @@ pub(super) async fn show<DB: Store>(
         } @else {
             div.heading {
                 h2 { "Consumers" }
-                @if context.kafka.is_none() { span.muted { "Start the console with " code { "--brokers" } " to see lag." } }
+                @if context.kafka.is_none() && snapshots.iter().any(|snapshot| snapshot.consumer.group.is_some()) {
+                    span.muted { "Start the console with " code { "--brokers" } " to see lag." }
+                }
                 nav.end aria-label="Time range" {
                     @for option in TimeRange::ALL {
                         a href=(link(option, refresh)) aria-current=[(option == range).then_some("true")] { (option.label) }

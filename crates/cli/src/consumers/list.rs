@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use crate::error::CliError;
 use crate::{database, output};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::store::{Store, consumers, queues};
 
 /// List registered consumers
 #[derive(Debug, Args)]
@@ -16,27 +16,33 @@ pub(crate) struct List {
 
 impl database::Command for List {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let consumers = consumers::list(pool).await?;
+        let mut consumers = Vec::new();
+        for consumer in consumers::list(pool).await? {
+            let queues = queues::list(pool, consumer.id).await?.into_iter().map(|queue| queue.source);
+            consumers.push((consumer, queues.collect::<Vec<_>>()));
+        }
         if self.json {
-            let document = consumers.iter().map(|consumer| {
+            let document = consumers.iter().map(|(consumer, queues)| {
                 json!({
                     "name": consumer.name,
                     "key_definition": consumer.key_definition,
                     "handler": consumer.handler,
                     "group": consumer.group,
                     "topics": consumer.topics,
+                    "queues": queues,
                 })
             });
             return output::json(&document.collect::<Vec<_>>());
         }
-        let mut table = output::table(["consumer", "key", "handler", "group", "topics"]);
-        for consumer in consumers {
+        let mut table = output::table(["consumer", "key", "handler", "group", "topics", "queues"]);
+        for (consumer, queues) in consumers {
             table.add_row([
                 consumer.name,
                 consumer.key_definition,
                 consumer.handler,
                 consumer.group.unwrap_or_default(),
                 consumer.topics.join(", "),
+                queues.join(", "),
             ]);
         }
         output::table_or(&table, "no consumer is registered; a worker registers its consumers at startup")

@@ -20,7 +20,7 @@ pub(crate) struct List {
     /// Only this reason, such as `failed` or `decode`
     #[arg(long)]
     reason: Option<String>,
-    /// Only this topic
+    /// Only this topic or queue
     #[arg(long)]
     topic: Option<String>,
     /// Include closed dead letters

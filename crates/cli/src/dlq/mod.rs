@@ -12,8 +12,12 @@ use serde_json::{Value, json};
 
 use super::database::Database;
 use super::error::CliError;
+use super::printable::one_line;
 use super::utc::utc;
 use handstamp_inbox::store::dead_letters::DeadLetter;
+
+/// The most characters shown of a source's name or a message id.
+const ORIGIN_WIDTH: usize = 200;
 
 /// Inspect, replay and drop dead letters
 #[derive(Debug, Subcommand)]
@@ -41,7 +45,10 @@ impl Dlq {
 pub(super) fn origin(letter: &DeadLetter) -> String {
     match (&letter.topic, letter.partition, letter.offset) {
         (Some(topic), Some(partition), Some(offset)) => format!("{topic}[{partition}]@{offset}"),
-        _ => letter.source.clone().unwrap_or_default(),
+        _ => {
+            let parts = [&letter.source, &letter.message_id].into_iter().flatten();
+            parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
+        }
     }
 }
 
@@ -66,6 +73,7 @@ pub(crate) fn document(letter: &DeadLetter) -> Value {
         "partition": letter.partition,
         "offset": letter.offset,
         "source": letter.source,
+        "message_id": letter.message_id,
         "parked_at": utc(letter.parked_at),
         "closed_at": letter.closed_at.map(utc),
         "outcome": letter.outcome,

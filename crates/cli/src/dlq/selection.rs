@@ -17,7 +17,7 @@ pub(super) struct Chosen {
     /// Only this reason, such as `failed` or `decode`
     #[arg(long)]
     reason: Option<String>,
-    /// Only this topic
+    /// Only this topic or queue
     #[arg(long)]
     topic: Option<String>,
 }

@@ -42,6 +42,9 @@ fn page(letter: &DeadLetter, full: bool) -> String {
     let title = format!("dead letter {} of `{}`, {}", letter.id, letter.consumer, state(letter));
     let mut details = Details::new(title, full);
     details.field("from", origin(letter));
+    if let Some(id) = &letter.message_id {
+        details.field("message id", id);
+    }
     details.field("reason", &letter.reason);
     details.field("attempts", letter.attempts.to_string());
     details.field("parked", utc(letter.parked_at));

@@ -28,6 +28,10 @@ pub(super) async fn look<DB: Store>(
     }
     let consumers =
         if has_tables { consumers::list(pool).await.map_err(|error| error.to_string())? } else { Vec::new() };
+    // The checked broker settings concern only consumer groups.
+    if only.is_empty() && !consumers.is_empty() && consumers.iter().all(|consumer| consumer.group.is_none()) {
+        facts.brokers.clear();
+    }
     let wanted = |topic: &&String| only.is_empty() || only.contains(topic);
     // Check explicitly requested topics even if no consumer reads them.
     let topics: BTreeSet<&String> =

@@ -1,6 +1,6 @@
 mod kafka;
 
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use sqlx::Pool;
 
 use super::brokers::Brokers;
 use super::error::CliError;
-use super::{database, output};
+use super::{database, output, stats};
 use crate::checks::{self, Finding, Severity};
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::store::heartbeats::halted_partitions;
@@ -21,7 +21,7 @@ use handstamp_inbox::store::{Store, outbox_admin};
 /// role. Exits with 1 if a check reports `danger` or the database is unreachable, and with 0 otherwise.
 #[derive(Debug, Args)]
 pub(super) struct Doctor {
-    /// Check only this topic; can be repeated
+    /// Check only this topic or queue; can be repeated
     #[arg(long, value_name = "TOPIC")]
     topic: Vec<String>,
     #[command(flatten)]
@@ -42,8 +42,13 @@ impl database::Command for Doctor {
         let mut findings = checks::database(&server_info(pool).await?);
         let has_tables =
             !findings.iter().any(|finding| finding.check == "schema" && finding.severity != Severity::Ok);
-        if let Some(kafka) = self.brokers.kafka()? {
-            let asked = kafka::look(pool, &kafka, &self.topic, has_tables).await;
+        let mut topics = self.topic.clone();
+        if has_tables {
+            findings.extend(check_queues(pool, &mut topics).await);
+        }
+        let only_queues = topics.is_empty() && !self.topic.is_empty();
+        if let Some(kafka) = self.brokers.kafka()?.filter(|_| !only_queues) {
+            let asked = kafka::look(pool, &kafka, &topics, has_tables).await;
             findings.extend(match asked {
                 Ok(facts) => checks::kafka::evaluate(&facts),
                 Err(error) => vec![checks::kafka::untold("Kafka", &error)],
@@ -68,6 +73,26 @@ impl database::Command for Doctor {
             }
         }
     }
+}
+
+/// Checks the selected queues, and removes their names from `only` so that they are not looked up in Kafka.
+async fn check_queues<DB: Store>(pool: &Pool<DB>, only: &mut Vec<String>) -> Vec<Finding> {
+    let reports = match stats::sources(pool, None, None).await {
+        Ok((reports, _)) => reports,
+        Err(failure) => {
+            let remedy = "Check the role's privileges and run `handstamp doctor` again";
+            return vec![Finding::warning(
+                "queue",
+                "the queues could not be checked",
+                failure.to_string(),
+                remedy,
+            )];
+        }
+    };
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+    let findings = reports.iter().flat_map(|report| checks::queues::evaluate(report, only, now)).collect();
+    only.retain(|name| reports.iter().flat_map(|report| &report.queues).all(|queue| queue.source != *name));
+    findings
 }
 
 fn report(findings: &[Finding], all: bool) -> String {

@@ -5,14 +5,14 @@ use sqlx::Pool;
 use crate::error::CliError;
 use crate::output::Told;
 use crate::{database, output};
-use handstamp_inbox::store::{Store, consumers, progress};
+use handstamp_inbox::store::{Store, consumers, progress, queues};
 
-/// Delete a consumer's offsets for a topic it no longer reads, so that they stop blocking pruning
+/// Delete a consumer's progress on a topic or queue it no longer reads, so that it stops blocking pruning
 #[derive(Debug, Args)]
 pub(crate) struct Drop {
     /// Consumer name
     consumer: String,
-    /// Topic name
+    /// Topic or queue name, from `progress list`
     #[arg(long)]
     topic: String,
     /// Apply the change instead of previewing it
@@ -28,6 +28,20 @@ impl database::Command for Drop {
         let known = consumers::get(pool, &consumer).await?;
         let document =
             |rows: u64| json!({ "consumer": consumer, "topic": topic, "partitions": rows, "dropped": yes });
+        let queues = queues::list(pool, known.id).await?;
+        if queues.iter().any(|queue| queue.source == topic) {
+            let sentence = if yes {
+                queues::remove(pool, &known, &topic).await?;
+                format!("removed queue `{topic}` from `{consumer}`")
+            } else {
+                format!(
+                    "would remove queue `{topic}` from `{consumer}`. Pruning would no longer wait for it. If the \
+                     consumer reads it again, messages whose keys were pruned are applied a second time\n\
+                     no changes made; add --yes to confirm"
+                )
+            };
+            return told.say(sentence, &document(0));
+        }
         if yes {
             let rows = progress::drop_topic(pool, &consumer, &topic).await?;
             let sentence =
@@ -43,7 +57,8 @@ impl database::Command for Drop {
              would no longer wait for this topic. If the consumer reads it again, records whose keys were \
              pruned are applied a second time"
         ))?;
-        if known.topics.contains(&topic) {
+        // A worker that reads only queues leaves the registered topics unchanged.
+        if known.topics.contains(&topic) && queues.is_empty() {
             output::text(format_args!(
                 "the most recently started worker still reads the topic; unsubscribe it first, or it will \
                  recreate the offsets"

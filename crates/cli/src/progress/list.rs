@@ -9,9 +9,10 @@ use crate::error::CliError;
 use crate::utc::utc;
 use crate::{database, output};
 use handstamp_inbox::store::progress::{self, Listed};
+use handstamp_inbox::store::queues::{self, Queue};
 use handstamp_inbox::store::{Store, consumers};
 
-/// List stored offsets per partition, and committed offsets and lag with --brokers
+/// List stored offsets per partition and the state of queues, and committed offsets and lag with --brokers
 #[derive(Debug, Args)]
 pub(crate) struct List {
     /// Only this consumer
@@ -30,10 +31,16 @@ impl database::Command for List {
             consumers::get(pool, consumer).await?;
             rows.retain(|row| row.consumer == *consumer);
         }
-        let seen = match self.brokers.kafka()? {
-            Some(kafka) => Some(look(&kafka, &consumers::list(pool).await?, &rows)),
-            None => None,
-        };
+        let (consumers, mut queues) = (consumers::list(pool).await?, Vec::new());
+        for consumer in &consumers {
+            if self.consumer.as_ref().is_none_or(|name| *name == consumer.name) {
+                queues.extend(
+                    queues::list(pool, consumer.id).await?.into_iter().map(|queue| (&consumer.name, queue)),
+                );
+            }
+        }
+        let queues = queues.iter().map(|(consumer, queue)| (*consumer, queue));
+        let seen = self.brokers.kafka()?.map(|kafka| look(&kafka, &consumers, &rows));
         // Show the database's offsets even if the lookup failed: they are most useful when Kafka is down.
         let (seen, error) = match seen.transpose() {
             Ok(seen) => (seen, None),
@@ -41,11 +48,14 @@ impl database::Command for List {
         };
         if self.json {
             let seen = |index: usize| seen.as_ref().map(|seen| &seen[index]);
-            let rows = rows.iter().enumerate();
-            output::json(&rows.map(|(index, row)| document(row, seen(index))).collect::<Vec<_>>())?;
+            let rows = rows.iter().enumerate().map(|(index, row)| document(row, seen(index)));
+            output::json(&rows.chain(queues.map(queue_document)).collect::<Vec<_>>())?;
         } else {
             let empty = "no stored offsets; a worker stores one for each partition it is assigned";
-            output::table_or(&table(&rows, seen.as_deref()), empty)?;
+            if !rows.is_empty() || queues.len() == 0 {
+                output::table_or(&table(&rows, seen.as_deref()), empty)?;
+            }
+            crate::queues::print(queues)?;
         }
         error.map_or(Ok(()), |error| {
             Err(CliError::failed(format!("cannot fetch offsets from Kafka: {error}")))
@@ -87,6 +97,16 @@ fn cells(row: &Listed) -> [String; 6] {
         progress.passed.to_string(),
         utc(*updated_at),
     ]
+}
+
+fn queue_document((consumer, queue): (&String, &Queue)) -> Value {
+    json!({
+        "consumer": consumer,
+        "topic": queue.source,
+        "partition": null,
+        "updated_at": utc(queue.seen_at.unix()),
+        "queue": crate::queues::document(queue),
+    })
 }
 
 fn document(row: &Listed, seen: Option<&Seen>) -> Value {

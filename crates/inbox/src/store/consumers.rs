@@ -3,7 +3,7 @@
 use sqlx::{Database, Pool};
 
 pub use super::consumer::{Consumer, ConsumerId};
-pub use super::registration::Registration;
+pub use super::registration::{Registration, in_shell};
 use super::registration::{RegistrationStatus, next_id};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use super::{Store, layout};

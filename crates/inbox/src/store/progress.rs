@@ -440,6 +440,9 @@ pub async fn drop_topic<DB: Store>(pool: &Pool<DB>, consumer: &str, topic: &str)
         Some(_) => {
             let dropped = within(DB::STATEMENT_TIMEOUT, DB::drop_progress(connection, row.id, topic));
             let dropped = dropped.await.map_err(failed)?;
+            within(DB::STATEMENT_TIMEOUT, DB::unregister_topic(connection, row.id, topic))
+                .await
+                .map_err(failed)?;
             let details = json!({ "topic": topic, "rows": dropped });
             audit::record::<DB>(connection, "progress drop", Some(consumer), &details).await?;
             transaction.commit().await?;

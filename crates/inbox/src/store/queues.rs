@@ -6,18 +6,21 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use sqlx::{Database, Pool};
 
-use super::consumers::ConsumerId;
+use super::consumers::{Consumer, ConsumerId};
 use super::progress::TrackedPartition;
 use super::retention::CatchUpStatus;
 use super::sweep::ProcessedAt;
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use super::{Connections, Store};
-use crate::failure::Failure;
+use super::{Connections, Store, audit};
+use crate::failure::{Failure, FailureKind};
 use handstamp_core::message::Message;
 use handstamp_core::source::Terms;
 
 /// The partition number that stands for a queue in reports about retention.
 pub const NO_PARTITION: i32 = -1;
+
+/// The seconds without a report after which a queue counts as unread. Workers report twice a minute.
+pub const UNREAD_AFTER: i64 = 300;
 
 /// A queue that a consumer reads or has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,6 +92,29 @@ pub async fn report<DB: Store>(
     written.await.map_err(|error| Failure::environment("recording a queue", error))
 }
 
+/// Removes a queue that a consumer no longer reads, so that it stops holding back the retention cutoff.
+///
+/// # Errors
+/// `Configuration` if a worker reported the queue in the last five minutes; `Environment` or `CommitUnknown`.
+pub async fn remove<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, source: &str) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let (connection, name) = (transaction.connection(), &consumer.name);
+    let deleted = within(DB::STATEMENT_TIMEOUT, async {
+        let seen_before = DB::now(connection).await?.before(UNREAD_AFTER);
+        DB::delete_queue(connection, consumer.id, source, seen_before).await
+    });
+    if !deleted.await.map_err(|error| Failure::environment("removing a queue", error))? {
+        let text = format!(
+            "a worker of `{name}` recently read queue `{source}`; remove the source from the worker, then retry \
+             after five minutes"
+        );
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    audit::record::<DB>(connection, "progress drop", Some(name), &serde_json::json!({ "queue": source }))
+        .await?;
+    transaction.commit().await
+}
+
 /// Identifies a message across deliveries, for counting crashes.
 pub fn crash_id(message: &Message) -> i64 {
     let mut digest = Sha256::new();
@@ -152,6 +178,22 @@ pub trait QueueStore: Database {
         connection: &mut Self::Connection,
         consumer: ConsumerId,
         row: QueueRow,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Deletes a queue unless it was reported after `seen_before`. Returns whether it did.
+    fn delete_queue(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        source: &str,
+        seen_before: ProcessedAt,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Unregisters a topic of a consumer that reads queues, and its group along with the last topic. A worker without
+    /// Kafka leaves both in place, because another worker may still read the topic.
+    fn unregister_topic(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        topic: &str,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     fn crashes(

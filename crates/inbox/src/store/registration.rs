@@ -148,7 +148,7 @@ fn owner(handler: &str, group: Option<&str>, topics: String) -> String {
 }
 
 /// Quotes `word` as one shell argument.
-fn in_shell(word: &str) -> String {
+pub fn in_shell(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 

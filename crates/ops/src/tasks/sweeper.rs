@@ -19,7 +19,7 @@ use handstamp_core::partition::{Ends, TrackedPartition};
 use handstamp_inbox::apply::banner::human;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention::{Pass, SweepLease, SweepReport};
-use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::consumers::{ConsumerId, in_shell};
 use handstamp_inbox::store::{Store, audit};
 
 /// How often to check whether a sweep is due. Each check costs one small statement per consumer.
@@ -191,7 +191,7 @@ impl<DB: Store> Sweeper<DB> {
         let window = human(report.window.span());
         debug!(consumer, deleted, "pruned keys older than {window}");
         for stuck in horizon.stuck() {
-            let topic = &stuck.topic;
+            let topic = in_shell(&stuck.topic);
             let text = format!(
                 "{stuck} has not caught up for more than {window}, which prevents pruning; if no worker reads it any \
                  more, run `handstamp progress drop {consumer} --topic {topic}`"

@@ -220,7 +220,7 @@ impl DeadLetterStore for Postgres {
 macro_rules! selected {
     () => {
         "($1::int8[] = '{}' OR d.id = ANY ($1)) AND ($2::text IS NULL OR c.name = $2)
-               AND (d.reason = $3 OR $3::text IS NULL AND (d.reason <> 'stored' OR $1 <> '{}')) AND ($4::text IS NULL OR d.topic = $4)"
+               AND (d.reason = $3 OR $3::text IS NULL AND (d.reason <> 'stored' OR $1 <> '{}')) AND ($4::text IS NULL OR coalesce(d.topic, d.source) = $4)"
     };
 }
 pub(super) use selected;

@@ -3,6 +3,7 @@ use sqlx::{PgConnection, Postgres};
 use crate::store::consumers::ConsumerId;
 use crate::store::queues::{QueueRow, QueueStore};
 use crate::store::schema::{query, query_as};
+use crate::store::sweep::ProcessedAt;
 
 impl QueueStore for Postgres {
     async fn queues(connection: &mut PgConnection, consumer: ConsumerId) -> sqlx::Result<Vec<QueueRow>> {
@@ -27,6 +28,38 @@ impl QueueStore for Postgres {
         );
         let upsert = upsert.bind(consumer.0).bind(source).bind(added_at).bind(seen_at).bind(caught_up_at);
         upsert.bind(window).bind(warnings).execute(connection).await.map(drop)
+    }
+
+    async fn delete_queue(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        source: &str,
+        seen_before: ProcessedAt,
+    ) -> sqlx::Result<bool> {
+        let delete =
+            query("DELETE FROM handstamp.queues WHERE consumer = $1 AND source = $2 AND seen_at <= $3");
+        Ok(delete
+            .bind(consumer.0)
+            .bind(source)
+            .bind(seen_before.0)
+            .execute(connection)
+            .await?
+            .rows_affected()
+            > 0)
+    }
+
+    async fn unregister_topic(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        topic: &str,
+    ) -> sqlx::Result<()> {
+        let update = query(
+            r#"UPDATE handstamp.consumers
+               SET topics = array_remove(topics, $2),
+                   "group" = CASE WHEN topics <> ARRAY[$2] THEN "group" END
+               WHERE id = $1 AND EXISTS (SELECT 1 FROM handstamp.queues WHERE consumer = $1)"#,
+        );
+        update.bind(consumer.0).bind(topic).execute(connection).await.map(drop)
     }
 
     async fn crashes(

@@ -223,7 +223,7 @@ impl DeadLetterStore for Sqlite {
 macro_rules! selected {
     () => {
         "(?1 = '[]' OR d.id IN (SELECT value FROM json_each(?1))) AND (?2 IS NULL OR c.name = ?2)
-               AND (d.reason = ?3 OR ?3 IS NULL AND (d.reason <> 'stored' OR ?1 <> '[]')) AND (?4 IS NULL OR d.topic = ?4)"
+               AND (d.reason = ?3 OR ?3 IS NULL AND (d.reason <> 'stored' OR ?1 <> '[]')) AND (?4 IS NULL OR coalesce(d.topic, d.source) = ?4)"
     };
 }
 pub(super) use selected;

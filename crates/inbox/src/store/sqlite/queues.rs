@@ -3,6 +3,7 @@ use sqlx::{Sqlite, SqliteConnection};
 use super::dead_letters::json;
 use crate::store::consumers::ConsumerId;
 use crate::store::queues::{QueueRow, QueueStore};
+use crate::store::sweep::ProcessedAt;
 
 impl QueueStore for Sqlite {
     async fn queues(connection: &mut SqliteConnection, consumer: ConsumerId) -> sqlx::Result<Vec<QueueRow>> {
@@ -27,6 +28,38 @@ impl QueueStore for Sqlite {
         );
         let upsert = upsert.bind(consumer.0).bind(source).bind(added_at).bind(seen_at).bind(caught_up_at);
         upsert.bind(window).bind(warnings).execute(connection).await.map(drop)
+    }
+
+    async fn delete_queue(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        source: &str,
+        seen_before: ProcessedAt,
+    ) -> sqlx::Result<bool> {
+        let delete =
+            sqlx::query("DELETE FROM handstamp_queues WHERE consumer = ?1 AND source = ?2 AND seen_at <= ?3");
+        Ok(delete
+            .bind(consumer.0)
+            .bind(source)
+            .bind(seen_before.0)
+            .execute(connection)
+            .await?
+            .rows_affected()
+            > 0)
+    }
+
+    async fn unregister_topic(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        topic: &str,
+    ) -> sqlx::Result<()> {
+        let update = sqlx::query(
+            r#"UPDATE handstamp_consumers
+               SET topics = (SELECT json_group_array(value) FROM json_each(topics) WHERE value <> ?2),
+                   "group" = CASE WHEN topics <> json_array(?2) THEN "group" END
+               WHERE id = ?1 AND EXISTS (SELECT 1 FROM handstamp_queues WHERE consumer = ?1)"#,
+        );
+        update.bind(consumer.0).bind(topic).execute(connection).await.map(drop)
     }
 
     async fn crashes(
