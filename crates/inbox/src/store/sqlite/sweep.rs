@@ -104,14 +104,16 @@ impl SweepStore for Sqlite {
         from: &Rowid,
     ) -> sqlx::Result<Swept<Rowid>> {
         type Counted = (i64, Option<i64>, i64, Option<i32>, Option<i32>);
-        let (walked, end, count, youngest, oldest): Counted = sqlx::query_as(
+        let (walked, end, count, youngest, oldest): Counted = sqlx::query_as(concat!(
             "WITH walked AS MATERIALIZED (
-                 SELECT rowid AS place, consumer, at FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
+                 SELECT rowid AS place, consumer, at, consumer = ?3 AND at < ?4",
+            unless_asked_for!(),
+            " AS expired FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
              )
-             SELECT count(*), max(place), count(*) FILTER (WHERE consumer = ?3 AND at < ?4),
-                    max(at) FILTER (WHERE consumer = ?3 AND at < ?4), min(at) FILTER (WHERE consumer = ?3 AND at >= ?4)
+             SELECT count(*), max(place), count(*) FILTER (WHERE expired),
+                    max(at) FILTER (WHERE expired), min(at) FILTER (WHERE consumer = ?3 AND at >= ?4)
              FROM walked",
-        )
+        ))
         .bind(from.0)
         .bind(STRETCH)
         .bind(scope.consumer.0)
