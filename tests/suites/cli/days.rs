@@ -89,7 +89,7 @@ async fn keys_without_a_day_are_not_moved_and_the_consumer_goes_on_as_before() {
         apply::<before::credit>(pool, &message(key)).await.expect("it is new");
     }
     let run = tool.run(["consumers", "move", CONSUMER, "--by-day"]).await;
-    assert!(run.refused().contains("no partition"), "{run:?}");
+    assert!(run.refused().contains("not version 7 UUIDs"), "{run:?}");
     assert_eq!(by_day(&database).await, 0);
     assert_eq!(apply::<before::credit>(pool, &message(old)).await.expect("it is known"), Duplicate);
 }

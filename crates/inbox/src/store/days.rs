@@ -19,7 +19,7 @@ pub use super::layout::{BY_DAY, InboxLayout, split};
 use super::sweep::ProcessedAt;
 use super::transaction::{HOUSEKEEPING, Transaction, within};
 use super::{Store, audit};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Failure, FailureKind, sqlstate};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -199,6 +199,14 @@ pub async fn move_keys<DB: Store>(pool: &Pool<DB>, consumer: &str, by_day: bool)
         Err(error) => {
             drop(transaction);
             define(pool, known.id, &known.key_definition).await?;
+            // PostgreSQL reports a row that fits no partition as a check violation.
+            if by_day && sqlstate(&error).is_some_and(|state| state == "23514") {
+                let text = format!(
+                    "consumer `{consumer}` has keys that are not version 7 UUIDs, which daily tables require; no keys \
+                     were moved. Keep the single table, or retry once those keys are pruned"
+                );
+                return Err(Failure::new(FailureKind::Configuration, text));
+            }
             return Err(moving_failed(error));
         }
     };
