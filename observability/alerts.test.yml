@@ -447,8 +447,8 @@ tests:
             exp_annotations:
               summary: "The oldest outbox event has waited for 10m 0s"
               description: >-
-                The events remain in handstamp.outbox. Check its `error` column and the worker's log for a missing
-                topic, a rejected record or an unreachable broker.
+                The events remain in the outbox. Run `handstamp doctor` and check the worker's log for a rejected
+                record, an unreachable broker or a destination that no worker relays.
               runbook: docs/runbook.md#handstampoutboxwaits
 
   - name: stored messages are not processed
@@ -569,3 +569,104 @@ tests:
                 The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services
                 that the handler calls, and the last deploy.
               runbook: docs/runbook.md#handstampcircuitopen
+
+  - name: a queue lost messages before the first scrape
+    interval: 1m
+    input_series:
+      - series: 'handstamp_source_lost_messages_total{consumer="x", source="q"}'
+        values: '_x10 3x30'
+      - series: 'handstamp_source_lost_messages_total{consumer="y", source="q"}'
+        values: '0x40'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: HandstampSourceLostMessages
+        exp_alerts: []
+      - eval_time: 25m
+        alertname: HandstampSourceLostMessages
+        exp_alerts: []
+      - eval_time: 12m
+        alertname: HandstampSourceLostMessages
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x, source: q }
+            exp_annotations:
+              summary: "q deleted messages before x processed them"
+              description: >-
+                The worker's log shows how many and why. Republish the events, and raise the queue's length or age
+                limit.
+              runbook: docs/runbook.md#handstampsourcelostmessages
+
+  - name: a broker restarts, and later stays down
+    interval: 1m
+    input_series:
+      - series: 'handstamp_source_failures_total{consumer="x", source="q"}'
+        values: '0 0 9x18 9+1x20'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: HandstampSourceFailing
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: HandstampSourceFailing
+        exp_alerts: []
+      - eval_time: 30m
+        alertname: HandstampSourceFailing
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x, source: q }
+            exp_annotations:
+              summary: "Requests of x to q keep failing"
+              description: >-
+                The worker keeps retrying. Find the error in /readyz or its log, then check the broker, the queue and
+                the credentials.
+              runbook: docs/runbook.md#handstampsourcefailing
+
+  - name: a worker restarts, and later disappears
+    interval: 1m
+    input_series:
+      - series: 'handstamp_heartbeat_timestamp_seconds{consumer="x"}'
+        values: '0+60x5 stale _ _ 540+60x11 stale'
+      - series: 'handstamp_heartbeat_timestamp_seconds{consumer="y"}'
+        values: '0+60x60'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: HandstampNoWorker
+        exp_alerts: []
+      - eval_time: 24m
+        alertname: HandstampNoWorker
+        exp_alerts: []
+      - eval_time: 50m
+        alertname: HandstampNoWorker
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x }
+            exp_annotations:
+              summary: "No worker of x is sending heartbeats"
+              description: >-
+                Its workers are down, cannot write to the database, or cannot be scraped. If you retired or renamed the
+                consumer, silence this alert for a day.
+              runbook: docs/runbook.md#handstampnoworker
+
+  - name: a healthy worker without Kafka is busy, then idle
+    interval: 1m
+    input_series:
+      - series: 'handstamp_messages_total{consumer="x", topic="q", disposition="applied"}'
+        values: '0+100x30 3000x30'
+      - series: 'handstamp_messages_total{consumer="x", topic="q", disposition="duplicate"}'
+        values: '0x60'
+      - series: 'handstamp_transactions_total{consumer="x", topic="q"}'
+        values: '0+10x30 300x30'
+      - series: 'handstamp_failures_total{consumer="x", topic="q", kind="environment"}'
+        values: '0x60'
+      - series: 'handstamp_source_failures_total{consumer="x", source="q"}'
+        values: '0x60'
+      - series: 'handstamp_source_lost_messages_total{consumer="x", source="q"}'
+        values: '0x60'
+      - series: 'handstamp_outbox_oldest_timestamp_seconds'
+        values: '0x60'
+      - series: 'handstamp_stored_oldest_timestamp_seconds{consumer="x"}'
+        values: '0x60'
+      - series: 'handstamp_last_day_timestamp_seconds{consumer="x"}'
+        values: '0x60'
+      - series: 'handstamp_heartbeat_timestamp_seconds{consumer="x"}'
+        values: '0+60x60'
+    promql_expr_test:
+      - expr: count_over_time(ALERTS[1h])
+        eval_time: 60m
+        exp_samples: []

@@ -233,8 +233,8 @@ groups:
         annotations:
           summary: "The oldest outbox event has waited for {{ $value | humanizeDuration }}"
           description: >-
-            The events remain in handstamp.outbox. Check its `error` column and the worker's log for a missing topic, a
-            rejected record or an unreachable broker.
+            The events remain in the outbox. Run `handstamp doctor` and check the worker's log for a rejected record, an
+            unreachable broker or a destination that no worker relays.
           runbook: docs/runbook.md#handstampoutboxwaits
 
       - alert: HandstampStoredMessagesWait
@@ -304,3 +304,44 @@ groups:
             The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services that
             the handler calls, and the last deploy.
           runbook: docs/runbook.md#handstampcircuitopen
+
+      # The counter often rises before the first scrape, so a new series counts from zero.
+      - alert: HandstampSourceLostMessages
+        expr: |
+          sum by (consumer, source) (
+            (handstamp_source_lost_messages_total unless handstamp_source_lost_messages_total offset 10m)
+            or increase(handstamp_source_lost_messages_total[10m])
+          ) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.source }} deleted messages before {{ $labels.consumer }} processed them"
+          description: >-
+            The worker's log shows how many and why. Republish the events, and raise the queue's length or age limit.
+          runbook: docs/runbook.md#handstampsourcelostmessages
+
+      # A request can take a minute to time out, so a shorter range could miss an outage.
+      - alert: HandstampSourceFailing
+        expr: sum by (consumer, source) (increase(handstamp_source_failures_total[3m])) > 0
+        for: 7m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Requests of {{ $labels.consumer }} to {{ $labels.source }} keep failing"
+          description: >-
+            The worker keeps retrying. Find the error in /readyz or its log, then check the broker, the queue and the
+            credentials.
+          runbook: docs/runbook.md#handstampsourcefailing
+
+      # The range outlives a dead process's series. Any one worker of the consumer keeps this silent.
+      - alert: HandstampNoWorker
+        expr: time() - max by (consumer) (max_over_time(handstamp_heartbeat_timestamp_seconds[1d])) > 300
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No worker of {{ $labels.consumer }} is sending heartbeats"
+          description: >-
+            Its workers are down, cannot write to the database, or cannot be scraped. If you retired or renamed the
+            consumer, silence this alert for a day.
+          runbook: docs/runbook.md#handstampnoworker

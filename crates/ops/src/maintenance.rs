@@ -191,6 +191,10 @@ impl BatchModeMetrics {
     }
 }
 
+pub(crate) fn heartbeat_written(consumer: &'static str) {
+    names::HEARTBEAT.gauge(&of(consumer)).set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+}
+
 fn of(consumer: &'static str) -> [Label; 1] {
     [Label::from_static_parts("consumer", consumer)]
 }

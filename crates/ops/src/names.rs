@@ -158,6 +158,12 @@ pub(super) const SOURCE_LOST: Metric = counted(
     &["consumer", "source"],
     "Unprocessed messages that a queue's broker reported as deleted.",
 );
+pub(super) const HEARTBEAT: Metric = gauged(
+    "handstamp_heartbeat_timestamp_seconds",
+    BY_CONSUMER,
+    Unit::Seconds,
+    "Unix time when this process last wrote the consumer's heartbeat to the database.",
+);
 pub(super) const GONE_OFFSETS: Metric = counted(
     "handstamp_gone_offsets_total",
     BY_GROUP,
@@ -286,6 +292,7 @@ pub const ALL: &[Metric] = &[
     SOURCE_HELD,
     SOURCE_FAILURES,
     SOURCE_LOST,
+    HEARTBEAT,
     PARTITION_REFUSALS,
     REASSIGNMENTS,
     LOOKUP_FAILURES,

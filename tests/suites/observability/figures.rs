@@ -136,6 +136,7 @@ async fn everything_that_is_listed_is_emitted_and_nothing_else() {
     gaps_are_counted().await;
     guards_are_reported().await;
     crate::health::refusal_is_seen().await;
+    crate::queues::sources_are_measured().await;
     let listed: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();
     let ours = |name: &String| name.starts_with("handstamp");
     let emitted: BTreeSet<_> =

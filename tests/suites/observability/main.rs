@@ -2,6 +2,7 @@
 
 mod figures;
 mod health;
+mod queues;
 mod rules;
 mod scene;
 mod service;

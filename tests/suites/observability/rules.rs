@@ -72,6 +72,7 @@ async fn rules_and_board_ask_for_series_that_a_worker_emits() {
     crate::figures::publishing_is_counted().await;
     crate::figures::what_is_stored_is_counted().await;
     crate::figures::webhooks_are_counted().await;
+    crate::queues::sources_are_measured().await;
     let scrape = Scrape::now();
     for (file, selectors) in files() {
         // Their tests have consumers and groups of their own.

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::{ConsumerScope, MaintenanceTask, Scopes};
 use crate::counters::MessageCounters;
 use crate::health::{Health, HealthReport, PartitionHealth, Problem, Warning};
+use crate::maintenance::heartbeat_written;
 use handstamp_core::error::BoxError;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::heartbeats::{self, AssignedPartition, WorkerStatus};
@@ -66,6 +67,7 @@ impl<DB: Store> Heartbeat<DB> {
             let status = WorkerStatus { host: self.host.clone(), ..status(scope) };
             heartbeats::write(&self.pool, scope.id, self.worker, self.counters.totals(scope.name), &status)
                 .await?;
+            heartbeat_written(scope.name);
             if prunes {
                 self.prune_at = Instant::now() + PRUNE_INTERVAL;
                 heartbeats::prune(&self.pool, scope.id).await?;
