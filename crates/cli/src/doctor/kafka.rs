@@ -28,9 +28,11 @@ pub(super) async fn look<DB: Store>(
     }
     let consumers =
         if has_tables { consumers::list(pool).await.map_err(|error| error.to_string())? } else { Vec::new() };
-    // The checked broker settings concern only consumer groups.
+    // Offset retention concerns only consumer groups.
     if only.is_empty() && !consumers.is_empty() && consumers.iter().all(|consumer| consumer.group.is_none()) {
-        facts.brokers.clear();
+        for settings in facts.brokers.iter_mut().flat_map(|broker| &mut broker.settings) {
+            settings.remove("offsets.retention.minutes");
+        }
     }
     let wanted = |topic: &&String| only.is_empty() || only.contains(topic);
     // Check explicitly requested topics even if no consumer reads them.
