@@ -1,6 +1,7 @@
 //! The operator's tool, as a process of its own, on real services.
 
 mod adopting;
+mod both_databases;
 mod browser;
 mod completions;
 mod console;
@@ -16,6 +17,7 @@ mod outbox;
 mod progress;
 mod prune;
 mod publish;
+mod queues;
 mod refusals;
 mod relay;
 mod replay;
@@ -24,6 +26,7 @@ mod reset;
 mod role;
 mod schemas;
 mod sequences;
+mod sinks;
 mod stats;
 mod tool;
 mod truncation;

@@ -1,6 +1,7 @@
 //! Each broker's source and sink, against its server. Run them with `tests/brokers/run`.
 
 mod calls;
+mod outbox;
 mod pubsub;
 mod rabbitmq;
 mod redis;
