@@ -141,7 +141,7 @@ impl<DB: Store> Sweeper<DB> {
         // Only a worker with Kafka sees the partitions that have no progress row yet.
         if self.config.ends.is_none() && !lease.partitions().await?.is_empty() {
             let text = "this worker has no Kafka, so it does not prune a consumer with Kafka progress; if no other worker \
-                        reads those topics, `handstamp doctor` shows how to drop it";
+                        reads those topics, remove them with `handstamp progress drop`";
             self.warn(scope.name, "has topics", text);
             return Pass::release_lease(&self.pool, scope.id, &self.name).await;
         }
