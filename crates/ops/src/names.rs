@@ -158,6 +158,12 @@ pub(super) const SOURCE_LOST: Metric = counted(
     &["consumer", "source"],
     "Unprocessed messages that a queue's broker reported as deleted.",
 );
+pub(super) const HEARTBEAT: Metric = gauged(
+    "handstamp_heartbeat_timestamp_seconds",
+    BY_CONSUMER,
+    Unit::Seconds,
+    "Unix time when this process last wrote the consumer's heartbeat to the database.",
+);
 pub(super) const GONE_OFFSETS: Metric = counted(
     "handstamp_gone_offsets_total",
     BY_GROUP,
@@ -286,6 +292,7 @@ pub const ALL: &[Metric] = &[
     SOURCE_HELD,
     SOURCE_FAILURES,
     SOURCE_LOST,
+    HEARTBEAT,
     PARTITION_REFUSALS,
     REASSIGNMENTS,
     LOOKUP_FAILURES,
@@ -316,7 +323,7 @@ pub const ALL: &[Metric] = &[
 pub(super) const PUBLISHED: Metric = counted(
     "handstamp_published_events_total",
     &["result"],
-    "Attempts to send outbox events to Kafka, by result: `sent` (deleted from the outbox), `refused` \
+    "Attempts to send outbox events, by result: `sent` (deleted from the outbox), `refused` \
      (retried every 10 seconds) or `failed` (retried).",
 );
 pub(super) const OUTBOX_EVENTS: Metric = gauged(

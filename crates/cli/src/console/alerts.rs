@@ -7,8 +7,12 @@ use maud::{Markup, Render, html};
 use super::format::{count, duration, prose, url};
 use super::snapshot::ConsumerSnapshot;
 use super::state::ConsumerState;
+use crate::checks;
 use crate::printable::one_line;
+use crate::queues::TEXT_WIDTH;
 use crate::utc::utc;
+use handstamp_inbox::store::outbox_admin::Backlog;
+use handstamp_ops::outbox::relay_advice;
 
 /// The age in seconds at which an unpublished event is reported.
 const OUTBOX_DELAY: i64 = 60;
@@ -62,7 +66,8 @@ pub(super) fn collect(snapshots: &[ConsumerSnapshot], lag_error: Option<&str>, n
         alerts.extend(halts(snapshot));
         alerts.extend(state(snapshot, now));
         alerts.extend(worker_reports(snapshot));
-        alerts.extend(outbox(snapshot, now));
+        alerts.extend(snapshot.outbox.iter().filter_map(|backlog| outbox(backlog, now)));
+        alerts.extend(queues(snapshot, now));
         alerts.extend(dead_letters(snapshot));
         alerts.extend(abandoned_calls(snapshot));
     }
@@ -142,22 +147,27 @@ fn worker_reports(snapshot: &ConsumerSnapshot) -> Vec<Alert> {
         .collect()
 }
 
-fn outbox(snapshot: &ConsumerSnapshot, now: i64) -> Option<Alert> {
-    let (name, outbox) = (&snapshot.consumer.name, snapshot.outbox);
+fn queues(snapshot: &ConsumerSnapshot, now: i64) -> impl Iterator<Item = Alert> {
+    checks::queues::evaluate(&snapshot.stats, &[], now).into_iter().filter_map(|finding| {
+        let advice = prose(&format!("Impact: {}. {}.", finding.meaning, finding.remedy?));
+        let alert = if finding.severity == checks::Severity::Danger { Alert::error } else { Alert::warning };
+        Some(alert(one_line(&finding.subject.replace('`', ""), TEXT_WIDTH), advice))
+    })
+}
+
+fn outbox(backlog: &Backlog, now: i64) -> Option<Alert> {
+    let Backlog { consumer: name, destination, counts: outbox } = backlog;
     if outbox.refused > 0 {
         let advice = html! {
             @if outbox.blocked > 0 { "This blocks " (count(outbox.blocked, "later event")) ". " }
-            a href=(url("/outbox", &[("consumer", name), ("refused", "1")])) { "Read Kafka's error" }
+            a href=(url("/outbox", &[("consumer", name), ("refused", "1")])) { "Read the broker's error" }
             " and fix the cause. The relay retries automatically."
         };
         return Some(Alert::error(format!("{name} has {}", count(outbox.refused, "refused event")), advice));
     }
     let age = now - outbox.oldest?;
     (age >= OUTBOX_DELAY).then(|| {
-        let advice = format!(
-            "The oldest is {} old. Check that a worker or `handstamp relay` is running and can reach Kafka.",
-            duration(age)
-        );
+        let advice = format!("The oldest is {} old. {}.", duration(age), relay_advice(destination));
         Alert::warning(format!("{name} has {}", count(outbox.pending, "unpublished event")), prose(&advice))
     })
 }

@@ -48,7 +48,9 @@ pub(super) async fn show<DB: Store>(
         } @else {
             div.heading {
                 h2 { "Consumers" }
-                @if context.kafka.is_none() { span.muted { "Start the console with " code { "--brokers" } " to see lag." } }
+                @if context.kafka.is_none() && snapshots.iter().any(|snapshot| snapshot.consumer.group.is_some()) {
+                    span.muted { "Start the console with " code { "--brokers" } " to see lag." }
+                }
                 nav.end aria-label="Time range" {
                     @for option in TimeRange::ALL {
                         a href=(link(option, refresh)) aria-current=[(option == range).then_some("true")] { (option.label) }
@@ -78,7 +80,7 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
                 (cell(snapshot.lag.total()))
                 (cell(snapshot.totals().map(|totals| totals.applied)))
                 (cell(snapshot.totals().map(|totals| totals.duplicates)))
-                @for (path, total) in [("/letters", snapshot.dead_letters()), ("/outbox", snapshot.outbox.pending)] {
+                @for (path, total) in [("/letters", snapshot.dead_letters()), ("/outbox", snapshot.unpublished())] {
                     td.number {
                         @if total == 0 { "0" } @else { a href=(url(path, &[("consumer", name)])) { (number(total)) } }
                     }

@@ -3,6 +3,7 @@
 mod calls;
 mod conformance;
 mod examples;
+mod outbox;
 mod pubsub;
 mod rabbitmq;
 mod redis;
