@@ -109,8 +109,6 @@ mod queue;
 mod startup;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(feature = "http")]
-mod webhook;
 mod worker;
 
 /// The `handstamp` command line, to embed in your own binary.
@@ -140,6 +138,9 @@ pub use handstamp_core::message::{
 pub use handstamp_core::record::{PublishError, Record};
 #[doc(inline)]
 pub use handstamp_core::source::{self, Source};
+#[cfg(feature = "http")]
+#[doc(inline)]
+pub use handstamp_http::{Signature, Webhook, webhook, webhook_with_state};
 #[doc(inline)]
 pub use handstamp_inbox::apply::{Disposition, apply, apply_with_state, stored_result};
 #[doc(inline)]
@@ -182,8 +183,6 @@ pub use handstamp_redis::RedisStream;
 #[doc(inline)]
 pub use handstamp_sqs::{Sqs, SqsSink};
 pub use notice::Notice;
-#[cfg(feature = "http")]
-pub use webhook::{Signature, Webhook, webhook, webhook_with_state};
 #[doc(hidden)]
 pub use worker::Serves;
 #[cfg(feature = "kafka")]

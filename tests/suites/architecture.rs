@@ -21,9 +21,10 @@ const GRAPH: &[(&str, &str)] = &[
     ("redis", "core redis"),
     ("sqs", "core"),
     ("ops", "core flow inbox sqlx"),
+    ("http", "core inbox ops sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
     ("testing", "core inbox sqlx"),
-    ("handstamp", "avro cli core flow inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
+    ("handstamp", "avro cli core flow http inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
 ];
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use expect_test::expect_file;
 
-const INNER: [&str; 8] = ["avro", "testing", "flow", "core", "inbox", "kafka", "ops", "cli"];
+const INNER: [&str; 9] = ["avro", "testing", "flow", "core", "inbox", "kafka", "ops", "http", "cli"];
 
 #[test]
 fn the_snapshot_matches_the_code() {

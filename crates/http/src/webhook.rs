@@ -1,7 +1,3 @@
-//! Verifies webhook requests and applies them as messages.
-
-mod signature;
-
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,8 +11,7 @@ use axum::response::{IntoResponse, Response};
 use sqlx::Pool;
 use tracing::{debug, warn};
 
-pub use signature::Signature;
-
+use crate::Signature;
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
@@ -51,7 +46,7 @@ pub struct Webhook<H: Handler<Arguments: Arguments>> {
 /// Creates an axum handler that applies each webhook event once.
 ///
 /// Each correctly signed request becomes a message, with the body as its payload and the HTTP headers as its headers.
-/// The handler `H` processes it as with [`apply`](crate::apply()).
+/// The handler `H` processes it as with [`apply`](handstamp_inbox::apply::apply).
 ///
 /// ```no_run
 /// use axum::{Router, routing::post};
@@ -72,7 +67,7 @@ pub struct Webhook<H: Handler<Arguments: Arguments>> {
 ///
 /// | Status | Meaning |
 /// |---|---|
-/// | 200 | The event was applied, skipped (duplicate, `newer`, `when`) or parked ([`reject`](crate::reject)). |
+/// | 200 | The event was applied, skipped (duplicate, `newer`, `when`) or parked ([`reject`](handstamp_inbox::failure::reject)). |
 /// | 400, 401, 413 | The request lacks a usable key, or is unreadable, unsigned or too large. Nothing is stored. |
 /// | 500 | The handler failed. Nothing is stored. |
 /// | 503 | The database failed, or the event is early in its `sequence`. Nothing is known to be stored. |
@@ -80,7 +75,7 @@ pub struct Webhook<H: Handler<Arguments: Arguments>> {
 /// Stripe (for 3 days) and Shopify (for 4 hours) retry requests that do not get a 200. GitHub never retries
 /// automatically, so redeliver its failed deliveries within 3 days.
 ///
-/// A request is applied even if its sender disconnects. Outcomes are counted in the [metrics](crate::docs::metrics).
+/// A request is applied even if its sender disconnects. Outcomes are counted in the metrics.
 ///
 /// Headers that the handler names, as in `header("X-Request-Id")`, match case-insensitively. All other header names are
 /// lowercase. `Authorization`, `Proxy-Authorization`, `Cookie`, signatures and the credentials that common gateways
@@ -94,7 +89,7 @@ where
     webhook_with_state(pool, &(), signature)
 }
 
-/// Like [`webhook`], for handlers that take [`State`](crate::State).
+/// Like [`webhook`], for handlers that take [`State`](handstamp_core::message::State).
 #[must_use]
 pub fn webhook_with_state<H: Handler<Arguments: Arguments>>(
     pool: &Pool<DatabaseOf<H>>,
