@@ -550,6 +550,36 @@ tests:
                 until the partition moves. If this repeats, check the log for fetch errors.
               runbook: docs/runbook.md#handstamppartitionstalled
 
+  - name: a wrong webhook secret fires, and stray unsigned requests do not
+    interval: 1m
+    input_series:
+      - series: 'handstamp_webhook_verifications_total{consumer="x",result="invalid"}'
+        values: '0x10 0+1x40'
+      - series: 'handstamp_webhook_verifications_total{consumer="x",result="valid"}'
+        values: '0x50'
+      - series: 'handstamp_webhook_verifications_total{consumer="busy",result="missing"}'
+        values: '0+1x50'
+      - series: 'handstamp_webhook_verifications_total{consumer="busy",result="valid"}'
+        values: '0+10x50'
+      - series: 'handstamp_webhook_verifications_total{consumer="idle",result="missing"}'
+        values: '0x10 1x40'
+      - series: 'handstamp_webhook_verifications_total{consumer="idle",result="valid"}'
+        values: '0x50'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: HandstampWebhooksUnauthorized
+        exp_alerts: []
+      - eval_time: 40m
+        alertname: HandstampWebhooksUnauthorized
+        exp_alerts:
+          - exp_labels: { severity: warning, consumer: x }
+            exp_annotations:
+              summary: "Webhooks for x fail verification"
+              description: >-
+                Most requests in the last hour got a 401, so their events were not applied. The service's log has the reason.
+                Check the signing secret and the server's clock.
+              runbook: docs/runbook.md#handstampwebhooksunauthorized
+
   - name: a consumer is paused because most of its messages fail
     interval: 1m
     input_series:

@@ -271,6 +271,21 @@ groups:
             worker's log shows an example. Fix the producer or the option.
           runbook: docs/runbook.md#handstampunusablevalues
 
+      # Anyone can send an unsigned request, so a few failures do not fire this, and it does not page.
+      - alert: HandstampWebhooksUnauthorized
+        expr: >-
+          (sum by (consumer) (increase(handstamp_webhook_verifications_total{result=~"missing|invalid|expired"}[1h])) >= 3)
+          > sum by (consumer) (increase(handstamp_webhook_verifications_total{result="valid"}[1h]))
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Webhooks for {{ $labels.consumer }} fail verification"
+          description: >-
+            Most requests in the last hour got a 401, so their events were not applied. The service's log has the reason.
+            Check the signing secret and the server's clock.
+          runbook: docs/runbook.md#handstampwebhooksunauthorized
+
       - alert: HandstampLogTruncated
         expr: sum by (group) (increase(handstamp_partition_reassignments_total{reason="truncated"}[10m])) > 0
         labels:

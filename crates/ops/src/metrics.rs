@@ -384,9 +384,36 @@ impl OutboxMetrics {
     }
 }
 
+/// The result of verifying a webhook request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verification {
+    Valid,
+    Missing,
+    Invalid,
+    Expired,
+    Unavailable,
+}
+
+impl Verification {
+    pub const ALL: [Self; 5] = [Self::Valid, Self::Missing, Self::Invalid, Self::Expired, Self::Unavailable];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Valid => "valid",
+            Self::Missing => "missing",
+            Self::Invalid => "invalid",
+            Self::Expired => "expired",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}
+
 /// Metrics for one webhook.
 #[cfg(feature = "axum")]
-pub struct WebhookMetrics(Family<&'static str>);
+pub struct WebhookMetrics {
+    results: Family<&'static str>,
+    verifications: Family<Verification>,
+}
 
 #[cfg(feature = "axum")]
 impl WebhookMetrics {
@@ -394,11 +421,23 @@ impl WebhookMetrics {
         let labels = [Label::from_static_parts("consumer", consumer)];
         let results: Vec<_> =
             DISPOSITIONS.map(Disposition::as_str).into_iter().chain(["refused", "failed"]).collect();
-        Self(Family::new(names::WEBHOOKS, &labels, |result| result, &results))
+        Self {
+            results: Family::new(names::WEBHOOKS, &labels, |result| result, &results),
+            verifications: Family::new(
+                names::WEBHOOK_VERIFICATIONS,
+                &labels,
+                Verification::as_str,
+                &Verification::ALL,
+            ),
+        }
+    }
+
+    pub fn verified(&self, result: Verification) {
+        self.verifications.add(result, 1);
     }
 
     pub fn ended(&self, result: &'static str) {
-        self.0.add(result, 1);
+        self.results.add(result, 1);
     }
 }
 

@@ -306,6 +306,7 @@ pub const ALL: &[Metric] = &[
     OUTBOX_EVENTS,
     OUTBOX_OLDEST,
     WEBHOOKS,
+    WEBHOOK_VERIFICATIONS,
     STORED_MESSAGES,
     STORED_OLDEST,
     UNUSABLE_VALUES,
@@ -336,7 +337,13 @@ pub(super) const WEBHOOKS: Metric = counted(
     "handstamp_webhooks_total",
     &["consumer", "result"],
     "Requests to `webhook`, by result: a disposition as in `handstamp_messages_total`, `refused` \
-     (invalid request) or `failed` (the sender should retry).",
+     (invalid request) or `failed` (the sender should retry). A split array counts once per element.",
+);
+pub(super) const WEBHOOK_VERIFICATIONS: Metric = counted(
+    "handstamp_webhook_verifications_total",
+    &["consumer", "result"],
+    "Webhook signature checks, by result: `valid`; `missing`, `invalid` or `expired` (status 401); or \
+     `unavailable` (a custom verifier failed, status 503).",
 );
 
 pub(super) const STORED_MESSAGES: Metric = gauged(
