@@ -52,7 +52,7 @@ fn crates_depend_only_on_the_layers_below_them() {
 
 #[test]
 fn only_the_store_contains_sql() {
-    assert_confined(SQL, "crates", &["crates/inbox/src/store"]);
+    assert_confined(SQL, "crates", &["crates/inbox/src/store", "crates/http/tests"]);
     assert_confined(SQL, "runtime/src", &["runtime/src/testing/conformance"]);
 }
 

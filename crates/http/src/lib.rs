@@ -3,8 +3,16 @@
 //! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
 #![deny(missing_docs)]
 
+pub mod body;
+mod endpoint;
+mod events;
+mod headers;
+mod scheme;
 mod signature;
+mod target;
+mod verifier;
 mod webhook;
 
-pub use signature::Signature;
+pub use signature::{InvalidSecret, Signature};
+pub use verifier::{Verifier, VerifyError};
 pub use webhook::{Webhook, webhook, webhook_with_state};

@@ -513,6 +513,9 @@ async fn webhooks() {
     ] {
         scene.until(&[("handstamp_webhooks_total", &labelled(result), requests)]).await;
     }
+    for (result, requests) in [("valid", 5.0), ("invalid", 1.0), ("expired", 0.0)] {
+        scene.until(&[("handstamp_webhook_verifications_total", &labelled(result), requests)]).await;
+    }
 }
 
 async fn gap() {

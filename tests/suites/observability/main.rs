@@ -7,3 +7,4 @@ mod scene;
 mod service;
 mod spans;
 mod traces;
+mod webhooks;

@@ -133,7 +133,7 @@ pub type Expected<'a> = (&'a str, &'a [(&'a str, &'a str)], f64);
 /// A database, a topic and a group of one test's own, and a gate that is open.
 pub struct Scene {
     database: TestDatabase,
-    pool: PgPool,
+    pub pool: PgPool,
     pub topic: TestTopic,
     pub group: String,
     pub gate: watch::Sender<bool>,

@@ -22,9 +22,9 @@ pub struct HandlerSpec {
     pub key: KeySource,
     pub format: Option<Format>,
     pub(super) type_id: TypeId,
-    pub(super) filter: Filter,
-    pub(super) event_time: Option<KeySource>,
-    pub(super) versions: Option<VersionGuard>,
+    pub filter: Filter,
+    pub event_time: Option<KeySource>,
+    pub versions: Option<VersionGuard>,
     /// The options as declared. `Consumer::options` returns the effective ones.
     pub options: Options,
     pub(super) span: Span,

@@ -107,7 +107,7 @@ async fn a_webhook_whose_handler_fails_is_asked_for_again_without_a_word_about_w
     let database = new_database().await;
     let (status, said) = deliver(&app(&database.pool), "fail-a").await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR);
-    assert_eq!(said, "it was not applied, send it again");
+    assert_eq!(said, "processing failed; retry the request");
     assert_eq!((keys(&database).await, letters(&database).await), (0, 0));
 }
 

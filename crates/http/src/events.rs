@@ -1,0 +1,65 @@
+//! Finds the events in a verified request.
+//!
+//! A body is unwrapped or split only if the handler cannot use it whole, so a handler that takes the raw form or the
+//! whole array keeps its payloads and keys.
+
+use axum::body::Bytes;
+
+use crate::body::{array_elements, form_payload};
+use crate::headers::MessageHeaders;
+use crate::target::Target;
+use handstamp_core::message::Message;
+
+const FORM: &str = "application/x-www-form-urlencoded";
+const CLOUDEVENTS_BATCH: &str = "application/cloudevents-batch+json";
+
+pub(crate) enum Events {
+    One(Message),
+    /// The elements of an array. Each message copies the headers, so the endpoint builds one at a time.
+    Many(MessageHeaders, Vec<Bytes>),
+}
+
+impl Events {
+    /// Fails with the text of a 400 response if the request has no usable event.
+    pub(crate) fn read(
+        target: &dyn Target,
+        mut headers: MessageHeaders,
+        body: &Bytes,
+    ) -> Result<Self, String> {
+        let whole = headers.message(body);
+        let mut error = target.unreadable(&whole);
+        let media_type = headers.media_type();
+
+        if let Some(elements) = array_elements(body)
+            && !target.has_key(&whole)
+        {
+            let is_batch = media_type.as_deref() == Some(CLOUDEVENTS_BATCH);
+            if is_batch {
+                headers.replace_media_type("application/cloudevents+json");
+            }
+            let messages = || elements.iter().map(|element| headers.message(element));
+            let is_empty_batch = elements.is_empty() && (is_batch || target.spec().key.needs_payload());
+            if is_empty_batch || messages().any(|message| target.has_key(&message)) {
+                return Ok(Self::Many(
+                    headers,
+                    elements.iter().map(|element| body.slice_ref(element)).collect(),
+                ));
+            }
+            // `when` can match an element without matching the array. Do not acknowledge that event as filtered.
+            error = messages().find_map(|message| target.unreadable(&message)).or(error);
+        }
+
+        let Some(error) = error else { return Ok(Self::One(whole)) };
+        if media_type.as_deref() != Some(FORM) {
+            return Err(error);
+        }
+        let Some(payload) = form_payload(body) else {
+            return Err(format!(
+                "{error}; the content type is {FORM}, so send JSON in exactly one `payload` field"
+            ));
+        };
+        headers.replace_media_type("application/json");
+        Self::read(target, headers, &payload.into())
+            .map_err(|error| format!("{error} (after decoding the `payload` field of {FORM})"))
+    }
+}

@@ -1,0 +1,56 @@
+//! Erases the handler's and the database's types, so that the rest of the crate compiles once.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use futures_util::future::BoxFuture;
+use sqlx::Pool;
+
+use handstamp_core::message::Message;
+use handstamp_inbox::apply::{Consumer, Disposition, HandlerSpec};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::Store;
+
+/// A consumer and its database.
+pub(crate) trait Target: Send + Sync {
+    fn spec(&self) -> &HandlerSpec;
+
+    /// Returns the error that would park the message before the handler runs.
+    fn unreadable(&self, message: &Message) -> Option<String>;
+
+    fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>>;
+}
+
+impl<DB: Store> Target for (Consumer<DB>, Pool<DB>) {
+    fn spec(&self) -> &HandlerSpec {
+        self.0.spec()
+    }
+
+    fn unreadable(&self, message: &Message) -> Option<String> {
+        self.0.unreadable(message)
+    }
+
+    fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>> {
+        self.0.apply(&self.1, message)
+    }
+}
+
+impl dyn Target + '_ {
+    /// Returns whether the message has a key, whether or not it matches `when`. A key function may panic.
+    pub(crate) fn has_key(&self, message: &Message) -> bool {
+        catch_unwind(AssertUnwindSafe(|| self.spec().key.read(message).is_ok())).unwrap_or(false)
+    }
+
+    pub(crate) fn version(&self, message: &Message) -> Option<i64> {
+        Some(self.spec().versions?.read(message).ok()?.number)
+    }
+
+    /// Returns the names that the handler's attribute uses in `header(…)`.
+    pub(crate) fn named_headers(&self) -> Vec<&'static str> {
+        let (spec, mut named) = (self.spec(), Vec::new());
+        spec.key.headers(&mut named);
+        spec.filter.headers(&mut named);
+        let versions = spec.versions.iter().flat_map(|guard| [&guard.version, &guard.per]);
+        versions.chain(&spec.event_time).for_each(|source| source.headers(&mut named));
+        named
+    }
+}
