@@ -8,12 +8,14 @@ mod formats;
 mod header;
 mod input;
 mod json;
+mod webhook;
 
 pub use cloudevents::CLOUDEVENTS;
 pub use content_hash::CONTENT_HASH;
 pub use formats::FORMATS;
 pub use header::HEADER;
 pub use json::JSON;
+pub use webhook::WEBHOOK;
 
 /// What is fed with bytes, and the name of its folder in the corpus.
 pub struct Target {
@@ -24,7 +26,7 @@ pub struct Target {
 }
 
 /// All of them.
-pub const TARGETS: [Target; 5] = [HEADER, JSON, CONTENT_HASH, CLOUDEVENTS, FORMATS];
+pub const TARGETS: [Target; 6] = [HEADER, JSON, CONTENT_HASH, CLOUDEVENTS, FORMATS, WEBHOOK];
 
 /// The program that libFuzzer drives; built without it, it only says how to get it.
 #[macro_export]
