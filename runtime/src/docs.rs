@@ -39,6 +39,7 @@ macro_rules! page {
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[verification]: crate::docs::verification"]
         #[doc = "[versions]: crate::docs::versions"]
+        #[doc = "[webhooks]: crate::docs::webhooks"]
         #[doc = ""]
         #[doc = include_str!(concat!("../docs/", $file))]
         pub mod $module {}
@@ -74,6 +75,7 @@ page!(testing, "testing.md");
 page!(upgrading, "upgrading.md");
 page!(verification, "verification.md");
 page!(versions, "versions.md");
+page!(webhooks, "webhooks.md");
 
 // tests/brokers runs the doctests of these pages, which need broker clients.
 #[cfg(not(doctest))]
