@@ -14,6 +14,7 @@ macro_rules! page {
         #[doc = "[cli]: crate::docs::cli"]
         #[doc = "[comparison]: crate::docs::comparison"]
         #[doc = "[console]: crate::docs::console"]
+        #[doc = "[debezium]: crate::docs::debezium"]
         #[doc = "[expansion]: crate::docs::expansion"]
         #[doc = "[external-calls]: crate::docs::external_calls"]
         #[doc = "[failures]: crate::docs::failures"]
@@ -54,6 +55,7 @@ page!(cases, "cases.md");
 page!(cli, "cli.md");
 page!(comparison, "comparison.md");
 page!(console, "console.md");
+page!(debezium, "debezium.md");
 page!(expansion, "expansion.md");
 page!(external_calls, "external-calls.md");
 page!(failures, "failures.md");
