@@ -37,11 +37,19 @@ impl<DB: Store> Target for (Consumer<DB>, Pool<DB>) {
 impl dyn Target + '_ {
     /// Returns whether the message has a key, whether or not it matches `when`. A key function may panic.
     pub(crate) fn has_key(&self, message: &Message) -> bool {
-        catch_unwind(AssertUnwindSafe(|| self.spec().key.read(message).is_ok())).unwrap_or(false)
+        let message = self.decode(message);
+        catch_unwind(AssertUnwindSafe(|| self.spec().key.read(&message).is_ok())).unwrap_or(false)
     }
 
     pub(crate) fn version(&self, message: &Message) -> Option<i64> {
-        Some(self.spec().versions?.read(message).ok()?.number)
+        Some(self.spec().versions?.read(&self.decode(message)).ok()?.number)
+    }
+
+    fn decode(&self, message: &Message) -> Message {
+        self.spec()
+            .format
+            .and_then(|format| format.decode_offline(message))
+            .unwrap_or_else(|| message.clone())
     }
 
     /// Returns the names that the handler's attribute uses in `header(…)`.

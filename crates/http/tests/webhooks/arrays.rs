@@ -88,6 +88,19 @@ async fn a_sequence_may_arrive_in_any_order_within_an_array() {
     assert_eq!(effects(&pool).await, ["1", "2", "3", "4"]);
 }
 
+#[idempotent(consumer = "strings", key = json("/id"), format = json_string)]
+async fn from_strings(EventId(id): EventId, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    write(&id, conn).await
+}
+
+#[tokio::test]
+async fn the_format_applies_to_each_element() {
+    let pool = database().await;
+    let delivery = Delivery::new(r#"["{\"id\":1}", "{\"id\":2}"]"#);
+    assert_eq!(delivery.to(&webhook::<from_strings>(&pool, unsigned())).await, "200 2 applied");
+    assert_eq!(effects(&pool).await, ["1", "2"]);
+}
+
 macro_rules! stays_whole {
     ($($name:ident: $key:expr;)*) => {$(
         #[tokio::test]
