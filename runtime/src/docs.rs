@@ -14,6 +14,7 @@ macro_rules! page {
         #[doc = "[cli]: crate::docs::cli"]
         #[doc = "[comparison]: crate::docs::comparison"]
         #[doc = "[console]: crate::docs::console"]
+        #[doc = "[debezium]: crate::docs::debezium"]
         #[doc = "[expansion]: crate::docs::expansion"]
         #[doc = "[external-calls]: crate::docs::external_calls"]
         #[doc = "[failures]: crate::docs::failures"]
@@ -39,6 +40,7 @@ macro_rules! page {
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[verification]: crate::docs::verification"]
         #[doc = "[versions]: crate::docs::versions"]
+        #[doc = "[webhooks]: crate::docs::webhooks"]
         #[doc = ""]
         #[doc = include_str!(concat!("../docs/", $file))]
         pub mod $module {}
@@ -53,6 +55,7 @@ page!(cases, "cases.md");
 page!(cli, "cli.md");
 page!(comparison, "comparison.md");
 page!(console, "console.md");
+page!(debezium, "debezium.md");
 page!(expansion, "expansion.md");
 page!(external_calls, "external-calls.md");
 page!(failures, "failures.md");
@@ -74,6 +77,7 @@ page!(testing, "testing.md");
 page!(upgrading, "upgrading.md");
 page!(verification, "verification.md");
 page!(versions, "versions.md");
+page!(webhooks, "webhooks.md");
 
 // tests/brokers runs the doctests of these pages, which need broker clients.
 #[cfg(not(doctest))]

@@ -21,9 +21,10 @@ const GRAPH: &[(&str, &str)] = &[
     ("redis", "core redis"),
     ("sqs", "core"),
     ("ops", "core flow inbox sqlx"),
+    ("http", "core inbox ops sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
     ("testing", "core inbox sqlx"),
-    ("handstamp", "avro cli core flow inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
+    ("handstamp", "avro cli core flow http inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
 ];
 
 #[test]
@@ -51,7 +52,7 @@ fn crates_depend_only_on_the_layers_below_them() {
 
 #[test]
 fn only_the_store_contains_sql() {
-    assert_confined(SQL, "crates", &["crates/inbox/src/store"]);
+    assert_confined(SQL, "crates", &["crates/inbox/src/store", "crates/http/tests"]);
     assert_confined(SQL, "runtime/src", &["runtime/src/testing/conformance"]);
 }
 

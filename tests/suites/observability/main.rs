@@ -8,3 +8,4 @@ mod scene;
 mod service;
 mod spans;
 mod traces;
+mod webhooks;
