@@ -142,7 +142,9 @@ pub use handstamp_core::sink::{self, Sink};
 pub use handstamp_core::source::{self, Source};
 #[cfg(feature = "http")]
 #[doc(inline)]
-pub use handstamp_http::{InvalidSecret, Signature, Verifier, VerifyError, Webhook, webhook, webhook_with_state};
+pub use handstamp_http::{
+    InvalidSecret, Signature, Verifier, VerifyError, Webhook, webhook, webhook_with_state,
+};
 #[doc(inline)]
 pub use handstamp_inbox::apply::{Disposition, apply, apply_with_state, stored_result};
 #[doc(inline)]

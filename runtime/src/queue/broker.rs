@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{OnceCell, RwLock, Semaphore, watch};
 use tokio::time::timeout;
 use tracing::{Instrument as _, error, info, warn};
 
@@ -24,7 +24,7 @@ use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::replays::ParkedAt;
-use handstamp_inbox::store::{Store, queues};
+use handstamp_inbox::store::{Store, pending, queues};
 use handstamp_ops::batching::BatchModeReporter;
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::job_log::JobInfo;
@@ -51,6 +51,8 @@ pub(crate) struct BrokerFeed<DB: Store> {
     is_open: watch::Sender<bool>,
     /// Crash counts that an outage left too high, with their right values.
     unrestored: Mutex<Vec<(Vec<i64>, u32)>>,
+    /// Set once no stored message can be overtaken.
+    stored_are_done: OnceCell<()>,
     hasher: RandomState,
     jobs: JobMetrics,
     metrics: QueueMetrics,
@@ -76,6 +78,7 @@ impl<DB: Store> BrokerFeed<DB> {
             terms: Mutex::default(),
             is_open: watch::Sender::default(),
             unrestored: Mutex::default(),
+            stored_are_done: OnceCell::new(),
             hasher: RandomState::new(),
             jobs: JobMetrics::new(consumer, &name),
             metrics: QueueMetrics::new(consumer, &name),
@@ -138,6 +141,22 @@ impl<DB: Store> BrokerFeed<DB> {
         Ok(())
     }
 
+    /// Waits for the messages that the consumer stored before `mode = stored` was removed.
+    async fn wait_for_stored(&self) {
+        let Binding { context, consumer, id, name, .. } = &self.binding;
+        while self.demand.ordered && consumer.options().workers.is_none() {
+            let reason = match pending::has_stored(&context.pool, *id, name).await {
+                Ok(false) => break,
+                Ok(true) => {
+                    "its stored messages run first; replay or drop any dead letter that blocks them".into()
+                }
+                Err(failure) => failure.to_string(),
+            };
+            self.disconnected(&SourceError::Misconfigured(reason));
+            tokio::time::sleep(context.intervals.replay_poll).await;
+        }
+    }
+
     fn update_health(&self, update: impl FnOnce(&mut QueueHealth)) {
         let Binding { context, consumer, name, .. } = &self.binding;
         context.health.update(|health| update(health.queue(consumer.name(), name)));
@@ -152,7 +171,7 @@ impl<DB: Store> BrokerFeed<DB> {
     }
 
     fn disconnected(&self, error: &SourceError) {
-        self.failed("receive; reconnecting", error);
+        self.failed("receive; retrying", error);
         self.update_health(|queue| queue.error = Some(error.to_string()));
     }
 
@@ -210,9 +229,13 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
 
     async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<AnyReceipt>>> {
         let (consumer, source) = (self.binding.consumer.name(), &*self.binding.name);
+        let receive = async {
+            self.stored_are_done.get_or_init(|| self.wait_for_stored()).await;
+            limited(self.source.receive(room, LONG_POLL)).await
+        };
         let received = tokio::select! {
             biased;
-            received = limited(self.source.receive(room, LONG_POLL)) => received,
+            received = receive => received,
             () = stopped(cancel) => return Some(Vec::new()),
         };
         if let Err(loss @ SourceError::Lost { messages, .. }) = &received {

@@ -88,6 +88,23 @@ async fn stored_messages_are_found_behind_many_blocked_ones() {
 }
 
 #[tokio::test]
+async fn removing_mode_stored_keeps_the_order() {
+    let scene = Scene::new().await;
+    scene.publish("bad", "key");
+    scene.publish("second", "key");
+    let worker = Running::start(scene.worker().consume_from::<stored>(scene.queue.source()));
+    until(async || scene.queue.is_empty() && scene.dead_letters().await.len() == 1).await;
+    worker.stop().await.unwrap();
+    scene.publish("third", "key");
+    let builder = scene.worker().consume_from::<plain>(scene.queue.source());
+    let (health, worker) = (builder.health(), Running::start(builder));
+    until(async || matches!(health.report().problems[..], [Problem::Source { .. }])).await;
+    scene.fix_and_replay().await;
+    assert_eq!(scene.effects(3).await, ["bad", "second", "third"]);
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test]
 async fn early_versions_wait_for_their_predecessors() {
     let scene = Scene::new().await;
     for version in ["3", "2", "4", "1"] {

@@ -49,6 +49,13 @@ pub async fn stored_partitions<DB: Store>(
         .map_err(failed)
 }
 
+/// Returns whether stored messages from a queue are waiting.
+pub async fn has_stored<DB: Store>(pool: &Pool<DB>, id: ConsumerId, source: &str) -> Result<bool, Failure> {
+    within(DB::STATEMENT_TIMEOUT, DB::has_stored(&mut *acquire(pool).await?, id, source))
+        .await
+        .map_err(failed)
+}
+
 fn failed(error: sqlx::Error) -> Failure {
     Failure::environment("checking for pending work", error)
 }

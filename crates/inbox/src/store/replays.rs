@@ -506,6 +506,13 @@ pub trait ReplayStore: Database {
         consumer: ConsumerId,
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
+    /// Returns whether stored messages from a queue are waiting.
+    fn has_stored(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        source: &str,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
     /// Returns the partitions of a topic that have stored messages waiting.
     fn stored_partitions(
         connection: &mut Self::Connection,

@@ -23,6 +23,19 @@ impl ReplayStore for Postgres {
         .bind(consumer.0).fetch_one(connection).await
     }
 
+    async fn has_stored(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        source: &str,
+    ) -> sqlx::Result<bool> {
+        let exists = query_scalar(
+            "SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                            WHERE consumer = $1 AND source = $2 AND reason = 'stored'
+                              AND replay_at IS NOT NULL AND closed_at IS NULL)",
+        );
+        exists.bind(consumer.0).bind(source).fetch_one(connection).await
+    }
+
     async fn stored_partitions(
         connection: &mut PgConnection,
         consumer: ConsumerId,

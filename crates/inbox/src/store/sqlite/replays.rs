@@ -19,6 +19,19 @@ impl ReplayStore for Sqlite {
         .bind(consumer.0).fetch_one(connection).await
     }
 
+    async fn has_stored(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        source: &str,
+    ) -> sqlx::Result<bool> {
+        let exists = sqlx::query_scalar(
+            "SELECT EXISTS (SELECT 1 FROM handstamp_dead_letters
+                            WHERE consumer = ?1 AND source = ?2 AND reason = 'stored'
+                              AND replay_at IS NOT NULL AND closed_at IS NULL)",
+        );
+        exists.bind(consumer.0).bind(source).fetch_one(connection).await
+    }
+
     async fn stored_partitions(
         connection: &mut SqliteConnection,
         consumer: ConsumerId,
