@@ -262,7 +262,7 @@ pub async fn shutdown_releases_unfinished_messages(queue: &impl TestQueue) {
 
 /// The worker holds a bounded part of a backlog and processes it in batches. An idle source waits for messages.
 pub async fn a_backlog_is_bounded_and_batched(queue: &impl TestQueue) {
-    let sent = events(0..1_500, 100);
+    let sent = events(0..queue.backlog_size(), 100);
     let scene = Scene::new(queue, &sent).await;
     let worker = scene.start(Fault::None);
     scene.until_applied(sent.len()).await;

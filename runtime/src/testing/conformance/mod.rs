@@ -47,6 +47,11 @@ pub trait TestQueue: Send + Sync {
         vec![Vec::new(), (0..=255).collect(), vec![b'x'; 1 << 20]]
     }
 
+    /// Returns the number of messages in a large backlog. Lower it only for a slow emulator.
+    fn backlog_size(&self) -> usize {
+        1_500
+    }
+
     /// Returns whether the broker keeps the order of messages with one key.
     fn is_ordered(&self) -> bool {
         true

@@ -73,6 +73,11 @@ test_queue! {
         vec!["<é \"𝄞\"\t\\&\n>".into(), vec![b'x'; 250_000]]
     }
 
+    fn backlog_size(&self) -> usize {
+        // moto scans the whole queue for each message.
+        if matches!(self.0.emulator, Moto) { 200 } else { 1_500 }
+    }
+
     fn is_ordered(&self) -> bool {
         // When a group's messages time out, moto redelivers the last one first.
         self.0.is_fifo && matches!(self.0.emulator, ElasticMq)
