@@ -8,7 +8,8 @@ use std::process::Command;
 
 use expect_test::expect_file;
 
-const INNER: [&str; 8] = ["avro", "testing", "flow", "core", "inbox", "kafka", "ops", "cli"];
+const INNER: [&str; 12] =
+    ["avro", "testing", "flow", "core", "inbox", "kafka", "rabbitmq", "redis", "sqs", "pubsub", "ops", "cli"];
 
 #[test]
 fn the_snapshot_matches_the_code() {
