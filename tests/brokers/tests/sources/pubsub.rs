@@ -3,7 +3,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use handstamp::source::Settle;
 use handstamp::{Message, Source};
-use handstamp_brokers::pubsub::{PubSubQueue, source};
+use handstamp_brokers::pubsub::{HOLD, PubSubQueue, source};
 use handstamp_brokers::{Queue, variable};
 use serde_json::json;
 
@@ -88,5 +88,19 @@ async fn tls_uses_the_system_roots() -> Result<()> {
         let output = rerun.arg("tls_uses_the_system_roots").env("SSL_CERT_FILE", ca).output()?;
         assert!(str::from_utf8(&output.stdout)?.contains("1 passed"), "{output:?}");
     }
+    queue.delete().await
+}
+
+/// The conformance suite does not wait this long, because the source reports no hold.
+#[tokio::test]
+async fn held_and_buffered_messages_outlast_their_deadline() -> Result<()> {
+    let queue = PubSubQueue::create().await?;
+    queue.publish(&numbered(0..1)).await?;
+    let source = opened(&queue).await?;
+    take(&source, 1).await?;
+    queue.publish(&numbered(1..2)).await?;
+    tokio::time::sleep(2 * HOLD).await;
+    assert_eq!(numbers(&source.receive(9, WAIT).await?), [1]);
+    assert!(source.receive(9, WAIT).await?.is_empty());
     queue.delete().await
 }
