@@ -71,7 +71,7 @@ impl Pull {
         for handler in handlers {
             match handler {
                 Handler::ExactlyOnce(handler) => {
-                    confirms.push(timeout(CALL_TIMEOUT, handler.confirmed_ack()))
+                    confirms.push(timeout(CALL_TIMEOUT, handler.confirmed_ack()));
                 }
                 handler => handler.ack(),
             }

@@ -55,7 +55,7 @@ impl PubSub {
             subscription: subscription.into(),
             endpoint: None,
             credentials: None,
-            hold: Duration::from_secs(60),
+            hold: Duration::from_mins(1),
             session: Mutex::default(),
         }
     }

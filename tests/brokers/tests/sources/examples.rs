@@ -76,8 +76,8 @@ async fn applies_each_deposit_once(
     example.env("DATABASE_URL", url.as_str()).env("QUEUE", queue.name()).stdout(std::process::Stdio::null());
     let mut worker = example.kill_on_drop(true).spawn()?;
     let count = async |sql: &'static str| sqlx::query_scalar::<_, i64>(sql).fetch_one(&pool).await;
-    let blocked = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'transactionid'";
-    eventually(async || Ok(count(blocked).await? > 0)).await?;
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'transactionid'";
+    eventually(async || Ok(count(waiting).await? > 0)).await?;
     interrupt()?;
     blocker.rollback().await?;
     eventually(async || Ok(count("SELECT count(DISTINCT amount) FROM deposits").await? == deposits)).await?;

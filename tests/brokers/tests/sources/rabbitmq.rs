@@ -91,7 +91,7 @@ async fn a_standby_continues_in_order() -> Result<()> {
         assert!(standby.receive(1, WAIT).await?.is_empty());
         assert_eq!(queue.backlog().await?, 200);
         active.close().await;
-        assert_eq!(numbers(&take(&standby, 300).await?), Vec::from_iter(0..300), "{kind} {arguments}");
+        assert_eq!(numbers(&take(&standby, 300).await?), (0..300).collect::<Vec<_>>(), "{kind} {arguments}");
         queue.delete().await?;
     }
     Ok(())

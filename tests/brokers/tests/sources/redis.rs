@@ -39,12 +39,12 @@ async fn a_standby_takes_over_pending_entries_before_new_ones() -> Result<()> {
     }
     let mut taken = take(&standby, 30).await?;
     taken.extend(take(&standby, 120).await?);
-    assert_eq!(numbers(&taken), Vec::from_iter(0..150));
+    assert_eq!(numbers(&taken), (0..150).collect::<Vec<_>>());
     assert!(taken[99].redelivered && !taken[100].redelivered);
     assert_eq!(settle(&active, &held, Settle::Extend(HOLD)).await, "Expired");
     assert!(active.receive(1, WAIT).await?.is_empty());
     standby.close().await;
-    assert_eq!(numbers(&take(&active, 200).await?), Vec::from_iter(0..200));
+    assert_eq!(numbers(&take(&active, 200).await?), (0..200).collect::<Vec<_>>());
     queue.delete().await
 }
 
@@ -84,7 +84,7 @@ async fn trimmed_and_deleted_entries_are_reported_once() -> Result<()> {
     source.open(&demand()).await?;
     assert_eq!(lost().await, 2 + 5);
     let rest = take(&source, 15).await?;
-    assert_eq!(numbers(&rest), Vec::from_iter(10..25));
+    assert_eq!(numbers(&rest), (10..25).collect::<Vec<_>>());
     settle(&source, &rest, Settle::Ack).await;
 
     // Trimming acknowledged entries loses nothing.
