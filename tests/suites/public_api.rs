@@ -8,7 +8,10 @@ use std::process::Command;
 
 use expect_test::expect_file;
 
-const INNER: [&str; 9] = ["avro", "testing", "flow", "core", "inbox", "kafka", "ops", "http", "cli"];
+const INNER: [&str; 13] = [
+    "avro", "testing", "flow", "core", "inbox", "kafka", "rabbitmq", "redis", "sqs", "pubsub", "ops", "http",
+    "cli",
+];
 
 #[test]
 fn the_snapshot_matches_the_code() {
