@@ -188,7 +188,7 @@ on_both! {
 }
 
 #[idempotent(consumer = "effects", key = header("event_id"))]
-async fn with_effects(Json(events): Json<Vec<[String; 3]>>, fx: &mut Effects) -> Result<(), BoxError> {
+fn with_effects(Json(events): Json<Vec<[String; 3]>>, fx: &mut Effects) -> Result<(), BoxError> {
     for [destination, key, payload] in events {
         fx.publish(Record::to("invoices").via(destination).key(key).payload(payload));
     }

@@ -11,6 +11,7 @@ use crate::scene::{SECRET, Scene, logged, traced};
 
 #[idempotent(consumer = "traced-webhook", key = json("/id"))]
 async fn logs(_: &mut PgConnection) -> sqlx::Result<()> {
+    tokio::task::yield_now().await;
     tracing::info!("inside the webhook's handler");
     Ok(())
 }

@@ -43,13 +43,11 @@ impl Dlq {
 
 /// Formats a dead letter's position or source for display.
 pub(super) fn origin(letter: &DeadLetter) -> String {
-    match (&letter.topic, letter.partition, letter.offset) {
-        (Some(topic), Some(partition), Some(offset)) => format!("{topic}[{partition}]@{offset}"),
-        _ => {
-            let parts = [&letter.source, &letter.message_id].into_iter().flatten();
-            parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
-        }
+    if let (Some(topic), Some(partition), Some(offset)) = (&letter.topic, letter.partition, letter.offset) {
+        return format!("{topic}[{partition}]@{offset}");
     }
+    let parts = [&letter.source, &letter.message_id].into_iter().flatten();
+    parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
 }
 
 /// Returns a dead letter's state for display.

@@ -25,7 +25,7 @@ async fn relays_in_order(queue: impl Queue, sink: impl Sink + 'static) -> Result
         SqliteConnectOptions::new().filename(directory.path().join("inbox.db")).create_if_missing(true);
     let pool = SqlitePool::connect_with(options).await?;
     handstamp::migrate(&pool).await?;
-    let message = Message::builder().header("event_id", "1").payload(queue.name().to_owned()).build();
+    let message = Message::builder().header("event_id", "1").payload(queue.name()).build();
     apply::<order>(&pool, &message).await?;
 
     let worker = Worker::builder(pool).consume_enqueued::<order>().publish_to("billing", sink);
