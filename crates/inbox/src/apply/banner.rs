@@ -97,7 +97,7 @@ mod tests {
             name: "wallet-credits",
             key_definition: "header(\"event_id\")",
             handler: "wallet::credit",
-            group: None,
+            group: Some("wallet-credits"),
             topics: &["wallet.deposits"],
         };
         let tables = Tables {

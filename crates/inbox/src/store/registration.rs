@@ -56,8 +56,8 @@ impl Registration<'_> {
 
     /// Returns whether `known` has the same handler and overlapping topics. A new name would then bypass its inbox.
     fn is_renamed(&self, known: &Consumer) -> bool {
-        let both_without = self.topics.is_empty() && known.topics.is_empty();
-        known.handler == self.handler && (both_without || self.shares_topic_with(known))
+        // A consumer that moved to a queue has no topics now, but is still registered with its old ones.
+        known.handler == self.handler && (self.topics.is_empty() || self.shares_topic_with(known))
     }
 
     /// Returns whether a different handler owns the name. A deploy may move the handler or change its topics or group,
@@ -201,6 +201,12 @@ mod tests {
         assert!(text.contains("wallet::credit") && text.contains("email::receipt"), "{text}");
         let other = Registration { handler: "email::receipt", group: Some("email"), ..SAME };
         assert!(refusal(&other).contains("email::receipt"));
+    }
+
+    #[test]
+    fn a_rename_is_refused_after_a_move_to_a_queue() {
+        let renamed = Registration { name: "credits", group: None, topics: &[], ..SAME };
+        assert!(refusal(&renamed).contains("`handstamp consumers rename wallet-credits credits`"));
     }
 
     #[test]
