@@ -123,13 +123,13 @@ async fn a_group_reset_to_the_start_of_what_was_forgotten_applies_nothing_twice(
     assert_eq!(scene.effects().await.len(), 20);
 }
 
-/// An event that was written in two ways: one is applied, the other parked, and replayed when the window is long over.
+/// Two events with one key: one is applied, the other parked, and replayed when the window is long over.
 #[tokio::test]
 async fn a_key_is_remembered_for_as_long_as_a_dead_letter_has_it() {
     let scene = Scene::new(1).await;
     let id = v7(Duration::ZERO);
     let mut worker = Running::start(scene.forgetful());
-    scene.topic.produce_all([event(&id), Record::new("{ }").header("event_id", id.as_bytes())]).await;
+    scene.topic.produce_all([event(&id), Record::new("[1]").header("event_id", id.as_bytes())]).await;
     let done = worker.until_done(2).await;
     assert_eq!((count(&done, Applied), count(&done, Parked)), (1, 1));
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
