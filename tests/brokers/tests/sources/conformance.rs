@@ -22,6 +22,24 @@ impl<Q: Queue> Drop for Tested<Q> {
     }
 }
 
+/// Adapts a fixture's source to running many tests at once.
+trait Tune: Queue {
+    fn tune(&self, source: Self::Source) -> Self::Source {
+        source
+    }
+}
+
+impl Tune for RabbitQueue {}
+impl Tune for RedisQueue {}
+impl Tune for PubSubQueue {}
+
+impl Tune for SqsQueue {
+    fn tune(&self, source: Self::Source) -> Self::Source {
+        // moto serves one request at a time, so an extension can wait for seconds.
+        if matches!(self.emulator, Moto) { source.hold(2 * brokers::sqs::HOLD) } else { source }
+    }
+}
+
 /// Implements `TestQueue` for a fixture, given its misconfigured sources and any further methods.
 macro_rules! test_queue {
     ($fixture:ty, $misconfigured:expr; $($method:item)*) => {
@@ -30,7 +48,7 @@ macro_rules! test_queue {
             type Source = <$fixture as Queue>::Source;
 
             fn source(&self) -> Self::Source {
-                self.0.source().expect("a source")
+                self.0.tune(self.0.source().expect("a source"))
             }
 
             async fn publish(&self, messages: &[Message]) {
