@@ -10,7 +10,7 @@ use crate::Millis;
 
 /// The number of due rows that one scan examines.
 const PAGE: usize = 500;
-/// The pause after a page of new rows of which none can run.
+/// The pause after a page of new rows of which none can run, while there is no other work.
 const BLOCKED_DELAY: Millis = Millis(25);
 
 /// A request to examine the first `limit` due rows with ids in `after + 1..=until`.
@@ -63,7 +63,7 @@ impl HeldSearch {
         if scan.until == i64::MAX {
             let delay = if is_fruitful {
                 Millis(0)
-            } else if is_full {
+            } else if is_full && self.candidates.is_empty() {
                 BLOCKED_DELAY
             } else {
                 self.poll

@@ -89,6 +89,7 @@ impl ReplayStore for Postgres {
              )
              SELECT d.id FROM stamped, handstamp.dead_letters d
              WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL AND d.replay_at IS NULL AND d.replays = 0 AND d.reason = ANY ($2)
+               AND d.reason <> 'stored' AND d.event_key IS NOT NULL -- Selects the index without stored messages.
                AND (EXISTS (SELECT FROM handstamp.inbox i
                             WHERE i.consumer = d.consumer AND i.key = d.event_key AND i.at > since)
                     OR EXISTS (SELECT FROM handstamp.inbox_by_day i

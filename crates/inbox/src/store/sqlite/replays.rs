@@ -83,7 +83,7 @@ impl ReplayStore for Sqlite {
         sqlx::query_scalar(
             "SELECT d.id FROM handstamp_dead_letters d
              WHERE d.consumer IN (SELECT value FROM json_each(?1)) AND d.closed_at IS NULL AND d.replay_at IS NULL AND d.replays = 0
-               AND d.reason IN (SELECT value FROM json_each(?2))
+               AND d.reason IN (SELECT value FROM json_each(?2)) AND d.reason <> 'stored' AND d.event_key IS NOT NULL
                AND EXISTS (SELECT 1 FROM handstamp_inbox i
                            WHERE i.consumer = d.consumer AND i.key = d.event_key
                              AND i.at > unixepoch() - 1577836800 - 3600)
