@@ -19,8 +19,8 @@ use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement};
-use handstamp_flow::{BatchMode, OrderKey};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_flow::{BatchMode, Cause, Disposition, OrderKey};
+use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::replays::ParkedAt;
@@ -197,6 +197,15 @@ fn timed_out() -> SourceError {
     SourceError::unavailable("the broker did not respond in time")
 }
 
+/// Corrects the cause of duplicates. Without offsets, only the broker knows which ones it delivered before.
+fn mark_redeliveries(done: &mut JobDone, items: &[Arc<Item<AnyReceipt>>]) {
+    let items =
+        items.iter().zip(&done.dispositions).filter(|(_, outcome)| **outcome == Disposition::Duplicate);
+    for (duplicate, (item, _)) in done.duplicates.iter_mut().zip(items) {
+        duplicate.cause = if item.arrival.redelivered { Cause::Redelivery } else { Cause::Republish };
+    }
+}
+
 fn crash_ids(items: &[Arc<Item<AnyReceipt>>]) -> Vec<i64> {
     items.iter().map(|item| queues::crash_id(&item.message)).collect()
 }
@@ -335,7 +344,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             coordination: Some(job.coordination),
         };
         let span = spans::queue(consumer, name, &messages, attempt);
-        let ended =
+        let mut ended =
             handler.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
 
         let id = |index: usize| messages[index].id().map(str::to_owned);
@@ -349,8 +358,9 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             took: started.elapsed(),
             position,
         };
-        match &ended {
+        match &mut ended {
             Ok(done) => {
+                mark_redeliveries(done, items);
                 lock(log).done(info, done);
                 for (index, &disposition) in done.dispositions.iter().enumerate() {
                     context.observers.notify(&Notice::QueueDone {
