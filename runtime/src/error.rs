@@ -49,7 +49,7 @@ pub enum WorkerError {
         error: String,
     },
     /// A consumer reached its `park_limit`, which suggests a general fault rather than bad messages. The parked
-    /// messages remain dead letters, and unread messages stay in Kafka.
+    /// messages remain dead letters, and unread messages stay with the broker.
     #[error(
         "consumer `{consumer}` stopped: {limit} of the last {} messages or fewer were parked, which \
          suggests a fault in the handler or a dependency. See the errors with \
