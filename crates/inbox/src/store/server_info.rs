@@ -136,6 +136,6 @@ pub async fn server_info<DB: Store>(pool: &Pool<DB>) -> Result<ServerInfo, Failu
 
 /// The SQL that collects database information.
 pub trait ServerInfoStore: Database {
-    /// See [`facts`].
+    /// See [`server_info`].
     fn server_info(pool: &Pool<Self>) -> impl Future<Output = Result<ServerInfo, Failure>> + Send;
 }
