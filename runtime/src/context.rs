@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use crate::notice::Observers;
 use handstamp_flow::Millis;
-use handstamp_inbox::handler::Options;
 use handstamp_inbox::store::Store;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
@@ -24,14 +23,6 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) held_isolation: RwLock<()>,
     /// Lets one replay at a time use a spare connection.
     pub(crate) replay_slot: Semaphore,
-}
-
-impl<DB: Store> WorkerContext<DB> {
-    /// Returns how many jobs of a source may run at once for this handler. Storing messages is much faster than
-    /// applying them, so more would only take the database's time from the `workers`.
-    pub(crate) fn concurrency(&self, options: &Options) -> usize {
-        options.workers.map_or(usize::MAX, |workers| usize::from(workers / 2).max(2)).min(self.max_running)
-    }
 }
 
 /// Signals tasks to stop. Also signals on drop, in case the worker's future is dropped.

@@ -253,7 +253,7 @@ impl<DB: Store> LogSupervisor<DB> {
             .map_err(|error| WorkerError::Configuration(format!("failed to start a thread: {error}")))?;
         let batch = own().map(|one| one.consumer.options().batch_size()).max().unwrap_or(1);
         let config = Config {
-            max_running: own().map(|one| context.concurrency(&one.consumer.options())).max().unwrap_or(1),
+            max_running: context.max_running,
             seed: seed(),
             unix_time: unix_time(),
             ..Config::default()

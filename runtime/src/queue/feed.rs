@@ -39,7 +39,7 @@ impl<DB: Store> Binding<DB> {
     ) -> Self {
         let options = consumer.options();
         let config = QueueConfig {
-            max_running: context.concurrency(&options),
+            max_running: context.max_running,
             batch: options.batch_size(),
             max_messages: 1_000,
             max_bytes: 32 << 20,
