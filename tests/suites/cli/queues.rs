@@ -17,7 +17,7 @@ const QUEUE: &str = "memory:<new deposits>";
 const WARNING: &str = "the queue is not durable";
 
 fn event(id: &str, payload: &str) -> Message {
-    Message::builder().id(&format!("id-{id}")).header("event_id", id).payload(payload.to_owned()).build()
+    Message::builder().id(&format!("id-{id}")).header("event_id", id).payload(payload).build()
 }
 
 /// Returns the checks of queues and stale topics that did not pass.
@@ -34,6 +34,7 @@ async fn findings(tool: &Tool) -> Vec<String> {
 on_both! {
     #[idempotent(consumer = "wallet", key = header("event_id"), retention = "30 days")]
     async fn credit(_: Json<i64>, _: &mut Inbox<Db>) -> sqlx::Result<()> {
+        tokio::task::yield_now().await;
         Ok(())
     }
 
