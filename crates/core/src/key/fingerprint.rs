@@ -66,7 +66,7 @@ fn cloud_event_form(message: &Message, payload: &[u8]) -> Option<Vec<u8>> {
         }
     } else {
         fields.push(("data".into(), canonical_form(message, payload).unwrap_or_else(|| payload.to_vec())));
-        for (name, value) in &message.headers() {
+        for (name, value) in message.iter_headers() {
             match (mode, name.to_ascii_lowercase().split_at_checked(3), value) {
                 (ContentMode::Binary, Some((b"ce_", name)), Some(value)) => {
                     fields.push((name.into(), value.into()));

@@ -64,8 +64,7 @@ fn one<T>(
     message: &Message,
     take: impl FnOnce(Option<&[u8]>) -> T,
 ) -> Result<Option<T>, KeyError> {
-    let headers = message.headers();
-    let mut values = headers.iter().filter(|(name, _)| is_called(name)).map(|(_, value)| value);
+    let mut values = message.iter_headers().filter(|(name, _)| is_called(name)).map(|(_, value)| value);
     let Some(value) = values.next() else { return Ok(None) };
     match values.count() {
         0 => Ok(Some(take(value))),

@@ -55,7 +55,7 @@ impl<'a> IntoIterator for &'a Headers {
 
 /// Iterates over [`Headers`].
 #[derive(Clone, Debug)]
-pub struct HeadersIter<'a>(&'a [u8]);
+pub struct HeadersIter<'a>(pub(super) &'a [u8]);
 
 impl<'a> Iterator for HeadersIter<'a> {
     type Item = (&'a [u8], Option<&'a [u8]>);

@@ -132,6 +132,11 @@ impl Message {
         Headers::from_encoded(self.buffer.slice(self.headers.clone()))
     }
 
+    /// Iterates over the headers. [`Self::headers`] allocates a reference count the first time that it is called.
+    pub(crate) fn iter_headers(&self) -> HeadersIter<'_> {
+        HeadersIter(&self.buffer[self.headers.clone()])
+    }
+
     /// Returns the topic, partition and offset, or `None` for sources without offsets.
     #[must_use]
     pub fn position(&self) -> Option<&Position> {

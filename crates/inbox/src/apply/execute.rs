@@ -148,7 +148,7 @@ fn entries<DB: Store>(
     run: &BatchContext<'_, DB>,
     batch: &[DecodedMessage<'_>],
 ) -> Vec<BatchEntry> {
-    let mut first: HashMap<&Key, usize> = HashMap::new();
+    let mut first: HashMap<&Key, usize> = HashMap::with_capacity(batch.len());
     let mut orders: HashMap<&OrderKey, usize> = HashMap::new();
     let mut entities: HashMap<&[u8], usize> = HashMap::new();
     let entries = batch.iter().enumerate().map(|(index, decoded)| BatchEntry {
