@@ -86,7 +86,7 @@ fn failed(error: sqlx::Error) -> Failure {
 
 /// The SQL for leases on held messages.
 pub trait HeldStore: Database {
-    /// Configures the transaction for the three statements below.
+    /// Makes the transaction's statements use indexes, whatever the table's statistics say.
     fn prepare_search(_connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send {
         async { Ok(()) }
     }

@@ -8,7 +8,7 @@ use super::Store;
 use super::consumers::ConsumerId;
 use super::dead_letters::HeldState;
 use super::sweep::ProcessedAt;
-use super::transaction::{HOUSEKEEPING, acquire, within};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use crate::failure::Failure;
 
 /// Row counts of the inbox tables.
@@ -90,10 +90,13 @@ pub struct Waiting {
 /// # Errors
 /// `Environment`.
 pub async fn stored<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waiting, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::stored_messages(&mut connection, consumer))
-        .await
-        .map_err(|error| Failure::environment("counting stored messages", error))
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let counted = within(DB::STATEMENT_TIMEOUT, async {
+        DB::prepare_search(transaction.connection()).await?;
+        DB::stored_messages(transaction.connection(), consumer).await
+    });
+    let waiting = counted.await.map_err(|error| Failure::environment("counting stored messages", error))?;
+    transaction.commit().await.map(|()| waiting)
 }
 
 /// The SQL for table statistics.
