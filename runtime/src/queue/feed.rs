@@ -44,6 +44,7 @@ impl<DB: Store> Binding<DB> {
             max_messages: 1_000,
             max_bytes: 32 << 20,
             prefetch: Millis(250),
+            refill_at: usize::MAX,
             retry: RetryPolicy {
                 attempts: options.attempts.max(1),
                 on_failure: options.on_failure,

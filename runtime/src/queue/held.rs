@@ -31,6 +31,8 @@ use handstamp_ops::spans;
 const LEASE: Duration = Duration::from_secs(30);
 /// The most messages leased in one statement, which bounds the memory of large ones.
 const MAX_LEASED: usize = 64;
+/// How many ready messages keep a worker busy while the next ones are leased.
+const READY_PER_WORKER: usize = 8;
 /// A longer retry delay is stored in the row, so that it survives a restart.
 const DEFER_AFTER: Millis = Millis(10_000);
 /// The delay before polling again after a database error.
@@ -73,6 +75,7 @@ impl<DB: Store> HeldFeed<DB> {
         let mut binding = Binding::new(context, consumer, id, "database");
         let config = &mut binding.config;
         (config.max_running, config.batch, config.defer_after) = (workers.max(1), 1, Some(DEFER_AFTER));
+        config.refill_at = READY_PER_WORKER * config.max_running;
         config.retry.on_failure = OnFailure::Park;
         // An operator's cancel or drop does not reach a prefetched message in time.
         if only_replays || binding.consumer.options().lease.is_some() {

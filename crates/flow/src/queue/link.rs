@@ -200,7 +200,8 @@ impl QueueScheduler {
         let wanted =
             self.window.saturating_sub(running + self.backlog.ready.len()).max(usize::from(is_starved));
         let room = wanted.min(self.config.max_messages.saturating_sub(self.held_messages()));
-        if room > 0 && (is_starved || room >= self.window / 4) && self.receive.start(self.now) {
+        let is_low = room >= self.window / 4 && self.backlog.ready.len() <= self.config.refill_at;
+        if room > 0 && (is_starved || is_low) && self.receive.start(self.now) {
             self.actions.push(QueueAction::Receive(room));
         }
     }

@@ -19,6 +19,8 @@ pub struct QueueConfig {
     pub max_bytes: usize,
     /// How much work to receive in advance. Other workers cannot take those messages.
     pub prefetch: Millis,
+    /// Receiving waits while more messages than this are ready, so that each request returns more.
+    pub refill_at: usize,
     pub retry: RetryPolicy,
     pub park_limit: Option<u32>,
     pub circuit_breaker: bool,

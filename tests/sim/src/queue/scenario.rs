@@ -97,6 +97,7 @@ impl Scenario {
             },
             park_limit: (faults == All && random.chance(200)).then_some(2),
             circuit_breaker: !blocks && random.chance(700),
+            refill_at: if is_broker { usize::MAX } else { 2 },
             defer_after: (!is_broker).then_some(Millis(10_000)),
             drain: Millis(random.pick(&[1_000, 20_000])),
             seed: random.next(),
