@@ -201,6 +201,15 @@ impl TransactionMachine {
         self.is(member, ClaimDecision::Fresh, Intent::Store)
     }
 
+    /// Returns the consecutive stored messages that are written together with this one, or `None` if it is not the
+    /// first of them.
+    #[must_use]
+    pub fn stored_run(&self, member: usize) -> Option<Range<usize>> {
+        let is_first = member == 0 || !self.is_stored(member - 1);
+        let run = (member..self.entries.len()).take_while(|next| self.is_stored(*next));
+        is_first.then(|| member..member + run.count())
+    }
+
     /// Returns whether a message belongs to a sequence that still needs its version.
     #[must_use]
     pub fn is_in_sequence(&self, member: usize) -> bool {

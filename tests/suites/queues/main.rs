@@ -3,6 +3,7 @@
 mod no_broker;
 mod options;
 mod scene;
+mod storing;
 
 use std::time::Duration;
 

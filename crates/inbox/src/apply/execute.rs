@@ -506,10 +506,13 @@ impl<DB: Store> Executor<'_, DB> {
         inbox: &mut Inbox<DB>,
     ) -> StepResult {
         self.at = member;
-        let park_cause = self.park_cause(machine, member);
-        if !machine.is_stored(member) {
-            self.parked.push((park_cause.reason, park_cause.error.clone()));
+        if machine.is_stored(member) {
+            let Some(run) = machine.stored_run(member) else { return StepResult::Done };
+            let stored = park::store(inbox.transaction(), self.run, consumer, &mut self.batch[run]).await;
+            return self.answer(stored);
         }
+        let park_cause = self.park_cause(machine, member);
+        self.parked.push((park_cause.reason, park_cause.error.clone()));
         let Some(decoded) = self.batch.get(member) else { return self.failed(unexplained()) };
         let order_key = decoded.order_key.as_ref().map(<[u8; 16]>::as_slice);
         // An early message must not block later ones, which may include the versions that it is waiting for.

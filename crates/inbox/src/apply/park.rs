@@ -1,6 +1,7 @@
 use super::Origin;
 use super::cause::ParkCause;
 use super::context::BatchContext;
+use super::read::DecodedMessage;
 use crate::failure::{Failure, FailureKind, storable};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{self, NewDeadLetter, Reason};
@@ -72,10 +73,6 @@ pub(super) async fn hold_up<DB: Store>(
     let Some(order_key) = letter.order_key else { return Ok(()) };
     let failed = |error| Failure::environment("blocking messages behind a dead letter", error);
     let connection = transaction.connection();
-    // Stored messages are already processed in order.
-    if letter.reason == Reason::Stored {
-        return Ok(());
-    }
     if letter.reason != Reason::Blocked {
         let block = DB::block(connection, letter.consumer, order_key);
         return within(DB::STATEMENT_TIMEOUT, block).await.map_err(failed);
@@ -116,6 +113,28 @@ pub(super) async fn write<DB: Store>(
     let parked = dead_letters::park::<DB>(transaction.connection(), &letter);
     within(DB::STATEMENT_TIMEOUT, parked).await.map_err(failed)?;
     failpoint::reached(Point::InDeadLetter);
+    Ok(())
+}
+
+/// Writes stored messages in the open transaction. They block nothing, because workers process them in order.
+pub(super) async fn store<DB: Store>(
+    transaction: &mut Transaction<DB>,
+    run: &BatchContext<'_, DB>,
+    consumer: ConsumerId,
+    messages: &mut [DecodedMessage<'_>],
+) -> Result<(), Failure> {
+    let cause = ParkCause { reason: Reason::Stored, error: String::new(), attempts: 0 };
+    let mut letters = Vec::with_capacity(messages.len());
+    for DecodedMessage { message, stored, order_key, .. } in messages {
+        let order_key = order_key.as_ref().map(<[u8; 16]>::as_slice);
+        letters.push(cause.letter(run, message, consumer, stored.as_deref(), order_key, None));
+    }
+    let inserted = within(DB::STATEMENT_TIMEOUT, DB::store_all(transaction.connection(), &letters)).await;
+    if !inserted.map_err(|error| Failure::environment("storing messages", error))? {
+        for letter in &letters {
+            write(transaction, letter).await?;
+        }
+    }
     Ok(())
 }
 

@@ -103,8 +103,7 @@ impl<'a> DecodedMessage<'a> {
             return keyed.given_up(ParkCause { reason: *reason, error: error.clone(), attempts: *attempts });
         }
         if spec.options.workers.is_some() && job.origin.is_broker() {
-            let park_cause = ParkCause { reason: Reason::Stored, error: String::new(), attempts: 0 };
-            return Self { intent: Intent::Store, park_cause: Some(park_cause), ..keyed };
+            return Self { intent: Intent::Store, ..keyed };
         }
         match caught(|| (spec.extract)(message, &key)) {
             Ok(each) => Self { intent: Intent::Apply, each: Some(each), ..keyed },

@@ -322,6 +322,15 @@ pub trait DeadLetterStore: Database {
         letter: &NewDeadLetter<'_>,
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
+    /// Inserts stored messages of one consumer and source, in order. Inserts none and returns `false` if one of them
+    /// already has a row, or the database has no faster way than `park`.
+    fn store_all(
+        _connection: &mut Self::Connection,
+        _letters: &[NewDeadLetter<'_>],
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        async { Ok(false) }
+    }
+
     /// Deletes the message's dead letter if it is closed. Returns whether it was deleted.
     fn remove_closed(
         connection: &mut Self::Connection,
