@@ -280,6 +280,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
 
     async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<Lease>>> {
         let letters = until_abandoned(&cancel, async { Ok(self.lease(room, &cancel).await) }).await.ok()?;
+        self.binding.consumer.record_lease(letters.len(), self.binding.config.max_running);
         Some(letters.into_iter().map(item).collect())
     }
 

@@ -1,3 +1,5 @@
+use std::pin::pin;
+
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
 
@@ -97,6 +99,11 @@ impl<DB: Store> Consumer<DB> {
         Registration { name: self.name(), key_definition, handler, group, topics }
     }
 
+    /// Records that stored messages were leased for this many workers, which may slow the storing of more.
+    pub fn record_lease(&self, messages: usize, workers: usize) {
+        self.0.ingest.leased(messages, workers);
+    }
+
     /// Returns the recorder of what the handler writes, for `testing::torture`.
     pub fn footprint(&self) -> &FootprintRecorder {
         &self.0.footprint
@@ -158,7 +165,10 @@ impl<DB: Store> Consumer<DB> {
         };
         let decoded: Option<Vec<_>> = decoded.as_ref().map(|decoded| decoded.iter().collect());
         let messages = decoded.as_deref().unwrap_or(messages);
-        let ended = self.execute(connections, messages, job, cancel).await;
+        let running = pin!(self.execute(connections, messages, job, cancel));
+        let stores_batch =
+            self.spec().options.workers.is_some() && job.origin.is_broker() && messages.len() > 1;
+        let ended = if stores_batch { self.0.ingest.run(running).await } else { running.await };
         if let (Err(JobFailure { failure, .. }), Some(guard), Some(letter), [message]) =
             (&ended, self.spec().versions, job.letter(), messages)
             && failure.reason() == Some(Reason::Early)

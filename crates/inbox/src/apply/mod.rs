@@ -9,6 +9,7 @@ mod consumer;
 mod context;
 mod execute;
 mod format;
+mod ingest;
 mod instance;
 mod job;
 mod leased;
