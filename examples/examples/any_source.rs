@@ -25,14 +25,14 @@ async fn paid(Json(payment): Json<Payment>, conn: &mut SqliteConnection) -> sqlx
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // One connection, since each would have an in-memory database of its own.
+    // Use one connection: each would get a separate in-memory database.
     let pool = SqlitePoolOptions::new().max_connections(1).connect("sqlite::memory:").await?;
     handstamp::migrate(&pool).await?;
     sqlx::raw_sql("CREATE TABLE orders (id INTEGER PRIMARY KEY, paid INTEGER NOT NULL); INSERT INTO orders VALUES (7, 0)")
         .execute(&pool)
         .await?;
 
-    // What an HTTP handler does with a request: its headers and its body become a message.
+    // Build a message from the request's headers and body, as an HTTP handler would.
     let request =
         Message::builder().header("webhook-id", "evt_1").payload(r#"{"order": 7, "cents": 1250}"#).build();
     for call in ["first", "second"] {

@@ -1,7 +1,7 @@
 //! A card is charged once, although the process dies between the charge and its receipt.
 //!
 //! ```sh
-//! eval "$(tests/services env)"      # after `tests/services up`: a call outside the database needs PostgreSQL
+//! eval "$(tests/services env)"      # after `tests/services up`: leases need PostgreSQL
 //! cargo run --example charge
 //! ```
 
@@ -20,7 +20,7 @@ struct Order {
     cents: i64,
 }
 
-/// A provider that acts once for an idempotency key.
+/// A payment provider that charges once per idempotency key.
 #[derive(Clone, Default)]
 struct Payments(Arc<Mutex<BTreeSet<String>>>);
 
@@ -42,7 +42,7 @@ async fn charge(
 ) -> Result<(), BoxError> {
     payments.charge(&fx.call().idempotency_key, order.cents);
     if !fx.call().may_have_acted {
-        // The process dies here, as far as anybody can tell.
+        // Simulate a crash after the charge.
         std::future::pending::<()>().await;
     }
     fx.execute("INSERT INTO example_receipts (order_id) VALUES ($1)", (order.id,));

@@ -1,7 +1,7 @@
-//! An e-mail goes out through a server that knows no idempotency keys, and its answer is lost: nobody sends it again blindly.
+//! A mail server without idempotency keys never responds. The message is parked, so the email is not sent twice.
 //!
 //! ```sh
-//! eval "$(tests/services env)"      # after `tests/services up`: a call outside the database needs PostgreSQL
+//! eval "$(tests/services env)"      # after `tests/services up`: leases need PostgreSQL
 //! cargo run --example email
 //! ```
 
@@ -20,7 +20,7 @@ struct Welcome {
     address: String,
 }
 
-/// A mail server that sends what it is given, and whose answer never arrives.
+/// A mail server that sends the email but whose response is lost.
 #[derive(Clone, Default)]
 struct MailServer(Arc<AtomicU32>);
 
@@ -33,7 +33,7 @@ impl MailServer {
     }
 }
 
-// `retry` would rather have two e-mails than none.
+// Use `on_unknown = retry` if a duplicate email is better than a missing one.
 #[idempotent(consumer = "example-welcomes", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park)]
 async fn welcome(
     Json(new): Json<Welcome>,

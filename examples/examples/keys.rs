@@ -1,16 +1,16 @@
-//! What makes two messages the same event: every handler says. `cargo run --example keys`
+//! Each handler's key defines which messages are duplicates: `cargo run --example keys`
 
 use handstamp::{Message, idempotent};
 use sqlx::SqliteConnection;
 use sqlx::sqlite::SqlitePoolOptions;
 
-/// An id that the producer sends along. As text, so two spellings are two events.
+/// The producer's id, compared as text: two spellings are two events.
 #[idempotent(consumer = "header", key = header("event_id"))]
 async fn by_header(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     apply("header", conn).await
 }
 
-/// The same as a UUID: every spelling is one event, and it is remembered in 16 bytes.
+/// The same id parsed as a UUID: spelling does not matter, and the value takes 16 bytes.
 #[idempotent(consumer = "uuid", key = uuid(header("event_id")))]
 async fn by_uuid(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     apply("uuid", conn).await

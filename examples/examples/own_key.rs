@@ -1,4 +1,4 @@
-//! A key that only you can read, tombstones, and messages that can never be right.
+//! A custom key function, tombstones and rejected messages.
 //!
 //! Needs nothing installed: `cargo run --example own_key`
 

@@ -22,7 +22,7 @@ struct Order {
     cents: i64,
 }
 
-/// The invoice is in Kafka if the order is in the database, and only then.
+/// Publishes the invoice if and only if the order commits.
 #[idempotent(consumer = "pipeline-orders", key = header("event_id"))]
 async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     sqlx::query("INSERT INTO pipeline_orders VALUES ($1, $2)")
@@ -67,7 +67,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Those that are there already stay as they are.
+/// Creates the topics unless they exist.
 async fn create_topics(names: &[&str]) -> anyhow::Result<()> {
     let admin: AdminClient<DefaultClientContext> =
         ClientConfig::new().set("bootstrap.servers", std::env::var("KAFKA_BROKERS")?).create()?;

@@ -13,7 +13,7 @@ struct Subscription {
     plan: String,
 }
 
-// The key tells that an event comes again, the version that it is out of date.
+// The key detects duplicates, and the version detects stale events.
 #[idempotent(
     consumer = "subscriptions",
     key = json("/event_id"),
@@ -32,7 +32,7 @@ async fn project(Json(now): Json<Subscription>, conn: &mut SqliteConnection) -> 
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // One connection, since each would have an in-memory database of its own.
+    // Use one connection: each would get a separate in-memory database.
     let pool = SqlitePoolOptions::new().max_connections(1).connect("sqlite::memory:").await?;
     handstamp::migrate(&pool).await?;
     sqlx::raw_sql("CREATE TABLE subscriptions (id INTEGER PRIMARY KEY, plan TEXT NOT NULL)")

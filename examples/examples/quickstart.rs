@@ -19,7 +19,7 @@ struct Deposit {
 // The balance and the event's id commit together; only then does the offset move.
 #[idempotent(consumer = "quickstart-credits", key = header("event_id"))]
 async fn credit(Json(deposit): Json<Deposit>, conn: &mut PgConnection) -> sqlx::Result<()> {
-    // An UPDATE of an account that is not there would be no error, and the deposit gone.
+    // Upsert: an UPDATE of a missing account would succeed and lose the deposit.
     let credit = "INSERT INTO accounts (id, balance) VALUES ($1, $2)
                   ON CONFLICT (id) DO UPDATE SET balance = accounts.balance + $2";
     sqlx::query(credit).bind(deposit.account_id).bind(deposit.amount).execute(conn).await?;

@@ -1,4 +1,4 @@
-//! Reports take long, and hold up neither their partition nor each other.
+//! Slow reports run concurrently without blocking their partition.
 //!
 //! ```sh
 //! eval "$(tests/services env)"      # after `tests/services up`
@@ -22,7 +22,7 @@ struct Wanted {
     year: i32,
 }
 
-// The request is in the database before its offset moves; two processes with this handler work four at a time.
+// The request is stored before its offset is committed. Two processes run four reports at a time.
 #[idempotent(consumer = "example-reports", key = header("event_id"), mode = stored, workers = 2, timeout = "30 minutes")]
 async fn report(Json(wanted): Json<Wanted>, conn: &mut PgConnection) -> sqlx::Result<()> {
     println!("{}: started", wanted.year);
@@ -46,12 +46,12 @@ async fn main() -> anyhow::Result<()> {
     for year in 2023..=2026 {
         publisher.publish(Record::to(TOPIC).json(&Wanted { year })?).await?;
     }
-    // Ctrl-C ends it: a report that takes longer than 10 seconds from then on is begun again by the next worker.
+    // After Ctrl-C, reports get 10 seconds to finish. The next worker restarts any that do not.
     Worker::builder(pool).kafka(kafka).consume::<report>(TOPIC).run().await?;
     Ok(())
 }
 
-/// One that is there already stays as it is.
+/// Creates the topic unless it exists.
 async fn create_topic(name: &str) -> anyhow::Result<()> {
     let admin: AdminClient<DefaultClientContext> =
         ClientConfig::new().set("bootstrap.servers", std::env::var("KAFKA_BROKERS")?).create()?;

@@ -1,4 +1,4 @@
-//! What a language model costs is booked once, although each call is reported by the service that makes it and by the gateway.
+//! Records the cost of each language model call once, although both the caller and the gateway report it.
 //!
 //! Needs nothing installed: `cargo run --example spend`
 
@@ -13,8 +13,8 @@ struct Usage {
     microdollars: i64,
 }
 
-// The provider's id of the answer is the same in every report. One that says another price under it is parked, and not booked
-// on top.
+// Every report has the provider's response id. A report with the same id and another price is parked
+// as a collision.
 #[idempotent(consumer = "model-spend", key = json("/response_id"))]
 async fn book(Json(usage): Json<Usage>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
     sqlx::query(
@@ -29,7 +29,7 @@ async fn book(Json(usage): Json<Usage>, conn: &mut SqliteConnection) -> sqlx::Re
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // One connection, since each would have an in-memory database of its own.
+    // Use one connection: each would get a separate in-memory database.
     let pool = SqlitePoolOptions::new().max_connections(1).connect("sqlite::memory:").await?;
     handstamp::migrate(&pool).await?;
     sqlx::raw_sql("CREATE TABLE spend (team TEXT PRIMARY KEY, microdollars INTEGER NOT NULL)")

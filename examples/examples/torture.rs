@@ -19,7 +19,7 @@ async fn credit(conn: &mut SqliteConnection) -> sqlx::Result<()> {
 /// The e-mails that went out.
 static SENT: AtomicI64 = AtomicI64::new(0);
 
-// No rollback takes an e-mail back.
+// A rollback cannot undo an email.
 #[idempotent(consumer = "mails", key = header("event_id"))]
 async fn mails(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     SENT.fetch_add(1, Ordering::Relaxed);
@@ -36,7 +36,7 @@ async fn remembers(Text(event): Text, conn: &mut SqliteConnection) -> sqlx::Resu
     if new { credit(conn).await } else { Ok(()) }
 }
 
-// What it has written is there, whatever becomes of the message's id.
+// These writes commit even if the inbox transaction rolls back.
 #[idempotent(consumer = "commits", key = header("event_id"))]
 async fn commits(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     credit(conn).await?;
@@ -52,7 +52,7 @@ async fn database(folder: &TempDir) -> sqlx::Result<SqlitePool> {
     Ok(pool)
 }
 
-/// What is seen of a handler: the balance, and what went out.
+/// Reads the handler's observable effects: the balance and the emails sent.
 async fn look(pool: &SqlitePool) -> (i64, i64) {
     let balance = sqlx::query_scalar("SELECT balance FROM account").fetch_one(pool).await;
     (balance.expect("the query succeeds"), SENT.load(Ordering::Relaxed))

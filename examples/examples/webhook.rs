@@ -1,4 +1,4 @@
-//! Stripe sends an event until it is told 200, and sometimes once more: the invoice is paid once.
+//! Stripe retries an event until it gets a 200, and can send duplicates. The invoice is paid once.
 //!
 //! Needs nothing installed: `cargo run --example webhook`
 
@@ -29,8 +29,8 @@ struct Invoice {
     id: String,
 }
 
-/// Other types are answered with 200, too, and not remembered. No worker forgets these keys: `handstamp prune invoices --older-than 31d`
-/// does.
+/// Other event types get a 200 and store no key. No worker runs here, so prune keys with
+/// `handstamp prune invoices --older-than 31d`.
 #[idempotent(consumer = "invoices", key = stripe, when = json("/type") == "invoice.paid", redelivered_by = [stripe])]
 async fn paid(Json(event): Json<Event>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO payments (invoice) VALUES (?)").bind(event.data.object.id).execute(conn).await?;
@@ -46,7 +46,7 @@ async fn main() -> anyhow::Result<()> {
     let app =
         Router::new().route("/webhooks/stripe", post(webhook::<paid>(&pool, Signature::stripe(SECRET))));
 
-    // What Stripe does.
+    // Simulate Stripe's deliveries.
     for attempt in ["first", "second"] {
         let answer = app
             .clone()

@@ -1,4 +1,4 @@
-# Two workers of the service, with all that it needs and all that watches it:
+# Two workers with Kafka, PostgreSQL, Prometheus and Grafana:
 #
 #   docker compose --file examples/service/compose.yaml up --build
 #
@@ -18,9 +18,9 @@ services:
       postgres: { condition: service_healthy }
       topic: { condition: service_completed_successfully }
     restart: on-failure
-    # Without it the first process of a container does not hear that it has to stop before the worker runs.
+    # Without an init, PID 1 ignores SIGTERM until the worker is running.
     init: true
-    # Handlers that run get 10 seconds, which is when containers are killed by default.
+    # Running handlers get 10 seconds, which is all of Docker's default grace period.
     stop_grace_period: 30s
 
   postgres:
@@ -49,7 +49,7 @@ services:
       interval: 1s
       retries: 60
 
-  # Makes the topic, and ends.
+  # Creates the topic and exits.
   topic:
     image: apache/kafka:4.3.1
     depends_on:

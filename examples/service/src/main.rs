@@ -1,4 +1,4 @@
-//! Credits each deposit of a Kafka topic once. Everything that a service needs beside its handler: logs, figures, health, tables.
+//! A service template that credits each Kafka deposit once, with logs, metrics, health probes and migrations.
 
 use std::env;
 use std::net::IpAddr;
@@ -49,7 +49,7 @@ async fn main() -> Result<(), BoxError> {
     let listener = TcpListener::bind((address, setting("HEALTH_PORT", 8080)?)).await?;
     tokio::spawn(async { axum::serve(listener, health).await });
 
-    // Until SIGTERM; what was running is committed by then, or comes again.
+    // Runs until SIGTERM. Messages in flight then commit or are redelivered.
     Ok(worker.run().await?)
 }
 

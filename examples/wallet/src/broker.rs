@@ -47,7 +47,7 @@ impl Broker {
         }
     }
 
-    /// What it is, for people.
+    /// A description for the report.
     pub fn name(&self) -> String {
         match self {
             Self::Mock(_) => format!("librdkafka {} mock broker", get_rdkafka_version().1),
@@ -96,7 +96,7 @@ impl Broker {
                 ("session.timeout.ms", SESSION.as_millis().to_string()),
                 ("heartbeat.interval.ms", "200".to_owned()),
             ],
-            // A worker that comes back under its own id goes on at once.
+            // A static member resumes immediately after a restart.
             Self::Kafka(_) => vec![
                 ("session.timeout.ms", "6000".to_owned()),
                 ("heartbeat.interval.ms", "1000".to_owned()),

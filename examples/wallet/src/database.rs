@@ -113,7 +113,7 @@ impl Database {
         Ok(connection)
     }
 
-    /// What it is, for people.
+    /// A description for the report.
     pub async fn name(&self) -> Result<String> {
         let mut connection = self.connect().await?;
         let (name, version) = match self.product {
@@ -127,7 +127,7 @@ impl Database {
     }
 }
 
-/// Writes down what Kafka has acknowledged.
+/// Records the events that Kafka acknowledged.
 pub async fn enter(ledger: &mut AnyConnection, sent: &[Sent]) -> Result<()> {
     let mut transaction = ledger.begin().await?;
     for rows in sent.chunks(500) {

@@ -1,4 +1,4 @@
-//! The handlers: a credit raises a balance and leaves a trace, in one transaction with its stamp.
+//! The handlers: each updates a balance and records an effect in the inbox transaction.
 
 use std::time::Duration;
 

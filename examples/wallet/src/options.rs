@@ -1,4 +1,4 @@
-//! What can be said on the command line, and what it comes to.
+//! Command-line options and their validation.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use uuid::Uuid;
 
 use crate::broker;
 
-/// Credits wallets from a Kafka topic while the workers that do it are killed again and again, then
+/// Credits wallets from a Kafka topic while repeatedly killing the workers, then
 /// counts what reached the database.
 ///
-/// Runs on a broker and a database of its own. With KAFKA_BROKERS and DATABASE_URL set it runs on Kafka
-/// and PostgreSQL, on a topic and a database that it makes and removes.
+/// Uses a mock broker and SQLite by default. With KAFKA_BROKERS and DATABASE_URL set it runs on Kafka
+/// and PostgreSQL, with a temporary topic and database.
 ///
-/// A delivery is a message that was handled to its end: an effect in the database, or a duplicate skipped.
-/// Workers tell of those they skip, and a kill may swallow the last word; effects are counted.
+/// A delivery is a message that was fully processed: an effect in the database, or a duplicate skipped.
+/// Effects are counted in the database. Workers report duplicates, so a kill can lose a report.
 ///
 /// Exit status: 0 if every event was applied once, 1 if any was lost or applied twice, 2 for bad usage,
 /// 3 if the run could not be carried out.
@@ -42,7 +42,7 @@ pub struct Options {
     /// Credits to publish.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub events: u32,
-    /// Percentage of them that is sent twice, under the same event id.
+    /// Percentage of credits to send twice, under the same event id.
     #[arg(long, default_value_t = 5, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(0..=100))]
     pub duplicates: u32,
     /// Hard kills of workers [default: 5, with Kafka 20].
@@ -72,7 +72,7 @@ pub struct Options {
     /// Runs the usual hand-written loop instead: database first, then the offset, no inbox.
     #[arg(long)]
     pub without_inbox: bool,
-    /// Prints one JSON object on standard output; text for people goes to standard error.
+    /// Prints one JSON object on standard output; the summary goes to standard error.
     #[arg(long)]
     pub json: bool,
     /// Leaves the database, the topic and the workers' logs in place.

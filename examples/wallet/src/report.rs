@@ -1,4 +1,4 @@
-//! How workers tell what they have done: a line on standard output for each message.
+//! Worker reports: one line on standard output per message.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ pub enum Report {
     Applied,
     /// Its key was there already.
     Skipped,
-    /// Given up and kept as a dead letter.
+    /// Parked as a dead letter.
     Parked,
 }
 

@@ -15,13 +15,13 @@ use crate::options::Plan;
 use crate::progress::Progress;
 use crate::publish::Publishing;
 use crate::schedule;
-use crate::verdict::{Course, Verdict};
+use crate::verdict::{RunStats, Verdict};
 use crate::workers::Workers;
 
-/// How long a run goes on without anything happening.
+/// How long a run waits without progress.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// Makes database and topic, runs, and removes them, unless they are to be kept or bear witness.
+/// Creates the database and topic, runs, and removes them unless they are kept for inspection.
 pub async fn run(plan: &Plan) -> Result<Verdict> {
     let directory = tempfile::Builder::new().prefix("wallet-").tempdir()?;
     let broker = Broker::start(plan.services.as_ref())?;
@@ -77,8 +77,8 @@ async fn carry_out(plan: &Plan, broker: &Broker, database: &Database, directory:
     let took = started.elapsed();
     let tally = workers.stop().await?;
     drop(progress);
-    let course = Course { tally, took, partitions, broker: broker.name() };
-    Verdict::reach(plan, database, course).await
+    let stats = RunStats { tally, took, partitions, broker: broker.name() };
+    Verdict::reach(plan, database, stats).await
 }
 
 /// Waits until workers have told more than they had.

@@ -1,4 +1,4 @@
-//! What came of it, counted from the ledger of acknowledged events and from what the database holds.
+//! The result, from comparing the ledger of acknowledged events with the database.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,9 +21,9 @@ pub struct Verdict {
     pub sent_twice: u64,
     /// Messages that were handled to the end: effects in the database and skipped duplicates.
     pub deliveries: u64,
-    /// Duplicates that workers told of; a kill may have swallowed a few.
+    /// Duplicates that workers reported; a kill may have swallowed a few.
     pub duplicates_skipped: u64,
-    /// Dead letters that workers told of.
+    /// Dead letters that workers reported.
     pub parked: u64,
     /// Events whose effect is there.
     pub applied: u64,
@@ -51,8 +51,8 @@ pub struct Verdict {
     pub database: String,
 }
 
-/// What only the run itself knows.
-pub struct Course {
+/// Observations that are not in the database.
+pub struct RunStats {
     pub tally: Tally,
     pub took: Duration,
     pub partitions: Vec<Partition>,
@@ -61,35 +61,35 @@ pub struct Course {
 
 impl Verdict {
     /// Counts with a connection of its own, after the workers have ended.
-    pub async fn reach(plan: &Plan, database: &Database, course: Course) -> Result<Self> {
+    pub async fn reach(plan: &Plan, database: &Database, stats: RunStats) -> Result<Self> {
         let mut connection = database.connect().await?;
         let counts = Counts::read(&mut connection).await?;
         let records = counts.events + u64::from(plan.sent_twice);
-        let seconds = course.took.as_secs_f64();
-        let drained = course.partitions.iter().all(|partition| partition.behind() == 0);
+        let seconds = stats.took.as_secs_f64();
+        let drained = stats.partitions.iter().all(|partition| partition.behind() == 0);
         Ok(Self {
             events: counts.events,
             sent_twice: plan.sent_twice.into(),
-            deliveries: counts.effects + course.tally.skipped,
-            duplicates_skipped: course.tally.skipped,
-            parked: course.tally.parked,
+            deliveries: counts.effects + stats.tally.skipped,
+            duplicates_skipped: stats.tally.skipped,
+            parked: stats.tally.parked,
             applied: counts.applied,
             lost: counts.missing(),
             applied_twice: counts.twice,
             applied_by_redelivery: counts.effects.saturating_sub(records),
             wrong_balances: counts.wrong_balances,
             balances_exact: counts.wrong_balances == 0,
-            kills: course.tally.kills,
+            kills: stats.tally.kills,
             seconds: (seconds * 100.0).round() / 100.0,
             #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
             messages_per_second: (records as f64 / seconds).round(),
             drained,
-            problems: problems(plan, &counts, &course),
+            problems: problems(plan, &counts, &stats),
             inbox: !plan.without_inbox,
             seed: plan.seed,
             partitions: plan.partitions,
             workers: plan.workers,
-            broker: course.broker,
+            broker: stats.broker,
             database: database.name().await?,
         })
     }
@@ -140,21 +140,21 @@ impl fmt::Display for Verdict {
     }
 }
 
-fn problems(plan: &Plan, counts: &Counts, course: &Course) -> Vec<String> {
+fn problems(plan: &Plan, counts: &Counts, stats: &RunStats) -> Vec<String> {
     let mut problems = Vec::new();
     if counts.events != u64::from(plan.events) {
         problems.push(format!("{} of {} events were acknowledged", counts.events, plan.events));
     }
-    if course.tally.kills != plan.kills {
-        problems.push(format!("{} of {} kills were carried out", course.tally.kills, plan.kills));
+    if stats.tally.kills != plan.kills {
+        problems.push(format!("{} of {} kills were carried out", stats.tally.kills, plan.kills));
     }
-    if course.tally.skipped == 0 && plan.sent_twice > 0 && !plan.without_inbox {
+    if stats.tally.skipped == 0 && plan.sent_twice > 0 && !plan.without_inbox {
         problems.push("no worker reported a duplicate, so the run is inconclusive".to_owned());
     }
-    if course.tally.parked > 0 {
-        problems.push(format!("{} messages were parked as dead letters", course.tally.parked));
+    if stats.tally.parked > 0 {
+        problems.push(format!("{} messages were parked as dead letters", stats.tally.parked));
     }
-    for partition in &course.partitions {
+    for partition in &stats.partitions {
         if partition.start > 0 {
             problems.push(format!(
                 "the broker trimmed partition {} below offset {} during the run: raise --partitions",
