@@ -63,7 +63,7 @@ impl Intruder {
             }
         };
         let committed = timeout(PATIENCE, committed).await;
-        committed.with_context(|| format!("the group takes no offsets from its member: {failure:?}"))
+        committed.with_context(|| format!("the group rejected the offset commit: {failure:?}"))
     }
 
     /// Leaves the group.

@@ -101,7 +101,7 @@ impl Member {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => {
                 bail!(
-                    "{} ended before {what}; it said last:\n{}",
+                    "{} ended before {what}; last output:\n{}",
                     self.post,
                     last_lines(&self.process.output())
                 )
@@ -203,7 +203,7 @@ impl Member {
         self.journal.leave(self.number);
         ensure!(
             status.signal() == Some(libc::SIGKILL),
-            "{} had ended by itself: {status}; it said last:\n{}",
+            "{} exited unexpectedly: {status}; last output:\n{}",
             self.post,
             last_lines(&self.process.output())
         );

@@ -82,7 +82,7 @@ pub struct Arguments {
     /// The seed for random choices. It does not fix the timing of processes and servers.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Runs workers that break the promise, to see that the oracle notices: the run must fail.
+    /// Run workers without an inbox to test the oracle. The run must fail.
     #[arg(long, hide = true)]
     broken: Option<worker::Broken>,
 }

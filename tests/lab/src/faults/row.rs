@@ -46,7 +46,7 @@ pub struct Expects {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Size {
-    /// A tenth of `ci`: shows that the laboratory works.
+    /// A tenth of `ci`: a smoke test.
     #[value(hide = true)]
     Smoke,
     /// The standard number of faults.

@@ -94,7 +94,7 @@ impl Trial {
     pub async fn blame_clients_that_do_not_end(&self, members: &[Member]) -> Result<()> {
         for member in members {
             if !member.until_rid_of_clients().await? {
-                self.blame("a client that was given up has not ended");
+                self.blame("an abandoned client is still running");
             }
         }
         Ok(())

@@ -245,7 +245,7 @@ fn ratio(windows: &[Size]) -> f64 {
     largest.map_or(f64::NAN, |largest| float(largest) / float(full.bytes()))
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+#[expect(clippy::cast_precision_loss, reason = "only for display")]
 fn float(count: i64) -> f64 {
     count as f64
 }

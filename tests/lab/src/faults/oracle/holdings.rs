@@ -66,7 +66,7 @@ impl Holdings {
             let truncated = effect.is_truncated(book);
             if !truncated && !effect.is_asked_for(book) {
                 verdict.foreign += 1;
-                verdict.example(|| format!("not what its record asks for: {effect:?}"));
+                verdict.example(|| format!("effect does not match its record: {effect:?}"));
             }
             let times = applied.entry(effect.event).or_default();
             *times += 1;

@@ -171,7 +171,7 @@ impl Watching {
         }
         let open = if asked.is_empty() { Vec::new() } else { self.not_dealt_with(&asked).await? };
         for (partition, offset) in open {
-            self.seen.early.push(format!("{partition}@{offset} was passed before it was dealt with"));
+            self.seen.early.push(format!("{partition}@{offset} was committed before it was processed"));
         }
         *verified = ends;
         Ok(())

@@ -38,7 +38,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             break;
         }
         let fault = random.pick(&wanted);
-        ensure!(stage.journal.until_applied(20).await, "nothing is applied any more");
+        ensure!(stage.journal.until_applied(20).await, "the workers stopped applying records");
         trial.injected(fault);
         let silent = if fault == Fault::BrokerRestarts {
             kafka.kill().await;

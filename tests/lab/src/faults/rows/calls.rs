@@ -70,7 +70,7 @@ pub async fn audit(connection: &mut PgConnection) -> Result<Vec<String>> {
             "SELECT count(*) FROM (SELECT FROM charges GROUP BY event HAVING count(DISTINCT idempotency_key) > 1) AS e",
         ),
         (
-            "charges were made once more as if they were the first",
+            "repeated charges were marked as first attempts",
             "SELECT count(*) FROM charges c WHERE NOT may_have_acted
              AND EXISTS (SELECT FROM charges b WHERE b.event = c.event AND b.id < c.id)",
         ),

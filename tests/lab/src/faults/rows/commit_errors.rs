@@ -59,7 +59,7 @@ async fn on_a_stage(trial: &Trial, tally: &Tally<RDKafkaRespErr>) -> Result<()> 
     let mock = stage.mock.as_ref().context("it was set up on one")?;
     mock.coordinate(&stage.group, COORDINATOR[0])?;
     let members = [Post::fixed("0"), Post::dynamic("1")].map(|post| stage.enlist(&post));
-    ensure!(stage.journal.until_applied(20).await, "nothing is applied from the start");
+    ensure!(stage.journal.until_applied(20).await, "no record was applied before the first fault");
     while let Some(error) = tally.next() {
         trial.injected(Fault::CommitErrors);
         let seen = is_seen(&stage, error).await.with_context(|| format!("after {error:?}"))?;
@@ -79,7 +79,7 @@ async fn is_seen(stage: &Stage, error: RDKafkaRespErr) -> Result<bool> {
     let answer = mock.prepare(COORDINATOR, OffsetCommit, error)?;
     let given = mock.until_given(&answer).await?;
     let fenced = error == RD_KAFKA_RESP_ERR_FENCED_INSTANCE_ID;
-    ensure!(!fenced || stage.journal.until_rebuilt(rebuilds + 1).await, "the client was not made anew");
-    ensure!(stage.until_caught_up().await, "records are not dealt with");
+    ensure!(!fenced || stage.journal.until_rebuilt(rebuilds + 1).await, "the client was not recreated");
+    ensure!(stage.until_caught_up().await, "the workers did not catch up");
     Ok(given)
 }

@@ -72,7 +72,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
         let written: Vec<_> = written.collect();
         let numbers = join_all(written.into_iter().map(|(event, partition)| stage.write(event, partition)));
         rivals.extend(numbers.await.into_iter().map(|(number, _)| number));
-        ensure!(stage.journal.until_applied(10).await, "nothing is applied any more");
+        ensure!(stage.journal.until_applied(10).await, "the workers stopped applying records");
     }
     let charged = charged(&stage, &rivals).await?;
     if charged > 0 {

@@ -31,7 +31,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             break;
         }
         let fault = random.pick(&wanted);
-        ensure!(stage.journal.until_applied(20).await, "nothing is applied any more");
+        ensure!(stage.journal.until_applied(20).await, "the workers stopped applying records");
         sleep(Duration::from_millis(random.below(300))).await;
         let before = stage.connect().await?;
         trial.injected(fault);

@@ -81,7 +81,7 @@ async fn refuse_copies(trial: &Trial, stage: &Stage, crew: &[Member]) -> Result<
 async fn until_logged(crew: &[Member], words: &str) -> Result<()> {
     let deadline = Instant::now() + PATIENCE;
     while !crew.iter().any(|member| member.has_logged(words)) {
-        ensure!(Instant::now() < deadline, "no copy was refused: nobody logs that \"{words}\"");
+        ensure!(Instant::now() < deadline, "no copy was refused: no worker logged \"{words}\"");
         sleep(Duration::from_millis(50)).await;
     }
     Ok(())

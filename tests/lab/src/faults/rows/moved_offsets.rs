@@ -50,7 +50,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let mut random = trial.random(0);
     let scene = Scene { trial, stage, intruder, offsets, posts };
     loop {
-        ensure!(scene.stage.journal.until_applied(100).await, "nothing is applied any more");
+        ensure!(scene.stage.journal.until_applied(100).await, "the workers stopped applying records");
         if scene.trial.wants(Fault::OffsetsMovedBack) {
             scene.move_under_workers(&mut members, &mut random).await?;
         } else if scene.trial.wants(Fault::OffsetsMovedBackAtRest)

@@ -108,7 +108,7 @@ async fn on_a_stage(trial: &Trial, tally: &Tally<Kind>) -> Result<()> {
     let mock = stage.mock.as_ref().context("it was set up on one")?;
     mock.coordinate(&stage.group, BROKERS[coordinator])?;
     let members = [Post::fixed("0"), Post::dynamic("1")].map(|post| stage.enlist(&post));
-    ensure!(stage.journal.until_applied(20).await, "nothing is applied from the start");
+    ensure!(stage.journal.until_applied(20).await, "no record was applied before the first fault");
     while let Some(kind) = tally.next() {
         let (floor, starts) = (stage.committed(), stage.journal.starts().len());
         let seen = is_seen(trial, &stage, mock, &mut coordinator, kind).await;
@@ -157,8 +157,8 @@ async fn is_seen(
     };
     drop(unwatched);
     let fenced = error == RD_KAFKA_RESP_ERR_FENCED_INSTANCE_ID;
-    ensure!(!fenced || stage.journal.until_rebuilt(rebuilds + 1).await, "the client was not made anew");
-    ensure!(stage.until_caught_up().await, "records are not dealt with");
+    ensure!(!fenced || stage.journal.until_rebuilt(rebuilds + 1).await, "the client was not recreated");
+    ensure!(stage.until_caught_up().await, "the workers did not catch up");
     if given && let Some(fault) = kind.fault() {
         trial.observed(fault);
     }

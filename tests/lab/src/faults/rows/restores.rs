@@ -93,7 +93,7 @@ impl Cast {
 
 async fn until_applied(casts: &[Cast], more: u64) -> Result<()> {
     for Cast { stage, .. } in casts {
-        ensure!(stage.journal.until_applied(more).await, "nothing is applied any more");
+        ensure!(stage.journal.until_applied(more).await, "the workers stopped applying records");
     }
     Ok(())
 }

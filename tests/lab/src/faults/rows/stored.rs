@@ -31,5 +31,5 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 /// Waits until nothing is stored any more; what is left if that takes too long.
 pub async fn work_all(pool: &PgPool) -> Result<Result<(), String>> {
     const STORED: &str = "SELECT count(*) FROM handstamp.dead_letters WHERE reason = 'stored'";
-    until_none(pool, STORED, "stored messages are not worked").await
+    until_none(pool, STORED, "stored messages were not processed").await
 }

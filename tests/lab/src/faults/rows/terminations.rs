@@ -23,7 +23,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let mut random = trial.random(0);
     let mut connection = stage.connect().await?;
     while trial.wants(Fault::BackendTerminations) {
-        ensure!(stage.journal.until_applied(1).await, "nothing is applied any more");
+        ensure!(stage.journal.until_applied(1).await, "the workers stopped applying records");
         // True once the server has seen it go. A transaction may end between the choice and the blow: that
         // one hits an idle connection.
         let gone: Option<bool> = sqlx::query_scalar(

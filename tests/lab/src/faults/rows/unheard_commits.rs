@@ -43,7 +43,7 @@ async fn cut(trial: &Trial, stage: &Stage, link: &Link, purpose: u64) -> Result<
         if wanted.is_empty() {
             return Ok(());
         }
-        ensure!(stage.journal.until_applied(1).await, "nothing is applied any more");
+        ensure!(stage.journal.until_applied(1).await, "the workers stopped applying records");
         let (fault, cut) = random.pick(&wanted);
         if link.cut(cut, Duration::from_secs(5)).await {
             trial.injected(fault);

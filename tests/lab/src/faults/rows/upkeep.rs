@@ -58,7 +58,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let mut members: Vec<_> = posts.iter().map(|post| scene.stage.enlist(post)).collect();
     let mut connection = scene.stage.connect().await?;
     while ROW.asks.iter().any(|ask| scene.trial.wants(ask.fault)) {
-        ensure!(scene.stage.journal.until_applied(100).await, "nothing is applied any more");
+        ensure!(scene.stage.journal.until_applied(100).await, "the workers stopped applying records");
         request_replays(scene.stage.database.pool()).await?;
         scene.let_a_window_pass(&mut connection).await?;
         scene.kill_one(&mut connection, &mut members, &posts).await?;
@@ -130,7 +130,7 @@ impl Scene {
                 self.trial.observed(Fault::WindowsPassed);
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "{old} keys are remembered for longer than the window");
+            ensure!(Instant::now() < deadline, "{old} keys outlived the retention window");
             sleep(Duration::from_millis(50)).await;
         }
     }

@@ -60,7 +60,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let mut random = trial.random(0);
     let scene = Scene { trial, stage, offsets, posts };
     loop {
-        ensure!(scene.stage.journal.until_applied(100).await, "nothing is applied any more");
+        ensure!(scene.stage.journal.until_applied(100).await, "the workers stopped applying records");
         let at_rest = [Fault::GroupsForgotten, Fault::LogsCutBehind, Fault::LogsCutAhead];
         if at_rest.into_iter().any(|fault| scene.trial.wants(fault)) {
             members = scene.cut_at_rest(members, &mut random).await?;
@@ -108,7 +108,7 @@ impl Scene {
         if forgotten && resumed {
             self.trial.observed(Fault::GroupsForgotten);
         } else {
-            self.trial.blame("not every partition went on where the database stood");
+            self.trial.blame("a partition did not resume at its stored progress");
         }
         for cut in behind {
             self.trial.injected(Fault::LogsCutBehind);
@@ -157,7 +157,7 @@ impl Scene {
             self.trial.injected(fault);
             refusals.push(journal.until_refused(cut.partition).await?);
         }
-        ensure!(journal.until_applied(20).await, "a refused partition stops the others");
+        ensure!(journal.until_applied(20).await, "a halted partition blocked the others");
         let mut connection = self.stage.connect().await?;
         let stored = progress::settled(&mut connection).await?;
         for (cut, refusal) in cuts.iter().zip(&refusals) {
@@ -168,7 +168,7 @@ impl Scene {
                 && refusal.contains(&log)
                 && refusal.contains(&command);
             if !clear {
-                self.trial.blame(format!("{partition} stands at {next}, and is refused so: {refusal}"));
+                self.trial.blame(format!("{partition} is at {next}, and was halted with: {refusal}"));
             }
             self.stage.ledger.deleted(partition, next..cut.start);
             journal.mean_refusal(partition, true);
@@ -180,7 +180,7 @@ impl Scene {
         for cut in cuts {
             let from = journal.until_opened(cut.partition).await?;
             if from != cut.start {
-                self.trial.blame(format!("{} went on at {from}, not at {}", cut.partition, cut.start));
+                self.trial.blame(format!("{} resumed at {from}, not at {}", cut.partition, cut.start));
             }
             journal.mean_refusal(cut.partition, false);
         }

@@ -61,7 +61,7 @@ async fn start_anew_after_silence(mut heard: watch::Receiver<()>) -> Result<()> 
         // An error if it ends meanwhile.
         worked?;
     }
-    eprintln!("nothing to do for {SILENCE:?}: starting anew");
+    eprintln!("idle for {SILENCE:?}: restarting");
     Err(Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec().into())
 }
 

@@ -64,7 +64,7 @@ async fn claim_in_inbox<'a>(conn: &mut PgConnection, credits: &'a [Credit]) -> R
     let keys = credits.iter().map(|credit| Ok(Key::text(&credit.event)?.stored()));
     let keys = keys.collect::<Result<Vec<_>>>()?;
     let claimed = sqlx::query(CLAIM).bind(keys).execute(conn).await?;
-    ensure!(claimed.rows_affected() == credits.len() as u64, "something came twice from memory");
+    ensure!(claimed.rows_affected() == credits.len() as u64, "the in-memory source delivered a duplicate");
     Ok(credits.iter().collect())
 }
 
