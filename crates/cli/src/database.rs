@@ -47,7 +47,7 @@ impl Database {
         };
         parsed.map_err(|error| {
             CliError::usage(format!(
-                "the database's URL is malformed ({error}): correct --database or DATABASE_URL"
+                "the database URL is malformed ({error}): correct --database or DATABASE_URL"
             ))
         })
     }

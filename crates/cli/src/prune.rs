@@ -176,15 +176,15 @@ async fn prune<DB: Store>(
         };
         finished.ok_or_else(|| taken(&name))
     };
-    let figures = match done.await {
-        Ok(figures) => figures,
+    let report = match done.await {
+        Ok(report) => report,
         Err(refused) => {
             // Return the original error even if the release fails: the lease expires on its own.
             let _taken = Pass::release_lease(pool, id, &sweeper).await;
             return Err(refused);
         }
     };
-    Ok(Pruned { consumer: name, window, horizon: figures.horizon, keys: figures.deleted })
+    Ok(Pruned { consumer: name, window, horizon: report.horizon, keys: report.deleted })
 }
 
 /// Acquires the consumer's sweep lease, and returns it with the holder's name.

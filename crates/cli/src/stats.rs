@@ -83,7 +83,7 @@ pub(super) async fn progress<DB: Store>(
     for row in rows {
         progress.entry(row.consumer.clone()).or_default().push((row, seen.next()));
     }
-    let figures = chosen.into_iter().map(|Consumer { id, name, .. }| StatsReport {
+    let reports = chosen.into_iter().map(|Consumer { id, name, .. }| StatsReport {
         id,
         share: ConsumerStats::default(),
         counted: false,
@@ -93,7 +93,7 @@ pub(super) async fn progress<DB: Store>(
         progress: progress.remove(&name).unwrap_or_default(),
         consumer: name,
     });
-    Ok((figures.collect(), error))
+    Ok((reports.collect(), error))
 }
 
 /// Like `progress`, but also loads queues and sweep records.
@@ -111,28 +111,28 @@ pub(super) async fn sources<DB: Store>(
 }
 
 /// Like `sources`, but also loads table counts and abandoned calls.
-pub(super) async fn figures<DB: Store>(
+pub(super) async fn collect<DB: Store>(
     pool: &Pool<DB>,
     kafka: Option<Kafka>,
     consumer: Option<&str>,
 ) -> Result<(Vec<StatsReport>, Option<String>), Failure> {
-    let (mut figures, error) = sources(pool, kafka, consumer).await?;
+    let (mut reports, error) = sources(pool, kafka, consumer).await?;
     let calls = leases::abandoned(pool).await?;
-    let mut census = inbox_stats(pool, PAGES).await?;
-    for one in &mut figures {
-        one.share = census.shares.remove(&one.id).unwrap_or_default();
-        one.counted = census.counted;
+    let mut inbox = inbox_stats(pool, PAGES).await?;
+    for one in &mut reports {
+        one.share = inbox.shares.remove(&one.id).unwrap_or_default();
+        one.counted = inbox.counted;
         one.calls = calls.iter().filter(|call| call.consumer == one.consumer).cloned().collect();
     }
-    Ok((figures, error))
+    Ok((reports, error))
 }
 
 impl database::Command for Stats {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { consumer, brokers, json } = self;
-        let (figures, error) = figures(pool, brokers.kafka()?, consumer.as_deref()).await?;
+        let (reports, error) = collect(pool, brokers.kafka()?, consumer.as_deref()).await?;
         let outbox = outbox_admin::counts(pool).await?;
-        let rows = figures.iter().map(|one| (one, outbox.get(&one.consumer).copied().unwrap_or_default()));
+        let rows = reports.iter().map(|one| (one, outbox.get(&one.consumer).copied().unwrap_or_default()));
         if json {
             output::json(&rows.map(|(one, outbox)| one.document(outbox)).collect::<Vec<_>>())?;
         } else {
@@ -153,13 +153,13 @@ impl database::Command for Stats {
                 &table,
                 "no consumer is registered; a worker registers its consumers at startup",
             )?;
-            if figures.iter().any(|figures| !figures.counted) {
+            if reports.iter().any(|report| !report.counted) {
                 output::text("a key count marked ~ is an estimate from a sample of the table")?;
             }
             crate::queues::print(
-                figures.iter().flat_map(|one| one.queues.iter().map(|queue| (&one.consumer, queue))),
+                reports.iter().flat_map(|one| one.queues.iter().map(|queue| (&one.consumer, queue))),
             )?;
-            for call in figures.iter().flat_map(|figures| &figures.calls) {
+            for call in reports.iter().flat_map(|report| &report.calls) {
                 let (key, since) = (Escaped(&call.idempotency_key), utc(call.called_at));
                 output::text(format!(
                     "external call `{key}` started at {since} has no recorded outcome and may have \

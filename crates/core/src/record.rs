@@ -180,7 +180,7 @@ impl Record {
             return Some(reason);
         }
         if self.event_id.as_deref() == Some("") {
-            return Some("its id is empty: leave `event_id` out for a new one".to_owned());
+            return Some("its id is empty: omit `event_id` to generate one".to_owned());
         }
         let name = self
             .headers

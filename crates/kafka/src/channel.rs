@@ -29,7 +29,7 @@ pub enum Input {
     /// librdkafka failed to assign these partitions.
     NotAssigned(Vec<TopicPartition>),
     /// An error to report to the operator.
-    Trouble(ClientError),
+    Error(ClientError),
     /// The client was closed.
     Closed,
 }
@@ -124,7 +124,7 @@ pub enum Command {
 pub struct Released(pub(super) SyncSender<()>);
 
 impl Released {
-    pub fn tell(self) {
+    pub fn notify(self) {
         // If the callback has timed out, it has already given up the partitions.
         let _late = self.0.send(());
     }

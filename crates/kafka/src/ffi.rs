@@ -74,7 +74,7 @@ pub(super) fn add_brokers<C: ClientContext>(client: &Client<C>, brokers: &str) {
 
 /// Injects a fatal error of the kind that an idempotent producer raises.
 #[cfg(test)]
-pub(super) fn give_up<C: ClientContext>(client: &Client<C>) {
+pub(super) fn inject_fatal_error<C: ClientContext>(client: &Client<C>) {
     let code = sys::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_OUT_OF_ORDER_SEQUENCE_NUMBER;
     // SAFETY: the client is alive, and the text is copied.
     unsafe { sys::rd_kafka_test_fatal_error(client.native_ptr(), code, c"for a test".as_ptr()) };

@@ -124,7 +124,7 @@ impl Sender {
                     Ok(Ok(Err((error, _)))) => failed(&producer, event, error),
                     Ok(Err(_)) | Err(_) => {
                         silent = true;
-                        Sent::Unknown(producer.with_cause("no broker has acknowledged it in time"))
+                        Sent::Unknown(producer.with_cause("no broker acknowledged it in time"))
                     }
                 },
             };

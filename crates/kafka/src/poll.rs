@@ -66,7 +66,7 @@ impl Poll {
                 Ok(End::Stalled) => "a partition stalled".to_owned(),
                 Ok(End::Fatal(error)) | Err(error) => error,
             };
-            if self.inputs.blocking_send(Input::Trouble(ClientError::Rebuilt { error })).is_err() {
+            if self.inputs.blocking_send(Input::Error(ClientError::Rebuilt { error })).is_err() {
                 break;
             }
             thread::sleep(REBUILD_AFTER);
@@ -155,14 +155,14 @@ impl Poll {
             Command::Assign(starts) => {
                 if let Err(error) = context.assignment(|held| held.add(consumer, topics, &starts)) {
                     let error = error.to_string();
-                    self.tell(Input::Trouble(ClientError::Rebalance { what: "assign", error }));
-                    self.tell(Input::NotAssigned(starts.into_iter().map(|start| start.tp).collect()));
+                    self.notify(Input::Error(ClientError::Rebalance { what: "assign", error }));
+                    self.notify(Input::NotAssigned(starts.into_iter().map(|start| start.tp).collect()));
                 }
             }
             Command::LeaveOut(tp) => {
                 if let Err(error) = context.assignment(|held| held.leave_out(consumer, topics, tp)) {
                     let error = error.to_string();
-                    self.tell(Input::Trouble(ClientError::Rebalance { what: "unassign", error }));
+                    self.notify(Input::Error(ClientError::Rebalance { what: "unassign", error }));
                 }
             }
             Command::Pause(tp, epoch) => context.assignment(|held| {
@@ -193,7 +193,7 @@ impl Poll {
             })
             .collect();
         if !positions.is_empty() {
-            self.tell(Input::Positions(positions));
+            self.notify(Input::Positions(positions));
         }
     }
 
@@ -203,7 +203,7 @@ impl Poll {
         if let Some((code, text)) = consumer.client().fatal_error() {
             // With KIP-848, a missing group ACL is fatal.
             if let Some(denial) = Denial::of(code) {
-                self.tell(Input::Trouble(ClientError::Denied(denial)));
+                self.notify(Input::Error(ClientError::Denied(denial)));
             }
             return Some(format!("{text} ({code})"));
         }
@@ -214,16 +214,16 @@ impl Poll {
         match code {
             Code::AutoOffsetReset => {
                 let positions = consumer.context().assignment(|held| held.positions().collect());
-                self.tell(Input::OffsetOutOfRange(positions));
+                self.notify(Input::OffsetOutOfRange(positions));
             }
-            Code::PollExceeded => self.tell(Input::Trouble(ClientError::Evicted)),
+            Code::PollExceeded => self.notify(Input::Error(ClientError::Evicted)),
             // The context has reported these, with their reasons.
             Code::Authentication | Code::SaslAuthenticationFailed | Code::SSL => {}
             Code::InconsistentGroupProtocol | Code::InvalidSessionTimeout | Code::InvalidGroupId => {
-                self.tell(Input::Trouble(ClientError::Settings { code }));
+                self.notify(Input::Error(ClientError::Settings { code }));
             }
             code => {
-                self.tell(Input::Trouble(
+                self.notify(Input::Error(
                     Denial::of(code).map_or(ClientError::Broker { code }, ClientError::Denied),
                 ));
             }
@@ -231,7 +231,7 @@ impl Poll {
         None
     }
 
-    fn tell(&self, input: Input) {
+    fn notify(&self, input: Input) {
         let _gone = self.inputs.blocking_send(input);
     }
 
@@ -241,7 +241,7 @@ impl Poll {
         // After a fatal error, librdkafka drops the assignment without a callback.
         let given = consumer.context().assignment(Assignment::clear);
         if !given.is_empty() {
-            self.tell(Input::Lost(given));
+            self.notify(Input::Lost(given));
         }
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let mut consumer = Some(consumer);

@@ -157,7 +157,7 @@ mod tests {
         let producer = Producer::new(&broker.kafka(), &broker.kafka().producer()).unwrap();
         let record = || FutureRecord::<str, str>::to("events").payload("{}");
         producer.send(record()).await.unwrap();
-        ffi::give_up(lock(&producer.client).client());
+        ffi::inject_fatal_error(lock(&producer.client).client());
         assert!(producer.has_given_up());
         producer.send(record()).await.unwrap();
         assert!(!producer.has_given_up());

@@ -43,7 +43,7 @@ impl Context {
         f(&mut self.assignment.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn tell(&self, input: Input) {
+    fn notify(&self, input: Input) {
         if self.muted.load(Ordering::Relaxed) {
             return;
         }
@@ -63,22 +63,22 @@ impl Context {
         failpoint::reached(Point::InAssignment);
         self.assignment(|assignment| assignment.given(consumer, &tps));
         self.report("assign", answered);
-        self.tell(Input::Owned(tps));
+        self.notify(Input::Owned(tps));
     }
 
     /// Handles a revocation. Waits up to `drain_limit` for the driver to finish running jobs and commit.
     fn revoked(&self, consumer: &BaseConsumer<Self>, tps: &[TopicPartition]) {
         failpoint::reached(Point::InRevocation);
         if consumer.assignment_lost() {
-            self.tell(Input::Lost(tps.to_vec()));
+            self.notify(Input::Lost(tps.to_vec()));
         } else if !self.assignment(|assignment| assignment.is_empty()) {
             let (released, wait) = mpsc::sync_channel(1);
-            self.tell(Input::Revoking { tps: tps.to_vec(), released: Released(released) });
+            self.notify(Input::Revoking { tps: tps.to_vec(), released: Released(released) });
             if wait.recv_timeout(self.drain_limit).is_err() {
-                self.tell(Input::Lost(tps.to_vec()));
+                self.notify(Input::Lost(tps.to_vec()));
             }
         } else {
-            self.tell(Input::Lost(tps.to_vec()));
+            self.notify(Input::Lost(tps.to_vec()));
         }
         failpoint::reached(Point::AfterDrain);
         let answered = self.assignment(|assignment| assignment.give_back(consumer, &self.topics, tps));
@@ -87,13 +87,13 @@ impl Context {
 
     fn report(&self, what: &'static str, answered: Result<(), KafkaError>) {
         if let Err(error) = answered {
-            self.tell(Input::Trouble(ClientError::Rebalance { what, error: error.to_string() }));
+            self.notify(Input::Error(ClientError::Rebalance { what, error: error.to_string() }));
         }
     }
 
     fn report_rejection(&self, reason: Option<String>) {
         if let Some(reason) = reason {
-            self.tell(Input::Trouble(ClientError::Denied(Denial::Connection(reason))));
+            self.notify(Input::Error(ClientError::Denied(Denial::Connection(reason))));
         }
     }
 

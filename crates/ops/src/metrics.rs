@@ -163,7 +163,7 @@ impl QueueMetrics {
 /// Why a partition is opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reopened {
-    Core(ReassignReason),
+    Scheduler(ReassignReason),
     Stalled,
     OffsetOutOfRange,
     Truncated,
@@ -508,8 +508,8 @@ fn rebalance(event: Rebalance) -> &'static str {
 }
 
 const REOPENED: [Reopened; 5] = [
-    Reopened::Core(ReassignReason::WentBack),
-    Reopened::Core(ReassignReason::Superseded),
+    Reopened::Scheduler(ReassignReason::WentBack),
+    Reopened::Scheduler(ReassignReason::Superseded),
     Reopened::Stalled,
     Reopened::OffsetOutOfRange,
     Reopened::Truncated,
@@ -517,8 +517,8 @@ const REOPENED: [Reopened; 5] = [
 
 fn reopened(reason: Reopened) -> &'static str {
     match reason {
-        Reopened::Core(ReassignReason::WentBack) => "went_back",
-        Reopened::Core(ReassignReason::Superseded) => "superseded",
+        Reopened::Scheduler(ReassignReason::WentBack) => "went_back",
+        Reopened::Scheduler(ReassignReason::Superseded) => "superseded",
         Reopened::Stalled => "stalled",
         Reopened::OffsetOutOfRange => "off_log",
         Reopened::Truncated => "truncated",
@@ -549,7 +549,7 @@ fn count(messages: usize) -> u64 {
     u64::try_from(messages).unwrap_or(u64::MAX)
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+#[expect(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
 fn float(count: usize) -> f64 {
     count as f64
 }

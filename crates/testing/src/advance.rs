@@ -36,7 +36,7 @@ use handstamp_inbox::store::{Store, consumers, progress, queues};
 /// assert_eq!(advance::<audit>(&pool, week).await?, 0);
 /// assert_eq!(apply::<audit>(&pool, &event).await?, Disposition::Duplicate);
 /// assert_eq!(advance::<audit>(&pool, week * 2).await?, 1);
-/// assert_eq!(apply::<audit>(&pool, &event).await?, Disposition::Applied, "nobody may send it again after so long");
+/// assert_eq!(apply::<audit>(&pool, &event).await?, Disposition::Applied, "the key was pruned");
 /// # Ok(()) }
 /// # main().unwrap(); }
 /// ```

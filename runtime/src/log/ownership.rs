@@ -170,7 +170,7 @@ impl Owned {
                 return true;
             }
             if let Some(released) = revoking.released.take() {
-                released.tell();
+                released.notify();
             }
             false
         });

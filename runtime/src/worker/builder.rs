@@ -203,9 +203,9 @@ impl<DB: Store, S> fmt::Debug for WorkerBuilder<DB, S> {
 
 /// Requires a worker and its handlers to use the same type of database.
 #[diagnostic::on_unimplemented(
-    message = "this worker's pool is of `{Self}`, but the handler writes to `{Other}`",
+    message = "this worker's pool is for `{Self}`, but the handler writes to `{Other}`",
     label = "this handler uses another database",
-    note = "effects and inbox commit in one transaction: build a second worker with a `Pool<{Other}>`"
+    note = "the handler's writes and its key commit together: build a second worker with a `Pool<{Other}>`"
 )]
 pub trait Serves<Other: Store>: Store {
     /// Returns the consumer unchanged, typed for this database.

@@ -55,7 +55,7 @@ pub(super) async fn load<DB: Store>(
     now: i64,
 ) -> Result<Vec<ConsumerSnapshot>, Failure> {
     let pool = &context.pool;
-    let (figures, _) = stats::figures(pool, None, None).await?;
+    let (reports, _) = stats::collect(pool, None, None).await?;
     let consumers = consumers::list(pool).await?;
     let mut heartbeats = heartbeats::latest(pool).await?;
     let mut halted = heartbeats::halted_partitions(pool).await?;
@@ -63,20 +63,20 @@ pub(super) async fn load<DB: Store>(
     let mut outbox = outbox_admin::backlogs(pool).await?;
 
     let mut snapshots = Vec::new();
-    for figures in figures {
-        let Some(consumer) = consumers.iter().find(|consumer| consumer.name == figures.consumer) else {
+    for report in reports {
+        let Some(consumer) = consumers.iter().find(|consumer| consumer.name == report.consumer) else {
             continue;
         };
         let heartbeats: Vec<_> =
             heartbeats.extract_if(.., |heartbeat| heartbeat.consumer == consumer.id).collect();
         let halted: Vec<_> = halted.extract_if(.., |halt| halt.consumer == consumer.name).collect();
-        let progress_age = figures.progress.iter().map(|(row, _)| now - row.updated_at).min();
+        let progress_age = report.progress.iter().map(|(row, _)| now - row.updated_at).min();
         let (state, reason) = ConsumerState::evaluate(consumer, &heartbeats, halted.len(), progress_age);
         snapshots.push(ConsumerSnapshot {
             consumer: consumer.clone(),
             state,
             reason,
-            stats: figures,
+            stats: report,
             heartbeats,
             halted,
             activity: activity.remove(&consumer.id).unwrap_or_default(),

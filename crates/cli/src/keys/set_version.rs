@@ -55,7 +55,7 @@ impl database::Command for SetVersionArgs {
         let sentence = if yes {
             format!("done: set {change}")
         } else {
-            format!("would set {change}; add --yes to do it")
+            format!("would set {change}; add --yes to confirm")
         };
         told.say(
             sentence,

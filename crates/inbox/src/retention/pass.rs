@@ -248,7 +248,7 @@ impl<DB: Store> Pass<DB> {
         transaction.commit().await?;
         self.deleted += swept.deleted;
         self.sweep.goes_on(&swept);
-        Ok(if over { Step::Over(self.figures(&record, now)) } else { Step::Went })
+        Ok(if over { Step::Over(self.report(&record, now)) } else { Step::Went })
     }
 
     /// Runs the sweep to completion with an adaptive batch size. Returns `None` if the lease was lost. With `paced`, it
@@ -278,9 +278,9 @@ impl<DB: Store> Pass<DB> {
                     return Err(Failure::new(FailureKind::Environment, text));
                 }
                 Step::Lost => return Ok(None),
-                Step::Over(figures) => {
-                    results::forget(&self.pool, self.consumer, figures.forgotten_before).await;
-                    return Ok(Some(figures));
+                Step::Over(report) => {
+                    results::forget(&self.pool, self.consumer, report.forgotten_before).await;
+                    return Ok(Some(report));
                 }
             }
         }
@@ -304,7 +304,7 @@ impl<DB: Store> Pass<DB> {
         transaction.commit().await
     }
 
-    fn figures(&self, record: &SweepRecord, at: ProcessedAt) -> SweepReport {
+    fn report(&self, record: &SweepRecord, at: ProcessedAt) -> SweepReport {
         SweepReport {
             deleted: self.deleted,
             window: self.window,

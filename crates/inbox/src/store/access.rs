@@ -5,8 +5,8 @@ use super::{Inbox, Store};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a connection that an idempotent handler can write through",
     label = "expected `PgConnection`, `SqliteConnection`, `Inbox<…>` or, in a plain `fn`, `Effects`",
-    note = "effects commit together with the message's id, so a handler is given the connection that holds \
-            its inbox transaction; a pool would hand out another one"
+    note = "writes must commit with the message's key, so a handler takes the connection that holds \
+            its inbox transaction; a pool would use another connection"
 )]
 pub trait Access: Send {
     /// The database it writes to.

@@ -55,7 +55,7 @@ impl<DB: Store> Driver<DB> {
             Action::Resume { tp, epoch } => self.broker.command(Command::Resume(tp, epoch)),
             Action::Reassign { tp, epoch, reason } => {
                 self.log.reassigned(self.topics.name(tp), tp.partition, reason);
-                self.metrics.reopened(Reopened::Core(reason), 1);
+                self.metrics.reopened(Reopened::Scheduler(reason), 1);
                 if self.owned.epoch(tp) == Some(epoch) {
                     self.open(&[tp]);
                 }

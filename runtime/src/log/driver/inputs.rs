@@ -93,7 +93,7 @@ impl<DB: Store> Driver<DB> {
                 self.step(Event::Lost { tps: ours.clone() });
                 self.open_after(REFUSED_PAUSE, &ours);
             }
-            Input::Trouble(trouble) => {
+            Input::Error(trouble) => {
                 if let ClientError::Rebuilt { error } = &trouble {
                     self.metrics.rebuilt();
                     let (group, error) = (Arc::clone(&self.group), error.clone());

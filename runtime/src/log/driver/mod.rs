@@ -248,7 +248,7 @@ impl<DB: Store> Driver<DB> {
             while let Some(input) = self.inputs.recv().await {
                 match input {
                     Input::Closed => break,
-                    Input::Revoking { released, .. } => released.tell(),
+                    Input::Revoking { released, .. } => released.notify(),
                     _ => {}
                 }
             }

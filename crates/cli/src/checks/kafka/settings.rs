@@ -99,7 +99,7 @@ impl Topic<'_> {
             Finding::warning(
                 CHECK,
                 subject,
-                format!("an outage of more than {time} loses messages; and {again}"),
+                format!("an outage of more than {time} loses messages; {again}"),
                 self.set("retention.ms=604800000"),
             )
         } else {

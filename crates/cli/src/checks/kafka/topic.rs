@@ -42,7 +42,7 @@ fn copies(facts: &TopicFacts, size: Size) -> Finding {
                 CHECK,
                 format!("the name of topic `{}` is too long for the `.dlq` suffix", facts.name),
                 format!("dead letters are stored in the database, but cannot be copied to Kafka: {error}"),
-                "Use `handstamp dlq list`, and leave `copy_dead_letters()` out",
+                "Use `handstamp dlq list`, and remove `copy_dead_letters()`",
             );
         }
     };

@@ -10,7 +10,7 @@ use sqlx::{Arguments as _, Encode, Postgres, Type};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the arguments of a recorded statement",
     label = "expected a tuple of owned values, one for each of `$1`, `$2`, …",
-    note = "one value is a tuple, too: `(id,)`; none is `()`. Each is a type that sqlx can send to PostgreSQL \
+    note = "write `(id,)` for one value and `()` for none. Each needs a type that sqlx can send to PostgreSQL \
             alone and in an array (`Encode`, `Type`, `PgHasArrayType`), and `Debug`"
 )]
 pub trait EffectArguments: Debug + Send + Sync + 'static {
