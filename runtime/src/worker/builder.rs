@@ -106,7 +106,11 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         DB: Serves<DatabaseOf<H>>,
         S: Provides<NeedsOf<H>>,
     {
-        let consumer = DB::consumer(Arc::new(Consumer::of::<H>(&self.state)));
+        let mut consumer = Consumer::of::<H>(&self.state);
+        if let Some(first) = self.config.consumers.iter().find(|other| other.name() == H::CONSUMER) {
+            consumer.share_ingestion(first);
+        }
+        let consumer = DB::consumer(Arc::new(consumer));
         self.config.consumers.push(Arc::clone(&consumer));
         consumer
     }

@@ -99,6 +99,11 @@ impl<DB: Store> Consumer<DB> {
         Registration { name: self.name(), key_definition, handler, group, topics }
     }
 
+    /// Paces the storing of messages together with `other`, which is the same handler on another source.
+    pub fn share_ingestion(&mut self, other: &Consumer<impl Store>) {
+        self.0.ingest.clone_from(&other.0.ingest);
+    }
+
     /// Records that stored messages were leased for this many workers, which may slow the storing of more.
     pub fn record_lease(&self, messages: usize, workers: usize) {
         self.0.ingest.leased(messages, workers);

@@ -1,7 +1,7 @@
 //! A handler's state in one process.
 
 use std::sync::atomic::AtomicU32;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use super::ingest::IngestGate;
 use super::spec::Invoke;
@@ -24,7 +24,7 @@ pub(super) struct HandlerInstance<DB: Store> {
     /// Whether the first version that this process read was a date.
     versions_are_times: OnceLock<bool>,
     forecast: Mutex<DuplicateForecast>,
-    pub(super) ingest: IngestGate,
+    pub(super) ingest: Arc<IngestGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
     /// Collects what the handler writes, for `testing::torture`.
@@ -42,7 +42,7 @@ impl<DB: Store> HandlerInstance<DB> {
             days: KnownDays::default(),
             versions_are_times: OnceLock::new(),
             forecast: Mutex::default(),
-            ingest: IngestGate::new(),
+            ingest: Arc::new(IngestGate::new()),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
             spec,
