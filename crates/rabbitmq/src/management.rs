@@ -124,10 +124,13 @@ impl QueueInfo {
 pub(crate) fn assumed_terms(demand: &Demand, cause: &str) -> Terms {
     let mut terms = Terms::default();
     terms.max_hold = Some(CONSUMER_TIMEOUT);
+    // It may be a quorum queue, which would delete the messages of a handler that stays paused.
+    terms.delivery_limit = u32::try_from(DELIVERY_LIMIT + 1).ok();
     let order =
         if demand.ordered { ", and order across workers needs `x-single-active-consumer`" } else { "" };
     terms.warnings.push(format!(
-        "cannot check the queue's settings: {cause}. A quorum queue needs a `dead-letter-exchange`{order}"
+        "cannot check the queue's settings: {cause}. Assuming a default quorum queue, which needs a \
+         `dead-letter-exchange`{order}"
     ));
     if demand.prunes {
         terms
@@ -135,4 +138,14 @@ pub(crate) fn assumed_terms(demand: &Demand, cause: &str) -> Terms {
             .push("keys are pruned only while the queue has one consumer; use `RabbitMq::management`".into());
     }
     terms
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_queue_has_the_default_delivery_limit() {
+        assert_eq!(assumed_terms(&Demand::new("credits"), "no API").delivery_limit, Some(21));
+    }
 }

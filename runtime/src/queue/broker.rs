@@ -104,7 +104,8 @@ impl<DB: Store> BrokerFeed<DB> {
         let terms = limited(self.source.open(&self.demand)).await?;
         if let Err(reason) = terms::check(self.binding.consumer.spec(), &terms) {
             self.close().await;
-            return Err(SourceError::Misconfigured(reason));
+            // A warning may say that the source had to assume the setting.
+            return Err(SourceError::Misconfigured([vec![reason], terms.warnings].concat().join("; ")));
         }
         let known = std::mem::replace(&mut *lock(&self.terms), terms.clone()).warnings;
         for warning in terms.warnings.iter().filter(|warning| !known.contains(warning)) {
