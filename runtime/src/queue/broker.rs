@@ -136,8 +136,9 @@ impl<DB: Store> BrokerFeed<DB> {
             context.health.database_works();
         }
         let unrestored = std::mem::take(&mut *lock(&self.unrestored));
-        for (messages, crashes) in unrestored {
-            queues::set_crashes(connections, *id, &messages, crashes).await?;
+        for (index, (messages, crashes)) in unrestored.iter().enumerate() {
+            let restored = queues::set_crashes(connections, *id, messages, *crashes).await;
+            restored.inspect_err(|_| lock(&self.unrestored).extend_from_slice(&unrestored[index..]))?;
         }
         Ok(())
     }
