@@ -35,6 +35,9 @@ pub(crate) fn check_handler(spec: &HandlerSpec) -> Result<(), String> {
                 .into(),
         );
     }
+    if spec.needs_position {
+        return Err("a queue has no offsets, so a `Position` argument cannot work; remove it".into());
+    }
     if options.on_out_of_range != OnOutOfRange::Stop {
         return Err("a queue has no offsets, so `on_out_of_range` cannot work; remove it".into());
     }

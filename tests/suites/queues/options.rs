@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use handstamp::source::Terms;
 use handstamp::testing::MemoryQueue;
-use handstamp::{Disposition, Kafka, Message, Notice, Problem, WorkerError};
+use handstamp::{Disposition, EventId, Kafka, Message, Notice, Position, Problem, WorkerError};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Record, Running, TestTopic, kafka_brokers, unique};
+use sqlx::PgConnection;
 
 use crate::scene::{SOON, Scene, handler, until};
 
@@ -19,6 +20,11 @@ handler!(stops, key = header("event_id"), on_failure = stop);
 handler!(latest, key = header("event_id"), start_at = latest);
 handler!(expires, key = header("event_id"), retention = "2 days", on_failure = block);
 handler!(sequenced, key = header("event_id"), sequence(header("version"), per = message_key));
+
+#[handstamp::idempotent(consumer = "events", key = header("event_id"))]
+async fn positioned(_: Vec<(EventId, Position)>, _: &mut PgConnection) -> sqlx::Result<()> {
+    Ok(())
+}
 
 #[tokio::test]
 async fn an_event_on_kafka_and_on_a_queue_applies_once() {
@@ -206,6 +212,7 @@ async fn options_that_a_source_cannot_honour_fail_at_startup() {
     let queue = MemoryQueue::with_terms("events", terms);
     for (builder, reason) in [
         (scene.worker().consume_from::<by_position>(queue.source()), "`key = position`"),
+        (scene.worker().consume_from::<positioned>(queue.source()), "a `Position` argument"),
         (scene.worker().consume_from::<latest>(queue.source()), "`start_at = latest`"),
         (scene.worker().consume_from::<expires>(queue.source()), "retention = \"4 days\""),
         (scene.worker().consume_from::<stops>(crate::limited(20).source()), "after 20 deliveries"),

@@ -20,6 +20,8 @@ pub trait Argument: Sized + Send {
     const SPAN: Span;
     /// As [`FromMessage::NEEDS_PAYLOAD`].
     const NEEDS_PAYLOAD: bool;
+    /// As [`FromMessage::NEEDS_POSITION`].
+    const NEEDS_POSITION: bool = false;
 
     /// Extracts the value from one message.
     ///
@@ -58,6 +60,7 @@ impl<T: FromMessage> Argument for T {
     type Each = T;
     const SPAN: Span = Span::One;
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
+    const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
         T::from_message(message, key)
@@ -77,6 +80,7 @@ impl<T: FromMessage> Argument for Vec<T> {
     type Each = T;
     const SPAN: Span = Span::Many;
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
+    const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
         T::from_message(message, key)
@@ -140,6 +144,8 @@ pub trait Arguments: Sized + Send {
     const SPAN: Span;
     /// Whether any of them needs a payload.
     const NEEDS_PAYLOAD: bool;
+    /// As [`FromMessage::NEEDS_POSITION`].
+    const NEEDS_POSITION: bool = false;
 
     /// Extracts each argument's value from one message, in order.
     ///
@@ -178,6 +184,7 @@ impl<A: Argument, R: Arguments> Arguments for (A, R) {
     type Each = (A::Each, R::Each);
     const SPAN: Span = A::SPAN.and(R::SPAN);
     const NEEDS_PAYLOAD: bool = A::NEEDS_PAYLOAD || R::NEEDS_PAYLOAD;
+    const NEEDS_POSITION: bool = A::NEEDS_POSITION || R::NEEDS_POSITION;
 
     fn read(message: &Message, key: &Key) -> Result<Self::Each, BoxError> {
         Ok((A::read(message, key)?, R::read(message, key)?))

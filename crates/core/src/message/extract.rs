@@ -42,6 +42,9 @@ pub trait FromMessage: Sized + Send {
     /// is not called.
     const NEEDS_PAYLOAD: bool = false;
 
+    /// Whether the extractor requires a Kafka position. If so, a worker refuses to read a queue with the handler.
+    const NEEDS_POSITION: bool = false;
+
     /// Reads the value.
     ///
     /// # Errors
@@ -109,6 +112,8 @@ impl FromMessage for EventId {
 }
 
 impl FromMessage for Position {
+    const NEEDS_POSITION: bool = true;
+
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
         message.position().cloned().ok_or_else(|| {
             "the message has no Kafka position; remove the handler's `Position` argument".into()
@@ -138,6 +143,7 @@ macro_rules! tuple {
         #[diagnostic::do_not_recommend]
         impl<$($value: FromMessage),*> FromMessage for ($($value),*) {
             const NEEDS_PAYLOAD: bool = $($value::NEEDS_PAYLOAD)||*;
+            const NEEDS_POSITION: bool = $($value::NEEDS_POSITION)||*;
 
             fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
                 Ok(($($value::from_message(message, key)?),*))
@@ -152,6 +158,8 @@ tuple!(A B C D);
 
 /// `None` for a message without a payload (a tombstone).
 impl<T: FromMessage> FromMessage for Option<T> {
+    const NEEDS_POSITION: bool = T::NEEDS_POSITION;
+
     fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
         match message.payload() {
             None if T::NEEDS_PAYLOAD => Ok(None),

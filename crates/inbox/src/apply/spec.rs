@@ -29,6 +29,7 @@ pub struct HandlerSpec {
     pub options: Options,
     pub(super) span: Span,
     pub(super) needs_payload: bool,
+    pub needs_position: bool,
     pub(super) records: bool,
     pub(super) publishes: bool,
     /// Extracts the handler's arguments from one message.
@@ -49,6 +50,7 @@ impl HandlerSpec {
             options: H::OPTIONS,
             span: H::Arguments::SPAN,
             needs_payload: H::Arguments::NEEDS_PAYLOAD,
+            needs_position: H::Arguments::NEEDS_POSITION,
             records: H::Access::RECORDS,
             publishes: H::Access::PUBLISHES,
             extract: |message, key| Ok(Box::new(H::Arguments::read(message, key)?)),
