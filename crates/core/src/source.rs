@@ -107,6 +107,8 @@ pub struct Terms {
     pub delivery_limit: Option<u32>,
     /// How long after it was sent a message can be delivered. `None` if that is unbounded or unknown.
     pub window: Option<Duration>,
+    /// The consumer group, if the broker delivers each message to every group. Otherwise only one handler can read it.
+    pub group: Option<String>,
     /// Settings that can lose or reorder messages, each with its remedy. The log and `handstamp doctor` show them.
     pub warnings: Vec<String>,
 }

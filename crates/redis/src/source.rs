@@ -142,7 +142,7 @@ impl Source for RedisStream {
         // With a new name, a delayed command from a broken connection cannot read under this session's lease.
         let consumer = format!("handstamp-{}", Uuid::now_v7());
         let group = self.group.as_ref().unwrap_or(&demand.consumer).clone();
-        let names = Names { stream: self.stream.clone(), group, consumer: consumer.clone() };
+        let names = Names { stream: self.stream.clone(), group: group.clone(), consumer: consumer.clone() };
         let mut session =
             Session::connect(&self.client()?, names, self.hold, demand).await.map_err(classify)?;
         let mut latest = self.consumer.lock().await;
@@ -150,6 +150,7 @@ impl Source for RedisStream {
         *latest = consumer;
         let mut terms = Terms::default();
         terms.hold = Some(self.hold);
+        terms.group = Some(group);
         terms.warnings = session.warnings().await;
         *self.session.lock().await = Some(Arc::new(session));
         Ok(terms)

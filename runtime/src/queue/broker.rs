@@ -92,8 +92,27 @@ impl<DB: Store> BrokerFeed<DB> {
                 WorkerError::Source(text)
             }
         })?;
-        this.record(None).await.map_err(WorkerError::startup)?;
         Ok(Arc::new(this))
+    }
+
+    /// Records the queue in the database, unless it clashes with one that the worker opened `earlier`.
+    pub(crate) async fn register(&self, earlier: &[Arc<Self>]) -> Result<(), WorkerError> {
+        let (consumer, name) = (self.binding.consumer.name(), &self.binding.name);
+        for other in earlier.iter().filter(|other| other.binding.name == *name) {
+            let first = other.binding.consumer.name();
+            if first == consumer {
+                return Err(WorkerError::Configuration(format!(
+                    "consumer `{consumer}` reads {name} twice; retention tracks queues by name, so their names must differ"
+                )));
+            }
+            if lock(&other.terms).group == lock(&self.terms).group {
+                return Err(WorkerError::Configuration(format!(
+                    "consumers `{first}` and `{consumer}` both read {name}, so each would get only some of its \
+                     messages; give each its own queue, subscription or group"
+                )));
+            }
+        }
+        self.record(None).await.map_err(WorkerError::startup)
     }
 
     pub(crate) fn catch_up_task(self: &Arc<Self>) -> impl MaintenanceTask + use<DB> {

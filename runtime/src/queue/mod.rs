@@ -13,5 +13,6 @@ pub(crate) use driver::run;
 #[cfg(all(feature = "testing", feature = "sqlite"))]
 pub(crate) use erased::AnyReceipt;
 pub(crate) use erased::{AnySource, erase};
+pub(crate) use feed::Feed;
 pub(crate) use held::HeldFeed;
 pub(crate) use terms::check_handler;

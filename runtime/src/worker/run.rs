@@ -13,7 +13,7 @@ use super::shutdown::{self, Signal};
 use crate::context::{StopSignal, WorkerContext};
 use crate::error::WorkerError;
 use crate::notice::{Notice, Observers};
-use crate::queue::{self, AnySource, BrokerFeed, HeldFeed};
+use crate::queue::{self, AnySource, BrokerFeed, Feed as _, HeldFeed};
 use crate::startup;
 use handstamp_inbox::apply::{Consumer, banner};
 use handstamp_inbox::store::Store;
@@ -98,9 +98,15 @@ impl<DB: Store> Supervisor<DB> {
             intervals.inspect,
         );
         heartbeat.probes_database = !reads_kafka && queues.is_empty();
+        let mut opened = Vec::new();
         for (consumer, workers) in &consumers {
             let own = queues.extract_if(.., |(reader, _)| reader.name() == consumer.name()).collect();
-            this.add_consumer(consumer, *workers, own).await?;
+            if let Err(error) = this.add_consumer(consumer, *workers, own, &mut opened).await {
+                for feed in opened {
+                    feed.close().await;
+                }
+                return Err(error);
+            }
         }
 
         let stores =
@@ -156,6 +162,7 @@ impl<DB: Store> Supervisor<DB> {
         consumer: &Arc<Consumer<DB>>,
         workers: usize,
         queues: Vec<(Arc<Consumer<DB>>, AnySource)>,
+        opened: &mut Vec<Arc<BrokerFeed<DB>>>,
     ) -> Result<(), WorkerError> {
         let registration = consumer.registration(None, &[]);
         let known =
@@ -182,6 +189,9 @@ impl<DB: Store> Supervisor<DB> {
         }
         for (consumer, source) in queues {
             let feed = BrokerFeed::connect(&self.context, consumer, id, source).await?;
+            let registered = feed.register(opened).await;
+            opened.push(Arc::clone(&feed));
+            registered?;
             self.maintain(feed.catch_up_task());
             self.drivers.push(Box::pin(queue::run(feed, self.stop_drivers.subscribe())));
         }

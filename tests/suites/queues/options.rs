@@ -226,3 +226,28 @@ async fn options_that_a_source_cannot_honour_fail_at_startup() {
         );
     }
 }
+
+#[handstamp::idempotent(consumer = "audit", key = header("event_id"))]
+async fn audit(_: EventId, _: &mut PgConnection) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn handlers_share_a_queue_only_in_different_groups() {
+    let scene = Scene::new().await;
+    let mut terms = Terms::default();
+    terms.group = Some("audit".into());
+    let grouped = MemoryQueue::with_terms("events", terms);
+    let first = || scene.worker().consume_from::<plain>(scene.queue.source());
+    for (builder, reason) in [
+        (first().consume_from::<audit>(scene.queue.source()), "both read memory:events"),
+        (first().consume_from::<plain>(grouped.source()), "reads memory:events twice"),
+    ] {
+        let error = Running::start(builder).ended().await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    scene.publish("event", "key");
+    let worker = Running::start(first().consume_from::<audit>(grouped.source()));
+    assert_eq!(scene.effects(1).await, ["event"]);
+    worker.stop().await.unwrap();
+}
