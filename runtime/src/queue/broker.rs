@@ -24,7 +24,7 @@ use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::replays::ParkedAt;
-use handstamp_inbox::store::{Store, pending, queues};
+use handstamp_inbox::store::{Store, dead_letters, pending, queues};
 use handstamp_ops::batching::BatchModeReporter;
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::job_log::JobInfo;
@@ -413,8 +413,10 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         JobEnd::of(&ended, messages.len())
     }
 
-    fn parked_at(&self, item: &Item<AnyReceipt>) -> Option<ParkedAt> {
-        Some(ParkedAt::Key(self.binding.id, self.binding.consumer.stored_key(&item.message)?))
+    fn parked_at(&self, item: &Item<AnyReceipt>) -> ParkedAt {
+        let Binding { consumer, id, name, .. } = &self.binding;
+        let key = consumer.stored_key(&item.message);
+        ParkedAt::Queue(*id, name.to_string(), dead_letters::digest(&item.message, key.as_deref()))
     }
 
     fn report_mode(&self, mode: BatchMode) {

@@ -242,7 +242,7 @@ impl<F: Feed> QueueDriver<F> {
             QueueAction::Replay(ticket) => {
                 // The message may still be waiting for the job that parks it.
                 if let Some(parked) =
-                    self.parked.remove(&ticket).or_else(|| feed.parked_at(self.items.get(&ticket)?))
+                    self.parked.remove(&ticket).or_else(|| Some(feed.parked_at(self.items.get(&ticket)?)))
                 {
                     self.writes.spawn(circuit::replay(feed.binding().context.pool.clone(), parked));
                 }
@@ -267,7 +267,7 @@ impl<F: Feed> QueueDriver<F> {
             }
         };
         if let Task::Park { reason: Reason::Failed, .. } = task {
-            self.parked.extend(self.feed.parked_at(&items[0]).map(|parked| (first, parked)));
+            self.parked.insert(first, self.feed.parked_at(&items[0]));
             if self.parked.len() > MAX_PARKED.max(self.feed.binding().config.max_messages) {
                 self.parked.pop_first();
             }

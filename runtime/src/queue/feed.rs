@@ -155,7 +155,7 @@ pub(crate) trait Feed: Send + Sync + 'static {
     async fn defer(&self, _item: &Item<Self::Receipt>, _failures: u32, _error: &str, _delay: Duration) {}
 
     /// Identifies the dead letter of a message.
-    fn parked_at(&self, item: &Item<Self::Receipt>) -> Option<ParkedAt>;
+    fn parked_at(&self, item: &Item<Self::Receipt>) -> ParkedAt;
 
     fn report_mode(&self, _mode: BatchMode) {}
 

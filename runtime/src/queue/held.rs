@@ -352,7 +352,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         }
     }
 
-    fn parked_at(&self, item: &Item<Lease>) -> Option<ParkedAt> {
-        Some(ParkedAt::Row(item.receipt.letter.id))
+    fn parked_at(&self, item: &Item<Lease>) -> ParkedAt {
+        ParkedAt::Row(item.receipt.letter.id)
     }
 }

@@ -16,6 +16,7 @@ handler!(by_id, key = message_id);
 handler!(by_position, key = position);
 handler!(by_key, key = header("event_id"), order = key);
 handler!(stored, key = header("event_id"), mode = stored, workers = 4);
+handler!(upserts, key = header("event_id"), mode = upsert("the row is replaced whole"));
 handler!(stops, key = header("event_id"), on_failure = stop);
 handler!(latest, key = header("event_id"), start_at = latest);
 handler!(expires, key = header("event_id"), retention = "2 days", on_failure = block);
@@ -131,6 +132,18 @@ async fn the_circuit_breaker_pauses_and_replays_what_it_parked() {
     let (health, worker) = (builder.health(), Running::start(builder));
     until(async || health.report().problems == [Problem::CircuitOpen { consumer: "events" }]).await;
     assert_eq!(scene.dead_letters().await.len(), 2);
+    scene.execute("INSERT INTO fixed DEFAULT VALUES").await;
+    assert_eq!(scene.effects(50).await.len(), 50);
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_circuit_breaker_replays_messages_without_a_stored_key() {
+    let scene = Scene::new().await;
+    (0..50).for_each(|number| scene.publish(&format!("down-{number}"), "key"));
+    let builder = scene.worker().consume_from::<upserts>(scene.queue.source());
+    let (health, worker) = (builder.health(), Running::start(builder));
+    until(async || health.report().problems == [Problem::CircuitOpen { consumer: "events" }]).await;
     scene.execute("INSERT INTO fixed DEFAULT VALUES").await;
     assert_eq!(scene.effects(50).await.len(), 50);
     worker.stop().await.unwrap();

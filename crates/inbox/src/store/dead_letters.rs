@@ -44,23 +44,29 @@ pub struct NewDeadLetter<'a> {
 }
 
 impl NewDeadLetter<'_> {
-    /// Identifies a message that has no position by its payload and event key. Headers differ between deliveries of one
-    /// webhook, so they, the message key and its id count only when there is no event key.
+    /// Returns the [`digest`] of the message.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
-        let part = |bytes: Option<&[u8]>| bytes.map(Sha256::digest);
-        let mut digest = Sha256::new();
-        let mut parts = vec![part(self.message.payload()), part(self.key)];
-        if self.key.is_none() {
-            parts.extend([part(self.message.key()), part(Some(self.message.headers().as_encoded()))]);
-            parts.extend(self.message.id().map(|id| part(Some(id.as_bytes()))));
-        }
-        for part in parts {
-            digest.update([u8::from(part.is_some())]);
-            digest.update(part.unwrap_or_default());
-        }
-        digest.finalize().into()
+        digest(self.message, self.key)
     }
+}
+
+/// Identifies a message that has no position by its payload and event key. Headers differ between deliveries of one
+/// webhook, so they, the message key and its id count only when there is no event key.
+#[must_use]
+pub fn digest(message: &Message, key: Option<&[u8]>) -> [u8; 32] {
+    let part = |bytes: Option<&[u8]>| bytes.map(Sha256::digest);
+    let mut digest = Sha256::new();
+    let mut parts = vec![part(message.payload()), part(key)];
+    if key.is_none() {
+        parts.extend([part(message.key()), part(Some(message.headers().as_encoded()))]);
+        parts.extend(message.id().map(|id| part(Some(id.as_bytes()))));
+    }
+    for part in parts {
+        digest.update([u8::from(part.is_some())]);
+        digest.update(part.unwrap_or_default());
+    }
+    digest.finalize().into()
 }
 
 /// A stored dead letter.

@@ -335,8 +335,8 @@ pub enum ParkedAt {
     Row(i64),
     /// A record, by its consumer and position.
     Record(ConsumerId, Position),
-    /// A queue's message, by its consumer and stored key.
-    Key(ConsumerId, Vec<u8>),
+    /// A queue's message, by its consumer, source and digest. Its reason is `decode` if its schema was unavailable.
+    Queue(ConsumerId, String, [u8; 32]),
 }
 
 /// Schedules a replay of a message if it is still an open `failed` dead letter. Unlike an operator's request, this

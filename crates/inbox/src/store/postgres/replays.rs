@@ -156,12 +156,14 @@ impl ReplayStore for Postgres {
                  WHERE id = $1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
             )
             .bind(id),
-            ParkedAt::Key(consumer, key) => query(
-                "UPDATE handstamp.dead_letters SET replay_at = now()
-                 WHERE consumer = $1 AND event_key = $2 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
+            ParkedAt::Queue(consumer, source, digest) => query(
+                r#"UPDATE handstamp.dead_letters SET replay_at = now()
+                   WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
+                     AND reason IN ('failed', 'decode') AND closed_at IS NULL AND replay_at IS NULL"#,
             )
             .bind(consumer.0)
-            .bind(key),
+            .bind(source)
+            .bind(digest.as_slice()),
             ParkedAt::Record(consumer, position) => query(
                 r#"UPDATE handstamp.dead_letters SET replay_at = now()
                    WHERE id = (SELECT max(id) FROM handstamp.dead_letters

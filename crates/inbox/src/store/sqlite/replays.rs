@@ -152,12 +152,14 @@ impl ReplayStore for Sqlite {
                  WHERE id = ?1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
             )
             .bind(id),
-            ParkedAt::Key(consumer, key) => sqlx::query(
-                "UPDATE handstamp_dead_letters SET replay_at = unixepoch()
-                 WHERE consumer = ?1 AND event_key = ?2 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
+            ParkedAt::Queue(consumer, source, digest) => sqlx::query(
+                r#"UPDATE handstamp_dead_letters SET replay_at = unixepoch()
+                   WHERE consumer = ?1 AND source = ?2 AND payload_digest = ?3 AND "offset" IS NULL
+                     AND reason IN ('failed', 'decode') AND closed_at IS NULL AND replay_at IS NULL"#,
             )
             .bind(consumer.0)
-            .bind(key),
+            .bind(source)
+            .bind(digest.as_slice()),
             ParkedAt::Record(consumer, position) => sqlx::query(
                 r#"UPDATE handstamp_dead_letters SET replay_at = unixepoch()
                    WHERE id = (SELECT max(id) FROM handstamp_dead_letters
