@@ -196,8 +196,14 @@ async fn a_worker_waits_for_the_registry_and_parks_nothing() {
     assert!(failure.kind() == FailureKind::Cancelled && failure.to_string().contains("schema registry"));
 
     topic.produce_all(["avro", "avro_reordered", "avro_old"].map(|name| Record::new(sample(name)))).await;
-    let mut running = Running::start(worker(database.pool()).consume::<credit>(topic.name()));
+    let builder = worker(database.pool()).consume::<credit>(topic.name());
+    let (health, mut running) = (builder.health(), Running::start(builder));
     recover(&SERVER).await;
+    let warnings = health.report().warnings;
+    assert!(
+        warnings.iter().any(|warning| warning.to_string().contains("registry is unavailable")),
+        "{warnings:?}"
+    );
     let outcomes: Vec<_> = running.until_done(3).await.into_iter().map(|(_, outcome)| outcome).collect();
     assert_eq!(outcomes, [Applied, Duplicate, Applied]);
     assert!(

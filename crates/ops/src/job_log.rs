@@ -152,6 +152,10 @@ impl JobLog {
         attempt: u32,
         failure: &Failure,
     ) {
+        if failure.is_registry_outage() {
+            self.health
+                .update(|health| health.registry_failure = Some((Instant::now(), failure.to_string())));
+        }
         let repeats = match failure.kind() {
             // Cancellations and immediate retries need no operator action.
             FailureKind::Cancelled | FailureKind::CommitUnknown => None,

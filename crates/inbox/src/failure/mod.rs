@@ -82,6 +82,13 @@ impl FailureKind {
 }
 
 impl Failure {
+    /// Returns whether a schema registry was unavailable.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_registry_outage(&self) -> bool {
+        self.kind == FailureKind::Cancelled && self.error.is::<handstamp_core::format::RegistryError>()
+    }
+
     #[doc(hidden)]
     pub fn new(kind: FailureKind, error: impl Into<BoxError>) -> Self {
         Self {

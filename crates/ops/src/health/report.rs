@@ -257,6 +257,11 @@ pub enum Warning {
         /// The cause.
         error: String,
     },
+    /// A schema registry failed in the last minute. Messages wait unless their schema is cached.
+    SchemaRegistry {
+        /// The latest error.
+        error: String,
+    },
 }
 
 /// The health of one assigned partition.
@@ -347,6 +352,7 @@ impl fmt::Display for Problem {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {
                 write!(f, "{topic}[{partition}] waits for the open Kafka transaction at offset {offset}")
             }

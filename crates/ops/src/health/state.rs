@@ -25,7 +25,12 @@ pub struct State {
     sweeps: BTreeMap<&'static str, (u32, String)>,
     outbox: Option<OutboxHealth>,
     outbox_delays: Vec<Warning>,
+    /// When a message last waited for a schema registry, and why.
+    pub(crate) registry_failure: Option<(Instant, String)>,
 }
+
+/// How long a schema registry's failure is reported. A success does not clear it, because it may use a cached schema.
+const REGISTRY_WARNING: Duration = Duration::from_mins(1);
 
 /// The number of consecutive sweep failures that triggers a warning.
 const FAILED_SWEEPS: u32 = 2;
@@ -276,6 +281,9 @@ impl State {
         let refused = self.outbox.map(|outbox| outbox.refused).filter(|events| *events > 0);
         let warnings = warnings.chain(refused.map(|events| Warning::OutboxRefused { events }));
         let warnings = warnings.chain(self.outbox_delays.iter().cloned());
+        let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING);
+        let warnings =
+            warnings.chain(registry.map(|(_, error)| Warning::SchemaRegistry { error: error.clone() }));
         let warnings = warnings.chain(self.queues.values().flat_map(QueueHealth::warnings));
         let warnings =
             warnings.chain(self.groups.values().flat_map(|group| group.warnings.clone())).collect();
