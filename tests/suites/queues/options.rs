@@ -23,8 +23,8 @@ handler!(expires, key = header("event_id"), retention = "2 days", on_failure = b
 handler!(sequenced, key = header("event_id"), sequence(header("version"), per = message_key));
 
 #[handstamp::idempotent(consumer = "events", key = header("event_id"))]
-async fn positioned(_: Vec<(EventId, Position)>, _: &mut PgConnection) -> sqlx::Result<()> {
-    Ok(())
+async fn positioned(_: Vec<(EventId, Position)>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(conn).await.map(drop)
 }
 
 #[tokio::test]
@@ -241,8 +241,8 @@ async fn options_that_a_source_cannot_honour_fail_at_startup() {
 }
 
 #[handstamp::idempotent(consumer = "audit", key = header("event_id"))]
-async fn audit(_: EventId, _: &mut PgConnection) -> sqlx::Result<()> {
-    Ok(())
+async fn audit(_: EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(conn).await.map(drop)
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ pub type NeedsOf<H> = <<H as Handler>::Arguments as Arguments>::Needs;
 type EffectsOf<H> = <DatabaseOf<H> as EffectStore>::Effects;
 
 /// The constants of a [`Handler`], its arguments and its [`Access`].
+#[expect(clippy::struct_excessive_bools, reason = "they are independent constants")]
 pub struct HandlerSpec {
     pub consumer: &'static str,
     pub path: &'static str,
