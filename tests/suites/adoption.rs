@@ -1,4 +1,4 @@
-//! Crates as users have them: other editions, other names.
+//! User crates with other editions and other names.
 #![allow(clippy::unwrap_used, reason = "a test that panics has failed")]
 
 use handstamp_tests::{Manifest, Project};

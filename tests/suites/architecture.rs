@@ -135,7 +135,7 @@ fn every_dependency_says_what_it_is_for() {
     }
 }
 
-/// Of a crate that there are two versions of, ours is also somebody else's.
+/// If a crate appears in two versions, another dependency also uses ours.
 #[test]
 fn no_crate_is_there_in_a_second_version_for_our_sake() {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

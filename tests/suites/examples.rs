@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 const SOON: Duration = Duration::from_mins(1);
 
-/// What each says at the end, and whether it is a service, which goes on until it is told to stop.
+/// What each says at the end, and whether it is a service, which continues until it is told to stop.
 const ENDINGS: [(&str, &str, bool); 11] = [
     ("any_source", "paid: 1250 cents", false),
     ("charge", "already charged", false),

@@ -8,7 +8,7 @@ use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, PgPool};
 
 use crate::{postgres_direct_url, postgres_url, unique};
 
-/// An empty PostgreSQL database of the test's own; dropped with this value, whoever is still connected.
+/// An empty PostgreSQL database for one test. Dropped with this value, even if clients are still connected.
 #[derive(Debug)]
 pub struct TestDatabase {
     name: String,

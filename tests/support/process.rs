@@ -25,7 +25,7 @@ pub enum Signal {
     Interrupt,
     /// SIGSTOP: it freezes where it is, with its connections open.
     Freeze,
-    /// SIGCONT: it goes on.
+    /// Resumes the process with SIGCONT.
     Thaw,
 }
 
@@ -93,7 +93,7 @@ impl ChildProcess {
         assert_eq!(sent, 0, "cannot signal process {id}: {}", std::io::Error::last_os_error());
     }
 
-    /// Waits until it stands still, whoever has frozen it.
+    /// Waits until the process is stopped, regardless of what froze it.
     pub async fn wait_until_frozen(&self, within: Duration) {
         let stat = format!("/proc/{}/stat", self.id());
         eventually(within, async || {

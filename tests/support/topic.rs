@@ -95,7 +95,7 @@ impl TestTopic {
         self.has_partitions(0).await;
     }
 
-    /// Deletes it and makes it anew, empty and with another topic id.
+    /// Deletes and recreates the topic, empty and with a new topic id.
     pub async fn recreate(&self, partitions: i32) {
         self.delete().await;
         self.create_with(partitions, &[]).await;

@@ -1,4 +1,4 @@
-//! A worker that runs beside a test.
+//! A worker that runs in the background of a test.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl Running {
         let builder = builder
             .intervals(intervals)
             .observe(move |notice| {
-                // A test that has heard enough goes on without listening.
+                // A test that has heard enough continues without listening.
                 let _gone = told.send(notice.clone());
             })
             .with_graceful_shutdown(async {
@@ -75,7 +75,7 @@ impl Running {
         }
     }
 
-    /// Waits until `count` more messages are dealt with, and returns where they stood and what became of them.
+    /// Waits until `count` more messages are processed, and returns where they stood and what became of them.
     pub async fn until_done(&mut self, count: usize) -> Vec<(Position, Disposition)> {
         let mut done = Vec::with_capacity(count);
         while done.len() < count {

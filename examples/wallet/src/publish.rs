@@ -1,4 +1,4 @@
-//! Publishes the credits, slice by slice, and writes down what was acknowledged.
+//! Publishes the credits, slice by slice, and records what was acknowledged.
 
 use anyhow::{Result, bail};
 use handstamp::{Kafka, Partitioner, Publisher, Record};

@@ -71,7 +71,7 @@ fn watch(notice: &Notice) {
 /// Resolves when standard input is closed.
 async fn orphaned() {
     let (closed, seen) = oneshot::channel::<()>();
-    // A thread of its own: a blocking read on the runtime's pool would hold up the end of the process.
+    // A thread of its own: a blocking read on the runtime's pool would block the end of the process.
     std::thread::spawn(move || {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         drop(closed);

@@ -1,4 +1,4 @@
-//! Keys by day: moving a consumer's keys there and back, and forgetting days by hand.
+//! Daily key tables: moving a consumer's keys in and out, and pruning days manually.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! What became of one key, and having it forgotten.
+//! Looking up and deleting one key.
 
 use handstamp::Disposition::{self, Applied, Duplicate, Parked};
 use handstamp::{BoxError, Message, Payload, apply, idempotent};
@@ -196,7 +196,7 @@ async fn a_key_that_may_have_been_swept_is_not_called_new() {
     assert!(seen.refused().contains("before 2020-01-01T00:01:00Z and pruned"), "{seen:?}");
 }
 
-/// Else the next sweep would take it for a key that somebody has deleted behind its back.
+/// Otherwise the next sweep would treat the key as deleted externally.
 #[tokio::test]
 async fn a_sweep_is_told_of_the_oldest_key_if_that_is_forgotten() {
     let database = migrated().await;

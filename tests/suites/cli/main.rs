@@ -1,4 +1,4 @@
-//! The operator's tool, as a process of its own, on real services.
+//! The CLI, run as a subprocess against real services.
 
 mod adopting;
 mod both_databases;

@@ -1,4 +1,4 @@
-//! Forgetting keys by hand, and what keeps them.
+//! Manual pruning, and the conditions that retain keys.
 
 use handstamp_inbox::retention::{SweepLease, Window, declare};
 use handstamp_inbox::store::consumers;

@@ -1,4 +1,4 @@
-//! Where a consumer goes on, told by an operator, as a running worker takes it.
+//! How a running worker handles an operator's offset reset.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A role of the database that is none of its owners.
+//! A database role that is not an owner.
 
 use handstamp_tests::{TestDatabase, unique};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgPool};

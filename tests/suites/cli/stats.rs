@@ -1,4 +1,4 @@
-//! Figures of consumers.
+//! Consumer statistics.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Runs the tool, and makes what it looks at.
+//! Runs the CLI and creates its fixtures.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,7 +20,7 @@ pub async fn credit(conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("SELECT 1").execute(conn).await.map(drop)
 }
 
-/// The tool, and the environment that it is run in.
+/// The CLI, and the environment that it is run in.
 pub struct Tool {
     database: Option<String>,
     brokers: Option<String>,
@@ -142,5 +142,5 @@ pub async fn register(pool: &PgPool, key_definition: &str, group: &str, topic: &
     consumers::register(pool, &registration).await.map(drop)
 }
 
-/// The tool.
+/// The CLI.
 pub static BINARY: LazyLock<PathBuf> = LazyLock::new(|| binary("handstamp"));

@@ -1,4 +1,4 @@
-//! How long keys have to be remembered.
+//! How long keys must be retained.
 
 use crate::tool::Tool;
 

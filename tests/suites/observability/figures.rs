@@ -1,4 +1,4 @@
-//! Every test that produces figures is one that the last one needs: it runs those that have not run yet.
+//! Metric values. The last test needs every test that produces metrics, and runs those that have not run yet.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use crate::scene::{SECRET, SOON, Scene, Scrape, event, recorder, seen};
 
 const HANDLER: (&str, &str) = ("consumer", "observed");
 
-/// Scenes that are played once, whoever needs them.
+/// Scenarios that run once, however many tests need them.
 macro_rules! once {
     ($($once:ident plays $scene:ident;)*) => {$(
         pub async fn $once() {

@@ -44,7 +44,7 @@ async fn a_refused_partition_makes_a_worker_unready_until_it_is_mended() {
     refusal_is_seen().await;
 }
 
-/// Run once, whoever needs it.
+/// Runs once, however many tests need it.
 pub async fn refusal_is_seen() {
     static RUN: OnceCell<()> = OnceCell::const_new();
     RUN.get_or_init(refusal).await;

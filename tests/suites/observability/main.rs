@@ -1,4 +1,4 @@
-//! What operators see: figures, health, spans, rules for alerts.
+//! What operators see: metrics, health, spans, rules for alerts.
 
 mod figures;
 mod health;

@@ -1,4 +1,4 @@
-//! The rules and the board ask for what there is. That rules fire is checked by `observability/check`.
+//! Alert rules and the dashboard query only metrics that exist. `observability/check` checks that the rules fire.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -65,7 +65,7 @@ fn every_metric_is_on_the_board() {
 
 #[tokio::test]
 async fn rules_and_board_ask_for_series_that_a_worker_emits() {
-    // Series of partitions, of upkeep and of copies appear with the first of these.
+    // Series of partitions, of maintenance and of copies appear with the first of these.
     crate::figures::lag_is_measured().await;
     crate::figures::upkeep_is_counted().await;
     crate::figures::copies_are_counted().await;
@@ -92,7 +92,7 @@ async fn rules_and_board_ask_for_series_that_a_worker_emits() {
     }
 }
 
-/// Workers that meet duplicates, an outage of the database, and keys that somebody deletes: were that to go on, people would be told.
+/// Workers meet duplicates, a database outage and externally deleted keys. Alerts would fire if these persisted.
 #[tokio::test]
 async fn alerts_fire_on_what_workers_have_emitted() {
     const ALERTS: [&str; 4] = [
@@ -152,7 +152,7 @@ fn read(file: &str) -> String {
     text.lines().filter(|line| !line.trim_start().starts_with('#')).collect::<Vec<_>>().join("\n")
 }
 
-/// All that the board asks for.
+/// Everything that the dashboard queries.
 fn board() -> String {
     fn collect(value: &Value, queries: &mut Vec<String>) {
         match value {

@@ -29,7 +29,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{fmt, registry};
 
-/// How long anything may take that takes a moment on an idle machine; figures are looked at every 5 seconds.
+/// Timeout for operations that are quick on an idle machine; metrics are sampled every 5 seconds.
 pub const SOON: Duration = Duration::from_mins(3);
 
 /// What a message asks of the handler.
@@ -38,7 +38,7 @@ pub struct Asked {
     what: String,
 }
 
-/// Whether handlers that are asked to wait may go on.
+/// Whether handlers that are asked to wait may continue.
 pub type Gate = watch::Receiver<bool>;
 
 #[idempotent(consumer = "observed", key = header("event_id"), attempts = 2)]
@@ -61,7 +61,7 @@ pub async fn observed(
     }
 }
 
-/// Rejects everything while the gate is closed. One test's own: some figures have no other label than the consumer.
+/// Rejects everything while the gate is closed. One test's own: some metrics have no other label than the consumer.
 #[idempotent(consumer = "kept", key = header("event_id"), retention = "8 days")]
 pub async fn kept(
     EventId(event): EventId,
@@ -105,7 +105,7 @@ pub async fn stored(State(mut gate): State<Gate>, _: &mut Inbox<Postgres>) -> Re
     Ok(gate.wait_for(|open| *open).await.map(drop)?)
 }
 
-/// Goes on behind what is gone from the log.
+/// Skips offsets that are no longer in the log.
 #[idempotent(consumer = "forgiving", key = header("event_id"), on_out_of_range = earliest)]
 pub async fn forgiving(EventId(event): EventId, connection: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO effects (event) VALUES ($1)").bind(&event).execute(connection).await?;
@@ -227,7 +227,7 @@ impl Scene {
             .consume::<observed>(self.topic.name())
     }
 
-    /// Hands in a webhook that is signed like that.
+    /// Submits a webhook with the given signature.
     pub async fn hook(&self, body: &'static str, secret: &str) {
         let mut mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).expect("any key will do");
         mac.update(body.as_bytes());

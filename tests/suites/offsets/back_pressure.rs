@@ -77,7 +77,7 @@ async fn records_that_had_to_wait_are_all_applied_once_and_in_order() {
     assert_eq!(out_of_order, 0);
 }
 
-/// Polling goes on while nothing is fetched.
+/// Polling continues while nothing is fetched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handlers_that_wait_longer_than_a_poll_may_take_lose_no_partition() {
     let (scene, gate) = (scene().await, Gate::shut());

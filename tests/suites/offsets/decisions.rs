@@ -1,4 +1,4 @@
-//! What operators say about progress, and what the next start makes of it.
+//! Operator changes to progress, and their effect on the next start.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Handlers that write down each call in a table without a unique key, so that a second one shows.
+//! Handlers that record each call in a table without a unique key, so that duplicates show.
 
 use std::sync::Arc;
 use std::time::Duration;

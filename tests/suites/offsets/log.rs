@@ -1,4 +1,4 @@
-//! What workers say to the person on call, kept so that tests can read it.
+//! Captures worker logs for tests to read.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, Once, PoisonError};

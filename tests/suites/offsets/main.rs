@@ -1,4 +1,4 @@
-//! Where reading starts, how far it has got, and who is told: on a real broker and a real database.
+//! Start offsets, progress and offset commits, on a real broker and a real database.
 
 mod ledger;
 mod log;

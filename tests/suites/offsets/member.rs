@@ -72,8 +72,8 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         self.fall_silent();
-        // It leaves its group at once, and may then wait for ever for an answer to a rebalance that it had not heard of (seen in
-        // librdkafka 2.12.1).
+        // It leaves its group at once, and may then wait indefinitely for an answer to a rebalance that it had not
+        // heard of (seen in librdkafka 2.12.1).
         let consumer = self.consumer.take();
         let _detached = thread::spawn(move || drop(consumer));
     }

@@ -9,7 +9,7 @@ use sqlx::{Connection, PgConnection};
 use crate::ledger::latecomer;
 use crate::scene::{SOON, Scene, ids, started};
 
-/// Whoever writes a new progress row takes this lock first, one after the other in the order they came.
+/// Writers of a new progress row take this lock first, in arrival order.
 const QUEUE: &str = "CREATE FUNCTION queue() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END $$;
      CREATE TRIGGER queue BEFORE INSERT ON handstamp.progress FOR EACH ROW EXECUTE FUNCTION queue()";
@@ -29,7 +29,7 @@ async fn until_queued(connection: &mut PgConnection, members: i64) {
     .await;
 }
 
-/// The partition moves while its first owner writes down the end it found. The second has found a later
+/// The partition moves while its first owner records the end it found. The second has found a later
 /// end, and must not start there.
 #[tokio::test]
 async fn two_members_that_find_different_ends_start_at_the_one_that_was_written_first() {

@@ -25,7 +25,7 @@ fn worker(scene: &Scene) -> Running {
     Running::start(scene.worker())
 }
 
-/// A worker that goes on behind what is gone.
+/// A worker that skips offsets that are no longer in the log.
 fn forgiving_worker(scene: &Scene) -> Running {
     Running::start(scene.builder(scene.kafka()).consume::<forgiving>(scene.topic.name()))
 }
@@ -117,7 +117,7 @@ async fn c18_gap_is_told_once_however_often_the_worker_starts() {
     assert_eq!(scene.progress(0).await, Some(8));
 }
 
-/// The worker was killed before it told Kafka what it had dealt with, and came back late.
+/// The worker was killed before it told Kafka what it had processed, and came back late.
 #[tokio::test]
 async fn c18_offset_of_kafka_alone_may_fall_off_the_log() {
     let scene = applied_by(worker).await;

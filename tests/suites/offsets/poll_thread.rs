@@ -1,5 +1,5 @@
-//! A mistake on the thread that polls. Nothing of ours should panic there, but the program's own subscriber
-//! runs there whenever librdkafka has something to say.
+//! A panic on the poll thread. Our code should not panic there, but the application's subscriber
+//! runs there whenever librdkafka logs.
 
 use handstamp::Notice;
 use handstamp_tests::{PrivateKafka, Running, TestDatabase, TestTopic};

@@ -1,4 +1,4 @@
-//! Members that come and go in good order, under every protocol.
+//! Members that join and leave gracefully, under every protocol.
 
 use std::collections::BTreeSet;
 

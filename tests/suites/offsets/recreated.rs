@@ -54,7 +54,7 @@ async fn reset_to_start(scene: &Scene, consumer: &str, actual: Uuid) {
     progress::reset(scene.pool(), consumer, &partition, 0).await.expect("the progress can be reset");
 }
 
-/// Five events of the old topic are applied, then the topic is made anew with `new` events while no
+/// Five events of the old topic are applied, then the topic is recreated with `new` events while no
 /// worker runs.
 async fn recreated_while_stopped(new: usize) {
     let (scene, other) = (Scene::new(1).await, TestTopic::create(1).await);
@@ -96,7 +96,7 @@ async fn c15_topic_recreated_with_a_log_below_the_old_offset_is_refused_and_read
     recreated_while_stopped(3).await;
 }
 
-/// The client itself would go on at its old position, and its committed offset would be taken.
+/// The client itself would continue at its old position, and its committed offset would be taken.
 async fn recreated_while_running(refresh: &str, new: usize) {
     let (scene, other) = (Scene::new(1).await, TestTopic::create(1).await);
     scene.produce(0, ids("e", 0..5)).await;
@@ -170,7 +170,7 @@ async fn a_topic_that_was_deleted_holds_up_no_other_topic_of_its_group() {
     scene.produce(0, ids("e", 0..1)).await;
     running.until_done(1).await;
     scene.topic.delete().await;
-    // It joins, so that every partition of the other topic is opened anew.
+    // It joins, so that every partition of the other topic is reopened.
     let builder = scene.builder(scene.kafka()).state(Gate::open());
     let mut joined = Running::start(builder.consume::<ledger>(other.name()));
     joined.next(SOON, |notice| started(notice).is_some()).await;

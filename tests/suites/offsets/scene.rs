@@ -112,7 +112,7 @@ impl Scene {
             .expect("the progress can be read")
     }
 
-    /// Runs statements as somebody other than the worker.
+    /// Runs statements independently of the worker.
     pub async fn execute(&self, statements: &'static str) {
         sqlx::raw_sql(statements).execute(self.pool()).await.expect("the statements run");
     }

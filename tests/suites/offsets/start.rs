@@ -85,7 +85,7 @@ async fn partition_that_was_added_starts_at_the_start_of_the_log() {
     assert_eq!(scene.applied().await, [ids("e", 0..5), ids("f", 0..4)].concat());
 }
 
-/// Somebody else has read there, and what he has applied is not known.
+/// Another consumer has read there, and what it applied is unknown.
 #[tokio::test]
 async fn partition_without_a_row_is_refused_where_kafka_has_an_offset() {
     let scene = five_applied().await;
@@ -116,7 +116,7 @@ async fn new_consumer_that_asks_for_the_latest_starts_at_the_end() {
     assert_eq!(scene.applied_by("latecomer").await, ids("after", 0..2));
 }
 
-/// Where it starts is written down at once: a process that dies before its first record must not find
+/// Where it starts is persisted at once: a process that dies before its first record must not find
 /// another end.
 #[tokio::test]
 async fn the_end_that_a_new_consumer_starts_at_is_remembered_before_it_reads() {

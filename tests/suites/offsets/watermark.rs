@@ -1,4 +1,4 @@
-//! How far Kafka and the database are told that everything is dealt with.
+//! The watermark committed to Kafka and the database.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

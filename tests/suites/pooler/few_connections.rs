@@ -30,7 +30,7 @@ async fn scene() -> Scene {
     scene
 }
 
-/// Events `0..count`, each tenth of which comes again, in other partitions.
+/// Events `0..count`, each tenth of which is redelivered, in other partitions.
 fn resent(count: usize) -> impl Iterator<Item = Record> {
     let of = |number: usize, partition: usize| {
         event(&event_id(number)).partition(i32::try_from(partition % 4).expect("few"))
@@ -38,7 +38,7 @@ fn resent(count: usize) -> impl Iterator<Item = Record> {
     (0..count).map(move |number| of(number, number)).chain((0..count).step_by(10).map(move |n| of(n, n + 1)))
 }
 
-/// Waits until two workers have dealt with `count` messages between them, however often one came to both; how many
+/// Waits until two workers have processed `count` messages between them, however often one came to both; how many
 /// were applied, and how many were duplicates.
 async fn until_both_have_done(workers: &mut [Running; 2], count: usize) -> (usize, usize) {
     let mut done = Vec::new();

@@ -1,4 +1,4 @@
-//! Poolers that a worker does not start behind, and what it says then.
+//! Poolers that a worker rejects at startup, and its error messages.
 
 use std::future::pending;
 

@@ -57,7 +57,7 @@ async fn what_is_kept_back_behind_a_slow_message_is_applied_in_its_order() {
     scene.topic.produce_all(events(MANY)).await;
     let mut worker = Running::start(scene.worker().consume::<record_all>(scene.topic.name()));
     worker.until_done(MANY).await;
-    // One that delivers nothing any more would be read anew after a while.
+    // One that delivers nothing any more would be read again after a while.
     let started =
         worker.heard().iter().filter(|notice| matches!(notice, Notice::PartitionStarted { .. })).count();
     assert_eq!(started, 1);

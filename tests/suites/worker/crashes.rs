@@ -1,4 +1,4 @@
-//! Messages that take their process along.
+//! Messages that crash the process.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ async fn a_stored_message_that_three_workers_did_not_survive_is_given_up() {
         Ok(())
     })
     .await;
-    // Somebody has mended the handler.
+    // The handler has been fixed.
     gate.open().await;
     replays::request(scene.database.pool(), &Selection::default()).await.expect("the server answers");
     eventually(SOON, async || {

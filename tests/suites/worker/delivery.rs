@@ -88,7 +88,7 @@ async fn what_was_applied_from_elsewhere_is_skipped_by_the_worker() {
     assert_eq!(scene.effects().await, ["evt-1"]);
 }
 
-/// Waits until somebody's claim waits for somebody else's transaction.
+/// Waits until a claim blocks on another transaction.
 pub async fn wait_until_claim_is_blocked(scene: &Scene) {
     let mut connection = scene.connect().await;
     eventually(SOON, async || {

@@ -117,7 +117,7 @@ impl Link {
         });
     }
 
-    /// Answers as a fenced cluster does, until somebody has been told so and nobody asks again.
+    /// Answers like a fenced cluster until a client has received that answer and requests stop.
     async fn name_no_brokers(&self) {
         self.state.nameless.store(true, Ordering::SeqCst);
         eventually(SOON, async || {

@@ -1,4 +1,4 @@
-//! What becomes of messages that are given up, and what operators do about them.
+//! Messages that fail permanently, and how operators resolve them.
 
 use std::time::Duration;
 

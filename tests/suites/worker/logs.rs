@@ -50,7 +50,7 @@ impl Drop for Logs {
     }
 }
 
-/// Writes to whoever listens on the thread that logs.
+/// Writes to the logging thread's listener.
 struct ToListener;
 
 impl Write for ToListener {

@@ -126,7 +126,7 @@ async fn what_a_topic_does_not_take_waits_and_so_does_what_follows_of_its_key() 
         Ok(())
     })
     .await;
-    // Others go on.
+    // Others continue.
     let write = "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, payload, headers)
                  SELECT shard, consumer, 'other', $1, 'other', '' FROM handstamp.outbox LIMIT 1";
     sqlx::query(write).bind(other.name()).execute(&mut scene.connect().await).await.expect("it is written");

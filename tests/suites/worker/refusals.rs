@@ -1,4 +1,4 @@
-//! What a worker refuses to start with, and what it says then.
+//! Configurations that a worker rejects at startup, and its error messages.
 
 use std::future::pending;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Ends in good order.
+//! Graceful shutdown.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Messages that are written down first and worked later, and those whose keys are not remembered.
+//! Messages that are stored first and processed later, and those whose keys are not retained.
 
 use std::time::Duration;
 

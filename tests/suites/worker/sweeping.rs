@@ -1,4 +1,4 @@
-//! Keys are forgotten by the worker, and nothing is applied twice for it.
+//! The worker prunes keys without causing duplicate effects.
 
 use std::time::{Duration, SystemTime};
 
@@ -82,7 +82,7 @@ impl Scene {
         .await;
     }
 
-    /// Where everybody goes on in the only partition.
+    /// The offset at which every consumer resumes in the only partition.
     async fn reset_to(&self, next: i64) {
         let rows = progress::list(self.database.pool()).await.expect("the server answers");
         for row in rows {
@@ -148,7 +148,7 @@ async fn a_key_is_remembered_for_as_long_as_a_dead_letter_has_it() {
     assert_eq!(scene.effects().await, [id, "evt-old".to_owned()]);
 }
 
-/// Kafka's log goes on behind a transaction that nobody ends, though nobody may read there.
+/// Kafka's log grows past a transaction that stays open, although consumers may not read there.
 #[tokio::test]
 async fn a_key_is_remembered_while_its_event_waits_behind_an_open_transaction() {
     let scene = Scene::new(1).await;
@@ -190,7 +190,7 @@ async fn an_event_published_again_after_its_key_was_forgotten_is_parked_as_late(
     assert_eq!(scene.effects().await, [id, event_id(0)]);
 }
 
-/// The same where messages are written down first.
+/// The same where messages are persisted first.
 #[tokio::test]
 async fn a_stored_event_published_again_after_its_key_was_forgotten_is_parked_as_late() {
     let scene = Scene::new(1).await;
@@ -209,7 +209,7 @@ async fn a_stored_event_published_again_after_its_key_was_forgotten_is_parked_as
     assert_eq!(scene.effects().await, [id]);
 }
 
-/// The same where keys are kept by day, and days are written down before they go.
+/// The same where keys are kept by day, and days are persisted before they go.
 #[tokio::test]
 async fn keys_by_day_are_forgotten_with_their_day_and_what_comes_again_of_them_is_not_applied() {
     let (scene, archive) = (Scene::new(1).await, tempfile::tempdir().expect("there is room"));

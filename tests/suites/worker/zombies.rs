@@ -1,4 +1,4 @@
-//! A member that the group has given up on, and that goes on all the same.
+//! A member that keeps processing after the group has evicted it.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -145,7 +145,7 @@ impl Drop for OwnThreads {
     }
 }
 
-/// Holds up a thread until the test ends it, or ends itself.
+/// Blocks a thread until the test ends it, or ends itself.
 #[derive(Default)]
 struct Stall(Arc<Stalled>);
 

@@ -32,7 +32,7 @@ pub enum Handling {
     Stored,
 }
 
-/// A message that a worker has dealt with.
+/// A message that a worker has processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Told {
     /// Where it stood.

@@ -83,7 +83,7 @@ impl Drop for Intruder {
     }
 }
 
-/// A commit that the group refuses makes librdkafka join anew: while it joins, another one would only start
+/// A rejected commit makes librdkafka rejoin the group: while it joins, another one would only start
 /// that again.
 fn commit_as_member(consumer: &BaseConsumer, list: &TopicPartitionList) -> Result<()> {
     ensure!(consumer.assignment()?.count() > 0, "it has no partition yet");

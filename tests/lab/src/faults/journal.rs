@@ -18,7 +18,7 @@ pub struct Journal(Mutex<Pages>);
 struct Pages {
     /// Which process reads a partition, by what was said last.
     owners: Vec<Option<Reader>>,
-    /// How often the record of each offset was dealt with, by partition.
+    /// How often the record of each offset was processed, by partition.
     dealt: Vec<Vec<u8>>,
     struck: Vec<Struck>,
     /// Records of which a COMMIT went unheard.
@@ -54,13 +54,13 @@ struct Struck {
 /// What was counted.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    /// Records that were dealt with, each as often as it was.
+    /// Records that were processed, each as often as it was.
     pub deliveries: u64,
     /// Those of them whose handler ran.
     pub applied: u64,
     /// Those of them that the inbox knew already.
     pub duplicates: u64,
-    /// Records that were dealt with, though a process had said so before.
+    /// Records that were processed, though a process had said so before.
     pub redeliveries: u64,
     /// Partitions that another member read before their reader had said that it was over.
     pub takeovers: u64,
@@ -104,7 +104,8 @@ impl Journal {
         self.pages().processes.values().copied().collect()
     }
 
-    /// Something is done to this process now: how long until others go on with what it reads? Returns that.
+    /// Starts timing how long other members take to resume this process's partitions after a fault. Returns those
+    /// partitions.
     pub fn strike(&self, process: ProcessNumber) -> BTreeSet<i32> {
         let partitions = self.held_by(process);
         self.pages().strike(Some(process), partitions.clone());
@@ -172,7 +173,7 @@ impl Journal {
         }
     }
 
-    /// From now on a refusal of the partition is, or is not, what somebody wants to see. What was heard of it
+    /// Sets whether a halt of the partition is expected from now on. What was heard of it
     /// before does not count any more.
     pub fn mean_refusal(&self, partition: i32, meant: bool) {
         let mut pages = self.pages();
@@ -222,12 +223,12 @@ impl Journal {
         Self::until(|| self.pages().counts.applied >= target).await
     }
 
-    /// Waits until so many clients were made anew in all; whether they were before patience ended.
+    /// Waits for this many client recreations in total. Returns `false` on timeout.
     pub async fn until_rebuilt(&self, times: u64) -> bool {
         Self::until(|| self.pages().counts.rebuilds >= times).await
     }
 
-    /// Waits until every record before these offsets was dealt with at least once, for ever if need be.
+    /// Waits until every record before these offsets was processed at least once, indefinitely if need be.
     pub async fn until_heard(&self, ends: &[i64]) {
         Self::once(|| self.pages().heard(ends)).await;
     }

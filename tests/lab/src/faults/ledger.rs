@@ -23,7 +23,7 @@ pub struct Book {
     pub ahead: BTreeMap<(i32, i64), usize>,
     /// Records that the broker did not acknowledge.
     pub unwritten: u64,
-    /// Partition and offset of records that were deleted before anybody dealt with them.
+    /// Partition and offset of records that were deleted before any worker processed them.
     pub gone: BTreeSet<(i32, i64)>,
     /// Partition, offset and event of records that were applied and then lost to log truncation.
     pub truncated: BTreeSet<(i32, i64, usize)>,
@@ -87,13 +87,13 @@ impl Ledger {
         }
     }
 
-    /// What somebody else wrote, as it was found in the topic: these events, in this order in each partition.
+    /// Records another producer's events as found in the topic, in this order within each partition.
     pub fn found(&self, events: Vec<Event>, logs: Vec<Vec<usize>>) {
         let mut book = self.book();
         (book.events, book.logs) = (events, logs);
     }
 
-    /// These records were deleted on purpose before anybody dealt with them.
+    /// These records were deleted on purpose before any worker processed them.
     pub fn deleted(&self, partition: i32, offsets: Range<i64>) {
         self.book().gone.extend(offsets.map(|offset| (partition, offset)));
     }
@@ -114,7 +114,7 @@ impl Ledger {
         self.book().logs.iter().map(|log| i64::try_from(log.len()).expect("offsets fit")).collect()
     }
 
-    /// The events between two offsets, as far as they are known by now and somebody has to deal with them.
+    /// The events between two offsets that are known so far and must be processed.
     pub fn between(&self, partition: usize, from: i64, to: i64) -> Vec<(i64, usize, Event)> {
         let book = self.book();
         let log = &book.logs[partition];

@@ -49,9 +49,9 @@ enum Flow {
 /// What becomes of the connections that a silence met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Old {
-    /// They go on.
+    /// They continue.
     Resumed,
-    /// They stay open and silent for ever.
+    /// They stay open and silent indefinitely.
     HalfOpen,
 }
 

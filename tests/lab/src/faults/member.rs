@@ -47,7 +47,7 @@ pub struct Said {
     pub started: u64,
     /// How often a partition was taken back.
     pub ended: u64,
-    /// How many records it has dealt with.
+    /// How many records it has processed.
     pub done: u64,
     /// The point at which its trigger went off.
     pub reached: Option<String>,
@@ -110,7 +110,7 @@ impl Member {
         }
     }
 
-    /// Waits until it has dealt with so many more records.
+    /// Waits until it has processed so many more records.
     pub async fn until_done(&mut self, more: u64) -> Result<()> {
         let target = self.said().done + more;
         self.until("applying", |said| said.done >= target).await
@@ -159,7 +159,7 @@ impl Member {
     /// Waits until it has frozen itself at its point.
     pub async fn until_frozen(&mut self) -> Result<()> {
         self.until("frozen", |said| said.reached.is_some()).await?;
-        // It says so before: thawed in between, it would stand still for ever.
+        // It reports before it freezes: if thawed in between, it would stay frozen indefinitely.
         self.process.wait_until_frozen(PATIENCE).await;
         Ok(())
     }

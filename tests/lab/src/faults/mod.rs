@@ -11,7 +11,7 @@
 //! 3. While `trial.wants(Fault::…)`: do it, say `trial.injected(…)`, and say `trial.observed(…)` only once
 //!    something else than the doing has shown that it happened (an exit status, the server's catalog, what
 //!    another process said). `stage.journal` holds what all processes said.
-//! 4. `trial.close(stage, members)` waits until all is dealt with and compares it with the ledger.
+//! 4. `trial.close(stage, members)` waits until all is processed and compares it with the ledger.
 //!
 //! A row that puts Kafka's offsets ahead of the database looks away meanwhile (`stage.look_away()`), and enters
 //! in the ledger which unread records it deletes.

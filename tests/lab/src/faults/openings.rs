@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What became of partitions that the group gave to somebody.
+/// The outcomes of partition assignments.
 #[derive(Debug, Default)]
 pub struct Openings {
-    /// Since a partition was last looked at anew.
+    /// Since a partition was last re-evaluated.
     heard: BTreeMap<i32, Vec<Opening>>,
     /// Partitions that are refused on purpose.
     meant: BTreeSet<i32>,

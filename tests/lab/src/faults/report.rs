@@ -112,7 +112,7 @@ impl RowReport {
         }
     }
 
-    /// Puts recoveries into figures.
+    /// Summarises recoveries.
     pub fn sum_up(&mut self) {
         self.recoveries.sort();
         let at = |percent: usize| {

@@ -11,7 +11,7 @@ use super::report::RowReport;
 use super::row::Size;
 use super::worker::Broken;
 
-/// The rows that are finished, in a file, so that a run that was interrupted goes on where it was. A failed
+/// The rows that are finished, in a file, so that a run that was interrupted continues where it was. A failed
 /// row stays failed: running until it passes would prove nothing.
 #[derive(Debug)]
 pub struct Results {

@@ -34,11 +34,11 @@ pub struct Ask {
 /// What a row must have seen besides its faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Expects {
-    /// Records that came again after they were dealt with.
+    /// Records that were redelivered after they were processed.
     pub duplicates: bool,
     /// Partitions whose reader was replaced while it thought that it was still theirs.
     pub takeovers: bool,
-    /// No record that was dealt with comes again.
+    /// No record that was processed is redelivered.
     pub no_redelivery: bool,
 }
 
@@ -115,7 +115,7 @@ pub enum Fault {
     OffsetsMovedAhead,
     /// Groups whose offsets were deleted.
     GroupsForgotten,
-    /// Logs that lost records which were dealt with.
+    /// Logs that lost records which were processed.
     LogsCutBehind,
     /// Logs that lost records which nobody had read, while no worker ran.
     LogsCutAhead,
@@ -151,7 +151,7 @@ pub enum Fault {
     CallsRepeated,
     /// Events that went through two services.
     EventsPassedOn,
-    /// Published events that came to their topic once more, since whoever had sent them was killed before noting it.
+    /// Published events that were duplicated because the sender was killed before it recorded the send.
     EventsSentAgain,
     /// Handlers that worked longer than a member may go without polling.
     LongHandlers,

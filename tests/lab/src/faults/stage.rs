@@ -25,7 +25,7 @@ use super::rows::{calls, services, stored, upkeep};
 use super::worker::{Broken, Handler, Provider, Trigger};
 use handstamp_sim::random::Random;
 
-/// How long nothing may get any further after the last fault, before everything is dealt with.
+/// How long nothing may get any further after the last fault, before everything is processed.
 const DRAIN_LIMIT: Duration = Duration::from_mins(1);
 
 /// A transaction that writes progress or a dead letter may take 30 s; the server ends one whose client went
@@ -107,7 +107,7 @@ impl Setup {
         Self { mix: Mix { relenting, repeated: 0, ..keyed.mix }, handler: Handler::Kept, ..keyed }
     }
 
-    /// With messages that are written down first, and nothing that is parked for good: what follows of its key would wait
+    /// With messages that are persisted first, and nothing that is parked for good: what follows of its key would wait
     /// behind it.
     pub fn stored(mut self) -> Self {
         self.mix.poison = 0;
@@ -405,19 +405,19 @@ impl Stage {
         self.watch.committed().borrow().clone()
     }
 
-    /// Waits until all that is written by now is dealt with; whether it was before patience ended.
+    /// Waits until everything written so far is processed. Returns `false` on timeout.
     pub async fn until_caught_up(&self) -> bool {
         timeout(PATIENCE, self.journal.until_heard(&self.ledger.ends())).await.is_ok()
     }
 
-    /// The faults are over: stops the load, waits until everything is dealt with, stops the members and
+    /// The faults are over: stops the load, waits until everything is processed, stops the members and
     /// compares what is there with what was written.
     pub async fn close(mut self, members: Vec<Member>) -> Result<Findings> {
         self.stop_load().await;
         let ends = self.ledger.ends();
         let mut committed = self.watch.committed();
         let drained = if self.broken.is_some() {
-            // Workers without an inbox may never make their last commits, or never deal with what they lose.
+            // Workers without an inbox may never make their last commits, or never process what they lose.
             // They take one at a time, and slowly.
             let all_heard = self.journal.until_heard(&ends);
             let all_committed = committed.wait_for(|committed| *committed == ends);

@@ -36,7 +36,7 @@ impl Trial {
     }
 
     /// Whether the oracle has to see more of these. Also false once twice as many were tried as asked: the
-    /// row fails then, and does not go on for ever.
+    /// row fails then, and does not continue indefinitely.
     pub fn wants(&self, fault: Fault) -> bool {
         let report = self.report();
         let count = report.faults.get(&fault).copied().unwrap_or_default();
@@ -68,7 +68,7 @@ impl Trial {
         self.report().verdict.given_up
     }
 
-    /// The row fails for this reason, and goes on.
+    /// The row fails for this reason, and continues.
     pub fn blame(&self, reason: impl Into<String>) {
         self.report().blame.push(reason.into());
     }
@@ -100,7 +100,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Waits until everything on a stage is dealt with, and adds what is found to the row's report.
+    /// Waits until everything on a stage is processed, and adds what is found to the row's report.
     pub async fn close(&self, stage: Stage, members: Vec<Member>) -> Result<()> {
         let journal = Arc::clone(&stage.journal);
         let findings = stage.close(members).await?;

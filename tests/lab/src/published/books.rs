@@ -1,4 +1,4 @@
-//! What the consumers write, and who counts it.
+//! The consumers' writes, and how they are counted.
 
 use std::collections::HashMap;
 

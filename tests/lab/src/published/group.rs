@@ -1,4 +1,4 @@
-//! What Kafka says of a consumer group, asked by somebody who is not a member.
+//! Queries a consumer group's state without joining it.
 
 use std::sync::Arc;
 use std::time::Duration;

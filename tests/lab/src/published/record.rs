@@ -1,4 +1,4 @@
-//! The runs of an experiment that are done, so that an experiment that was interrupted goes on where it stopped.
+//! Records completed runs, so that an interrupted experiment can resume.
 
 use std::fs::{self, File};
 use std::io::Write;

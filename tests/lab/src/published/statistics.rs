@@ -1,6 +1,6 @@
-//! What is said of several runs at once.
+//! Summary statistics over several runs.
 
-/// The middle one, or the lower of the two in the middle: a figure that was measured. 0 of none.
+/// The lower median, so always a measured value; 0 if empty.
 pub fn median<T: Copy + Default + PartialOrd>(of: impl IntoIterator<Item = T>) -> T {
     let mut sorted: Vec<_> = of.into_iter().collect();
     sorted.sort_by(|a, b| a.partial_cmp(b).unwrap_or(std::cmp::Ordering::Equal));
@@ -8,7 +8,7 @@ pub fn median<T: Copy + Default + PartialOrd>(of: impl IntoIterator<Item = T>) -
     sorted.get(middle).copied().unwrap_or_default()
 }
 
-/// The figure below which so many of a thousand are, or the highest; 0 of none.
+/// The value at a per-mille rank, or the maximum; 0 if empty.
 pub fn per_mille(of: &mut [u64], rank: usize) -> u64 {
     of.sort_unstable();
     let index = (of.len() * rank).div_ceil(1_000).clamp(1, of.len().max(1)) - 1;

@@ -1,4 +1,4 @@
-//! What the inbox takes over many windows of keys that come and are forgotten.
+//! Inbox size over many retention windows of inserts and pruning.
 
 use std::fmt;
 

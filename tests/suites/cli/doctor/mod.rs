@@ -1,4 +1,4 @@
-//! What the doctor says, provoked on real services; what no test may do to them is judged in unit tests.
+//! `doctor` findings on real services. Unit tests cover the conditions that no test may cause there.
 
 mod kafka;
 mod pooler;

@@ -3,7 +3,7 @@ use tempfile::TempDir;
 use super::Findings;
 use crate::tool::Tool;
 
-/// A file with the tables, and the tool on it.
+/// A file with the tables, and the CLI on it.
 async fn scene() -> (TempDir, Tool) {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let tool = on(&folder, "");

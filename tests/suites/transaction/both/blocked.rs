@@ -1,4 +1,4 @@
-//! What follows a parked message in its order, and consumers that give up no message.
+//! Messages ordered behind a parked one, and consumers that never park.
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, Parked};
 use handstamp::{FailureKind, Message, Position, apply};

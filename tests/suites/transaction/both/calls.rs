@@ -1,4 +1,4 @@
-//! The lease of a call, whoever holds it.
+//! Call leases, regardless of the holder.
 
 use std::time::Duration;
 

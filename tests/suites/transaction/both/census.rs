@@ -1,4 +1,4 @@
-//! What the tables hold, as operators see it.
+//! Table statistics for operators.
 
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::Selection;

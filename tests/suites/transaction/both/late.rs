@@ -1,4 +1,4 @@
-//! Events that are published again when their keys are forgotten.
+//! Events that are republished after their keys were pruned.
 
 use std::future::pending;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-//! Passes: whose turn it is, what bounds them, and what they record.
+//! Sweep passes: their lease, their limits and what they record.
 
 use std::sync::Arc;
 use std::time::Duration;

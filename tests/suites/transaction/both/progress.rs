@@ -70,7 +70,7 @@ async fn progress_is_never_lowered() {
     assert_eq!((row.next, row.passed), (10, 10));
 }
 
-/// Were it remembered, it would pass for applied once the row is reset to a topic made anew.
+/// If retained, it would count as applied once the row is reset to a recreated topic.
 #[tokio::test]
 async fn a_late_duplicate_is_skipped_and_not_remembered_again() {
     let database = new_database().await;

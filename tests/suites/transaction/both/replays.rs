@@ -1,4 +1,4 @@
-//! Dead letters that are run again.
+//! Replaying dead letters.
 
 use std::future::pending;
 use std::time::Duration;
@@ -92,7 +92,7 @@ async fn c26_a_letter_is_applied_and_closed_at_once_and_never_again() {
         (effects(&database).await, keys(&database).await),
         (vec!["account".into(), "evt-0".into()], 1)
     );
-    // Somebody was slower: nothing is closed twice, nothing applied twice.
+    // A slower attempt closes nothing twice and applies nothing twice.
     assert_eq!(kind(replay(&database, &by_key, &letter).await), FailureKind::Superseded);
     assert_eq!(effects(&database).await.len(), 2);
     assert_eq!(assigned.run(&by_key, &event(1)).await.unwrap(), Applied, "its order goes on");

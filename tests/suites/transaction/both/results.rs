@@ -1,4 +1,4 @@
-//! What handlers say about messages is kept for whoever hands them in again, for as long as their keys.
+//! Handler results are retained as long as their keys, for callers that resubmit a message.
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use crate::messages::{Assigned, TOPIC, message_at, run_alone};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/transaction/upgrades");
 
-/// The last version that changed how messages are dealt with; those after it have added to that.
+/// The last version that changed how messages are processed; those after it have added to that.
 const CHANGED: usize = 3;
 
 /// What a program of a version writes: as the last one did that changed it, and what was added since.
@@ -92,7 +92,7 @@ async fn tables_of_every_earlier_version_are_upgraded_under_a_program_that_works
     }
 }
 
-/// A program of today knows what was dealt with, and goes on behind it.
+/// The current version recognises processed messages and resumes after them.
 async fn check(database: &Database<Store>, version: usize, pairs: i64) {
     let credits = Consumer::of::<Credits>(&());
     // Finds the row that is there.

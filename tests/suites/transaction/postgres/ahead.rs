@@ -1,4 +1,4 @@
-//! Messages that are dealt with out of turn: the row says so above its `next`, which stays where it is.
+//! Messages processed out of order: the row records them above `next`, which does not advance.
 
 use std::future::pending;
 

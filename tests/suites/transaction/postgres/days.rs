@@ -319,7 +319,7 @@ async fn days_are_written_down_before_they_go() {
     assert_eq!(lines[0], "key,processed_at,fingerprint");
     assert!(lines.len() == 2 && lines[1].starts_with(&key.to_string()), "{written}");
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
-    // Some of what came late to the same day, after that had been written down with more.
+    // Some of what came late to the same day, after that had been persisted with more.
     std::fs::write(&file, format!("{written}{written}")).unwrap();
     execute(&database, "UPDATE {sweeps} SET forgotten_before = NULL").await;
     apply::<Dated>(&database.pool, &message(key)).await.unwrap();

@@ -34,7 +34,7 @@ pub(super) async fn blocked_beside(database: &Database<Store>, backend: i32) -> 
     timeout(PATIENCE, look).await.expect("a backend waits for a lock")
 }
 
-/// A transaction of somebody else's that holds what its statement locks.
+/// Another session's transaction, which holds its statement's locks.
 pub(super) async fn holding(database: &Database<Store>, lock: &'static str) -> PgConnection {
     let mut connection = PgConnection::connect_with(&server().database(database.name())).await.unwrap();
     sqlx::raw_sql("BEGIN").execute(&mut connection).await.unwrap();

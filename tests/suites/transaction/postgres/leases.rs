@@ -467,7 +467,7 @@ async fn a_provider_that_confirms_a_call_spares_the_next() {
     die(&database.pool, &payments, client, "a").await;
     assert!(!confirm_call(&database.pool, "charges:b").await.unwrap());
     assert!(confirm_call(&database.pool, "charges:a").await.unwrap());
-    // Whoever called may still come to an end.
+    // The caller may still finish.
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     for expected in [Applied, Duplicate] {
         assert_eq!(

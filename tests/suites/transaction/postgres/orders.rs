@@ -14,7 +14,7 @@ fn event(event: &str, offset: i64) -> Message {
     message.position(Position::new(TOPIC, 0, offset)).build()
 }
 
-/// The claim sees that the order waits; before the letter is written, the order goes on.
+/// The claim sees that the order waits; before the dead letter is written, the order continues.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_is_not_parked_behind_a_letter_that_is_closed_meanwhile() {
     let database = new_database().await;
@@ -39,7 +39,7 @@ async fn a_message_is_not_parked_behind_a_letter_that_is_closed_meanwhile() {
     assert_eq!(effects(&database).await, ["account", "a2"]);
 }
 
-/// The letter is closed while another is about to be parked behind it: the order goes on waiting.
+/// The dead letter is closed while another is about to be parked behind it: the order continues waiting.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_does_not_go_on_past_a_letter_that_is_parked_meanwhile() {
     let database = new_database().await;

@@ -38,7 +38,7 @@ impl Service {
 
 impl Drop for Service {
     fn drop(&mut self) {
-        // The role's rights go with the database.
+        // The role's privileges go with the database.
         drop(self.database.take());
         let drop = format!("DROP ROLE {}", self.role);
         let dropper = std::thread::spawn(|| {

@@ -28,7 +28,7 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
         // The first duplicate prepares the comparison of payloads.
         ("evt-3", 3, Duplicate),
         ("evt-3", 4, Duplicate),
-        // The first that comes again prepares another claim.
+        // The first that is redelivered prepares another claim.
         ("evt-1", 0, Duplicate),
         ("evt-2", 1, Duplicate),
     ] {

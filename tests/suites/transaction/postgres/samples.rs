@@ -1,4 +1,4 @@
-//! Counting a part of the inbox for the whole.
+//! Estimating inbox counts from a sample.
 
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::inbox_stats::inbox_stats;

@@ -1,4 +1,4 @@
-//! Sweeps at the same time as something else, and what they cost.
+//! Sweeps under concurrent activity, and their cost.
 
 use std::num::NonZeroU32;
 

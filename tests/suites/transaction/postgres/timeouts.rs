@@ -1,4 +1,4 @@
-//! Case C24: cleanup where the server ends what takes long.
+//! Case C24: pruning under server-side timeouts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const SLOW_DELETIONS: &str = "
     AS $$ BEGIN PERFORM pg_sleep(0.0002); RETURN OLD; END $$;
     CREATE TRIGGER slow BEFORE DELETE ON {inbox} FOR EACH ROW EXECUTE FUNCTION slow()";
 
-/// Sweeps until a pass is complete; how often it was somebody else's turn meanwhile.
+/// Sweeps until a pass completes. Returns how often another sweeper held the lease.
 async fn sweep(pool: &PgPool, database: &Database<Store>, who: &str) -> (Option<SweepReport>, usize) {
     let consumer = handstamp_inbox::store::consumers::get(pool, "Credits").await.unwrap().id;
     let mut theirs = 0;

@@ -1,4 +1,4 @@
-//! SQLite rolls back by itself, which is nobody's COMMIT.
+//! An automatic SQLite rollback must not be mistaken for a COMMIT.
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, FailureKind, Handler};

@@ -1,4 +1,4 @@
-//! Sees what happened, by connections of its own and from nothing that the runtime says of itself.
+//! The oracle. It observes through its own connections and never relies on the runtime's reports.
 
 mod copies;
 mod holdings;

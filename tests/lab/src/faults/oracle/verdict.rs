@@ -24,7 +24,7 @@ pub struct Verdict {
     pub unbalanced: u64,
     /// Records below a committed offset that were neither applied nor parked.
     pub early_offsets: u64,
-    /// Times that not everything was dealt with soon after the last fault.
+    /// Times that not everything was processed soon after the last fault.
     pub stuck: u64,
     /// No breach by itself: records that were given up since processes had ended with them.
     #[serde(skip)]

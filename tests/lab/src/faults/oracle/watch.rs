@@ -29,7 +29,7 @@ pub struct Watch {
     verified: Arc<Mutex<Vec<i64>>>,
 }
 
-/// While this lives nothing is compared: somebody other than a worker changes what is seen. Afterwards all
+/// Suspends comparisons while it lives, because something other than a worker changes the state. Afterwards all
 /// is compared from the start again.
 pub struct LookingAway {
     _verified: OwnedMutexGuard<Vec<i64>>,
@@ -64,7 +64,7 @@ struct Watching {
     consumer: Arc<BaseConsumer>,
     connection: Option<PgConnection>,
     partitions: usize,
-    /// Below these offsets everything was seen to be dealt with.
+    /// Below these offsets everything was seen to be processed.
     verified: Arc<Mutex<Vec<i64>>>,
     seen: Watched,
 }
@@ -123,7 +123,7 @@ impl Watching {
             }
             self.measure();
             let Ok(mut verified) = Arc::clone(&self.verified).try_lock_owned() else { continue };
-            // First Kafka, then the database: what is dealt with only grows meanwhile.
+            // First Kafka, then the database: what is processed only grows meanwhile.
             let Ok(committed) = self.committed().await else {
                 introduce(self.consumer.client(), &self.subject.brokers);
                 continue;

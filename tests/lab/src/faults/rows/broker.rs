@@ -64,7 +64,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(stage, members).await
 }
 
-/// Whether the broker answers somebody who is new to it.
+/// Whether the broker answers a new client.
 pub async fn answers(brokers: &str) -> bool {
     let consumer: BaseConsumer =
         ClientConfig::new().set("bootstrap.servers", brokers).create().expect("a consumer can be made");

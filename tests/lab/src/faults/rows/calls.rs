@@ -60,8 +60,8 @@ async fn kill_on(trial: &Trial, stage: &Stage, number: u64) -> Result<Member> {
     Ok(stage.enlist(&post))
 }
 
-/// What is wrong with the provider's books, once everything is dealt with. A provider that acts once for an idempotency key has
-/// acted once for an event; one without keys could know of each call that it may be the second.
+/// What is wrong with the provider's books, once everything is processed. A provider that acts once for an idempotency
+/// key has acted once for an event; one without keys could know of each call that it may be the second.
 pub async fn audit(connection: &mut PgConnection) -> Result<Vec<String>> {
     let mut wrong = Vec::new();
     for (what, query) in [

@@ -19,7 +19,7 @@ pub const ROW: Row = Row {
 
 /// Three members under load on each of two stages, of which one is another process after each restore: it has to go by
 /// what it finds, the others remember what was acknowledged to them. On the second stage only message keys have an order,
-/// and rows say what was dealt with out of turn. The restore takes the whole server back, and rows run one after the
+/// and rows say what was processed out of order. The restore takes the whole server back, and rows run one after the
 /// other, so that it takes nothing from another row.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let stages = tokio::try_join!(trial.stage(Setup::default()), trial.stage(Setup::default().keyed()))?;

@@ -77,7 +77,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 }
 
 impl Scene {
-    /// All that the database has written down of times becomes older than the window, the turn to sweep included.
+    /// Ages all stored timestamps beyond the window, including the sweep lease.
     async fn let_a_window_pass(&self, connection: &mut PgConnection) -> Result<()> {
         self.trial.injected(Fault::WindowsPassed);
         let statements = [

@@ -76,7 +76,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 
 impl Scene {
     /// Ends all workers, deletes their group with its offsets, and cuts logs on both sides of where the
-    /// database stands: the first are read from there, the others not until somebody says where.
+    /// database stands: the first are read from there, the others not until an operator says where.
     async fn cut_at_rest(&self, mut members: Vec<Member>, random: &mut Random) -> Result<Vec<Member>> {
         members.remove(random.index(members.len())).kill().await?;
         try_join_all(members.into_iter().map(Member::stop)).await?;
@@ -149,7 +149,7 @@ impl Scene {
         Ok(self.offsets.log_start(cut.partition).await? == cut.start)
     }
 
-    /// Waits until these partitions are refused while the others go on, and then does what the refusal says.
+    /// Waits until these partitions are refused while the others continue, and then does what the refusal says.
     async fn mend(&self, fault: Fault, cuts: &[Cut]) -> Result<()> {
         let journal = &self.stage.journal;
         let mut refusals = Vec::new();

@@ -4,7 +4,7 @@ use sqlx::PgPool;
 
 use super::deposit::{Deposit, Trouble};
 
-/// Takes money from cards, and writes down who asked for it. Its books are in the worker's database, where the oracle
+/// Charges cards and records each caller. Its ledger is in the worker's database, where the oracle
 /// finds them; it commits by itself, and no rollback of a worker takes anything back.
 #[derive(Clone, Debug)]
 pub struct Provider(PgPool);

@@ -46,7 +46,7 @@ mod tests {
     fn a_crash_leaves_its_place_in_the_log() {
         if env::var_os(CRASH).is_some() {
             super::tell_where();
-            // SAFETY: it is meant to crash, by the second: the handler goes on behind a signal that was only sent.
+            // SAFETY: it is meant to crash, by the second: the handler continues behind a signal that was only sent.
             unsafe {
                 libc::raise(libc::SIGSEGV);
                 libc::raise(libc::SIGSEGV);

@@ -85,7 +85,7 @@ pub async fn together(
     Ok(())
 }
 
-/// The same, written down for the server.
+/// The same, recorded for the server to execute.
 #[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
 pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effects) -> Result<(), BoxError> {
     deposit.record(&position, 1, fx);
@@ -96,7 +96,7 @@ pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effec
     }
 }
 
-/// The same, side by side with those of other message keys.
+/// The same, concurrently with those of other message keys.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, timeout = "10 s"
 )]
@@ -121,7 +121,7 @@ pub async fn kept(
     deposit(message, position, inbox).await
 }
 
-/// The same, written down first and worked beside the partitions.
+/// The same, persisted first and worked beside the partitions.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), mode = stored, workers = 2, attempts = 3, timeout = "10 s"
 )]

@@ -11,7 +11,7 @@ pub enum Mischief {
     HidesError,
     /// COMMIT.
     Commits,
-    /// ROLLBACK. Where its message is listed, somebody has mended it.
+    /// ROLLBACK. Where its message is listed, it has been fixed.
     RollsBack,
     Panics,
     /// Begins a nested transaction, and forgets it.

@@ -76,7 +76,7 @@ pub enum Handler {
     Keyed,
     /// The same, and keys are forgotten after a window.
     Kept,
-    /// Those of one message key are in order, and all are written down before.
+    /// Those of one message key are in order, and all are persisted before.
     Stored,
     /// In order, behind a charge outside the database.
     Charging,

@@ -15,7 +15,7 @@ use super::deposit::{ATTEMPTS, Deposit, Trouble};
 use super::told::{Ending, Told};
 use super::{Broken, WorkerArguments};
 
-/// How long nothing may be dealt with before the process starts anew.
+/// How long the process may make no progress before it restarts.
 const SILENCE: Duration = Duration::from_secs(10);
 
 /// Consumes without an inbox: what the oracle must find wrong. Effects and offset are two commits, in one
@@ -55,7 +55,7 @@ pub async fn consume(arguments: &WorkerArguments, pool: &PgPool, broken: Broken)
 }
 
 /// The product knows what to do about a client that was fenced, has lost its brokers, or waits for an answer that
-/// never comes. This worker has none of that, and one that stands still holds up its whole group.
+/// never comes. This worker has none of that, and one that stands still blocks its whole group.
 async fn start_anew_after_silence(mut heard: watch::Receiver<()>) -> Result<()> {
     while let Ok(worked) = timeout(SILENCE, heard.changed()).await {
         // An error if it ends meanwhile.

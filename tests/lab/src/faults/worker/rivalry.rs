@@ -12,7 +12,7 @@ use super::told::Told;
 pub enum Rivalry {
     /// Locks two rows; half of all, in the other order.
     Crosses { upwards: bool },
-    /// Moves a row to another partition of its table: who has waited for it cannot go on, whatever the
+    /// Moves a row to another partition of its table: who has waited for it cannot continue, whatever the
     /// isolation level.
     Moves,
     /// Does not wait long.

@@ -8,15 +8,15 @@ pub enum Told {
     Started { partition: i32, offset: i64 },
     /// A partition was taken back, or lost.
     Ended { partition: i32 },
-    /// A record is dealt with.
+    /// A record is processed.
     Done { partition: i32, offset: i64, ending: Ending },
-    /// A record is not dealt with.
+    /// A record is not processed.
     Failed { partition: i32, offset: i64, attempt: u32, kind: String, error: String },
     /// A handler got a serialization failure, which the worker retries without a notice.
     Retried { error: String },
     /// A partition is not read.
     Refused { partition: i32, reason: String },
-    /// The Kafka client is made anew.
+    /// The Kafka client is recreated.
     Rebuilt { error: String },
     /// A trigger goes off.
     Reached { point: String },
@@ -28,7 +28,7 @@ pub enum Told {
 pub enum Ending {
     /// The handler ran.
     Applied,
-    /// It was dealt with before, so the handler was not called.
+    /// It was processed before, so the handler was not called.
     Known,
     /// A dead letter was written, or it was stored for later.
     Parked,

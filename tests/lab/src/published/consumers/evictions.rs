@@ -3,7 +3,7 @@ use log::{LevelFilter, Log, Metadata};
 use tracing_subscriber::EnvFilter;
 
 /// Has handstamp's log on standard error tell of every eviction. Its own word of them comes once in a while;
-/// librdkafka warns of each, which the client passes on to `tracing` if somebody listens to `log`.
+/// librdkafka warns of each, which the client passes on to `tracing` if a subscriber listens to `log`.
 pub fn log_all() -> Result<()> {
     log::set_logger(&Listening).map_err(|error| anyhow!("{error}"))?;
     log::set_max_level(LevelFilter::Warn);

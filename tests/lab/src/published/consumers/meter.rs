@@ -14,7 +14,7 @@ pub struct Meter {
     postmaster: Option<u32>,
 }
 
-/// Processor time.
+/// CPU time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Used {
     pub consumer_ms: u64,

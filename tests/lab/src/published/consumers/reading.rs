@@ -8,9 +8,9 @@ use super::meter::Used;
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Reading {
     pub micros: u64,
-    /// Processor time of the process.
+    /// CPU time of the process.
     pub consumer_cpu_ms: u64,
-    /// Processor time of all processes of PostgreSQL, where they can be seen.
+    /// CPU time of all processes of PostgreSQL, where they can be seen.
     pub database_cpu_ms: Option<u64>,
     /// The most memory that the process has had, since it was started.
     pub peak_kb: u64,

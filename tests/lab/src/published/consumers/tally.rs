@@ -1,4 +1,4 @@
-//! What a consumer process tells whoever started it, a line each on standard output.
+//! Reports from a consumer process to its parent, one per line on standard output.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,7 +51,7 @@ impl Tally {
         self.begun.get_or_init(|| (Instant::now(), self.meter.used()));
     }
 
-    /// One more message was dealt with.
+    /// One more message was processed.
     pub fn finish(&self, partition: i32, offset: i64) {
         if let Some((_, times)) = &self.times {
             let done = Done { partition, offset, micros: now() };

@@ -38,8 +38,8 @@ pub async fn handstamp(ids: Ids, rows: u64, progress: &ProgressBar) -> Result<f6
     bytes_per_id(database.pool(), "handstamp.inbox", rows).await
 }
 
-/// Adds so many ids to handstamp's inbox, and makes its index anew: with millions of random ids the index that is there would be
-/// written over and over.
+/// Adds so many ids to handstamp's inbox, and rebuilds its index: with millions of random ids the index that is there
+/// would be written over and over.
 pub async fn fill_unindexed(pool: &PgPool, ids: Ids, rows: u64, progress: &ProgressBar) -> Result<()> {
     sqlx::query("ALTER TABLE handstamp.inbox DROP CONSTRAINT inbox_pkey").execute(pool).await?;
     fill_inbox(pool, ids, rows, progress).await?;

@@ -4,7 +4,7 @@ use super::super::statistics::median;
 use super::trial::Trial;
 use super::variant::Variant;
 
-/// All rounds of a variant; figures are medians.
+/// All rounds of a variant; values are medians.
 pub struct Summary {
     pub variant: &'static Variant,
     pub trials: Vec<Trial>,
@@ -19,7 +19,7 @@ impl Summary {
         median(self.trials.iter().map(Trial::messages_per_transaction))
     }
 
-    /// Milliseconds of processor time of the consumer for 1,000 messages.
+    /// Milliseconds of CPU time of the consumer for 1,000 messages.
     pub fn consumer_cpu_ms(&self) -> f64 {
         median(self.trials.iter().map(|trial| per_thousand(trial.reading.consumer_cpu_ms, trial.messages)))
     }

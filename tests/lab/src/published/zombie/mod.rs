@@ -1,4 +1,4 @@
-//! Three consumers, of which one after the other stalls, is evicted, and goes on as if nothing had happened.
+//! Three consumers. Each in turn stalls, is evicted, and resumes unaware of the eviction.
 
 mod report;
 mod trial;

@@ -13,7 +13,7 @@ pub const CONSUMER: &str = "wallet-credits";
 /// How a message is remembered.
 #[derive(Clone, Copy, Debug)]
 pub enum Claims {
-    /// Not at all: what comes again is applied again.
+    /// Not at all: what is redelivered is applied again.
     None,
     /// In a table as it is usually written.
     Plain,

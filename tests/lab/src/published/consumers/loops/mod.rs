@@ -92,7 +92,7 @@ impl Loop {
         !matches!(self.feeding, Feeding::Memory)
     }
 
-    /// Consumes for ever; what is in memory comes to an end.
+    /// Consumes indefinitely; what is in memory comes to an end.
     pub(super) async fn run(self, task: Task) -> Result<()> {
         let task = Arc::new(task);
         let inlets = match self.feeding {
@@ -117,7 +117,7 @@ impl Loop {
         for ended in try_join_all(lanes).await? {
             ended?;
         }
-        // Whoever started this process ends it.
+        // The parent process terminates this one.
         std::future::pending().await
     }
 
