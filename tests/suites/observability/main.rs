@@ -1,7 +1,7 @@
 //! What operators see: metrics, health, spans, rules for alerts.
 
-mod figures;
 mod health;
+mod metric_values;
 mod queues;
 mod rules;
 mod scene;

@@ -66,12 +66,12 @@ fn every_metric_is_on_the_board() {
 #[tokio::test]
 async fn rules_and_board_ask_for_series_that_a_worker_emits() {
     // Series of partitions, of maintenance and of copies appear with the first of these.
-    crate::figures::lag_is_measured().await;
-    crate::figures::upkeep_is_counted().await;
-    crate::figures::copies_are_counted().await;
-    crate::figures::publishing_is_counted().await;
-    crate::figures::what_is_stored_is_counted().await;
-    crate::figures::webhooks_are_counted().await;
+    crate::metric_values::lag_is_measured().await;
+    crate::metric_values::upkeep_is_counted().await;
+    crate::metric_values::copies_are_counted().await;
+    crate::metric_values::publishing_is_counted().await;
+    crate::metric_values::what_is_stored_is_counted().await;
+    crate::metric_values::webhooks_are_counted().await;
     crate::queues::sources_are_measured().await;
     let scrape = Scrape::now();
     for (file, selectors) in files() {
@@ -101,10 +101,10 @@ async fn alerts_fire_on_what_workers_have_emitted() {
         "HandstampStoreErrors",
         "HandstampWindowSqueezed",
     ];
-    crate::figures::dispositions_are_counted().await;
-    crate::figures::late_duplicates_are_counted().await;
-    crate::figures::an_outage_is_counted().await;
-    crate::figures::upkeep_is_counted().await;
+    crate::metric_values::dispositions_are_counted().await;
+    crate::metric_values::late_duplicates_are_counted().await;
+    crate::metric_values::an_outage_is_counted().await;
+    crate::metric_values::upkeep_is_counted().await;
     let counted = |series: &&Series| {
         ALL.iter().any(|listed| listed.name == series.name && listed.kind == Kind::Counter)
     };

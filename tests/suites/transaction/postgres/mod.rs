@@ -14,8 +14,6 @@ mod blocked;
 mod bulk;
 #[path = "../both/calls.rs"]
 mod calls;
-#[path = "../both/census.rs"]
-mod census;
 mod classification;
 #[path = "../both/collisions.rs"]
 mod collisions;
@@ -44,6 +42,7 @@ mod outbox;
 mod parking;
 #[path = "../both/passes.rs"]
 mod passes;
+mod privileges;
 #[path = "../both/progress.rs"]
 mod progress;
 #[path = "../both/registry.rs"]
@@ -55,7 +54,6 @@ mod replication;
 mod results;
 #[path = "../both/retention.rs"]
 mod retention;
-mod rights;
 mod round_trips;
 mod samples;
 #[path = "../both/schema.rs"]
@@ -65,6 +63,8 @@ mod sequence_model;
 mod settings;
 mod silence;
 mod snapshots;
+#[path = "../both/stats.rs"]
+mod stats;
 mod sweeps;
 #[path = "../both/testing.rs"]
 mod testing;

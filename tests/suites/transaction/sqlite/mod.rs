@@ -13,8 +13,6 @@ mod blocked;
 mod bulk;
 #[path = "../both/calls.rs"]
 mod calls;
-#[path = "../both/census.rs"]
-mod census;
 #[path = "../both/collisions.rs"]
 mod collisions;
 mod days;
@@ -50,6 +48,8 @@ mod retention;
 mod schema;
 #[path = "../both/sequence_model.rs"]
 mod sequence_model;
+#[path = "../both/stats.rs"]
+mod stats;
 #[path = "../both/testing.rs"]
 mod testing;
 #[path = "../both/upgrades.rs"]
