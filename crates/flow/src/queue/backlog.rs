@@ -63,7 +63,17 @@ impl Backlog {
     }
 
     /// Starts a batch with the ready message `first`, followed by the oldest messages that can run with it.
-    pub(super) fn take(&mut self, first: Ticket, mut limit: usize, max_bytes: usize) -> Vec<Ticket> {
+    ///
+    /// A batch blocks the units that it touches, so it takes only its share of them and leaves the rest to the other
+    /// `slots`.
+    pub(super) fn take(
+        &mut self,
+        first: Ticket,
+        mut limit: usize,
+        max_bytes: usize,
+        slots: usize,
+    ) -> Vec<Ticket> {
+        let (mut units, max_units) = (0, self.tails.len().div_ceil(slots).max(1));
         let (mut batch, mut bytes, mut successors) = (Vec::new(), 0, BTreeSet::new());
         let mut next = Some(first);
         while let Some((ticket, entry)) =
@@ -77,10 +87,11 @@ impl Backlog {
             }
             entry.is_running = true;
             batch.push(ticket);
-            self.ready.remove(&ticket);
+            units += usize::from(self.ready.remove(&ticket) && entry.arrival.unit.is_some());
             successors.remove(&ticket);
             successors.extend(entry.successor);
-            next = self.ready.range(ticket..).next().into_iter().chain(successors.first()).min().copied();
+            let head = self.ready.range(ticket..).next().filter(|_| units < max_units);
+            next = head.into_iter().chain(successors.first()).min().copied();
         }
         batch
     }

@@ -31,7 +31,7 @@ impl QueueScheduler {
             && self.probe.is_none()
             && let Some(first) = self.next_ready()
         {
-            self.start(first);
+            self.start(first, slots);
         }
     }
 
@@ -49,11 +49,11 @@ impl QueueScheduler {
         })
     }
 
-    fn start(&mut self, first: Ticket) {
+    fn start(&mut self, first: Ticket, slots: usize) {
         self.park_if_endangered(first);
         let batches = matches!(self.mode, BatchMode::Parallel | BatchMode::Turns) && !self.breaker.is_open();
-        let tickets =
-            self.backlog.take(first, if batches { self.sizer.limit() } else { 1 }, self.config.max_bytes / 8);
+        let limit = if batches { self.sizer.limit() } else { 1 };
+        let tickets = self.backlog.take(first, limit, self.config.max_bytes / 8, slots);
         let entries = || tickets.iter().map(|ticket| &self.backlog.entries[ticket]);
         let head = &self.backlog.entries[&first];
         let RetryState { failures, park, .. } = head.retry;

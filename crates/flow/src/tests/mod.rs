@@ -10,6 +10,7 @@ mod drains;
 mod offsets;
 mod outages;
 mod pressure;
+mod queue_units;
 mod retries;
 mod stalls;
 mod sub_lanes;
