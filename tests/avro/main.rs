@@ -19,7 +19,7 @@ use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafk
 use serde_json::{Value, json};
 use sqlx::{PgPool, Postgres};
 
-use self::server::{DOWN, Server};
+use self::server::{DOWN, INVALID_DEFAULTS, Server};
 
 const SOON: Duration = Duration::from_mins(1);
 const AMOUNT: i64 = (1 << 53) + 1;
@@ -135,6 +135,15 @@ async fn logical_types_and_references_map_to_json() {
         decode(&REGISTRY, &sample("avro_recursive")).await.unwrap(),
         Ok(json!({ "next": { "next": null } }))
     );
+}
+
+#[tokio::test]
+async fn a_writer_schemas_defaults_are_ignored() {
+    registry!();
+    let mut payload = sample("avro");
+    payload[4] = INVALID_DEFAULTS;
+    let expected = json!({ "id": "e1", "amount": AMOUNT, "note": { "default": "café" } });
+    assert_eq!(decode(&REGISTRY, &payload).await.unwrap(), Ok(expected));
 }
 
 #[tokio::test]

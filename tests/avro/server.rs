@@ -15,6 +15,19 @@ use serde_json::{Value, json};
 
 /// The status with which the server closes connections without answering.
 pub const DOWN: u16 = 0;
+/// The id of a schema with the wire format of the sample `avro`, whose defaults do not match their types.
+pub const INVALID_DEFAULTS: u8 = 100;
+
+fn invalid_defaults() -> Value {
+    let record = |name: &str, fields: Value| json!({ "type": "record", "name": name, "fields": fields });
+    let inner = record("Note", json!([{ "name": "default", "type": "string", "default": null }]));
+    let fields = json!([
+        { "name": "id", "type": "string", "default": null },
+        { "name": "amount", "type": "long", "default": "0" },
+        { "name": "note", "type": inner },
+    ]);
+    record("Deposit", fields)
+}
 
 pub struct Server {
     pub url: String,
@@ -66,7 +79,9 @@ impl Server {
         let lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
         let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
         let path = head.first().and_then(|line| line.split([' ', '?']).nth(1)).context("no path")?;
-        let responses: Value = serde_json::from_str(include_str!("../producers/samples/registry.json"))?;
+        let mut responses: Value = serde_json::from_str(include_str!("../producers/samples/registry.json"))?;
+        responses[format!("/schemas/ids/{INVALID_DEFAULTS}")] =
+            json!({ "schema": invalid_defaults().to_string() });
         let is_authorized = head.iter().any(|line| line.ends_with(": Basic dXNlcjpzZWNyZXQ="));
         let (status, body) = match (if is_authorized { status } else { 401 }, responses.get(path)) {
             (200, Some(schema)) => (200, schema.clone()),
