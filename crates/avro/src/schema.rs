@@ -24,7 +24,9 @@ impl WriterSchema {
     pub(crate) fn parse(definitions: &[String]) -> Result<Self, BoxError> {
         let mut fields = Vec::new();
         for definition in definitions {
-            fields.push(json!({ "name": format!("f{}", fields.len()), "type": definition.parse::<Json>()? }));
+            let mut definition: Json = definition.parse()?;
+            remove_defaults(&mut definition);
+            fields.push(json!({ "name": format!("f{}", fields.len()), "type": definition }));
         }
         let all = json!({ "type": "record", "name": "HandstampDefinitions", "fields": fields });
         let Schema::Record(all) = Schema::parse_str(&all.to_string())? else {
@@ -45,6 +47,18 @@ impl WriterSchema {
             );
         }
         Ok(serde_json::to_vec(&convert(value, root, resolved.get_names())?)?)
+    }
+}
+
+/// Decoding never uses a writer's defaults. The library rejects one of the wrong type, which registries do accept.
+fn remove_defaults(schema: &mut Json) {
+    match schema {
+        Json::Object(attributes) => {
+            attributes.remove("default");
+            attributes.values_mut().for_each(remove_defaults);
+        }
+        Json::Array(items) => items.iter_mut().for_each(remove_defaults),
+        _ => {}
     }
 }
 
