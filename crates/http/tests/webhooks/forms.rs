@@ -1,4 +1,4 @@
-use handstamp::{Json, Signature, Text, idempotent, webhook};
+use handstamp::{Json, Message, Signature, Text, idempotent, webhook};
 use sqlx::SqliteConnection;
 
 use crate::fixture::{
@@ -21,6 +21,24 @@ async fn githubs_form_and_json_encodings_are_the_same_event() {
     let endpoint = webhook::<takes_json>(&pool, Signature::github(SECRET));
     assert_eq!(Delivery::recorded("github-form").to(&endpoint).await, "200 applied");
     assert_eq!(Delivery::recorded("github-json").to(&endpoint).await, "200 duplicate");
+    assert_eq!(effects(&pool).await, [NOTE]);
+}
+
+fn has_the_note(message: &Message) -> bool {
+    message.json::<Event>().is_ok_and(|event| event.note == NOTE)
+}
+
+#[idempotent(consumer = "predicate", key = github, when = with(has_the_note))]
+async fn filters_by_function(Json(event): Json<Event>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    write(&event.note, conn).await
+}
+
+#[tokio::test]
+async fn a_filter_function_sees_the_payload_of_a_form() {
+    let (pool, form) = (database().await, Delivery::recorded("github-form"));
+    let endpoint = webhook::<filters_by_function>(&pool, unsigned());
+    assert_eq!(form.to(&endpoint).await, "200 applied");
+    assert_eq!(form.body("payload=%7B%7D").to(&endpoint).await, "200 filtered");
     assert_eq!(effects(&pool).await, [NOTE]);
 }
 
