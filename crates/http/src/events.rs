@@ -49,8 +49,15 @@ impl Events {
             error = messages().find_map(|message| target.unreadable(&message)).or(error);
         }
 
-        let Some(error) = error else { return Ok(Self::One(whole)) };
-        if media_type.as_deref() != Some(FORM) {
+        let is_form = media_type.as_deref() == Some(FORM);
+        let Some(error) = error else {
+            // A `when` function that expects JSON rejects the raw form without an error.
+            return match is_form.then(|| form_payload(body)).flatten() {
+                Some(payload) if !target.is_usable(&whole) => Self::read_field(target, headers, payload),
+                _ => Ok(Self::One(whole)),
+            };
+        };
+        if !is_form {
             return Err(error);
         }
         let Some(payload) = form_payload(body) else {
@@ -58,6 +65,15 @@ impl Events {
                 "{error}; the content type is {FORM}, so send JSON in exactly one `payload` field"
             ));
         };
+        Self::read_field(target, headers, payload)
+    }
+
+    /// Reads a form's decoded `payload` field as the body.
+    fn read_field(
+        target: &dyn Target,
+        mut headers: MessageHeaders,
+        payload: Vec<u8>,
+    ) -> Result<Self, String> {
         headers.replace_media_type("application/json");
         Self::read(target, headers, &payload.into())
             .map_err(|error| format!("{error} (after decoding the `payload` field of {FORM})"))

@@ -5,10 +5,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
 
+use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_inbox::apply::{Consumer, Disposition, HandlerSpec};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
+
+/// Returns whether a handler's arguments can be extracted from a message.
+pub(crate) type HasArguments = fn(&Message, &Key) -> bool;
 
 /// A consumer and its database.
 pub(crate) trait Target: Send + Sync {
@@ -17,16 +21,22 @@ pub(crate) trait Target: Send + Sync {
     /// Returns the error that would park the message before the handler runs.
     fn unreadable(&self, message: &Message) -> Option<String>;
 
+    fn has_arguments(&self, message: &Message, key: &Key) -> bool;
+
     fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>>;
 }
 
-impl<DB: Store> Target for (Consumer<DB>, Pool<DB>) {
+impl<DB: Store> Target for (Consumer<DB>, Pool<DB>, HasArguments) {
     fn spec(&self) -> &HandlerSpec {
         self.0.spec()
     }
 
     fn unreadable(&self, message: &Message) -> Option<String> {
         self.0.unreadable(message)
+    }
+
+    fn has_arguments(&self, message: &Message, key: &Key) -> bool {
+        (self.2)(message, key)
     }
 
     fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>> {
@@ -39,6 +49,13 @@ impl dyn Target + '_ {
     pub(crate) fn has_key(&self, message: &Message) -> bool {
         let message = self.decode(message);
         catch_unwind(AssertUnwindSafe(|| self.spec().key.read(&message).is_ok())).unwrap_or(false)
+    }
+
+    /// Returns whether the message has a key and the handler's arguments, whether or not it matches `when`.
+    pub(crate) fn is_usable(&self, message: &Message) -> bool {
+        let message = self.decode(message);
+        let read = || self.spec().key.read(&message).is_ok_and(|key| self.has_arguments(&message, &key));
+        catch_unwind(AssertUnwindSafe(read)).unwrap_or(false)
     }
 
     pub(crate) fn version(&self, message: &Message) -> Option<i64> {
