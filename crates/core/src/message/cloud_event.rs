@@ -217,6 +217,14 @@ mod tests {
     }
 
     #[test]
+    fn text_data_is_read_as_bytes_in_structured_mode() {
+        let event =
+            r#"{"id":"1","source":"/x","type":"y","datacontenttype":"text/xml","data":"<a b=\"é\"/>"}"#;
+        assert_eq!(from::<Vec<u8>>(structured(event)).unwrap().data, r#"<a b="é"/>"#.as_bytes());
+        assert!(from::<Vec<u8>>(structured(&event.replace("text/xml", "application/json"))).is_err());
+    }
+
+    #[test]
     fn what_is_no_cloudevent_is_told() {
         let reason = reason(Message::builder().payload(r#"{"amount":5}"#));
         assert!(reason.contains("ce_source and ce_id are missing"), "{reason}");
