@@ -80,7 +80,7 @@ impl<T: DeserializeOwned + Send> FromMessage for CloudEvent<T> {
 impl<T: DeserializeOwned> CloudEvent<T> {
     fn of_payload(message: &Message) -> Result<Self, BoxError> {
         let Ok(Encoded { data_base64: Some(encoded), datacontenttype }) = message.json() else {
-            return message.json();
+            return message.json::<Self>().or_else(|error| Self::of_text(message).ok_or(error));
         };
         let CloudEvent::<Option<IgnoredAny>> { id, source, ty, subject, time, data_schema, data: None } =
             message.json()?
@@ -93,6 +93,17 @@ impl<T: DeserializeOwned> CloudEvent<T> {
         let data = if is_json(content_type.as_bytes()) { None } else { byte_vector(&bytes) };
         let data = data.map_or_else(|| read(&bytes), Ok)?;
         Ok(Self { id, source, ty, subject, time, data_schema, data })
+    }
+
+    /// Reads a `data` string whose content type is not JSON, if `T` is a list of bytes.
+    fn of_text(message: &Message) -> Option<Self> {
+        let content_type = message.json::<Encoded>().ok()?.datacontenttype?;
+        if is_json(content_type.as_str()?.as_bytes()) {
+            return None;
+        }
+        let CloudEvent::<String> { id, source, ty, subject, time, data_schema, data } =
+            message.json().ok()?;
+        Some(Self { id, source, ty, subject, time, data_schema, data: byte_vector(data.as_bytes())? })
     }
 
     fn of_headers(message: &Message, mode: ContentMode, data: T) -> Result<Self, BoxError> {
