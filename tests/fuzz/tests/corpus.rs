@@ -5,6 +5,7 @@ use std::path::Path;
 
 use handstamp_fuzz::{TARGETS, Target};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 #[test]
 fn inputs_that_fuzzing_kept_break_no_promise() {
@@ -38,6 +39,25 @@ proptest! {
     fn what_looks_like_json_breaks_no_promise(bytes in json()) {
         for Target { run, .. } in TARGETS {
             run(&bytes);
+        }
+    }
+}
+
+/// Generates JSON objects that look like envelopes, and frames with a message index.
+const WRAPPED: &str = concat!(
+    r#"\{("(schema|payload|id)":(null|1\.50|\{\}|"\{\}"|"%41\\"é"),){0,2}"payload":(null|\[1\]|"\[1\]")\}"#,
+    r"|\x00{4}\x07[\x00-\x06é]{0,6}",
+);
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn envelopes_and_frames_pass_every_target(text in WRAPPED) {
+        for Target { run, .. } in TARGETS {
+            run(text.as_bytes());
+            // An empty list of headers, for the targets that expect one.
+            run(&[&[0, 0], text.as_bytes()].concat());
         }
     }
 }
