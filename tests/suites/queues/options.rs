@@ -264,3 +264,19 @@ async fn handlers_share_a_queue_only_in_different_groups() {
     assert_eq!(scene.effects(1).await, ["event"]);
     worker.stop().await.unwrap();
 }
+
+#[tokio::test]
+async fn message_id_cannot_be_the_key_of_two_streams() {
+    let (scene, mut terms) = (Scene::new().await, Terms::default());
+    terms.group = Some("events".into());
+    let [east, west] = ["east", "west"].map(|name| MemoryQueue::with_terms(name, terms.clone()));
+    let both = scene.worker().consume_from::<by_id>(east.source()).consume_from::<by_id>(west.source());
+    let error = Running::start(both).ended().await.unwrap_err().to_string();
+    assert!(error.contains("`key = message_id`"), "{error}");
+
+    scene.publish("event", "key");
+    let one = scene.worker().consume_from::<by_id>(east.source());
+    let worker = Running::start(one.consume_from::<by_id>(scene.queue.source()));
+    assert_eq!(scene.effects(1).await.len(), 1);
+    worker.stop().await.unwrap();
+}
