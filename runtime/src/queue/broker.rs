@@ -112,7 +112,24 @@ impl<DB: Store> BrokerFeed<DB> {
                 )));
             }
         }
+        if self.keys_by_stream_id()
+            && let Some(other) = earlier
+                .iter()
+                .find(|other| other.binding.consumer.name() == consumer && other.keys_by_stream_id())
+        {
+            return Err(WorkerError::Configuration(format!(
+                "consumer `{consumer}` reads {} and {name}, which can give different messages the same id, so \
+                 `key = message_id` would skip some as duplicates; use the producer's id, or one consumer per stream",
+                other.binding.name
+            )));
+        }
         self.record(None).await.map_err(WorkerError::startup)
+    }
+
+    /// Returns whether the key is an id that is unique only within this source. A broker with consumer groups keeps a
+    /// log, and identifies each message by its position there.
+    fn keys_by_stream_id(&self) -> bool {
+        self.binding.consumer.spec().key.has_message_id() && lock(&self.terms).group.is_some()
     }
 
     pub(crate) fn catch_up_task(self: &Arc<Self>) -> impl MaintenanceTask + use<DB> {
