@@ -84,6 +84,10 @@ impl QueueScheduler {
             // An outage costs one delivery however long it lasts, because the source stays closed.
             self.cancel_rescue();
             self.database_failed();
+            // The client would keep prefetching, and use up deliveries of messages that no deadline here covers.
+            if self.limits.deliveries.is_some() && self.backlog.entries.is_empty() {
+                self.drain();
+            }
         }
     }
 

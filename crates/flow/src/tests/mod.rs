@@ -10,7 +10,7 @@ mod drains;
 mod offsets;
 mod outages;
 mod pressure;
-mod queue_units;
+mod queues;
 mod retries;
 mod stalls;
 mod sub_lanes;

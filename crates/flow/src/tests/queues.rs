@@ -3,9 +3,7 @@ use crate::queue::{
 };
 use crate::{JobReport, Millis, OnFailure, OrderKey, Outcome, RetryPolicy};
 
-/// Returns the batches that an idle scheduler with three connections starts for 100 messages, once its batches have
-/// reached their full size of 20.
-fn concurrent_batches(unit: fn(u64) -> Option<OrderKey>) -> Vec<Vec<Ticket>> {
+fn scheduler(limits: HoldLimits) -> QueueScheduler {
     let config = QueueConfig {
         max_running: 3,
         batch: 20,
@@ -21,7 +19,13 @@ fn concurrent_batches(unit: fn(u64) -> Option<OrderKey>) -> Vec<Vec<Ticket>> {
         seed: 0,
         unix_time: Millis(0),
     };
-    let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
+    QueueScheduler::new(config, limits)
+}
+
+/// Returns the batches that an idle scheduler with three connections starts for 100 messages, once its batches have
+/// reached their full size of 20.
+fn concurrent_batches(unit: fn(u64) -> Option<OrderKey>) -> Vec<Vec<Ticket>> {
+    let mut scheduler = scheduler(HoldLimits::default());
     let received = |first: u64| {
         let arrival = |n| (Ticket(n), Arrival { unit: unit(n), ..Arrival::default() });
         QueueEvent::Received((first..first + 100).map(arrival).collect())
@@ -63,4 +67,19 @@ fn a_single_unit_runs_one_full_batch_at_a_time() {
 #[test]
 fn unordered_messages_fill_every_batch() {
     assert_eq!(sizes(&concurrent_batches(|_| None)), [20, 20, 20]);
+}
+
+/// Returns whether an idle scheduler closes its source after a failed probe.
+fn closes_in_an_outage(deliveries: Option<u32>) -> bool {
+    let mut scheduler = scheduler(HoldLimits { hold: None, max_hold: Some(Millis(60_000)), deliveries });
+    let events = [QueueEvent::Tick, QueueEvent::Probed(false), QueueEvent::Received(Vec::new())];
+    let mut actions =
+        (0..).zip(events).flat_map(|(step, event)| scheduler.step(Millis(step * 31_000), event));
+    actions.any(|action| matches!(action, QueueAction::Close(_)))
+}
+
+#[test]
+fn an_idle_worker_disconnects_in_an_outage_if_the_broker_counts_deliveries() {
+    assert!(closes_in_an_outage(Some(5)));
+    assert!(!closes_in_an_outage(None));
 }
