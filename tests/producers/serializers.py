@@ -74,6 +74,13 @@ def avro() -> None:
     write("avro_types", AvroSerializer(registry, schema), {name: value for name, (_, value) in fields.items()})
     write("avro_recursive", AvroSerializer(registry, record("Node", next=["null", "Node"])), {"next": {"next": None}})
 
+    twins = [record(name, id="string", amount="long", note="string") for name in ("Deposit", "Refund")]
+    write("avro_refund", AvroSerializer(registry, twins[1]), DEPOSIT)
+    union = record("Posting", id="string", entry=["null", *map(json.loads, twins)])
+    for name in ("Deposit", "Refund"):
+        posting = {"id": "e1", "entry": (f"bank.{name}", DEPOSIT)}
+        write(f"avro_union_{name.lower()}", AvroSerializer(registry, union), posting)
+
 
 def cloud_events() -> None:
     attributes = {"id": "e1", "source": "/bank", "type": "deposit", "time": "2025-01-29T16:00:00Z"}
@@ -88,6 +95,13 @@ def cloud_events() -> None:
     ]
     texts = [(headers, body if isinstance(body, str) else body.decode()) for headers, body in forms]
     (SAMPLES / "cloudevents.json").write_text(json.dumps(texts, indent=1) + "\n")
+
+    attributes["datacontenttype"] = "text/xml"
+    for name, data in [("text", '<deposit note="café"/>'), ("empty", None)]:
+        event = CloudEvent(attributes, data)
+        forms = [conversion.to_binary(event), conversion.to_structured(event)]
+        texts = [(headers, body.decode() if isinstance(body, bytes) else body) for headers, body in forms]
+        (SAMPLES / f"cloudevents_{name}.json").write_text(json.dumps(texts, indent=1) + "\n")
 
 
 (SAMPLES / "json_bom.bin").write_text(json.dumps(DEPOSIT, indent=2), encoding="utf-8-sig", newline="\r\n")

@@ -11,12 +11,14 @@ use super::canonical::{self, CanonicalError};
 use super::cloudevents::http_value;
 use super::{ContentMode, KeySource, content_mode};
 use crate::format::{Decoded, frame};
-use crate::message::Message;
+use crate::message::{Message, is_json};
+
+const CONTENT_TYPE: &[u8] = b"datacontenttype";
 
 /// Hashes a payload as received and in canonical form. A tombstone gets 0, which a payload is unlikely to hash to.
 pub fn fingerprint(key: &KeySource, message: &Message) -> Fingerprint {
-    let Some(payload) = message.payload() else { return Fingerprint::new(0, None) };
-    let event = if matches!(key, KeySource::CloudEvents) { cloud_event_form(message, payload) } else { None };
+    let event = if matches!(key, KeySource::CloudEvents) { cloud_event_form(message) } else { None };
+    let Some(payload) = message.payload() else { return Fingerprint::new(0, event.as_deref().map(hash)) };
     let canonical =
         event.or_else(|| canonical_form(message, payload)).filter(|canonical| canonical != payload);
     Fingerprint::new(hash(payload), canonical.as_deref().map(hash))
@@ -45,8 +47,13 @@ fn json_form(json: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
+/// Returns the canonical form of bytes that may be a JSON object or array.
+fn bytes_form(data: Vec<u8>) -> Vec<u8> {
+    frame::is_structured(&data).then(|| json_form(&data)).flatten().unwrap_or(data)
+}
+
 /// Lists a `CloudEvent`'s attributes and data in a form that is the same in every content mode.
-fn cloud_event_form(message: &Message, payload: &[u8]) -> Option<Vec<u8>> {
+fn cloud_event_form(message: &Message) -> Option<Vec<u8>> {
     let mode = content_mode(message).ok()?;
     let mut fields: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     if mode == ContentMode::Structured {
@@ -57,17 +64,19 @@ fn cloud_event_form(message: &Message, payload: &[u8]) -> Option<Vec<u8>> {
                 (_, "null") => {}
                 ("data", json) => fields.push((name.into(), json.into())),
                 ("data_base64", _) => {
-                    let data = BASE64_STANDARD.decode(text()).ok()?;
-                    let json = frame::is_structured(&data).then(|| json_form(&data)).flatten();
-                    fields.push(("data".into(), json.unwrap_or(data)));
+                    fields.push(("data".into(), bytes_form(BASE64_STANDARD.decode(text()).ok()?)));
                 }
                 _ => fields.push((name.into(), text().into())),
             }
         }
     } else {
+        let payload = message.payload().unwrap_or_default();
         fields.push(("data".into(), canonical_form(message, payload).unwrap_or_else(|| payload.to_vec())));
         for (name, value) in message.iter_headers() {
             match (mode, name.to_ascii_lowercase().split_at_checked(3), value) {
+                (_, _, Some(value)) if name.eq_ignore_ascii_case(b"content-type") => {
+                    fields.push((CONTENT_TYPE.into(), value.into()));
+                }
                 (ContentMode::Binary, Some((b"ce_", name)), Some(value)) => {
                     fields.push((name.into(), value.into()));
                 }
@@ -78,7 +87,14 @@ fn cloud_event_form(message: &Message, payload: &[u8]) -> Option<Vec<u8>> {
             }
         }
     }
-    fields.retain(|(name, _)| name != b"datacontenttype");
+    // Structured mode quotes text, and so does Python's SDK in binary mode.
+    if fields.iter().any(|(name, value)| name == CONTENT_TYPE && !is_json(value))
+        && let Some((_, data)) = fields.iter_mut().find(|(name, _)| name == b"data")
+        && let Ok(text) = serde_json::from_slice::<String>(data)
+    {
+        *data = bytes_form(text.into());
+    }
+    fields.retain(|(name, value)| name != CONTENT_TYPE && !(name == b"data" && value.is_empty()));
     fields.sort_unstable();
     let parts = fields.into_iter().flat_map(<[Vec<u8>; 2]>::from);
     Some(parts.flat_map(|part| (part.len() as u64).to_be_bytes().into_iter().chain(part)).collect())
@@ -96,6 +112,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::message::MessageBuilder;
 
     fn collide(a: &str, b: &str) -> bool {
         let [a, b] =
@@ -106,6 +123,33 @@ mod tests {
     #[test]
     fn spelling_does_not_matter() {
         assert!(!collide(r#"{"a":[1.50,-0,"\u00e9\/"],"b":1e2}"#, r#" {"b":100, "a":[1.5,0,"é/"]}"#));
+    }
+
+    #[test]
+    fn a_cloud_event_without_json_data_is_the_same_in_both_modes() {
+        let read = |samples: &str| {
+            let forms: [(BTreeMap<String, String>, Option<String>); 2] =
+                serde_json::from_str(samples).unwrap();
+            forms.map(|(headers, body)| {
+                let event =
+                    headers.iter().fold(Message::builder(), |event, (name, value)| event.header(name, value));
+                fingerprint(
+                    &KeySource::CloudEvents,
+                    &body.into_iter().fold(event, MessageBuilder::payload).build(),
+                )
+            })
+        };
+        let text = include_str!("../../../../tests/producers/samples/cloudevents_text.json");
+        let empty = include_str!("../../../../tests/producers/samples/cloudevents_empty.json");
+        let unquoted =
+            text.replacen(r#""\"<deposit note=\\\"caf\\u00e9\\\"/>\"""#, r#""<deposit note=\"café\"/>""#, 1);
+        assert_ne!(unquoted, text);
+        for [binary, structured] in [text, &unquoted, empty].map(read) {
+            assert!(!binary.collides_with(structured));
+        }
+        for other in [&text.replace("note", "memo"), empty] {
+            assert!(read(other).iter().all(|other| other.collides_with(read(text)[1])));
+        }
     }
 
     #[test]

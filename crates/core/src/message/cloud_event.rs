@@ -126,7 +126,7 @@ impl<T: DeserializeOwned> CloudEvent<T> {
     }
 }
 
-fn is_json(content_type: &[u8]) -> bool {
+pub(crate) fn is_json(content_type: &[u8]) -> bool {
     let media_type = content_type.split(|byte| *byte == b';').next().unwrap_or_default();
     media_type.trim_ascii().to_ascii_lowercase().ends_with(b"json")
 }

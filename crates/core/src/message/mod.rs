@@ -21,6 +21,7 @@ use serde::de::DeserializeOwned;
 use crate::error::BoxError;
 use crate::format::{Decoded, Format, frame};
 
+pub(crate) use cloud_event::is_json;
 pub(crate) use decode::DecodeError;
 pub(crate) use excerpt::Excerpt;
 
