@@ -313,6 +313,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn any_bytes_are_judged_or_refused(
             payload in prop::collection::vec(any::<u8>(), 0..64), header in prop::collection::vec(any::<u8>(), 0..8),

@@ -23,3 +23,10 @@ pub mod source;
 #[cfg(feature = "otel")]
 pub mod trace;
 pub mod version;
+
+/// Makes a property test repeatable.
+#[cfg(test)]
+fn seeded() -> proptest::test_runner::Config {
+    let rng_seed = proptest::test_runner::RngSeed::Fixed(8785);
+    proptest::test_runner::Config { rng_seed, ..Default::default() }
+}

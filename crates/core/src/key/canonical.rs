@@ -387,6 +387,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn any_bytes_are_written_or_refused(payload in proptest::collection::vec(any::<u8>(), 0..64)) {
             let is_json = serde_json::from_slice::<Value>(&payload).is_ok();

@@ -108,7 +108,6 @@ fn hash(bytes: &[u8]) -> i64 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
     use serde_json::Value;
 
     use super::*;
@@ -202,7 +201,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 2_000, rng_seed: RngSeed::Fixed(8785), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig { cases: 2_000, ..crate::seeded() })]
 
         #[test]
         fn the_canonical_form_keeps_the_value_and_nothing_else(value in value()) {

@@ -257,6 +257,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn any_text_comes_back_as_it_was(name in "[a-z/~]{1,4}", id in "[^\\x00]{1,20}") {
             let payload = serde_json::json!({ "before": [1.5], name.as_str(): id.as_str() }).to_string();

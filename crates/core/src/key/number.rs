@@ -148,6 +148,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn doubles_are_written_so_that_they_come_back(bits in any::<u64>()) {
             let double = f64::from_bits(bits);

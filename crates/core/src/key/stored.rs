@@ -249,6 +249,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn composites_of_different_parts_never_collide(a in parts(), b in parts()) {
             let stored = |parts: &[Key]| Key::composite(parts.to_vec()).unwrap().stored();

@@ -122,6 +122,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn headers_come_back_as_they_were_sent(headers in headers()) {
             prop_assert_eq!(decoded(&encoded(&headers)), headers);
