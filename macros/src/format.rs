@@ -12,7 +12,7 @@ use crate::spelling::suggest;
 const FORMATS: [(&str, &str); 4] = [
     ("connect", "connect(json_string)"),
     ("json_string", "connect(json_string)"),
-    ("avro", "avro(json_string, registry = REGISTRY)"),
+    ("avro", "avro(tagged, json_string, registry = REGISTRY)"),
     ("protobuf", "protobuf(index = [1])"),
 ];
 
@@ -24,6 +24,7 @@ pub enum Format {
     },
     Avro {
         json_string: bool,
+        tagged: bool,
         registry: Option<Path>,
         span: Span,
     },
@@ -42,7 +43,7 @@ impl Parse for Format {
         };
         let mut format = match word {
             "connect" => Self::Connect { json_string: false },
-            "avro" => Self::Avro { json_string: false, registry: None, span: name.span() },
+            "avro" => Self::Avro { json_string: false, tagged: false, registry: None, span: name.span() },
             "protobuf" => Self::Protobuf(None),
             _ => Self::JsonString,
         };
@@ -72,6 +73,7 @@ impl Format {
             {
                 *json_string = true;
             }
+            (Self::Avro { tagged: tagged @ false, .. }, "tagged") => *tagged = true,
             (Self::Avro { registry: registry @ None, .. }, "registry") => {
                 input.parse::<Token![=]>()?;
                 *registry = Some(input.call(Path::parse_mod_style)?);
@@ -101,7 +103,10 @@ impl Format {
             Self::JsonString => quote!(#format::JSON_STRING),
             Self::Connect { .. } => quote!(#format::CONNECT),
             // Only the runtime crate knows whether its `avro` feature is on.
-            Self::Avro { registry, span, .. } => located(quote!(#root::__avro_format!(#registry)), *span),
+            Self::Avro { registry, tagged, span, .. } => {
+                let tagged = tagged.then(|| quote!(.tagged()));
+                located(quote!(#root::__avro_format!(#registry) #tagged), *span)
+            }
             Self::Protobuf(None) => quote!(#format::protobuf(::core::option::Option::None)),
             Self::Protobuf(Some(index)) => {
                 quote!(#format::protobuf(::core::option::Option::Some(&[#(#index),*])))

@@ -7,11 +7,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::Disposition::{Applied, Duplicate, Parked, Stored};
+use handstamp::Disposition::{Applied, Duplicate, Filtered, Parked, Stored};
 use handstamp::{
     BoxError, FailureKind, Inbox, Json, Kafka, Message, Notice, SchemaRegistry, Worker, WorkerBuilder, apply,
     idempotent, stored_result,
 };
+use handstamp_core::format::Datum;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{Reason, Selection};
 use handstamp_inbox::store::{Connections, replays};
@@ -66,8 +67,8 @@ fn worker(pool: &PgPool) -> WorkerBuilder<Postgres, ()> {
 }
 
 async fn decode(registry: &SchemaRegistry, payload: &[u8]) -> anyhow::Result<Result<Value, String>> {
-    let json =
-        registry.checked()?.to_json(u32::from_be_bytes(payload[1..5].try_into()?), &payload[5..]).await?;
+    let schema_id = u32::from_be_bytes(payload[1..5].try_into()?);
+    let json = registry.checked()?.to_json(Datum { schema_id, bytes: &payload[5..], tagged: false }).await?;
     Ok(json.map(|json| serde_json::from_slice(&json).expect("the output is JSON")))
 }
 
@@ -135,6 +136,53 @@ async fn logical_types_and_references_map_to_json() {
         decode(&REGISTRY, &sample("avro_recursive")).await.unwrap(),
         Ok(json!({ "next": { "next": null } }))
     );
+}
+
+#[tokio::test]
+async fn union_branches_with_equal_fields_are_different_events() {
+    #[derive(serde::Deserialize)]
+    #[serde(tag = "$type")]
+    enum Entry {
+        #[serde(rename = "bank.Deposit")]
+        Deposit { amount: i64 },
+        #[serde(rename = "bank.Refund")]
+        Refund { amount: i64 },
+    }
+    #[derive(serde::Deserialize)]
+    struct Posting {
+        entry: Entry,
+    }
+    #[idempotent(consumer = "postings", key = json("/id"), format = avro(registry = REGISTRY))]
+    async fn post(Json(posting): Json<Posting>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+        let change = match posting.entry {
+            Entry::Deposit { amount } => amount,
+            Entry::Refund { amount } => -amount,
+        };
+        Ok(inbox.store_result(&change).await?)
+    }
+    registry!();
+    let database = database().await;
+    let [deposit, refund] = ["avro_union_deposit", "avro_union_refund"].map(|name| message(sample(name)));
+    assert_eq!(apply::<post>(database.pool(), &refund).await.unwrap(), Applied);
+    assert_eq!(stored_result::<post, _>(database.pool(), &refund).await.unwrap(), Some(-AMOUNT));
+    assert_eq!(apply::<post>(database.pool(), &deposit).await.unwrap(), Parked);
+}
+
+#[tokio::test]
+async fn tagged_tells_record_types_with_equal_fields_apart() {
+    registry!();
+    handler!(any, key = json("/id"), format = avro(tagged, registry = REGISTRY));
+    handler!(
+        deposits,
+        key = json("/id"),
+        format = avro(tagged, registry = REGISTRY),
+        when = json("/$type") == "bank.Deposit"
+    );
+    let database = database().await;
+    let [deposit, refund] = ["avro", "avro_refund"].map(|name| message(sample(name)));
+    assert_eq!(apply::<deposits>(database.pool(), &refund).await.unwrap(), Filtered);
+    assert_eq!(apply::<deposits>(database.pool(), &deposit).await.unwrap(), Applied);
+    assert_eq!(apply::<any>(database.pool(), &refund).await.unwrap(), Parked);
 }
 
 #[tokio::test]

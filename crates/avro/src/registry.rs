@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use handstamp_core::escape::Escaped;
-use handstamp_core::format::{Registry, RegistryError};
+use handstamp_core::format::{Datum, Registry, RegistryError};
 use schema_registry_converter::async_impl::schema_registry::SrSettings;
 use tokio::sync::Mutex;
 
@@ -110,21 +110,25 @@ impl SchemaRegistry {
 #[doc(hidden)]
 #[async_trait]
 impl Registry for SchemaRegistry {
-    async fn to_json(&self, id: u32, datum: &[u8]) -> Result<Result<Vec<u8>, String>, RegistryError> {
+    async fn to_json(&self, datum: Datum<'_>) -> Result<Result<Vec<u8>, String>, RegistryError> {
+        let id = datum.schema_id;
         match self.schema(self.client()?, id).await {
-            Ok(schema) => Ok(convert(&schema, id, datum)),
+            Ok(schema) => Ok(convert(&schema, datum)),
             Err(FetchError::Unusable(cause)) => Ok(Err(format!("schema id {id}: {cause}"))),
             Err(FetchError::Unavailable(cause)) => Err(RegistryError::Unavailable(cause)),
         }
     }
 
-    fn to_json_cached(&self, id: u32, datum: &[u8]) -> Option<Result<Vec<u8>, String>> {
-        self.cached(id).map(|schema| convert(&schema, id, datum))
+    fn to_json_cached(&self, datum: Datum<'_>) -> Option<Result<Vec<u8>, String>> {
+        self.cached(datum.schema_id).map(|schema| convert(&schema, datum))
     }
 }
 
-fn convert(schema: &WriterSchema, id: u32, datum: &[u8]) -> Result<Vec<u8>, String> {
-    schema.to_json(datum).map_err(|error| format!("invalid Avro for schema id {id}: {error}"))
+fn convert(
+    schema: &WriterSchema,
+    Datum { schema_id: id, bytes, tagged }: Datum<'_>,
+) -> Result<Vec<u8>, String> {
+    schema.to_json(bytes, tagged).map_err(|error| format!("invalid Avro for schema id {id}: {error}"))
 }
 
 /// Omits the settings, which contain credentials.

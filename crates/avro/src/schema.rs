@@ -11,6 +11,9 @@ use serde_json::{Value as Json, json};
 /// Bounds a decimal's scale and its size in bytes, because printing it takes quadratic time.
 const MAX_DECIMAL: u64 = 1_000;
 
+/// The member that holds a record's full name. No Avro field can have this name.
+const TAG: &str = "$type";
+
 /// The schema that a producer wrote a message with.
 pub(crate) enum WriterSchema {
     /// The referenced schemas, each after its own references, and then the message's.
@@ -35,7 +38,8 @@ impl WriterSchema {
         Ok(Self::Avro(all.fields.into_iter().map(|field| field.schema).collect()))
     }
 
-    pub(crate) fn to_json(&self, mut datum: &[u8]) -> Result<Vec<u8>, BoxError> {
+    /// With `tagged`, the JSON also names the outermost record.
+    pub(crate) fn to_json(&self, mut datum: &[u8], tagged: bool) -> Result<Vec<u8>, BoxError> {
         let Self::Avro(schemas) = self else { return Ok(datum.to_vec()) };
         let root = schemas.last().ok_or("the schema is empty")?;
         let resolved = ResolvedSchema::new_with_schemata(schemas.iter().collect())?;
@@ -46,7 +50,7 @@ impl WriterSchema {
                 format!("{} trailing bytes; the producer may have used another schema", datum.len()).into()
             );
         }
-        Ok(serde_json::to_vec(&convert(value, root, resolved.get_names())?)?)
+        Ok(serde_json::to_vec(&convert(value, root, resolved.get_names(), tagged)?)?)
     }
 }
 
@@ -63,25 +67,31 @@ fn remove_defaults(schema: &mut Json) {
 }
 
 /// The library's own conversion turns a decimal into bytes, because only the schema has its scale.
-fn convert(value: Avro, schema: &Schema, names: &NamesRef<'_>) -> Result<Json, BoxError> {
-    let member = |(name, value): (String, Avro), schema| Ok((name, convert(value, schema, names)?));
+fn convert(value: Avro, schema: &Schema, names: &NamesRef<'_>, tagged: bool) -> Result<Json, BoxError> {
+    let member = |(name, value): (String, Avro), schema| Ok((name, convert(value, schema, names, false)?));
     Ok(match (value, schema) {
         (value, Schema::Ref { name }) => {
-            convert(value, names.get(name).ok_or("unresolved type name")?, names)?
+            convert(value, names.get(name).ok_or("unresolved type name")?, names, tagged)?
         }
         (Avro::Union(index, value), Schema::Union(union)) => {
-            convert(*value, union.variants().get(index as usize).ok_or("invalid union index")?, names)?
+            let branch = union.variants().get(index as usize).ok_or("invalid union index")?;
+            // Two records can have equal fields, such as a deposit and a refund.
+            let is_ambiguous = union.variants().iter().filter(|branch| is_record(branch, names)).count() > 1;
+            convert(*value, branch, names, tagged || is_ambiguous)?
         }
         (Avro::Record(values), Schema::Record(record)) => {
             let fields = values.into_iter().zip(&record.fields);
-            fields.map(|(value, field)| member(value, &field.schema)).collect::<Result<_, BoxError>>()?
+            let tag = tagged.then(|| Ok((TAG.to_owned(), record.name.to_string().into())));
+            let fields = fields.map(|(value, field)| member(value, &field.schema));
+            tag.into_iter().chain(fields).collect::<Result<_, BoxError>>()?
         }
         (Avro::Map(entries), Schema::Map(map)) => {
             entries.into_iter().map(|entry| member(entry, &map.types)).collect::<Result<_, BoxError>>()?
         }
-        (Avro::Array(items), Schema::Array(array)) => {
-            items.into_iter().map(|item| convert(item, &array.items, names)).collect::<Result<_, _>>()?
-        }
+        (Avro::Array(items), Schema::Array(array)) => items
+            .into_iter()
+            .map(|item| convert(item, &array.items, names, false))
+            .collect::<Result<_, _>>()?,
         (Avro::Decimal(unscaled), Schema::Decimal(schema)) => {
             decimal(&BigDecimal::new(unscaled.into(), schema.scale.try_into()?))?
         }
@@ -93,6 +103,13 @@ fn convert(value: Avro, schema: &Schema, names: &NamesRef<'_>) -> Result<Json, B
         (Avro::Double(number), _) => float(number),
         (scalar, _) => Json::try_from(scalar)?,
     })
+}
+
+fn is_record(schema: &Schema, names: &NamesRef<'_>) -> bool {
+    match schema {
+        Schema::Ref { name } => matches!(names.get(name), Some(Schema::Record(_))),
+        schema => matches!(schema, Schema::Record(_)),
+    }
 }
 
 /// A string keeps every digit. serde would round a JSON number to a double.

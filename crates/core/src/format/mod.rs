@@ -11,7 +11,7 @@ use std::fmt;
 use bytes::Bytes;
 
 pub(crate) use self::envelope::holds_json;
-pub use self::registry::{Registry, RegistryError, RegistryLookup};
+pub use self::registry::{Datum, Registry, RegistryError, RegistryLookup};
 use crate::message::{Excerpt, Message};
 
 /// How a handler's payloads are encoded. `#[idempotent]` generates it from `format = …`.
@@ -25,7 +25,7 @@ pub struct Format {
 enum Container {
     None,
     Connect,
-    Avro(RegistryLookup),
+    Avro { registry: RegistryLookup, tagged: bool },
     Protobuf(Option<&'static [u64]>),
 }
 
@@ -52,7 +52,16 @@ impl Format {
     /// `avro`: Avro in a schema registry's frame.
     #[doc(hidden)]
     pub const fn avro(registry: RegistryLookup) -> Self {
-        Self::of(Container::Avro(registry))
+        Self::of(Container::Avro { registry, tagged: false })
+    }
+
+    /// `avro(tagged)`: adds the record's name to the JSON.
+    #[doc(hidden)]
+    pub const fn tagged(mut self) -> Self {
+        if let Container::Avro { tagged, .. } = &mut self.container {
+            *tagged = true;
+        }
+        self
     }
 
     /// `protobuf`: Protocol Buffers, optionally with a required message index.
@@ -92,7 +101,7 @@ impl Format {
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), RegistryError> {
         match self.container {
-            Container::Avro(registry) => registry().map(drop),
+            Container::Avro { registry, .. } => registry().map(drop),
             _ => Ok(()),
         }
     }
@@ -103,19 +112,17 @@ impl Format {
     /// Fails if the schema registry is unavailable or not configured, which says nothing about the message.
     #[doc(hidden)]
     pub async fn decode(&self, message: &Message) -> Result<Message, RegistryError> {
-        let Some((registry, id, datum)) = self.registry_request(message) else {
+        let Some((registry, datum)) = self.registry_request(message) else {
             return Ok(self.decode_locally(message));
         };
-        Ok(self.attach_json(message, registry()?.to_json(id, datum).await?))
+        Ok(self.attach_json(message, registry()?.to_json(datum).await?))
     }
 
     /// As [`Self::decode`], but returns `None` if that needs a request to the schema registry.
     #[doc(hidden)]
     pub fn decode_offline(&self, message: &Message) -> Option<Message> {
         Some(match self.registry_request(message) {
-            Some((registry, id, datum)) => {
-                self.attach_json(message, registry().ok()?.to_json_cached(id, datum)?)
-            }
+            Some((registry, datum)) => self.attach_json(message, registry().ok()?.to_json_cached(datum)?),
             None => self.decode_locally(message),
         })
     }
@@ -125,10 +132,10 @@ impl Format {
         message.with_decoded(*self, decoded.unwrap_or_else(Decoded::Invalid))
     }
 
-    fn registry_request<'a>(&self, message: &'a Message) -> Option<(RegistryLookup, u32, &'a [u8])> {
-        let Container::Avro(registry) = self.container else { return None };
-        let (id, datum) = frame::split(message.payload()?)?;
-        Some((registry, id, datum))
+    fn registry_request<'a>(&self, message: &'a Message) -> Option<(RegistryLookup, Datum<'a>)> {
+        let Container::Avro { registry, tagged } = self.container else { return None };
+        let (schema_id, bytes) = frame::split(message.payload()?)?;
+        Some((registry, Datum { schema_id, bytes, tagged }))
     }
 
     fn decode_locally(&self, message: &Message) -> Message {
@@ -145,13 +152,13 @@ impl Format {
         let json = match self.container {
             Container::Protobuf(required) => return protobuf(payload, required),
             Container::Connect => envelope::connect_payload(json)?.unwrap_or(json),
-            Container::Avro(_) if !frame::is_structured(json) && !holds_json(json) => {
+            Container::Avro { .. } if !frame::is_structured(json) && !holds_json(json) => {
                 return Err(format!(
                     "the payload has no schema-registry frame (first bytes {}); produce it with a registry serializer",
                     Excerpt::hex(payload)
                 ));
             }
-            Container::None | Container::Avro(_) => json,
+            Container::None | Container::Avro { .. } => json,
         };
         self.unwrap_string(payload.slice_ref(json))
     }
@@ -182,7 +189,11 @@ impl fmt::Display for Format {
         let container = match self.container {
             Container::None => return f.write_str("json_string"),
             Container::Connect => "connect",
-            Container::Avro(_) => "avro",
+            Container::Avro { tagged: true, .. } if self.json_string => {
+                return f.write_str("avro(tagged, json_string)");
+            }
+            Container::Avro { tagged: true, .. } => "avro(tagged)",
+            Container::Avro { .. } => "avro",
             Container::Protobuf(_) => "protobuf",
         };
         write!(f, "{container}{}", if self.json_string { "(json_string)" } else { "" })

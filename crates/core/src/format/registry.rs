@@ -5,14 +5,25 @@ use async_trait::async_trait;
 /// Returns a handler's registry.
 pub type RegistryLookup = fn() -> Result<&'static dyn Registry, RegistryError>;
 
+/// A value in a schema registry's frame.
+#[derive(Clone, Copy, Debug)]
+pub struct Datum<'a> {
+    /// The id of the writer's schema.
+    pub schema_id: u32,
+    /// The bytes after the frame.
+    pub bytes: &'a [u8],
+    /// Whether the JSON names the outermost record.
+    pub tagged: bool,
+}
+
 /// Decodes values with their writers' schemas.
 #[async_trait]
 pub trait Registry: Sync {
     /// Converts a datum to JSON. The inner error is the message's fault: an unknown schema id or an invalid datum.
-    async fn to_json(&self, id: u32, datum: &[u8]) -> Result<Result<Vec<u8>, String>, RegistryError>;
+    async fn to_json(&self, datum: Datum<'_>) -> Result<Result<Vec<u8>, String>, RegistryError>;
 
     /// As [`Self::to_json`], but returns `None` instead of fetching the schema.
-    fn to_json_cached(&self, id: u32, datum: &[u8]) -> Option<Result<Vec<u8>, String>>;
+    fn to_json_cached(&self, datum: Datum<'_>) -> Option<Result<Vec<u8>, String>>;
 }
 
 /// The error returned when a schema registry cannot be used. It never causes a dead letter.
