@@ -1,4 +1,4 @@
-//! The broker a run works on: librdkafka's mock in this process, or a Kafka that is there already.
+//! The broker for a run: librdkafka's in-process mock, or an existing Kafka cluster.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use rdkafka::util::get_rdkafka_version;
 
 use crate::options::{Plan, Services};
 
-/// The mock speaks the real protocol, on loopback, to any process. It keeps 5 MiB a partition and trims
-/// what is older without a word.
+/// The mock serves the Kafka protocol on loopback to any process. It retains 5 MiB per partition and silently deletes
+/// older records.
 pub enum Broker {
     Mock(MockCluster<'static, DefaultProducerContext>),
     Kafka(String),
@@ -23,10 +23,11 @@ pub enum Broker {
 /// Records that fit in 5 MiB, at 256 bytes each; ours are about 100.
 const RECORDS_A_PARTITION: u32 = 20_480;
 
-/// How many records the mock surely keeps.
+/// Returns how many records the mock is sure to retain.
 pub fn mock_capacity(partitions: i32, accounts: u32) -> u32 {
     let partitions = partitions.unsigned_abs();
-    // Records go by account: few accounts may all meet in one partition, many spread to within a factor of two.
+    // Records are partitioned by account. A few accounts may all share one partition; many are balanced to within a
+    // factor of two.
     let full = if accounts < 10 * partitions { 1 } else { partitions.div_ceil(2) };
     full * RECORDS_A_PARTITION
 }
@@ -39,7 +40,7 @@ impl Broker {
         })
     }
 
-    /// `host:port`, for every process.
+    /// Returns the bootstrap servers as `host:port`.
     pub fn servers(&self) -> String {
         match self {
             Self::Mock(cluster) => cluster.bootstrap_servers(),
@@ -78,7 +79,7 @@ impl Broker {
         }
     }
 
-    /// Removes the topic from a Kafka that others use.
+    /// Deletes the topic from a shared cluster.
     pub async fn remove_topic(&self, plan: &Plan) -> Result<()> {
         if let Self::Kafka(_) = self {
             let admin = self.admin()?;
@@ -87,11 +88,11 @@ impl Broker {
         Ok(())
     }
 
-    /// The properties of the consumer of one worker.
+    /// Returns the consumer properties for one worker.
     pub fn membership(&self, plan: &Plan, worker: usize) -> Vec<(&'static str, String)> {
         match self {
-            // The mock knows no static members: a dead one holds its partitions for its session. Nor does
-            // it ever answer a member that waits for the group longer than its session.
+            // The mock lacks static membership, so a dead member holds its partitions until its session expires. It
+            // also never answers a member whose join takes longer than its session.
             Self::Mock(_) => vec![
                 ("session.timeout.ms", SESSION.as_millis().to_string()),
                 ("heartbeat.interval.ms", "200".to_owned()),
@@ -105,11 +106,11 @@ impl Broker {
         }
     }
 
-    /// Waits for the moment at which workers may join.
+    /// Waits until workers can join the group.
     ///
-    /// The mock holds the first member of a group for three seconds and drops members that wait longer
-    /// than their session meanwhile. So a first member with a session too short to stay opens the group,
-    /// and the workers, whose sessions are short as well, come late in those three seconds.
+    /// The mock delays a group's first join by three seconds, and drops members whose session expires meanwhile. So a
+    /// throwaway member with a very short session joins first, and the workers, whose sessions are also short, join
+    /// near the end of that delay.
     pub async fn open_group(&self, plan: &Plan) -> Result<()> {
         let Self::Mock(cluster) = self else { return Ok(()) };
         let seat: BaseConsumer = ClientConfig::new()
@@ -120,7 +121,7 @@ impl Broker {
             .create()?;
         seat.subscribe(&[&plan.run])?;
         tokio::time::sleep(OPENING).await;
-        // Closing waits for an answer that never comes.
+        // Closing blocks on a response that never arrives.
         std::thread::spawn(move || drop(seat));
         Ok(())
     }
@@ -145,5 +146,5 @@ fn limited() -> AdminOptions {
 
 /// Long enough to wait out a rebalance of the mock (a second less), short enough for a quick takeover.
 const SESSION: Duration = Duration::from_millis(2_200);
-/// Leaves a worker more than a second to start and to join, and less than its session to wait.
+/// Gives a worker over a second to start and join, and keeps its wait shorter than its session.
 const OPENING: Duration = Duration::from_millis(1_200);

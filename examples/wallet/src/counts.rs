@@ -1,9 +1,9 @@
-//! What the database holds.
+//! Counts events and effects in the database.
 
 use anyhow::Result;
 use sqlx::AnyConnection;
 
-/// The ledger of events beside their effects.
+/// The result of comparing the ledger of events with their effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counts {
     /// Events that Kafka acknowledged.
@@ -11,7 +11,7 @@ pub struct Counts {
     pub effects: u64,
     /// Events with an effect.
     pub applied: u64,
-    /// Events with more than one.
+    /// Events with more than one effect.
     pub twice: u64,
     /// Accounts whose balance is not the sum of their events.
     pub wrong_balances: u64,
@@ -35,7 +35,7 @@ impl Counts {
         Ok(Self { events, effects, applied, twice, wrong_balances })
     }
 
-    /// Events without effect.
+    /// Returns the number of events without an effect.
     pub fn missing(&self) -> u64 {
         self.events.saturating_sub(self.applied)
     }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
     use crate::database::SCHEMA;
 
-    /// Two events of 5 for account 0, both applied; then `damage`.
+    /// Applies two deposits of 5 to account 0, runs `damage`, and counts.
     async fn counted_after(damage: &'static str) -> Counts {
         sqlx::any::install_default_drivers();
         let mut connection = AnyConnection::connect("sqlite::memory:").await.expect("in memory");

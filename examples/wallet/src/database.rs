@@ -1,4 +1,4 @@
-//! The database a run works on, and what the demonstration itself keeps in it.
+//! The run's database, including the demo's own ledger.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -15,9 +15,9 @@ use sqlx::{AssertSqlSafe, ConnectOptions, Connection};
 use crate::options::{Plan, Services};
 use crate::publish::Sent;
 
-/// A database made for one run.
+/// A temporary database for one run.
 pub struct Database {
-    /// What workers connect to.
+    /// The URL that workers connect to.
     pub url: String,
     product: Product,
 }
@@ -41,7 +41,7 @@ pub const SCHEMA: [&str; 3] = [
 ];
 
 impl Database {
-    /// Makes the database, still empty: a file in `directory`, or a database of its own on the given server.
+    /// Creates an empty database: a file in `directory`, or a new database on the given server.
     pub async fn create(plan: &Plan, directory: &Path) -> Result<Self> {
         match &plan.services {
             Some(services) => Self::create_on_server(services, &plan.run).await,
@@ -49,7 +49,7 @@ impl Database {
         }
     }
 
-    /// Makes the tables, and the accounts with nothing on them.
+    /// Creates the tables, and the accounts with a balance of zero.
     pub async fn prepare(&self, plan: &Plan) -> Result<()> {
         let mut connection = self.connect().await?;
         for statement in SCHEMA {
@@ -69,7 +69,7 @@ impl Database {
         Ok(())
     }
 
-    /// Removes the database from a server that others use. A file goes with its directory.
+    /// Drops the database from a shared server. An SQLite file is deleted with its directory.
     pub async fn remove(&self, plan: &Plan) -> Result<()> {
         if let Some(services) = &plan.services {
             let mut connection = PgConnectOptions::from_str(&services.database)?.connect().await?;
@@ -81,7 +81,7 @@ impl Database {
 
     async fn create_file(path: &Path) -> Result<Self> {
         let options = SqliteConnectOptions::new().filename(path).create_if_missing(true);
-        // The journal mode is a property of the file, and changing it needs the file to oneself.
+        // The journal mode is stored in the file, and changing it needs exclusive access.
         options.clone().journal_mode(SqliteJournalMode::Wal).connect().await?.close().await?;
         Ok(Self { url: options.to_url_lossy().to_string(), product: Product::Sqlite })
     }
@@ -102,7 +102,7 @@ impl Database {
         Ok(Self { url, product: Product::Postgres })
     }
 
-    /// A connection that shares nothing with the workers.
+    /// Opens a connection that is independent of the workers.
     pub async fn connect(&self) -> Result<AnyConnection> {
         sqlx::any::install_default_drivers();
         let mut connection =

@@ -5,19 +5,19 @@ use std::time::Duration;
 use handstamp::{EventId, Json, State, idempotent};
 use serde::{Deserialize, Serialize};
 
-/// Money for an account.
+/// A deposit into an account.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Deposit {
     pub account: i64,
     pub amount: i64,
 }
 
-/// How long a handler takes besides its statements.
+/// The time that a handler sleeps in addition to its statements.
 #[derive(Clone, Copy, Debug)]
 pub struct Work(pub Duration);
 
 const RAISE: &str = "UPDATE accounts SET balance = balance + $1 WHERE id = $2";
-// `effects` has no unique key: a second application would be there to be seen.
+// `effects` has no unique key, so a duplicate application would be visible.
 const TRACE: &str = "INSERT INTO effects (event, account, amount) VALUES ($1, $2, $3)";
 
 pub mod postgres {

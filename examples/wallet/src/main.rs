@@ -52,7 +52,7 @@ fn exit(holds: Result<bool>) -> ExitCode {
     }
 }
 
-/// Runs, prints the verdict, and says whether it is good.
+/// Runs the demo, prints the verdict, and returns whether it passed.
 async fn demonstrate(plan: &Plan, json: bool) -> Result<bool> {
     eprintln!("wallet: {plan}");
     let verdict = run::run(plan).await?;

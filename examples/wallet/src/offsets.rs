@@ -1,4 +1,4 @@
-//! How far the group has got, as Kafka has it.
+//! Reads the group's committed offsets from Kafka.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,25 +11,25 @@ use tokio::task::spawn_blocking;
 use crate::broker::Broker;
 use crate::options::Plan;
 
-/// Asks for offsets without being a member of the group.
+/// A client that fetches offsets without joining the group.
 pub struct Offsets {
     client: Arc<BaseConsumer>,
     topic: String,
     partitions: i32,
 }
 
-/// One partition.
+/// The offsets of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partition {
     pub number: i32,
     pub start: i64,
     pub end: i64,
-    /// The offset to be read next, as the group has committed it.
+    /// The group's committed offset.
     pub committed: Option<i64>,
 }
 
 impl Partition {
-    /// Records that the group has not said to be done with.
+    /// Returns the number of uncommitted records.
     pub fn behind(&self) -> i64 {
         self.end - self.committed.unwrap_or(self.start)
     }

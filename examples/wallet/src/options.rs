@@ -32,7 +32,7 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// One of the processes that are killed.
+    /// Runs one worker process.
     #[command(hide = true)]
     Worker(WorkerOptions),
 }
@@ -66,7 +66,7 @@ pub struct Options {
     /// Longest time between two kills [default: 3000, with Kafka 8000].
     #[arg(long, value_name = "MS")]
     pub max_pause: Option<u64>,
-    /// How long a handler takes besides its statements.
+    /// Time that each handler call sleeps in addition to its statements.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub handler_sleep: u64,
     /// Runs the usual hand-written loop instead: database first, then the offset, no inbox.
@@ -100,7 +100,7 @@ fn property(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Services that are there already.
+/// The addresses of existing Kafka and PostgreSQL servers.
 #[derive(Clone, Debug)]
 pub struct Services {
     pub brokers: String,
@@ -108,7 +108,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// From `KAFKA_BROKERS` and `DATABASE_URL`; none if neither is set.
+    /// Reads `KAFKA_BROKERS` and `DATABASE_URL`. Returns `None` if neither is set.
     pub fn from_env() -> Result<Option<Self>> {
         let read = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
         match (read("KAFKA_BROKERS"), read("DATABASE_URL")) {
@@ -129,11 +129,11 @@ impl Services {
     }
 }
 
-/// A run that can be carried out.
+/// The validated parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub services: Option<Services>,
-    /// Names the topic, the group and the database, so that runs never meet.
+    /// A unique name for the topic, the group and the database, so that runs never collide.
     pub run: String,
     pub events: u32,
     pub sent_twice: u32,
@@ -150,7 +150,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Fills in what was not said and refuses what cannot work.
+    /// Applies defaults and validates the options.
     pub fn new(options: &Options, services: Option<Services>) -> Result<Self> {
         let (kills, most) = if services.is_some() { (20, 8_000) } else { (5, 3_000) };
         let id = Uuid::now_v7().as_u128();

@@ -1,4 +1,4 @@
-//! What one writes by hand: the effects in a transaction of their own, then the offset. No inbox.
+//! A typical hand-written consumer without an inbox: it commits the effects, then the offset.
 
 use anyhow::{Context, Result};
 use handstamp::{EventId, Json, State};

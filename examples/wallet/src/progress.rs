@@ -1,4 +1,4 @@
-//! The bar: on standard error, and only on a terminal.
+//! The progress bar, shown on standard error if that is a terminal.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use crate::options::Plan;
 use crate::report::Tally;
 
-/// Follows what the workers tell.
+/// Displays the workers' reports.
 pub struct Progress {
     bar: ProgressBar,
     follower: JoinHandle<()>,

@@ -20,13 +20,13 @@ pub struct Sent {
 pub struct Publishing {
     topic: String,
     first: Publisher,
-    /// Sends events a second time, as a service does that died before it saw the acknowledgement. The
-    /// broker recognises repeats only of one and the same producer.
+    /// Resends events, like a service that crashed before it saw the acknowledgement. The broker deduplicates only
+    /// retries from the same producer.
     second: Publisher,
     ledger: AnyConnection,
     random: Random,
     accounts: u64,
-    /// The slices still to come: how many events, and how many of all events so far are sent again.
+    /// The remaining slices: the number of new events, and the number of earlier events to resend.
     slices: Vec<(u32, u32)>,
     /// Events that were sent once.
     once: Vec<Sent>,
@@ -44,7 +44,7 @@ impl Publishing {
             first: Publisher::new(&kafka)?,
             second: Publisher::new(&kafka)?,
             ledger: database.connect().await?,
-            // Not the numbers that the kills are drawn from.
+            // Use a different random sequence from the kill schedule.
             random: Random::new(!plan.seed),
             accounts: u64::from(plan.accounts),
             slices: (0..count)
@@ -55,7 +55,7 @@ impl Publishing {
         })
     }
 
-    /// Publishes the next slice; nothing if there is none left.
+    /// Publishes the next slice, if any.
     pub async fn slice(&mut self) -> Result<()> {
         let Some((events, twice)) = self.slices.pop() else { return Ok(()) };
         let deposits = (0..events).map(|_| self.deposit()).collect::<Vec<_>>();
@@ -70,7 +70,7 @@ impl Publishing {
         Ok(())
     }
 
-    /// An event that has been sent once, from this slice or an earlier one.
+    /// Picks an event that was sent once, in this slice or an earlier one.
     fn pick(&mut self) -> Option<Sent> {
         let one = usize::try_from(self.random.below(self.once.len() as u64)).ok()?;
         (one < self.once.len()).then(|| self.once.swap_remove(one))

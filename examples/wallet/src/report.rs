@@ -3,11 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// What became of a message. The line is written after the commit, so a kill in between swallows it.
+/// A message's outcome. It is printed after the commit, so a kill in between loses the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Report {
     Applied,
-    /// Its key was there already.
+    /// Skipped as a duplicate.
     Skipped,
     /// Parked as a dead letter.
     Parked,
@@ -40,14 +40,14 @@ pub fn tell(report: Report) {
     println!("{report}");
 }
 
-/// What all workers have told, and how often they were killed.
+/// Totals of the workers' reports and kills.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     pub applied: u64,
     pub skipped: u64,
     pub parked: u64,
     pub kills: u32,
-    /// For each worker, how much since it was last started.
+    /// The number of reports from each worker since its last start.
     pub since_start: Vec<u64>,
 }
 
@@ -70,7 +70,7 @@ impl Tally {
         self.since_start[worker] = 0;
     }
 
-    /// The workers that have told anything since they were last started.
+    /// Returns the workers that have reported since their last start.
     pub fn busy(&self) -> Vec<usize> {
         (0..self.since_start.len()).filter(|&worker| self.since_start[worker] > 0).collect()
     }

@@ -47,7 +47,7 @@ pub async fn run(plan: &Plan) -> Result<Verdict> {
     outcome.unwrap_or_else(|| Err(anyhow!("interrupted")))
 }
 
-/// What cannot be removed does not change the outcome.
+/// A failed cleanup does not change the outcome.
 fn removed(what: &str, plan: &Plan, outcome: Result<()>) {
     if let Err(error) = outcome {
         eprintln!("wallet: remove the {what} {} by hand: {error:#}", plan.run);
@@ -65,7 +65,7 @@ async fn carry_out(plan: &Plan, broker: &Broker, database: &Database, directory:
     publishing.slice().await?;
     work_goes_on(&mut workers, 0).await?;
     for kill in schedule::kills(plan) {
-        // A fresh slice for every kill: it strikes workers that work.
+        // Publish a slice before each kill, so that it hits a busy worker.
         sleep(kill.after).await;
         let told = workers.tally().borrow().total();
         publishing.slice().await?;
@@ -81,7 +81,7 @@ async fn carry_out(plan: &Plan, broker: &Broker, database: &Database, directory:
     Verdict::reach(plan, database, stats).await
 }
 
-/// Waits until workers have told more than they had.
+/// Waits for the workers to report further progress.
 async fn work_goes_on(workers: &mut Workers, told: u64) -> Result<()> {
     let mut tally = workers.tally();
     if timeout(PATIENCE, tally.wait_for(|tally| tally.total() > told)).await.is_err() {
@@ -91,7 +91,7 @@ async fn work_goes_on(workers: &mut Workers, told: u64) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every effect is there and every offset committed, or until nothing moves any more.
+/// Waits until every effect and offset is committed, or progress stops.
 async fn drain(workers: &mut Workers, offsets: &Offsets, database: &Database) -> Result<Vec<Partition>> {
     let mut connection = database.connect().await?;
     let (mut last, mut moved) = (None, Instant::now());

@@ -1,4 +1,4 @@
-//! Everything random about a run, drawn from one seed.
+//! Derives a run's random choices from one seed.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// One of `0..bound`; 0 if there is none.
+    /// Returns a number in `0..bound`, or 0 if that range is empty.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next().checked_rem(bound).unwrap_or(0)
     }
@@ -35,18 +35,18 @@ impl Random {
 /// One hard kill.
 #[derive(Clone, Copy, Debug)]
 pub struct Kill {
-    /// Since the kill before it.
+    /// The delay since the previous kill.
     pub after: Duration,
-    /// How far into the work of its slice it strikes.
+    /// The delay after the workers start on the slice.
     pub into_work: Duration,
     /// Picks the worker.
     pub victim: u64,
 }
 
-/// How far into a slice a kill may strike.
+/// The longest delay between the start of a slice and its kill.
 const INTO_WORK: Duration = Duration::from_millis(100);
 
-/// When the workers die.
+/// Returns the kill schedule.
 pub fn kills(plan: &Plan) -> Vec<Kill> {
     let mut random = Random::new(plan.seed);
     (0..plan.kills)

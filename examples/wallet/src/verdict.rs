@@ -19,19 +19,19 @@ pub struct Verdict {
     pub events: u64,
     /// Events that were sent a second time, under the same id.
     pub sent_twice: u64,
-    /// Messages that were handled to the end: effects in the database and skipped duplicates.
+    /// Fully processed messages: effects in the database plus skipped duplicates.
     pub deliveries: u64,
-    /// Duplicates that workers reported; a kill may have swallowed a few.
+    /// Duplicates that workers reported. A kill may have lost a few reports.
     pub duplicates_skipped: u64,
     /// Dead letters that workers reported.
     pub parked: u64,
-    /// Events whose effect is there.
+    /// Events with an effect.
     pub applied: u64,
     /// Events without effect.
     pub lost: u64,
-    /// Events with more than one.
+    /// Events with more than one effect.
     pub applied_twice: u64,
-    /// Effects too many that were not sent too often: a message was delivered again and applied again.
+    /// Duplicate effects that were caused by a redelivery rather than by a resend.
     pub applied_by_redelivery: u64,
     pub wrong_balances: u64,
     pub balances_exact: bool,
@@ -41,7 +41,7 @@ pub struct Verdict {
     pub messages_per_second: f64,
     /// Whether the group's offsets reached the end of the log.
     pub drained: bool,
-    /// What is missing or cannot be judged; empty if all is well.
+    /// Why the run is incomplete or inconclusive. Empty if it is neither.
     pub problems: Vec<String>,
     pub inbox: bool,
     pub seed: u64,
@@ -60,7 +60,7 @@ pub struct RunStats {
 }
 
 impl Verdict {
-    /// Counts with a connection of its own, after the workers have ended.
+    /// Counts on a separate connection, after the workers have exited.
     pub async fn reach(plan: &Plan, database: &Database, stats: RunStats) -> Result<Self> {
         let mut connection = database.connect().await?;
         let counts = Counts::read(&mut connection).await?;
@@ -173,7 +173,7 @@ fn problems(plan: &Plan, counts: &Counts, stats: &RunStats) -> Vec<String> {
     problems
 }
 
-/// `12345` as `12,345`.
+/// Formats `12345` as `12,345`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();

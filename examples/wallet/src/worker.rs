@@ -1,4 +1,4 @@
-//! What one worker process does until its standard input closes, which is when its parent ends it or dies.
+//! A worker process. It runs until its parent closes its standard input or dies.
 
 use std::io::Read;
 use std::time::Duration;
@@ -71,7 +71,7 @@ fn watch(notice: &Notice) {
 /// Resolves when standard input is closed.
 async fn orphaned() {
     let (closed, seen) = oneshot::channel::<()>();
-    // A thread of its own: a blocking read on the runtime's pool would block the end of the process.
+    // Use a dedicated thread: a blocking read on the runtime's pool would keep the process from exiting.
     std::thread::spawn(move || {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         drop(closed);

@@ -1,4 +1,4 @@
-//! The processes that apply the credits: started, killed, started again.
+//! Starts, kills and restarts the worker processes.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -24,11 +24,11 @@ pub struct Workers {
 struct Worker {
     launch: Launch,
     child: Child,
-    /// Ends when everything that the process has told is counted.
+    /// Completes once all of the process's reports are counted.
     listener: JoinHandle<()>,
 }
 
-/// How one worker is started, every time.
+/// The parameters for starting and restarting a worker.
 struct Launch {
     number: usize,
     arguments: Vec<String>,
@@ -38,7 +38,7 @@ struct Launch {
 }
 
 impl Workers {
-    /// Starts all of them. Their logs go to `directory`.
+    /// Starts all workers, with their logs in `directory`.
     pub fn start(plan: &Plan, broker: &Broker, database: &str, directory: &Path) -> Result<Self> {
         let (tally, _) = watch::channel(Tally::new(plan.workers as usize));
         let workers = (0..plan.workers as usize)
@@ -56,12 +56,12 @@ impl Workers {
         Ok(Self { workers, tally })
     }
 
-    /// What they have told so far.
+    /// Subscribes to the running totals.
     pub fn tally(&self) -> watch::Receiver<Tally> {
         self.tally.subscribe()
     }
 
-    /// Kills a worker that has worked since it was started, and starts it again.
+    /// Kills and restarts a worker that has made progress since its last start.
     pub async fn kill_one(&mut self, choice: u64) -> Result<()> {
         self.check()?;
         let mut busy = self.tally.borrow().busy();
@@ -72,7 +72,7 @@ impl Workers {
         self.workers[number].kill_and_restart(&self.tally).await
     }
 
-    /// Fails if a worker has ended by itself.
+    /// Fails if a worker has exited unexpectedly.
     pub fn check(&mut self) -> Result<()> {
         for Worker { launch, child, .. } in &mut self.workers {
             if let Some(status) = child.try_wait()? {
@@ -86,7 +86,7 @@ impl Workers {
         Ok(())
     }
 
-    /// Lets them finish and leave their group; then says what they have told in all.
+    /// Shuts the workers down gracefully, and returns the final totals.
     pub async fn stop(mut self) -> Result<Tally> {
         for worker in &mut self.workers {
             drop(worker.child.stdin.take());
@@ -100,7 +100,7 @@ impl Workers {
         Ok(self.tally.borrow().clone())
     }
 
-    /// Where to look when they do not work.
+    /// Returns the location of the logs, for error messages.
     pub fn logs(&self) -> String {
         let logs = self.workers.iter().map(|worker| worker.launch.log.display().to_string());
         format!("see {}", logs.collect::<Vec<_>>().join(", "))
@@ -114,7 +114,7 @@ impl Worker {
     }
 
     async fn kill_and_restart(&mut self, tally: &watch::Sender<Tally>) -> Result<()> {
-        // SIGKILL; and its exit is awaited, so that two processes never share a name in the group.
+        // Send SIGKILL and wait for the exit, so that two processes never share a group instance id.
         self.child.kill().await.context("cannot kill a worker")?;
         (&mut self.listener).await?;
         tally.send_modify(|tally| tally.killed(self.launch.number));
@@ -129,7 +129,7 @@ impl Launch {
         let mut child = Command::new(std::env::current_exe()?)
             .arg("worker")
             .args(&self.arguments)
-            // Not as arguments, which everybody can read: they may hold passwords.
+            // These may hold passwords, and any user can read a process's arguments.
             .env("KAFKA_BROKERS", &self.brokers)
             .env("DATABASE_URL", &self.database)
             .stdin(Stdio::piped())
@@ -146,7 +146,7 @@ impl Launch {
 /// How long a worker may take to finish.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Counts what one process tells, also what is still in the pipe when it is dead.
+/// Counts a process's reports, including those left in the pipe after it dies.
 async fn listen(told: ChildStdout, worker: usize, tally: watch::Sender<Tally>) {
     let mut lines = BufReader::new(told).lines();
     while let Ok(Some(line)) = lines.next_line().await {
