@@ -13,25 +13,25 @@ use crate::{postgres_direct_url, postgres_url, unique};
 pub struct TestDatabase {
     name: String,
     server: PgConnectOptions,
-    /// Without a pooler in between.
+    /// The options for bypassing any pooler.
     direct: PgConnectOptions,
     pool: PgPool,
 }
 
 impl TestDatabase {
-    /// On the server that the tests share.
+    /// Creates a database on the shared server.
     pub async fn new() -> Self {
         Self::behind(&postgres_url()).await
     }
 
-    /// On the shared server, used through a pooler of it.
+    /// Creates a database on the shared server, accessed through a pooler.
     pub async fn behind(pooler: &str) -> Self {
         Self::make(pooler, &postgres_direct_url()).await
     }
 
-    /// On a given server, such as a [`PrivatePostgres`](crate::PrivatePostgres).
+    /// Creates a database on a given server, such as a [`PrivatePostgres`](crate::PrivatePostgres).
     pub async fn on(url: &str) -> Self {
-        // There may be no shared one.
+        // There may be no shared server.
         let is_shared = std::env::var("DATABASE_URL").is_ok_and(|shared| shared == url);
         if is_shared { Self::new().await } else { Self::make(url, url).await }
     }
@@ -46,7 +46,7 @@ impl TestDatabase {
         Self { name, server, direct, pool }
     }
 
-    /// On the shared server, with a schema that the closure makes.
+    /// Creates a database on the shared server, and runs the closure to create its schema.
     pub async fn migrated<E: std::fmt::Debug>(migrate: impl AsyncFnOnce(&PgPool) -> Result<(), E>) -> Self {
         let database = Self::new().await;
         migrate(&database.pool).await.expect("the schema can be made");
@@ -59,26 +59,25 @@ impl TestDatabase {
         &self.pool
     }
 
-    /// For pools with other settings, and other roles.
+    /// Returns the connection options, for pools with other settings or roles.
     #[must_use]
     pub fn options(&self) -> PgConnectOptions {
         self.server.clone().database(&self.name)
     }
 
-    /// A connection of its own to the server, whatever pooler the others go through: what it holds for longer than a
-    /// transaction stays with it.
+    /// Opens a connection that bypasses any pooler, so that its session state outlives a transaction.
     pub async fn connect_directly(&self) -> PgConnection {
         let options = self.direct.clone().database(&self.name);
         PgConnection::connect_with(&options).await.expect("the server answers")
     }
 
-    /// A pool of up to three such connections.
+    /// Returns a pool of up to three direct connections.
     #[must_use]
     pub fn direct_pool(&self) -> PgPool {
         PgPoolOptions::new().max_connections(3).connect_lazy_with(self.direct.clone().database(&self.name))
     }
 
-    /// For other processes.
+    /// Returns the URL, for other processes.
     #[must_use]
     pub fn url(&self) -> String {
         self.options().to_url_lossy().into()
@@ -89,14 +88,14 @@ impl Drop for TestDatabase {
     fn drop(&mut self) {
         let server = self.direct.clone();
         let drop = format!("DROP DATABASE IF EXISTS {} WITH (FORCE)", self.name);
-        // A thread with a runtime of its own: the test's may be the one that waits here.
+        // Use a new thread and runtime, because this call may block the test's runtime.
         let dropped = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(execute(&server, drop))
         });
         match dropped.join() {
             Ok(Ok(())) => {}
-            // Not a panic: the server of a fault test may be down by now.
+            // Do not panic: a fault test's server may be down by now.
             Ok(Err(error)) => eprintln!("{} is left behind: {error}", self.name),
             Err(_) => eprintln!("{} is left behind", self.name),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Asks again and again until the probe gives `Ok`, and panics with its last error after `within`.
+/// Polls until the probe returns `Ok`, and panics with its last error after `within`.
 ///
 /// ```
 /// # use std::time::Duration;

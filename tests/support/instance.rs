@@ -1,4 +1,4 @@
-//! Servers that one test has to itself, to stop, kill and freeze.
+//! Private servers that a test can stop, kill and freeze.
 
 use std::env;
 use std::marker::PhantomData;
@@ -11,7 +11,7 @@ use crate::unique;
 
 /// A service that `tests/services` can start.
 pub trait Service {
-    /// What `tests/services` calls it.
+    /// Its name in `tests/services`.
     const NAME: &str;
     /// The variable that holds its address.
     const ADDRESS: &str;
@@ -19,7 +19,7 @@ pub trait Service {
     const SETTINGS: &str;
 }
 
-/// PostgreSQL, with durable data, as on a server that matters.
+/// PostgreSQL with production durability settings.
 #[derive(Debug)]
 pub enum Postgres {}
 
@@ -39,7 +39,7 @@ impl Service for Kafka {
     const SETTINGS: &str = "KAFKA_PROPERTIES";
 }
 
-/// A server of its own, with a state folder of its own. Deleted when dropped.
+/// A private server with its own state directory. Deleted when dropped.
 #[derive(Debug)]
 pub struct Private<S: Service> {
     state: PathBuf,
@@ -49,10 +49,10 @@ pub struct Private<S: Service> {
     service: PhantomData<S>,
 }
 
-/// An own PostgreSQL server.
+/// A private PostgreSQL server.
 pub type PrivatePostgres = Private<Postgres>;
 
-/// An own Kafka broker.
+/// A private Kafka broker.
 pub type PrivateKafka = Private<Kafka>;
 
 impl PrivatePostgres {
@@ -82,7 +82,7 @@ impl PrivatePostgres {
         self.run("snapshot").await;
     }
 
-    /// Puts the copy back: the database is what it was then. The server must be stopped.
+    /// Restores the snapshot. The server must be stopped.
     pub async fn restore(&self) {
         self.run("restore").await;
     }
@@ -108,7 +108,7 @@ impl PrivateKafka {
 }
 
 impl<S: Service> Private<S> {
-    /// Starts one.
+    /// Starts a server.
     pub async fn launch() -> Self {
         Self::with("").await
     }
@@ -126,7 +126,7 @@ impl<S: Service> Private<S> {
 
     async fn with_variables(variables: Vec<(&'static str, String)>) -> Self {
         let shared = env::var_os("SERVICES_DIR").map_or_else(|| root().join(".services"), PathBuf::from);
-        // Where `tests/services down` looks for what killed tests left behind.
+        // `tests/services down` cleans up here after killed tests.
         let state = shared.join("private").join(unique(S::NAME));
         let mut server = Self { state, variables, address: String::new(), service: PhantomData };
         server.run("up").await;
@@ -134,7 +134,8 @@ impl<S: Service> Private<S> {
         server
     }
 
-    /// Stops it: a broker in good order, a database at once, without a checkpoint and with connections cut.
+    /// Stops the server. A broker shuts down gracefully; a database stops immediately, without a checkpoint, and drops
+    /// its connections.
     pub async fn stop(&self) {
         self.run("stop").await;
     }
@@ -188,7 +189,7 @@ impl<S: Service> Private<S> {
             .env("SERVICES_DIR", &self.state)
             .env_remove(S::SETTINGS)
             .envs(self.variables.iter().cloned())
-            // They name the shared servers.
+            // These variables point to the shared servers.
             .env_remove("DATABASE_URL")
             .env_remove("KAFKA_BROKERS");
         command

@@ -1,4 +1,4 @@
-//! Clients that have forgotten all brokers.
+//! Recovers clients that have lost their broker list.
 
 use std::ffi::CString;
 
@@ -6,8 +6,8 @@ use rdkafka::ClientContext;
 use rdkafka::client::Client;
 use rdkafka_sys as sys;
 
-/// Gives a client the addresses that it began with. A broker that was frozen names no brokers for a moment when
-/// it comes back, and librdkafka then forgets them all for good.
+/// Re-adds a client's bootstrap servers. A broker that resumes after a freeze briefly advertises no brokers, and
+/// librdkafka then forgets all of them permanently.
 pub fn introduce<C: ClientContext>(client: &Client<C>, brokers: &str) {
     let brokers = CString::new(brokers).expect("addresses have no NUL");
     // SAFETY: the client is alive, and the list is copied.

@@ -1,6 +1,6 @@
-//! What the tests share: servers, databases, topics, processes, waiting.
+//! Shared test support: servers, databases, topics, processes and polling.
 //!
-//! Everything here panics when it fails, with the cause: a test has no other use for an error.
+//! These functions panic with the cause on failure, because a test has no other use for an error.
 #![allow(clippy::missing_panics_doc, reason = "said once, above")]
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! A PgBouncer that one test has to itself.
+//! A private PgBouncer for one test.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use crate::{ChildProcess, postgres_direct_url};
 
-/// A PgBouncer in front of the server that the tests share. Ended when dropped.
+/// A PgBouncer in front of the shared server. Stopped when dropped.
 #[derive(Debug)]
 pub struct Pooler {
     process: ChildProcess,
@@ -24,7 +24,7 @@ pub struct Pooler {
 }
 
 impl Pooler {
-    /// Starts a version with these lines in its configuration, beside what it takes to listen.
+    /// Starts this version with these lines added to a minimal configuration.
     pub async fn launch(version: &'static str, settings: &[&str]) -> Self {
         let mut command = program(version).await;
         let files = tempfile::tempdir().expect("a temporary folder");

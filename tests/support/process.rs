@@ -17,9 +17,9 @@ use crate::eventually;
 /// A signal for a [`ChildProcess`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// SIGKILL: it gets no chance to tidy up.
+    /// SIGKILL, which allows no cleanup.
     Kill,
-    /// SIGTERM: it shuts down in order.
+    /// SIGTERM, which starts a graceful shutdown.
     Terminate,
     /// SIGINT, as sent by Ctrl-C.
     Interrupt,
@@ -41,7 +41,7 @@ impl Signal {
     }
 }
 
-/// A process of its own whose output is collected. Killed when dropped.
+/// A child process whose output is collected. Killed when dropped.
 #[derive(Debug)]
 pub struct ChildProcess {
     child: Child,
@@ -58,8 +58,8 @@ impl ChildProcess {
         Self::start(command, output, said)
     }
 
-    /// Starts it; `hear` is given each line of its standard output, which is not kept. It is dropped when
-    /// there is no more.
+    /// Starts the process, and passes each line of standard output to `hear` instead of keeping it. `hear` is dropped
+    /// at the end of the output.
     #[must_use]
     pub fn spawn_heard(command: Command, hear: impl FnMut(&str) + Send + 'static) -> Self {
         Self::start(command, Arc::default(), hear)
@@ -98,7 +98,7 @@ impl ChildProcess {
         let stat = format!("/proc/{}/stat", self.id());
         eventually(within, async || {
             let stat = std::fs::read_to_string(&stat)?;
-            // The name before it is in parentheses, and may hold any.
+            // The preceding name is in parentheses, and may itself contain some.
             let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
             ensure!(state == Some('T'), "its state is {state:?}");
             Ok(())
@@ -112,7 +112,7 @@ impl ChildProcess {
         self.wait(Duration::from_secs(10)).await;
     }
 
-    /// Waits for its end and for all of its output.
+    /// Waits for the process to exit and for all of its output.
     pub async fn wait(&mut self, within: Duration) -> ExitStatus {
         let status = timeout(within, self.child.wait()).await;
         let status = status.unwrap_or_else(|_| panic!("still running after {within:?}; {}", self.said()));

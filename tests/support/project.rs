@@ -4,18 +4,17 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// A Cargo project as a user would have it, in a directory of its own. What it depends on is built once for all of
-/// them, without network.
+/// A user's Cargo project in its own directory. Dependencies are built once for all projects, offline.
 pub struct Project {
     directory: TempDir,
 }
 
-/// What a project has on top of its source.
+/// A project's manifest settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Manifest<'a> {
     /// The edition.
     pub edition: &'a str,
-    /// The name that it knows handstamp by.
+    /// The name under which it depends on handstamp.
     pub handstamp: &'a str,
 }
 
@@ -47,7 +46,7 @@ sqlx = {{ version = "0.9", default-features = false, features = ["runtime-tokio"
             runtime = runtime.display()
         );
         project.write("Cargo.toml", &text);
-        // The versions that are tested here, which are on this machine.
+        // Use the workspace's locked versions, which are available offline.
         let lock = fs::read_to_string(workspace().join("Cargo.lock")).expect("the workspace has a lock file");
         project.write("Cargo.lock", &lock);
         project.write_source(source);

@@ -11,7 +11,7 @@ use rdkafka_sys as sys;
 
 use crate::Record;
 
-/// Takes the one delivery report.
+/// Receives the delivery report.
 #[derive(Default)]
 struct Report(Mutex<Option<Result<(i32, i64), String>>>);
 

@@ -7,7 +7,7 @@ use sqlx::PgPool;
 
 use crate::eventually;
 
-/// Asks for all dead letters of a consumer to be run again, and waits until workers have closed so many.
+/// Requests a replay of all of a consumer's dead letters, and waits until workers have closed the given number.
 pub async fn replay_all(pool: &PgPool, consumer: &str, letters: u64, patience: Duration) {
     let all = Selection { consumer: Some(consumer.to_owned()), ..Selection::default() };
     let plan = replays::request(pool, &all).await.expect("it is asked for");

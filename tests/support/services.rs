@@ -11,8 +11,8 @@ pub fn postgres_url() -> String {
     given(env::var("DATABASE_URL").ok())
 }
 
-/// The same without a pooler in between, from `DATABASE_DIRECT_URL`: for what holds on to a session, such as a lock that
-/// outlives a transaction, and for looking at the server past the pooler under test.
+/// The URL without a pooler, from `DATABASE_DIRECT_URL`. Use it for session state, such as a lock that outlives a
+/// transaction, and to inspect the server behind the pooler under test.
 #[must_use]
 pub fn postgres_direct_url() -> String {
     env::var("DATABASE_DIRECT_URL").ok().filter(|url| !url.is_empty()).unwrap_or_else(postgres_url)

@@ -18,18 +18,18 @@ use crate::{Record, eventually, kafka_brokers, raw_producer, unique};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A producer that has written something and not committed it.
+/// A producer with an uncommitted transaction.
 pub struct OpenTransaction(BaseProducer);
 
 impl OpenTransaction {
-    /// Takes back what it has written.
+    /// Aborts the transaction.
     pub async fn abort(self) {
         let aborted = spawn_blocking(move || self.0.abort_transaction(TIMEOUT));
         aborted.await.expect("no panic").expect("it aborts");
     }
 }
 
-/// A topic with a name of its own. It stays when the test ends: `tests/services purge` deletes it.
+/// A topic with a unique name. It outlives the test; `tests/services purge` deletes it.
 pub struct TestTopic {
     name: String,
     config: ClientConfig,
@@ -37,26 +37,26 @@ pub struct TestTopic {
 }
 
 impl TestTopic {
-    /// On the broker that the tests share.
+    /// Creates a topic on the shared broker.
     pub async fn create(partitions: i32) -> Self {
         Self::with(partitions, &[]).await
     }
 
-    /// The same with topic properties, such as `("cleanup.policy", "compact")`.
+    /// Like `create`, with topic properties such as `("cleanup.policy", "compact")`.
     pub async fn with(partitions: i32, properties: &[(&str, &str)]) -> Self {
         let topic = Self::named(&kafka_brokers(), &unique("topic"));
         topic.create_with(partitions, properties).await;
         topic
     }
 
-    /// On a given broker, such as a [`PrivateKafka`](crate::PrivateKafka).
+    /// Creates a topic on a given broker, such as a [`PrivateKafka`](crate::PrivateKafka).
     pub async fn on(brokers: &str, partitions: i32) -> Self {
         let topic = Self::named(brokers, &unique("topic"));
         topic.create_with(partitions, &[]).await;
         topic
     }
 
-    /// A topic that is made elsewhere, or never.
+    /// Refers to a topic without creating it.
     #[must_use]
     pub fn named(brokers: &str, name: &str) -> Self {
         let mut config = ClientConfig::new();
@@ -74,12 +74,12 @@ impl TestTopic {
         &self.name
     }
 
-    /// Makes a topic that was only [`named`](Self::named) so far.
+    /// Creates a topic that was only [`named`](Self::named) so far.
     pub async fn make(&self, partitions: i32) {
         self.create_with(partitions, &[]).await;
     }
 
-    /// Sets one of its properties; those that are not set go back to what the broker has for all topics.
+    /// Sets one property, and resets the others to the broker's defaults.
     pub async fn configure(&self, property: &str, value: &str) {
         let change = AlterConfig::new(ResourceSpecifier::Topic(&self.name)).set(property, value);
         let results = self.admin().alter_configs([&change], &options()).await;
@@ -113,7 +113,7 @@ impl TestTopic {
     /// Deletes the records of a partition below `offset`: the log then starts there.
     pub async fn delete_records_before(&self, partition: i32, offset: i64) {
         let list = self.at(partition, Offset::Offset(offset));
-        // A node that was too busy for its own controller leads nothing for a moment.
+        // An overloaded node briefly loses its leaderships.
         eventually(TIMEOUT, async || {
             let deleted = self.admin().delete_records(&list, &options()).await?;
             for partition in deleted.elements() {
@@ -124,7 +124,7 @@ impl TestTopic {
         .await;
     }
 
-    /// Writes a record in a transaction that stays open: what comes behind it cannot be read.
+    /// Writes a record in a transaction that stays open, which makes later records unreadable.
     pub async fn open_transaction(&self, partition: i32) -> OpenTransaction {
         let (mut config, topic) = (self.config.clone(), self.name.clone());
         config.set("transactional.id", unique("transaction")).set("transaction.timeout.ms", "300000");
@@ -153,7 +153,7 @@ impl TestTopic {
             if record.headers.iter().all(|(name, _)| is_text(name)) {
                 sent.push(self.send(&record));
             } else {
-                // Another producer writes it, so what came before must be there first.
+                // Another producer writes this record, so wait for the earlier ones first.
                 acknowledged(&mut sent, &mut written).await;
                 written.push(self.produce_raw(record).await);
             }
@@ -162,12 +162,12 @@ impl TestTopic {
         written
     }
 
-    /// Reads what is there, partition by partition, from the start of the log to its end.
+    /// Reads every record, partition by partition.
     ///
     /// A header name that is not UTF-8 panics: rdkafka cannot read it.
     pub async fn read_all(&self) -> Vec<Record> {
         let mut records = Vec::new();
-        // A broker that has just started may know of none, and its client still hold a connection to the one before.
+        // A broker that has just started may report no partitions, and the client may still hold a stale connection.
         let partitions = eventually(TIMEOUT, async || {
             let partitions = self.partitions().await?;
             ensure!(partitions > 0, "{} has no partitions", self.name);
@@ -180,7 +180,7 @@ impl TestTopic {
         records
     }
 
-    /// Reads what is there in one partition.
+    /// Reads every record of one partition.
     pub async fn read(&self, partition: i32) -> Vec<Record> {
         let (start, end) = self.watermarks(partition).await;
         if start == end {
@@ -195,7 +195,7 @@ impl TestTopic {
         self.watermarks(partition).await.1
     }
 
-    /// The offset of the first record of a partition that is still there.
+    /// Returns a partition's log start offset.
     pub async fn start_offset(&self, partition: i32) -> i64 {
         self.watermarks(partition).await.0
     }
@@ -221,7 +221,7 @@ impl TestTopic {
     async fn create_with(&self, partitions: i32, properties: &[(&str, &str)]) {
         let mut topic = NewTopic::new(&self.name, partitions, TopicReplication::Fixed(1));
         topic.config = properties.to_vec();
-        // A node that was too busy for its own controller has no place for a topic for a moment.
+        // An overloaded node briefly cannot host new topics.
         eventually(TIMEOUT, async || {
             let results = self.admin().create_topics([&topic], &options()).await;
             let busy =
@@ -234,8 +234,8 @@ impl TestTopic {
         self.has_partitions(topic_size(partitions)).await;
     }
 
-    /// Waits until the producer sees that it has so many partitions: it asks on its own only every few minutes, and a broker that
-    /// has just started may tell it that there is no such topic.
+    /// Waits until the producer sees this many partitions. It refreshes its metadata only every few minutes, and a
+    /// broker that has just started may report the topic as missing.
     pub async fn has_partitions(&self, expected: usize) {
         eventually(TIMEOUT, async || {
             let partitions = self.partitions().await?;
@@ -253,8 +253,7 @@ impl TestTopic {
     }
 
     async fn watermarks(&self, partition: i32) -> (i64, i64) {
-        // A node that was too busy for its own controller leads nothing for a moment, and a client may remember
-        // that.
+        // An overloaded node briefly loses its leaderships, and a client may cache that state.
         eventually(TIMEOUT, async || {
             let (name, consumer) = (self.name.clone(), self.consumer("watermarks"));
             let asked = spawn_blocking(move || consumer.fetch_watermarks(&name, partition, TIMEOUT));
@@ -323,7 +322,7 @@ fn options() -> AdminOptions {
     AdminOptions::new().operation_timeout(Some(TIMEOUT))
 }
 
-/// What rdkafka can write as the name of a header.
+/// Returns whether rdkafka can write this header name.
 fn is_text(name: &[u8]) -> bool {
     str::from_utf8(name).is_ok() && !name.contains(&0)
 }
@@ -337,7 +336,7 @@ fn each(results: KafkaResult<Vec<Result<String, (String, RDKafkaErrorCode)>>>, w
 fn read(consumer: &BaseConsumer, list: &TopicPartitionList, end: i64) -> Vec<Record> {
     consumer.assign(list).expect("a partition can be assigned");
     let (mut records, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
-    // Not until there are enough records: transaction markers and compaction leave gaps.
+    // Do not count records, because transaction markers and compaction leave gaps.
     loop {
         let position = consumer.position().expect("a consumer knows its position");
         if position.elements()[0].offset().to_raw().is_some_and(|offset| offset >= end) {
@@ -346,7 +345,7 @@ fn read(consumer: &BaseConsumer, list: &TopicPartitionList, end: i64) -> Vec<Rec
         let Some(message) = consumer.poll(Duration::from_millis(100)) else { continue };
         let message = match message {
             Ok(message) => message,
-            // A broker that was too busy to answer, or is restarted: the client connects again by itself.
+            // The broker is overloaded or restarting, and the client reconnects automatically.
             Err(error) if error.rdkafka_error_code() == Some(RDKafkaErrorCode::AllBrokersDown) => {
                 assert!(Instant::now() < deadline, "the log cannot be read: {error}");
                 continue;

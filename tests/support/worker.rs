@@ -8,10 +8,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// How long anything may take that takes a moment on an idle machine.
+/// The timeout for operations that are quick on an idle machine.
 const SOON: Duration = Duration::from_secs(30);
 
-/// A worker that was started, and what it tells.
+/// A running worker and its notices.
 #[derive(Debug)]
 pub struct Running {
     notices: mpsc::UnboundedReceiver<Notice>,
@@ -45,7 +45,7 @@ impl Running {
         let builder = builder
             .intervals(intervals)
             .observe(move |notice| {
-                // A test that has heard enough continues without listening.
+                // The test may have dropped the receiver.
                 let _gone = told.send(notice.clone());
             })
             .with_graceful_shutdown(async {
@@ -56,7 +56,7 @@ impl Running {
         Self { notices, heard: Vec::new(), stop: Some(stop), run: tokio::spawn(builder.run()) }
     }
 
-    /// The next notice that is wanted; those before it are passed over.
+    /// Returns the next matching notice, skipping others.
     pub async fn next(&mut self, limit: Duration, wanted: impl Fn(&Notice) -> bool) -> Notice {
         let deadline = Instant::now() + limit;
         loop {
@@ -75,7 +75,7 @@ impl Running {
         }
     }
 
-    /// Waits until `count` more messages are processed, and returns where they stood and what became of them.
+    /// Waits until `count` more messages are processed, and returns their positions and outcomes.
     pub async fn until_done(&mut self, count: usize) -> Vec<(Position, Disposition)> {
         let mut done = Vec::with_capacity(count);
         while done.len() < count {
@@ -98,7 +98,7 @@ impl Running {
         .await;
     }
 
-    /// What was told so far, the notices passed over included.
+    /// Returns all notices so far, including skipped ones.
     pub fn heard(&mut self) -> &[Notice] {
         while let Ok(notice) = self.notices.try_recv() {
             self.heard.push(notice);
@@ -106,14 +106,14 @@ impl Running {
         &self.heard
     }
 
-    /// Tells it to stop, and does not wait for it.
+    /// Requests a shutdown without waiting for it.
     pub fn ask_to_stop(&mut self) {
         if let Some(stop) = self.stop.take() {
             let _ended = stop.send(());
         }
     }
 
-    /// Tells it to stop, and returns what `run` did.
+    /// Shuts the worker down, and returns the result of `run`.
     ///
     /// # Errors
     /// Those of the worker.

@@ -28,12 +28,12 @@ struct Summary {
     experiment: &'static str,
     #[serde(flatten)]
     report: Report,
-    /// The first ones.
+    /// The first few failed seeds.
     failed_seeds: Vec<u64>,
     seconds: f64,
 }
 
-/// Fails if any promise was broken.
+/// Runs the simulation. Fails on any violation.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let started = Instant::now();
     let (report, violations) = match arguments.seed {

@@ -1,10 +1,10 @@
-//! The oracle of the fault laboratory can fail: workers without an inbox are found out.
+//! Tests that the fault lab's oracle detects workers without an inbox.
 
 use std::process::Command;
 
 use serde_json::Value;
 
-/// Kills workers that break the promise in one way, and returns what the oracle says.
+/// Kills workers that violate the guarantee in one way, and returns the oracle's verdict.
 fn broken(how: &str) -> Value {
     let state = std::env::temp_dir().join(format!("handstamp-lab-{how}-{}.json", std::process::id()));
     let output = Command::new(env!("CARGO_BIN_EXE_lab"))

@@ -1,4 +1,4 @@
-//! The published experiments run: their consumers start, read, and stand up to what is compared afterwards.
+//! Smoke tests of the experiments: their consumers start, read, and pass the final checks.
 
 use std::process::Command;
 

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 pub struct Deposit {
     /// Counts from 0, in the order of production.
     pub number: u64,
-    /// Who gets it.
+    /// The account to credit.
     pub account: i64,
-    /// How much.
+    /// The amount to credit.
     pub amount: i64,
     /// The account that pays, if this is a transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]

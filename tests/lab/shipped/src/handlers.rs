@@ -3,7 +3,7 @@ use sqlx::PgConnection;
 
 use crate::{CREDIT, Deposit, RECORD, Work};
 
-/// As it is without options.
+/// Uses the default options.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"))]
 pub async fn credit(
     EventId(event): EventId,
@@ -16,7 +16,7 @@ pub async fn credit(
     Ok(work.credit(conn, &event, &deposit).await?)
 }
 
-/// Each message in a transaction of its own.
+/// Runs each message in its own transaction.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 1)]
 pub async fn credit_alone(
     EventId(event): EventId,
@@ -42,7 +42,7 @@ pub async fn credit_stored(
     Ok(work.credit(conn, &event, &deposit).await?)
 }
 
-/// All messages of a transaction at once.
+/// Takes a whole batch in one call.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 5_000)]
 pub async fn credit_all(
     events: Vec<EventId>,
@@ -55,7 +55,7 @@ pub async fn credit_all(
     Work::credit_all(conn, deposits).await
 }
 
-/// Each message's statements recorded, for the runtime to write.
+/// Records statements for the runtime to execute.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"))]
 pub fn record(
     EventId(event): EventId,

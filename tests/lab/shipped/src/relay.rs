@@ -1,14 +1,14 @@
 use handstamp::{Inbox, Kafka, Worker, WorkerError, idempotent};
 use sqlx::{PgPool, Postgres};
 
-/// Never called: a worker whose handlers can publish sends what is in the outbox.
+/// Never called. It can publish, which makes its worker run the outbox relay.
 #[idempotent(consumer = "publishing", key = header("event_id"))]
 #[expect(clippy::unused_async, reason = "handlers are async, and this one has nothing to wait for")]
 async fn publishing(_: &mut Inbox<Postgres>) -> sqlx::Result<()> {
     Ok(())
 }
 
-/// Sends what is in the outbox until `stop` resolves. `topic` is one that nobody writes to.
+/// Relays the outbox until `stop` resolves. `topic` must be idle.
 ///
 /// # Errors
 /// Those of the worker.

@@ -2,21 +2,22 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 
-/// Some messages take very long, each the first time it is handled, by whichever process.
+/// Stalls selected messages on their first delivery to any process.
 #[derive(Clone, Debug)]
 pub struct Stall {
-    /// One message in so many.
+    /// Stalls one in this many messages.
     pub every: u64,
-    /// How long.
+    /// The duration of a stall.
     pub lasts: Duration,
-    /// Where it is remembered who stalled: outside the message's own transaction.
+    /// Records which messages have stalled, outside their own transactions.
     pub remembered_in: PgPool,
-    /// Told at the start of each.
+    /// Called at the start of each stall.
     pub on_stall: fn(Duration),
 }
 
 impl Stall {
-    /// Whether the message of this number is one of them. Half a period late, so that messages follow the last.
+    /// Returns whether this message stalls. The choice is offset by half a period, so that messages follow the last
+    /// stall.
     #[must_use]
     pub fn picks(&self, number: u64) -> bool {
         number % self.every == self.every / 2

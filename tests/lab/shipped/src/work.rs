@@ -6,28 +6,28 @@ use sqlx::PgConnection;
 
 use crate::{Deposit, Stall};
 
-/// Raises the balance: amount, account.
+/// Increases a balance. Parameters: amount, account.
 pub const CREDIT: &str = "UPDATE accounts SET balance = balance + $1 WHERE id = $2";
-/// Leaves a trace: event, account, amount. `effects` has no unique key: a second application is there to be seen.
+/// Records an effect. Parameters: event, account, amount. `effects` has no unique key, so duplicates are visible.
 pub const RECORD: &str = "INSERT INTO effects (event, account, amount) VALUES ($1, $2, $3)";
 
-/// What every variant does with a deposit, inside the transaction that it opens.
+/// The work that every variant does for a deposit, inside its transaction.
 #[derive(Clone, Debug)]
 pub struct Work {
-    /// How long it takes besides the statements.
+    /// The time to sleep in addition to the statements.
     pub pause: Duration,
-    /// Which messages take much longer.
+    /// Selects the messages that stall.
     pub stall: Option<Stall>,
-    /// Told by handstamp's handlers when they are called.
+    /// Invoked on each call of a handstamp handler.
     pub on_call: OnCall,
 }
 
-/// Something to do at each call; nothing by default.
+/// An optional callback for each handler call.
 #[derive(Clone, Default)]
 pub struct OnCall(Option<Arc<dyn Fn() + Send + Sync>>);
 
 impl OnCall {
-    /// Does this.
+    /// Wraps a callback.
     pub fn new(what: impl Fn() + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(what)))
     }
@@ -46,7 +46,7 @@ impl fmt::Debug for OnCall {
 }
 
 impl Work {
-    /// Raises the balance and leaves a trace.
+    /// Increases the balance and records the effect.
     ///
     /// # Errors
     /// Those of the database.
@@ -64,7 +64,7 @@ impl Work {
         }
     }
 
-    /// The same for many at once, without the pause: a statement for all balances and one for all traces.
+    /// Applies many deposits without the pause: one statement for all balances and one for all effects.
     ///
     /// # Errors
     /// Those of the database.

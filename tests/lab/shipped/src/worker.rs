@@ -4,29 +4,29 @@ use sqlx::PgPool;
 use crate::Work;
 use crate::handlers::{credit, credit_all, credit_alone, credit_stored, record};
 
-/// Where a worker reads, and from whom.
+/// A worker's Kafka configuration.
 #[derive(Clone, Debug)]
 pub struct Source {
     /// `host:port` of the brokers.
     pub brokers: String,
-    /// Of librdkafka.
+    /// Additional librdkafka properties.
     pub properties: Vec<(String, String)>,
-    /// What it reads.
+    /// The topic to read.
     pub topic: String,
-    /// As which group.
+    /// The consumer group.
     pub group: String,
 }
 
 /// How messages are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handling {
-    /// One after the other, many to a transaction where there is a backlog: without options.
+    /// The default: one call per message, batched into transactions when there is a backlog.
     Adaptive,
-    /// Each in a transaction of its own.
+    /// One transaction per message.
     Batch1,
-    /// All of a transaction at once.
+    /// One call per batch.
     Bulk,
-    /// Without waiting: what is written is recorded.
+    /// An `Effects` handler.
     WriteOnly,
     /// With `mode = stored`.
     Stored,
@@ -35,9 +35,9 @@ pub enum Handling {
 /// A message that a worker has processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// Where it stood.
+    /// The message's partition.
     pub partition: i32,
-    /// Where it stood.
+    /// The message's offset.
     pub offset: i64,
 }
 

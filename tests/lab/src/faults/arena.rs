@@ -5,17 +5,17 @@ use handstamp_tests::{PrivateKafka, PrivatePostgres};
 use super::Arguments;
 use super::worker::Broken;
 
-/// The servers of a run. Nobody else uses them.
+/// The private servers of a run.
 #[derive(Debug)]
 pub struct Arena {
     pub postgres: PrivatePostgres,
     pub kafka: PrivateKafka,
-    /// Where the logs of workers go, by row.
+    /// The directory for worker logs, by scenario.
     pub logs: PathBuf,
-    /// Also those of rows that pass.
+    /// Whether to keep the logs of scenarios that pass.
     pub keep_logs: bool,
     pub seed: u64,
-    /// Workers that break the promise, in place of the real ones.
+    /// Replaces the real workers with ones that violate the guarantee.
     pub broken: Option<Broken>,
 }
 
@@ -26,7 +26,7 @@ impl Arena {
         Self { postgres, kafka, logs, keep_logs, seed, broken }
     }
 
-    /// Has both servers run again, in whatever state a row left them that ended in the middle of a fault.
+    /// Restores both servers after a scenario that ended in the middle of a fault.
     pub async fn mend(&self) {
         self.postgres.resume().await;
         self.kafka.resume().await;

@@ -1,20 +1,20 @@
 use handstamp_tests::Record;
 
-/// Why nobody can make anything of a record.
+/// Why a record is unreadable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
     KeyMissing,
     KeyNull,
     KeyRepeated,
-    /// Neither is the name of another header.
+    /// The key is not valid text, nor is the name of another header.
     KeyNotText,
     KeyTooLong,
-    /// The payload ends in the middle.
+    /// The payload is truncated.
     PayloadTorn,
 }
 
 const NOT_TEXT: &[u8] = b"\xff\xfe\xc3\x28";
-/// As long as fits into a record with the usual limits of producers and brokers.
+/// The longest value that fits the default record size limits of producers and brokers.
 const LONG: usize = 990_000;
 
 impl Defect {
@@ -27,7 +27,7 @@ impl Defect {
         Self::PayloadTorn,
     ];
 
-    /// The record of an event, with this.
+    /// Applies this defect to an event's record.
     pub fn spoil(self, record: Record, id: &str) -> Record {
         match self {
             Self::KeyMissing => record,
@@ -39,7 +39,7 @@ impl Defect {
         }
     }
 
-    /// What its dead letter says.
+    /// Returns the expected reason of its dead letter.
     pub fn reason(self) -> &'static str {
         match self {
             Self::PayloadTorn => "decode",

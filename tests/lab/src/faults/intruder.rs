@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 
 use super::member::PATIENCE;
 
-/// A member of a group that is no worker. It reads a topic of its own, so that it takes no partition from
-/// anybody, but a broker takes any member's word for any partition.
+/// A group member that is not a worker. It subscribes to its own topic, so it takes no partition from the workers, but
+/// a broker accepts any member's offset commit for any partition.
 pub struct Intruder {
     consumer: Arc<BaseConsumer>,
     leaving: Arc<AtomicBool>,
@@ -37,7 +37,7 @@ impl Intruder {
             let (consumer, leaving) = (Arc::clone(&consumer), Arc::clone(&leaving));
             move || {
                 while !leaving.load(Ordering::Acquire) {
-                    // Nothing is ever written to its topic, and errors of a rebalance pass.
+                    // Its topic is always empty, and rebalance errors are transient.
                     let _nothing = consumer.poll(Duration::from_millis(20));
                 }
             }
@@ -45,7 +45,7 @@ impl Intruder {
         Ok(Self { consumer, leaving, polling: Some(polling), topic })
     }
 
-    /// Commits these offsets, as soon as the group lets a member do so.
+    /// Commits these offsets as soon as the group accepts commits.
     pub async fn commit(&self, topic: &str, offsets: &[(i32, i64)]) -> Result<()> {
         let mut list = TopicPartitionList::new();
         for (partition, next) in offsets {
@@ -83,8 +83,7 @@ impl Drop for Intruder {
     }
 }
 
-/// A rejected commit makes librdkafka rejoin the group: while it joins, another one would only start
-/// that again.
+/// A rejected commit makes librdkafka rejoin the group. Another commit during the join would restart it.
 fn commit_as_member(consumer: &BaseConsumer, list: &TopicPartitionList) -> Result<()> {
     ensure!(consumer.assignment()?.count() > 0, "it has no partition yet");
     Ok(consumer.commit(list, CommitMode::Sync)?)

@@ -10,18 +10,18 @@ use super::member::PATIENCE;
 use super::openings::Openings;
 use super::worker::{Ending, Told};
 
-/// What all worker processes of a stage have said, put together.
+/// The combined reports of a stage's worker processes.
 #[derive(Debug)]
 pub struct Journal(Mutex<Pages>);
 
 #[derive(Debug, Default)]
 struct Pages {
-    /// Which process reads a partition, by what was said last.
+    /// Each partition's owner, according to the latest report.
     owners: Vec<Option<Reader>>,
     /// How often the record of each offset was processed, by partition.
     dealt: Vec<Vec<u8>>,
     struck: Vec<Struck>,
-    /// Records of which a COMMIT went unheard.
+    /// Records whose COMMIT had an unknown outcome.
     unheard: BTreeSet<(i32, i64)>,
     counts: Counts,
     recoveries: Vec<Duration>,
@@ -29,11 +29,11 @@ struct Pages {
     /// Partition and offset of each start.
     starts: Vec<(i32, i64)>,
     processes: BTreeMap<ProcessNumber, u32>,
-    /// Told to stop: what they read is given up in good order.
+    /// Processes that are shutting down gracefully.
     leaving: BTreeSet<ProcessNumber>,
 }
 
-/// A process among all of a stage, in the order of starting.
+/// Identifies a process within a stage, in start order.
 pub type ProcessNumber = u32;
 
 #[derive(Clone, Debug)]
@@ -42,38 +42,38 @@ struct Reader {
     post: String,
 }
 
-/// Something was done to a process, and these are the partitions it read then.
+/// A fault that hit a process, and the partitions that it owned then.
 #[derive(Debug)]
 struct Struck {
-    /// `None` if it was done to all of them.
+    /// `None` if the fault hit every process.
     process: Option<ProcessNumber>,
     partitions: BTreeSet<i32>,
     at: Instant,
 }
 
-/// What was counted.
+/// Totals of the workers' reports.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    /// Records that were processed, each as often as it was.
+    /// Processed records, including repeats.
     pub deliveries: u64,
-    /// Those of them whose handler ran.
+    /// Deliveries whose handler ran.
     pub applied: u64,
-    /// Those of them that the inbox knew already.
+    /// Deliveries that the inbox skipped as duplicates.
     pub duplicates: u64,
-    /// Records that were processed, though a process had said so before.
+    /// Deliveries of records that were already reported as processed.
     pub redeliveries: u64,
-    /// Partitions that another member read before their reader had said that it was over.
+    /// Partitions that another member started before their owner reported losing them.
     pub takeovers: u64,
-    /// How often a partition was given to a member.
+    /// The number of partition assignments.
     pub starts: u64,
     pub rebuilds: u64,
-    /// Unheard COMMITs after which the record was found applied.
+    /// COMMITs with an unknown outcome that turned out to have succeeded.
     pub unheard_done: u64,
-    /// Unheard COMMITs after which the record was applied again.
+    /// COMMITs with an unknown outcome that turned out to have failed.
     pub unheard_undone: u64,
     /// Failures by kind.
     pub failures: HashMap<String, u64>,
-    /// Failures that the database or the way to it was blamed for, by what was said.
+    /// Database and connection failures, by error text.
     pub environment: HashMap<String, u64>,
 }
 
@@ -84,22 +84,22 @@ impl Journal {
         Self(Mutex::new(pages))
     }
 
-    /// A process was started.
+    /// Records that a process started.
     pub fn enter(&self, process: ProcessNumber, id: u32) {
         self.pages().processes.insert(process, id);
     }
 
-    /// A process has ended.
+    /// Records that a process exited.
     pub fn leave(&self, process: ProcessNumber) {
         self.pages().processes.remove(&process);
     }
 
-    /// A process is told to stop.
+    /// Records that a process was asked to stop.
     pub fn ask_to_leave(&self, process: ProcessNumber) {
         self.pages().leaving.insert(process);
     }
 
-    /// The ids of the processes that run.
+    /// Returns the ids of the running processes.
     pub fn processes(&self) -> Vec<u32> {
         self.pages().processes.values().copied().collect()
     }
@@ -112,7 +112,7 @@ impl Journal {
         partitions
     }
 
-    /// Something is done to what all of them need.
+    /// Records a fault in a service that all processes need.
     pub fn strike_all(&self) {
         let mut pages = self.pages();
         let partitions = (0..).zip(&pages.owners).filter(|(_, reader)| reader.is_some());
@@ -155,7 +155,7 @@ impl Journal {
         self.pages().counts.clone()
     }
 
-    /// From what was done to a process until one of its partitions went on elsewhere.
+    /// Returns the time from each fault until another process resumed one of the affected partitions.
     pub fn recoveries(&self) -> Vec<Duration> {
         self.pages().recoveries.clone()
     }
@@ -164,7 +164,7 @@ impl Journal {
         self.pages().openings.refusals()
     }
 
-    /// What becomes of partitions that members are given is asked from now on.
+    /// Discards the outcomes of earlier partition assignments.
     pub fn forget_openings(&self) {
         let mut pages = self.pages();
         let partitions = pages.owners.len();
@@ -173,39 +173,38 @@ impl Journal {
         }
     }
 
-    /// Sets whether a halt of the partition is expected from now on. What was heard of it
-    /// before does not count any more.
+    /// Sets whether a halt of the partition is expected from now on, and discards its earlier reports.
     pub fn mean_refusal(&self, partition: i32, meant: bool) {
         let mut pages = self.pages();
         pages.openings.forget(partition);
         pages.openings.mean(partition, meant);
     }
 
-    /// Waits until the partition is read: from where it was first.
+    /// Waits until the partition is read, and returns its first start offset.
     pub async fn until_opened(&self, partition: i32) -> Result<i64> {
         Self::until(|| self.pages().openings.first_read(partition).is_some()).await;
         self.pages().openings.first_read(partition).with_context(|| format!("{partition} is not read"))
     }
 
-    /// Waits until the partition is refused: why it was first.
+    /// Waits until the partition is halted, and returns the first reason.
     pub async fn until_refused(&self, partition: i32) -> Result<String> {
         Self::until(|| self.pages().openings.first_refusal(partition).is_some()).await;
         self.pages().openings.first_refusal(partition).with_context(|| format!("{partition} is not refused"))
     }
 
-    /// Where partitions were started, each time, in order.
+    /// Returns the partition and offset of every start, in order.
     pub fn starts(&self) -> Vec<(i32, i64)> {
         self.pages().starts.clone()
     }
 
-    /// The partitions that this process reads, or read when it was last heard.
+    /// Returns the partitions that this process owned at its latest report.
     pub fn held_by(&self, process: ProcessNumber) -> BTreeSet<i32> {
         let pages = self.pages();
         let held = (0..).zip(&pages.owners).filter(|(_, o)| o.as_ref().is_some_and(|r| r.process == process));
         held.map(|(partition, _)| partition).collect()
     }
 
-    /// Waits until other processes read all of these; whether they did before patience ended.
+    /// Waits until other processes read all of these partitions. Returns `false` on timeout.
     pub async fn until_read_elsewhere(&self, process: ProcessNumber, partitions: &BTreeSet<i32>) -> bool {
         let read = || {
             let pages = self.pages();
@@ -217,7 +216,7 @@ impl Journal {
         Self::until(read).await
     }
 
-    /// Waits until so many more records are applied; whether they were before patience ended.
+    /// Waits until `more` further records are applied. Returns `false` on timeout.
     pub async fn until_applied(&self, more: u64) -> bool {
         let target = self.pages().counts.applied + more;
         Self::until(|| self.pages().counts.applied >= target).await

@@ -8,18 +8,18 @@ use rdkafka::Offset;
 use super::defect::Defect;
 use super::worker::{ATTEMPTS, Deposit, Trouble};
 
-/// What was written to a topic: the truth that everything else is compared with.
+/// The records written to a topic: the ground truth for the oracle.
 #[derive(Debug)]
 pub struct Ledger(Mutex<Book>);
 
 /// The ledger at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Book {
-    /// By number.
+    /// The events, indexed by number.
     pub events: Vec<Event>,
     /// The event of each offset, by partition.
     pub logs: Vec<Vec<usize>>,
-    /// Records behind one that is not acknowledged yet, by partition and offset.
+    /// Records that follow an unacknowledged one, by partition and offset.
     pub ahead: BTreeMap<(i32, i64), usize>,
     /// Records that the broker did not acknowledge.
     pub unwritten: u64,
@@ -27,11 +27,11 @@ pub struct Book {
     pub gone: BTreeSet<(i32, i64)>,
     /// Partition, offset and event of records that were applied and then lost to log truncation.
     pub truncated: BTreeSet<(i32, i64, usize)>,
-    /// Whether only the records of an account, whose message key is the same, have to be applied in order.
+    /// Whether order is required only per account, which is the message key.
     pub keyed: bool,
 }
 
-/// An event; each of its records is the same.
+/// An event. All of its records are identical.
 #[derive(Clone, Copy, Debug)]
 pub struct Event {
     pub account: i64,
@@ -39,18 +39,18 @@ pub struct Event {
     pub fate: Fate,
 }
 
-/// What has to become of an event.
+/// An event's expected outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Applied, whatever its handler does at first.
+    /// Applied, even if its handler fails at first.
     Applied(Trouble),
     /// A dead letter for each of its records, and no effect.
     Parked(Trouble),
-    /// The same, since nobody can make anything of its records.
+    /// Like `Parked`, because its records are unreadable.
     Unreadable(Defect),
-    /// Applied, and one dead letter in all: its handler ends the transaction by itself.
+    /// Applied, with exactly one dead letter, because its handler ends the transaction.
     Listed(Trouble),
-    /// Neither: it has no payload.
+    /// Neither applied nor parked, because it has no payload.
     Skipped,
 }
 
@@ -59,7 +59,7 @@ impl Ledger {
         Self(Mutex::new(Book { logs: vec![Vec::new(); partitions], keyed, ..Book::default() }))
     }
 
-    /// Makes a new event, and returns its number.
+    /// Adds an event, and returns its number.
     pub fn add(&self, event: Event) -> usize {
         let mut book = self.book();
         book.events.push(event);
@@ -70,14 +70,14 @@ impl Ledger {
         self.book().events[number]
     }
 
-    /// A record of the event was acknowledged. Nobody else writes to the topic, without transactions: the
-    /// offsets of a partition have no gaps, and acknowledgements of several producers come in any order.
+    /// Registers an acknowledged record. Only the lab writes to the topic, and without transactions, so offsets have no
+    /// gaps. Acknowledgements from several producers can arrive in any order.
     pub fn written(&self, number: usize, partition: i32, offset: i64) {
         let mut book = self.book();
         let Book { logs, ahead, .. } = &mut *book;
         let log = &mut logs[index(partition)];
         let mut end = i64::try_from(log.len()).expect("offsets fit");
-        // The answer to an earlier try was lost: librdkafka is told that the record is there, and not where.
+        // The response to an earlier attempt was lost, so the broker confirms the record without its offset.
         let offset = if Offset::from_raw(offset) == Offset::Invalid { end } else { offset };
         let twice = offset < end || ahead.insert((partition, offset), number).is_some();
         assert!(!twice, "offset {offset} of partition {partition} was given twice");
@@ -109,7 +109,7 @@ impl Ledger {
         self.book().unwritten += 1;
     }
 
-    /// The offset behind the last record of each partition.
+    /// Returns each partition's end offset.
     pub fn ends(&self) -> Vec<i64> {
         self.book().logs.iter().map(|log| i64::try_from(log.len()).expect("offsets fit")).collect()
     }
@@ -152,7 +152,7 @@ impl Event {
         Some(serde_json::to_vec(&deposit).expect("numbers and strings"))
     }
 
-    /// One of its records, for those that are not the load's.
+    /// Builds a record of this event, to be written outside the load.
     pub fn record(&self, number: usize) -> Record {
         let record = self.payload(number).map_or_else(Record::tombstone, Record::new);
         let (record, id) = (record.key(self.account.to_string()), format!("event-{number}"));
@@ -164,7 +164,7 @@ impl Event {
 }
 
 impl Fate {
-    /// Fails as often as this, then works.
+    /// Fails this many times, then succeeds.
     pub fn flaky(times: u32) -> Self {
         assert!(times < ATTEMPTS, "it would be parked");
         Self::Applied(Trouble::Fails(times))

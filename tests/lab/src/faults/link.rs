@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 const COMMIT: &[u8] = b"COMMIT\0";
 
-/// The way from one worker to PostgreSQL: it can be cut at a COMMIT, and it can fall silent.
+/// A TCP proxy between one worker and PostgreSQL. It can disconnect at a COMMIT, or stop forwarding.
 #[derive(Debug)]
 pub struct Link {
     port: u16,
@@ -24,29 +24,29 @@ pub struct Link {
 /// Where the link is cut, once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// The COMMIT is not passed on: it is not done.
+    /// Drops the COMMIT, so the transaction rolls back.
     BeforeCommit,
-    /// It is passed on, and its answer is not: it is done.
+    /// Forwards the COMMIT and drops its response, so the transaction commits.
     BehindCommit,
 }
 
 #[derive(Debug)]
 struct Armed {
     cut: Cut,
-    /// Told once it was cut.
+    /// Signalled after the cut.
     done: oneshot::Sender<()>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
     Passing,
-    /// Nothing passes, and every connection stays open.
+    /// Forwards nothing, and keeps every connection open.
     Silent,
-    /// New connections pass. Those that fell silent never say anything again: nobody has told their ends.
+    /// Forwards new connections. The silenced ones stay half-open.
     PassingAnew,
 }
 
-/// What becomes of the connections that a silence met.
+/// What happens to existing connections after a silence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Old {
     /// They continue.
@@ -63,7 +63,7 @@ struct Pair {
 }
 
 impl Link {
-    /// A link to the server of these options.
+    /// Creates a link to the server in these options.
     pub async fn to(server: &PgConnectOptions) -> anyhow::Result<Self> {
         let (target, current) = watch::channel((server.get_host().to_owned(), server.get_port()));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -85,7 +85,7 @@ impl Link {
         Ok(Self { port, target, flow, armed, accepting })
     }
 
-    /// The address of a database by way of this link.
+    /// Returns the URL of a database through this link.
     pub fn url(&self, options: PgConnectOptions) -> String {
         options.host("127.0.0.1").port(self.port).to_url_lossy().into()
     }
@@ -105,7 +105,7 @@ impl Link {
         self.flow.send_replace(Flow::Silent);
     }
 
-    /// Cuts the connection that sends the next COMMIT; whether one was sent in time.
+    /// Cuts the connection that sends the next COMMIT. Returns `false` on timeout.
     pub async fn cut(&self, cut: Cut, within: Duration) -> bool {
         let (done, cut_off) = oneshot::channel();
         *lock(&self.armed) = Some(Armed { cut, done });
@@ -114,7 +114,7 @@ impl Link {
         was_cut
     }
 
-    /// Falls silent for a while.
+    /// Stops forwarding for `span`.
     pub async fn be_silent(&self, span: Duration, old: Old) {
         self.silence();
         tokio::time::sleep(span).await;
@@ -156,7 +156,7 @@ impl Pair {
         }
     }
 
-    /// Waits; a connection that nobody is told of stays until the link is dropped.
+    /// Waits for the silence to end. A half-open connection stays open until the link is dropped.
     async fn outlasts_silence(&mut self) -> bool {
         let after = self.flow.wait_for(|flow| *flow != Flow::Silent).await.map(|flow| *flow);
         if matches!(after, Ok(Flow::Passing)) {
@@ -166,14 +166,14 @@ impl Pair {
         false
     }
 
-    /// Passes on what the client asks; `false` if the connection is cut.
+    /// Forwards the client's request. Returns `false` if the connection is cut.
     async fn ask(&mut self, asked: &[u8], answered: &mut [u8]) -> bool {
         let armed = if asked.ends_with(COMMIT) { lock(&self.armed).take() } else { None };
         let Some(Armed { cut, done }) = armed else {
             return self.server.write_all(asked).await.is_ok();
         };
         if cut == Cut::BehindCommit {
-            // The answer shows that it was done.
+            // A response proves that the server executed the COMMIT.
             let sent = self.server.write_all(asked).await.is_ok();
             if !sent || !matches!(self.server.read(answered).await, Ok(1..)) {
                 return false;

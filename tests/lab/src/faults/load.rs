@@ -16,41 +16,41 @@ use handstamp_sim::random::Random;
 /// How many accounts there are.
 pub const ACCOUNTS: u64 = 2_000;
 const TICK: Duration = Duration::from_millis(20);
-/// How long the broker may be silent before the producer is told once more where it is.
+/// How long the broker may be unresponsive before the producer's bootstrap servers are re-added.
 const SILENCE: Duration = Duration::from_secs(5);
-/// How many events there are to one whose handler works long.
+/// One in this many events has a long-running handler.
 const LONG_EVERY: u64 = 40;
-/// How far back an event is that is written again.
+/// The maximum age, in events, of an event that is resent.
 const MEMORY: u64 = 2_000;
 
-/// What is written, in records of a thousand.
+/// The composition of the load, per thousand records.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
-    /// Records a second.
+    /// Records per second.
     pub rate: u32,
-    /// An earlier event once more, in its partition or another.
+    /// Resends of an earlier event, to the same partition or another.
     pub repeated: u64,
     /// Events whose handler fails at first.
     pub flaky: u64,
     /// Events whose handler always fails, or rejects them.
     pub poison: u64,
-    /// Events whose handler fails until they are parked, and no more when they are replayed.
+    /// Events whose handler fails until they are parked, and succeeds on replay.
     pub relenting: u64,
     /// Events without a payload.
     pub tombstones: u64,
-    /// How long handlers work on events that nothing is wrong with; no longer than they must by default.
+    /// The handler duration for valid events. By default, handlers do not sleep.
     pub slow: Option<Slow>,
-    /// A partition that is further behind than this gets nothing more.
+    /// The lag above which a partition gets no more records.
     pub backlog: i64,
-    /// How many bytes a payload is longer than it has to be.
+    /// The number of bytes of padding per payload.
     pub padding: usize,
 }
 
-/// How many milliseconds handlers work.
+/// Handler durations, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Slow {
     pub usual: u32,
-    /// In one of [`LONG_EVERY`].
+    /// The duration for one in [`LONG_EVERY`] events.
     pub long: u32,
 }
 
@@ -70,7 +70,7 @@ impl Default for Mix {
     }
 }
 
-/// A producer that writes without pause, and enters in the ledger what the broker acknowledges.
+/// A producer that writes continuously, and adds acknowledged records to the ledger.
 pub struct Load {
     stop: oneshot::Sender<()>,
     writer: JoinHandle<()>,
@@ -86,7 +86,7 @@ struct Writer {
     committed: watch::Receiver<Vec<i64>>,
     mix: Mix,
     random: Random,
-    /// The events that it has made, in their order. Others are written by rows, and not again.
+    /// The events that it created, in order. Events that scenarios write are not resent.
     own: Vec<usize>,
     sent: mpsc::UnboundedSender<(usize, DeliveryFuture)>,
 }
@@ -104,7 +104,7 @@ impl Load {
             .set("bootstrap.servers", brokers)
             .set("reconnect.backoff.max.ms", "1000")
             .set("enable.idempotence", "true")
-            // A broker that is down for long is waited for.
+            // Wait out broker outages of any length.
             .set("message.timeout.ms", "0")
             .create()
             .expect("a producer can be made");
@@ -155,7 +155,7 @@ impl Writer {
         let event = self.ledger.event(number);
         let (mut payload, key) = (event.payload(number), event.account.to_string());
         if let Some(payload) = &mut payload {
-            // Blanks, which JSON allows.
+            // Pad with spaces, which JSON allows.
             payload.resize(payload.len() + self.mix.padding, b' ');
         }
         let id = format!("event-{number}");
@@ -213,7 +213,7 @@ impl Writer {
     }
 }
 
-/// Enters in the ledger what is acknowledged.
+/// Adds acknowledged records to the ledger.
 struct Clerk {
     ledger: Arc<Ledger>,
     producer: FutureProducer,
@@ -222,7 +222,7 @@ struct Clerk {
 
 impl Clerk {
     async fn enter(self, mut sent: mpsc::UnboundedReceiver<(usize, DeliveryFuture)>) {
-        // In the order of sending, which is that of each partition.
+        // Await them in send order, which is also each partition's order.
         while let Some((number, mut delivery)) = sent.recv().await {
             let delivered = loop {
                 match timeout(SILENCE, &mut delivery).await {

@@ -15,9 +15,9 @@ use tokio::time::{sleep, timeout};
 use super::journal::{Journal, ProcessNumber};
 use super::worker::Told;
 
-/// How long a process may take for anything.
+/// The timeout for any wait on a process.
 pub const PATIENCE: Duration = Duration::from_secs(40);
-/// A worker says that it drains for at most 10 s.
+/// A worker drains for at most 10 s.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
 /// A worker process.
@@ -31,39 +31,39 @@ pub struct Member {
     log: PathBuf,
 }
 
-/// Waits until all of them read: one that still starts when a server goes away ends, and says why.
+/// Waits until all of them are reading, because a worker exits if a server fails during its startup.
 pub async fn until_reading(members: &mut [Member]) -> Result<()> {
     for member in members {
-        // One that breaks the promise does not say what it is given.
+        // A worker without an inbox does not report its assignments.
         member.until("reading", |said| said.started > 0 || said.done > 0).await?;
     }
     Ok(())
 }
 
-/// What one process has said so far.
+/// Totals of one process's reports.
 #[derive(Clone, Debug, Default)]
 pub struct Said {
-    /// How often it was given a partition.
+    /// The number of partitions assigned.
     pub started: u64,
-    /// How often a partition was taken back.
+    /// The number of partitions revoked.
     pub ended: u64,
     /// How many records it has processed.
     pub done: u64,
-    /// The point at which its trigger went off.
+    /// The failpoint at which its trigger fired.
     pub reached: Option<String>,
 }
 
-/// How much of its log goes into the report when it ends by itself.
+/// The number of log lines to report after an unexpected exit.
 const LAST_LINES: usize = 5;
 
-/// What librdkafka calls the one thread that every client has.
+/// The name of librdkafka's main thread, of which each client has one.
 const CLIENT_THREAD: &str = "rdk:main";
-/// A worker has one for its group, and another only for a moment, to ask something.
+/// A worker keeps one client for its group, and creates others only briefly for lookups.
 const CLIENTS: usize = 1;
 
 impl Member {
-    /// Waits until it has no more clients than it needs; whether that was before patience ended. One that was given
-    /// up and is never done closing keeps its threads.
+    /// Waits until the process has no surplus clients. Returns `false` on timeout. An abandoned client that never
+    /// finishes closing keeps its threads.
     pub async fn until_rid_of_clients(&self) -> Result<bool> {
         let deadline = Instant::now() + PATIENCE;
         while clients(self.process.id())? > CLIENTS {
@@ -85,7 +85,7 @@ impl Member {
         let (saying, said) = watch::channel(Said::default());
         let (heard, name) = (Arc::clone(journal), post.to_owned());
         let process = ChildProcess::spawn_heard(command, move |line| {
-            // Half a line is what a killed process was about to say.
+            // A killed process may leave a partial line.
             let Ok(told) = serde_json::from_str::<Told>(line) else { return };
             heard.hear(number, &name, &told);
             saying.send_modify(|said| said.note(told));
@@ -95,7 +95,7 @@ impl Member {
         Self { process, number, post: post.to_owned(), said, journal: Arc::clone(journal), log }
     }
 
-    /// Waits until it has said what is wanted.
+    /// Waits until its reports satisfy a condition.
     pub async fn until(&mut self, what: &str, wanted: impl FnMut(&Said) -> bool) -> Result<()> {
         match timeout(PATIENCE, self.said.wait_for(wanted)).await {
             Ok(Ok(_)) => Ok(()),
@@ -110,7 +110,7 @@ impl Member {
         }
     }
 
-    /// Waits until it has processed so many more records.
+    /// Waits until it has processed `more` further records.
     pub async fn until_done(&mut self, more: u64) -> Result<()> {
         let target = self.said().done + more;
         self.until("applying", |said| said.done >= target).await
@@ -151,12 +151,12 @@ impl Member {
         !self.journal.held_by(self.number).is_empty()
     }
 
-    /// Something is done to it now; returns what it reads.
+    /// Records a fault on this process, and returns its partitions.
     pub fn strike(&self) -> BTreeSet<i32> {
         self.journal.strike(self.number)
     }
 
-    /// Waits until it has frozen itself at its point.
+    /// Waits until it has frozen itself at its failpoint.
     pub async fn until_frozen(&mut self) -> Result<()> {
         self.until("frozen", |said| said.reached.is_some()).await?;
         // It reports before it freezes: if thawed in between, it would stay frozen indefinitely.
@@ -168,7 +168,7 @@ impl Member {
         self.process.signal(signal);
     }
 
-    /// Kills it; whether it was reading. An error if something else had ended it before.
+    /// Kills the process, and returns whether it was reading. Fails if it had already exited.
     pub async fn kill(self) -> Result<bool> {
         let reading = !self.strike().is_empty();
         self.process.signal(Signal::Kill);
@@ -176,8 +176,8 @@ impl Member {
         Ok(reading)
     }
 
-    /// Waits until it has killed itself: the point, or `None` if it does not within `limit` and was killed.
-    /// An error if something else had ended it before.
+    /// Waits until it has killed itself, and returns the failpoint. After `limit`, kills it and returns `None`. Fails
+    /// if it exited for another reason.
     pub async fn die(mut self, limit: Duration) -> Result<Option<String>> {
         let reached = timeout(limit, self.said.wait_for(|said| said.reached.is_some())).await.is_ok();
         self.strike();
@@ -190,7 +190,7 @@ impl Member {
         Ok(reached)
     }
 
-    /// Waits until it ends by itself, because of what it met; an error if it ends in another way.
+    /// Waits until it exits with a fatal error. Fails if it exits in any other way.
     pub async fn give_up(&mut self) -> Result<()> {
         let status = self.process.wait(Duration::MAX).await;
         self.journal.leave(self.number);
@@ -210,7 +210,7 @@ impl Member {
         Ok(())
     }
 
-    /// Tells it to stop, and returns how long it took.
+    /// Shuts it down gracefully, and returns how long that took.
     pub async fn stop(mut self) -> Result<Duration> {
         let asked = Instant::now();
         self.journal.ask_to_leave(self.number);
@@ -250,7 +250,7 @@ fn last_lines(output: &str) -> String {
 fn clients(process: u32) -> Result<usize> {
     let mut clients = 0;
     for thread in fs::read_dir(format!("/proc/{process}/task"))? {
-        // One that has ended meanwhile has no name.
+        // A thread that has since exited has no name.
         let name = fs::read_to_string(thread?.path().join("comm")).unwrap_or_default();
         clients += usize::from(name.trim() == CLIENT_THREAD);
     }

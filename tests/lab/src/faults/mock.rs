@@ -17,17 +17,17 @@ use super::member::PATIENCE;
 pub static BROKERS: [i32; 2] = [1, 2];
 /// A rebalance takes a second less than this.
 pub const SESSION_MS: u32 = 2_200;
-/// How long the first member of a group is held; by default longer than its session.
+/// The delay of a group's first join. The default is longer than the session.
 const FIRST_JOIN_MS: i32 = 500;
 
-/// librdkafka's mock of a cluster: it speaks the real protocol to any process of this machine, and answers as
-/// it is told. It trims partitions of 5 MiB without a word, which the end of a stage would notice.
+/// librdkafka's mock cluster. It serves the Kafka protocol to any local process, and returns scripted responses. It
+/// silently trims partitions to 5 MiB, which the stage's final audit would detect.
 pub struct Mock {
-    /// Owns it.
+    /// The client that owns the cluster.
     client: BaseProducer,
 }
 
-/// An answer that brokers are to give.
+/// A scripted response.
 #[derive(Clone, Copy, Debug)]
 pub struct Answer {
     brokers: &'static [i32],
@@ -50,7 +50,7 @@ impl Mock {
         self.cluster().bootstrap_servers()
     }
 
-    /// A topic with a name of its own.
+    /// Creates a topic with a unique name.
     pub fn create_topic(&self, partitions: i32) -> Result<TestTopic> {
         let name = unique("topic");
         self.cluster().create_topic(&name, partitions, 1)?;
@@ -62,8 +62,8 @@ impl Mock {
         Ok(self.cluster().coordinator(MockCoordinator::Group(group.to_owned()), broker)?)
     }
 
-    /// The next request of this kind to each of these brokers is answered with an error; one that is
-    /// "transport" cuts the connection, and "no error" only shows that the request came.
+    /// Makes each of these brokers fail its next request of this kind. A transport error closes the connection, and "no
+    /// error" only shows that the request arrived.
     pub fn prepare(
         &self,
         brokers: &'static [i32],
@@ -77,7 +77,7 @@ impl Mock {
         Ok(Answer { brokers, request, left_before: left + brokers.len() })
     }
 
-    /// Waits until one of the brokers has given the answer; whether it did before patience ended.
+    /// Waits until a broker has sent the response. Returns `false` on timeout.
     pub async fn until_given(&self, answer: &Answer) -> Result<bool> {
         let deadline = Instant::now() + PATIENCE;
         while self.left(answer.brokers, answer.request)? >= answer.left_before {
@@ -105,7 +105,7 @@ impl Mock {
         Ok(())
     }
 
-    /// How many answers to such requests were not given yet.
+    /// Returns how many scripted responses are still unsent.
     fn left(&self, brokers: &[i32], request: RDKafkaApiKey) -> Result<usize> {
         let mut all = 0;
         for broker in brokers {

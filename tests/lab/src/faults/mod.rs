@@ -1,22 +1,22 @@
-//! The fault laboratory: worker processes on a PostgreSQL and a Kafka of their own are killed, frozen, cut off
-//! and thrown out of their group while records are written without pause, and an oracle counts.
+//! The fault lab. It kills, freezes, disconnects and evicts worker processes on private PostgreSQL and Kafka servers
+//! under continuous load, and an oracle checks the results.
 //!
-//! # How a row is made
+//! # Adding a scenario
 //!
-//! One file in [`rows`], with `pub const ROW: Row` and an `async fn run(trial: Arc<Trial>)`; then one line in
-//! `rows::ALL` and, for a new kind of fault, one in [`row::Fault`].
+//! Add a file to [`rows`] with `pub const ROW: Row` and an `async fn run(trial: Arc<Trial>)`, and list it in
+//! `rows::ALL`. A new kind of fault also needs a variant of [`row::Fault`].
 //!
-//! 1. `trial.stage(Setup::default())` opens a topic, a group, a database and a load. A row may open several.
+//! 1. `trial.stage(Setup::default())` opens a topic, a group, a database and a load. A scenario may open several.
 //! 2. `stage.enlist(&Post::fixed("0"))` starts a worker process; [`member::Member`] waits, kills, freezes, stops.
-//! 3. While `trial.wants(Fault::…)`: do it, say `trial.injected(…)`, and say `trial.observed(…)` only once
-//!    something else than the doing has shown that it happened (an exit status, the server's catalog, what
-//!    another process said). `stage.journal` holds what all processes said.
-//! 4. `trial.close(stage, members)` waits until all is processed and compares it with the ledger.
+//! 3. While `trial.wants(Fault::…)`: inject the fault and call `trial.injected(…)`. Call `trial.observed(…)` only on
+//!    independent evidence, such as an exit status, the server's catalog or another process's report.
+//!    `stage.journal` holds the reports of all processes.
+//! 4. `trial.close(stage, members)` waits until everything is processed, and compares the result with the ledger.
 //!
-//! A row that puts Kafka's offsets ahead of the database looks away meanwhile (`stage.look_away()`), and enters
-//! in the ledger which unread records it deletes.
+//! A scenario that moves Kafka's offsets ahead of the database suspends the oracle meanwhile (`stage.look_away()`), and
+//! adds any unread records that it deletes to the ledger.
 //!
-//! What a row finds besides goes into `trial.blame`; an error, a panic or no end in time fails it as well.
+//! Report other violations with `trial.blame`. An error, a panic or a timeout also fails the scenario.
 
 mod arena;
 mod defect;
@@ -87,7 +87,7 @@ pub struct Arguments {
     broken: Option<worker::Broken>,
 }
 
-/// Fails if any row does.
+/// Runs the scenarios. Fails if any of them does.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let runtime = tokio::runtime::Runtime::new().map_err(Into::into);
     match runtime.and_then(|runtime| runtime.block_on(run_rows(arguments))) {
@@ -97,7 +97,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
             } else {
                 println!("{summary}");
             }
-            // Last, where a log is looked at first.
+            // Print these last, where a reader of the log looks first.
             for (row, reason) in summary.reasons() {
                 eprintln!("==> {row} failed: {reason}");
             }
@@ -154,12 +154,12 @@ async fn run_row(arena: Arc<Arena>, row: Row, size: Size) -> RowReport {
     trial.finish(started.elapsed())
 }
 
-/// How it ended; a panic and no end are errors as well.
+/// Returns the scenario's result. A panic or a timeout is an error too.
 async fn ended(run: impl Future<Output = Result<()>>, limit: Duration) -> Result<()> {
     match AssertUnwindSafe(timeout(limit, run)).catch_unwind().await {
         Ok(Ok(ended)) => ended,
         Ok(Err(_)) => bail!("timed out after {limit:?}"),
-        // What the tests share panics where it fails, and has told why by then.
+        // The test support crate panics on failure, and has already printed the cause.
         Err(_) => bail!("it panicked, see above"),
     }
 }

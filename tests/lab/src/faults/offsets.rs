@@ -15,7 +15,7 @@ use super::progress;
 
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Asks the broker, and changes nothing there.
+/// A read-only client for a group's offsets.
 pub struct Offsets {
     client: Arc<BaseConsumer>,
     topic: String,
@@ -52,13 +52,13 @@ impl Offsets {
         .await
     }
 
-    /// The first offset that a partition still has.
+    /// Returns a partition's log start offset.
     pub async fn log_start(&self, partition: i32) -> Result<i64> {
         let topic = self.topic.clone();
         self.ask(move |client| Ok(client.fetch_watermarks(&topic, partition, LIMIT)?.0)).await
     }
 
-    /// Waits until these are committed, or more; which of them were before patience ended.
+    /// Waits until at least these offsets are committed. Returns the partitions that reached theirs in time.
     pub async fn until_committed(&self, wanted: &[(i32, i64)]) -> Result<Vec<i32>> {
         let mut reached = Vec::new();
         let all = async {
@@ -78,11 +78,11 @@ impl Offsets {
         Ok(reached)
     }
 
-    /// Waits until no committed offset is ahead of the database; whether that was before patience ended.
+    /// Waits until no committed offset is ahead of the database. Returns `false` on timeout.
     pub async fn until_not_ahead(&self, connection: &mut PgConnection) -> Result<bool> {
         let behind = async {
             loop {
-                // First Kafka, then the database, which only grows meanwhile.
+                // Read Kafka first, because the database's progress only grows.
                 let committed = self.committed().await?;
                 let next = progress::next_offsets(connection).await?;
                 if committed.iter().zip(&next).all(|(committed, next)| *committed <= Some(*next)) {
@@ -97,7 +97,7 @@ impl Offsets {
         }
     }
 
-    /// A node that was too busy for its own controller leads nothing for a moment: it is asked again.
+    /// Retries a request, because an overloaded node briefly loses its leaderships.
     async fn ask<T: Send + 'static>(
         &self,
         question: impl Fn(&BaseConsumer) -> KafkaResult<T> + Send + Sync + 'static,

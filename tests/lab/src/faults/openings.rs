@@ -3,9 +3,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The outcomes of partition assignments.
 #[derive(Debug, Default)]
 pub struct Openings {
-    /// Since a partition was last re-evaluated.
+    /// The outcomes since each partition was last reset.
     heard: BTreeMap<i32, Vec<Opening>>,
-    /// Partitions that are refused on purpose.
+    /// Partitions that are expected to halt.
     meant: BTreeSet<i32>,
     refusals: Vec<String>,
 }
@@ -17,12 +17,12 @@ enum Opening {
 }
 
 impl Openings {
-    /// A partition is read from this offset.
+    /// Records that a partition started at this offset.
     pub fn read(&mut self, partition: i32, from: i64) {
         self.heard.entry(partition).or_default().push(Opening::Read(from));
     }
 
-    /// A partition is not read.
+    /// Records that a partition was halted.
     pub fn refused(&mut self, partition: i32, reason: &str) {
         self.heard.entry(partition).or_default().push(Opening::Refused(reason.to_owned()));
         if !self.meant.contains(&partition) {
@@ -30,12 +30,12 @@ impl Openings {
         }
     }
 
-    /// What was heard of the partition until now does not count any more.
+    /// Discards the partition's earlier outcomes.
     pub fn forget(&mut self, partition: i32) {
         self.heard.remove(&partition);
     }
 
-    /// Whether refusals of the partition are meant from now on.
+    /// Sets whether the partition is expected to halt from now on.
     pub fn mean(&mut self, partition: i32, refused: bool) {
         if refused {
             self.meant.insert(partition);
@@ -44,7 +44,7 @@ impl Openings {
         }
     }
 
-    /// Where the partition was read from first.
+    /// Returns the partition's first start offset.
     pub fn first_read(&self, partition: i32) -> Option<i64> {
         self.heard.get(&partition)?.iter().find_map(|opening| match opening {
             Opening::Read(from) => Some(*from),
@@ -52,7 +52,7 @@ impl Openings {
         })
     }
 
-    /// Why the partition was refused first.
+    /// Returns the reason for the partition's first halt.
     pub fn first_refusal(&self, partition: i32) -> Option<String> {
         self.heard.get(&partition)?.iter().find_map(|opening| match opening {
             Opening::Read(_) => None,
@@ -60,7 +60,7 @@ impl Openings {
         })
     }
 
-    /// Refusals that nobody meant.
+    /// Returns the unexpected halts.
     pub fn refusals(&self) -> Vec<String> {
         self.refusals.clone()
     }

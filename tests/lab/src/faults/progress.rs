@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use super::member::PATIENCE;
 use super::worker::APPLICATION;
 
-/// What the database says is to be read next, by partition.
+/// Returns each partition's next offset according to the database.
 pub async fn next_offsets(connection: &mut PgConnection) -> Result<Vec<i64>> {
     let rows: Vec<(i32, i64)> =
         sqlx::query_as("SELECT partition, next FROM handstamp.progress ORDER BY partition")
@@ -17,8 +17,8 @@ pub async fn next_offsets(connection: &mut PgConnection) -> Result<Vec<i64>> {
     Ok(rows.into_iter().map(|(_, next)| next).collect())
 }
 
-/// The same, once the transactions that workers have open now are over: a process that was killed may have
-/// left a COMMIT to the server.
+/// Like `next_offsets`, after the workers' open transactions have ended. A killed process may have left a COMMIT
+/// running.
 pub async fn settled(connection: &mut PgConnection) -> Result<Vec<i64>> {
     let now: String =
         sqlx::query_scalar("SELECT clock_timestamp()::text").fetch_one(&mut *connection).await?;

@@ -11,7 +11,7 @@ use super::row::{Expects, Fault};
 /// More than this is a leak: a worker at rest has about 25 MB.
 const RESIDENT_LIMIT_MB: u64 = 300;
 
-/// What came of one row.
+/// The result of one scenario.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RowReport {
     pub id: String,
@@ -30,7 +30,7 @@ pub struct RowReport {
     pub recovery_p99_ms: u64,
     pub recovery_max_ms: u64,
     pub seconds: f64,
-    /// Taken over, and not run.
+    /// Whether the result comes from an earlier run.
     pub from_earlier_run: bool,
     /// Why it failed; empty if it did not.
     pub blame: Vec<String>,
@@ -38,7 +38,7 @@ pub struct RowReport {
     pub recoveries: Vec<Duration>,
 }
 
-/// How often a fault was asked for, done, and seen.
+/// How often a fault was requested, injected and observed.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Count {
     pub asked: u64,
@@ -46,15 +46,15 @@ pub struct Count {
     pub observed: u64,
 }
 
-/// All rows.
+/// The results of all scenarios.
 #[derive(Debug, Serialize)]
 pub struct Summary {
     experiment: &'static str,
     size: &'static str,
-    /// Of each kind, how many were observed.
+    /// The number of observed faults by kind.
     #[serde(flatten)]
     observed: BTreeMap<Fault, u64>,
-    /// COMMITs of which the worker could not know whether they were done.
+    /// COMMITs whose outcome the worker could not know.
     unknown_commits: u64,
     events: u64,
     deliveries: u64,
@@ -72,7 +72,7 @@ impl RowReport {
         !self.blame.is_empty()
     }
 
-    /// Adds why the row fails, if it does: what is broken, and what did not happen often enough to tell.
+    /// Adds the reasons for failure: violations, and faults that occurred too rarely to be conclusive.
     pub fn judge(&mut self, expects: Expects) {
         let injected: u64 = self.faults.values().map(|count| count.injected).sum();
         let mut reasons = Vec::new();
@@ -151,7 +151,7 @@ impl Summary {
         }
     }
 
-    /// Each row that fails, with the first reason.
+    /// Returns each failed scenario with its first reason.
     pub fn reasons(&self) -> impl Iterator<Item = (&str, &str)> {
         self.rows.iter().filter_map(|row| Some((&*row.id, &**row.blame.first()?)))
     }
@@ -212,7 +212,7 @@ impl fmt::Display for Summary {
 mod tests {
     use super::*;
 
-    /// Ten kills were asked for and seen, and nothing is wrong.
+    /// Returns a passing report with ten requested and observed kills.
     fn good() -> RowReport {
         let faults = BTreeMap::from([(Fault::Kills, Count { asked: 10, injected: 12, observed: 10 })]);
         RowReport { faults, deliveries: 100, redeliveries: 5, takeovers: 1, ..RowReport::default() }

@@ -11,8 +11,8 @@ use super::report::RowReport;
 use super::row::Size;
 use super::worker::Broken;
 
-/// The rows that are finished, in a file, so that a run that was interrupted continues where it was. A failed
-/// row stays failed: running until it passes would prove nothing.
+/// A file of finished scenarios, so that an interrupted run can resume. A failed scenario stays failed, because
+/// rerunning it until it passes would prove nothing.
 #[derive(Debug)]
 pub struct Results {
     path: PathBuf,
@@ -30,7 +30,7 @@ struct Header {
     origin: Origin,
 }
 
-/// What rows say something about. Those of another origin say nothing about this one.
+/// The build and arguments that results apply to. Results from another origin are ignored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Origin {
     size: Size,
@@ -39,7 +39,7 @@ pub struct Origin {
     build: Build,
 }
 
-/// The program. Another one has another length, or was written at another time.
+/// Identifies the executable by its size and modification time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Build {
     bytes: u64,
@@ -47,7 +47,7 @@ struct Build {
 }
 
 impl Origin {
-    /// A run of this program with these arguments.
+    /// Returns the origin for this executable and these arguments.
     pub fn of(arguments: &Arguments) -> Result<Self> {
         let program = fs::metadata(std::env::current_exe()?)?;
         let build = Build { bytes: program.len(), written: program.modified()? };
@@ -57,17 +57,17 @@ impl Origin {
 }
 
 impl Results {
-    /// Where they are kept if nothing is said.
+    /// Returns the default path of the results file.
     pub fn default_path(size: Size) -> PathBuf {
         std::env::temp_dir().join(format!("handstamp-lab-faults-{}.json", size.name()))
     }
 
-    /// Those of an earlier run, if it was of the same origin.
+    /// Loads the results of an earlier run with the same origin.
     pub fn open(path: &Path, origin: Origin) -> Result<Self> {
         let mut results = Self::fresh(path, origin);
         if let Ok(text) = fs::read(path) {
             let not_ours = || format!("{} is not a results file; --fresh overwrites it", path.display());
-            // Another build may have other rows: they are not even read.
+            // Another build may have other scenarios, so do not parse its results.
             let Header { origin } = serde_json::from_slice(&text).with_context(not_ours)?;
             if origin == results.kept.origin {
                 results.kept = serde_json::from_slice(&text).with_context(not_ours)?;
@@ -79,7 +79,7 @@ impl Results {
         Ok(results)
     }
 
-    /// None yet.
+    /// Starts without results.
     pub fn fresh(path: &Path, origin: Origin) -> Self {
         Self { path: path.to_owned(), kept: Kept { origin, rows: BTreeMap::new() } }
     }
@@ -92,7 +92,7 @@ impl Results {
         self.kept.rows.insert(report.id.clone(), report);
         let half = self.path.with_extension("half");
         fs::write(&half, serde_json::to_vec_pretty(&self.kept)?)?;
-        // At once or not at all: the laboratory may be interrupted, too.
+        // Replace the file atomically, because the lab may be interrupted too.
         fs::rename(&half, &self.path).with_context(|| format!("writing {}", self.path.display()))
     }
 }
@@ -106,7 +106,7 @@ mod tests {
         Origin { size: Size::Ci, seed: 1, broken: None, build }
     }
 
-    /// What a run of this origin finds of the one row that a run of [`origin`] finished.
+    /// Returns what a run with origin `later` loads after a run with [`origin`] finished one scenario.
     fn found_by(later: Origin) -> Option<RowReport> {
         let folder = tempfile::tempdir().expect("there is room");
         let path = folder.path().join("rows.json");

@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 
 use super::trial::Trial;
 
-/// One line of the fault matrix.
+/// A fault scenario.
 #[derive(Clone, Copy)]
 pub struct Row {
-    /// As in the matrix: F1 to F30.
+    /// The scenario's id, such as F1.
     pub id: &'static str,
-    /// What is done, in a few words.
+    /// A short description.
     pub what: &'static str,
-    /// How often, at least. A row in which the oracle observes fewer fails.
+    /// The minimum fault counts. The scenario fails if the oracle observes fewer.
     pub asks: &'static [Ask],
-    /// What must have been seen besides, so that the row says anything.
+    /// Other observations that the scenario needs to be conclusive.
     pub expects: Expects,
-    /// Does it.
+    /// Runs the scenario.
     pub run: fn(Arc<Trial>) -> LocalBoxFuture<'static, Result<()>>,
 }
 
@@ -31,18 +31,18 @@ pub struct Ask {
     pub full: u64,
 }
 
-/// What a row must have seen besides its faults.
+/// The observations that a scenario requires in addition to its faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Expects {
     /// Records that were redelivered after they were processed.
     pub duplicates: bool,
-    /// Partitions whose reader was replaced while it thought that it was still theirs.
+    /// Partitions that moved to another member before their owner noticed.
     pub takeovers: bool,
     /// No record that was processed is redelivered.
     pub no_redelivery: bool,
 }
 
-/// How much is done.
+/// The number of faults to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Size {
@@ -61,13 +61,13 @@ pub enum Size {
 pub enum Fault {
     /// SIGKILL at any moment.
     Kills,
-    /// SIGKILL at a point between two steps.
+    /// SIGKILL at a failpoint.
     CrashPointKills,
-    /// Points at which a process was killed often enough.
+    /// Failpoints that had enough kills.
     CrashPoints,
-    /// Members that were frozen until the group had gone on without them, and then went on themselves.
+    /// Members that were frozen until the group evicted them, and then resumed.
     Zombies,
-    /// Members that the group gave up because they did not poll.
+    /// Members that were evicted because they did not poll.
     Evictions,
     /// SIGTERM under load.
     CleanStops,
@@ -75,23 +75,23 @@ pub enum Fault {
     MembershipChanges,
     /// Immediate stops of PostgreSQL.
     DatabaseCrashes,
-    /// SIGKILL of a PostgreSQL backend, which takes all others with it.
+    /// SIGKILL of a PostgreSQL backend, which terminates all others.
     BackendKills,
     /// `pg_terminate_backend` in the middle of a transaction.
     BackendTerminations,
-    /// COMMITs that were done and not answered.
+    /// COMMITs that succeeded but whose response was lost.
     CommitsDoneUnheard,
-    /// COMMITs that were sent and not done.
+    /// COMMITs that were sent but never executed.
     CommitsUndone,
     /// Links to PostgreSQL that were open and silent.
     SilentLinks,
-    /// Transactions that the server ended because they waited for one another.
+    /// Transactions aborted by a deadlock.
     Deadlocks,
-    /// Transactions that the server refused because of what another one had done to their row.
+    /// Transactions aborted by a serialization failure.
     SerializationFailures,
-    /// Statements that waited for a lock longer than they may.
+    /// Statements that exceeded the lock timeout.
     LockTimeouts,
-    /// Handlers that hid a failed statement.
+    /// Handlers that swallowed a database error.
     HiddenErrors,
     /// Handlers that committed by themselves.
     OwnCommits,
@@ -101,7 +101,7 @@ pub enum Fault {
     Panics,
     /// Handlers that left a nested transaction open.
     ForgottenTransactions,
-    /// Handlers that dropped a statement that was on its way.
+    /// Handlers that dropped a statement in flight.
     DroppedStatements,
     /// SIGKILL of the broker.
     BrokerRestarts,
@@ -121,39 +121,39 @@ pub enum Fault {
     LogsCutAhead,
     /// Logs that lost records which nobody had read, while a worker read them.
     LogsCutUnderReader,
-    /// PostgreSQL taken back to an older state while workers ran.
+    /// Restores of PostgreSQL to an older state while workers ran.
     DatabaseRestores,
-    /// Commits of offsets that the coordinator answered with an error.
+    /// Offset commits that the coordinator rejected.
     CommitErrors,
-    /// Errors with which it answered as often as with all others.
+    /// Kinds of commit error that were observed often enough.
     CommitErrorKinds,
-    /// Requests to join, to stay or to find the coordinator that were answered with an error.
+    /// Failed requests to join the group, send a heartbeat or find the coordinator.
     GroupErrors,
-    /// Requests for committed offsets that were answered with an error.
+    /// Failed requests for committed offsets.
     OffsetReadErrors,
-    /// Requests for records that were answered with an error.
+    /// Failed fetch requests.
     FetchErrors,
     /// Groups whose coordinator became another broker.
     CoordinatorMoves,
-    /// Topics for dead letters that were not there.
+    /// Missing dead-letter topics.
     MissingLetterTopics,
-    /// Topics for dead letters that take no record of that size.
+    /// Dead-letter topics whose size limit rejects the records.
     SmallLetterTopics,
     /// Records without a key or a payload that can be read.
     UnreadableRecords,
     /// Records on which the handler always fails.
     HopelessRecords,
-    /// Windows of retention that passed, whose keys were forgotten.
+    /// Retention windows that elapsed, and whose keys were pruned.
     WindowsPassed,
-    /// Dead letters that were run again and closed.
+    /// Dead letters that were replayed and closed.
     Replays,
-    /// Calls outside the database that were made once more, since nobody knew whether one before had done its work.
+    /// External calls that were repeated because an earlier outcome was unknown.
     CallsRepeated,
     /// Events that went through two services.
     EventsPassedOn,
     /// Published events that were duplicated because the sender was killed before it recorded the send.
     EventsSentAgain,
-    /// Handlers that worked longer than a member may go without polling.
+    /// Handlers that ran for longer than `max.poll.interval.ms`.
     LongHandlers,
     /// Graceful restarts of one broker of a replicated cluster.
     RollingRestarts,
@@ -188,7 +188,7 @@ impl Size {
         }
     }
 
-    /// How long a row may take: several times what the longest does.
+    /// Returns a scenario's timeout, which is several times the longest one's duration.
     pub fn limit(self) -> Duration {
         match self {
             Self::Smoke => Duration::from_mins(5),

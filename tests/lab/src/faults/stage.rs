@@ -25,25 +25,25 @@ use super::rows::{calls, services, stored, upkeep};
 use super::worker::{Broken, Handler, Provider, Trigger};
 use handstamp_sim::random::Random;
 
-/// How long nothing may get any further after the last fault, before everything is processed.
+/// How long the final drain may go without progress.
 const DRAIN_LIMIT: Duration = Duration::from_mins(1);
 
 /// A transaction that writes progress or a dead letter may take 30 s; the server ends one whose client went
 /// silent 5 s after that.
 const IDLE_LIMIT: Duration = Duration::from_secs(40);
 
-/// What a stage is like.
+/// A stage's configuration.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub partitions: i32,
     pub mix: Mix,
-    /// Properties of librdkafka that all members have.
+    /// The librdkafka properties of all members.
     pub properties: Vec<(&'static str, String)>,
-    /// On a Kafka of its own whose answers the row chooses.
+    /// Whether to use a mock cluster with scripted responses.
     pub mocked: bool,
-    /// Members copy dead letters to their topic, which the row has to make.
+    /// Whether members copy dead letters to their topic, which the scenario must create.
     pub copying: bool,
-    /// Where the next service reads.
+    /// The next service's topic.
     pub next: Option<String>,
     pub handler: Handler,
     /// Bootstrap servers and name of an existing topic to use instead of a new one on the arena's broker.
@@ -70,68 +70,67 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// With another rate of records a second.
+    /// Sets the number of records per second.
     pub fn rate(mut self, rate: u32) -> Self {
         self.mix.rate = rate;
         self
     }
 
-    /// With one message to a transaction.
+    /// Uses one transaction per message.
     pub fn alone(mut self) -> Self {
         self.handler = Handler::Alone;
         self
     }
 
-    /// With a handler that takes all messages of a transaction.
+    /// Uses a batch handler.
     pub fn together(self) -> Self {
         Self { handler: Handler::Together, ..self }
     }
 
-    /// With a handler that records what it writes. It does not know how often it was called, so nothing fails at first and works later.
+    /// Uses an `Effects` handler. It does not know its attempt number, so the load has no transient failures.
     pub fn recorded(mut self) -> Self {
         self.mix.flaky = 0;
         Self { handler: Handler::Recorded, ..self }
     }
 
-    /// With `order = key`, and nothing that is parked for good: what follows of its key would wait behind it.
+    /// Uses `order = key`. No event is parked permanently, because it would block its key.
     pub fn keyed(mut self) -> Self {
         self.mix.poison = 0;
         self.handler = Handler::Keyed;
         self
     }
 
-    /// With `order = key`, a window, and so many of a thousand records that are parked and good when they are replayed.
-    /// No event is written again: once its key is forgotten, it would be a new one.
+    /// Uses `order = key` and a retention window. `relenting` records per thousand are parked and succeed on replay. No
+    /// event is resent, because it would count as new once its key is pruned.
     pub fn kept(self, relenting: u64) -> Self {
         let keyed = self.keyed();
         Self { mix: Mix { relenting, repeated: 0, ..keyed.mix }, handler: Handler::Kept, ..keyed }
     }
 
-    /// With messages that are persisted first, and nothing that is parked for good: what follows of its key would wait
-    /// behind it.
+    /// Uses `mode = stored`. No event is parked permanently, because it would block its key.
     pub fn stored(mut self) -> Self {
         self.mix.poison = 0;
         Self { handler: Handler::Stored, ..self }
     }
 
-    /// With a call outside the database for each event.
+    /// Makes an external call for each event.
     pub fn charging(self) -> Self {
         Self { handler: Handler::Charging, ..self }
     }
 
-    /// With another service, which reads there what this one publishes.
+    /// Publishes each event to the topic `next`, for another service.
     pub fn passing_on(self, next: &str) -> Self {
         Self { handler: Handler::PassingOn, next: Some(next.to_owned()), ..self }
     }
 
-    /// With a session of so many milliseconds.
+    /// Sets the session timeout.
     pub fn session(mut self, milliseconds: u32) -> Self {
         self.properties.retain(|(name, _)| *name != "session.timeout.ms");
         self.properties.push(session(milliseconds));
         self
     }
 
-    /// With the session that the broker sets: the new group protocol has it so.
+    /// Leaves the session timeout to the broker, as KIP-848 requires.
     pub fn without_session(mut self) -> Self {
         self.properties.retain(|(name, _)| !matches!(*name, "session.timeout.ms" | "heartbeat.interval.ms"));
         self
@@ -142,18 +141,18 @@ impl Setup {
         Self { topic: Some((cluster.brokers(), cluster.create_topic(self.partitions).await)), ..self }
     }
 
-    /// On a [`Mock`].
+    /// Uses a [`Mock`] cluster.
     pub fn mocked(self) -> Self {
         Self { mocked: true, ..self.session(mock::SESSION_MS) }
     }
 
-    /// With members that copy dead letters, of which so many of a thousand records are made.
+    /// Makes members copy dead letters, and parks `poison` records per thousand.
     pub fn copying(mut self, poison: u64) -> Self {
         self.mix.poison = poison;
         Self { copying: true, ..self }
     }
 
-    /// With one more property.
+    /// Adds a librdkafka property.
     pub fn property(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.properties.push((name, value.into()));
         self
@@ -164,16 +163,16 @@ fn session(milliseconds: u32) -> (&'static str, String) {
     ("session.timeout.ms", milliseconds.to_string())
 }
 
-/// One topic, one group and one database, with a load that is being written and an oracle that looks on.
+/// One topic, group and database, with a running load and oracle.
 pub struct Stage {
     pub database: TestDatabase,
     pub topic: TestTopic,
     pub group: String,
     pub journal: Arc<Journal>,
     pub ledger: Arc<Ledger>,
-    /// If it was set up to be on one.
+    /// The mock cluster, if the stage uses one.
     pub mock: Option<Mock>,
-    /// If members copy dead letters.
+    /// The dead-letter topic, if members copy to it.
     pub copies: Option<Copies>,
     setup: Setup,
     brokers: String,
@@ -185,7 +184,7 @@ pub struct Stage {
     logs: PathBuf,
 }
 
-/// A place in the group that one process after the other may take.
+/// A slot in the group that successive processes fill.
 #[derive(Clone, Debug, Default)]
 pub struct Post {
     name: String,
@@ -195,39 +194,39 @@ pub struct Post {
 }
 
 impl Post {
-    /// Whose processes are new to the group each time.
+    /// Creates a post whose processes each join as a new member.
     pub fn dynamic(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
     }
 
-    /// Whose processes are one member to the group: a restart is no rebalance.
+    /// Creates a post for a static member, whose restarts cause no rebalance.
     pub fn fixed(name: impl Into<String>) -> Self {
         Self { is_static: true, ..Self::dynamic(name) }
     }
 
-    /// Whose process does this to itself.
+    /// Adds a fault that the process injects into itself.
     pub fn with(&self, trigger: Trigger) -> Self {
         Self { trigger: Some(trigger), ..self.clone() }
     }
 
-    /// Whose processes reach the database by another way.
+    /// Sets the URL through which the processes reach the database.
     pub fn by_way_of(self, database: String) -> Self {
         Self { database: Some(database), ..self }
     }
 }
 
-/// What was found when a stage was closed.
+/// The results of a stage's final audit.
 #[derive(Debug)]
 pub struct Findings {
     pub verdict: Verdict,
     pub watched: Watched,
-    /// Members that did not end well when they were told to stop.
+    /// Members that did not shut down cleanly.
     pub unclean: Vec<String>,
-    /// The last statements of transactions that stayed open with nobody at work in them.
+    /// The last statements of transactions that were left open and idle.
     pub idle_transactions: Vec<String>,
     /// Dead letters that were not copied.
     pub uncopied: Option<String>,
-    /// What is wrong with calls outside the database.
+    /// Violations involving external calls.
     pub mischarged: Vec<String>,
     pub events: u64,
 }
@@ -241,7 +240,7 @@ impl Stage {
             "CREATE TABLE account (id int8 PRIMARY KEY, balance int8 NOT NULL DEFAULT 0)",
             "CREATE TABLE effects (id bigserial, event int8 NOT NULL, account int8 NOT NULL, amount int8 NOT NULL,
              partition int4 NOT NULL, position int8 NOT NULL, process int8 NOT NULL, attempt int8 NOT NULL)",
-            // Not unique: that is the inbox's part.
+            // The index is not unique, because deduplication is the inbox's job.
             "CREATE INDEX effects_event ON effects (event)",
             Provider::BOOKS,
         ] {
@@ -336,7 +335,7 @@ impl Stage {
         Member::spawn(command, number, &post.name, &self.journal, &self.logs)
     }
 
-    /// Writes one record of a new event beside the load; the event's number, and the record's offset.
+    /// Writes a record of a new event outside the load. Returns the event's number and the record's offset.
     pub async fn write(&self, event: Event, partition: i32) -> (usize, i64) {
         let number = self.ledger.add(event);
         let (_, offset) = self.topic.produce(event.record(number).partition(partition)).await;
@@ -390,17 +389,17 @@ impl Stage {
         Offsets::of(&self.brokers, &self.group, self.topic.name(), self.setup.partitions)
     }
 
-    /// Kafka's offsets may be ahead of the database until what is returned is dropped.
+    /// Allows Kafka's offsets to be ahead of the database until the returned guard is dropped.
     pub async fn look_away(&self) -> LookingAway {
         self.watch.look_away().await
     }
 
-    /// While the answer is held, nobody but members asks Kafka about the group.
+    /// Stops the oracle's requests to Kafka until the returned guard is dropped.
     pub async fn unwatched(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.pause).lock_owned().await
     }
 
-    /// The offsets that the group has committed, as they were seen last.
+    /// Returns the group's last observed committed offsets.
     pub fn committed(&self) -> Vec<i64> {
         self.watch.committed().borrow().clone()
     }
@@ -410,15 +409,15 @@ impl Stage {
         timeout(PATIENCE, self.journal.until_heard(&self.ledger.ends())).await.is_ok()
     }
 
-    /// The faults are over: stops the load, waits until everything is processed, stops the members and
-    /// compares what is there with what was written.
+    /// Stops the load, waits until everything is processed, stops the members, and compares the database with the
+    /// ledger.
     pub async fn close(mut self, members: Vec<Member>) -> Result<Findings> {
         self.stop_load().await;
         let ends = self.ledger.ends();
         let mut committed = self.watch.committed();
         let drained = if self.broken.is_some() {
-            // Workers without an inbox may never make their last commits, or never process what they lose.
-            // They take one at a time, and slowly.
+            // Workers without an inbox may never make their last commits, or never process what they lose. They are
+            // also slow, and process one record at a time.
             let all_heard = self.journal.until_heard(&ends);
             let all_committed = committed.wait_for(|committed| *committed == ends);
             timeout(3 * DRAIN_LIMIT, select(pin!(all_committed), pin!(all_heard))).await.is_ok()
@@ -482,7 +481,7 @@ impl Stage {
         let stuck = stuck.or(left_over);
         verdict.stuck = u64::from(stuck.is_some());
         verdict.examples.extend(stuck);
-        // The mock has no way to delete topics, and goes with its stage.
+        // The mock cannot delete topics, and is dropped with its stage.
         if self.mock.is_none() {
             // A new client: the old one may have lost its broker list in an outage.
             TestTopic::named(&self.brokers, self.topic.name()).delete().await;
@@ -495,8 +494,8 @@ impl Stage {
     }
 }
 
-/// Transactions in which nobody is at work, once the server has had time to end those of connections that
-/// went silent. One that is aborted holds nothing; the server has forgotten its time limit by then.
+/// Returns the idle transactions that remain after the server has had time to end those of silent connections. An
+/// aborted one holds no locks, and the server has already reset its timeout.
 async fn idle_transactions(connection: &mut PgConnection) -> Result<Vec<String>> {
     let deadline = Instant::now() + IDLE_LIMIT;
     loop {
@@ -516,7 +515,8 @@ async fn idle_transactions(connection: &mut PgConnection) -> Result<Vec<String>>
     }
 }
 
-/// Waits until everything is committed, and as long as more is: machines differ in how long that takes. Whether it was.
+/// Waits until everything is committed, for as long as there is progress, because machines differ in speed. Returns
+/// whether it was.
 async fn until_all_committed(committed: &mut watch::Receiver<Vec<i64>>, ends: &[i64]) -> bool {
     loop {
         let seen = committed.borrow_and_update().clone();

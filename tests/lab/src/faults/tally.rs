@@ -1,6 +1,6 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Kinds of a fault, each of which has to be seen so often.
+/// Tracks the kinds of a fault, each of which must be observed a minimum number of times.
 #[derive(Debug)]
 pub struct Tally<K> {
     each: u64,
@@ -21,8 +21,8 @@ impl<K: Copy + PartialEq> Tally<K> {
         Self { each, marks: Mutex::new(kinds.into_iter().map(mark).collect()) }
     }
 
-    /// The kind that was tried least of those that are to be tried more; none once that is under way for all,
-    /// or was in vain too often.
+    /// Picks the least tried kind that needs more attempts. Returns `None` if each has enough under way, or has failed
+    /// too often.
     pub fn next(&self) -> Option<K> {
         let (each, mut marks) = (self.each, self.marks());
         let open = marks.iter_mut().filter(|mark| mark.tried - mark.missed < each && mark.missed <= each);
@@ -31,7 +31,7 @@ impl<K: Copy + PartialEq> Tally<K> {
         Some(next.kind)
     }
 
-    /// What came of a try.
+    /// Records the result of an attempt.
     pub fn note(&self, kind: K, seen: bool) {
         if let Some(mark) = self.marks().iter_mut().find(|mark| mark.kind == kind) {
             mark.seen += u64::from(seen);

@@ -13,7 +13,7 @@ use super::row::{Fault, Row, Size};
 use super::stage::{Setup, Stage};
 use handstamp_sim::random::Random;
 
-/// One row being run: its counters, and what its stages have found so far.
+/// A running scenario: its counters, and its stages' findings so far.
 pub struct Trial {
     pub arena: Arc<Arena>,
     row: Row,
@@ -30,56 +30,56 @@ impl Trial {
         let report =
             RowReport { id: row.id.to_owned(), what: row.what.to_owned(), faults, ..RowReport::default() };
         let logs = arena.logs.join(row.id);
-        // Of an earlier run.
+        // Remove the logs of an earlier run.
         let _none = fs::remove_dir_all(&logs);
         Self { arena, row, logs, report: Mutex::new(report), stages: Mutex::new(0) }
     }
 
-    /// Whether the oracle has to see more of these. Also false once twice as many were tried as asked: the
-    /// row fails then, and does not continue indefinitely.
+    /// Returns whether the oracle must observe more of these faults. Also returns `false` after twice the requested
+    /// number of attempts, so that the scenario fails instead of running indefinitely.
     pub fn wants(&self, fault: Fault) -> bool {
         let report = self.report();
         let count = report.faults.get(&fault).copied().unwrap_or_default();
         count.observed < count.asked && count.injected < 2 * count.asked + 10
     }
 
-    /// How many the oracle has to see.
+    /// Returns how many faults the oracle must observe.
     pub fn asked(&self, fault: Fault) -> u64 {
         self.report().faults.get(&fault).map_or(0, |count| count.asked)
     }
 
-    /// One was done.
+    /// Counts an injected fault.
     pub fn injected(&self, fault: Fault) {
         self.report().faults.entry(fault).or_default().injected += 1;
     }
 
-    /// One was seen to have happened.
+    /// Counts an observed fault.
     pub fn observed(&self, fault: Fault) {
         self.report().faults.entry(fault).or_default().observed += 1;
     }
 
-    /// So many were seen in all.
+    /// Sets the total number of observed faults.
     pub fn observed_in_all(&self, fault: Fault, times: u64) {
         self.report().faults.entry(fault).or_default().observed = times;
     }
 
-    /// How many records were given up since processes had ended with them, on the stages that are closed.
+    /// Returns how many records were parked as `crashed` on the closed stages.
     pub fn given_up(&self) -> u64 {
         self.report().verdict.given_up
     }
 
-    /// The row fails for this reason, and continues.
+    /// Marks the scenario as failed for this reason, without stopping it.
     pub fn blame(&self, reason: impl Into<String>) {
         self.report().blame.push(reason.into());
     }
 
-    /// A source of choices of its own.
+    /// Returns an independent random number generator.
     pub fn random(&self, purpose: u64) -> Random {
         let row = self.row.id.bytes().fold(0, |sum, byte| sum * 256 + u64::from(byte));
         Random::new(self.arena.seed ^ (row << 32) ^ purpose)
     }
 
-    /// A stage of the row's own. Several may be open at a time.
+    /// Opens a stage for this scenario. Several may be open at once.
     pub async fn stage(&self, setup: Setup) -> Result<Stage> {
         let number = {
             let mut stages = self.stages.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,7 +90,7 @@ impl Trial {
         Stage::open(&self.arena, setup, self.random(u64::MAX - number), logs).await
     }
 
-    /// Waits until none of the members has a client that it has given up: such a one can take a whole processor.
+    /// Waits until no member has an abandoned client, which can use a whole CPU core.
     pub async fn blame_clients_that_do_not_end(&self, members: &[Member]) -> Result<()> {
         for member in members {
             if !member.until_rid_of_clients().await? {
@@ -100,7 +100,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Waits until everything on a stage is processed, and adds what is found to the row's report.
+    /// Waits until everything on a stage is processed, and adds its findings to the report.
     pub async fn close(&self, stage: Stage, members: Vec<Member>) -> Result<()> {
         let journal = Arc::clone(&stage.journal);
         let findings = stage.close(members).await?;
@@ -126,7 +126,7 @@ impl Trial {
         Ok(())
     }
 
-    /// The report of the row, which has ended.
+    /// Returns the report of the finished scenario.
     pub fn finish(&self, took: Duration) -> RowReport {
         let mut report = self.report().clone();
         report.seconds = took.as_secs_f64();

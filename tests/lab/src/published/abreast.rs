@@ -1,7 +1,6 @@
 use futures_util::future::join_all;
 
-/// Runs variants beside each other, each of which does little but wait: what came of those that ran, and what
-/// went wrong with the others.
+/// Runs mostly idle variants concurrently. Returns the results of those that succeeded and the errors of the others.
 pub async fn abreast<T>(
     variants: impl IntoIterator<Item = impl Future<Output = anyhow::Result<T>>>,
 ) -> (Vec<T>, Vec<String>) {

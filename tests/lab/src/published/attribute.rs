@@ -13,9 +13,9 @@ use serde_json::json;
 
 use super::output::{Output, Progress, Table};
 
-/// How many times as long `cargo check` may take for a crate with the attribute on each handler.
+/// The maximum ratio of `cargo check` times with and without the attribute.
 const AT_MOST: f64 = 1.1;
-/// What one handler may take, expanded and checked.
+/// The maximum time to expand and check one handler.
 const MILLISECONDS_AT_MOST: f64 = 5.0;
 
 #[derive(Debug, Args)]
@@ -36,10 +36,9 @@ pub struct Arguments {
 /// What a crate does with its handlers.
 #[derive(Clone, Copy)]
 enum Variant {
-    /// Nothing.
+    /// Leaves them uncalled.
     Uncalled,
-    /// It calls each from a future that can be sent to another thread, as whatever runs them has to. Finding out that
-    /// it can be sent is half of what a handler costs the compiler.
+    /// Calls each from a `Send` future, as any runtime must. Proving `Send` is half of a handler's compile time.
     Called,
     /// It puts the attribute on each.
     Attributed,
@@ -63,7 +62,7 @@ pub fn run(arguments: &Arguments) -> Result<Vec<String>> {
     let progress = Progress::default();
     let line = progress.line("attribute", u64::from(rounds) * 3 + 1);
     let project = Project::new(Manifest { edition: "2024", handstamp: "handstamp" }, "");
-    // What the crate depends on is not counted.
+    // Exclude the time to build dependencies.
     measure.check(&project)?;
     line.inc(1);
     let sources = Variant::ALL.map(|variant| source(arguments.handlers, variant));
@@ -71,7 +70,7 @@ pub fn run(arguments: &Arguments) -> Result<Vec<String>> {
     for _ in 0..rounds {
         for (source, least) in sources.iter().zip(&mut took) {
             project.write_source(source);
-            // What was least disturbed.
+            // Keep the minimum, which has the least noise.
             *least = least.min(measure.check(&project)?);
             line.inc(1);
         }
@@ -110,7 +109,7 @@ pub fn run(arguments: &Arguments) -> Result<Vec<String>> {
     Ok(Vec::new())
 }
 
-/// How it is told what the compiler does.
+/// How the compiler's work is measured.
 #[derive(Clone, Copy)]
 enum Measure {
     Time,
@@ -133,7 +132,7 @@ impl Measure {
     }
 }
 
-/// The instructions of the compiler on the crate itself.
+/// Counts the compiler's instructions for the crate itself.
 fn count(project: &Project) -> Result<f64> {
     let (folder, logs) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let wrapper = folder.path().join("counted");
@@ -161,7 +160,7 @@ fn count(project: &Project) -> Result<f64> {
     Ok(most / 1e9)
 }
 
-/// What cargo and the compiler worked: what else the machine does counts for less than on the clock.
+/// Measures the CPU time of Cargo and the compiler, which other load affects less than wall time.
 fn check(project: &Project) -> Result<Duration> {
     let before = worked_by_children()?;
     project.check().map_err(|said| anyhow!("the crate does not compile:\n{said}"))?;
@@ -181,7 +180,7 @@ fn worked_by_children() -> Result<Duration> {
     Ok(time(usage.ru_utime)? + time(usage.ru_stime)?)
 }
 
-/// A crate of handlers as they usually are: a payload of their own, a decision, two statements.
+/// Generates a crate of typical handlers, each with its own payload type, a branch and two statements.
 fn source(handlers: u32, variant: Variant) -> String {
     // Nothing uses the handlers that are not called.
     let mut source = "#![allow(dead_code)]\nuse handstamp::Json;\nuse sqlx::PgConnection;\n".to_owned();

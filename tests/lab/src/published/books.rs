@@ -14,13 +14,13 @@ const SCHEMA: [&str; 5] = [
     "CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)",
     "CREATE TABLE effects (event text NOT NULL, account int8 NOT NULL, amount int8 NOT NULL)",
     "CREATE TABLE stalls (event text PRIMARY KEY)",
-    // An inbox as it is usually written.
+    // A conventional inbox table.
     "CREATE TABLE processed_messages (consumer text, message_id text, \
      processed_at timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (consumer, message_id))",
     "INSERT INTO accounts SELECT id, 0 FROM generate_series(0, $1 - 1) AS id",
 ];
 
-/// A database of one run's own, dropped with this value.
+/// A run's private database, dropped with this value.
 pub struct Books {
     database: TestDatabase,
     /// Shares nothing with the consumers.
@@ -32,7 +32,7 @@ impl Books {
         Self::of(ACCOUNTS).await
     }
 
-    /// One with so many accounts.
+    /// Creates a database with this many accounts.
     pub async fn of(accounts: i64) -> Result<Self> {
         let database = TestDatabase::new().await;
         let mut auditor = PgConnection::connect_with(&database.options())
@@ -131,7 +131,7 @@ impl Books {
         mismatch.map_or(Ok(()), |mismatch| Err(anyhow::anyhow!(mismatch)))
     }
 
-    /// What is wrong after so many different deposits were applied once each, if anything is.
+    /// Checks the database after this many distinct deposits were each applied once, and describes any mismatch.
     pub async fn balance(&mut self, deposits: u64, remembered: bool) -> Result<Option<String>> {
         let sums: [i64; 4] = [
             sqlx::query_scalar("SELECT count(*) FROM effects").fetch_one(&mut self.auditor).await?,
@@ -158,13 +158,13 @@ impl Books {
         }))
     }
 
-    /// Has the server write what is dirty, so that the next run does not.
+    /// Flushes dirty pages, so that the next run does not pay for them.
     pub async fn checkpoint(&mut self) -> Result<()> {
         sqlx::query("CHECKPOINT").execute(&mut self.auditor).await?;
         Ok(())
     }
 
-    /// Refuses a server that answers before the disk has.
+    /// Fails if the server acknowledges commits before they are durable.
     pub async fn require_durability(&mut self) -> Result<()> {
         for setting in ["fsync", "synchronous_commit"] {
             let value: String = sqlx::query_scalar("SELECT current_setting($1)")
@@ -182,7 +182,7 @@ impl Books {
     }
 }
 
-/// Events beside their effects.
+/// The result of comparing events with their effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Counts {
     pub events: u64,
@@ -190,7 +190,7 @@ pub struct Counts {
     pub duplicates: u64,
     /// Events without an effect.
     pub lost: u64,
-    /// Effects of no event.
+    /// Effects that match no event.
     pub unknown: u64,
 }
 

@@ -8,17 +8,16 @@ use super::books::Books;
 use super::group::Group;
 use super::member::Member;
 
-/// How often it is looked for.
+/// The polling interval for the end of a run.
 const EVERY: Duration = Duration::from_secs(1);
-/// How often a process is asked whether it has gone to work.
+/// The polling interval for a process's first message.
 const WORK_SEEN_EVERY: Duration = Duration::from_millis(50);
-/// How long a process may take to go to work: the sessions of dead ones end in between.
+/// How long a process may take to start processing, including the expiry of its predecessors' sessions.
 const PATIENCE: Duration = Duration::from_mins(3);
-/// How long nothing may be applied before a group that has committed everything counts as done: longer than any
-/// message takes.
+/// How long a fully committed group must be idle to count as done. It exceeds any message's duration.
 pub const QUIET: Duration = Duration::from_secs(13);
 
-/// Recognises that nothing more will come: every offset is committed, and no effect was added for a while.
+/// Detects the end of a run: every offset is committed, and no effect was added for a while.
 pub struct End {
     group: Group,
     messages: u64,
@@ -32,7 +31,7 @@ impl End {
         Ok(Self { group, messages, effects: 0, still_since: Instant::now() })
     }
 
-    /// Whether it is reached within this time, all of which passes if it is not.
+    /// Returns whether the run ends within this time. If not, waits for all of it.
     pub async fn reached_within(
         &mut self,
         limit: Duration,
@@ -52,7 +51,7 @@ impl End {
         }
     }
 
-    /// Whether it is reached before the member has finished its first message.
+    /// Returns whether the run ends before the member finishes its first message.
     pub async fn reached_before_work(
         &mut self,
         member: &Member,
@@ -70,7 +69,7 @@ impl End {
         Ok(false)
     }
 
-    /// What there is instead.
+    /// Describes the current state, for a timeout error.
     pub async fn not_reached(&self) -> Result<String> {
         let Self { effects, messages, .. } = self;
         let still = self.still_since.elapsed().as_secs();

@@ -1,4 +1,4 @@
-//! What the consumers read.
+//! Produces the consumers' input.
 
 use anyhow::Result;
 use handstamp_tests::{Record, TestTopic};
@@ -6,12 +6,12 @@ use shipped::Deposit;
 use uuid::Uuid;
 
 pub const PARTITIONS: i32 = 6;
-/// Each in one partition only.
+/// The number of accounts. Each belongs to one partition.
 pub const ACCOUNTS: i64 = 120;
-/// Of every deposit.
+/// The amount of every deposit.
 pub const AMOUNT: i64 = 5;
 
-/// A topic of an experiment's own, and the ledger: the events that Kafka has acknowledged.
+/// An experiment's private topic, and the ledger of events that Kafka has acknowledged.
 pub struct Feed {
     topic: TestTopic,
     accounts: i64,
@@ -19,12 +19,12 @@ pub struct Feed {
     produced: u64,
 }
 
-/// The deposit of this number, where there are so many accounts.
+/// Returns the deposit with this number, given the number of accounts.
 pub fn deposit(number: u64, accounts: i64) -> Result<Deposit> {
     Ok(Deposit { number, account: i64::try_from(number)? % accounts, amount: AMOUNT, from: None })
 }
 
-/// Where it is produced to.
+/// Returns a deposit's partition.
 pub fn partition(deposit: &Deposit) -> Result<i32> {
     Ok(i32::try_from(deposit.account % i64::from(PARTITIONS))?)
 }
@@ -34,12 +34,12 @@ impl Feed {
         Self::over(ACCOUNTS).await
     }
 
-    /// One with deposits for so many accounts, a multiple of [`PARTITIONS`].
+    /// Creates a feed for this many accounts, which must be a multiple of [`PARTITIONS`].
     pub async fn over(accounts: i64) -> Self {
         Self { topic: TestTopic::create(PARTITIONS).await, accounts, ledger: Vec::new(), produced: 0 }
     }
 
-    /// Produces so many deposits, one after the other over all partitions.
+    /// Produces this many deposits, round-robin over the partitions.
     pub async fn produce(&mut self, deposits: u64) -> Result<()> {
         let mut records = Vec::new();
         for number in self.produced..self.produced + deposits {

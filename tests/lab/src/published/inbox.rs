@@ -1,4 +1,4 @@
-//! handstamp's table, written to from outside.
+//! Writes directly to handstamp's inbox table.
 
 /// The shortest statement that claims keys for consumer 1 as handstamp does, in the order of the keys.
 pub const CLAIM: &str = "INSERT INTO handstamp.inbox (at, consumer, key)

@@ -1,4 +1,4 @@
-//! A consumer process, seen from outside.
+//! Controls a consumer process.
 
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tokio::time::{Instant, sleep};
 use super::books::Books;
 use super::consumers::{Consumer, EVICTED, FINISHED, Reading, WORKING};
 
-/// How long a process may take to die, and to say its last words.
+/// The timeout for a process to exit and flush its output.
 const SOON: Duration = Duration::from_secs(30);
-/// How often what it has printed is looked at.
+/// The polling interval for its output.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for a consumer to open its connections and settle on a batch size.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// What a consumer process is started with.
+/// The parameters for starting a consumer process.
 #[derive(Clone, Debug)]
 pub struct Launch {
     pub consumer: Consumer,
@@ -28,7 +28,7 @@ pub struct Launch {
     pub options: Vec<String>,
 }
 
-/// One that runs.
+/// A running consumer process.
 pub struct Member {
     process: ChildProcess,
 }
@@ -90,13 +90,13 @@ impl Member {
         format!("output:\n{}", self.process.output())
     }
 
-    /// How often its client was told that it polled too late.
+    /// Returns how often its client exceeded `max.poll.interval.ms`.
     pub fn evictions(&self) -> u64 {
         self.process.output().lines().filter(|line| EVICTED.iter().any(|word| line.contains(word))).count()
             as u64
     }
 
-    /// Kills it, and waits for its end: SIGKILL, or something else had ended it before.
+    /// Sends SIGKILL and waits for the exit. Fails if the process had already exited.
     pub async fn kill(mut self) -> Result<()> {
         self.process.signal(Signal::Kill);
         let status = self.process.wait(SOON).await;
@@ -108,7 +108,7 @@ impl Member {
         Ok(())
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Terminates the process and waits for its exit.
     pub async fn stop(mut self) {
         self.process.signal(Signal::Terminate);
         self.process.wait(SOON).await;
@@ -124,7 +124,7 @@ impl Member {
         Ok(())
     }
 
-    /// What it took for its messages, once it has finished all of them.
+    /// Waits until it has finished all its messages, and returns its measurements.
     pub async fn finished(&self, within: Duration) -> Result<Reading> {
         let started = Instant::now();
         while started.elapsed() < within {

@@ -55,7 +55,7 @@ pub enum Experiment {
     Consume(consumers::Arguments),
 }
 
-/// Fails if handstamp did, or if the experiment showed nothing.
+/// Runs an experiment. Fails if handstamp did, or if the result is inconclusive.
 pub fn run(experiment: &Experiment) -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,

@@ -43,7 +43,7 @@ impl Output {
     }
 }
 
-/// Rows of text; the first is the head.
+/// A text table whose first row is the header.
 pub struct Table(Vec<Vec<String>>);
 
 impl Table {
@@ -78,7 +78,7 @@ impl Display for Table {
     }
 }
 
-/// A line a variant, on a terminal only.
+/// One progress bar per variant, shown only on a terminal.
 #[derive(Clone, Default)]
 pub struct Progress(MultiProgress);
 

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A file of finished runs, a line each; without a path nothing is remembered.
+/// A file with one line per finished run. Without a path, nothing is saved.
 pub struct Record {
     path: Option<PathBuf>,
     done: Vec<Entry>,
@@ -17,7 +17,7 @@ pub struct Record {
 
 #[derive(Clone, Deserialize, Serialize)]
 struct Entry {
-    /// Everything that the run was asked for.
+    /// All of the run's parameters.
     of: String,
     trial: Value,
 }
@@ -35,7 +35,7 @@ impl Record {
         Ok(Self { path: path.map(Path::to_path_buf), done })
     }
 
-    /// The run of this description, made now unless it is there already.
+    /// Returns the saved run with this description, or performs it.
     pub async fn get_or_make<T: Serialize + DeserializeOwned>(
         &self,
         of: String,

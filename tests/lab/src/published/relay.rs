@@ -1,4 +1,4 @@
-//! How fast what handlers publish is in Kafka, with one relay.
+//! The throughput of one outbox relay to Kafka.
 
 use std::time::{Duration, Instant};
 
@@ -31,11 +31,11 @@ pub struct Arguments {
     output: Output,
 }
 
-/// Events a second that one relay sends at the least.
+/// The target for one relay, in events per second.
 const AT_LEAST: f64 = 20_000.0;
-/// How many events a loop by hand takes at a time.
+/// The batch size of the hand-written loop.
 const BATCH: i64 = 5_000;
-/// A payload as an invoice might have it.
+/// A typical invoice payload.
 const PAYLOAD: &str = r#"{"order":123456,"customer":"customer-7","cents":1250,"currency":"EUR","lines":3}"#;
 
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
@@ -90,7 +90,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     Ok(failings)
 }
 
-/// Has a worker send events that are committed at once; how many a second.
+/// Has a worker relay events that were committed together. Returns the events per second.
 async fn relay(pool: &PgPool, idle: &TestTopic, events: &TestTopic, count: i64) -> Result<f64> {
     let (stop, stopped) = oneshot::channel::<()>();
     let (brokers, topic, connections) = (kafka_brokers(), idle.name().to_owned(), pool.clone());
@@ -105,7 +105,7 @@ async fn relay(pool: &PgPool, idle: &TestTopic, events: &TestTopic, count: i64) 
         ensure!(!worker.is_finished(), "the worker exited");
         sleep(Duration::from_millis(10)).await;
     }
-    // What a thousand entities have to say, each in a shard of its own.
+    // Insert events for a thousand entities, each of which maps to one shard.
     sqlx::query(
         "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
          SELECT n % 64, c.id, gen_random_uuid()::text, $1, convert_to('entity-' || n % 1024, 'UTF8'), convert_to($2, 'UTF8'), ''
@@ -127,7 +127,7 @@ async fn relay(pool: &PgPool, idle: &TestTopic, events: &TestTopic, count: i64) 
     per_second(count, took)
 }
 
-/// Reads a table, produces, waits and deletes, as one writes it by hand for speed.
+/// A relay that is hand-written for speed: reads a table, produces, waits and deletes.
 async fn send_by_hand(pool: &PgPool, events: &TestTopic, count: i64) -> Result<f64> {
     sqlx::query("INSERT INTO outbox_by_hand (key, payload) SELECT 'entity-' || n % 1024, $1 FROM generate_series(1, $2) AS n")
         .bind(PAYLOAD)

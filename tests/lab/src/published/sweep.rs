@@ -1,4 +1,4 @@
-//! Measure latency during pruning. Messages come at a steady rate, and a large inbox is swept beside them.
+//! Measures the latency of messages at a steady rate while a large inbox is pruned.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,14 +39,14 @@ pub struct Arguments {
     output: Output,
 }
 
-/// Whose keys are forgotten: no worker serves it, so that nothing but the clock holds them.
+/// The consumer whose keys are pruned. No worker runs it, so only the clock limits its cutoff.
 const RETIRED: ConsumerId = ConsumerId(99);
 const WINDOW: Duration = Duration::from_hours(7 * 24);
 const AT_MOST: f64 = 1.5;
-/// Keys in one statement of the filling.
+/// Keys per statement when filling the table.
 const BATCH: u64 = 100_000;
 
-/// What a sweep did beside a measurement.
+/// The work that a sweep did during a measurement.
 #[derive(Default)]
 struct Forgotten {
     keys: u64,
@@ -86,7 +86,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     Ok(failings.collect())
 }
 
-/// In the order in which their ids were made, as consumers claim them.
+/// Inserts keys in creation order, as consumers claim them.
 async fn fill(pool: &PgPool, keys: u64, line: &ProgressBar) -> Result<()> {
     sqlx::query(
         "INSERT INTO handstamp.consumers (id, name, key_definition, handler) VALUES ($1, 'retired', '', '')",
@@ -109,7 +109,7 @@ async fn fill(pool: &PgPool, keys: u64, line: &ProgressBar) -> Result<()> {
         .await?;
         line.inc(to - from);
     }
-    // Neither hint bits nor dirty pages of the filling are the sweep's to write.
+    // Keep the fill's hint bits and dirty pages out of the measurement.
     for statement in ["VACUUM (ANALYZE) handstamp.inbox", "CHECKPOINT"] {
         sqlx::query(statement).execute(pool).await?;
     }
@@ -127,7 +127,7 @@ async fn begin(pool: &PgPool) -> Result<Pass<Postgres>> {
     pass.context("there is a window")
 }
 
-/// As a worker does it: batch after batch, with pauses, until it is told to stop.
+/// Prunes as a worker does, in batches with pauses, until it is stopped.
 async fn forget(
     mut pass: Pass<Postgres>,
     stopped: watch::Receiver<bool>,

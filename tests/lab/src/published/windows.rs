@@ -31,18 +31,18 @@ pub struct Arguments {
     output: Output,
 }
 
-/// Nobody else's.
+/// An id that no other consumer uses.
 const CONSUMER: ConsumerId = ConsumerId(1);
-/// A window has so many days, and keys are forgotten once a day.
+/// The days per window. Keys are pruned once a day.
 const DAYS: u32 = 8;
 const DAY: i64 = 86_400;
 /// Keys in one transaction.
 const BATCH: usize = 500;
-/// The window whose end the others are compared with: the first that begins full.
+/// The baseline window: the first one that starts full.
 const FULL: usize = 2;
 const AT_MOST: f64 = 1.25;
 
-/// What keys look like, and where they are.
+/// The key type and the inbox layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Kind {
@@ -61,7 +61,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// What is there at the end of a window.
+/// The inbox's size at the end of a window.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Size {
     keys: i64,
@@ -81,7 +81,7 @@ struct Course {
     windows: Vec<Size>,
     forgotten: u64,
     vacuums: u64,
-    /// The largest after the first full one, to that.
+    /// The largest later size, relative to the first full window.
     ratio: f64,
 }
 
@@ -99,8 +99,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     Ok(courses.iter().flat_map(|course| failings(&course.windows, course.forgotten, course.kind)).collect())
 }
 
-/// Days go by: keys come, and those of a window ago are forgotten. The last day is today, all others were before, so that no
-/// clock has to be turned.
+/// Simulates days of inserts and pruning. The last day is today, so no clock has to be changed.
 async fn follow(pool: &PgPool, kind: Kind, arguments: &Arguments, line: &ProgressBar) -> Result<Course> {
     prepare(pool).await?;
     let today = now(pool).await.map_err(|error| anyhow!("{error}"))?;
@@ -132,12 +131,12 @@ async fn prepare(pool: &PgPool) -> Result<()> {
     .bind(CONSUMER.0)
     .execute(pool)
     .await?;
-    // `Vacuum` does what it would, at the same points of every run: a window of seconds is too short for its naps.
+    // `Vacuum` replaces autovacuum at reproducible points, because a window of seconds is shorter than its nap time.
     sqlx::query("ALTER TABLE handstamp.inbox SET (autovacuum_enabled = false)").execute(pool).await?;
     Ok(())
 }
 
-/// The keys of one day, claimed as a worker claims those of a batch, but for the time.
+/// Claims one day's keys as a worker claims a batch, but with a simulated time.
 async fn come(pool: &PgPool, kind: Kind, keys: u64, at: ProcessedAt) -> Result<()> {
     if kind == Kind::UuidV7ByDay {
         let mut connection = pool.acquire().await?;
@@ -160,9 +159,9 @@ async fn come(pool: &PgPool, kind: Kind, keys: u64, at: ProcessedAt) -> Result<(
     Ok(())
 }
 
-/// As it is stored: the kind, then the UUID.
+/// Returns a stored key: the kind byte, then the UUID.
 fn key(kind: Kind, at: ProcessedAt, number: u64) -> Vec<u8> {
-    // The clock's own part is left out: what is random in it is random enough for either version.
+    // Use only the random part, which suffices for either UUID version.
     let random = Uuid::now_v7().as_u128();
     let random = random.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) ^ random.rotate_left(64);
     let day = u64::try_from(at.unix()).unwrap_or_default() / 86_400 * 86_400_000;
@@ -175,7 +174,7 @@ fn key(kind: Kind, at: ProcessedAt, number: u64) -> Vec<u8> {
     [&[1][..], &uuid.to_be_bytes()].concat()
 }
 
-/// With handstamp's own code; how many there were.
+/// Prunes with handstamp's own code, and returns the number of keys deleted.
 async fn forget(pool: &PgPool, kind: Kind, horizon: ProcessedAt) -> Result<u64> {
     let mut deleted = 0;
     if kind == Kind::UuidV7ByDay {
@@ -200,7 +199,7 @@ async fn forget(pool: &PgPool, kind: Kind, horizon: ProcessedAt) -> Result<u64> 
     }
 }
 
-/// Vacuums when autovacuum would with PostgreSQL's own settings, but for how long that naps.
+/// Vacuums when autovacuum would with the default settings, ignoring its nap time.
 #[derive(Default)]
 struct Vacuum {
     dead: i64,
@@ -238,7 +237,7 @@ async fn measure(pool: &PgPool, kind: Kind) -> Result<Size> {
     Ok(Size { keys, heap, index })
 }
 
-/// The largest window after the first full one, to that.
+/// Returns the largest later size, relative to the first full window.
 fn ratio(windows: &[Size]) -> f64 {
     let Some((full, later)) = windows.get(FULL - 1..).and_then(<[_]>::split_first) else { return f64::NAN };
     let largest = later.iter().map(|size| size.bytes()).max();
@@ -250,7 +249,7 @@ fn float(count: i64) -> f64 {
     count as f64
 }
 
-/// What tells against flat storage.
+/// Returns the evidence that storage does not stay flat.
 fn failings(windows: &[Size], forgotten: u64, kind: Kind) -> Vec<String> {
     let mut failings = Vec::new();
     if windows.len() <= FULL {

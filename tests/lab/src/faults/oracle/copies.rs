@@ -5,7 +5,7 @@ use handstamp_tests::{Record, TestTopic};
 use sqlx::PgConnection;
 use tokio::time::{Instant, sleep};
 
-/// How long copying may take once nothing is in its way; a worker looks for old letters every 10 s.
+/// The timeout for copying once it can succeed. A worker polls for uncopied dead letters every 10 s.
 const LIMIT: Duration = Duration::from_mins(1);
 
 /// The topic to which dead letters are copied.
@@ -13,7 +13,7 @@ pub struct Copies {
     topic: TestTopic,
 }
 
-/// A dead letter, or a copy of one: where the record stood and what it was.
+/// A dead letter or its copy: the original record and its position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Letter {
     partition: i32,
@@ -26,7 +26,7 @@ pub struct Letter {
 type Columns = (i32, i64, Option<Vec<u8>>, Option<Vec<u8>>);
 
 impl Copies {
-    /// Those of a topic's letters. Their topic has to be made.
+    /// Refers to a topic's dead-letter topic, which the caller must create.
     pub fn of(brokers: &str, topic: &str) -> Self {
         Self { topic: TestTopic::named(brokers, &format!("{topic}.dlq")) }
     }
@@ -35,7 +35,7 @@ impl Copies {
         &self.topic
     }
 
-    /// What the database holds.
+    /// Reads the dead letters from the database.
     pub async fn letters(&self, connection: &mut PgConnection) -> sqlx::Result<BTreeSet<Letter>> {
         let rows: Vec<Columns> =
             sqlx::query_as(r#"SELECT partition, "offset", message_key, payload FROM handstamp.dead_letters"#)
@@ -45,7 +45,7 @@ impl Copies {
         Ok(rows.into_iter().map(letter).collect())
     }
 
-    /// Waits until each of these was copied as it was; which were not, otherwise.
+    /// Waits until each of these has an exact copy. On timeout, reports the missing ones.
     pub async fn until_all(&self, letters: &BTreeSet<Letter>) -> Result<(), String> {
         let deadline = Instant::now() + LIMIT;
         loop {
@@ -65,7 +65,7 @@ impl Copies {
 }
 
 impl Letter {
-    /// `None` if the record does not say whose copy it is.
+    /// Returns `None` if the record does not identify its original.
     fn of_copy(record: Record) -> Option<Self> {
         let told = |name: &str| {
             let mut headers = record.headers.iter();

@@ -5,16 +5,16 @@ use sqlx::PgConnection;
 use super::Verdict;
 use crate::faults::ledger::{Book, Fate};
 
-/// What the database holds at the end.
+/// The database's contents at the end of a stage.
 #[derive(Clone, Debug, Default)]
 pub struct Holdings {
     /// In the order in which they were written.
     pub effects: Vec<Effect>,
     /// Partition and offset of every dead letter that is open.
     pub letters: Vec<(i32, i64)>,
-    /// Those of them that were given up since processes had ended with them, which is all that the database can know.
+    /// The dead letters with reason `crashed`. The database cannot tell what caused a crash.
     pub crashed: BTreeSet<(i32, i64)>,
-    /// Accounts that were ever paid into.
+    /// The balances of the accounts that received deposits.
     pub balances: HashMap<i64, i64>,
 }
 
@@ -28,7 +28,7 @@ pub struct Effect {
 }
 
 impl Holdings {
-    /// Reads them.
+    /// Reads the database's contents.
     pub async fn read(connection: &mut PgConnection) -> sqlx::Result<Self> {
         let effects: Vec<(i64, i64, i64, i32, i64)> =
             sqlx::query_as("SELECT event, account, amount, partition, position FROM effects ORDER BY id")
@@ -56,7 +56,7 @@ impl Holdings {
         Ok(Self { effects, letters, crashed, balances: balances.into_iter().collect() })
     }
 
-    /// Compares them with what was written to the topic.
+    /// Compares the contents with the ledger.
     pub fn judge(&self, book: &Book) -> Verdict {
         let mut verdict = Verdict::default();
         let mut applied: BTreeMap<i64, u64> = BTreeMap::new();
@@ -118,7 +118,7 @@ impl Holdings {
                 let lost = to_apply && !is_applied && missing.insert(event);
                 let unparked = to_park && dead == 0;
                 let wrongly_dead = !is_listed && dead > u64::from(to_park);
-                // Of an event that was written again, the letter is closed soon after it is applied.
+                // A resent event's dead letter is closed shortly after the event is applied.
                 let both = !is_listed && !given_up && dead > 0 && is_applied;
                 verdict.lost += u64::from(lost);
                 verdict.unparked += u64::from(unparked);
@@ -154,7 +154,7 @@ impl Effect {
             .is_ok_and(|event| book.truncated.contains(&(self.partition, self.position, event)))
     }
 
-    /// Whether the record from which it claims to come was there to be read, and asks for it.
+    /// Returns whether the effect's source record was readable and matches the effect.
     fn is_asked_for(&self, book: &Book) -> bool {
         if book.gone.contains(&(self.partition, self.position)) {
             return false;
@@ -208,7 +208,7 @@ mod tests {
         Verdict { examples: Vec::new(), ..holdings.judge(book) }
     }
 
-    /// The record at the offset was deleted before it was read.
+    /// Returns a ledger in which the record at `offset` was deleted before it was read.
     fn without(offset: i64) -> Book {
         Book { gone: BTreeSet::from([(0, offset)]), ..book() }
     }
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(verdict, Verdict { dead_and_applied: 1, wrongly_dead: 1, ..Verdict::default() });
     }
 
-    /// The first event is one whose handler commits by itself, at the first of its records.
+    /// The first event's handler commits its own transaction, on the event's first record.
     fn listed(letters: &[(i32, i64)]) -> Verdict {
         let mut book = book();
         book.events[0].fate = Fate::Listed(Trouble::Misbehaves(Mischief::Commits));

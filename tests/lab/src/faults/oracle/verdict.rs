@@ -3,33 +3,33 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
-/// How often each promise was broken.
+/// Violation counts for each guarantee.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     /// Events without their effect.
     pub lost: u64,
     /// Records without the dead letter that they should have.
     pub unparked: u64,
-    /// Effects that are not what the record asks for from which they claim to come.
+    /// Effects that do not match their source record.
     pub foreign: u64,
-    /// Effects that an event has too many.
+    /// Effects beyond an event's first.
     pub applied_twice: u64,
-    /// Effects whose record stands before one that was applied earlier, in the same partition.
+    /// Effects applied after that of a later record in the same partition.
     pub out_of_order: u64,
     /// Open dead letters of events that are applied.
     pub dead_and_applied: u64,
-    /// Dead letters of records that nothing was wrong with, or more than one of a record.
+    /// Dead letters of valid records, and repeated dead letters of one record.
     pub wrongly_dead: u64,
     /// Accounts that do not hold the sum of their effects.
     pub unbalanced: u64,
     /// Records below a committed offset that were neither applied nor parked.
     pub early_offsets: u64,
-    /// Times that not everything was processed soon after the last fault.
+    /// How often the workers failed to catch up soon after the last fault.
     pub stuck: u64,
-    /// No breach by itself: records that were given up since processes had ended with them.
+    /// Records parked as `crashed`. These are not violations in themselves.
     #[serde(skip)]
     pub given_up: u64,
-    /// A few of all these, in words.
+    /// Descriptions of the first few violations.
     #[serde(skip)]
     pub examples: Vec<String>,
 }
@@ -37,7 +37,7 @@ pub struct Verdict {
 impl Verdict {
     const EXAMPLES: usize = 10;
 
-    /// How often any of them was.
+    /// Returns the total number of violations.
     pub fn breaches(&self) -> u64 {
         let Self {
             lost,
@@ -120,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    /// One verdict for each promise, in which that one was broken once.
+    /// Returns one verdict per guarantee, each with a single violation.
     fn each_broken_once() -> Vec<Verdict> {
         let none = serde_json::to_value(Verdict::default()).expect("numbers");
         let names: Vec<_> = none.as_object().expect("it has fields").keys().cloned().collect();

@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(2);
 /// Records per partition in one comparison, so that a large backlog cannot make every comparison time out.
 const MAX_COMPARED: i64 = 5_000;
 
-/// Looks on while faults run: no offset that Kafka knows may be ahead of what the database holds.
+/// Checks during faults that no committed offset is ahead of the database.
 #[derive(Debug)]
 pub struct Watch {
     stop: oneshot::Sender<()>,
@@ -29,16 +29,16 @@ pub struct Watch {
     verified: Arc<Mutex<Vec<i64>>>,
 }
 
-/// Suspends comparisons while it lives, because something other than a worker changes the state. Afterwards all
-/// is compared from the start again.
+/// Suspends comparisons until it is dropped, while something other than a worker changes the state. Comparison then
+/// restarts from the beginning.
 pub struct LookingAway {
     _verified: OwnedMutexGuard<Vec<i64>>,
 }
 
-/// What was seen.
+/// The watcher's observations.
 #[derive(Clone, Debug, Default)]
 pub struct Watched {
-    /// How often it could be looked at.
+    /// The number of successful comparisons.
     pub samples: u64,
     /// Records below a committed offset that were neither applied nor parked.
     pub early: Vec<String>,
@@ -46,7 +46,7 @@ pub struct Watched {
     pub resident_mb: u64,
 }
 
-/// Whose progress is watched.
+/// The group and database to watch.
 #[derive(Clone, Debug)]
 pub struct Subject {
     pub brokers: String,
@@ -55,7 +55,7 @@ pub struct Subject {
     pub database: PgConnectOptions,
     pub ledger: Arc<Ledger>,
     pub journal: Arc<Journal>,
-    /// Locked while the oracle must ask Kafka nothing.
+    /// Locked while the oracle must not query Kafka.
     pub pause: Arc<Mutex<()>>,
 }
 
@@ -64,7 +64,7 @@ struct Watching {
     consumer: Arc<BaseConsumer>,
     connection: Option<PgConnection>,
     partitions: usize,
-    /// Below these offsets everything was seen to be processed.
+    /// The offsets below which every record was verified as processed.
     verified: Arc<Mutex<Vec<i64>>>,
     seen: Watched,
 }
@@ -94,12 +94,12 @@ impl Watch {
         Self { stop, task: tokio::spawn(watching.run(told, stopped)), committed, verified }
     }
 
-    /// The offsets that the group has committed, as they were seen last.
+    /// Subscribes to the group's last observed committed offsets.
     pub fn committed(&self) -> watch::Receiver<Vec<i64>> {
         self.committed.clone()
     }
 
-    /// Compares nothing until what is returned is dropped.
+    /// Suspends comparisons until the returned guard is dropped.
     pub async fn look_away(&self) -> LookingAway {
         let mut verified = Arc::clone(&self.verified).lock_owned().await;
         verified.fill(0);
@@ -123,7 +123,7 @@ impl Watching {
             }
             self.measure();
             let Ok(mut verified) = Arc::clone(&self.verified).try_lock_owned() else { continue };
-            // First Kafka, then the database: what is processed only grows meanwhile.
+            // Read Kafka first, because the set of processed records only grows.
             let Ok(committed) = self.committed().await else {
                 introduce(self.consumer.client(), &self.subject.brokers);
                 continue;
@@ -131,7 +131,7 @@ impl Watching {
             told.send_replace(committed.clone());
             match timeout(LIMIT, self.compare(&mut verified, &committed)).await {
                 Ok(Ok(())) => self.seen.samples += 1,
-                // The database is down, or does not answer: that is what some rows do to it.
+                // Some scenarios stop or freeze the database.
                 Ok(Err(_)) | Err(_) => self.connection = None,
             }
         }
@@ -205,7 +205,7 @@ impl Watching {
     }
 }
 
-/// The resident set of a process, where the system tells it.
+/// Returns a process's resident set size, if the system reports it.
 fn resident_mb(process: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

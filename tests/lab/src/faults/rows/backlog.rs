@@ -21,14 +21,14 @@ pub const ROW: Row = Row {
 };
 
 const PARTITIONS: i32 = 8;
-/// Records that each of them is behind, at the least.
+/// The minimum lag of each partition.
 const BACKLOG: i64 = 64;
-/// All of the backlog is more than a worker may grow to.
+/// Makes the whole backlog exceed a worker's memory limit.
 const PADDING: usize = 700_000;
 const MAX_POLL: u32 = 2_000;
 const SLOW: Slow = Slow { usual: 60, long: 2_500 };
 
-/// One worker, which has no other to blame: none of its handlers may cost it its place in the group.
+/// Runs a single worker, so no other can cause a rebalance. Its slow handlers must not get it evicted.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let mix = Mix { rate: 100, slow: Some(SLOW), backlog: BACKLOG, padding: PADDING, ..Mix::default() };
     let setup = Setup { partitions: PARTITIONS, mix, ..Setup::default() };
@@ -55,7 +55,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every partition is as far behind as it may be.
+/// Waits until every partition has reached its maximum lag.
 async fn until_full(stage: &Stage) -> Result<()> {
     let full = i64::from(PARTITIONS) * BACKLOG;
     let filled = async {
@@ -67,7 +67,7 @@ async fn until_full(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Those of workers that are open for longer than a member may go without polling.
+/// Finds worker transactions that have been open for longer than `max.poll.interval.ms`.
 async fn long_transactions(stage: &Stage) -> Result<Vec<(i32, String)>> {
     let long = sqlx::query_as(
         "SELECT pid, xact_start::text FROM pg_stat_activity

@@ -22,8 +22,8 @@ pub const ROW: Row = Row {
 
 const SESSION: u64 = 1_500;
 
-/// Two members that the group knows again and one that it does not. The latter is replaced while the broker is frozen:
-/// who joins then may hear of no brokers, and has to hear of them later.
+/// Runs two static members and a dynamic one. The latter is replaced while the broker is frozen, so it may receive an
+/// empty broker list and must recover from that.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let stage = trial.stage(Setup::default()).await?;
     let posts = [Post::fixed("0"), Post::fixed("1"), Post::dynamic("2")];

@@ -20,11 +20,11 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// How long a process may take to reach its point.
+/// How long a process may take to reach its failpoint.
 const LIMIT: Duration = Duration::from_secs(15);
 const POSTS: u64 = 4;
-/// Those that a call passes: each transaction that takes its lease, the handler before and after it has called, and the
-/// transaction that applies the message.
+/// The failpoints on a call's path: the transactions that take its lease, the handler before and after the call, and
+/// the transaction that applies the message.
 const POINTS: [Point; 8] = [
     Point::BeforeBegin,
     Point::AfterBegin,
@@ -60,8 +60,8 @@ async fn kill_on(trial: &Trial, stage: &Stage, number: u64) -> Result<Member> {
     Ok(stage.enlist(&post))
 }
 
-/// What is wrong with the provider's books, once everything is processed. A provider that acts once for an idempotency
-/// key has acted once for an event; one without keys could know of each call that it may be the second.
+/// Audits the provider's ledger once everything is processed. A provider that deduplicates by idempotency key must have
+/// acted once per event. One without keys must have been warned of every possible repeat.
 pub async fn audit(connection: &mut PgConnection) -> Result<Vec<String>> {
     let mut wrong = Vec::new();
     for (what, query) in [

@@ -72,7 +72,7 @@ async fn on_a_stage(trial: &Trial, tally: &Tally<RDKafkaRespErr>) -> Result<()> 
     trial.close(stage, members.into()).await
 }
 
-/// Whether a commit was answered so and the group continued. Only a fenced client has to be recreated.
+/// Returns whether a commit got this error and the group continued. Only a fenced client has to be recreated.
 async fn is_seen(stage: &Stage, error: RDKafkaRespErr) -> Result<bool> {
     let mock = stage.mock.as_ref().context("it was set up on one")?;
     let rebuilds = stage.journal.counts().rebuilds;

@@ -22,17 +22,16 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// What the server says, in the language that the database is set to. Not its SQLSTATE: workers tell errors
-/// as text.
+/// The server's messages, in the database's configured language. Workers report errors as text.
 const SAYINGS: [(Fault, &str); 3] = [
     (Fault::Deadlocks, "deadlock detected"),
     (Fault::SerializationFailures, "already moved to another partition due to concurrent update"),
     (Fault::LockTimeouts, "canceling statement due to lock timeout"),
 ];
 
-/// Few of the others, so that rivals meet.
+/// Keeps the regular load low, so that competing handlers overlap.
 const RATE: u32 = 50;
-/// How many are written at a time. It takes two for a failure.
+/// The number of competing events written at once. A conflict needs two.
 const RIVALS: u32 = 8;
 
 /// Handlers that compete for rows. Under READ COMMITTED, waiting for a row that moves is a serialization failure.
@@ -52,7 +51,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
         if wanted.is_empty() {
             break;
         }
-        // Many of one kind at a time: alone, none is in the way of another.
+        // Write many of one kind at once, because a single event conflicts with nothing.
         let fault = random.pick(&wanted);
         let written = (0..RIVALS).map(|number| {
             let upwards = number % 2 == 0;
@@ -64,7 +63,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
                 Fault::SerializationFailures => Rivalry::Moves,
                 _ => Rivalry::Hurries,
             };
-            // Accounts of their own: they must get as far as what they contend for.
+            // Use separate accounts, so that they reach the contended rows without blocking earlier.
             let account = i64::try_from(random.below(ACCOUNTS)).expect("accounts are few");
             let event = Event { account, amount: 1, fate: Fate::Applied(Trouble::Contends(rivalry)) };
             (event, i32::try_from(random.below(16)).expect("partitions are few"))

@@ -23,11 +23,11 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// How long a process may take to reach its point.
+/// How long a process may take to reach its failpoint.
 const LIMIT: Duration = Duration::from_secs(15);
 const POSTS: u64 = 3;
 
-/// What is still to be done: how often each point has to be hit.
+/// The remaining kills for each failpoint.
 struct Plan {
     each: u64,
     hits: Mutex<BTreeMap<Point, Hits>>,
@@ -39,13 +39,13 @@ struct Hits {
     died: u64,
 }
 
-/// Three processes, each killing itself at a point; one of their posts is a static member, the others leave
-/// their partitions to whoever is there. A fourth member comes and goes, so that partitions are taken back.
+/// Runs three processes that kill themselves at a failpoint. One is a static member; the others' partitions move to the
+/// survivors. A fourth member joins and leaves to cause revocations.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let points = u64::try_from(Point::ALL.len())?;
     let each = trial.asked(Fault::CrashPointKills).div_ceil(points);
     let plan = Plan { each, hits: Mutex::default() };
-    // Dead letters and skipped records come often enough for their points to be reached soon.
+    // Include enough dead letters and skipped records to reach their failpoints soon.
     let mix = Mix { rate: 400, poison: 60, tombstones: 60, ..Mix::default() };
     let setup = Setup { mix, ..Setup::default() }.session(1_000);
     let stage = trial.stage(setup).await?;
@@ -87,7 +87,7 @@ async fn kill_on(trial: &Trial, stage: &Stage, plan: &Plan, number: u64) -> Resu
     Ok(stage.enlist(&post))
 }
 
-/// A member that joins, works a little and leaves, again and again; the last one stays.
+/// Repeatedly starts a member, lets it work briefly, and stops it. The last one keeps running.
 async fn come_and_go(stage: &Stage, mut over: tokio::sync::oneshot::Receiver<()>) -> Result<Member> {
     loop {
         let mut member = stage.enlist(&Post::dynamic("visitor"));
@@ -103,7 +103,7 @@ async fn come_and_go(stage: &Stage, mut over: tokio::sync::oneshot::Receiver<()>
     }
 }
 
-/// Which time: points on the way of a message are passed thousands of times, others once a rebalance.
+/// Chooses which hit triggers the kill. Message failpoints are hit thousands of times, the others once per rebalance.
 fn nth(point: Point, random: &mut Random) -> u32 {
     let most = match point {
         Point::InAssignment | Point::InRevocation | Point::AfterDrain => 1,
@@ -117,7 +117,7 @@ fn nth(point: Point, random: &mut Random) -> u32 {
 }
 
 impl Plan {
-    /// One of the points that were not hit often enough; none once all were, or were tried too often.
+    /// Picks a failpoint that needs more kills. Returns `None` once each has enough, or has run out of attempts.
     fn next(&self, random: &mut Random) -> Option<Point> {
         let mut hits = self.hits.lock().unwrap_or_else(PoisonError::into_inner);
         let open = |point: &&Point| {

@@ -49,7 +49,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(stage, members).await
 }
 
-/// Kills one that is at work for a worker. The server then ends all others and recovers.
+/// Kills a backend that serves a worker. The server then terminates all others and recovers.
 async fn kill_a_backend(stage: &Stage) -> Result<()> {
     let mut connection = stage.connect().await?;
     let victim: i32 = sqlx::query_scalar(
@@ -61,13 +61,13 @@ async fn kill_a_backend(stage: &Stage) -> Result<()> {
     .await?
     .context("no worker is connected")?;
     stage.journal.strike_all();
-    // By the server itself, which may be in a container. The answer does not outlive it.
+    // Let the server send the signal, because it may run in a container. The crash loses the response.
     let kill = format!("COPY (SELECT 1) TO PROGRAM 'kill -KILL {victim}'");
     let _broken = sqlx::query(AssertSqlSafe(kill)).execute(&mut connection).await;
     Ok(())
 }
 
-/// Whether a connection from before is gone, and a new one can be made.
+/// Returns whether an earlier connection is dead and a new one succeeds.
 async fn crashed(stage: &Stage, mut before: PgConnection) -> Result<bool> {
     for _ in 0..500 {
         if before.ping().await.is_err() && stage.connect().await.is_ok() {

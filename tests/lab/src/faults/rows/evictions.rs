@@ -22,7 +22,7 @@ pub const ROW: Row = Row {
 const MAX_POLL: Duration = Duration::from_secs(2);
 const STALL: Duration = Duration::from_millis(4_500);
 
-/// Members whose poll thread sleeps while their handlers, their heartbeats and all else continue.
+/// Stalls members' poll threads while their handlers and heartbeats continue.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let setup =
         Setup::default().session(1_500).property("max.poll.interval.ms", MAX_POLL.as_millis().to_string());

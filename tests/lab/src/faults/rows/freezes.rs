@@ -23,7 +23,7 @@ pub const ROW: Row = Row {
 };
 
 const SESSION: u32 = 1_000;
-/// Where a process may stop in the middle of a transaction.
+/// The failpoints inside a transaction.
 const MIDST: &[Point] = &[
     Point::AfterClaim,
     Point::InHandler,
@@ -33,8 +33,8 @@ const MIDST: &[Point] = &[
     Point::BeforeOffsetCommit,
 ];
 
-/// Four members, of which two are frozen at times, at any moment or in the midst of a transaction. They are
-/// thawed when others have their partitions.
+/// Runs four members and periodically freezes two, at a random moment or inside a transaction. They resume once others
+/// own their partitions.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let stage = trial.stage(Setup::default().session(SESSION)).await?;
     let steady: Vec<_> = ["a", "b"].map(|name| stage.enlist(&Post::dynamic(name))).into();
@@ -71,7 +71,7 @@ async fn freeze(trial: &Trial, stage: &Stage, post: Post, mut random: Random) ->
         let lost = stage.journal.until_read_elsewhere(zombie.number(), &held).await;
         let before = zombie.said();
         zombie.signal(Signal::Thaw);
-        // It finds out, and comes back.
+        // The member detects its eviction and rejoins.
         zombie.until("reading again", |said| said.started > before.started).await?;
         if lost && !held.is_empty() && zombie.said().ended > before.ended {
             trial.observed(Fault::Zombies);

@@ -18,8 +18,8 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// On one stage a dead process comes back as the same member of its group, which costs no time; on the
-/// other the group has to notice, and the survivors take over. There, message keys have an order, partitions have none.
+/// On one stage, a killed process returns immediately as the same static member. On the other, which uses `order =
+/// key`, the group must detect the failure and the survivors take over.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let (fixed, moving) = tokio::try_join!(
         trial.stage(Setup::default()),
@@ -56,12 +56,12 @@ async fn run_together(trial: Arc<Trial>) -> Result<()> {
     Ok(())
 }
 
-/// Kills the processes of all these posts until there were enough; those that are left live.
+/// Kills the processes on these posts until there are enough kills. Returns the survivors.
 pub async fn kill_all(trial: &Trial, stage: &Stage, posts: Vec<Post>) -> Result<Vec<Member>> {
     try_join_all((0..).zip(posts).map(|(purpose, post)| kill_one(trial, stage, post, purpose))).await
 }
 
-/// Kills the process of one post again and again; the one that is left at the end lives.
+/// Repeatedly kills and restarts the process on one post. Returns the survivor.
 async fn kill_one(trial: &Trial, stage: &Stage, post: Post, purpose: u64) -> Result<Member> {
     let mut random = trial.random(purpose);
     loop {

@@ -26,17 +26,17 @@ pub const ROW: Row = Row {
 };
 
 const STAGES: usize = 2;
-/// Of a thousand records, those that are parked.
+/// Parked records per thousand.
 const POISON: u64 = 60;
-/// How many letters have to come, and records be applied, while copies are refused.
+/// How many records must be parked, and applied, while copies are refused.
 const LETTERS: usize = 5;
 const APPLIED: u64 = 20;
 const SIZE: &str = "max.message.bytes";
-/// No copy is so small.
+/// A size limit that no copy fits.
 const TOO_SMALL: &str = "64";
 const LARGE_ENOUGH: &str = "1048588";
 
-/// A topic is missing once: each round has stages of its own.
+/// Each round has its own stages, because a topic can be missing only once.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     while ROW.asks.iter().any(|ask| trial.wants(ask.fault)) {
         let stages =
@@ -62,7 +62,7 @@ async fn refuse_copies(trial: &Trial, stage: &Stage, crew: &[Member]) -> Result<
     trial.injected(Fault::MissingLetterTopics);
     let held = held_up(stage, copies).await?;
     until_logged(crew, "does not exist: create it").await?;
-    // Fails if it is there after all.
+    // Fails if the topic already exists.
     copies.topic().make(1).await;
     until_copied(copies, &held).await?;
     trial.observed(Fault::MissingLetterTopics);
@@ -77,7 +77,7 @@ async fn refuse_copies(trial: &Trial, stage: &Stage, crew: &[Member]) -> Result<
     Ok(())
 }
 
-/// Waits until a member has said so: it has tried.
+/// Waits until a member logs these words, which shows that it tried to copy.
 async fn until_logged(crew: &[Member], words: &str) -> Result<()> {
     let deadline = Instant::now() + PATIENCE;
     while !crew.iter().any(|member| member.has_logged(words)) {
@@ -87,7 +87,7 @@ async fn until_logged(crew: &[Member], words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until more letters were written and records applied: nothing waits for copies. All letters.
+/// Waits for more dead letters and applied records, which shows that copying blocks neither. Returns all dead letters.
 async fn held_up(stage: &Stage, copies: &Copies) -> Result<BTreeSet<Letter>> {
     let before = letters(stage, copies).await?.len();
     ensure!(stage.journal.until_applied(APPLIED).await, "nothing is applied while copies are refused");

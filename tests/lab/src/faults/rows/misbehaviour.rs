@@ -39,11 +39,11 @@ const KINDS: [(Fault, Fate); 6] = [
     (Fault::DroppedStatements, Fate::Applied(Trouble::Misbehaves(Mischief::Drops))),
 ];
 
-/// How many may wait for workers to stop at them: others would be tried too often meanwhile.
+/// The maximum number of pending events that stop a worker. More would exhaust other events' attempts meanwhile.
 const STOPS: i64 = 4;
 
-/// A handler that ends its transaction stops its worker, which is started again. One message to a transaction: of
-/// several all would be listed, whichever of them it was.
+/// A handler that ends its transaction stops its worker, which is then restarted. Batching is off, because every
+/// message of the batch would be parked.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let stage = trial.stage(Setup::default().alone()).await?;
     let (over, _) = watch::channel(false);
@@ -58,14 +58,14 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(stage, members).await
 }
 
-/// Keeps a post manned. The process that is there in the end is returned.
+/// Restarts the process on a post whenever it exits. Returns the last one.
 async fn keep(stage: &Stage, post: &Post, mut over: watch::Receiver<bool>) -> Result<Member> {
     loop {
         let mut member = stage.enlist(post);
         tokio::select! {
             given_up = member.give_up() => given_up?,
             _ = over.wait_for(|over| *over) => {
-                // It may have met the last of them, and be about to end by itself. Nothing stops the next one.
+                // It may be about to exit because of the last such event. Its successor will meet none.
                 let _of_either_end = member.kill().await;
                 return Ok(stage.enlist(post));
             }
@@ -109,7 +109,8 @@ async fn misbehave(trial: &Trial, stage: &Stage) -> Result<()> {
     }
 }
 
-/// Counts by what the database holds; returns how many messages are listed because of their handlers.
+/// Counts faults from the database's contents. Returns how many messages were parked because their handlers ended the
+/// transaction.
 async fn observe(trial: &Trial, connection: &mut PgConnection, dropping: &[i64]) -> Result<i64> {
     let mut letters = Vec::new();
     for (fault, says) in [

@@ -1,4 +1,4 @@
-//! The rows, in the order in which they run.
+//! The scenarios, in the order in which they run.
 
 mod backlog;
 pub mod broker;

@@ -29,7 +29,7 @@ pub const ROW: Row = Row {
 
 /// How far an offset is moved back at most.
 const BACK: i64 = 200;
-/// How long records gather that no worker reads.
+/// How long records accumulate while no worker runs.
 const REST: Duration = Duration::from_millis(500);
 
 struct Scene {
@@ -40,7 +40,7 @@ struct Scene {
     posts: [Post; 3],
 }
 
-/// Three members that the group knows again, and one that is no worker and commits what it likes.
+/// Runs three static members, and a non-worker member that commits arbitrary offsets.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let stage = trial.stage(Setup::default()).await?;
     let intruder = Intruder::join(trial.arena.kafka.brokers(), &stage.group).await?;
@@ -67,8 +67,8 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 }
 
 impl Scene {
-    /// Moves the offset of every partition back. One reader dies before it can correct that, so that its
-    /// partitions are read again from there; the others assert what they know.
+    /// Rewinds every partition's offset. One worker is killed before it can correct that, so its partitions are reread
+    /// from there. The others recommit their offsets.
     async fn move_under_workers(&self, members: &mut Vec<Member>, random: &mut Random) -> Result<()> {
         let before = self.committed().await?;
         let moved: Vec<_> = (0..).zip(&before).map(|(at, next)| (at, back(*next, random))).collect();
@@ -90,8 +90,8 @@ impl Scene {
         Ok(())
     }
 
-    /// Kills all workers, moves the offsets of all partitions to either side of where the database stands,
-    /// and starts workers: each partition must be read from the lower of both.
+    /// Kills all workers, moves each partition's offset before or after the database's progress, and restarts them.
+    /// Each partition must resume at the lower of the two.
     async fn move_at_rest(&self, members: Vec<Member>, random: &mut Random) -> Result<Vec<Member>> {
         try_join_all(members.into_iter().map(Member::kill)).await?;
         let mut connection = self.stage.connect().await?;
@@ -142,7 +142,7 @@ fn back(next: i64, random: &mut Random) -> i64 {
     next - most + below(u64::try_from(most).unwrap_or(0), random)
 }
 
-/// One of so many, from 0.
+/// Returns a random number in `0..count`.
 fn below(count: u64, random: &mut Random) -> i64 {
     i64::try_from(random.below(count.max(1))).expect("offsets fit")
 }

@@ -20,13 +20,13 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// Between records that are sound, also of the same partition. Tombstones come with the load.
+/// Mixes the bad records with valid ones in the same partitions. The load supplies tombstones.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let mix = Mix { tombstones: 50, ..Mix::default() };
     let stage = trial.stage(Setup { mix, ..Setup::default() }).await?;
     let members = ["0", "1", "2"].map(|name| stage.enlist(&Post::fixed(name))).into();
     let mut random = trial.random(0);
-    // What the letter at each place has to say.
+    // The expected dead letter reason at each position.
     let mut reasons = BTreeMap::new();
     loop {
         let letters = letters(&stage).await?;

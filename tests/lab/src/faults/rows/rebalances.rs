@@ -22,11 +22,11 @@ pub const ROW: Row = Row {
 /// How many members a group has at most.
 const MOST: usize = 4;
 
-/// A member that had no processor for a moment is not to pass for dead. Static ones leave without a word, and the group
-/// waits for the end of their session.
+/// Long enough that a member briefly starved of CPU is not evicted. Static members do not leave the group, so it waits
+/// for their sessions to expire.
 const SESSION: u32 = 6_000;
 
-/// One group for each way of handing out partitions.
+/// Runs one group per assignment strategy.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let setup = || Setup::default().rate(100);
     let strategy = |name: &str| setup().property("partition.assignment.strategy", name);
@@ -67,14 +67,14 @@ async fn storm(trial: &Trial, setup: Setup, post: fn(String) -> Post, purpose: u
     trial.close(stage, members.into()).await
 }
 
-/// Joined is who was given a partition and has worked on it.
+/// Starts a member, and waits until it has processed records from a partition.
 async fn join(stage: &Stage, post: Post) -> Result<Member> {
     let mut member = stage.enlist(&post);
     member.until_done(1).await?;
     Ok(member)
 }
 
-/// Left is whose partitions others read.
+/// Stops a member, and waits until others read its partitions.
 async fn leave(stage: &Stage, member: Member) -> Result<bool> {
     let (number, held) = (member.number(), stage.journal.held_by(member.number()));
     member.stop().await?;

@@ -76,11 +76,11 @@ const KINDS: [Kind; 32] = [
     Kind(Fetch, RD_KAFKA_RESP_ERR_UNKNOWN_LEADER_EPOCH),
     Kind(Fetch, RD_KAFKA_RESP_ERR__TRANSPORT),
 ];
-/// Stops partitions that are within their logs for half a minute: the large size alone has time for it.
+/// Stalls partitions with valid offsets for half a minute, so only the largest size includes it.
 const SLOW: Kind = Kind(Fetch, RD_KAFKA_RESP_ERR_OFFSET_OUT_OF_RANGE);
 
 impl Kind {
-    /// None where a coordinator only moves.
+    /// Returns `None` if the coordinator only moves.
     fn fault(self) -> Option<Fault> {
         match self.0 {
             _ if self.1 == RD_KAFKA_RESP_ERR_NO_ERROR => None,
@@ -123,7 +123,7 @@ async fn on_a_stage(trial: &Trial, tally: &Tally<Kind>) -> Result<()> {
     trial.close(stage, members.into()).await
 }
 
-/// Whether a member's request was answered so and the group went on.
+/// Returns whether a member's request got this error and the group continued.
 async fn is_seen(
     trial: &Trial,
     stage: &Stage,
@@ -132,7 +132,7 @@ async fn is_seen(
     kind: Kind,
 ) -> Result<bool> {
     let Kind(request, error) = kind;
-    // The oracle's own client would ask as well.
+    // Pause the oracle, whose client would send the same request.
     let unwatched = stage.unwatched().await;
     if let Some(fault) = kind.fault() {
         trial.injected(fault);
@@ -141,7 +141,7 @@ async fn is_seen(
     let here = &BROKERS[*coordinator..=*coordinator];
     let given = match request {
         FindCoordinator => {
-            // Asked of either.
+            // The request may go to either broker.
             let answer = mock.prepare(&BROKERS, request, error)?;
             *coordinator = 1 - *coordinator;
             is_moved(trial, stage, mock, *coordinator).await? && mock.until_given(&answer).await?
@@ -151,7 +151,7 @@ async fn is_seen(
             let prompt = mock.prepare(here, Heartbeat, RD_KAFKA_RESP_ERR_REBALANCE_IN_PROGRESS)?;
             mock.until_given(&prompt).await? && mock.until_given(&answer).await?
         }
-        // The other broker leads half of all partitions, and has nothing to say.
+        // The other broker leads half of the partitions, and returns no error.
         Fetch => mock.until_given(&mock.prepare(&BROKERS[..1], request, error)?).await?,
         _ => mock.until_given(&mock.prepare(here, request, error)?).await?,
     };
@@ -165,7 +165,7 @@ async fn is_seen(
     Ok(given)
 }
 
-/// Makes another broker the coordinator; whether a member found it.
+/// Moves the coordinator to another broker. Returns whether a member found it.
 async fn is_moved(trial: &Trial, stage: &Stage, mock: &Mock, broker: usize) -> Result<bool> {
     trial.injected(Fault::CoordinatorMoves);
     let heard = mock.prepare(&BROKERS[broker..=broker], Heartbeat, RD_KAFKA_RESP_ERR_NO_ERROR)?;

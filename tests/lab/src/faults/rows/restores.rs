@@ -17,10 +17,10 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// Three members under load on each of two stages, of which one is another process after each restore: it has to go by
-/// what it finds, the others remember what was acknowledged to them. On the second stage only message keys have an order,
-/// and rows say what was processed out of order. The restore takes the whole server back, and rows run one after the
-/// other, so that it takes nothing from another row.
+/// Runs three members under load on each of two stages. After each restore, one member is restarted and has only the
+/// stored state, while the others remember their acknowledged commits. The second stage uses `order = key`, so its
+/// progress rows hold out-of-order offsets. The restore affects the whole server, which is safe because scenarios run
+/// sequentially.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let stages = tokio::try_join!(trial.stage(Setup::default()), trial.stage(Setup::default().keyed()))?;
     let mut casts = [Cast::new(stages.0), Cast::new(stages.1)];
@@ -32,7 +32,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             until_reading(members).await?;
         }
         until_applied(&casts, 100).await?;
-        // Else the state is that of an earlier round, and much older.
+        // Otherwise reuse the much older snapshot of an earlier round.
         if !has_snapshot || random.chance(500) {
             postgres.stop().await;
             postgres.snapshot().await;
@@ -43,7 +43,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             let mut connection = stage.connect().await?;
             sqlx::query("CREATE TABLE newer_than_the_snapshot ()").execute(&mut connection).await?;
         }
-        // What is applied from here on will not have been.
+        // The restore will undo everything applied from here on.
         until_applied(&casts, random.between(100, 400)).await?;
         let away = (casts[0].stage.look_away().await, casts[1].stage.look_away().await);
         trial.injected(Fault::DatabaseRestores);
@@ -77,7 +77,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 
 const POSTS: [&str; 3] = ["0", "1", "2"];
 
-/// A stage and who is on it, by post.
+/// A stage and its members, by post.
 struct Cast {
     stage: Stage,
     offsets: Offsets,
@@ -98,7 +98,7 @@ async fn until_applied(casts: &[Cast], more: u64) -> Result<()> {
     Ok(())
 }
 
-/// Whether what was made after the snapshot was never made.
+/// Returns whether the changes made after the snapshot are gone.
 async fn is_older(connection: &mut PgConnection) -> Result<bool> {
     Ok(sqlx::query_scalar("SELECT to_regclass('newer_than_the_snapshot') IS NULL")
         .fetch_one(connection)

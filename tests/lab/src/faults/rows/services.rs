@@ -27,7 +27,7 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// Each service has a database and a group of its own. Whoever handles events of the first also sends what they publish.
+/// Each service has its own database and group. The first service's workers also relay the events that it publishes.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let second = trial.stage(Setup::default().rate(0)).await?;
     let first = trial.stage(Setup::default().rate(500).passing_on(second.topic.name())).await?;
@@ -51,7 +51,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let applied = |number: usize| matches!(events[number].fate, Fate::Applied(_));
     let wrong: Vec<_> =
         (0..events.len()).filter(|number| applied(*number) != arrived.contains(number)).collect();
-    // What processes were killed with too often is a dead letter of the first service.
+    // An event that was hit by too many kills is a dead letter of the first service.
     if let Some(first) = wrong.first()
         && (u64::try_from(wrong.len())? > trial.given_up() || wrong.iter().any(|number| !applied(*number)))
     {
@@ -77,12 +77,12 @@ async fn read(topic: &TestTopic, partitions: usize) -> Result<Vec<Vec<usize>>> {
     Ok(logs)
 }
 
-/// Waits until everything that was published is sent; what is left if that takes too long.
+/// Waits until the outbox is empty. On timeout, reports what remains.
 pub async fn send_all(pool: &PgPool) -> Result<Result<(), String>> {
     until_none(pool, "SELECT count(*) FROM handstamp.outbox", "published events are not sent").await
 }
 
-/// Waits until a count is 0; what is left if that takes too long.
+/// Waits until a count is 0. On timeout, reports what remains.
 pub async fn until_none(pool: &PgPool, count: &'static str, what: &str) -> Result<Result<(), String>> {
     let (mut fewest, mut deadline) = (i64::MAX, Instant::now());
     loop {

@@ -18,7 +18,7 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// From the start of a silence until what was on its way has arrived.
+/// The time for data in flight to arrive after a silence starts.
 const SETTLED: Duration = Duration::from_millis(500);
 
 async fn run(trial: Arc<Trial>) -> Result<()> {
@@ -51,7 +51,7 @@ async fn silence(trial: &Trial, mut member: Member, link: Link, purpose: u64) ->
             member.said().done == before
         };
         let ((), silent) = tokio::join!(link.be_silent(span, old), watching);
-        // It finds its way back by itself.
+        // The worker reconnects without help.
         member.until_done(5).await?;
         if silent {
             trial.observed(Fault::SilentLinks);

@@ -18,10 +18,10 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// What a worker says it drains for at most.
+/// A worker's drain timeout.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Nobody dies here, and a member that had no processor for a moment is not to pass for dead.
+/// No member dies here, and one that is briefly starved of CPU must not be evicted.
 const SESSION: u32 = 6_000;
 
 /// Static members, whose partitions wait for them, and others, whose partitions change hands.

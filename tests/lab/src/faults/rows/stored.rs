@@ -18,8 +18,8 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// Handlers work for a while, so that most kills cut some of them off. What they were working on is taken by others once
-/// nobody has been heard of for half a minute.
+/// Handlers are slow, so that most kills interrupt some. Other workers take over those messages when their leases
+/// expire after half a minute.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let mix = Mix { rate: 100, slow: Some(Slow { usual: 20, long: 200 }), ..Mix::default() };
     let stage = trial.stage(Setup { mix, ..Setup::default() }.stored()).await?;
@@ -28,7 +28,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(stage, members).await
 }
 
-/// Waits until nothing is stored any more; what is left if that takes too long.
+/// Waits until no stored message is left. On timeout, reports what remains.
 pub async fn work_all(pool: &PgPool) -> Result<Result<(), String>> {
     const STORED: &str = "SELECT count(*) FROM handstamp.dead_letters WHERE reason = 'stored'";
     until_none(pool, STORED, "stored messages were not processed").await

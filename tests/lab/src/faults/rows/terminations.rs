@@ -24,8 +24,8 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let mut connection = stage.connect().await?;
     while trial.wants(Fault::BackendTerminations) {
         ensure!(stage.journal.until_applied(1).await, "the workers stopped applying records");
-        // True once the server has seen it go. A transaction may end between the choice and the blow: that
-        // one hits an idle connection.
+        // True once the backend has exited. If its transaction ends just before the signal, this hits an idle
+        // connection.
         let gone: Option<bool> = sqlx::query_scalar(
             "SELECT pg_terminate_backend(pid, 2000) FROM (
                  SELECT pid FROM pg_stat_activity

@@ -49,7 +49,7 @@ async fn cut(trial: &Trial, stage: &Stage, link: &Link, purpose: u64) -> Result<
             trial.injected(fault);
         }
         sleep(Duration::from_millis(random.below(60))).await;
-        // What the record was found to be when it was tried again tells which of the two it was.
+        // The outcome of the retry shows whether the COMMIT had succeeded.
         let counts = stage.journal.counts();
         trial.observed_in_all(Fault::CommitsDoneUnheard, counts.unheard_done);
         trial.observed_in_all(Fault::CommitsUndone, counts.unheard_undone);

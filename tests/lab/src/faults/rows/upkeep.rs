@@ -31,11 +31,11 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// Of a thousand records, those that are parked and good when they are replayed.
+/// Records per thousand that are parked and succeed on replay.
 const RELENTING: u64 = 20;
 /// A day longer than the window.
 const PASSED: &str = "9 * 86400";
-/// How far an offset is moved back at most: into what was forgotten several windows ago.
+/// The longest rewind. It reaches records whose keys were pruned several windows ago.
 const BACK: u64 = 400;
 
 struct Scene {
@@ -90,7 +90,7 @@ impl Scene {
                         forgotten_before = forgotten_before - {PASSED}, swept_at = swept_at - {PASSED}"
             ),
         ];
-        // Workers claim keys and take turns meanwhile, and one of both has to give way.
+        // Workers claim keys and take sweep leases concurrently, so one side may be aborted.
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = in_one(connection, &statements).await {
             ensure!(Instant::now() < deadline, "no window passes: {error}");
@@ -116,7 +116,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Waits until nothing of before the window is remembered.
+    /// Waits until all keys older than the window are pruned.
     async fn until_forgotten(&self, connection: &mut PgConnection) -> Result<()> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -135,7 +135,7 @@ impl Scene {
         }
     }
 
-    /// Moves the group back in every partition while nobody works: what is read again has no key any more.
+    /// Rewinds every partition while no worker runs. The keys of the reread records have been pruned.
     async fn move_back(&mut self, connection: &mut PgConnection) -> Result<()> {
         let stored = progress::settled(connection).await?;
         let away = self.stage.look_away().await;
@@ -165,13 +165,13 @@ async fn in_one(connection: &mut PgConnection, statements: &[String]) -> sqlx::R
     transaction.commit().await
 }
 
-/// As after two minutes.
+/// Expires the sweep leases, as if two minutes had passed.
 async fn end_turns(connection: &mut PgConnection) -> Result<()> {
     sqlx::query("UPDATE handstamp.sweeps SET held_until = 0").execute(connection).await?;
     Ok(())
 }
 
-/// Asks for everything that is open; the first of each order that fails keeps the others waiting.
+/// Requests a replay of every open dead letter. One that fails blocks the later ones with its order key.
 async fn request_replays(pool: &PgPool) -> Result<()> {
     replays::request(pool, &Selection::default()).await.map_err(|failure| anyhow::anyhow!("{failure}"))?;
     Ok(())
@@ -185,7 +185,8 @@ async fn replayed(connection: &mut PgConnection) -> Result<u64> {
     Ok(u64::try_from(count)?)
 }
 
-/// Replays until nothing is open; what is left if that is not reached. What waited behind a letter may have to fail first.
+/// Replays until no dead letter is open. On timeout, reports what remains. A blocked message may have to fail once
+/// first.
 pub async fn replay_all(pool: &PgPool) -> Result<Result<(), String>> {
     let deadline = Instant::now() + PATIENCE;
     loop {

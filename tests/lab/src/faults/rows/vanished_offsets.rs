@@ -32,11 +32,11 @@ pub const ROW: Row = Row {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// How long records gather that no worker reads.
+/// How long records accumulate while no worker runs.
 const REST: Duration = Duration::from_millis(500);
-/// How long a frozen reader's last request is on its way to the broker and answered.
+/// The time for a frozen worker's last request to be answered.
 const ANSWERED: Duration = Duration::from_millis(200);
-/// How many logs are cut at a time under their reader.
+/// How many logs are trimmed at once while a worker reads them.
 const CUTS: usize = 2;
 
 struct Scene {
@@ -46,7 +46,7 @@ struct Scene {
     posts: [Post; 3],
 }
 
-/// A log that was cut, and where it starts now.
+/// A trimmed log and its new start offset.
 struct Cut {
     partition: i32,
     start: i64,
@@ -75,8 +75,8 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 }
 
 impl Scene {
-    /// Ends all workers, deletes their group with its offsets, and cuts logs on both sides of where the
-    /// database stands: the first are read from there, the others not until an operator says where.
+    /// Stops all workers, deletes their group and its offsets, and trims logs to before or after the database's
+    /// progress. The former resume at that progress; the latter halt until an operator resets them.
     async fn cut_at_rest(&self, mut members: Vec<Member>, random: &mut Random) -> Result<Vec<Member>> {
         members.remove(random.index(members.len())).kill().await?;
         try_join_all(members.into_iter().map(Member::stop)).await?;
@@ -120,7 +120,7 @@ impl Scene {
         Ok(members)
     }
 
-    /// Freezes a reader for less than its session, and cuts logs behind its back.
+    /// Freezes a worker for less than its session, and trims its logs meanwhile.
     async fn cut_under_reader(&self, members: &[Member], random: &mut Random) -> Result<()> {
         let reader = &members[random.index(members.len())];
         let held = self.stage.journal.held_by(reader.number());
@@ -149,7 +149,7 @@ impl Scene {
         Ok(self.offsets.log_start(cut.partition).await? == cut.start)
     }
 
-    /// Waits until these partitions are refused while the others continue, and then does what the refusal says.
+    /// Waits until these partitions halt while the others continue, then follows the advice in the halt message.
     async fn mend(&self, fault: Fault, cuts: &[Cut]) -> Result<()> {
         let journal = &self.stage.journal;
         let mut refusals = Vec::new();
@@ -187,7 +187,7 @@ impl Scene {
         Ok(())
     }
 
-    /// As `handstamp progress reset` does.
+    /// Resets the progress, like `handstamp progress reset`.
     async fn go_on_at(&self, cut: &Cut) -> Result<()> {
         let pool = self.stage.database.pool();
         let rows = store::list(pool).await?;
@@ -212,12 +212,12 @@ async fn forget(brokers: &str, group: &str) -> Result<()> {
     timeout(PATIENCE, deleted).await.context("the group still has members")?
 }
 
-/// What a refusal says was asked for: the lower of Kafka's offset and the database's.
+/// Parses the requested offset from a halt message. It is the lower of Kafka's offset and the database's.
 fn asked(refusal: &str) -> Option<i64> {
     refusal.split_once("requested offset ")?.1.split_once(',')?.0.parse().ok()
 }
 
-/// An offset behind `low`, up to `high`.
+/// Returns a random offset above `low`, up to `high`.
 fn within(low: i64, high: i64, random: &mut Random) -> i64 {
     let most = u64::try_from(high - low).unwrap_or(0).max(1);
     low + i64::try_from(random.between(1, most)).expect("offsets fit")

@@ -4,13 +4,13 @@ use sqlx::PgPool;
 
 use super::deposit::{Deposit, Trouble};
 
-/// Charges cards and records each caller. Its ledger is in the worker's database, where the oracle
-/// finds them; it commits by itself, and no rollback of a worker takes anything back.
+/// Charges cards and records each caller. Its ledger is in the worker's database, where the oracle reads it, but
+/// commits independently, so a worker's rollback undoes no charge.
 #[derive(Clone, Debug)]
 pub struct Provider(PgPool);
 
 impl Provider {
-    /// Its table.
+    /// The provider's table.
     pub const BOOKS: &str =
         "CREATE TABLE charges (id bigserial, event int8 NOT NULL, idempotency_key text NOT NULL,
                                                   may_have_acted bool NOT NULL)";
@@ -30,7 +30,7 @@ impl Provider {
     }
 }
 
-/// The same as `deposit`, behind a charge outside the database.
+/// Like `deposit`, after an external charge.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s",
     effect = lease("1 second"), on_unknown = retry
@@ -49,7 +49,7 @@ pub async fn charge(
         }
         _ => {}
     }
-    // Killed at one, the provider has not heard of it; at the other, it has acted and nobody here knows.
+    // A kill at the first failpoint precedes the charge. At the second, the charge has happened but is unrecorded.
     reached(Point::InHandler);
     let charged = provider.charge(deposit.event, &call.idempotency_key, call.may_have_acted).await;
     charged.map_err(may_have_acted)?;

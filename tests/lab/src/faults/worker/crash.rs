@@ -1,9 +1,9 @@
 use std::ptr;
 
-/// Where in the binary the thread stood, as many calls back.
+/// The maximum number of stack frames to print.
 const FRAMES: u8 = 64;
 
-/// Has a crash of this process written to its log: nothing else is left of one in a library.
+/// Logs a backtrace if this process crashes, because a crash in a C library leaves no other trace.
 #[cfg(target_env = "gnu")]
 pub fn tell_where() {
     // SAFETY: a zeroed `sigaction` is a valid one, and the handler does as little as such a handler may. The first
@@ -12,7 +12,7 @@ pub fn tell_where() {
         libc::backtrace([ptr::null_mut(); 1].as_mut_ptr(), 1);
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = crashed as extern "C" fn(libc::c_int) as usize;
-        // Once: after it has returned, the crash takes its course.
+        // Run the handler once. After it returns, the default action terminates the process.
         action.sa_flags = libc::SA_RESETHAND | libc::SA_ONSTACK;
         for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGABRT] {
             libc::sigaction(signal, &raw const action, ptr::null_mut());

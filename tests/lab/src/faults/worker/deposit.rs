@@ -12,7 +12,7 @@ use super::rivalry::Rivalry;
 /// How often a message may fail before it is parked.
 pub const ATTEMPTS: u32 = 3;
 
-/// What a record of the load asks for.
+/// The payload of a load record.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Deposit {
     pub event: i64,
@@ -21,25 +21,25 @@ pub struct Deposit {
     pub trouble: Trouble,
 }
 
-/// What the handler does with it besides.
+/// Additional handler behaviour for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Trouble {
-    /// Nothing.
+    /// The handler succeeds.
     None,
-    /// Fails as often as this.
+    /// Fails this many times.
     Fails(u32),
-    /// Is never good.
+    /// Rejects the event.
     Rejected,
     /// Works for this many milliseconds.
     Works(u32),
-    /// Gets in the way of others that do the same.
+    /// Competes for locks with similar events.
     Contends(Rivalry),
-    /// Does what a handler must not do.
+    /// Misuses the transaction.
     Misbehaves(Mischief),
 }
 
-/// The handler of most rows.
+/// The handler of most scenarios.
 #[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
 pub async fn deposit(
     Json(deposit): Json<Deposit>,
@@ -62,7 +62,7 @@ pub async fn deposit(
     }
 }
 
-/// The same, one message to a transaction.
+/// Like `deposit`, with one transaction per message.
 #[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s", batch = 1)]
 pub async fn alone(
     message: Json<Deposit>,
@@ -72,7 +72,7 @@ pub async fn alone(
     deposit(message, position, inbox).await
 }
 
-/// The same, with all messages of a transaction.
+/// Like `deposit`, with one call per batch.
 #[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
 pub async fn together(
     messages: Vec<Json<Deposit>>,
@@ -85,7 +85,7 @@ pub async fn together(
     Ok(())
 }
 
-/// The same, recorded for the server to execute.
+/// Like `deposit`, with recorded effects.
 #[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
 pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effects) -> Result<(), BoxError> {
     deposit.record(&position, 1, fx);
@@ -96,7 +96,7 @@ pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effec
     }
 }
 
-/// The same, concurrently with those of other message keys.
+/// Like `deposit`, with `order = key`.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, timeout = "10 s"
 )]
@@ -108,7 +108,7 @@ pub async fn keyed(
     deposit(message, position, inbox).await
 }
 
-/// The same, whose keys are forgotten after a window.
+/// Also prunes keys after a retention window.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, timeout = "10 s",
     retention = "8 days"
@@ -121,7 +121,7 @@ pub async fn kept(
     deposit(message, position, inbox).await
 }
 
-/// The same, persisted first and worked beside the partitions.
+/// Like `deposit`, with `mode = stored`.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), mode = stored, workers = 2, attempts = 3, timeout = "10 s"
 )]
@@ -134,7 +134,7 @@ pub async fn stored(
 }
 
 impl Deposit {
-    /// Writes the effects. Nothing in the tables keeps them from being written twice.
+    /// Writes the effects. No constraint prevents duplicates.
     pub async fn apply(
         &self,
         partition: i32,
@@ -162,7 +162,7 @@ impl Deposit {
         .await?;
         Ok(())
     }
-    /// The same, for the runtime to write.
+    /// Records the effects for the runtime to write.
     pub fn record(&self, position: &Position, attempt: u32, fx: &mut Effects) {
         fx.execute("UPDATE account SET balance = balance + $1 WHERE id = $2", (self.amount, self.account));
         let (process, attempt) = (i64::from(std::process::id()), i64::from(attempt));

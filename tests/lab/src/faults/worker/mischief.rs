@@ -3,20 +3,20 @@ use handstamp::{BoxError, Inbox};
 use serde::{Deserialize, Serialize};
 use sqlx::{Connection, PgConnection, Postgres};
 
-/// What a handler must not do, after it has written its effects.
+/// A misuse of the transaction, after the handler has written its effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mischief {
-    /// One of its statements fails, and it says that all went well.
+    /// Swallows the error of a failed statement.
     HidesError,
     /// COMMIT.
     Commits,
-    /// ROLLBACK. Where its message is listed, it has been fixed.
+    /// ROLLBACK. The handler behaves once its message has a dead letter.
     RollsBack,
     Panics,
-    /// Begins a nested transaction, and forgets it.
+    /// Leaks a nested transaction.
     Forgets,
-    /// Sends a statement, does not wait for its answer, and fails. The next time it works.
+    /// Sends a statement and fails without awaiting the response. The retry succeeds.
     Drops,
 }
 
@@ -38,7 +38,7 @@ impl Mischief {
             Self::Panics => panic!("a handler that panics"),
             Self::Forgets => std::mem::forget(connection.begin().await?),
             Self::Drops if attempt == 1 => {
-                // Polled once: its request is on its way then.
+                // Poll it once, which sends the request.
                 let pay = sqlx::query("UPDATE account SET balance = balance + 1 WHERE id = 0");
                 drop(pay.execute(connection).now_or_never());
                 return Err("gone half-way".into());

@@ -1,5 +1,5 @@
-//! The process that the laboratory breaks: the runtime with its points compiled in, one handler, and a
-//! line on standard output for everything that happens.
+//! The worker process under test: the runtime with failpoints and one handler. It reports each event on standard
+//! output.
 
 mod charge;
 mod crash;
@@ -30,9 +30,9 @@ pub use self::rivalry::Rivalry;
 pub use self::told::{Ending, Told};
 pub use self::trigger::Trigger;
 
-/// The name under which PostgreSQL knows the connections of workers.
+/// The `application_name` of workers' connections.
 pub const APPLICATION: &str = "lab-worker";
-/// As many as a worker may use at once.
+/// The size of a worker's pool.
 const CONNECTIONS: u32 = 8;
 
 #[derive(Debug, Args)]
@@ -48,10 +48,10 @@ pub struct WorkerArguments {
     /// A property of librdkafka.
     #[arg(long = "property", value_parser = property)]
     pub properties: Vec<(String, String)>,
-    /// Dead letters are copied to their topic.
+    /// Copy dead letters to their topic.
     #[arg(long)]
     pub copies: bool,
-    /// Where the next service reads.
+    /// The next service's topic.
     #[arg(long)]
     pub next: Option<String>,
     #[arg(long, value_enum)]
@@ -64,34 +64,34 @@ pub struct WorkerArguments {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Handler {
-    /// In order, many to a transaction.
+    /// In order, in batched transactions.
     InOrder,
     /// In order, each in a transaction of its own.
     Alone,
-    /// In order, many to a call.
+    /// In order, with one call per batch.
     Together,
-    /// In order, by statements that are recorded.
+    /// In order, with recorded effects.
     Recorded,
-    /// Only those of one message key are in order.
+    /// In order per message key.
     Keyed,
-    /// The same, and keys are forgotten after a window.
+    /// In order per message key, with a retention window.
     Kept,
-    /// Those of one message key are in order, and all are persisted before.
+    /// Stored first, then applied in order per message key.
     Stored,
-    /// In order, behind a charge outside the database.
+    /// In order, after an external charge.
     Charging,
-    /// In order, and the next service is told.
+    /// In order, publishing each event to the next service.
     PassingOn,
 }
 
 impl Handler {
-    /// As it is said on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 }
 
-/// A worker that breaks the promise, to see that the oracle notices.
+/// A worker that violates the guarantee, to test the oracle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Broken {
@@ -101,7 +101,7 @@ pub enum Broken {
     OffsetFirst,
 }
 
-/// Works until it is told to stop, or breaks.
+/// Runs the worker until it is stopped or fails.
 pub fn work(arguments: &WorkerArguments) -> ExitCode {
     crash::tell_where();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

@@ -5,11 +5,11 @@ use sqlx::Postgres;
 
 use super::deposit::{Deposit, Trouble, deposit};
 
-/// Where the next service reads.
+/// The next service's topic.
 #[derive(Clone, Debug)]
 pub struct NextTopic(pub Arc<str>);
 
-/// The same as `deposit`, and tells the next service of it.
+/// Like `deposit`, and publishes the event to the next service.
 #[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
 pub async fn pass_on(
     Json(message): Json<Deposit>,
@@ -17,7 +17,7 @@ pub async fn pass_on(
     State(next): State<NextTopic>,
     inbox: &mut Inbox<Postgres>,
 ) -> Result<(), BoxError> {
-    // Nothing is wrong with what is passed on.
+    // The forwarded event injects no fault.
     let record = Record::to(&*next.0).key(message.account.to_string());
     inbox.publish(record.json(&Deposit { trouble: Trouble::None, ..message })?).await?;
     deposit(Json(message), position, inbox).await

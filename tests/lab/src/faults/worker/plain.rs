@@ -18,8 +18,8 @@ use super::{Broken, WorkerArguments};
 /// How long the process may make no progress before it restarts.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Consumes without an inbox: what the oracle must find wrong. Effects and offset are two commits, in one
-/// order or the other.
+/// Consumes without an inbox, which the oracle must detect. The effects and the offset are committed separately, in
+/// either order.
 pub async fn consume(arguments: &WorkerArguments, pool: &PgPool, broken: Broken) -> Result<()> {
     let mut config = ClientConfig::new();
     config
@@ -37,7 +37,7 @@ pub async fn consume(arguments: &WorkerArguments, pool: &PgPool, broken: Broken)
     loop {
         let Ok(message) = consumer.recv().await else { continue };
         let (partition, offset) = (message.partition(), message.offset());
-        // A commit may fail: the group has gone on.
+        // A commit may fail after a rebalance.
         let commit = || block_in_place(|| consumer.commit_message(&message, CommitMode::Sync)).is_ok();
         if broken == Broken::OffsetFirst {
             commit();
@@ -54,11 +54,11 @@ pub async fn consume(arguments: &WorkerArguments, pool: &PgPool, broken: Broken)
     }
 }
 
-/// The product knows what to do about a client that was fenced, has lost its brokers, or waits for an answer that
-/// never comes. This worker has none of that, and one that stands still blocks its whole group.
+/// Restarts after a period without progress. Unlike handstamp, this worker cannot recover a client that is fenced, has
+/// lost its brokers or hangs, and a stalled member blocks its whole group.
 async fn start_anew_after_silence(mut heard: watch::Receiver<()>) -> Result<()> {
     while let Ok(worked) = timeout(SILENCE, heard.changed()).await {
-        // An error if it ends meanwhile.
+        // Propagate the error if it exits meanwhile.
         worked?;
     }
     eprintln!("idle for {SILENCE:?}: restarting");

@@ -6,24 +6,23 @@ use tokio::time::sleep;
 
 use super::told::Told;
 
-/// In which way a handler gets in the way of others, at the same few rows.
+/// How a handler conflicts with others over a few shared rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rivalry {
-    /// Locks two rows; half of all, in the other order.
+    /// Locks two rows. Half of the handlers lock them in the opposite order.
     Crosses { upwards: bool },
-    /// Moves a row to another partition of its table: who has waited for it cannot continue, whatever the
-    /// isolation level.
+    /// Moves a row to another table partition, which fails waiting transactions at any isolation level.
     Moves,
-    /// Does not wait long.
+    /// Uses a short lock timeout.
     Hurries,
 }
 
-/// How long a lock is held for others to come.
+/// How long a lock is held, so that others run into it.
 const HELD: Duration = Duration::from_millis(20);
 
 impl Rivalry {
-    /// What rivals need in the database. Worker processes that start later find deadlocks at once.
+    /// The tables for competing handlers. Worker processes that start afterwards detect deadlocks immediately.
     pub const TABLES: &str = "
         CREATE TABLE rival (id int4 PRIMARY KEY);
         INSERT INTO rival VALUES (0), (1), (2);

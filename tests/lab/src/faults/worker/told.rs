@@ -1,28 +1,28 @@
 use serde::{Deserialize, Serialize};
 
-/// What a worker process says on its standard output, one JSON object a line.
+/// An event that a worker process reports on standard output, as one line of JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Told {
     /// A partition is being read.
     Started { partition: i32, offset: i64 },
-    /// A partition was taken back, or lost.
+    /// A partition was revoked or lost.
     Ended { partition: i32 },
     /// A record is processed.
     Done { partition: i32, offset: i64, ending: Ending },
-    /// A record is not processed.
+    /// An attempt to process a record failed.
     Failed { partition: i32, offset: i64, attempt: u32, kind: String, error: String },
     /// A handler got a serialization failure, which the worker retries without a notice.
     Retried { error: String },
-    /// A partition is not read.
+    /// A partition was halted.
     Refused { partition: i32, reason: String },
     /// The Kafka client is recreated.
     Rebuilt { error: String },
-    /// A trigger goes off.
+    /// A trigger fired.
     Reached { point: String },
 }
 
-/// What became of a record.
+/// A record's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ending {
@@ -37,7 +37,7 @@ pub enum Ending {
 }
 
 impl Told {
-    /// Says it, in one write: what a process has said before it is killed is not lost.
+    /// Prints the event in one write, so that a later kill cannot lose it.
     pub fn say(&self) {
         println!("{}", serde_json::to_string(self).expect("numbers and strings"));
     }

@@ -10,8 +10,8 @@ use handstamp_core::failpoint::{Point, on_reach};
 
 use super::told::Told;
 
-/// Something that a worker process does to itself when it reaches a point for the nth time. Given in the
-/// environment: `CRASH_AT=before-commit:3`, `FREEZE_AT=in-handler:1`, `STALL_AT=after-poll:2:12000` (ms).
+/// A fault that a worker injects into itself on the nth hit of a failpoint. It is set in the environment:
+/// `CRASH_AT=before-commit:3`, `FREEZE_AT=in-handler:1`, `STALL_AT=after-poll:2:12000` (ms).
 #[derive(Clone, Copy, Debug)]
 pub struct Trigger {
     pub act: Act,
@@ -25,7 +25,7 @@ pub enum Act {
     Crash,
     /// SIGSTOP.
     Freeze,
-    /// The thread that is there sleeps.
+    /// The thread that hits the failpoint sleeps.
     Stall(Duration),
 }
 
@@ -45,7 +45,7 @@ impl Trigger {
         Self { act: Act::Stall(span), point, nth }
     }
 
-    /// The variable that gives it to a process.
+    /// Returns the environment variable that sets this trigger.
     pub fn variable(self) -> (&'static str, String) {
         let place = format!("{}:{}", self.point.name(), self.nth);
         match self.act {
@@ -55,7 +55,7 @@ impl Trigger {
         }
     }
 
-    /// Arms this process with what its environment says.
+    /// Installs the trigger that the environment specifies.
     pub fn arm_from_env() -> Result<()> {
         for name in ["CRASH_AT", "FREEZE_AT", "STALL_AT"] {
             if let Ok(value) = env::var(name) {

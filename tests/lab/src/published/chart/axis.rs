@@ -11,7 +11,7 @@ pub struct Axis {
 const FEWEST_STEPS: f64 = 3.0;
 
 impl Axis {
-    /// The smallest that has room for this value and something above it.
+    /// Returns the smallest axis that has headroom above this value.
     pub fn up_to(highest: f64) -> Self {
         if highest <= 0.0 {
             return Self { step: 1.0, steps: 3 };
@@ -34,7 +34,7 @@ impl Axis {
         (0..=self.steps).map(move |line| f64::from(line) * self.step)
     }
 
-    /// How high a value stands, where the top is 1.
+    /// Returns a value's height as a fraction of the axis.
     pub fn height(self, value: f64) -> f64 {
         value / (self.step * f64::from(self.steps))
     }

@@ -106,7 +106,7 @@ fn draw_group(
     Ok(())
 }
 
-/// From the top of a bar up, the first height with room for a number.
+/// Returns the lowest height above a bar at which its label fits.
 fn clear_of_dots(axis: Axis, top: f64, dots: &[f64]) -> f64 {
     let mut dots = dots.to_vec();
     dots.sort_by(f64::total_cmp);
@@ -135,7 +135,7 @@ fn text(
     Ok(())
 }
 
-/// With separated thousands, and decimals where they matter.
+/// Formats a number with thousands separators, and decimals where they matter.
 pub fn number(value: f64) -> String {
     let text = match value {
         whole if whole.fract() == 0.0 => format!("{whole:.0}"),

@@ -19,14 +19,14 @@ pub struct Chart {
 }
 
 pub struct Panel {
-    /// What is counted, and in what.
+    /// The quantity and its unit.
     pub title: String,
     pub groups: Vec<Group>,
 }
 
 /// The bars of one variant.
 pub struct Group {
-    /// Its lines.
+    /// The lines of its label.
     pub label: Vec<String>,
     /// Every run; the bar is as high as their median.
     pub runs: Vec<f64>,

@@ -3,8 +3,8 @@ use anyhow::Result;
 use super::Task;
 use super::plain::{self, Offsets};
 
-/// Auto-commit, one message at a time: whatever was handed out counts as done at the next automatic commit, which
-/// comes every five seconds.
+/// Auto-commit, one message at a time. The client commits every delivered message at its next commit, every five
+/// seconds.
 pub async fn run(task: &Task) -> Result<()> {
     let consumer = plain::join(task, Offsets::Automatic)?;
     loop {

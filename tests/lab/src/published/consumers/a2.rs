@@ -10,7 +10,7 @@ const BATCH: usize = 100;
 /// How long it waits for a batch to fill.
 const FILL: Duration = Duration::from_secs(1);
 
-/// Auto-commit, up to a hundred messages at a time: all of them count as done while most still wait for their turn.
+/// Auto-commit, up to a hundred messages at a time. The client can commit them all while most are still unprocessed.
 pub async fn run(task: &Task) -> Result<()> {
     let consumer = plain::join(task, Offsets::Automatic)?;
     loop {

@@ -5,7 +5,7 @@ use tokio::task::block_in_place;
 use super::Task;
 use super::plain::{self, Offsets};
 
-/// The offset after the database, message by message, and no inbox: what dies in between is applied again.
+/// Commits each offset after the database, without an inbox. A crash in between applies the message twice.
 pub async fn run(task: &Task) -> Result<()> {
     let consumer = plain::join(task, Offsets::Committed)?;
     loop {

@@ -11,7 +11,7 @@ pub async fn run(task: Task, handling: Handling) -> Result<()> {
     let Task { source, pool, work, tally, .. } = task;
     let tally = Arc::new(tally);
     let clock = Arc::clone(&tally);
-    // As for the others, the clock starts when the first message is there to be written.
+    // As for the other variants, the clock starts when the first message is ready to be written.
     let work = Work { on_call: OnCall::new(move || clock.begin()), ..work };
     let told = move |Told { partition, offset }| tally.finish(partition, offset);
     shipped::run(handling, source, pool, work, told).await?;

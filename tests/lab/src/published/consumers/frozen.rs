@@ -22,8 +22,8 @@ async fn credit(
     work.credit(conn, &event, &deposit).await
 }
 
-/// handstamp with a thread that polls no more while a handler stalls. As it ships that thread waits for no
-/// handler, so that only a process that gets no time at all is evicted.
+/// handstamp with a poll thread that stalls together with the handler. The real poll thread never waits for a handler,
+/// so only a completely frozen process is evicted.
 pub async fn run(task: Task) -> Result<()> {
     evictions::log_all()?;
     failpoint::on_reach(|point| {
@@ -51,7 +51,7 @@ pub async fn run(task: Task) -> Result<()> {
     Ok(())
 }
 
-/// The poll thread stands still as soon as it gets more records.
+/// Stalls the poll thread when it next receives records.
 pub fn freeze(long: Duration) {
     *FROZEN_FOR.lock().unwrap_or_else(PoisonError::into_inner) = Some(long);
 }

@@ -1,16 +1,16 @@
-//! What /proc says of this process and of the database's.
+//! Reads the resource usage of this process and of PostgreSQL from /proc.
 
 use std::fs;
 
 use anyhow::Result;
 use sqlx::PgPool;
 
-/// Of a tick, in which /proc counts. It is 100 a second on every machine that Linux runs on today.
+/// The length of a clock tick in /proc, which counts 100 per second on every current Linux platform.
 const TICK_MS: u64 = 10;
 
-/// Reads the clocks of two programs.
+/// Reads the CPU time of this process and of PostgreSQL.
 pub struct Meter {
-    /// The process that started all others of PostgreSQL; none if it runs on another machine, or in a container.
+    /// The postmaster's process id. `None` if it runs on another machine or in a container.
     postmaster: Option<u32>,
 }
 
@@ -46,14 +46,14 @@ impl Meter {
         }
     }
 
-    /// The most memory that this process has had, in KiB.
+    /// Returns this process's peak memory in KiB.
     pub fn peak_kb() -> u64 {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         peak.and_then(|peak| peak.trim().trim_end_matches(" kB").parse().ok()).unwrap_or_default()
     }
 
-    /// A process that has ended is in the account of its parent, so that nothing is ever missing.
+    /// An exited process's time is added to its parent's, so none is lost.
     fn database_ticks(&self) -> Option<u64> {
         let postmaster = self.postmaster?;
         let own = Stat::of(&postmaster.to_string())?;
@@ -77,7 +77,7 @@ struct Stat {
     program: String,
     parent: u32,
     ticks: u64,
-    /// Of its children that it has waited for.
+    /// The ticks of its reaped children.
     ticks_of_ended: u64,
 }
 
@@ -87,7 +87,7 @@ impl Stat {
     }
 
     fn parse(line: &str) -> Option<Self> {
-        // The name of a program may contain anything, also blanks and parentheses.
+        // A program's name may contain spaces and parentheses.
         let (before, after) = line.rsplit_once(')')?;
         let (_, program) = before.split_once('(')?;
         let fields: Vec<_> = after.split_whitespace().collect();

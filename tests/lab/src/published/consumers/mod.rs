@@ -56,7 +56,7 @@ pub enum Consumer {
     BulkRaw,
 }
 
-/// What a consumer process is told; the brokers and the database come by the environment.
+/// A consumer process's arguments. The brokers and the database come from the environment.
 #[derive(Debug, Args)]
 pub struct Arguments {
     #[arg(long, value_enum)]
@@ -68,7 +68,7 @@ pub struct Arguments {
     /// How many messages handstamp may handle at a time.
     #[arg(long, default_value_t = 1)]
     lanes: u32,
-    /// How long each message takes besides its statements.
+    /// Time to sleep per message, in addition to its statements.
     #[arg(long, default_value_t = 0)]
     pause_ms: u64,
     /// Stall one in this many messages, on its first delivery.
@@ -76,10 +76,10 @@ pub struct Arguments {
     stall_every: Option<u64>,
     #[arg(long, default_value_t = 12_000)]
     stall_ms: u64,
-    /// Says how long it took once so many messages are finished.
+    /// Report the elapsed time after this many messages.
     #[arg(long)]
     until: Option<u64>,
-    /// Writes into this file when each message was finished, once all are.
+    /// Write each message's completion time to this file at the end.
     #[arg(long, requires = "until")]
     times: Option<PathBuf>,
     /// A property of librdkafka, `name=value`.
@@ -87,17 +87,17 @@ pub struct Arguments {
     properties: Vec<(String, String)>,
 }
 
-/// What a consumer works with.
+/// A consumer's configuration and resources.
 struct Task {
     source: Source,
-    /// The URL of what the pool is connected to.
+    /// The pool's database URL.
     database: String,
     pool: PgPool,
     work: Work,
     tally: Tally,
 }
 
-/// Connections that handstamp keeps beside those of its handlers.
+/// The connections that handstamp needs in addition to its handlers'.
 pub const SPARE_CONNECTIONS: u32 = 2;
 
 impl Consumer {
@@ -105,7 +105,7 @@ impl Consumer {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// How handstamp handles messages, if it is handstamp as it ships.
+    /// Returns the handling mode, for variants that use unmodified handstamp.
     pub fn handling(self) -> Option<Handling> {
         match self {
             Self::C => Some(Handling::Adaptive),
@@ -117,7 +117,7 @@ impl Consumer {
         }
     }
 
-    /// How it goes about it, if it is a loop that was written by hand for speed.
+    /// Returns the loop's configuration, for variants that are hand-written for speed.
     pub fn by_hand(self) -> Option<Loop> {
         match self {
             Self::SeedLoop => Some(Loop::SEED),
@@ -136,7 +136,7 @@ impl Consumer {
     }
 }
 
-/// Consumes until the process is told to end.
+/// Consumes until the process is terminated.
 pub async fn run(arguments: &Arguments) -> Result<()> {
     let task = Task::new(arguments).await?;
     let consumer = arguments.consumer;

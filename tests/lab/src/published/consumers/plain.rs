@@ -1,4 +1,4 @@
-//! What the consumers that are written by hand share: everything but the order of their steps.
+//! The code that the hand-written consumers share. They differ only in the order of their steps.
 
 use anyhow::{Context, Result};
 use rdkafka::ClientConfig;
@@ -12,15 +12,15 @@ use super::Task;
 /// When offsets are committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Offsets {
-    /// By the client, of whatever it has handed out.
+    /// The client commits every delivered message.
     Automatic,
-    /// By the client, of what it is told is done.
+    /// The client commits the offsets that the consumer has stored.
     Stored,
-    /// By the consumer, which waits for each commit.
+    /// The consumer commits synchronously.
     Committed,
 }
 
-/// A member of the group.
+/// Joins the group.
 pub fn join(task: &Task, offsets: Offsets) -> Result<StreamConsumer> {
     let mut config = ClientConfig::new();
     config
@@ -50,7 +50,7 @@ pub async fn next<'a>(task: &Task, consumer: &'a StreamConsumer) -> BorrowedMess
     }
 }
 
-/// Tells of an error of the client.
+/// Prints a client error.
 pub fn report(error: &KafkaError) {
     match error {
         KafkaError::MessageConsumption(RDKafkaErrorCode::PollExceeded) => println!("evicted"),
@@ -58,7 +58,7 @@ pub fn report(error: &KafkaError) {
     }
 }
 
-/// What a message says: the event's id and the deposit.
+/// Decodes a message into its event id and deposit.
 pub fn read<'a>(message: &'a BorrowedMessage<'_>) -> Result<(&'a str, Deposit)> {
     let deposit = serde_json::from_slice(message.payload().unwrap_or_default())?;
     let headers = message.headers().context("a record without headers")?;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::meter::Used;
 
-/// What a consumer process has taken for its messages, from the first that it got to the last that it finished.
+/// A consumer process's resource usage, from receiving its first message to finishing its last.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Reading {
     pub micros: u64,
@@ -12,7 +12,7 @@ pub struct Reading {
     pub consumer_cpu_ms: u64,
     /// CPU time of all processes of PostgreSQL, where they can be seen.
     pub database_cpu_ms: Option<u64>,
-    /// The most memory that the process has had, since it was started.
+    /// The process's peak memory since it started.
     pub peak_kb: u64,
 }
 

@@ -14,7 +14,7 @@ use super::reading::Reading;
 pub const WORKING: &str = "working";
 /// Printed once the last is, followed by the [`Reading`].
 pub const FINISHED: &str = "finished ";
-/// What a line has that tells of an eviction: our own word, or the one in librdkafka's log.
+/// The text that marks an eviction, in our output or in librdkafka's log.
 pub const EVICTED: [&str; 2] = ["evicted", "MAXPOLL"];
 
 /// When a message was finished.
@@ -22,7 +22,7 @@ pub const EVICTED: [&str; 2] = ["evicted", "MAXPOLL"];
 pub struct Done {
     pub partition: i32,
     pub offset: i64,
-    /// Since 1970, by the clock of the machine.
+    /// Unix time in microseconds, by this machine's clock.
     pub micros: u64,
 }
 
@@ -51,7 +51,7 @@ impl Tally {
         self.begun.get_or_init(|| (Instant::now(), self.meter.used()));
     }
 
-    /// One more message was processed.
+    /// Counts a processed message.
     pub fn finish(&self, partition: i32, offset: i64) {
         if let Some((_, times)) = &self.times {
             let done = Done { partition, offset, micros: now() };

@@ -19,13 +19,13 @@ pub struct Summary {
     source: String,
     pub variant: &'static str,
     runs: usize,
-    /// In all runs together.
+    /// The total over all runs.
     kills: u64,
     /// Medians of the runs.
     duplicates: u64,
     lost: u64,
     messages_per_second: f64,
-    /// In all runs together.
+    /// The total over all runs.
     duplicates_total: u64,
     lost_total: u64,
     published: Option<Published>,
@@ -55,7 +55,7 @@ impl Summary {
     }
 }
 
-/// What is wrong with a variant's runs: handstamp's own mistakes, and runs that show nothing.
+/// Returns a variant's failures: violations by handstamp, and inconclusive runs.
 pub fn failing(summary: &Summary, asked: u64) -> Vec<String> {
     let variant = summary.variant;
     let mut failings = Vec::new();

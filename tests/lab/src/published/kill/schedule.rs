@@ -1,4 +1,4 @@
-//! When the consumers die.
+//! The kill schedule.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use handstamp_sim::random::Random;
 const LEAST: u64 = 1_000;
 const MOST: u64 = 8_000;
 
-/// How long each consumer works before it is killed, in each run the same for all variants.
+/// Returns how long each consumer works before it is killed. All variants of a run share the schedule.
 pub fn pauses(seed: u64, run: u64, kills: usize) -> Vec<Duration> {
     let mut random = Random::new(seed.wrapping_add(run));
     (0..kills).map(|_| Duration::from_millis(random.between(LEAST, MOST))).collect()

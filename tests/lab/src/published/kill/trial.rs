@@ -13,7 +13,7 @@ use super::super::end::{End, QUIET};
 use super::super::feed::Feed;
 use super::super::member::Launch;
 
-/// What a run is asked for.
+/// A run's parameters.
 pub struct Plan {
     pub consumer: Consumer,
     pub messages: u64,
@@ -21,7 +21,7 @@ pub struct Plan {
     pub pauses: Vec<Duration>,
 }
 
-/// What it gave.
+/// A run's results.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Trial {
     pub run: u64,
@@ -44,7 +44,7 @@ pub struct Recovery {
     pub parked: u64,
 }
 
-/// How long a consumer that nobody kills any more may take.
+/// The timeout for the last consumer, which is not killed.
 const PATIENCE: Duration = Duration::from_mins(8);
 
 impl Plan {

@@ -10,14 +10,14 @@ use super::super::statistics::median;
 use super::ids::Ids;
 use super::tables;
 
-/// Keys in a claim, as many as handstamp takes into a transaction without options.
+/// Keys per claim, which matches handstamp's default batch size.
 const KEYS: u64 = 500;
 const TIMED: u64 = 200;
-/// So many rows there are for each key that is claimed before the clock starts: every page is in memory then, and
-/// was written since the checkpoint.
+/// The warm-up claims one key per this many rows, so that every page is cached and has been written since the
+/// checkpoint.
 const ROWS_PER_WARM_UP: u64 = 20;
 
-/// What a claim costs in tables that differ in size alone.
+/// The cost of a claim in tables that differ only in size.
 pub struct ClaimCost {
     pub ids: Ids,
     pub rows: [u64; 2],
@@ -26,14 +26,14 @@ pub struct ClaimCost {
 }
 
 impl ClaimCost {
-    /// Fills a table up to one size and then the other, and claims in it.
+    /// Fills a table to each of the two sizes, and times claims at each.
     pub async fn measure(ids: Ids, rows: [u64; 2], progress: &ProgressBar) -> Result<Self> {
         let database = TestDatabase::migrated(async |pool: &PgPool| handstamp::migrate(pool).await).await;
         let mut connection = PgConnection::connect_with(&database.options()).await?;
         let (mut filled, mut micros) = (0, [0.0; 2]);
         for (rows, micros) in rows.into_iter().zip(&mut micros) {
             tables::fill_unindexed(database.pool(), ids, rows.saturating_sub(filled), progress).await?;
-            // Neither hint bits nor dirty pages of the filling are the claims' to write.
+            // Keep the fill's hint bits and dirty pages out of the measurement.
             for statement in ["VACUUM (ANALYZE) handstamp.inbox", "CHECKPOINT"] {
                 sqlx::query(statement).execute(&mut connection).await?;
             }
@@ -44,7 +44,7 @@ impl ClaimCost {
         Ok(Self { ids, rows, micros })
     }
 
-    /// The larger table's to the smaller one's.
+    /// Returns the cost in the larger table relative to the smaller one.
     pub fn ratio(&self) -> f64 {
         let [small, large] = self.micros;
         large / small

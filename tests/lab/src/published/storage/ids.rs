@@ -2,7 +2,7 @@ use anyhow::Result;
 use handstamp::Key;
 use uuid::Uuid;
 
-/// What messages are known by.
+/// The type of message id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ids {
     /// A random UUID in its text form.
@@ -39,7 +39,7 @@ impl Ids {
         }
     }
 
-    /// A new one.
+    /// Generates an id.
     pub fn draw(self) -> Uuid {
         match self {
             Self::Text | Self::UuidV4 => Uuid::new_v4(),
@@ -47,7 +47,7 @@ impl Ids {
         }
     }
 
-    /// As the inbox stores it.
+    /// Returns an id's stored form in the inbox.
     pub fn stored(self, id: Uuid) -> Result<Vec<u8>> {
         let key = match self {
             Self::Text => Key::text(&id.to_string()),

@@ -1,5 +1,4 @@
-//! What a remembered id costs, in a table as it is usually written and in handstamp's inbox, and what claiming
-//! one more does as the inbox grows.
+//! Measures storage per key in a conventional table and in handstamp's inbox, and claim time as the inbox grows.
 
 mod claims;
 mod ids;

@@ -7,7 +7,7 @@ use super::super::output::Table;
 use super::claims::ClaimCost;
 use super::ids::Ids;
 
-/// By how much a claim may grow dearer while the table grows tenfold.
+/// The maximum growth of a claim's cost when the table grows tenfold.
 const AT_MOST: f64 = 1.3;
 
 /// Bytes per id, in the order of [`Ids::ALL`].

@@ -5,12 +5,12 @@ use sqlx::{AssertSqlSafe, PgPool};
 
 use super::ids::Ids;
 
-/// A name as long as a consumer's usually is; it stands in every row and every entry of the plain table's index.
+/// A consumer name of typical length. The plain table repeats it in every row and index entry.
 const CONSUMER: &str = "wallet-credits";
-/// Ids in one statement. They go into the tables in the order in which they were made, as from consumers.
+/// Ids per statement. They are inserted in creation order, as consumers would.
 const BATCH: u64 = 5_000;
 
-/// Bytes per id in a table as it is usually written, without an index for a clean-up.
+/// Returns the bytes per id in a conventional table, without an index for pruning.
 pub async fn plain(ids: Ids, rows: u64, progress: &ProgressBar) -> Result<f64> {
     let database = TestDatabase::new().await;
     let column = ids.column();
@@ -38,12 +38,12 @@ pub async fn handstamp(ids: Ids, rows: u64, progress: &ProgressBar) -> Result<f6
     bytes_per_id(database.pool(), "handstamp.inbox", rows).await
 }
 
-/// Adds so many ids to handstamp's inbox, and rebuilds its index: with millions of random ids the index that is there
-/// would be written over and over.
+/// Adds ids to handstamp's inbox and rebuilds its index. With millions of random ids, a live index would be rewritten
+/// many times.
 pub async fn fill_unindexed(pool: &PgPool, ids: Ids, rows: u64, progress: &ProgressBar) -> Result<()> {
     sqlx::query("ALTER TABLE handstamp.inbox DROP CONSTRAINT inbox_pkey").execute(pool).await?;
     fill_inbox(pool, ids, rows, progress).await?;
-    // As full as ids in this order leave the pages of an index that grows.
+    // Match the fill factor that a growing index reaches with ids in this order.
     let full = if ids == Ids::UuidV7 { 90 } else { 70 };
     let mut connection = pool.acquire().await?;
     sqlx::raw_sql(AssertSqlSafe(format!(
@@ -57,7 +57,7 @@ pub async fn fill_unindexed(pool: &PgPool, ids: Ids, rows: u64, progress: &Progr
     Ok(())
 }
 
-/// Adds so many ids to handstamp's inbox.
+/// Adds this many ids to handstamp's inbox.
 pub async fn fill_inbox(pool: &PgPool, ids: Ids, rows: u64, progress: &ProgressBar) -> Result<()> {
     for batch in batches(rows) {
         let keys = (0..batch).map(|_| ids.stored(ids.draw())).collect::<Result<Vec<_>>>()?;

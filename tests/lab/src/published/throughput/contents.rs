@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use super::super::feed::Feed;
 use super::variant::Variant;
 
-/// Topics of several sizes, each the beginning of the largest.
+/// Topics of several sizes, each a prefix of the largest.
 pub struct Contents {
     messages: u64,
     topics: BTreeMap<u64, Feed>,

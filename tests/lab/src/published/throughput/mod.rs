@@ -28,7 +28,7 @@ use super::output::{Output, Progress};
 use super::record::Record;
 use crate::services;
 
-/// Of the limit, in percent.
+/// The loads, in percent of the maximum throughput.
 const LOADS: [u64; 3] = [20, 50, 80];
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ fn names() -> PossibleValuesParser {
     VARIANTS.iter().map(|variant| variant.name).chain(WORKLOADS.map(|workload| workload.name)).into()
 }
 
-/// Runs one variant after the other, several times in turn, so that a slow hour of the machine is shared by all.
+/// Runs the variants in interleaved rounds, so that a slow period of the machine affects all of them.
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     services::require()?;
     if let Some(minutes) = arguments.old_snapshot {
@@ -91,7 +91,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     Ok(failings)
 }
 
-/// What each variant gave, and what went wrong.
+/// Returns each variant's results, and the failures.
 async fn all_variants(arguments: &Arguments) -> Result<(Vec<Summary>, Vec<String>)> {
     let Arguments { messages, rounds, .. } = arguments;
     let record = Record::open(arguments.record.as_deref())?;

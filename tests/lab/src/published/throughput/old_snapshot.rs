@@ -1,4 +1,4 @@
-//! Throughput with a report or a backup beside it: a snapshot that is held open keeps every dead version of every row.
+//! Throughput while a report or a backup holds a snapshot open, which retains every dead row version.
 
 use std::time::Duration;
 
@@ -16,19 +16,19 @@ use super::super::member::Launch;
 use super::super::output::{Output, Progress, Table};
 use super::trial::LANES;
 
-/// So many that none gets many deposits: the versions that pile up are those of the progress rows.
+/// Enough accounts that each gets few deposits, so that only the progress rows accumulate versions.
 const ACCOUNTS: i64 = 600_000;
-/// How many messages are always there to be read.
+/// The backlog to maintain.
 const BACKLOG: u64 = 200_000;
 /// How many are added at a time.
 const MORE: u64 = 20_000;
-/// Not counted: the pace has to be found first.
+/// Excluded from the measurement while the batch size adapts.
 const WARM_UP: Duration = Duration::from_secs(10);
 const MINUTE: Duration = Duration::from_mins(1);
-/// The last minute's part of the first.
+/// The minimum throughput of the last minute relative to the first.
 const AT_LEAST: f64 = 0.8;
 
-/// How many messages were done when.
+/// The number of processed messages over time.
 struct Course(Vec<(Duration, u64)>);
 
 pub async fn run(minutes: f64, output: &Output) -> Result<Vec<String>> {
@@ -67,7 +67,7 @@ async fn hold(url: &str) -> Result<PgConnection> {
     Ok(connection)
 }
 
-/// Keeps the backlog up and looks at what is committed, for so long after the first messages were.
+/// Maintains the backlog and samples the committed offsets, for this long after the first commit.
 async fn watch(group: &Group, feed: &mut Feed, long: Duration) -> Result<Course> {
     let line = Progress::default().line("snapshot", long.as_secs());
     let (mut started, mut seen) = (None, Vec::new());

@@ -5,13 +5,13 @@ use super::super::statistics::median;
 use super::latency::Idle;
 use super::summary::Summary;
 
-/// What is claimed: one variant, so many times another of the same round.
+/// A target for the ratio of two variants' rates in the same round.
 struct Claim {
     name: &'static str,
     of: &'static str,
     to: &'static str,
     at_least: f64,
-    /// What bounds it: it may allow less.
+    /// The variant that bounds it, which may lower the target.
     limit: Option<&'static str>,
 }
 
@@ -36,9 +36,9 @@ const fn claim(name: &'static str, of: &'static str, to: &'static str, at_least:
     Claim { name, of, to, at_least, limit: None }
 }
 
-/// What came of the claims, in their order; none where a variant was not run.
+/// The result for each target, in order. `None` where a variant was not run.
 pub struct Ratios {
-    /// Name, measured ratio, target, and the ratio that upper bound.
+    /// The name, the measured ratio, the target, and the upper bound's ratio.
     claims: Vec<(&'static str, Option<f64>, f64, Option<f64>)>,
     idle: Option<f64>,
 }
@@ -111,7 +111,7 @@ fn figure(ratio: Option<f64>) -> String {
     ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"))
 }
 
-/// As many digits as mean something.
+/// Rounds a ratio to its significant digits.
 fn rounded(ratio: f64) -> f64 {
     (ratio * 1_000.0).round() / 1_000.0
 }
@@ -123,7 +123,7 @@ mod tests {
     use super::super::variant::VARIANTS;
     use super::*;
 
-    /// A variant that did so many messages in a second, round by round.
+    /// Returns a variant's summary with these rates, one per round.
     fn summary(name: &str, rounds: &[(u64, u64)]) -> Summary {
         let variant = VARIANTS.iter().find(|variant| variant.name == name).unwrap();
         let reading = Reading { micros: 1_000_000, consumer_cpu_ms: 0, database_cpu_ms: None, peak_kb: 0 };

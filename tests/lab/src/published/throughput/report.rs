@@ -10,7 +10,7 @@ use super::summary::Summary;
 use super::variant::Kind;
 use super::workloads::Workloads;
 
-/// Everything that a run has found.
+/// All results of a run.
 pub struct Report {
     pub messages: u64,
     pub rounds: u64,

@@ -24,7 +24,7 @@ impl Summary {
         median(self.trials.iter().map(|trial| per_thousand(trial.reading.consumer_cpu_ms, trial.messages)))
     }
 
-    /// The same of PostgreSQL, where it can be seen.
+    /// PostgreSQL's CPU time on the same scale, if it is visible.
     pub fn database_cpu_ms(&self) -> Option<f64> {
         let seen = self
             .trials
@@ -33,7 +33,7 @@ impl Summary {
         seen.collect::<Option<Vec<_>>>().map(median)
     }
 
-    /// The most that the consumer had in any round.
+    /// The consumer's peak memory over all rounds.
     #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
     pub fn peak_mb(&self) -> f64 {
         self.trials.iter().map(|trial| trial.reading.peak_kb).max().unwrap_or_default() as f64 / 1_024.0

@@ -17,7 +17,7 @@ const SLOWEST: Duration = Duration::from_millis(50);
 /// How long offsets may take to be committed after the last message.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(15);
 
-/// What a run gave, once its result was found to be right.
+/// The verified results of a run.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Trial {
     pub round: u64,
@@ -39,7 +39,7 @@ impl Trial {
     }
 }
 
-/// Has one consumer, under a group and with a database of its own, read a whole topic.
+/// Has one consumer read a whole topic, with its own group and database.
 pub async fn run(consumer: Consumer, feed: &Feed, round: u64) -> Result<Trial> {
     let mut books = Books::open().await?;
     books.require_durability().await?;
@@ -66,11 +66,11 @@ pub async fn run(consumer: Consumer, feed: &Feed, round: u64) -> Result<Trial> {
     Ok(Trial { round, messages, transactions: books.transactions().await?, reading })
 }
 
-/// What a consumer is told that reads so many messages.
+/// Returns the arguments for a consumer that reads this many messages.
 pub fn options(consumer: Consumer, messages: u64) -> Vec<String> {
     let mut options = vec![LANES.to_owned(), format!("--until={messages}")];
     if consumer.handling().is_none() {
-        // Every five seconds by default: each run would wait as long for its end.
+        // The default of five seconds would delay the end of each run.
         options.push("--property=auto.commit.interval.ms=1000".to_owned());
     }
     options

@@ -1,30 +1,30 @@
 use super::super::consumers::Consumer;
 
-/// What is compared.
+/// A benchmark variant.
 pub struct Variant {
     pub name: &'static str,
     pub consumer: Consumer,
     pub kind: Kind,
     /// It gets one in so many of the messages, so that slow variants do not take all of the time.
     pub one_in: u64,
-    /// Messages a second, of a consumer in Python on another machine.
+    /// A reference rate in messages per second, from a Python consumer on another machine.
     pub published: Option<f64>,
     pub what: &'static str,
 }
 
-/// What bounds a variant: only within a kind bars are high enough to be compared.
+/// A variant's bottleneck. Only variants of one kind are comparable on one chart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A transaction for each message.
     Each,
-    /// Many messages to a transaction, their statements one after the other.
+    /// Batched transactions with sequential statements.
     Batch,
-    /// Many messages to a transaction, and to a statement.
+    /// Batched transactions with set-based statements.
     Bulk,
 }
 
-/// A variant is a line here, a consumer by that name, and what is claimed of it in `ratios.rs`. All have the same
-/// six lanes and a pool to match, unless they say that they have one.
+/// Each variant has a line here, a consumer of the same name, and targets in `ratios.rs`. All have six lanes and a
+/// matching pool, unless their description says one lane.
 pub const VARIANTS: [Variant; 18] = [
     published("a1", Consumer::A1, 445.1, "one lane, no inbox, automatic offset commits"),
     published("a2", Consumer::A2, 447.5, "the same, 100 messages at a time"),
@@ -79,7 +79,7 @@ const fn published(name: &'static str, consumer: Consumer, figure: f64, what: &'
 }
 
 impl Variant {
-    /// How many of so many messages it gets.
+    /// Returns its share of the messages.
     pub fn share(&self, messages: u64) -> u64 {
         (messages / self.one_in).max(1)
     }

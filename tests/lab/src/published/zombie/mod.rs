@@ -63,7 +63,7 @@ pub struct Arguments {
     output: Output,
 }
 
-/// Runs the variants beside each other. Returns what is wrong.
+/// Runs the variants concurrently, and returns the failures.
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     services::require()?;
     let record = Record::open(arguments.record.as_deref())?;

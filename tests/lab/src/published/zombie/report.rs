@@ -52,7 +52,7 @@ impl Summary {
     }
 }
 
-/// What is wrong with a variant's runs: handstamp's own mistakes, and runs that show nothing.
+/// Returns a variant's failures: violations by handstamp, and inconclusive runs.
 pub fn failing(summary: &Summary) -> Vec<String> {
     let variant = summary.variant;
     let mut failings = Vec::new();

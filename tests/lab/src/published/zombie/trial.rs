@@ -13,20 +13,20 @@ use super::super::end::{End, QUIET};
 use super::super::feed::Feed;
 use super::super::member::{Launch, Member};
 
-/// What a run is asked for.
+/// A run's parameters.
 pub struct Plan {
     pub consumer: Consumer,
     pub messages: u64,
     pub stall_every: u64,
 }
 
-/// What it gave.
+/// A run's results.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Trial {
     pub run: u64,
     /// Messages that stalled.
     pub stalls: u64,
-    /// How often a client was told that it had polled too late.
+    /// How often a client exceeded `max.poll.interval.ms`.
     pub evictions: u64,
     #[serde(flatten)]
     pub counts: Counts,
@@ -34,7 +34,7 @@ pub struct Trial {
 }
 
 const CONSUMERS: usize = 3;
-/// Deposits come while the consumers work, so that there is always something to poll for.
+/// Deposits are produced during the run, so that there are always records to poll.
 const SLICE: u64 = 5;
 const SLICE_EVERY: Duration = Duration::from_millis(100);
 /// How long the consumers may take once all is produced.

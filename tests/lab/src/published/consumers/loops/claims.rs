@@ -10,19 +10,19 @@ use super::inlet::Credit;
 /// The consumer's name in the plain table.
 pub const CONSUMER: &str = "wallet-credits";
 
-/// How a message is remembered.
+/// How processed messages are recorded.
 #[derive(Clone, Copy, Debug)]
 pub enum Claims {
-    /// Not at all: what is redelivered is applied again.
+    /// They are not, so redeliveries are applied again.
     None,
-    /// In a table as it is usually written.
+    /// In a conventional inbox table.
     Plain,
-    /// In handstamp's own, by the shortest statement that could do it.
+    /// In handstamp's inbox, with the simplest possible statement.
     Inbox,
 }
 
 impl Claims {
-    /// Remembers messages, and returns those that were not known.
+    /// Claims the messages' keys, and returns the new messages.
     pub async fn claim<'a>(self, conn: &mut PgConnection, credits: &'a [Credit]) -> Result<Vec<&'a Credit>> {
         match (self, credits) {
             (Self::None, _) => Ok(credits.iter().collect()),
@@ -44,7 +44,7 @@ async fn claim_one<'a>(conn: &mut PgConnection, credit: &'a Credit) -> Result<Ve
     Ok(if claimed.rows_affected() == 1 { vec![credit] } else { Vec::new() })
 }
 
-/// Sorted, so that two that claim the same wait for each other instead of deadlocking.
+/// Sorted, so that concurrent claims of the same keys wait instead of deadlocking.
 pub const CLAIM_MANY: &str = "INSERT INTO processed_messages (consumer, message_id)
     SELECT $1, id FROM unnest($2::text[]) AS id ORDER BY id ON CONFLICT DO NOTHING RETURNING message_id";
 
@@ -54,7 +54,7 @@ async fn claim_many<'a>(conn: &mut PgConnection, credits: &'a [Credit]) -> Resul
     Ok(among(credits, claimed.iter().map(|event| &**event)))
 }
 
-/// Those whose events were claimed, each once.
+/// Returns one message per claimed event.
 pub fn among<'a, 'b>(credits: &'a [Credit], claimed: impl Iterator<Item = &'b str>) -> Vec<&'a Credit> {
     let mut claimed: HashSet<&str> = claimed.collect();
     credits.iter().filter(|credit| claimed.remove(&*credit.event)).collect()

@@ -15,7 +15,7 @@ use super::super::super::feed::{self, ACCOUNTS, PARTITIONS};
 use super::super::Task;
 use super::super::plain::{self, Offsets};
 
-/// A message, read.
+/// A decoded message.
 #[derive(Clone, Debug, Default)]
 pub struct Credit {
     pub event: String,
@@ -31,12 +31,12 @@ pub enum Inlet {
     Memory(IntoIter<Credit>),
 }
 
-/// All partitions in one.
+/// Creates one inlet for all partitions.
 pub fn stream(task: &Task, offsets: Offsets) -> Result<Vec<Inlet>> {
     Ok(vec![Inlet::Stream(Arc::new(plain::join(task, offsets)?))])
 }
 
-/// One for each partition.
+/// Creates one inlet per partition.
 pub fn queues(task: &Task, offsets: Offsets) -> Result<Vec<Inlet>> {
     let consumer = Arc::new(plain::join(task, offsets)?);
     let mut queues = Vec::new();
@@ -44,7 +44,7 @@ pub fn queues(task: &Task, offsets: Offsets) -> Result<Vec<Inlet>> {
         let queue = consumer.split_partition_queue(&task.source.topic, partition);
         queues.push(Inlet::Queue(Arc::clone(&consumer), queue.context("a partition without a queue")?));
     }
-    // Rebalances and errors come this way, and nothing at all if nobody asks.
+    // Rebalances and errors arrive on the main queue, and no records arrive unless it is polled.
     tokio::spawn(async move {
         loop {
             if let Err(error) = consumer.recv().await {
@@ -55,7 +55,7 @@ pub fn queues(task: &Task, offsets: Offsets) -> Result<Vec<Inlet>> {
     Ok(queues)
 }
 
-/// What a topic with so many messages would hold, partition by partition.
+/// Generates the contents of a topic with this many messages, by partition.
 pub fn memory(messages: u64) -> Result<Vec<Inlet>> {
     let mut partitions = vec![Vec::new(); usize::try_from(PARTITIONS)?];
     for number in 0..messages {
@@ -69,7 +69,7 @@ pub fn memory(messages: u64) -> Result<Vec<Inlet>> {
 }
 
 impl Inlet {
-    /// Waits for a message, and takes what is there already with it; nothing once there will be none.
+    /// Waits for a message, and also takes those already available. Takes none at the end of the input.
     pub async fn take(&mut self, most: usize) -> Result<Vec<Credit>> {
         let mut taken = Vec::new();
         if let Self::Memory(credits) = self {
@@ -88,7 +88,7 @@ impl Inlet {
         Ok(taken)
     }
 
-    /// Whose offsets these are.
+    /// Returns the consumer that commits these offsets.
     pub fn consumer(&self) -> Option<&StreamConsumer> {
         match self {
             Self::Stream(consumer) | Self::Queue(consumer, _) => Some(consumer),

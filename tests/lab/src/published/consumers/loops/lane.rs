@@ -21,7 +21,7 @@ pub struct Lane {
 }
 
 impl Lane {
-    /// Until there are no more; from Kafka there are always more.
+    /// Runs until the input ends, which Kafka's never does.
     pub async fn run(mut self) -> Result<()> {
         loop {
             let credits = self.inlet.take(self.most).await?;

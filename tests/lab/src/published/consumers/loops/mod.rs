@@ -1,5 +1,5 @@
-//! Consumers as people write them by hand for speed, and the same statements without Kafka: loops that differ in a
-//! few choices. Each lane keeps a connection unless it says otherwise, and no loop waits for a batch to fill.
+//! Consumers that are hand-written for speed, and the same statements without Kafka. Unless noted, each lane keeps a
+//! connection. No loop waits for a batch to fill.
 
 mod claims;
 mod inlet;
@@ -19,16 +19,16 @@ use self::session::{Database, Session, Writing};
 use super::Task;
 use super::plain::Offsets;
 
-/// As many messages to a transaction as people usually take.
+/// A typical batch size.
 const BATCH: usize = 500;
-/// As many as pay where they share their statements.
+/// The most useful batch size for set-based statements.
 const BULK: usize = 5_000;
 
-/// What a loop does.
+/// A loop's configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Loop {
     feeding: Feeding,
-    /// The most messages of a transaction.
+    /// The maximum number of messages per transaction.
     most: usize,
     claims: Claims,
     statements: Statements,
@@ -44,23 +44,23 @@ enum Feeding {
     Stream,
     /// A lane for each partition.
     Queues,
-    /// As many lanes, and no Kafka.
+    /// The same number of lanes, fed from memory.
     Memory,
 }
 
 /// How the effects of a transaction are written.
 #[derive(Clone, Copy, Debug)]
 enum Statements {
-    /// Waiting for each.
+    /// One round trip per statement.
     Each,
-    /// Each, but waiting for all at once.
+    /// The same statements, pipelined.
     Pipelined,
-    /// Two for all messages.
+    /// Two set-based statements for the whole batch.
     Together,
 }
 
 impl Loop {
-    /// One message, its inbox row, then its offset, and nothing else at a time.
+    /// Processes one message at a time: its effects and inbox row, then its offset.
     pub const SEED: Self = Self { offsets: Offsets::Committed, feeding: Feeding::Stream, ..Self::EACH };
     pub const EACH: Self = Self {
         feeding: Feeding::Queues,
@@ -77,7 +77,7 @@ impl Loop {
     pub const NO_INBOX: Self = Self { most: BATCH, claims: Claims::None, ..Self::EACH };
     pub const BULK: Self = Self { most: BULK, statements: Statements::Together, ..Self::EACH };
     pub const BULK_NO_INBOX: Self = Self { claims: Claims::None, ..Self::BULK };
-    /// What the database can do at most: handstamp's own table, the statements of [`EACH`](Self::EACH).
+    /// The database's upper bound: handstamp's inbox table with the statements of [`EACH`](Self::EACH).
     pub const RAW_EACH: Self = Self { feeding: Feeding::Memory, claims: Claims::Inbox, ..Self::EACH };
     pub const RAW: Self = Self { most: BATCH, ..Self::RAW_EACH };
     pub const BULK_RAW: Self = Self { most: BULK, statements: Statements::Together, ..Self::RAW_EACH };
@@ -92,7 +92,7 @@ impl Loop {
         !matches!(self.feeding, Feeding::Memory)
     }
 
-    /// Consumes indefinitely; what is in memory comes to an end.
+    /// Consumes indefinitely, or to the end of an in-memory input.
     pub(super) async fn run(self, task: Task) -> Result<()> {
         let task = Arc::new(task);
         let inlets = match self.feeding {

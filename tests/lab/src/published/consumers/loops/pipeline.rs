@@ -7,8 +7,7 @@ use tokio_postgres::{Client, NoTls, Statement};
 use super::claims::{CLAIM_MANY, CONSUMER, among};
 use super::inlet::Credit;
 
-/// A connection that is sent all statements of a transaction before the first is answered, as by Spring's JDBC
-/// batch. sqlx waits for each.
+/// A connection that pipelines a transaction's statements, like Spring's JDBC batch. sqlx awaits each response.
 pub struct Pipeline {
     client: Client,
     claim: Statement,
@@ -18,7 +17,7 @@ pub struct Pipeline {
 
 impl Pipeline {
     pub async fn connect(url: &str) -> Result<Self> {
-        // What follows are options of sqlx.
+        // The query string holds sqlx's options.
         let (url, _) = url.split_once('?').unwrap_or((url, ""));
         let (client, connection) = tokio_postgres::connect(url, NoTls).await.context("no connection")?;
         tokio::spawn(connection.map(|ended| {
@@ -32,7 +31,7 @@ impl Pipeline {
         Ok(Self { client, claim, credit, record })
     }
 
-    /// Remembers and applies messages, in one transaction.
+    /// Claims and applies messages in one transaction.
     pub async fn apply(&mut self, credits: &[Credit]) -> Result<()> {
         let transaction = self.client.transaction().await?;
         let rows = transaction.query(&self.claim, &[&CONSUMER, &Credit::events(credits)]).await?;

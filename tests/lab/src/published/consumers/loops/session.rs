@@ -7,17 +7,17 @@ use super::claims::Claims;
 use super::inlet::Credit;
 use super::pipeline::Pipeline;
 
-/// A lane's connection, by the client that does what the loop needs.
+/// A lane's connection, using whichever client the loop needs.
 pub enum Writing {
     Waiting(Session),
     Pipelined(Pipeline),
 }
 
-/// One that waits for the answer of each statement.
+/// A connection that awaits each statement's response.
 pub struct Session {
     pub database: Database,
     pub claims: Claims,
-    /// Whether all messages share their statements.
+    /// Whether it uses set-based statements.
     pub together: bool,
 }
 
@@ -28,7 +28,7 @@ pub enum Database {
 }
 
 impl Writing {
-    /// Remembers and applies messages, in one transaction.
+    /// Claims and applies messages in one transaction.
     pub async fn apply(&mut self, task: &Task, credits: &[Credit]) -> Result<()> {
         match self {
             Self::Waiting(session) => session.apply(&task.work, credits).await,

@@ -5,11 +5,10 @@ use super::super::super::consumers::Consumer;
 use super::super::super::statistics::median;
 use super::{Latency, measure};
 
-/// Messages that come one at a time, with time to spare between them.
+/// A rate low enough that messages never overlap.
 const RATE: u64 = 100;
 
-/// What a message takes that meets nobody, by handstamp and by one transaction that was written by hand, round by
-/// round.
+/// The uncontended latency of handstamp and of a hand-written transaction, per round.
 #[derive(Debug, Default, Serialize)]
 pub struct Idle {
     handstamp: Vec<Latency>,
@@ -23,7 +22,7 @@ impl Idle {
         Ok(())
     }
 
-    /// Of the 99th percentiles; the median of the rounds.
+    /// Returns the ratio of the 99th percentiles, as the median over all rounds.
     pub fn ratio(&self) -> f64 {
         median(self.handstamp.iter().zip(&self.handwritten).map(|(one, base)| one.p99_ms / base.p99_ms))
     }

@@ -18,14 +18,14 @@ use super::super::member::Launch;
 use super::super::statistics::per_mille;
 use super::trial::options;
 
-/// Published before the clock starts: connections are made and statements prepared.
+/// Messages published before the clock starts, to open connections and prepare statements.
 const WARM_UP: u64 = 120;
-/// Parts of a second that are not counted at the start, until the pace is found.
+/// The seconds excluded at the start, while the batch size adapts.
 const SETTLING: f64 = 1.0;
 /// How long the last message may take.
 const PATIENCE: Duration = Duration::from_mins(2);
 
-/// At one rate.
+/// The latency at one rate.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Latency {
     pub messages_per_second: u64,
@@ -35,7 +35,7 @@ pub struct Latency {
     pub p999_ms: f64,
 }
 
-/// At a part of the consumer's own limit.
+/// The latency at a fraction of the consumer's maximum throughput.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Load {
     pub percent: u64,
@@ -43,8 +43,7 @@ pub struct Load {
     pub latency: Latency,
 }
 
-/// How many messages a second a consumer applies of more than it can take, beside their producer and the broker, which
-/// share its processors.
+/// Measures a consumer's maximum throughput while the producer and the broker share its CPUs.
 pub async fn limit(consumer: Consumer, rate: u64, seconds: u64) -> Result<u64> {
     let (sent, done) = run(&mut Books::open().await?, consumer, rate, seconds).await?;
     let published = |done: &&Done| sent.contains_key(&(done.partition, done.offset));
@@ -53,12 +52,12 @@ pub async fn limit(consumer: Consumer, rate: u64, seconds: u64) -> Result<u64> {
     Ok(sent.len() as u64 * 1_000_000 / last.saturating_sub(*first).max(1))
 }
 
-/// Publishes at a rate for so many seconds to a consumer that has nothing else to do.
+/// Publishes at a fixed rate for this many seconds to an otherwise idle consumer.
 pub async fn measure(consumer: Consumer, rate: u64, seconds: u64) -> Result<Latency> {
     measure_in(&mut Books::open().await?, consumer, rate, seconds).await
 }
 
-/// The same, with a database that is there.
+/// Like `measure`, with an existing database.
 pub async fn measure_in(books: &mut Books, consumer: Consumer, rate: u64, seconds: u64) -> Result<Latency> {
     let (sent, done) = run(books, consumer, rate, seconds).await?;
     Latency::of(rate, &sent, &done)

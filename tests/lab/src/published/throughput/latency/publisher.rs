@@ -11,13 +11,13 @@ use uuid::Uuid;
 use super::super::super::consumers::now;
 use super::super::super::feed::{self, ACCOUNTS};
 
-/// What is due within this goes out together: a tick for each message would cost more than the message.
+/// Messages due within one tick are sent together, because a timer per message would cost more than the message.
 const TICK: Duration = Duration::from_millis(5);
 
-/// From how many a second on messages are sent together.
+/// The rate above which the producer batches messages.
 const MANY: u64 = 1_000;
 
-/// Publishes at a rate, whatever becomes of what it has published.
+/// Publishes at a fixed rate, regardless of the consumer's progress.
 pub struct Publisher<'a> {
     topic: &'a str,
     producer: FutureProducer,
@@ -27,7 +27,7 @@ impl<'a> Publisher<'a> {
     pub fn to(topic: &'a str, rate: u64) -> Result<Self> {
         let producer = ClientConfig::new()
             .set("bootstrap.servers", handstamp_tests::kafka_brokers())
-            // Each message on its own would keep the broker busy, which runs on the same processors as what is measured.
+            // Unbatched messages would keep the broker busy, and it shares its CPUs with the consumer under test.
             .set("linger.ms", if rate > MANY { "10" } else { "0" })
             .create()?;
         Ok(Self { topic, producer })
