@@ -49,7 +49,7 @@ impl TestDatabase {
     /// Creates a database on the shared server, and runs the closure to create its schema.
     pub async fn migrated<E: std::fmt::Debug>(migrate: impl AsyncFnOnce(&PgPool) -> Result<(), E>) -> Self {
         let database = Self::new().await;
-        migrate(&database.pool).await.expect("the schema can be made");
+        migrate(&database.pool).await.expect("failed to create the schema");
         database
     }
 

@@ -42,7 +42,7 @@ pub fn eventually<T>(
         }
         match last {
             Some(error) => panic!("waited {within:?} at {caller}: {error:#}"),
-            None => panic!("waited {within:?} at {caller}: not one answer"),
+            None => panic!("waited {within:?} at {caller}: the probe never completed"),
         }
     }
 }
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[should_panic(expected = "not one answer")]
+    #[should_panic(expected = "the probe never completed")]
     async fn a_probe_that_hangs_does_not_hang_the_test() {
         eventually::<()>(Duration::from_millis(50), async || pending().await).await;
     }

@@ -29,13 +29,15 @@ impl Pooler {
         let mut command = program(version).await;
         let files = tempfile::tempdir().expect("a temporary folder");
         // It runs as another user.
-        fs::set_permissions(files.path(), fs::Permissions::from_mode(0o755)).expect("the folder is ours");
+        fs::set_permissions(files.path(), fs::Permissions::from_mode(0o755))
+            .expect("failed to write to the temporary directory");
         let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
         let port = free.expect("a free port").port();
         let users = files.path().join("users");
-        fs::write(&users, "\"postgres\" \"\"\n").expect("the folder is ours");
+        fs::write(&users, "\"postgres\" \"\"\n").expect("failed to write to the temporary directory");
         let file = files.path().join("pgbouncer.ini");
-        fs::write(&file, configuration(port, &users, settings)).expect("the folder is ours");
+        fs::write(&file, configuration(port, &users, settings))
+            .expect("failed to write to the temporary directory");
         command.arg(&file);
         let process = ChildProcess::spawn(command);
         process.wait_for_line("process up", Duration::from_secs(30)).await;

@@ -165,7 +165,7 @@ fn keeping(output: Arc<Mutex<String>>) -> impl FnMut(&str) + Send + 'static {
 /// Returns the path of a workspace binary, such as `handstamp` or `examples/charge`. `tests/run` builds these first.
 #[must_use]
 pub fn binary(name: &str) -> PathBuf {
-    let test = env::current_exe().expect("a process knows its path");
+    let test = env::current_exe().expect("failed to find the current executable");
     let path = test.ancestors().nth(2).expect("tests are in target/PROFILE/deps").join(name);
     assert!(path.exists(), "{} is missing: run the tests with `tests/run`", path.display());
     path

@@ -32,7 +32,7 @@ impl ProducerContext for Report {
 /// Writes one record, and returns its partition and offset. Blocks.
 pub(crate) fn produce(config: &ClientConfig, topic: &str, record: &Record) -> (i32, i64) {
     let producer: BaseProducer<Report> =
-        config.create_with_context(Report::default()).expect("a producer can be made");
+        config.create_with_context(Report::default()).expect("failed to create a producer");
     enqueue(&producer, topic, record);
     producer.flush(Duration::from_mins(1)).expect("the record is sent within a minute");
     let report = producer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();

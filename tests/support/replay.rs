@@ -10,7 +10,7 @@ use crate::eventually;
 /// Requests a replay of all of a consumer's dead letters, and waits until workers have closed the given number.
 pub async fn replay_all(pool: &PgPool, consumer: &str, letters: u64, patience: Duration) {
     let all = Selection { consumer: Some(consumer.to_owned()), ..Selection::default() };
-    let plan = replays::request(pool, &all).await.expect("it is asked for");
+    let plan = replays::request(pool, &all).await.expect("failed to request the replay");
     eventually(patience, async || {
         let tally = replays::tally(pool, &plan.letters).await?;
         ensure!(tally.replayed == letters, "{tally:?}");

@@ -64,7 +64,7 @@ impl TestTopic {
             .set("bootstrap.servers", brokers)
             // The default of 10 s would add to every wait for a restarted broker.
             .set("reconnect.backoff.max.ms", "1000");
-        let producer = producer_config(&config).create().expect("a producer can be made");
+        let producer = producer_config(&config).create().expect("failed to create a producer");
         Self { name: name.to_owned(), config, producer }
     }
 
@@ -226,7 +226,7 @@ impl TestTopic {
             let results = self.admin().create_topics([&topic], &options()).await;
             let busy =
                 matches!(results.as_deref(), Ok([Err((_, RDKafkaErrorCode::InvalidReplicationFactor))]));
-            ensure!(!busy, "there is no broker to make {} on", self.name);
+            ensure!(!busy, "no broker is available to create {}", self.name);
             each(results, "create the topic");
             Ok(())
         })
@@ -264,7 +264,7 @@ impl TestTopic {
 
     fn send(&self, record: &Record) -> DeliveryFuture {
         let headers = record.headers.iter().fold(OwnedHeaders::new(), |headers, (name, value)| {
-            let key = str::from_utf8(name).expect("names that are not text go another way");
+            let key = str::from_utf8(name).expect("binary header names need the raw producer");
             headers.insert(Header { key, value: value.as_ref() })
         });
         let message = FutureRecord {
@@ -284,13 +284,13 @@ impl TestTopic {
     }
 
     fn admin(&self) -> AdminClient<DefaultClientContext> {
-        self.config.create().expect("an admin client can be made")
+        self.config.create().expect("failed to create an admin client")
     }
 
     fn consumer(&self, group: &str) -> BaseConsumer {
         let mut config = self.config.clone();
         config.set("group.id", group).set("enable.auto.commit", "false");
-        config.create().expect("a consumer can be made")
+        config.create().expect("failed to create a consumer")
     }
 
     fn at(&self, partition: i32, offset: Offset) -> TopicPartitionList {

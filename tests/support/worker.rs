@@ -70,7 +70,9 @@ impl Running {
                 Ok(None) => {
                     panic!("the worker ended: {:?}; before: {:#?}", (&mut self.run).await, self.last())
                 }
-                Err(elapsed) => panic!("not told within {limit:?} ({elapsed}), but: {:#?}", self.last()),
+                Err(elapsed) => {
+                    panic!("no matching notice within {limit:?} ({elapsed}); received: {:#?}", self.last())
+                }
             }
         }
     }

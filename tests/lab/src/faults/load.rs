@@ -107,7 +107,7 @@ impl Load {
             // Wait out broker outages of any length.
             .set("message.timeout.ms", "0")
             .create()
-            .expect("a producer can be made");
+            .expect("failed to create a producer");
         let (stop, stopped) = oneshot::channel();
         let (sent, deliveries) = mpsc::unbounded_channel();
         let clerk =

@@ -101,7 +101,10 @@ impl Mock {
                 0 as c_int,
             )
         };
-        ensure!(code == RD_KAFKA_RESP_ERR_NO_ERROR, "broker {broker} was not told its answer: {code:?}");
+        ensure!(
+            code == RD_KAFKA_RESP_ERR_NO_ERROR,
+            "broker {broker} rejected the scripted response: {code:?}"
+        );
         Ok(())
     }
 
@@ -119,14 +122,17 @@ impl Mock {
                     &raw mut left,
                 )
             };
-            ensure!(code == RD_KAFKA_RESP_ERR_NO_ERROR, "broker {broker} does not count: {code:?}");
+            ensure!(
+                code == RD_KAFKA_RESP_ERR_NO_ERROR,
+                "broker {broker} failed to count its scripted responses: {code:?}"
+            );
             all += left;
         }
         Ok(all)
     }
 
     fn cluster(&self) -> MockCluster<'_, DefaultProducerContext> {
-        self.client.client().mock_cluster().expect("the client was made with one")
+        self.client.client().mock_cluster().expect("the client has no mock cluster")
     }
 
     fn native(&self) -> *mut sys::rd_kafka_mock_cluster_t {

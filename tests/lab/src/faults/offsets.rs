@@ -30,7 +30,7 @@ impl Offsets {
             .set("group.id", group)
             .set("enable.auto.commit", "false")
             .create()
-            .expect("a consumer can be made");
+            .expect("failed to create a consumer");
         Self { client: Arc::new(client), topic: topic.to_owned(), partitions }
     }
 

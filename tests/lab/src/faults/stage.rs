@@ -304,7 +304,8 @@ impl Stage {
 
     /// Starts a process on a post.
     pub fn enlist(&self, post: &Post) -> Member {
-        let mut command = Command::new(std::env::current_exe().expect("a process knows its path"));
+        let mut command =
+            Command::new(std::env::current_exe().expect("failed to find the current executable"));
         let database = post.database.clone().unwrap_or_else(|| self.database.url());
         command.args(["worker", "--database", &database, "--brokers", &self.brokers]);
         command.args(["--topic", self.topic.name(), "--group", &self.group]);

@@ -81,7 +81,7 @@ impl Watch {
             .set("group.id", &subject.group)
             .set("enable.auto.commit", "false")
             .create()
-            .expect("a consumer can be made");
+            .expect("failed to create a consumer");
         let verified = Arc::new(Mutex::new(vec![0; partitions]));
         let watching = Watching {
             subject,
@@ -108,7 +108,7 @@ impl Watch {
 
     pub async fn stop(self) -> Watched {
         let _ended = self.stop.send(());
-        self.task.await.expect("looking on does not panic")
+        self.task.await.expect("the watcher panicked")
     }
 }
 

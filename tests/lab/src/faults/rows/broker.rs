@@ -50,7 +50,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
         } else {
             kafka.pause().await;
             let silent = !answers(kafka.brokers()).await;
-            members.pop().expect("the last one is known to nobody").kill().await?;
+            members.pop().expect("the dynamic member is missing").kill().await?;
             members.push(stage.enlist(&posts[2]));
             sleep(Duration::from_millis(random.between(SESSION, SESSION * 3))).await;
             kafka.resume().await;
@@ -67,7 +67,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 /// Whether the broker answers a new client.
 pub async fn answers(brokers: &str) -> bool {
     let consumer: BaseConsumer =
-        ClientConfig::new().set("bootstrap.servers", brokers).create().expect("a consumer can be made");
+        ClientConfig::new().set("bootstrap.servers", brokers).create().expect("failed to create a consumer");
     let asked = move || consumer.fetch_metadata(None, Duration::from_millis(500)).is_ok();
     spawn_blocking(asked).await.expect("no panic")
 }

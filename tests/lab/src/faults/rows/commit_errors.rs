@@ -56,7 +56,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 
 async fn on_a_stage(trial: &Trial, tally: &Tally<RDKafkaRespErr>) -> Result<()> {
     let stage = trial.stage(Setup::default().rate(100).mocked()).await?;
-    let mock = stage.mock.as_ref().context("it was set up on one")?;
+    let mock = stage.mock.as_ref().context("the stage has no mock cluster")?;
     mock.coordinate(&stage.group, COORDINATOR[0])?;
     let members = [Post::fixed("0"), Post::dynamic("1")].map(|post| stage.enlist(&post));
     ensure!(stage.journal.until_applied(20).await, "no record was applied before the first fault");
@@ -74,7 +74,7 @@ async fn on_a_stage(trial: &Trial, tally: &Tally<RDKafkaRespErr>) -> Result<()> 
 
 /// Returns whether a commit got this error and the group continued. Only a fenced client has to be recreated.
 async fn is_seen(stage: &Stage, error: RDKafkaRespErr) -> Result<bool> {
-    let mock = stage.mock.as_ref().context("it was set up on one")?;
+    let mock = stage.mock.as_ref().context("the stage has no mock cluster")?;
     let rebuilds = stage.journal.counts().rebuilds;
     let answer = mock.prepare(COORDINATOR, OffsetCommit, error)?;
     let given = mock.until_given(&answer).await?;

@@ -58,7 +58,7 @@ fn enlist(stage: &Stage) -> Vec<Member> {
 }
 
 async fn refuse_copies(trial: &Trial, stage: &Stage, crew: &[Member]) -> Result<()> {
-    let copies = stage.copies.as_ref().context("its members copy dead letters")?;
+    let copies = stage.copies.as_ref().context("the stage does not copy dead letters")?;
     trial.injected(Fault::MissingLetterTopics);
     let held = held_up(stage, copies).await?;
     until_logged(crew, "does not exist: create it").await?;
@@ -109,7 +109,7 @@ async fn restart_the_broker(trial: &Trial, stages: &[Stage]) -> Result<()> {
     let silent = !answers(kafka.brokers()).await;
     kafka.start().await;
     for stage in stages {
-        let copies = stage.copies.as_ref().context("its members copy dead letters")?;
+        let copies = stage.copies.as_ref().context("the stage does not copy dead letters")?;
         let held = held_up(stage, copies).await?;
         until_copied(copies, &held).await?;
     }

@@ -105,7 +105,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 async fn on_a_stage(trial: &Trial, tally: &Tally<Kind>) -> Result<()> {
     let stage = trial.stage(Setup::default().rate(100).mocked()).await?;
     let mut coordinator = 0;
-    let mock = stage.mock.as_ref().context("it was set up on one")?;
+    let mock = stage.mock.as_ref().context("the stage has no mock cluster")?;
     mock.coordinate(&stage.group, BROKERS[coordinator])?;
     let members = [Post::fixed("0"), Post::dynamic("1")].map(|post| stage.enlist(&post));
     ensure!(stage.journal.until_applied(20).await, "no record was applied before the first fault");

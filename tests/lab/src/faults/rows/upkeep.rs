@@ -93,7 +93,7 @@ impl Scene {
         // Workers claim keys and take sweep leases concurrently, so one side may be aborted.
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = in_one(connection, &statements).await {
-            ensure!(Instant::now() < deadline, "no window passes: {error}");
+            ensure!(Instant::now() < deadline, "failed to age the keys: {error}");
         }
         Ok(())
     }

@@ -52,7 +52,7 @@ mod tests {
                 libc::raise(libc::SIGSEGV);
             }
         }
-        let program = env::current_exe().expect("a process knows its path");
+        let program = env::current_exe().expect("failed to find the current executable");
         let mut command = Command::new(program);
         command.args(["a_crash_leaves_its_place_in_the_log", "--nocapture"]).env(CRASH, "1");
         let output = command.output().expect("it starts");
