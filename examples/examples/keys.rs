@@ -16,7 +16,7 @@ async fn by_uuid(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     apply("uuid", conn).await
 }
 
-/// A business key: one shipment for each parcel of an order, whoever announces it.
+/// A business key: one shipment for each parcel of an order, from any producer.
 #[idempotent(consumer = "parcel", key = json("/order", "/parcel"))]
 async fn by_parcel(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     apply("parcel", conn).await
@@ -40,7 +40,7 @@ async fn main() -> anyhow::Result<()> {
     sqlx::query("CREATE TABLE effects (by_key TEXT)").execute(&pool).await?;
     for (event, parcel) in [
         ("0199aaaa-0000-7000-8000-000000000001", 1),
-        ("0199AAAA-0000-7000-8000-000000000001", 1), // the same id, spelt otherwise
+        ("0199AAAA-0000-7000-8000-000000000001", 1), // the same id, spelt differently
         ("0199aaaa-0000-7000-8000-000000000002", 2),
     ] {
         let payload = format!(r#"{{"order": 7, "parcel": {parcel}}}"#);

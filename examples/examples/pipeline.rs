@@ -62,7 +62,7 @@ async fn main() -> anyhow::Result<()> {
     for id in 1..=3 {
         publisher.publish(Record::to(ORDERS).json(&Order { id, cents: 100 * id })?).await?;
     }
-    // Ctrl-C ends it.
+    // Runs until Ctrl-C.
     Worker::builder(pool).kafka(kafka).consume::<order>(ORDERS).consume::<invoice>(INVOICES).run().await?;
     Ok(())
 }

@@ -16,7 +16,7 @@ async fn credit(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     sqlx::query("UPDATE account SET balance = balance + 1").execute(conn).await.map(drop)
 }
 
-/// The e-mails that went out.
+/// The emails that were sent.
 static SENT: AtomicI64 = AtomicI64::new(0);
 
 // A rollback cannot undo an email.
@@ -26,7 +26,7 @@ async fn mails(conn: &mut SqliteConnection) -> sqlx::Result<()> {
     credit(conn).await
 }
 
-/// What this process has seen.
+/// The events that this process has seen.
 static SEEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 // The first attempt may be rolled back, and the second finds that there is nothing to do.

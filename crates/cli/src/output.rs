@@ -47,7 +47,7 @@ pub(super) fn json(value: &impl Serialize) -> Result<(), CliError> {
     .to_string())
 }
 
-/// How a command says what it has changed.
+/// The output format of a command that changes state.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct Told {
     /// Print JSON

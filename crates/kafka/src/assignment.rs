@@ -130,7 +130,7 @@ impl Assignment {
         assigned
     }
 
-    /// Stops fetching a partition that the group still counts as ours.
+    /// Stops fetching a partition that is still assigned to this member.
     pub(super) fn leave_out(
         &mut self,
         consumer: &Consumer,
@@ -148,7 +148,7 @@ impl Assignment {
         }
     }
 
-    /// Answers a revocation. The eager protocol takes everything back.
+    /// Handles a revocation. The eager protocol revokes all partitions.
     pub(super) fn give_back(
         &mut self,
         consumer: &Consumer,

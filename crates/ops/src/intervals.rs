@@ -11,7 +11,7 @@ pub struct Intervals {
     pub replay_poll: Duration,
     /// Between polls for stored and enqueued messages.
     pub stored_poll: Duration,
-    /// Between questions to a queue about how far it is processed.
+    /// Between checks of a queue's catch-up time.
     pub catch_up: Duration,
     /// Between searches for dead letters whose events were published again.
     pub resent_poll: Duration,

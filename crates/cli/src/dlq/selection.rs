@@ -5,7 +5,7 @@ use crate::error::CliError;
 use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::{Store, consumers, dead_letters};
 
-/// Which dead letters a command is about. Only open ones are.
+/// Selects the open dead letters that a command acts on.
 #[derive(Debug, Args)]
 pub(super) struct Chosen {
     /// Dead letter IDs, from `dlq list`

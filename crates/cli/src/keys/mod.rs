@@ -17,7 +17,7 @@ use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::days;
 use handstamp_inbox::store::keys::NamedKey;
 
-/// Which key a command is about.
+/// Selects the key that a command acts on.
 #[derive(Debug, Args)]
 struct Typed {
     /// Consumer name
@@ -29,7 +29,7 @@ struct Typed {
     kind: Option<Written>,
 }
 
-/// How a key is typed, whatever the consumer's definition says.
+/// A key type that overrides the consumer's key definition.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Written {
     /// Text, byte for byte

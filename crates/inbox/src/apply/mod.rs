@@ -38,7 +38,7 @@ use handstamp_flow::AbortReason;
 
 /// Runs `message` through the handler `H` in one inbox transaction, unless its key was already applied.
 ///
-/// Use this for sources other than Kafka, and acknowledge the message only after it returns `Ok`. The caller must limit
+/// Use this for messages that arrive outside a worker, and acknowledge the message only after it returns `Ok`. The caller must limit
 /// retries: every call counts as attempt 1, so `attempts` and the circuit breaker have no effect, and an ordinary
 /// handler error is returned without ever parking the message.
 ///

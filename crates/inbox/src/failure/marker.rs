@@ -1,4 +1,4 @@
-//! Errors with which a handler tells the runtime what to do.
+//! Errors that a handler returns to control retries and parking.
 
 use std::error::Error;
 use std::fmt;
@@ -29,7 +29,7 @@ pub(super) enum Instruction {
 /// ```
 /// # fn check(amount: i64) -> Result<(), handstamp::BoxError> {
 /// if amount <= 0 {
-///     return Err(handstamp::reject("a deposit is positive").into());
+///     return Err(handstamp::reject("the amount must be positive").into());
 /// }
 /// # Ok(()) }
 /// # assert!(check(0).is_err());

@@ -129,7 +129,7 @@ pub struct DeadLetter {
     pub relay_error: Option<String>,
 }
 
-/// What an open row of `dead_letters` is.
+/// The state of an open row of `dead_letters`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeldState {
     /// A stored or enqueued message.

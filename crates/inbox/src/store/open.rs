@@ -48,7 +48,7 @@ pub struct Inbox<DB: Store> {
     effects: DB::Effects,
     /// The number of events published or enqueued for the current message.
     published: u32,
-    /// Whether a statement that the handler asked the inbox for lacked a privilege.
+    /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
     pub(crate) was_denied: bool,
 }
 

@@ -22,7 +22,7 @@ pub async fn require_no_calls<DB: Store>(pool: &Pool<DB>, name: &str, id: Consum
     Err(Failure::new(FailureKind::Configuration, text))
 }
 
-/// Refuses a handler without `sequence` while events wait for their turn, because that turn would never come.
+/// Refuses a handler without `sequence` while events wait for earlier versions, because they would never run.
 pub async fn require_no_early<DB: Store>(pool: &Pool<DB>, name: &str, id: ConsumerId) -> Result<(), Failure> {
     if !within(DB::STATEMENT_TIMEOUT, DB::has_unscheduled_early(&mut *acquire(pool).await?, id))
         .await
