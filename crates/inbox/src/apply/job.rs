@@ -1,7 +1,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::SharingReport;
 use crate::failure::{Failure, FailureKind};
 use crate::store::dead_letters::DeadLetter;
 use crate::store::dead_letters::Reason;
@@ -145,6 +144,26 @@ pub struct Times {
     pub handlers: Duration,
     /// Time spent in the guard and the commit.
     pub commit: Duration,
+}
+
+/// What a job learned about sharing transactions and locks.
+#[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
+pub struct SharingReport {
+    /// How long it waited for the consumer's turn, if it took one.
+    pub turn_wait: Option<Duration>,
+    /// Whether a peer has fallen back to single messages.
+    pub saw_fallback: bool,
+    /// Whether a batch or a turn failed because of another transaction's locks or writes.
+    pub conflict: bool,
+    /// Whether the job failed because its claim wrongly expected only new keys.
+    pub mispredicted: bool,
+    /// Whether the isolation level is above READ COMMITTED.
+    pub uses_snapshot: bool,
+    /// Whether the job failed because the handler's role was not yet known to lack privileges on the inbox.
+    pub found_role_change: bool,
+    /// The transaction-scoped state that the batch was rolled back for.
+    pub left_state: Option<&'static str>,
 }
 
 /// The result of a failed job.

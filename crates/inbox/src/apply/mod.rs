@@ -23,8 +23,9 @@ use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
 pub use consumer::Consumer;
-pub use job::{Duplicate, Job, JobDone, JobFailure, Origin, Task, Times, UnusableValue, summarise};
-pub use sharing::SharingReport;
+pub use job::{
+    Duplicate, Job, JobDone, JobFailure, Origin, SharingReport, Task, Times, UnusableValue, summarise,
+};
 pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};
 
 pub use handstamp_flow::Disposition;

@@ -1,11 +1,10 @@
 //! The precautions of a transaction that several messages share.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Job;
+use super::{Job, SharingReport};
 use crate::failure::{Failure, FailureKind};
 use crate::store::{Inbox, Store};
 use handstamp_flow::{Coordination, StepResult};
@@ -13,26 +12,6 @@ use handstamp_flow::{Coordination, StepResult};
 /// How many of a handler's first batched calls are each followed by a check. Later batches are checked at their end,
 /// which misses a setting that a later message happens to set back.
 const CHECKED_CALLS: u32 = 100;
-
-/// What a job learned about sharing transactions and locks.
-#[derive(Clone, Copy, Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
-pub struct SharingReport {
-    /// How long it waited for the consumer's turn, if it took one.
-    pub turn_wait: Option<Duration>,
-    /// Whether a peer has fallen back to single messages.
-    pub saw_fallback: bool,
-    /// Whether a batch or a turn failed because of another transaction's locks or writes.
-    pub conflict: bool,
-    /// Whether the job failed because its claim wrongly expected only new keys.
-    pub mispredicted: bool,
-    /// Whether the isolation level is above READ COMMITTED.
-    pub uses_snapshot: bool,
-    /// Whether the job failed because the handler's role was not yet known to lack privileges on the inbox.
-    pub found_role_change: bool,
-    /// The transaction-scoped state that the batch was rolled back for.
-    pub left_state: Option<&'static str>,
-}
 
 /// Watches a transaction from its first handler statement to its guard.
 pub(super) struct BatchMonitor<'a> {
