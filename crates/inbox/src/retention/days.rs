@@ -8,7 +8,8 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 
-use super::pass::{BATCH_TIMEOUT, SweepLease, SweepReport, is_cut_off, turn};
+use super::pass::{SweepLease, SweepReport, is_cut_off, turn};
+use super::sweep::BATCH_TIMEOUT;
 use super::{Horizon, Window, clock};
 use crate::failure::{Failure, FailureKind};
 use crate::store::Store;

@@ -5,6 +5,7 @@ use sqlx::Pool;
 use tokio::time::sleep;
 
 use super::lease::{NotNow, clocks_apart};
+use super::sweep::BATCH_TIMEOUT;
 use super::{DayPass, Horizon, Sweep, SweepThrottle, Window, clock, horizon};
 use crate::failure::{Failure, FailureKind};
 use crate::store::Store;
@@ -15,10 +16,6 @@ use crate::store::results;
 use crate::store::retention::{CatchUpStatus, LogEnd, SweepRecord};
 use crate::store::sweep::ProcessedAt;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-
-/// The timeout for one batch. The server cancels the statement a second later, before the client times out, so an
-/// abandoned batch never keeps deleting.
-pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The default interval between sweeps. A sweep scans the whole table, and an hour is under 5% of the shortest window.
 const EVERY: Duration = Duration::from_hours(1);

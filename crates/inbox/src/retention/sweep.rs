@@ -1,17 +1,19 @@
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use sqlx::Pool;
 
 use super::SweepThrottle;
-use super::pass::BATCH_TIMEOUT;
+use super::throttle::BATCH;
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::sweep::{ProcessedAt, Scope, Swept};
 use crate::store::transaction::{Transaction, acquire, within};
 
-/// The maximum number of keys that one batch deletes.
-pub(super) const BATCH: NonZeroU32 = NonZeroU32::new(10_000).expect("the value is not zero");
+/// The timeout for one batch. The server cancels the statement a second later, before the client times out, so an
+/// abandoned batch never keeps deleting.
+pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A scan of the inbox that deletes one consumer's expired keys in batches.
 ///

@@ -1,7 +1,8 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use super::sweep::BATCH;
+/// The maximum number of keys that one batch deletes.
+pub(super) const BATCH: NonZeroU32 = NonZeroU32::new(10_000).expect("the value is not zero");
 
 /// A batch slower than this halves the batch size. Batches lock expired keys, or the whole database on SQLite.
 const LONG: Duration = Duration::from_secs(1);
