@@ -58,7 +58,7 @@ async fn look(pool: &SqlitePool) -> (i64, i64) {
     (balance.expect("the query succeeds"), SENT.load(Ordering::Relaxed))
 }
 
-fn tell(ended: Result<usize, TortureError>) {
+fn report(ended: Result<usize, TortureError>) {
     match ended {
         Ok(trials) => println!("safe in {trials} trials\n"),
         Err(error) => println!("{error}\n"),
@@ -70,10 +70,10 @@ async fn main() -> anyhow::Result<()> {
     let events = ["evt-1", "evt-2"].map(|id| Message::builder().header("event_id", id).payload(id).build());
     let folders = [tempdir()?, tempdir()?, tempdir()?];
     let pool = database(&folders[0]).await?;
-    tell(torture::<mails>(&pool, &events, async || look(&pool).await).await);
+    report(torture::<mails>(&pool, &events, async || look(&pool).await).await);
     let pool = database(&folders[1]).await?;
-    tell(torture::<remembers>(&pool, &events, async || look(&pool).await).await);
+    report(torture::<remembers>(&pool, &events, async || look(&pool).await).await);
     let pool = database(&folders[2]).await?;
-    tell(torture::<commits>(&pool, &events, async || look(&pool).await).await);
+    report(torture::<commits>(&pool, &events, async || look(&pool).await).await);
     Ok(())
 }

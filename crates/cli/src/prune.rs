@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use sqlx::Pool;
 
 use super::brokers::Brokers;
+use super::duration::parse_duration;
 use super::error::CliError;
-use super::span::span;
 use super::utc::utc;
 use super::{database, output};
 use handstamp_inbox::retention::{self, Horizon, Pass, SweepLease, Window};
@@ -27,7 +27,7 @@ pub(super) struct Prune {
     /// Only this consumer
     consumer: Option<String>,
     /// Prune keys older than this, such as 30d or 48h; must be at least the consumer's `retention`
-    #[arg(long, value_name = "SPAN", value_parser = span)]
+    #[arg(long, value_name = "SPAN", value_parser = parse_duration)]
     older_than: Option<Duration>,
     #[command(flatten)]
     brokers: Brokers,

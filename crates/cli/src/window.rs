@@ -3,9 +3,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
+use super::duration::parse_duration;
 use super::error::CliError;
 use super::output;
-use super::span::span;
 use handstamp_inbox::retention::{MARGIN, redelivery, sources, spelled, whole_days};
 
 /// Calculate a handler's `retention` from redelivery time, processing delay and a margin
@@ -15,12 +15,12 @@ use handstamp_inbox::retention::{MARGIN, redelivery, sources, spelled, whole_day
 pub(super) struct Window {
     /// One or more sources (kafka, stripe, …) or redelivery periods, such as 3d
     #[arg(long, value_name = "SOURCE|SPAN", num_args = 1.., required = true, value_parser = again)]
-    redelivery: Vec<Again>,
+    redelivery: Vec<Redelivery>,
     /// 99th percentile of the delay between publishing and applying a message
-    #[arg(long, value_name = "SPAN", value_parser = span)]
+    #[arg(long, value_name = "SPAN", value_parser = parse_duration)]
     p99: Option<Duration>,
     /// Safety margin for outages (default: 1d)
-    #[arg(long, value_name = "SPAN", value_parser = span)]
+    #[arg(long, value_name = "SPAN", value_parser = parse_duration)]
     margin: Option<Duration>,
     /// Print JSON
     #[arg(long)]
@@ -29,7 +29,7 @@ pub(super) struct Window {
 
 /// A source of redeliveries and its redelivery period.
 #[derive(Clone, Debug)]
-struct Again {
+struct Redelivery {
     /// The source's name, or the duration as the operator entered it.
     name: String,
     span: Duration,
@@ -37,7 +37,7 @@ struct Again {
 
 /// The terms that add up to a retention window.
 struct Sum {
-    longest: Again,
+    longest: Redelivery,
     p99: Duration,
     margin: Duration,
     total: Duration,
@@ -92,9 +92,9 @@ impl Sum {
     }
 }
 
-fn again(text: &str) -> Result<Again, String> {
-    let known = redelivery(text).or_else(|| span(text).ok());
-    known.map(|span| Again { name: text.to_owned(), span }).ok_or_else(|| {
+fn again(text: &str) -> Result<Redelivery, String> {
+    let known = redelivery(text).or_else(|| parse_duration(text).ok());
+    known.map(|span| Redelivery { name: text.to_owned(), span }).ok_or_else(|| {
         let known: Vec<_> = sources().collect();
         format!("expected a known source ({}) or a duration such as 30d or 48h", known.join(", "))
     })
@@ -106,7 +106,7 @@ mod tests {
 
     fn retention(redelivery: &[&str], p99: Option<&str>, margin: Option<&str>) -> String {
         let redelivery = redelivery.iter().map(|text| again(text).unwrap()).collect();
-        let [p99, margin] = [p99, margin].map(|text| text.map(|text| span(text).unwrap()));
+        let [p99, margin] = [p99, margin].map(|text| text.map(|text| parse_duration(text).unwrap()));
         whole_days(Window { redelivery, p99, margin, json: false }.sum().unwrap().total)
     }
 
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_sum_that_cannot_be_counted_is_refused() {
-        let redelivery = vec![Again { name: "ever".to_owned(), span: Duration::MAX }];
+        let redelivery = vec![Redelivery { name: "ever".to_owned(), span: Duration::MAX }];
         assert!(Window { redelivery, p99: None, margin: None, json: false }.sum().is_err());
     }
 }

@@ -15,6 +15,7 @@ mod client;
 mod config;
 mod convert;
 mod copies;
+mod describe;
 mod diagnostics;
 mod ends;
 mod ffi;
@@ -29,7 +30,6 @@ mod publisher;
 mod rebalance;
 mod sampler;
 mod settings;
-mod survey;
 mod topic_retention;
 
 use std::sync::Arc;
@@ -41,6 +41,7 @@ pub use channel::{ClientError, Command, Denial, Fetched, Input, Released, Start}
 pub use config::split_property;
 pub use config::{Kafka, KafkaConfigError, Partitioner};
 pub use copies::{Copy, DlqForwarder, RefusalScope, copies_of};
+pub use describe::{MetadataClient, features};
 pub use ends::ends;
 pub use lookup::{Broker, Committed, LookupError};
 pub use metadata::check_login;
@@ -50,7 +51,6 @@ pub use oauth::OAuthToken;
 pub use outbox::Sender;
 pub use publisher::Publisher;
 pub use sampler::Sampler;
-pub use survey::{MetadataClient, features};
 pub use topic_retention::TopicRetention;
 pub use topic_retention::{offsets_retention, source_retention, topic_retention};
 

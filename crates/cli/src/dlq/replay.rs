@@ -15,7 +15,7 @@ use crate::error::CliError;
 use crate::{database, output};
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays::{self, Plan, ReplayLimits, ReplayProgress};
+use handstamp_inbox::store::replays::{self, ReplayLimits, ReplayPlan, ReplayProgress};
 use handstamp_inbox::store::{Store, dead_letters};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -131,7 +131,7 @@ fn rate(text: &str) -> Result<f64, &'static str> {
 
 async fn cancel<DB: Store>(
     pool: &Pool<DB>,
-    plan: &Plan,
+    plan: &ReplayPlan,
     consumer: Option<String>,
 ) -> Result<ReplayProgress, CliError> {
     let selection = Selection { letters: plan.letters.clone(), consumer, ..Selection::default() };
@@ -142,7 +142,7 @@ async fn cancel<DB: Store>(
 }
 
 /// Fails if any requested dead letter was skipped because it is blocked.
-fn left_out(plan: &Plan) -> Result<(), CliError> {
+fn left_out(plan: &ReplayPlan) -> Result<(), CliError> {
     match plan.waiting.len() {
         0 => Ok(()),
         count => Err(CliError::failed(format!("skipped {count} blocked dead letter(s)"))),
@@ -152,7 +152,7 @@ fn left_out(plan: &Plan) -> Result<(), CliError> {
 /// Waits until all replays finish, or until `patience` elapses without progress.
 async fn wait<DB: Store>(
     pool: &Pool<DB>,
-    plan: &Plan,
+    plan: &ReplayPlan,
     patience: Duration,
 ) -> Result<ReplayProgress, CliError> {
     let count = u64::try_from(plan.letters.len()).unwrap_or(u64::MAX);
@@ -179,7 +179,7 @@ async fn wait<DB: Store>(
     Ok(tally)
 }
 
-async fn first_failed<DB: Store>(pool: &Pool<DB>, plan: &Plan) -> Result<String, CliError> {
+async fn first_failed<DB: Store>(pool: &Pool<DB>, plan: &ReplayPlan) -> Result<String, CliError> {
     for id in &plan.letters {
         // A stored message's row is deleted once it has been processed.
         let Ok(letter) = dead_letters::show(pool, *id).await else { continue };
@@ -190,7 +190,7 @@ async fn first_failed<DB: Store>(pool: &Pool<DB>, plan: &Plan) -> Result<String,
     Ok("no longer available".to_owned())
 }
 
-fn asked(plan: &Plan, dry_run: bool) -> String {
+fn asked(plan: &ReplayPlan, dry_run: bool) -> String {
     let count = plan.letters.len();
     let mut text = match (plan.letters.is_empty(), dry_run) {
         (true, _) => "no dead letters to replay".to_owned(),
@@ -203,7 +203,7 @@ fn asked(plan: &Plan, dry_run: bool) -> String {
     text
 }
 
-fn told(plan: &Plan, tally: &ReplayProgress) -> String {
+fn told(plan: &ReplayPlan, tally: &ReplayProgress) -> String {
     let mut text = format!(
         "replayed {}, already applied {}, failed {}, closed elsewhere {}, waiting {}, stale {}, early {}",
         tally.replayed, tally.elsewhere, tally.failed, tally.closed, tally.waiting, tally.stale, tally.early
@@ -213,7 +213,7 @@ fn told(plan: &Plan, tally: &ReplayProgress) -> String {
 }
 
 /// Describes the requested dead letters that the plan skips.
-fn left(plan: &Plan) -> impl Iterator<Item = String> {
+fn left(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let undecided = (!plan.undecided.is_empty()).then(|| {
         format!(
             "\nskipped {} that may already have taken effect: {}. Check them with `handstamp dlq show`, \
@@ -235,7 +235,7 @@ fn left(plan: &Plan) -> impl Iterator<Item = String> {
     undecided.into_iter().chain(waiting).chain(over_limit)
 }
 
-fn document(plan: &Plan, tally: Option<&ReplayProgress>) -> serde_json::Value {
+fn document(plan: &ReplayPlan, tally: Option<&ReplayProgress>) -> serde_json::Value {
     let waiting: Vec<_> =
         plan.waiting.iter().map(|(letter, before)| json!({ "letter": letter, "behind": before })).collect();
     let result = tally.map(|tally| {

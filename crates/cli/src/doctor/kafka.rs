@@ -21,10 +21,10 @@ pub(super) async fn look<DB: Store>(
     only: &[String],
     has_tables: bool,
 ) -> Result<KafkaFacts, String> {
-    let survey = MetadataClient::new(kafka)?;
+    let metadata = MetadataClient::new(kafka)?;
     let mut facts = KafkaFacts { features: features(), ..KafkaFacts::default() };
-    for id in survey.brokers()? {
-        facts.brokers.push(BrokerFacts { id, settings: survey.broker_settings(id).await });
+    for id in metadata.brokers()? {
+        facts.brokers.push(BrokerFacts { id, settings: metadata.broker_settings(id).await });
     }
     let consumers =
         if has_tables { consumers::list(pool).await.map_err(|error| error.to_string())? } else { Vec::new() };
@@ -39,7 +39,7 @@ pub(super) async fn look<DB: Store>(
     let topics: BTreeSet<&String> =
         consumers.iter().flat_map(|consumer| &consumer.topics).chain(only).filter(wanted).collect();
     for name in topics {
-        match topic(&survey, name).await {
+        match topic(&metadata, name).await {
             Ok(found) => facts.topics.push(found),
             Err(error) => facts.untold.push((format!("topic `{name}`"), error)),
         }
@@ -56,7 +56,7 @@ pub(super) async fn look<DB: Store>(
         }
     }
     for (name, topics) in groups {
-        match group(&survey, name, &topics) {
+        match group(&metadata, name, &topics) {
             Ok(found) => facts.groups.push(found),
             Err(error) => facts.untold.push((format!("group `{name}`"), error)),
         }
@@ -72,9 +72,9 @@ pub(super) async fn look<DB: Store>(
     Ok(facts)
 }
 
-async fn topic(survey: &MetadataClient, name: &str) -> Result<TopicFacts, String> {
+async fn topic(metadata: &MetadataClient, name: &str) -> Result<TopicFacts, String> {
     let size = |topic: &str| {
-        let size = survey.size(topic)?;
+        let size = metadata.size(topic)?;
         Ok::<_, String>(size.map(|(partitions, replication)| Size { partitions, replication }))
     };
     // The dead-letter topic is optional, so minimal ACLs do not cover it.
@@ -85,7 +85,7 @@ async fn topic(survey: &MetadataClient, name: &str) -> Result<TopicFacts, String
     Ok(TopicFacts {
         name: name.to_owned(),
         size: size(name)?,
-        settings: survey.topic_settings(name).await,
+        settings: metadata.topic_settings(name).await,
         copies,
     })
 }
@@ -96,12 +96,12 @@ async fn window<DB: Store>(pool: &Pool<DB>, consumer: &Consumer) -> Result<Optio
 }
 
 fn group(
-    survey: &MetadataClient,
+    metadata: &MetadataClient,
     name: &str,
     topics: &BTreeMap<&String, Vec<&Consumer>>,
 ) -> Result<GroupFacts, String> {
     let consumers: BTreeSet<&String> = topics.values().flatten().map(|consumer| &consumer.name).collect();
-    let (state, members) = survey.group(name)?.unwrap_or_else(|| ("Empty".to_owned(), 0));
+    let (state, members) = metadata.group(name)?.unwrap_or_else(|| ("Empty".to_owned(), 0));
     Ok(GroupFacts {
         name: name.to_owned(),
         consumers: consumers.into_iter().cloned().collect(),

@@ -10,7 +10,7 @@ use crate::{database, output};
 use handstamp_inbox::retention;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::DeadLetter;
-use handstamp_inbox::store::keys::{Known, look};
+use handstamp_inbox::store::keys::{KeyStatus, look};
 use handstamp_inbox::store::sweep::ProcessedAt;
 
 /// Check whether a consumer has processed a key, and list the key's dead letters
@@ -65,7 +65,7 @@ fn told(letter: &DeadLetter) -> String {
     )
 }
 
-fn unknown(wanted: &Wanted, known: &Known, forgotten_before: Option<ProcessedAt>) -> String {
+fn unknown(wanted: &Wanted, known: &KeyStatus, forgotten_before: Option<ProcessedAt>) -> String {
     let Wanted { consumer, name, .. } = wanted;
     let why = match (known.open().next(), forgotten_before) {
         (Some(letter), _) => format!("its message is a dead letter; see `handstamp dlq show {}`", letter.id),
@@ -77,7 +77,7 @@ fn unknown(wanted: &Wanted, known: &Known, forgotten_before: Option<ProcessedAt>
     format!("the inbox of `{}` does not contain key {name}: {why}", consumer.name)
 }
 
-fn document(wanted: &Wanted, known: &Known, forgotten_before: Option<ProcessedAt>) -> Value {
+fn document(wanted: &Wanted, known: &KeyStatus, forgotten_before: Option<ProcessedAt>) -> Value {
     let at = |at: ProcessedAt| utc(at.unix());
     json!({
         "consumer": wanted.consumer.name,

@@ -19,7 +19,7 @@ use super::{Disposition, Job, JobDone, JobFailure, Task};
 use crate::failure::{Failure, FailureKind, report};
 use crate::store::dead_letters::Reason;
 use crate::store::effects::Call;
-use crate::store::leases::{self, Asked, Lease, Taken};
+use crate::store::leases::{self, CallLeaseRequest, CallLeaseResult, Lease};
 use crate::store::{Connections, Store};
 use handstamp_core::message::Message;
 use handstamp_flow::{CallDecision, OnUnknown, outage_delay};
@@ -50,7 +50,7 @@ pub(super) async fn run<DB: Store>(
         extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
     };
     let idempotency_key = format!("{}:{key}", handler.spec.consumer);
-    let asked = Asked {
+    let asked = CallLeaseRequest {
         consumer: handler.spec.consumer,
         key_definition: &handler.key_definition,
         key: &stored,
@@ -60,7 +60,7 @@ pub(super) async fn run<DB: Store>(
         letter: job.letter(),
     };
     let since = Instant::now();
-    let Some(Taken { idempotency_key, calling, lease, open }) =
+    let Some(CallLeaseResult { idempotency_key, calling, lease, open }) =
         leases::take(pool, &asked).await.map_err(JobFailure::elsewhere)?
     else {
         // Another process applied the message in the meantime.

@@ -49,9 +49,9 @@ pub struct DayPass<DB: Store> {
 }
 
 /// The outcome of pruning one daily table.
-enum Went {
+enum DayOutcome {
     /// This many keys were pruned.
-    Forgotten(u64),
+    Pruned(u64),
     /// The table has unexpired keys.
     Kept,
     /// Another transaction is using the table.
@@ -97,9 +97,9 @@ impl<DB: Store> DayPass<DB> {
                 break;
             }
             match self.forget(day).await? {
-                Went::Forgotten(keys) => deleted += keys,
-                Went::Kept | Went::Busy => {}
-                Went::Lost => return Ok(None),
+                DayOutcome::Pruned(keys) => deleted += keys,
+                DayOutcome::Kept | DayOutcome::Busy => {}
+                DayOutcome::Lost => return Ok(None),
             }
         }
         self.end(deleted, ahead).await
@@ -125,24 +125,24 @@ impl<DB: Store> DayPass<DB> {
         Ok(today.plus(AHEAD))
     }
 
-    async fn forget(&self, day: Day) -> Result<Went, Failure> {
+    async fn forget(&self, day: Day) -> Result<DayOutcome, Failure> {
         for _ in 1..TRIES {
             match self.try_to_forget(day).await? {
-                Went::Busy => sleep(PAUSE).await,
+                DayOutcome::Busy => sleep(PAUSE).await,
                 went => return Ok(went),
             }
         }
         self.try_to_forget(day).await
     }
 
-    async fn try_to_forget(&self, day: Day) -> Result<Went, Failure> {
+    async fn try_to_forget(&self, day: Day) -> Result<DayOutcome, Failure> {
         let limit = if self.archive.is_some() { ARCHIVE_TIMEOUT } else { BATCH_TIMEOUT };
         let mut transaction = Transaction::begin(&self.pool, limit).await?;
         let connection = transaction.connection();
         let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, self.consumer)).await;
         let Some(mut record) = record.map_err(turn)?.filter(|record| self.holds(record)) else {
             transaction.commit().await?;
-            return Ok(Went::Lost);
+            return Ok(DayOutcome::Lost);
         };
         let closed =
             within(DB::STATEMENT_TIMEOUT, DB::close_day(connection, self.consumer, day, self.stamped_at()));
@@ -152,7 +152,7 @@ impl<DB: Store> DayPass<DB> {
         };
         let Some(Closed { keys, youngest }) = closed else {
             transaction.commit().await?;
-            return Ok(Went::Kept);
+            return Ok(DayOutcome::Kept);
         };
         if let Some(youngest) = youngest {
             if let Some(folder) = &self.archive {
@@ -171,7 +171,7 @@ impl<DB: Store> DayPass<DB> {
         }
         transaction.commit().await?;
         self.drop_if_idle(day).await?;
-        Ok(Went::Forgotten(keys))
+        Ok(DayOutcome::Pruned(keys))
     }
 
     /// Drops an empty table, or leaves it for the next sweep if it is in use.
@@ -291,12 +291,12 @@ pub async fn count_days<DB: Store>(
 }
 
 /// Rolls back and returns `Busy` after a statement timeout, lock timeout or deadlock. Propagates other errors.
-async fn busy<DB: Store>(transaction: Transaction<DB>, error: sqlx::Error) -> Result<Went, Failure> {
+async fn busy<DB: Store>(transaction: Transaction<DB>, error: sqlx::Error) -> Result<DayOutcome, Failure> {
     let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
     if is_cut_off(&error) || matches!(code.as_deref(), Some("55P03" | "40P01")) {
         // If the rollback fails, the connection is closed, which also rolls back.
         let _lost = transaction.rollback().await;
-        return Ok(Went::Busy);
+        return Ok(DayOutcome::Busy);
     }
     Err(Failure::environment("pruning a daily table", error))
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 use sqlx::Pool;
 
-use super::replays::Plan;
+use super::replays::ReplayPlan;
 use super::transaction::{HOUSEKEEPING, Transaction, within};
 use super::{Store, audit};
 use crate::failure::Failure;
@@ -15,12 +15,12 @@ use crate::failure::Failure;
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`; repeating the request is harmless.
-pub async fn request<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<Plan, Failure> {
+pub async fn request<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<ReplayPlan, Failure> {
     let failed = |error| Failure::environment("requesting replays", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let open = within(DB::STATEMENT_TIMEOUT, DB::standing(connection, ids)).await.map_err(failed)?;
-    let plan = Plan::of(&ids.iter().copied().collect(), &open, false);
+    let plan = ReplayPlan::of(&ids.iter().copied().collect(), &open, false);
     if !plan.letters.is_empty() {
         within(DB::STATEMENT_TIMEOUT, DB::request_replays(connection, &plan.letters))
             .await

@@ -13,7 +13,7 @@ use crate::failure::{Failure, FailureKind};
 
 /// A key's inbox entry and dead letters.
 #[derive(Clone, Debug)]
-pub struct Known {
+pub struct KeyStatus {
     /// When the key was claimed, if it is in the inbox.
     pub stamped_at: Option<ProcessedAt>,
     /// The open and closed dead letters with this key, oldest first.
@@ -35,12 +35,16 @@ pub struct NamedKey<'a> {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn look<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, key: &[u8]) -> Result<Known, Failure> {
+pub async fn look<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    key: &[u8],
+) -> Result<KeyStatus, Failure> {
     let mut connection = acquire(pool).await?;
     let stamped_at = within(DB::STATEMENT_TIMEOUT, DB::stamped_at(&mut connection, consumer, key));
     let stamped_at = stamped_at.await.map_err(unread)?;
     let letters = within(DB::STATEMENT_TIMEOUT, DB::letters_of(&mut connection, consumer, key));
-    Ok(Known { stamped_at, letters: letters.await.map_err(unread)? })
+    Ok(KeyStatus { stamped_at, letters: letters.await.map_err(unread)? })
 }
 
 /// Deletes a key and returns when it was claimed. The next unread message with this key will be applied.
@@ -63,7 +67,7 @@ pub async fn forget<DB: Store>(
     let forgotten = within(DB::STATEMENT_TIMEOUT, DB::forget(connection, id, key.stored));
     let forgotten = forgotten.await.map_err(|error| Failure::environment("deleting a key", error))?;
     let letters = within(DB::STATEMENT_TIMEOUT, DB::letters_of(connection, id, key.stored));
-    let known = Known { stamped_at: forgotten, letters: letters.await.map_err(unread)? };
+    let known = KeyStatus { stamped_at: forgotten, letters: letters.await.map_err(unread)? };
     let stamped_at = known.may_be_forgotten(consumer, key.name)?;
     // If this was the oldest key that the last sweep left, the next sweep must not report it as missing.
     if let Some(record) = record.filter(|record| record.oldest == Some(stamped_at)) {
@@ -81,7 +85,7 @@ pub async fn forget<DB: Store>(
     Ok(stamped_at)
 }
 
-impl Known {
+impl KeyStatus {
     /// Returns the open dead letters.
     pub fn open(&self) -> impl Iterator<Item = &DeadLetter> {
         self.letters.iter().filter(|letter| letter.closed_at.is_none())

@@ -25,7 +25,7 @@ pub struct Lease {
 
 /// A request for a lease.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked<'a> {
+pub struct CallLeaseRequest<'a> {
     /// The consumer whose handler makes the call.
     pub consumer: &'a str,
     /// The consumer's key definition.
@@ -44,7 +44,7 @@ pub struct Asked<'a> {
 
 /// The result of a lease request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct CallLeaseResult {
     /// The key for the provider: the one that any open call has used.
     pub idempotency_key: String,
     /// The action that the worker must take.
@@ -96,7 +96,10 @@ pub(super) fn provider_key(key: &str) -> String {
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Nothing was called.
-pub async fn take<DB: Store>(pool: &Pool<DB>, asked: &Asked<'_>) -> Result<Option<Taken>, Failure> {
+pub async fn take<DB: Store>(
+    pool: &Pool<DB>,
+    asked: &CallLeaseRequest<'_>,
+) -> Result<Option<CallLeaseResult>, Failure> {
     let failed = |error| Failure::environment("acquiring a lease", error);
     let effect = effect(asked.idempotency_key);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
@@ -135,7 +138,7 @@ pub async fn take<DB: Store>(pool: &Pool<DB>, asked: &Asked<'_>) -> Result<Optio
         }
     };
     transaction.commit().await?;
-    Ok(Some(Taken {
+    Ok(Some(CallLeaseResult {
         idempotency_key,
         calling,
         lease: token.map(|token| Lease { effect, token }),
@@ -233,7 +236,7 @@ pub trait LeaseStore: Database {
         connection: &mut Self::Connection,
         effect: &[u8],
         consumer: ConsumerId,
-        asked: &Asked<'_>,
+        asked: &CallLeaseRequest<'_>,
     ) -> impl Future<Output = sqlx::Result<LeaseRow>> + Send;
 
     /// Returns whether an operator requested this dead letter's replay after the last call for this effect.

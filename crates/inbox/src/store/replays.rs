@@ -50,7 +50,7 @@ const MAY_BE_DONE: [Reason; 3] = [Reason::Late, Reason::Unknown, Reason::Transac
 
 /// The properties of an open dead letter that determine when it can be replayed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct ReplayCandidate {
     /// The dead letter's id.
     pub id: i64,
     /// Its consumer.
@@ -65,7 +65,7 @@ pub struct Standing {
 
 /// The dead letters that a replay request schedules or leaves out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct ReplayPlan {
     /// The ids to replay, in order. Includes dead letters that were parked behind a requested one.
     pub letters: Vec<i64>,
     /// Requested dead letters that must wait, each paired with the earlier, unrequested one that blocks it.
@@ -102,17 +102,18 @@ impl Selection {
     }
 }
 
-impl Plan {
+impl ReplayPlan {
     /// Plans the replay of the dead letters in `asked`.
     ///
     /// `open` holds those and all other open dead letters with the same order keys. `decided` is whether the operator
     /// selected them by id or reason.
     #[must_use]
-    pub fn of(asked: &BTreeSet<i64>, open: &[Standing], decided: bool) -> Self {
-        let is_undecided = |letter: &&Standing| letter.may_be_done && !decided && asked.contains(&letter.id);
+    pub fn of(asked: &BTreeSet<i64>, open: &[ReplayCandidate], decided: bool) -> Self {
+        let is_undecided =
+            |letter: &&ReplayCandidate| letter.may_be_done && !decided && asked.contains(&letter.id);
         let undecided: Vec<_> = open.iter().filter(is_undecided).map(|letter| letter.id).collect();
         let asked: BTreeSet<_> = asked.iter().copied().filter(|id| !undecided.contains(id)).collect();
-        let mut orders: BTreeMap<_, Vec<&Standing>> = BTreeMap::new();
+        let mut orders: BTreeMap<_, Vec<&ReplayCandidate>> = BTreeMap::new();
         let mut plan = Self { undecided, ..Self::default() };
         for letter in open {
             match &letter.order_key {
@@ -172,7 +173,7 @@ pub struct ReplayProgress {
 }
 
 /// Converts a row of `(id, consumer, order_key, reason)`.
-impl From<(i64, i16, Option<Vec<u8>>, String)> for Standing {
+impl From<(i64, i16, Option<Vec<u8>>, String)> for ReplayCandidate {
     fn from((id, consumer, order_key, reason): (i64, i16, Option<Vec<u8>>, String)) -> Self {
         let is_blocked = HeldState::of(&reason) == HeldState::Blocked;
         let may_be_done = MAY_BE_DONE.iter().any(|other| reason == other.as_str());
@@ -220,23 +221,26 @@ pub async fn selected<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Resu
 ///
 /// # Errors
 /// `Environment`.
-pub async fn plan<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Plan, Failure> {
+pub async fn plan<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
     let mut connection = acquire(pool).await?;
     planned::<DB>(&mut connection, selection).await
 }
 
-async fn planned<DB: Store>(connection: &mut DB::Connection, selection: &Selection) -> Result<Plan, Failure> {
+async fn planned<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<ReplayPlan, Failure> {
     let asked = within(DB::STATEMENT_TIMEOUT, DB::selected(connection, selection)).await.map_err(unread)?;
     let open = within(DB::STATEMENT_TIMEOUT, DB::standing(connection, &asked)).await.map_err(unread)?;
     let decided = !selection.letters.is_empty() || selection.reason.is_some();
-    Ok(Plan::of(&asked.into_iter().collect(), &open, decided))
+    Ok(ReplayPlan::of(&asked.into_iter().collect(), &open, decided))
 }
 
 /// Schedules the selected dead letters for replay.
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Retrying is safe.
-pub async fn request<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Plan, Failure> {
+pub async fn request<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
     request_limited(pool, selection, ReplayLimits::default()).await
 }
 
@@ -248,7 +252,7 @@ pub async fn request_limited<DB: Store>(
     pool: &Pool<DB>,
     selection: &Selection,
     limits: ReplayLimits,
-) -> Result<Plan, Failure> {
+) -> Result<ReplayPlan, Failure> {
     let failed = |error| Failure::environment("scheduling replays", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
@@ -320,7 +324,7 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
         return Ok(0);
     }
     let open = within(DB::STATEMENT_TIMEOUT, DB::standing(connection, &applied)).await.map_err(unread)?;
-    let plan = Plan::of(&applied.iter().copied().collect(), &open, true);
+    let plan = ReplayPlan::of(&applied.iter().copied().collect(), &open, true);
     within(DB::STATEMENT_TIMEOUT, DB::request_replays(connection, &plan.letters))
         .await
         .map_err(|error| Failure::environment("requesting replays", error))?;
@@ -530,7 +534,7 @@ pub trait ReplayStore: Database {
     fn standing(
         connection: &mut Self::Connection,
         letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<Vec<Standing>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<ReplayCandidate>>> + Send;
 
     /// Returns these consumers' open dead letters that have a reason in `CLOSED_BY_RESENDING`, were never replayed, and
     /// whose key was claimed in the last hour. Keys are retained for at least a day, so the replay still finds the key.
@@ -631,13 +635,13 @@ pub trait ReplayStore: Database {
 mod tests {
     use super::*;
 
-    fn letter(id: i64, order: Option<u8>, is_blocked: bool) -> Standing {
+    fn letter(id: i64, order: Option<u8>, is_blocked: bool) -> ReplayCandidate {
         let order_key = order.map(|order| vec![order]);
-        Standing { id, consumer: ConsumerId(1), order_key, is_blocked, may_be_done: false }
+        ReplayCandidate { id, consumer: ConsumerId(1), order_key, is_blocked, may_be_done: false }
     }
 
-    fn plan(asked: &[i64], open: &[Standing]) -> (Vec<i64>, Vec<(i64, i64)>) {
-        let plan = Plan::of(&asked.iter().copied().collect(), open, false);
+    fn plan(asked: &[i64], open: &[ReplayCandidate]) -> (Vec<i64>, Vec<(i64, i64)>) {
+        let plan = ReplayPlan::of(&asked.iter().copied().collect(), open, false);
         (plan.letters, plan.waiting)
     }
 
@@ -675,18 +679,18 @@ mod tests {
 
     #[test]
     fn what_may_be_done_already_is_replayed_only_when_somebody_names_it() {
-        let late = Standing { may_be_done: true, ..letter(1, Some(7), false) };
+        let late = ReplayCandidate { may_be_done: true, ..letter(1, Some(7), false) };
         let open = [late, letter(2, Some(7), true), letter(3, None, false)];
         let asked = BTreeSet::from([1, 2, 3]);
-        let unnamed = Plan::of(&asked, &open, false);
+        let unnamed = ReplayPlan::of(&asked, &open, false);
         assert_eq!((unnamed.letters, unnamed.waiting, unnamed.undecided), (vec![3], vec![(2, 1)], vec![1]));
-        let named = Plan::of(&asked, &open, true);
+        let named = ReplayPlan::of(&asked, &open, true);
         assert_eq!((named.letters, named.waiting, named.undecided), (vec![1, 2, 3], vec![], vec![]));
     }
 
     #[test]
     fn the_same_order_of_two_consumers_is_two_orders() {
-        let other = Standing { consumer: ConsumerId(2), ..letter(1, Some(7), false) };
+        let other = ReplayCandidate { consumer: ConsumerId(2), ..letter(1, Some(7), false) };
         assert_eq!(plan(&[2], &[other, letter(2, Some(7), false)]), (vec![2], vec![]));
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use handstamp::confirm_call;
 use handstamp_flow::{CallDecision, OnUnknown};
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::leases::{Asked, Lease, Taken, abandoned, let_go, renew, take};
+use handstamp_inbox::store::leases::{
+    CallLeaseRequest, CallLeaseResult, Lease, abandoned, let_go, renew, take,
+};
 
 use super::handlers::Credits;
 use super::{Store, new_database};
@@ -14,8 +16,8 @@ use crate::messages::Assigned;
 
 const SPAN: Duration = Duration::from_mins(1);
 
-async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> Taken {
-    let asked = Asked {
+async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResult {
+    let asked = CallLeaseRequest {
         consumer: "Credits",
         key_definition: r#"header("event_id")"#,
         key: b"a",
@@ -41,7 +43,7 @@ async fn c29_a_lease_is_held_by_one_and_its_end_says_what_is_known() {
     assert_eq!(ask(&database, OnUnknown::Retry).await.calling, CallDecision::Wait);
     assert!(renew(&database.pool, first, SPAN).await.unwrap());
     let_go(&database.pool, first, false).await.unwrap();
-    let Taken { open, lease, .. } = ask(&database, OnUnknown::Park).await;
+    let CallLeaseResult { open, lease, .. } = ask(&database, OnUnknown::Park).await;
     assert_eq!(open, 0, "it has not acted");
     let second = lease.expect("it is to be called");
     // Only PostgreSQL runs handlers under a lease.

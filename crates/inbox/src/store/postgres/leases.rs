@@ -1,7 +1,7 @@
 use sqlx::{PgConnection, Postgres};
 
 use crate::store::consumers::ConsumerId;
-use crate::store::leases::{AbandonedCall, Asked, Lease, LeaseRow, LeaseStore, provider_key};
+use crate::store::leases::{AbandonedCall, CallLeaseRequest, Lease, LeaseRow, LeaseStore, provider_key};
 use crate::store::schema::{query, query_as, query_scalar};
 
 impl LeaseStore for Postgres {
@@ -9,7 +9,7 @@ impl LeaseStore for Postgres {
         connection: &mut PgConnection,
         effect: &[u8],
         consumer: ConsumerId,
-        asked: &Asked<'_>,
+        asked: &CallLeaseRequest<'_>,
     ) -> sqlx::Result<LeaseRow> {
         query_as(
             "INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key) VALUES ($1, $2, $3, $4)

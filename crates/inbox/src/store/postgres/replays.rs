@@ -7,7 +7,8 @@ use super::dead_letters::selected;
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{DeadLetterStore as _, Reason, Selection};
 use crate::store::replays::{
-    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayProgress, ReplayStore, STOPPED, Standing, behind_failed,
+    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayCandidate, ReplayProgress, ReplayStore, STOPPED,
+    behind_failed,
 };
 use crate::store::schema::{query, query_as, query_scalar};
 
@@ -62,7 +63,7 @@ impl ReplayStore for Postgres {
         .await
     }
 
-    async fn standing(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<Vec<Standing>> {
+    async fn standing(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<Vec<ReplayCandidate>> {
         let rows: Vec<(i64, i16, Option<Vec<u8>>, String)> = query_as(
             "WITH asked AS (
                  SELECT id, consumer, order_key FROM handstamp.dead_letters WHERE id = ANY ($1) AND closed_at IS NULL
@@ -76,7 +77,7 @@ impl ReplayStore for Postgres {
         .bind(letters)
         .fetch_all(connection)
         .await?;
-        Ok(rows.into_iter().map(Standing::from).collect())
+        Ok(rows.into_iter().map(ReplayCandidate::from).collect())
     }
 
     async fn applied_since(

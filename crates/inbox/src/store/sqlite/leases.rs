@@ -2,14 +2,14 @@ use sqlx::{Sqlite, SqliteConnection};
 
 use super::dead_letters::json;
 use crate::store::consumers::ConsumerId;
-use crate::store::leases::{AbandonedCall, Asked, Lease, LeaseRow, LeaseStore, provider_key};
+use crate::store::leases::{AbandonedCall, CallLeaseRequest, Lease, LeaseRow, LeaseStore, provider_key};
 
 impl LeaseStore for Sqlite {
     async fn hold_lease(
         connection: &mut SqliteConnection,
         effect: &[u8],
         consumer: ConsumerId,
-        asked: &Asked<'_>,
+        asked: &CallLeaseRequest<'_>,
     ) -> sqlx::Result<LeaseRow> {
         sqlx::query_as(
             "INSERT INTO handstamp_leases AS held (effect, consumer, event_key, idempotency_key) VALUES ($1, $2, $3, $4)

@@ -4,7 +4,8 @@ use super::dead_letters::{json, selected};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{DeadLetterStore as _, Reason, Selection};
 use crate::store::replays::{
-    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayProgress, ReplayStore, STOPPED, Standing, behind_failed,
+    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayCandidate, ReplayProgress, ReplayStore, STOPPED,
+    behind_failed,
 };
 
 impl ReplayStore for Sqlite {
@@ -58,7 +59,10 @@ impl ReplayStore for Sqlite {
         .await
     }
 
-    async fn standing(connection: &mut SqliteConnection, letters: &[i64]) -> sqlx::Result<Vec<Standing>> {
+    async fn standing(
+        connection: &mut SqliteConnection,
+        letters: &[i64],
+    ) -> sqlx::Result<Vec<ReplayCandidate>> {
         let rows: Vec<(i64, i16, Option<Vec<u8>>, String)> = sqlx::query_as(
             "WITH asked AS (
                  SELECT id, consumer, order_key FROM handstamp_dead_letters WHERE id IN (SELECT value FROM json_each(?1)) AND closed_at IS NULL
@@ -72,7 +76,7 @@ impl ReplayStore for Sqlite {
         .bind(json(letters.iter().copied()))
         .fetch_all(connection)
         .await?;
-        Ok(rows.into_iter().map(Standing::from).collect())
+        Ok(rows.into_iter().map(ReplayCandidate::from).collect())
     }
 
     async fn applied_since(

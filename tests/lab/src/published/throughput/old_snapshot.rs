@@ -29,7 +29,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 const AT_LEAST: f64 = 0.8;
 
 /// The number of processed messages over time.
-struct Course(Vec<(Duration, u64)>);
+struct Timeline(Vec<(Duration, u64)>);
 
 pub async fn run(minutes: f64, output: &Output) -> Result<Vec<String>> {
     let long = Duration::from_secs_f64(minutes * 60.0);
@@ -68,7 +68,7 @@ async fn hold(url: &str) -> Result<PgConnection> {
 }
 
 /// Maintains the backlog and samples the committed offsets, for this long after the first commit.
-async fn watch(group: &Group, feed: &mut Feed, long: Duration) -> Result<Course> {
+async fn watch(group: &Group, feed: &mut Feed, long: Duration) -> Result<Timeline> {
     let line = Progress::default().line("snapshot", long.as_secs());
     let (mut started, mut seen) = (None, Vec::new());
     loop {
@@ -82,7 +82,7 @@ async fn watch(group: &Group, feed: &mut Feed, long: Duration) -> Result<Course>
         }
         if started + long <= Instant::now() {
             line.finish_and_clear();
-            return Ok(Course(seen));
+            return Ok(Timeline(seen));
         }
         if done + BACKLOG > feed.produced() {
             feed.produce(MORE).await?;
@@ -91,7 +91,7 @@ async fn watch(group: &Group, feed: &mut Feed, long: Duration) -> Result<Course>
     }
 }
 
-fn report(minutes: f64, course: &Course, output: &Output) -> Result<()> {
+fn report(minutes: f64, course: &Timeline, output: &Output) -> Result<()> {
     let [first, last] = course.ends();
     let ratio = last / first;
     let mut table = Table::with_head(["", "messages/s"]);
@@ -110,7 +110,7 @@ fn report(minutes: f64, course: &Course, output: &Output) -> Result<()> {
     output.print(&[result], &table)
 }
 
-impl Course {
+impl Timeline {
     /// Messages a second in the first minute and in the last, or in the first third and the last.
     fn ends(&self) -> [f64; 2] {
         let end = self.0.last().map_or(Duration::ZERO, |(at, _)| *at);
@@ -143,6 +143,6 @@ mod tests {
             range.map(move |second| (Duration::from_secs(second), before + (second - start) * rate))
         };
         let course: Vec<_> = seconds(0..=100, 1_000, 0).chain(seconds(101..=300, 500, 100_500)).collect();
-        assert_eq!(Course(course).ends().map(|rate| format!("{rate:.0}")), ["1000", "500"]);
+        assert_eq!(Timeline(course).ends().map(|rate| format!("{rate:.0}")), ["1000", "500"]);
     }
 }

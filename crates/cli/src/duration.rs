@@ -10,7 +10,7 @@ const UNITS: [(u64, &[&str]); 5] = [
 ];
 
 /// Parses a duration argument such as `30d`, `48h` or `"7 days"`.
-pub(super) fn span(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     let wrong = "expected a duration such as 30d, 48h, 90min, 30s or 250ms";
     let (number, unit) = text.split_at(text.find(|char: char| !char.is_ascii_digit()).ok_or(wrong)?);
     let unit = unit.trim_start();
@@ -25,22 +25,22 @@ mod tests {
     use handstamp_inbox::retention::spelled;
 
     #[test]
-    fn spans_are_numbers_with_a_unit() {
-        assert_eq!(span("30d"), Ok(Duration::from_hours(30 * 24)));
-        assert_eq!(span("48h"), Ok(Duration::from_hours(48)));
-        assert_eq!(span("90min"), Ok(Duration::from_mins(90)));
+    fn durations_are_numbers_with_a_unit() {
+        assert_eq!(parse_duration("30d"), Ok(Duration::from_hours(30 * 24)));
+        assert_eq!(parse_duration("48h"), Ok(Duration::from_hours(48)));
+        assert_eq!(parse_duration("90min"), Ok(Duration::from_mins(90)));
         for wrong in
             ["30", "d", "", "-1d", "1w", "1.5d", "99999999999999999999d", "18446744073709551615d", "1é"]
         {
-            span(wrong).unwrap_err();
+            parse_duration(wrong).unwrap_err();
         }
     }
 
     /// The CLI accepts the durations that it prints.
     #[test]
-    fn spans_are_read_as_they_are_spelled() {
+    fn printed_durations_can_be_parsed() {
         for text in ["1 day", "14 days", "1 hour", "90 minutes", "45 seconds", "250 ms"] {
-            assert_eq!(spelled(span(text).unwrap()), text);
+            assert_eq!(spelled(parse_duration(text).unwrap()), text);
         }
     }
 }
