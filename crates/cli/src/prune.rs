@@ -27,7 +27,7 @@ pub(super) struct Prune {
     /// Only this consumer
     consumer: Option<String>,
     /// Prune keys older than this, such as 30d or 48h; must be at least the consumer's `retention`
-    #[arg(long, value_name = "SPAN", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
     #[command(flatten)]
     brokers: Brokers,

@@ -14,13 +14,13 @@ use handstamp_inbox::retention::{MARGIN, redelivery, sources, spelled, whole_day
 #[derive(Debug, Args)]
 pub(super) struct Window {
     /// One or more sources (kafka, stripe, …) or redelivery periods, such as 3d
-    #[arg(long, value_name = "SOURCE|SPAN", num_args = 1.., required = true, value_parser = again)]
+    #[arg(long, value_name = "SOURCE|DURATION", num_args = 1.., required = true, value_parser = again)]
     redelivery: Vec<Redelivery>,
     /// 99th percentile of the delay between publishing and applying a message
-    #[arg(long, value_name = "SPAN", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     p99: Option<Duration>,
     /// Safety margin for outages (default: 1d)
-    #[arg(long, value_name = "SPAN", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     margin: Option<Duration>,
     /// Print JSON
     #[arg(long)]
