@@ -1,4 +1,4 @@
-"""Reads the board with Grafana's own models (the first argument: their wheel) and asks that nothing of it is lost."""
+"""Checks that the dashboard round-trips through Grafana's models. The first argument is their wheel."""
 
 import json
 import sys
@@ -12,8 +12,8 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins  # noqa:
 from grafana_foundation_sdk.models.dashboard import Dashboard  # noqa: E402
 
 
-def lost(written, understood, place="board"):
-    """What the models do not know, or know as something else."""
+def lost(written, understood, place="dashboard"):
+    """Yields the fields that the models drop or change."""
     if isinstance(written, dict) and isinstance(understood, dict):
         for name, value in written.items():
             if name in understood:
