@@ -1,4 +1,4 @@
-use super::{Disposition, Outcome};
+use super::Outcome;
 
 /// Why a transaction could not process its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,15 +41,5 @@ impl From<AbortReason> for Outcome {
             AbortReason::TransactionEnded => Self::TransactionEnded,
             AbortReason::Unregistered | AbortReason::Misconfigured => Self::Misconfigured,
         }
-    }
-}
-
-impl Outcome {
-    /// Returns the outcome of a successful job. The job wrote the progress row unless it skipped every message.
-    #[must_use]
-    pub fn of(dispositions: &[Disposition]) -> Self {
-        let is_skipped = |disposition| matches!(disposition, Disposition::Skipped | Disposition::Filtered);
-        let skipped = dispositions.iter().copied().all(is_skipped);
-        if skipped { Self::Skipped } else { Self::Done }
     }
 }

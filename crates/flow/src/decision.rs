@@ -1,4 +1,4 @@
-use super::{AbortReason, Fingerprint, NextOffset, Offset, Task};
+use super::{AbortReason, Fingerprint, NextOffset, Offset, Outcome, Task};
 
 /// The database's result for one message's claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,5 +192,15 @@ impl ClaimDecision {
             (Self::Expired, _) => Disposition::Expired,
             (Self::AlreadyParked, _) => Disposition::AlreadyParked,
         }
+    }
+}
+
+impl Outcome {
+    /// Returns the outcome of a successful job. The job wrote the progress row unless it skipped every message.
+    #[must_use]
+    pub fn of(dispositions: &[Disposition]) -> Self {
+        let is_skipped = |disposition| matches!(disposition, Disposition::Skipped | Disposition::Filtered);
+        let skipped = dispositions.iter().copied().all(is_skipped);
+        if skipped { Self::Skipped } else { Self::Done }
     }
 }
