@@ -8,9 +8,9 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 
-use super::pass::{SweepLease, SweepReport, is_cut_off, turn};
+use super::pass::{EVERY, SweepLease, SweepReport, is_cut_off, turn};
 use super::sweep::BATCH_TIMEOUT;
-use super::{Horizon, Window, clock};
+use super::{Horizon, Window, clock, horizon};
 use crate::failure::{Failure, FailureKind};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
@@ -60,18 +60,26 @@ enum DayOutcome {
     Lost,
 }
 
-impl<DB: Store> DayPass<DB> {
-    pub(super) fn new(
-        turn: SweepLease<DB>,
+impl<DB: Store> SweepLease<DB> {
+    /// Like `begin`, for a consumer with daily tables.
+    ///
+    /// # Errors
+    /// Fails with `Environment` on a database error.
+    pub async fn begin_days(
+        self,
         name: &str,
-        window: Window,
-        horizon: Horizon,
-        interval: Duration,
-    ) -> Self {
-        let SweepLease { pool, consumer, sweeper, before, .. } = turn;
-        Self { pool, consumer, name: name.into(), sweeper, window, horizon, before, interval, archive: None }
+        window: Option<Window>,
+        interval: Option<Duration>,
+    ) -> Result<Option<DayPass<DB>>, Failure> {
+        let Self { pool, consumer, sweeper, before, unread, .. } = self;
+        let Some(window) = window.or_else(|| before.window.map(Window::recorded)) else { return Ok(None) };
+        let horizon = horizon(&pool, consumer, window, unread).await?;
+        let (name, interval) = (name.into(), interval.unwrap_or(EVERY));
+        Ok(Some(DayPass { pool, consumer, name, sweeper, window, horizon, before, interval, archive: None }))
     }
+}
 
+impl<DB: Store> DayPass<DB> {
     /// Sets the directory in which tables are archived before they are pruned.
     #[must_use]
     pub fn archived_in(self, folder: Option<PathBuf>) -> Self {

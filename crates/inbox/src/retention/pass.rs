@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::lease::{NotNow, clocks_apart};
 use super::sweep::BATCH_TIMEOUT;
-use super::{DayPass, Horizon, Sweep, SweepThrottle, Window, clock, horizon};
+use super::{Horizon, Sweep, SweepThrottle, Window, clock, horizon};
 use crate::failure::{Failure, FailureKind};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
@@ -18,7 +18,7 @@ use crate::store::sweep::ProcessedAt;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 
 /// The default interval between sweeps. A sweep scans the whole table, and an hour is under 5% of the shortest window.
-const EVERY: Duration = Duration::from_hours(1);
+pub(super) const EVERY: Duration = Duration::from_hours(1);
 
 /// The exclusive right to sweep a consumer's keys.
 ///
@@ -32,7 +32,7 @@ pub struct SweepLease<DB: Store> {
     now: ProcessedAt,
     pub(super) before: SweepRecord,
     /// Partitions of subscribed topics that have no progress row yet.
-    unread: Vec<CatchUpStatus>,
+    pub(super) unread: Vec<CatchUpStatus>,
 }
 
 /// A sweep that prunes one consumer's keys in batches, under a lease.
@@ -178,24 +178,6 @@ impl<DB: Store> SweepLease<DB> {
         let sweep = Sweep::new(&pool, consumer, horizon.stamped_at());
         let interval = interval.unwrap_or(EVERY);
         Ok(Some(Pass { pool, consumer, sweeper, window, horizon, before, interval, sweep, deleted: 0 }))
-    }
-
-    /// Like `begin`, for a consumer with daily tables.
-    ///
-    /// # Errors
-    /// Fails with `Environment` on a database error.
-    pub async fn begin_days(
-        mut self,
-        name: &str,
-        window: Option<Window>,
-        interval: Option<Duration>,
-    ) -> Result<Option<DayPass<DB>>, Failure> {
-        let Some(window) = window.or_else(|| self.before.window.map(Window::recorded)) else {
-            return Ok(None);
-        };
-        let unread = std::mem::take(&mut self.unread);
-        let horizon = horizon(&self.pool, self.consumer, window, unread).await?;
-        Ok(Some(DayPass::new(self, name, window, horizon, interval.unwrap_or(EVERY))))
     }
 }
 

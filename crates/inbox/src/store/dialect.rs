@@ -10,6 +10,7 @@ use super::held::HeldStore;
 use super::inbox_stats::StatsStore;
 use super::keys::KeyStore;
 use super::leases::LeaseStore;
+use super::migrations::MigrationStore;
 use super::outbox::OutboxStore;
 use super::outbox_admin::OutboxAdminStore;
 use super::progress::ProgressStore;
@@ -24,7 +25,6 @@ use super::server_info::ServerInfoStore;
 use super::sharing::SharingStore;
 use super::sweep::SweepStore;
 use super::versions::VersionStore;
-use crate::migrate::MigrationStore;
 
 /// A database that can hold an inbox: `sqlx::Postgres` or `sqlx::Sqlite`.
 ///

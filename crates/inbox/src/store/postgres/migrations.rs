@@ -2,7 +2,7 @@ use std::borrow::Cow;
 
 use sqlx::{PgConnection, Postgres};
 
-use crate::migrate::{Migrated, Migration, MigrationStore};
+use crate::store::migrations::{Migrated, Migration, MigrationStore};
 use crate::store::schema::{self, here, query, query_as, query_scalar, raw_sql};
 
 /// The migration lock's key, "handstmp" in ASCII. The lock is advisory because there may be no table to lock yet.

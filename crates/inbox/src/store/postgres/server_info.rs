@@ -2,7 +2,7 @@ use sqlx::{PgConnection, Pool, Postgres};
 
 use super::server::look_for_pooler;
 use crate::failure::Failure;
-use crate::migrate::MigrationStore;
+use crate::store::migrations::MigrationStore;
 use crate::store::schema::{here, query_as, query_scalar};
 use crate::store::server_info::{
     ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, ServerInfoStore, Setting,

@@ -2,7 +2,7 @@ use std::time::{Duration, Instant};
 
 use sqlx::{Sqlite, SqliteConnection};
 
-use crate::migrate::{Migrated, Migration, MigrationStore};
+use crate::store::migrations::{Migrated, Migration, MigrationStore};
 
 const MODE_TIMEOUT: Duration = Duration::from_secs(10);
 

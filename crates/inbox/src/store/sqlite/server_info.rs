@@ -1,8 +1,8 @@
 use sqlx::{Pool, Sqlite, SqliteConnection};
 
 use crate::failure::Failure;
-use crate::migrate::MigrationStore;
 use crate::store::claim::ClaimStore;
+use crate::store::migrations::MigrationStore;
 use crate::store::server_info::{SchemaVersion, ServerInfo, ServerInfoStore, SqliteInfo};
 use crate::store::transaction::{acquire, within};
 

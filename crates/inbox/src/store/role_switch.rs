@@ -1,0 +1,32 @@
+//! Switches an open transaction between the worker's and the handler's role.
+
+use super::role::{INSUFFICIENT_PRIVILEGE, Role};
+use super::transaction::within;
+use super::{Inbox, Store};
+use crate::failure::{Failure, sqlstate};
+
+impl<DB: Store> Inbox<DB> {
+    pub(crate) async fn save_role(&mut self) -> Result<(), Failure> {
+        let (connection, mark) = self.transaction().parts();
+        within(DB::STATEMENT_TIMEOUT, DB::save_role(connection, mark))
+            .await
+            .map_err(|error| Failure::environment("reading the role", error))
+    }
+
+    pub(crate) async fn use_role(&mut self, role: Role) -> Result<(), Failure> {
+        self.switch_role(role).await.map_err(|error| self.guard_failed(error))
+    }
+
+    pub(super) async fn switch_role(&mut self, role: Role) -> sqlx::Result<()> {
+        let (connection, mark) = self.transaction().parts();
+        within(DB::STATEMENT_TIMEOUT, DB::use_role(connection, mark, role)).await
+    }
+
+    /// Restores the handler's role after a statement that the inbox ran on its behalf.
+    pub(super) async fn return_to_handler<T>(&mut self, result: sqlx::Result<T>) -> sqlx::Result<T> {
+        self.was_denied |=
+            result.as_ref().is_err_and(|error| sqlstate(error).as_deref() == Some(INSUFFICIENT_PRIVILEGE));
+        let switched = self.switch_role(Role::Handler).await;
+        result.and_then(|value| switched.map(|()| value))
+    }
+}
