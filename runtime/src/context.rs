@@ -19,7 +19,7 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) max_running: usize,
     /// Held by every job from a queue, and exclusively by one whose message may crash the process.
     pub(crate) queue_isolation: RwLock<()>,
-    /// The same for held messages. Their handlers may run for hours, which a queue cannot wait for.
+    /// The isolation lock for held messages. Their handlers may run for hours, which a queue cannot wait for.
     pub(crate) held_isolation: RwLock<()>,
     /// Lets one replay at a time use a spare connection.
     pub(crate) replay_slot: Semaphore,

@@ -509,14 +509,14 @@ impl TransactionMachine {
     fn rolled_back(&mut self, abort_reason: AbortReason) -> Step {
         match (abort_reason, &*self.entries) {
             (AbortReason::Rejected, [BatchEntry { intent: Intent::Apply, .. }]) if self.parks => {
-                self.give_up()
+                self.park_rejected()
             }
             _ => Step::End(Err(abort_reason)),
         }
     }
 
     /// Parks a rejected message in a new transaction, which contains none of the handler's writes.
-    fn give_up(&mut self) -> Step {
+    fn park_rejected(&mut self) -> Step {
         for member in self.entries.iter_mut().filter(|member| member.intent == Intent::Apply) {
             member.intent = Intent::Park;
         }

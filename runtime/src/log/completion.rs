@@ -48,7 +48,7 @@ pub(super) struct FetchPosition {
 /// The result of one attempt to resolve start offsets.
 pub(super) struct Opened {
     pub(super) ticket: Ticket,
-    pub(super) found: Vec<(TopicPartition, Found)>,
+    pub(super) found: Vec<(TopicPartition, StartOutcome)>,
     /// Why some partitions are unresolved. The resolver keeps retrying them.
     pub(super) error: Option<String>,
     /// Rows that were rewound after log truncation, each with its message.
@@ -56,7 +56,7 @@ pub(super) struct Opened {
 }
 
 /// A partition's start offset, or the reason for halting it.
-pub(super) enum Found {
+pub(super) enum StartOutcome {
     /// `gone` counts the offsets that Kafka deleted before they were read.
     Start {
         at: i64,

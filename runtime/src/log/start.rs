@@ -6,7 +6,7 @@ use sqlx::Pool;
 use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 
-use super::completion::{Completion, FetchPosition, Found, OpenLane, Opened, Row};
+use super::completion::{Completion, FetchPosition, OpenLane, Opened, Row, StartOutcome};
 use super::log_check::{LogCheck, RowStatus};
 use super::ownership::Ticket;
 use handstamp_flow::OutOfRange;
@@ -78,7 +78,7 @@ impl<DB: Store> StartResolver<DB> {
         &self,
         tps: &mut Vec<TopicPartition>,
         rewound: &mut Vec<(TopicPartition, String)>,
-    ) -> (Vec<(TopicPartition, Found)>, Option<String>) {
+    ) -> (Vec<(TopicPartition, StartOutcome)>, Option<String>) {
         let read = match self.read(tps).await {
             Ok(read) => self.begin(tps, read).await,
             Err(error) => Err(error),
@@ -104,10 +104,10 @@ impl<DB: Store> StartResolver<DB> {
     }
 
     /// Records these starts, so that the next owner can detect a crash loop.
-    async fn count_starts(&self, found: &[(TopicPartition, Found)]) {
+    async fn count_starts(&self, found: &[(TopicPartition, StartOutcome)]) {
         let lanes = found.iter().flat_map(|(_, found)| match found {
-            Found::Start { lanes, .. } => &lanes[..],
-            Found::Refused(_) => &[],
+            StartOutcome::Start { lanes, .. } => &lanes[..],
+            StartOutcome::Refused(_) => &[],
         });
         let rows = lanes.filter(|lane| lane.has_backlog).map(|lane| Remembered {
             consumer: lane.row.consumer,
@@ -267,7 +267,7 @@ impl<DB: Store> StartResolver<DB> {
         read: &mut Read,
         check: &LogCheck,
         rewound: &mut Vec<(TopicPartition, String)>,
-    ) -> Result<Found, String> {
+    ) -> Result<StartOutcome, String> {
         if let Some(name) = read.draining.get(&tp) {
             return Err(format!(
                 "`{name}` must apply its stored messages before it resumes without `mode = stored`; \
@@ -285,7 +285,7 @@ impl<DB: Store> StartResolver<DB> {
         };
         let mut start = match resolve(committed, read) {
             Ok(start) => start,
-            Err(refusal) => return Ok(Found::Refused(refusal.to_string())),
+            Err(refusal) => return Ok(StartOutcome::Refused(refusal.to_string())),
         };
         let log = self.broker.log_range(tp).await.map_err(text)?;
         let mut halted = Vec::new();
@@ -304,7 +304,7 @@ impl<DB: Store> StartResolver<DB> {
             }
         }
         if !halted.is_empty() {
-            return Ok(Found::Refused(halted.join("; ")));
+            return Ok(StartOutcome::Refused(halted.join("; ")));
         }
         self.start(tp, read, check, &start, log).await
     }
@@ -317,7 +317,7 @@ impl<DB: Store> StartResolver<DB> {
         check: &LogCheck,
         start: &start::Start,
         log: LogRange,
-    ) -> Result<Found, String> {
+    ) -> Result<StartOutcome, String> {
         let handlers = &self.handlers[usize::from(tp.topic)];
         let stored = |handler| read.row(tp, handler);
         let LogRange { low, high, leader_epoch } = log;
@@ -330,7 +330,7 @@ impl<DB: Store> StartResolver<DB> {
         let gone = off.map_or(0, |off| off.gone());
         if let Some(off) = off {
             if gone == 0 || !self.goes_on(tp) {
-                return Ok(Found::Refused(self.out_of_range(tp, read, &off)));
+                return Ok(StartOutcome::Refused(self.out_of_range(tp, read, &off)));
             }
             for (index, (consumer, id)) in handlers.iter().enumerate() {
                 if let Some(row) = stored(index).filter(|row| row.next < low) {
@@ -368,7 +368,7 @@ impl<DB: Store> StartResolver<DB> {
                 start: lane_start(&**consumer, next, restarts),
             });
         }
-        Ok(Found::Start { at, leader_epoch, gone, lanes, notes })
+        Ok(StartOutcome::Start { at, leader_epoch, gone, lanes, notes })
     }
 
     /// Returns a row's crash history with this start added.

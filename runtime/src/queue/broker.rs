@@ -457,7 +457,7 @@ impl<DB: Store> MaintenanceTask for CatchUp<DB> {
         feed.is_open.subscribe().wait_for(|is_open| *is_open).await?;
         let done_until = limited(feed.source.done_until()).await;
         let done_until =
-            done_until.inspect_err(|error| feed.failed("ask how far the queue is processed", error));
+            done_until.inspect_err(|error| feed.failed("fetch the queue's catch-up time", error));
         feed.record(done_until.unwrap_or_default()).await?;
         Ok(feed.binding.context.intervals.catch_up)
     }

@@ -229,7 +229,7 @@ impl Span {
 /// #[derive(Clone)]
 /// struct Rates(i64);
 ///
-/// /// What `.state(…)` is given.
+/// /// The value passed to `.state(…)`.
 /// #[derive(Clone)]
 /// struct App { rates: Rates }
 ///

@@ -14,7 +14,7 @@ use crate::key::Key;
 /// use handstamp::{BoxError, FromMessage, Key, Message, idempotent};
 /// use sqlx::PgConnection;
 ///
-/// /// Who it is for, as the header `tenant` says.
+/// /// The tenant named in the `tenant` header.
 /// struct Tenant(String);
 ///
 /// impl FromMessage for Tenant {

@@ -8,7 +8,7 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 
-use super::pass::{EVERY, SweepLease, SweepReport, is_cut_off, turn};
+use super::pass::{SWEEP_INTERVAL, SweepLease, SweepReport, is_cut_off, lease_failed};
 use super::sweep::BATCH_TIMEOUT;
 use super::{Horizon, Window, clock, horizon};
 use crate::failure::{Failure, FailureKind};
@@ -74,7 +74,7 @@ impl<DB: Store> SweepLease<DB> {
         let Self { pool, consumer, sweeper, before, unread, .. } = self;
         let Some(window) = window.or_else(|| before.window.map(Window::recorded)) else { return Ok(None) };
         let horizon = horizon(&pool, consumer, window, unread).await?;
-        let (name, interval) = (name.into(), interval.unwrap_or(EVERY));
+        let (name, interval) = (name.into(), interval.unwrap_or(SWEEP_INTERVAL));
         Ok(Some(DayPass { pool, consumer, name, sweeper, window, horizon, before, interval, archive: None }))
     }
 }
@@ -148,7 +148,7 @@ impl<DB: Store> DayPass<DB> {
         let mut transaction = Transaction::begin(&self.pool, limit).await?;
         let connection = transaction.connection();
         let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, self.consumer)).await;
-        let Some(mut record) = record.map_err(turn)?.filter(|record| self.holds(record)) else {
+        let Some(mut record) = record.map_err(lease_failed)?.filter(|record| self.holds(record)) else {
             transaction.commit().await?;
             return Ok(DayOutcome::Lost);
         };
@@ -170,7 +170,7 @@ impl<DB: Store> DayPass<DB> {
             let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(clock)?;
             record.hold(&self.sweeper, now);
             let write = DB::write_sweep(connection, self.consumer, &record);
-            within(DB::STATEMENT_TIMEOUT, write).await.map_err(turn)?;
+            within(DB::STATEMENT_TIMEOUT, write).await.map_err(lease_failed)?;
             if let Err(error) =
                 within(DB::STATEMENT_TIMEOUT, DB::empty_day(connection, self.consumer, day)).await
             {
@@ -245,14 +245,14 @@ impl<DB: Store> DayPass<DB> {
         let mut transaction = Transaction::begin(&self.pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, self.consumer)).await;
-        let Some(mut record) = record.map_err(turn)?.filter(|record| self.holds(record)) else {
+        let Some(mut record) = record.map_err(lease_failed)?.filter(|record| self.holds(record)) else {
             transaction.commit().await?;
             return Ok(None);
         };
         let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(clock)?;
         record.end(oldest, now, self.interval);
         let write = DB::write_sweep(connection, self.consumer, &record);
-        within(DB::STATEMENT_TIMEOUT, write).await.map_err(turn)?;
+        within(DB::STATEMENT_TIMEOUT, write).await.map_err(lease_failed)?;
         transaction.commit().await?;
         results::forget(&self.pool, self.consumer, record.forgotten_before).await;
         Ok(Some(SweepReport {

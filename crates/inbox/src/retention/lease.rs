@@ -8,13 +8,13 @@ const HOLD: i64 = 120;
 
 /// Why a process did not get the sweep lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotNow {
+pub enum LeaseRefusal {
     /// The next sweep is not due yet.
     NotDue,
     /// Another process is sweeping.
-    Theirs,
+    HeldElsewhere,
     /// The consumer retains keys indefinitely.
-    Off,
+    Disabled,
 }
 
 /// The maximum clock skew between the database and this process, in seconds. Less than the shortest window.
@@ -35,16 +35,16 @@ pub(super) fn clocks_apart(database: ProcessedAt, here: SystemTime) -> Option<St
 
 impl SweepRecord {
     /// Checks whether `sweeper` may take the lease. `early` skips the checks that a sweep is enabled and due.
-    pub(super) fn decide(&self, sweeper: &str, now: ProcessedAt, early: bool) -> Result<(), NotNow> {
+    pub(super) fn decide(&self, sweeper: &str, now: ProcessedAt, early: bool) -> Result<(), LeaseRefusal> {
         let theirs = self.sweeper.as_deref().is_some_and(|other| other != sweeper);
         if theirs && self.held_until.is_some_and(|until| now < until) {
-            return Err(NotNow::Theirs);
+            return Err(LeaseRefusal::HeldElsewhere);
         }
         if !early && self.window.is_none() {
-            return Err(NotNow::Off);
+            return Err(LeaseRefusal::Disabled);
         }
         if !early && now.0 < self.due {
-            return Err(NotNow::NotDue);
+            return Err(LeaseRefusal::NotDue);
         }
         Ok(())
     }
@@ -98,9 +98,9 @@ mod tests {
     #[test]
     fn only_one_holds_the_turn_until_it_has_been_silent_for_long() {
         let held = held_by("a", NOW);
-        assert_eq!(held.decide("b", NOW, false), Err(NotNow::Theirs));
-        assert_eq!(held.decide("b", NOW, true), Err(NotNow::Theirs));
-        assert_eq!(held.decide("b", NOW.before(1 - HOLD), false), Err(NotNow::Theirs));
+        assert_eq!(held.decide("b", NOW, false), Err(LeaseRefusal::HeldElsewhere));
+        assert_eq!(held.decide("b", NOW, true), Err(LeaseRefusal::HeldElsewhere));
+        assert_eq!(held.decide("b", NOW.before(1 - HOLD), false), Err(LeaseRefusal::HeldElsewhere));
         assert_eq!(held.decide("b", NOW.before(-HOLD), false), Ok(()));
         assert_eq!(held.decide("a", NOW, false), Ok(()));
     }
@@ -115,14 +115,14 @@ mod tests {
     #[test]
     fn a_pass_waits_until_it_is_due_unless_somebody_asks_for_it() {
         let record = SweepRecord { due: NOW.0 + 1, ..record() };
-        assert_eq!(record.decide("a", NOW, false), Err(NotNow::NotDue));
+        assert_eq!(record.decide("a", NOW, false), Err(LeaseRefusal::NotDue));
         assert_eq!(record.decide("a", NOW, true), Ok(()));
         assert_eq!(record.decide("a", NOW.before(-1), false), Ok(()));
     }
 
     #[test]
     fn nothing_is_swept_that_is_remembered_for_ever() {
-        assert_eq!(SweepRecord::default().decide("a", NOW, false), Err(NotNow::Off));
+        assert_eq!(SweepRecord::default().decide("a", NOW, false), Err(LeaseRefusal::Disabled));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::store::{Store, queues};
 pub use days::DayPass;
 pub use days::count_days;
 pub use horizon::Horizon;
-pub use lease::NotNow;
+pub use lease::LeaseRefusal;
 pub use pass::{Pass, Step, SweepLease, SweepReport};
 pub use redelivery::{MARGIN, redelivery, sources};
 pub use spelling::{spelled, whole_days};

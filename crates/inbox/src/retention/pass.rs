@@ -4,7 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 use sqlx::Pool;
 use tokio::time::sleep;
 
-use super::lease::{NotNow, clocks_apart};
+use super::lease::{LeaseRefusal, clocks_apart};
 use super::sweep::BATCH_TIMEOUT;
 use super::{Horizon, Sweep, SweepThrottle, Window, clock, horizon};
 use crate::failure::{Failure, FailureKind};
@@ -18,7 +18,7 @@ use crate::store::sweep::ProcessedAt;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 
 /// The default interval between sweeps. A sweep scans the whole table, and an hour is under 5% of the shortest window.
-pub(super) const EVERY: Duration = Duration::from_hours(1);
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The exclusive right to sweep a consumer's keys.
 ///
@@ -56,13 +56,13 @@ pub struct Pass<DB: Store> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The batch committed, and the sweep continues.
-    Went,
+    Committed,
     /// The batch exceeded `statement_timeout` and deleted nothing. A smaller batch may succeed.
     CutOff,
     /// Another process took over the sweep lease.
     Lost,
     /// The sweep is complete.
-    Over(SweepReport),
+    Finished(SweepReport),
 }
 
 /// The result of a completed sweep.
@@ -97,18 +97,18 @@ impl<DB: Store> SweepLease<DB> {
         consumer: ConsumerId,
         sweeper: &Arc<str>,
         early: bool,
-    ) -> Result<Result<Self, NotNow>, Failure> {
+    ) -> Result<Result<Self, LeaseRefusal>, Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         let record = within(DB::STATEMENT_TIMEOUT, DB::try_lock_sweep(connection, consumer)).await;
-        let Some(before) = record.map_err(turn)? else {
+        let Some(before) = record.map_err(lease_failed)? else {
             transaction.commit().await?;
-            return Ok(Err(NotNow::Theirs));
+            return Ok(Err(LeaseRefusal::HeldElsewhere));
         };
         let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(clock)?;
-        if let Err(not_now) = before.decide(sweeper, now, early) {
+        if let Err(refusal) = before.decide(sweeper, now, early) {
             transaction.commit().await?;
-            return Ok(Err(not_now));
+            return Ok(Err(refusal));
         }
         if let Some(apart) = clocks_apart(now, SystemTime::now()) {
             transaction.commit().await?;
@@ -116,7 +116,9 @@ impl<DB: Store> SweepLease<DB> {
         }
         let mut record = before.clone();
         record.hold(sweeper, now);
-        within(DB::STATEMENT_TIMEOUT, DB::write_sweep(connection, consumer, &record)).await.map_err(turn)?;
+        within(DB::STATEMENT_TIMEOUT, DB::write_sweep(connection, consumer, &record))
+            .await
+            .map_err(lease_failed)?;
         transaction.commit().await?;
         let (pool, sweeper) = (pool.clone(), Arc::clone(sweeper));
         Ok(Ok(Self { pool, consumer, sweeper, now, before, unread: Vec::new() }))
@@ -176,7 +178,7 @@ impl<DB: Store> SweepLease<DB> {
         let Some(window) = window.or_else(|| before.window.map(Window::recorded)) else { return Ok(None) };
         let horizon = horizon(&pool, consumer, window, unread).await?;
         let sweep = Sweep::new(&pool, consumer, horizon.stamped_at());
-        let interval = interval.unwrap_or(EVERY);
+        let interval = interval.unwrap_or(SWEEP_INTERVAL);
         Ok(Some(Pass { pool, consumer, sweeper, window, horizon, before, interval, sweep, deleted: 0 }))
     }
 }
@@ -198,7 +200,7 @@ impl<DB: Store> Pass<DB> {
         // Wait for the row lock: another process holds it briefly when it checks the lease.
         let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, self.consumer)).await;
         let ours = |record: &SweepRecord| record.sweeper.as_deref() == Some(&*self.sweeper);
-        let Some(mut record) = record.map_err(turn)?.filter(ours) else {
+        let Some(mut record) = record.map_err(lease_failed)?.filter(ours) else {
             transaction.commit().await?;
             return Ok(Step::Lost);
         };
@@ -223,11 +225,11 @@ impl<DB: Store> Pass<DB> {
             record.hold(&self.sweeper, now);
         }
         let write = DB::write_sweep(connection, self.consumer, &record);
-        within(DB::STATEMENT_TIMEOUT, write).await.map_err(turn)?;
+        within(DB::STATEMENT_TIMEOUT, write).await.map_err(lease_failed)?;
         transaction.commit().await?;
         self.deleted += swept.deleted;
         self.sweep.goes_on(&swept);
-        Ok(if over { Step::Over(self.report(&record, now)) } else { Step::Went })
+        Ok(if over { Step::Finished(self.report(&record, now)) } else { Step::Committed })
     }
 
     /// Runs the sweep to completion with an adaptive batch size. Returns `None` if the lease was lost. With `paced`, it
@@ -240,7 +242,7 @@ impl<DB: Store> Pass<DB> {
         loop {
             let began = Instant::now();
             match self.next_batch(throttle).await? {
-                Step::Went => {
+                Step::Committed => {
                     let pause = throttle.done(began.elapsed());
                     if paced {
                         sleep(pause).await;
@@ -257,7 +259,7 @@ impl<DB: Store> Pass<DB> {
                     return Err(Failure::new(FailureKind::Environment, text));
                 }
                 Step::Lost => return Ok(None),
-                Step::Over(report) => {
+                Step::Finished(report) => {
                     results::forget(&self.pool, self.consumer, report.forgotten_before).await;
                     return Ok(Some(report));
                 }
@@ -272,13 +274,14 @@ impl<DB: Store> Pass<DB> {
     pub async fn release_lease(pool: &Pool<DB>, consumer: ConsumerId, sweeper: &str) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let record =
-            within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, consumer)).await.map_err(turn)?;
+        let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, consumer))
+            .await
+            .map_err(lease_failed)?;
         if let Some(mut record) = record.filter(|record| record.sweeper.as_deref() == Some(sweeper)) {
             record.let_go();
             within(DB::STATEMENT_TIMEOUT, DB::write_sweep(connection, consumer, &record))
                 .await
-                .map_err(turn)?;
+                .map_err(lease_failed)?;
         }
         transaction.commit().await
     }
@@ -302,7 +305,7 @@ pub(super) fn is_cut_off(error: &sqlx::Error) -> bool {
     error.as_database_error().and_then(sqlx::error::DatabaseError::code).as_deref() == Some("57014")
 }
 
-pub(super) fn turn(error: sqlx::Error) -> Failure {
+pub(super) fn lease_failed(error: sqlx::Error) -> Failure {
     Failure::environment("acquiring the sweep lease", error)
 }
 

@@ -44,9 +44,11 @@ pub(super) const CLOSED_BY_RESENDING: [Reason; 9] = [
     Reason::Stuck,
 ];
 
-/// The reasons whose effects may already exist, so that a replay could apply or charge twice. An operator must select
-/// these dead letters by id or reason.
-const MAY_BE_DONE: [Reason; 3] = [Reason::Late, Reason::Unknown, Reason::TransactionEnded];
+/// Returns whether a dead letter's effects may already exist, so that a replay could apply or charge twice. An operator
+/// must select such dead letters by id or reason.
+fn may_be_done(reason: &str) -> bool {
+    [Reason::Late, Reason::Unknown, Reason::TransactionEnded].map(Reason::as_str).contains(&reason)
+}
 
 /// The properties of an open dead letter that determine when it can be replayed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,8 +99,7 @@ impl ReplayLimits {
 impl Selection {
     /// Returns whether the selection is explicit enough to count as the operator's decision to repeat an effect.
     fn is_decided(&self) -> bool {
-        let may_be_done = |reason: &String| MAY_BE_DONE.iter().any(|other| reason == other.as_str());
-        !self.letters.is_empty() || self.reason.as_ref().is_some_and(may_be_done)
+        !self.letters.is_empty() || self.reason.as_deref().is_some_and(may_be_done)
     }
 }
 
@@ -176,7 +177,7 @@ pub struct ReplayProgress {
 impl From<(i64, i16, Option<Vec<u8>>, String)> for ReplayCandidate {
     fn from((id, consumer, order_key, reason): (i64, i16, Option<Vec<u8>>, String)) -> Self {
         let is_blocked = HeldState::of(&reason) == HeldState::Blocked;
-        let may_be_done = MAY_BE_DONE.iter().any(|other| reason == other.as_str());
+        let may_be_done = may_be_done(&reason);
         Self { id, consumer: ConsumerId(consumer), order_key, is_blocked, may_be_done }
     }
 }

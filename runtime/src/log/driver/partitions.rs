@@ -4,7 +4,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{Driver, Running};
-use crate::log::completion::{Completion, FetchPosition, Found, Opened};
+use crate::log::completion::{Completion, FetchPosition, Opened, StartOutcome};
 use crate::log::start;
 use crate::notice::Notice;
 use handstamp_core::message::Position;
@@ -51,7 +51,7 @@ impl<DB: Store> Driver<DB> {
                 continue;
             }
             match found {
-                Found::Start { at, leader_epoch, gone, lanes, notes } => {
+                StartOutcome::Start { at, leader_epoch, gone, lanes, notes } => {
                     self.epochs += 1;
                     let epoch = Epoch(self.epochs);
                     self.owned.opened(tp, epoch);
@@ -70,7 +70,7 @@ impl<DB: Store> Driver<DB> {
                     let lanes = lanes.iter().map(|lane| lane.start).collect();
                     self.step(Event::Assigned { tp, epoch, start: Some(NextOffset(at)), lanes });
                 }
-                Found::Refused(reason) => self.refuse(tp, &reason),
+                StartOutcome::Refused(reason) => self.refuse(tp, &reason),
             }
         }
         if !starts.is_empty() {

@@ -122,7 +122,7 @@ async fn begin(pool: &PgPool) -> Result<Pass<Postgres>> {
     let turn = SweepLease::take(pool, RETIRED, &Arc::from("laboratory"), false)
         .await
         .map_err(|error| anyhow!("{error}"))?;
-    let turn = turn.map_err(|not_now| anyhow!("{not_now:?}"))?;
+    let turn = turn.map_err(|refusal| anyhow!("{refusal:?}"))?;
     let pass = turn.begin(Some(window), None).await.map_err(|error| anyhow!("{error}"))?;
     pass.context("there is a window")
 }
@@ -136,11 +136,11 @@ async fn forget(
     while !*stopped.borrow() && !forgotten.over {
         let began = Instant::now();
         match pass.next_batch(pace).await.map_err(|error| anyhow!("{error}"))? {
-            Step::Went => {
+            Step::Committed => {
                 forgotten.batches += 1;
                 sleep(pace.done(began.elapsed())).await;
             }
-            Step::Over(_) => forgotten.over = true,
+            Step::Finished(_) => forgotten.over = true,
             step => anyhow::bail!("the sweep was stopped: {step:?}"),
         }
     }

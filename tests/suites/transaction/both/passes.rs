@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{
-    NotNow, Pass, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, horizon, now, record,
+    LeaseRefusal, Pass, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, horizon, now,
+    record,
 };
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::progress;
@@ -38,7 +39,11 @@ async fn without_partitions(database: &Database<Store>) -> ConsumerId {
     assigned.id
 }
 
-async fn take(database: &Database<Store>, id: ConsumerId, who: &str) -> Result<SweepLease<Store>, NotNow> {
+async fn take(
+    database: &Database<Store>,
+    id: ConsumerId,
+    who: &str,
+) -> Result<SweepLease<Store>, LeaseRefusal> {
     SweepLease::take(&database.pool, id, &Arc::from(who), false).await.unwrap()
 }
 
@@ -50,8 +55,8 @@ async fn begin(database: &Database<Store>, id: ConsumerId, who: &str) -> Pass<St
 async fn finish(mut pass: Pass<Store>) -> SweepReport {
     loop {
         match pass.next_batch(SweepThrottle::default()).await.unwrap() {
-            Step::Went => {}
-            Step::Over(figures) => return figures,
+            Step::Committed => {}
+            Step::Finished(figures) => return figures,
             other => panic!("{other:?}"),
         }
     }
@@ -92,7 +97,7 @@ async fn a_pass_forgets_what_is_older_than_the_recorded_window_and_is_due_again_
     let record = record(&database.pool, id).await.unwrap().unwrap();
     assert_eq!((record.oldest, record.swept_at), (Some(young), Some(figures.at)));
     assert_eq!((record.sweeper, record.due), (None, figures.at.0 + 3600));
-    assert_eq!(take(&database, id, "b").await.unwrap_err(), NotNow::NotDue);
+    assert_eq!(take(&database, id, "b").await.unwrap_err(), LeaseRefusal::NotDue);
 }
 
 #[tokio::test]
@@ -106,7 +111,7 @@ async fn what_was_really_forgotten_is_recorded_with_each_batch_and_never_lowered
         execute(&database, "UPDATE {sweeps} SET due = 0").await;
         begin(&database, id, "a").await
     };
-    assert_eq!(begun.next_batch(SweepThrottle::default()).await.unwrap(), Step::Went);
+    assert_eq!(begun.next_batch(SweepThrottle::default()).await.unwrap(), Step::Committed);
     let recorded = record(&database.pool, id).await.unwrap().unwrap();
     assert_eq!(recorded.forgotten_before, Some(old.before(-1)), "the pass is not over, its batch is");
     finish(begun).await;
@@ -120,7 +125,7 @@ async fn only_one_sweeps_at_a_time_and_who_falls_silent_is_replaced() {
     let id = without_partitions(&database).await;
     remember(&database, id, 10, days_ago(&database, 8).await).await;
     let mut first = begin(&database, id, "first").await;
-    assert_eq!(take(&database, id, "second").await.unwrap_err(), NotNow::Theirs);
+    assert_eq!(take(&database, id, "second").await.unwrap_err(), LeaseRefusal::HeldElsewhere);
     // As if two minutes had passed.
     execute(&database, "UPDATE {sweeps} SET held_until = held_until - 120").await;
     let second = begin(&database, id, "second").await;
@@ -136,8 +141,8 @@ async fn each_batch_prolongs_the_turn() {
     remember(&database, id, 10, days_ago(&database, 8).await).await;
     let mut first = begin(&database, id, "first").await;
     execute(&database, "UPDATE {sweeps} SET held_until = held_until - 120").await;
-    assert_eq!(first.next_batch(SweepThrottle::default()).await.unwrap(), Step::Went);
-    assert_eq!(take(&database, id, "second").await.unwrap_err(), NotNow::Theirs);
+    assert_eq!(first.next_batch(SweepThrottle::default()).await.unwrap(), Step::Committed);
+    assert_eq!(take(&database, id, "second").await.unwrap_err(), LeaseRefusal::HeldElsewhere);
 }
 
 #[tokio::test]
@@ -146,7 +151,11 @@ async fn a_turn_that_is_given_up_is_free_at_once() {
     let id = without_partitions(&database).await;
     begin(&database, id, "first").await;
     Pass::release_lease(&database.pool, id, "second").await.unwrap();
-    assert_eq!(take(&database, id, "second").await.unwrap_err(), NotNow::Theirs, "it was not its own");
+    assert_eq!(
+        take(&database, id, "second").await.unwrap_err(),
+        LeaseRefusal::HeldElsewhere,
+        "it was not its own"
+    );
     Pass::release_lease(&database.pool, id, "first").await.unwrap();
     take(&database, id, "second").await.expect("nobody has it");
 }
@@ -250,7 +259,7 @@ async fn without_a_window_nothing_is_swept_any_more_and_what_was_forgotten_stays
     let forgotten = pass(&database, id).await.forgotten_before;
     declare(&database.pool, id, None).await.unwrap();
     execute(&database, "UPDATE {sweeps} SET due = 0").await;
-    assert_eq!(take(&database, id, "a").await.unwrap_err(), NotNow::Off);
+    assert_eq!(take(&database, id, "a").await.unwrap_err(), LeaseRefusal::Disabled);
     let record = record(&database.pool, id).await.unwrap().unwrap();
     assert_eq!((record.window, record.forgotten_before), (None, forgotten));
     assert!(forgotten.is_some());

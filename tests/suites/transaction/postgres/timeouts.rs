@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{
-    NotNow, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, now,
+    LeaseRefusal, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, now,
 };
 use sqlx::{Connection as _, PgPool};
 
@@ -31,9 +31,9 @@ async fn sweep(pool: &PgPool, database: &Database<Store>, who: &str) -> (Option<
                 let pass = turn.begin(None, None).await.unwrap().expect("it has a window");
                 return (pass.finish(false).await.unwrap(), theirs);
             }
-            Err(NotNow::Theirs) => theirs += 1,
-            Err(NotNow::NotDue) => return (None, theirs),
-            Err(NotNow::Off) => panic!("it has a window"),
+            Err(LeaseRefusal::HeldElsewhere) => theirs += 1,
+            Err(LeaseRefusal::NotDue) => return (None, theirs),
+            Err(LeaseRefusal::Disabled) => panic!("it has a window"),
         }
         // Both are to try at the same time, not one after the other.
         let _ = keys(database).await;
@@ -88,5 +88,5 @@ async fn a_pass_is_not_lost_to_somebody_who_looks_whose_turn_it_is() {
         blocked(&database).await;
         looker.close().await.unwrap();
     });
-    assert!(matches!(step.unwrap(), Step::Over(_)));
+    assert!(matches!(step.unwrap(), Step::Finished(_)));
 }
