@@ -2,6 +2,7 @@
 
 mod health;
 mod metric_values;
+mod no_broker;
 mod queues;
 mod rules;
 mod scene;
