@@ -81,6 +81,7 @@
 //! | `kafka` (default) | [`WorkerBuilder::consume`], [`Kafka`], [`Publisher`] |
 //! | `postgres` (default) | PostgreSQL 15 or newer |
 //! | `sqlite` | SQLite, for tests and small tools |
+//! | `rabbitmq`, `sqs`, `redis`, `pubsub` | That broker's [source](docs::sources), and a sink for RabbitMQ and SQS |
 //! | `tls` | TLS for Kafka and PostgreSQL |
 //! | `avro` | `format = avro` and `SchemaRegistry`; needs OpenSSL |
 //! | `protobuf` | The `Protobuf` extractor |
