@@ -8,6 +8,7 @@ use handstamp_inbox::store::replays;
 use sqlx::{PgConnection, PgPool};
 use tokio::time::{Instant, sleep};
 
+use super::services::until_none;
 use crate::faults::intruder::Intruder;
 use crate::faults::ledger::index;
 use crate::faults::member::{Member, PATIENCE};
@@ -188,19 +189,15 @@ async fn replayed(connection: &mut PgConnection) -> Result<u64> {
 /// Replays until no dead letter is open. On timeout, reports what remains. A blocked message may have to fail once
 /// first.
 pub async fn replay_all(pool: &PgPool) -> Result<Result<(), String>> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let open: i64 =
-            sqlx::query_scalar("SELECT count(*) FROM handstamp.dead_letters WHERE closed_at IS NULL")
-                .fetch_one(pool)
-                .await?;
-        if open == 0 {
-            return Ok(Ok(()));
+    const OPEN: &str = "SELECT count(*) FROM handstamp.dead_letters WHERE closed_at IS NULL";
+    let requests = async {
+        loop {
+            request_replays(pool).await?;
+            sleep(Duration::from_millis(500)).await;
         }
-        if Instant::now() > deadline {
-            return Ok(Err(format!("{open} dead letters that could be replayed are open")));
-        }
-        request_replays(pool).await?;
-        sleep(Duration::from_millis(500)).await;
+    };
+    tokio::select! {
+        left = until_none(pool, OPEN, "dead letters that could be replayed are open") => left,
+        failed = requests => failed,
     }
 }
