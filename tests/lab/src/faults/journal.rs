@@ -222,6 +222,11 @@ impl Journal {
         Self::until(|| self.pages().counts.applied >= target).await
     }
 
+    /// Waits until every COMMIT with an unknown outcome has been retried. Returns `false` on timeout.
+    pub async fn until_commits_known(&self) -> bool {
+        Self::until(|| self.pages().unheard.is_empty()).await
+    }
+
     /// Waits for this many client recreations in total. Returns `false` on timeout.
     pub async fn until_rebuilt(&self, times: u64) -> bool {
         Self::until(|| self.pages().counts.rebuilds >= times).await

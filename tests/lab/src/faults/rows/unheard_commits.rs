@@ -49,7 +49,11 @@ async fn cut(trial: &Trial, stage: &Stage, link: &Link, purpose: u64) -> Result<
             trial.injected(fault);
         }
         sleep(Duration::from_millis(random.below(60))).await;
-        // The outcome of the retry shows whether the COMMIT had succeeded.
+        // The outcome of the retry shows whether the COMMIT had succeeded. Cutting the retry too would hide it.
+        ensure!(
+            stage.journal.until_commits_known().await,
+            "a COMMIT with an unknown outcome was not retried"
+        );
         let counts = stage.journal.counts();
         trial.observed_in_all(Fault::CommitsDoneUnheard, counts.unheard_done);
         trial.observed_in_all(Fault::CommitsUndone, counts.unheard_undone);
