@@ -48,8 +48,9 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     // Include enough dead letters and skipped records to reach their failpoints soon.
     let mix = Mix { rate: 400, poison: 60, tombstones: 60, ..Mix::default() };
     let setup = Setup { mix, ..Setup::default() }.session(1_000);
+    kill_in_saves(&trial, &plan).await?;
     let stage = trial.stage(setup).await?;
-    let posts = try_join_all((0..POSTS).map(|number| kill_on(&trial, &stage, &plan, number)));
+    let posts = try_join_all((0..POSTS).map(|number| kill_on(&trial, &stage, &plan, Point::ALL, number)));
     let (over, coming) = tokio::sync::oneshot::channel();
     let (members, last) = tokio::try_join!(
         async {
@@ -72,11 +73,19 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(stage, members.into_iter().chain([last]).collect()).await
 }
 
-async fn kill_on(trial: &Trial, stage: &Stage, plan: &Plan, number: u64) -> Result<Member> {
+/// Progress is saved on its own only after a job that skipped all its records, which the main load's backlog prevents.
+async fn kill_in_saves(trial: &Trial, plan: &Plan) -> Result<()> {
+    let mix = Mix { rate: 50, tombstones: 700, ..Mix::default() };
+    let stage = trial.stage(Setup { mix, ..Setup::default() }.session(1_000)).await?;
+    let member = kill_on(trial, &stage, plan, &[Point::InProgressSave], 0).await?;
+    trial.close(stage, vec![member]).await
+}
+
+async fn kill_on(trial: &Trial, stage: &Stage, plan: &Plan, points: &[Point], number: u64) -> Result<Member> {
     let mut random = trial.random(number);
     let name = number.to_string();
     let post = if number == 0 { Post::fixed(name) } else { Post::dynamic(name) };
-    while let Some(point) = plan.next(&mut random) {
+    while let Some(point) = plan.next(points, &mut random) {
         let process = stage.enlist(&post.with(Trigger::crash(point, nth(point, &mut random))));
         trial.injected(Fault::CrashPointKills);
         if process.die(LIMIT).await?.as_deref() == Some(point.name()) {
@@ -118,13 +127,13 @@ fn nth(point: Point, random: &mut Random) -> u32 {
 
 impl Plan {
     /// Picks a failpoint that needs more kills. Returns `None` once each has enough, or has run out of attempts.
-    fn next(&self, random: &mut Random) -> Option<Point> {
+    fn next(&self, points: &[Point], random: &mut Random) -> Option<Point> {
         let mut hits = self.hits.lock().unwrap_or_else(PoisonError::into_inner);
         let open = |point: &&Point| {
             let hits = hits.get(point).copied().unwrap_or_default();
             hits.died < self.each && hits.tried < 2 * self.each + 5
         };
-        let open: Vec<Point> = Point::ALL.iter().filter(open).copied().collect();
+        let open: Vec<Point> = points.iter().filter(open).copied().collect();
         let point = (!open.is_empty()).then(|| random.pick(&open))?;
         hits.entry(point).or_default().tried += 1;
         Some(point)
