@@ -1,11 +1,11 @@
-//! What a message costs in code of handstamp's alone, without Kafka and a database:
+//! Measures handstamp's CPU time per message, without Kafka or a database:
 //!
-//! - `core`: the decisions, from the record that was read to the one that is done;
-//! - `machine`: the same for the steps of its transaction;
-//! - `read`: its key and what the handler takes of it, by the code that the attribute wrote.
+//! - `scheduler`: scheduling a record, from its arrival until its job finishes;
+//! - `machine`: stepping through its transaction;
+//! - `read`: reading its key and the handler's arguments with the generated code.
 //!
-//! `cargo bench -p handstamp-tests --bench costs` tells times. With `COST=core:500 MESSAGES=100000` in its environment the
-//! program does that once, for one that counts instructions.
+//! Run `cargo bench -p handstamp-tests --bench costs`. With `COST=scheduler:500 MESSAGES=100000`, the program runs one
+//! measurement once, so that valgrind can count its instructions.
 
 use std::hint::black_box;
 
@@ -20,11 +20,11 @@ use serde::Deserialize;
 use sqlx::PgConnection;
 
 const BATCHES: [usize; 2] = [1, 500];
-/// Messages to a measurement.
+/// Messages per iteration.
 const MESSAGES: usize = 5_000;
 
 #[derive(Deserialize)]
-#[expect(dead_code, reason = "reading it is what is measured")]
+#[expect(dead_code, reason = "the benchmark only deserializes it")]
 struct Deposit {
     account_id: i64,
     amount: i64,
@@ -41,8 +41,8 @@ fn main() {
         return once(&cost);
     }
     let mut criterion = Criterion::default().configure_from_args();
-    bench(&mut criterion, "core", core);
-    bench(&mut criterion, "course", machine);
+    bench(&mut criterion, "scheduler", scheduler);
+    bench(&mut criterion, "machine", machine);
     bench(&mut criterion, "read", |messages, _| read(&messages));
     criterion.final_summary();
 }
@@ -62,19 +62,19 @@ fn bench(criterion: &mut Criterion, name: &str, cost: fn(Vec<Message>, usize)) {
     group.finish();
 }
 
-/// A given number of messages once, for a program that counts.
+/// Runs one measurement once, for counting instructions.
 fn once(cost: &str) {
     let count = std::env::var("MESSAGES").ok().and_then(|count| count.parse().ok());
-    let messages = messages(count.expect("MESSAGES is how many"));
+    let messages = messages(count.expect("MESSAGES must be a number"));
     let (name, batch) = cost.split_once(':').unwrap_or((cost, "1"));
-    let batch = batch.parse().expect("COST ends with the size of a batch");
+    let batch = batch.parse().expect("COST must end with a batch size");
     match name {
-        "core" => core(messages, batch),
-        "course" => machine(messages, batch),
+        "scheduler" => scheduler(messages, batch),
+        "machine" => machine(messages, batch),
         "read" => read(&messages),
-        // What the messages cost themselves.
+        // The baseline: building and dropping the messages.
         "none" => drop(black_box(messages)),
-        _ => panic!("COST is core, course, read or none, not {name}"),
+        _ => panic!("COST must be scheduler, machine, read or none, not {name}"),
     }
 }
 
@@ -84,17 +84,17 @@ fn messages(count: usize) -> Vec<Message> {
             .header("event_id", format!("0199aaaa-0000-7000-8000-{number:012x}"))
             .key(b"account-7")
             .payload(br#"{"account_id": 7, "amount": 5}"#)
-            .position(Position::new("deposits", 0, i64::try_from(number).expect("they are few")))
+            .position(Position::new("deposits", 0, i64::try_from(number).expect("the count fits in an i64")))
             .build()
     };
     (0..count).map(message).collect()
 }
 
-/// As the worker does: records are read ahead, and the jobs that run end well.
-fn core(messages: Vec<Message>, batch: usize) {
+/// Reads ahead as a worker does, and finishes every job successfully.
+fn scheduler(messages: Vec<Message>, batch: usize) {
     const AHEAD: usize = 1_000;
     let (tp, epoch) = (TopicPartition { topic: 0, partition: 0 }, Epoch(1));
-    let mut core: LogScheduler<Message> = LogScheduler::new(Config::default());
+    let mut scheduler: LogScheduler<Message> = LogScheduler::new(Config::default());
     let mut actions = Vec::new();
     let lane = LaneStart {
         acknowledged: NextOffset(0),
@@ -108,7 +108,7 @@ fn core(messages: Vec<Message>, batch: usize) {
         restarts: Restarts::default(),
     };
     let assigned = Event::Assigned { tp, epoch, start: Some(NextOffset(0)), lanes: vec![lane] };
-    core.step(Millis(0), assigned, &mut actions);
+    scheduler.step(Millis(0), assigned, &mut actions);
     let (mut running, mut held, mut now) = (None, 0_usize, 0);
     let mut messages = (0..).zip(messages).peekable();
     while messages.peek().is_some() || held > 0 {
@@ -118,21 +118,21 @@ fn core(messages: Vec<Message>, batch: usize) {
         {
             let record =
                 Event::Record { tp, epoch, offset: Offset(offset), key: None, bytes: handle.size(), handle };
-            core.step(Millis(now), record, &mut actions);
+            scheduler.step(Millis(now), record, &mut actions);
             held += 1;
             running = running.or_else(|| started(&mut actions));
         }
-        let (job, records) = running.take().expect("something runs while something is held");
+        let (job, records) = running.take().expect("a job runs while records are held");
         held -= records;
         let finished = Event::Finished {
             job,
             outcome: Outcome::Done,
             ending: JobReport { handlers: Millis(1), ..JobReport::default() },
         };
-        core.step(Millis(now), finished, &mut actions);
+        scheduler.step(Millis(now), finished, &mut actions);
         running = started(&mut actions);
     }
-    black_box(core.snapshot());
+    black_box(scheduler.snapshot());
 }
 
 fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp_flow::JobId, usize)> {
@@ -142,11 +142,11 @@ fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp_flow::JobId,
     })
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "all costs are alike")]
+#[expect(clippy::needless_pass_by_value, reason = "all measurements share one signature")]
 fn machine(messages: Vec<Message>, batch: usize) {
     let mut offset = 0;
     for messages in messages.chunks(batch) {
-        let members = (0..messages.len()).map(|index| {
+        let entries = (0..messages.len()).map(|index| {
             offset += 1;
             let place = Place { offset: Offset(offset), acknowledged: NextOffset(0) };
             BatchEntry {
@@ -158,7 +158,7 @@ fn machine(messages: Vec<Message>, batch: usize) {
                 version: None,
             }
         });
-        let mut machine = TransactionMachine::new(members.collect());
+        let mut machine = TransactionMachine::new(entries.collect());
         loop {
             machine.answer(match machine.step() {
                 Step::Claim => {
