@@ -1,5 +1,6 @@
 //! The queue driver on the in-memory source, and workers without a broker. `tests/brokers` has the real brokers.
 
+mod contention;
 mod no_broker;
 mod options;
 mod scene;
