@@ -1,4 +1,4 @@
-//! Design §5's table of start offsets, row by row.
+//! Start offsets for each combination of the committed offset and the progress in the database.
 
 use handstamp_inbox::store::progress::{self, TrackedPartition};
 use handstamp_tests::Running;

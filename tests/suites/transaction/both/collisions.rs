@@ -1,4 +1,4 @@
-//! Keys that come with another payload (B5), and messages that are not for the handler.
+//! Keys that arrive with another payload, and messages that the handler filters out.
 
 use handstamp::Disposition::{AlreadyParked, Applied, Collision, Duplicate, Filtered, Parked, Skipped};
 use handstamp::handler::Filter;

@@ -1,4 +1,4 @@
-//! The test kit for users (B8): what it is to find, and what it is to let pass.
+//! The faults that the test kit must detect, and the handlers that it must pass.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
