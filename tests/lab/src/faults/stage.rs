@@ -152,6 +152,11 @@ impl Setup {
         Self { copying: true, ..self }
     }
 
+    /// Shortens the rebalance timeout. A restarted broker may never expire an old member, and then waits for it.
+    pub fn surviving_broker_kills(self) -> Self {
+        self.property("max.poll.interval.ms", "15000")
+    }
+
     /// Adds a librdkafka property.
     pub fn property(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.properties.push((name, value.into()));

@@ -25,7 +25,7 @@ const SESSION: u64 = 1_500;
 /// Runs two static members and a dynamic one. The latter is replaced while the broker is frozen, so it may receive an
 /// empty broker list and must recover from that.
 async fn run(trial: Arc<Trial>) -> Result<()> {
-    let stage = trial.stage(Setup::default()).await?;
+    let stage = trial.stage(Setup::default().surviving_broker_kills()).await?;
     let posts = [Post::fixed("0"), Post::fixed("1"), Post::dynamic("2")];
     let mut members: Vec<_> = posts.iter().map(|post| stage.enlist(post)).collect();
     until_reading(&mut members).await?;

@@ -39,8 +39,10 @@ const LARGE_ENOUGH: &str = "1048588";
 /// Each round has its own stages, because a topic can be missing only once.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     while ROW.asks.iter().any(|ask| trial.wants(ask.fault)) {
-        let stages =
-            try_join_all((0..STAGES).map(|_| trial.stage(Setup::default().rate(100).copying(POISON))));
+        let stages = try_join_all(
+            (0..STAGES)
+                .map(|_| trial.stage(Setup::default().rate(100).copying(POISON).surviving_broker_kills())),
+        );
         let stages = stages.await?;
         let crews: Vec<Vec<Member>> = stages.iter().map(enlist).collect();
         let lanes = stages.iter().zip(&crews).map(|(stage, crew)| refuse_copies(&trial, stage, crew));
