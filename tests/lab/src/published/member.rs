@@ -92,8 +92,7 @@ impl Member {
 
     /// Returns how often its client exceeded `max.poll.interval.ms`.
     pub fn evictions(&self) -> u64 {
-        self.process.output().lines().filter(|line| EVICTED.iter().any(|word| line.contains(word))).count()
-            as u64
+        self.process.output().lines().filter(|line| line.contains(EVICTED)).count() as u64
     }
 
     /// Sends SIGKILL and waits for the exit. Fails if the process had already exited.

@@ -53,7 +53,7 @@ pub async fn next<'a>(task: &Task, consumer: &'a StreamConsumer) -> BorrowedMess
 /// Prints a client error.
 pub fn report(error: &KafkaError) {
     match error {
-        KafkaError::MessageConsumption(RDKafkaErrorCode::PollExceeded) => println!("evicted"),
+        KafkaError::MessageConsumption(RDKafkaErrorCode::PollExceeded) => println!("{}", super::EVICTED),
         error => eprintln!("{error}"),
     }
 }

@@ -14,8 +14,8 @@ use super::reading::Reading;
 pub const WORKING: &str = "working";
 /// Printed once the last is, followed by the [`Reading`].
 pub const FINISHED: &str = "finished ";
-/// The text that marks an eviction, in our output or in librdkafka's log.
-pub const EVICTED: [&str; 2] = ["evicted", "MAXPOLL"];
+/// Marks an eviction in a consumer's output. It is librdkafka's log facility, and absent from handstamp's own message.
+pub const EVICTED: &str = "MAXPOLL";
 
 /// When a message was finished.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
