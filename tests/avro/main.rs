@@ -186,6 +186,19 @@ async fn tagged_tells_record_types_with_equal_fields_apart() {
 }
 
 #[tokio::test]
+async fn adding_tagged_applies_no_event_again() {
+    registry!();
+    handler!(before, key = json("/id"), format = avro(registry = REGISTRY));
+    handler!(after, key = json("/id"), format = avro(tagged, registry = REGISTRY));
+    let database = database().await;
+    let [original, reordered] = ["avro", "avro_reordered"].map(|name| message(sample(name)));
+    assert_eq!(apply::<before>(database.pool(), &original).await.unwrap(), Applied);
+    assert_eq!(apply::<after>(database.pool(), &original).await.unwrap(), Duplicate);
+    // The stored canonical hash has no `$type`, so only the raw hash can match.
+    assert_eq!(apply::<after>(database.pool(), &reordered).await.unwrap(), Parked);
+}
+
+#[tokio::test]
 async fn a_writer_schemas_defaults_are_ignored() {
     registry!();
     let mut payload = sample("avro");
