@@ -75,6 +75,10 @@ impl Assignment {
         self.given.contains(&tp)
     }
 
+    pub(super) fn owned(&self) -> &BTreeSet<TopicPartition> {
+        &self.given
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.held.is_empty()
     }

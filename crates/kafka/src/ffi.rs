@@ -1,5 +1,6 @@
 //! The librdkafka calls that rdkafka has no safe wrapper for.
 
+use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr;
 use std::time::{Duration, UNIX_EPOCH};
@@ -328,6 +329,76 @@ pub(super) fn describe_group<C: ConsumerContext>(
     group: &str,
     limit: Duration,
 ) -> Result<(String, usize), RDKafkaErrorCode> {
+    // SAFETY: the description is alive. State names are static strings.
+    read_group(consumer, group, limit, |description| unsafe {
+        let state = sys::rd_kafka_ConsumerGroupDescription_state(description);
+        let state = CStr::from_ptr(sys::rd_kafka_consumer_group_state_name(state));
+        (
+            state.to_string_lossy().into_owned(),
+            sys::rd_kafka_ConsumerGroupDescription_member_count(description),
+        )
+    })
+}
+
+/// Returns the partitions that the broker expects this consumer to read, or `None` if it is not in this KIP-848 group.
+pub(super) fn member_assignment<C: ConsumerContext>(
+    consumer: &BaseConsumer<C>,
+    group: &str,
+    limit: Duration,
+) -> Result<Option<BTreeSet<(String, i32)>>, RDKafkaErrorCode> {
+    let Some(id) = member_id(consumer) else { return Ok(None) };
+    // SAFETY: members, their ids and assignments live as long as the description, and every index is in bounds.
+    read_group(consumer, group, limit, |description| unsafe {
+        let member = (0..sys::rd_kafka_ConsumerGroupDescription_member_count(description))
+            .map(|index| sys::rd_kafka_ConsumerGroupDescription_member(description, index))
+            .find(|&member| {
+                CStr::from_ptr(sys::rd_kafka_MemberDescription_consumer_id(member)) == id.as_c_str()
+            })?;
+        // The assignment includes partitions that are being revoked, and the target those that are not yet released.
+        let assigned = partitions(sys::rd_kafka_MemberDescription_assignment(member))?;
+        let target = partitions(sys::rd_kafka_MemberDescription_target_assignment(member))?;
+        Some(&assigned & &target)
+    })
+}
+
+/// # Safety
+/// The assignment must be null or alive.
+unsafe fn partitions(assignment: *const sys::rd_kafka_MemberAssignment_t) -> Option<BTreeSet<(String, i32)>> {
+    // SAFETY: the list and its names live as long as the assignment, and every index is in bounds.
+    unsafe {
+        let list = sys::rd_kafka_MemberAssignment_partitions(assignment.as_ref()?).as_ref()?;
+        let elements = (0..usize::try_from(list.cnt).ok()?).map(|index| &*list.elems.add(index));
+        let named = elements.filter(|element| !element.topic.is_null());
+        Some(
+            named
+                .map(|element| {
+                    (CStr::from_ptr(element.topic).to_string_lossy().into_owned(), element.partition)
+                })
+                .collect(),
+        )
+    }
+}
+
+fn member_id<C: ConsumerContext>(consumer: &BaseConsumer<C>) -> Option<CString> {
+    let client = consumer.client().native_ptr();
+    // SAFETY: the client is alive. An id that is not null is a string that we own, and free once.
+    unsafe {
+        let id = sys::rd_kafka_memberid(client);
+        (!id.is_null()).then(|| {
+            let copy = CStr::from_ptr(id).to_owned();
+            sys::rd_kafka_mem_free(client, id.cast());
+            copy
+        })
+    }
+}
+
+/// Calls `read` with the broker's description of a group, which is alive for that call.
+fn read_group<C: ConsumerContext, T>(
+    consumer: &BaseConsumer<C>,
+    group: &str,
+    limit: Duration,
+    read: impl FnOnce(*const sys::rd_kafka_ConsumerGroupDescription_t) -> T,
+) -> Result<T, RDKafkaErrorCode> {
     let group = CString::new(group).map_err(|_| RDKafkaErrorCode::InvalidGroupId)?;
     let (client, mut groups) = (consumer.client().native_ptr(), [group.as_ptr()]);
     let queue = Queue::new(consumer);
@@ -335,7 +406,7 @@ pub(super) fn describe_group<C: ConsumerContext>(
     unsafe { sys::rd_kafka_DescribeConsumerGroups(client, groups.as_mut_ptr(), 1, ptr::null(), queue.0) };
     let event = queue.poll(limit).ok_or(OperationTimedOut)?;
     event.error()?;
-    // SAFETY: the result and its descriptions live as long as the event. State names are static strings.
+    // SAFETY: the result and its descriptions live as long as the event.
     unsafe {
         let result = sys::rd_kafka_event_DescribeConsumerGroups_result(event.0);
         if result.is_null() {
@@ -350,11 +421,6 @@ pub(super) fn describe_group<C: ConsumerContext>(
         if !error.is_null() && sys::rd_kafka_error_code(error) != RD_KAFKA_RESP_ERR_NO_ERROR {
             return Err(sys::rd_kafka_error_code(error).into());
         }
-        let state = sys::rd_kafka_ConsumerGroupDescription_state(*descriptions);
-        let state = CStr::from_ptr(sys::rd_kafka_consumer_group_state_name(state));
-        Ok((
-            state.to_string_lossy().into_owned(),
-            sys::rd_kafka_ConsumerGroupDescription_member_count(*descriptions),
-        ))
+        Ok(read(*descriptions))
     }
 }

@@ -10,6 +10,7 @@
 
 mod admin;
 mod assignment;
+mod assignment_check;
 mod channel;
 mod client;
 mod config;

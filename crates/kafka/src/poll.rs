@@ -10,6 +10,7 @@ use rdkafka::message::Message as _;
 use tokio::sync::mpsc::Sender;
 
 use super::assignment::Assignment;
+use super::assignment_check::AssignmentCheck;
 use super::channel::{ClientError, Command, Denial, Fetched, Input};
 use super::client::Client;
 use super::rebalance::Context;
@@ -45,7 +46,8 @@ pub struct Poll {
 
 enum End {
     Asked,
-    Stalled,
+    /// The client works, but does not read what it should, for this reason.
+    Stalled(&'static str),
     Fatal(String),
 }
 
@@ -63,7 +65,7 @@ impl Poll {
             });
             let error = match end {
                 Ok(End::Asked) => break,
-                Ok(End::Stalled) => "a partition stalled".to_owned(),
+                Ok(End::Stalled(reason)) => reason.to_owned(),
                 Ok(End::Fatal(error)) | Err(error) => error,
             };
             if self.inputs.blocking_send(Input::Error(ClientError::Rebuilt { error })).is_err() {
@@ -89,14 +91,17 @@ impl Poll {
         Ok(end)
     }
 
-    fn poll(&self, consumer: &Consumer) -> End {
+    fn poll(&self, consumer: &Arc<Consumer>) -> End {
+        let is_kip848 =
+            self.kafka.get("group.protocol").is_some_and(|name| name.eq_ignore_ascii_case("consumer"));
+        let mut check = AssignmentCheck::default();
         let mut positions_read = Instant::now();
         loop {
             loop {
                 match self.commands.try_recv() {
                     Ok(Command::Close) | Err(TryRecvError::Disconnected) => return End::Asked,
                     Ok(Command::Rebuild(tp)) if consumer.context().assignment(|held| held.owns(tp)) => {
-                        return End::Stalled;
+                        return End::Stalled("a partition stalled");
                     }
                     Ok(command) => self.obey(consumer, command),
                     Err(TryRecvError::Empty) => break,
@@ -141,6 +146,14 @@ impl Poll {
                 positions_read = Instant::now();
                 self.positions(consumer);
                 consumer.context().assignment(|held| held.restore_routes(consumer, &self.topics));
+                if is_kip848 && consumer.context().take_timeout() {
+                    check.request_timed_out();
+                }
+                if check.is_out_of_date(consumer, &self.group, &self.topics) {
+                    return End::Stalled(
+                        "a heartbeat timed out, and the client missed a change of its partitions",
+                    );
+                }
             }
         }
     }
@@ -251,7 +264,7 @@ impl Poll {
                 Ok(only) if !matches!(end, End::Asked) => {
                     only.context().mute();
                     // A stalled client leaves its group, so that the next one need not wait for its session to expire.
-                    let finish = if matches!(end, End::Stalled) { drop } else { ffi::abandon };
+                    let finish = if matches!(end, End::Stalled(_)) { drop } else { ffi::abandon };
                     let close = thread::Builder::new().name("handstamp-close".to_owned());
                     let _detached = close.spawn(move || finish(only));
                 }

@@ -26,11 +26,18 @@ pub(super) struct Context {
     /// How long a revocation may wait for running work to be finished and committed.
     drain_limit: Duration,
     muted: AtomicBool,
+    timed_out: AtomicBool,
 }
 
 impl Context {
     pub(super) fn new(inputs: Sender<Input>, topics: Topics, drain_limit: Duration) -> Self {
-        Self { inputs, topics, assignment: Mutex::default(), drain_limit, muted: AtomicBool::new(false) }
+        let (muted, timed_out) = Default::default();
+        Self { inputs, topics, assignment: Mutex::default(), drain_limit, muted, timed_out }
+    }
+
+    /// Returns whether a request has timed out since the last call.
+    pub(super) fn take_timeout(&self) -> bool {
+        self.timed_out.swap(false, Ordering::Relaxed)
     }
 
     /// Stops reporting to the worker, which would take a late revocation for one of the next client.
@@ -105,6 +112,10 @@ impl Context {
 impl ClientContext for Context {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(target: "handstamp::librdkafka", facility, "{message}");
+        // librdkafka reports a heartbeat's timeout only in its log.
+        if facility == "REQTMOUT" {
+            self.timed_out.store(true, Ordering::Relaxed);
+        }
         self.report_rejection(explain_alert(message));
     }
 

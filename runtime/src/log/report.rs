@@ -148,9 +148,7 @@ impl Log {
             ClientError::Rebalance { what, error } => {
                 ("rebalance", format!("failed to {what} partitions; retrying: {error}"))
             }
-            ClientError::Rebuilt { error } => {
-                ("rebuilt", format!("recreating the Kafka client after a fatal error: {error}"))
-            }
+            ClientError::Rebuilt { error } => ("rebuilt", format!("recreating the Kafka client: {error}")),
         };
         if let Some(repeats) = self.should_log(kind) {
             warn!(group = &*self.group, repeats, "{text}");
