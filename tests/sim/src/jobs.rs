@@ -85,6 +85,11 @@ impl World {
             return self.wait();
         }
         self.change(index, id, |run| run.is_named = true);
+        // If the partition was lost before the marker was written, its next owner cannot tell that from a crash.
+        let job = &self.processes[index].jobs[&id].job;
+        if self.kafka.owners[&job.lane.tp] != Some(index) {
+            self.oracle.interrupted((job.lane, job.records[0].offset));
+        }
         None
     }
 

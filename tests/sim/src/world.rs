@@ -127,7 +127,8 @@ impl World {
     fn until(&mut self, what: &str, done: impl Fn(&mut Self) -> bool) -> Verdict {
         // Limit steps rather than time, so that slow I/O is not a liveness violation.
         let records = self.kafka.logs.values().map(|log| log.records.len() as u64).sum::<u64>();
-        let limit = self.report.steps + 5_000 + 400 * records;
+        let unproduced = self.knobs.records.saturating_sub(self.produced.len() as u64);
+        let limit = self.report.steps + 5_000 + 400 * (records + unproduced);
         while !done(self) {
             if self.report.steps > limit {
                 return Err(self.stuck(what));
