@@ -185,6 +185,10 @@ impl QueueScheduler {
     /// Reruns the culprit alone, or the batch in halves. No attempt is counted, because a message may fail only as part
     /// of a batch.
     fn batch_failed(&mut self, job: &QueueJob, outcome: Outcome, report: JobReport) {
+        // Closing forgets the culprit, so the same batch would form again and outlast every hold.
+        if self.link != Link::Open && matches!(outcome, Outcome::Failed | Outcome::Rejected) {
+            self.run_alone = self.config.max_messages;
+        }
         let is_first_failure =
             self.backlog.entries.get(&job.tickets[0]).is_some_and(|entry| entry.max_batch == usize::MAX);
         match outcome {

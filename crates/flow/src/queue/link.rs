@@ -32,6 +32,10 @@ impl QueueScheduler {
         self.streaks.source = 0;
         for (ticket, arrival) in arrivals {
             self.backlog.push(self.now, ticket, arrival);
+            if arrival.redelivered && self.run_alone > 0 {
+                self.run_alone -= 1;
+                self.backlog.entries.entry(ticket).and_modify(|entry| entry.max_batch = 1);
+            }
         }
     }
 

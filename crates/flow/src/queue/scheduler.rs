@@ -78,6 +78,8 @@ pub struct QueueScheduler {
     /// How many running or ready messages keep the handler busy for `prefetch`.
     pub(super) window: usize,
     pub(super) sizer: BatchSizer,
+    /// How many more redelivered messages run alone, because a failed batch was returned before it could be split.
+    pub(super) run_alone: usize,
     pub(super) contention: ContentionPolicy,
     pub(super) mode: BatchMode,
     pub(super) breaker: CircuitBreaker<Ticket>,
@@ -130,6 +132,7 @@ impl QueueScheduler {
             next_job: 0,
             window: config.max_running,
             sizer: BatchSizer::new(config.batch),
+            run_alone: 0,
             contention: ContentionPolicy::default(),
             mode: BatchMode::default(),
             breaker: CircuitBreaker::default(),
