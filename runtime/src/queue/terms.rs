@@ -53,12 +53,13 @@ pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
              use `on_failure = park`, or remove the delivery limit"
         ));
     }
-    if let Some(hold) = terms
-        .max_hold
-        .filter(|hold| options.workers.is_none() && options.timeout > (*hold).max(Options::new().timeout))
-    {
+    // The scheduler returns a message at 80% of its hold. A later timeout would never count as an attempt.
+    if let Some(hold) = terms.max_hold.filter(|hold| {
+        options.workers.is_none() && options.timeout > (*hold / 4 * 3).max(Options::new().timeout)
+    }) {
         return Err(format!(
-            "the broker takes a message back after {hold:?}, which is less than `timeout`; use `mode = stored`"
+            "the broker takes a message back after {hold:?}, and `timeout` exceeds three quarters of that; \
+             lower it, or use `mode = stored`"
         ));
     }
     match (options.retention, terms.window) {

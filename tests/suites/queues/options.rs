@@ -18,6 +18,7 @@ handler!(by_key, key = header("event_id"), order = key);
 handler!(stored, key = header("event_id"), mode = stored, workers = 4);
 handler!(upserts, key = header("event_id"), mode = upsert("the row is replaced whole"));
 handler!(stops, key = header("event_id"), on_failure = stop);
+handler!(patient, key = header("event_id"), timeout = "50 minutes");
 handler!(latest, key = header("event_id"), start_at = latest);
 handler!(expires, key = header("event_id"), retention = "2 days", on_failure = block);
 handler!(sequenced, key = header("event_id"), sequence(header("version"), per = message_key));
@@ -221,13 +222,14 @@ async fn health_names_a_queue_that_was_deleted() {
 #[tokio::test]
 async fn options_that_a_source_cannot_honour_fail_at_startup() {
     let (scene, mut terms) = (Scene::new().await, Terms::default());
-    terms.window = Some(Duration::from_hours(96));
+    (terms.window, terms.max_hold) = (Some(Duration::from_hours(96)), Some(Duration::from_hours(1)));
     let queue = MemoryQueue::with_terms("events", terms);
     for (builder, reason) in [
         (scene.worker().consume_from::<by_position>(queue.source()), "`key = position`"),
         (scene.worker().consume_from::<positioned>(queue.source()), "a `Position` argument"),
         (scene.worker().consume_from::<latest>(queue.source()), "`start_at = latest`"),
         (scene.worker().consume_from::<expires>(queue.source()), "retention = \"4 days\""),
+        (scene.worker().consume_from::<patient>(queue.source()), "`timeout` exceeds three quarters"),
         (scene.worker().consume_from::<stops>(crate::limited(20).source()), "after 20 deliveries"),
         (scene.worker().consume_from::<plain>(queue.source()).copy_dead_letters(), "only Kafka records"),
         (scene.worker().kafka(Kafka::new(kafka_brokers())).consume::<by_id>("topic"), "`key = message_id`"),
