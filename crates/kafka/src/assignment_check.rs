@@ -4,20 +4,20 @@
 //! ask for the assignment again, so a partition can stay unread until the group changes.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::ffi::CString;
+use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::Consumer as _;
-use rdkafka::error::RDKafkaErrorCode;
 
-use super::{Consumer, Topics, ffi};
+use super::metadata::lookup_client;
+use super::{Consumer, Kafka, Topics, ffi};
 use handstamp_flow::TopicPartition;
 
 /// The delay before each lookup.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
-/// Shorter than the time for which a closing client waits for lookups.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many lookups in a row must find the same difference. Together they outlast the longest heartbeat interval that a
 /// broker allows by default, 15 seconds, after which a working member would know of the change.
 const DIFFERING_LOOKUPS: u32 = 6;
@@ -30,7 +30,7 @@ type Partitions = BTreeSet<TopicPartition>;
 #[derive(Default)]
 pub(super) struct AssignmentCheck {
     next_lookup: Option<Instant>,
-    lookup: Option<JoinHandle<Result<Option<Partitions>, RDKafkaErrorCode>>>,
+    lookup: Option<Receiver<Option<Partitions>>>,
     /// The member's and the broker's assignment at the last lookup.
     previous: Option<(Partitions, Partitions)>,
     /// How many lookups in a row had that result.
@@ -44,23 +44,27 @@ impl AssignmentCheck {
     }
 
     /// Advances the check without blocking. Returns whether the member has missed an assignment.
-    pub(super) fn is_out_of_date(&mut self, consumer: &Arc<Consumer>, group: &str, topics: &Topics) -> bool {
-        if let Some(lookup) = self.lookup.take_if(|lookup| lookup.is_finished()) {
-            self.next_lookup = Some(Instant::now() + LOOKUP_INTERVAL);
-            // A member that the broker does not list is about to rejoin.
-            let Ok(Ok(Some(expected))) = lookup.join() else { return false };
-            return self.compare(consumer.context().assignment(|held| held.owned().clone()), expected);
-        }
-        if self.lookup.is_none() && self.next_lookup.is_some_and(|due| due <= Instant::now()) {
-            let (consumer, group, topics) = (Arc::clone(consumer), group.to_owned(), topics.clone());
-            let lookup = move || {
-                let assigned = ffi::member_assignment(&consumer, &group, LOOKUP_TIMEOUT)?;
-                let find = |(topic, partition): (String, i32)| topics.find(&topic, partition);
-                Ok(assigned.map(|assigned| assigned.into_iter().filter_map(find).collect()))
-            };
-            self.lookup = thread::Builder::new().name("handstamp-group".to_owned()).spawn(lookup).ok();
-        }
-        false
+    pub(super) fn is_out_of_date(
+        &mut self,
+        consumer: &Consumer,
+        kafka: &Kafka,
+        group: &str,
+        topics: &Topics,
+    ) -> bool {
+        let Some(lookup) = &self.lookup else {
+            if self.next_lookup.is_some_and(|due| due <= Instant::now()) {
+                let member = ffi::member_id(consumer).unwrap_or_default();
+                self.lookup = Some(look_up(kafka.clone(), group.to_owned(), member, topics.clone()));
+            }
+            return false;
+        };
+        let expected = match lookup.try_recv() {
+            Err(TryRecvError::Empty) => return false,
+            result => result.ok().flatten(),
+        };
+        (self.lookup, self.next_lookup) = (None, Some(Instant::now() + LOOKUP_INTERVAL));
+        let owned = consumer.context().assignment(|held| held.owned().clone());
+        expected.is_some_and(|expected| self.compare(owned, expected))
     }
 
     fn compare(&mut self, owned: Partitions, expected: Partitions) -> bool {
@@ -73,6 +77,21 @@ impl AssignmentCheck {
         *self = Self::default();
         differ
     }
+}
+
+/// Asks the broker for a member's partitions on another thread. The result is `None` if the lookup fails, or if the
+/// broker does not list the member, which is then about to rejoin.
+fn look_up(kafka: Kafka, group: String, member: CString, topics: Topics) -> Receiver<Option<Partitions>> {
+    let (sender, receiver) = mpsc::channel();
+    let lookup = move || {
+        let Ok(client) = lookup_client(&kafka, None) else { return };
+        let assigned = ffi::member_assignment(&client, &group, &member, LOOKUP_TIMEOUT).ok().flatten();
+        let find = |(topic, partition): (String, i32)| topics.find(&topic, partition);
+        // Send before the client is dropped, which can block while the coordinator is down.
+        let _gone = sender.send(assigned.map(|assigned| assigned.into_iter().filter_map(find).collect()));
+    };
+    let _detached = thread::Builder::new().name("handstamp-group".to_owned()).spawn(lookup);
+    receiver
 }
 
 #[cfg(test)]

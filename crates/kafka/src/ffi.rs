@@ -11,7 +11,9 @@ use rdkafka::error::{RDKafkaErrorCode, RDKafkaErrorCode::OperationTimedOut};
 use rdkafka::message::BorrowedMessage;
 use rdkafka::{ClientContext, TopicPartitionList};
 use rdkafka_sys as sys;
-use rdkafka_sys::rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS;
+use rdkafka_sys::rd_kafka_admin_op_t::{
+    RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS, RD_KAFKA_ADMIN_OP_DESCRIBETOPICS,
+};
 use rdkafka_sys::rd_kafka_resp_err_t::{RD_KAFKA_RESP_ERR__NOENT, RD_KAFKA_RESP_ERR_NO_ERROR};
 use uuid::Uuid;
 
@@ -340,20 +342,18 @@ pub(super) fn describe_group<C: ConsumerContext>(
     })
 }
 
-/// Returns the partitions that the broker expects this consumer to read, or `None` if it is not in this KIP-848 group.
+/// Returns the partitions that the broker expects a member to read, or `None` if it is not in this KIP-848 group.
 pub(super) fn member_assignment<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     group: &str,
+    id: &CStr,
     limit: Duration,
 ) -> Result<Option<BTreeSet<(String, i32)>>, RDKafkaErrorCode> {
-    let Some(id) = member_id(consumer) else { return Ok(None) };
     // SAFETY: members, their ids and assignments live as long as the description, and every index is in bounds.
     read_group(consumer, group, limit, |description| unsafe {
         let member = (0..sys::rd_kafka_ConsumerGroupDescription_member_count(description))
             .map(|index| sys::rd_kafka_ConsumerGroupDescription_member(description, index))
-            .find(|&member| {
-                CStr::from_ptr(sys::rd_kafka_MemberDescription_consumer_id(member)) == id.as_c_str()
-            })?;
+            .find(|&member| CStr::from_ptr(sys::rd_kafka_MemberDescription_consumer_id(member)) == id)?;
         // The assignment includes partitions that are being revoked, and the target those that are not yet released.
         let assigned = partitions(sys::rd_kafka_MemberDescription_assignment(member))?;
         let target = partitions(sys::rd_kafka_MemberDescription_target_assignment(member))?;
@@ -379,7 +379,7 @@ unsafe fn partitions(assignment: *const sys::rd_kafka_MemberAssignment_t) -> Opt
     }
 }
 
-fn member_id<C: ConsumerContext>(consumer: &BaseConsumer<C>) -> Option<CString> {
+pub(super) fn member_id<C: ConsumerContext>(consumer: &BaseConsumer<C>) -> Option<CString> {
     let client = consumer.client().native_ptr();
     // SAFETY: the client is alive. An id that is not null is a string that we own, and free once.
     unsafe {
@@ -393,6 +393,9 @@ fn member_id<C: ConsumerContext>(consumer: &BaseConsumer<C>) -> Option<CString> 
 }
 
 /// Calls `read` with the broker's description of a group, which is alive for that call.
+///
+/// Drop the client after a timeout. If the request expires while the coordinator is down, librdkafka 2.16 frees it twice
+/// when the coordinator returns, so the request is given an hour.
 fn read_group<C: ConsumerContext, T>(
     consumer: &BaseConsumer<C>,
     group: &str,
@@ -402,8 +405,13 @@ fn read_group<C: ConsumerContext, T>(
     let group = CString::new(group).map_err(|_| RDKafkaErrorCode::InvalidGroupId)?;
     let (client, mut groups) = (consumer.client().native_ptr(), [group.as_ptr()]);
     let queue = Queue::new(consumer);
-    // SAFETY: the client, the name and the queue are alive, and the name is copied. Null selects the default options.
-    unsafe { sys::rd_kafka_DescribeConsumerGroups(client, groups.as_mut_ptr(), 1, ptr::null(), queue.0) };
+    // SAFETY: the client, the name and the queue are alive. The request copies the name and the options.
+    unsafe {
+        let options = sys::rd_kafka_AdminOptions_new(client, RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS);
+        sys::rd_kafka_AdminOptions_set_request_timeout(options, 3_600_000, ptr::null_mut(), 0);
+        sys::rd_kafka_DescribeConsumerGroups(client, groups.as_mut_ptr(), 1, options, queue.0);
+        sys::rd_kafka_AdminOptions_destroy(options);
+    }
     let event = queue.poll(limit).ok_or(OperationTimedOut)?;
     event.error()?;
     // SAFETY: the result and its descriptions live as long as the event.

@@ -91,7 +91,7 @@ impl Poll {
         Ok(end)
     }
 
-    fn poll(&self, consumer: &Arc<Consumer>) -> End {
+    fn poll(&self, consumer: &Consumer) -> End {
         let is_kip848 =
             self.kafka.get("group.protocol").is_some_and(|name| name.eq_ignore_ascii_case("consumer"));
         let mut check = AssignmentCheck::default();
@@ -149,7 +149,7 @@ impl Poll {
                 if is_kip848 && consumer.context().take_timeout() {
                     check.request_timed_out();
                 }
-                if check.is_out_of_date(consumer, &self.group, &self.topics) {
+                if check.is_out_of_date(consumer, &self.kafka, &self.group, &self.topics) {
                     return End::Stalled(
                         "a heartbeat timed out, and the client missed a change of its partitions",
                     );
