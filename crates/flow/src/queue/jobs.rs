@@ -121,7 +121,7 @@ impl QueueScheduler {
             (Outcome::Done | Outcome::Skipped, _) => self.succeeded(&job, took, report),
             (Outcome::TransactionEnded, [first, ..]) => self.stop(*first, QueueStop::TransactionEnded),
             (Outcome::Misconfigured, [first, ..]) => self.stop(*first, QueueStop::Misconfigured),
-            (_, [ticket]) => self.message_failed(*ticket, &job, outcome, report),
+            (_, [ticket]) => self.message_failed(*ticket, &job, took.all, outcome, report),
             _ => self.batch_failed(&job, outcome, report),
         }
     }
@@ -208,7 +208,14 @@ impl QueueScheduler {
         }
     }
 
-    fn message_failed(&mut self, ticket: Ticket, job: &QueueJob, outcome: Outcome, report: JobReport) {
+    fn message_failed(
+        &mut self,
+        ticket: Ticket,
+        job: &QueueJob,
+        took: Millis,
+        outcome: Outcome,
+        report: JobReport,
+    ) {
         let is_endangered = self.is_endangered(ticket);
         let deadline =
             self.backlog.entries.get(&ticket).and_then(|entry| self.retry_deadline(entry.received));
@@ -238,13 +245,14 @@ impl QueueScheduler {
                 self.actions.push(QueueAction::Defer { ticket, failures: entry.retry.failures, delay });
                 self.backlog.remove(ticket);
             }
-            // Its attempts would start again with each delivery, so it would never be parked.
+            // Another attempt as long as this one would end too late. Its attempts would start again with each delivery,
+            // so it would never be parked.
             Next::After(delay)
                 if (is_attempt || parks_as_stuck)
                     && !entry.retry.park
                     && entry.arrival.redelivered
                     && policy.on_failure == OnFailure::Park
-                    && deadline.is_some_and(|at| at <= self.now + delay) =>
+                    && deadline.is_some_and(|at| at <= self.now + delay + took) =>
             {
                 entry.retry.park = true;
                 if is_paused && self.limits.deliveries.is_some() {

@@ -83,3 +83,17 @@ fn an_idle_worker_disconnects_in_an_outage_if_the_broker_counts_deliveries() {
     assert!(closes_in_an_outage(Some(5)));
     assert!(!closes_in_an_outage(None));
 }
+
+#[test]
+fn a_redelivered_message_is_parked_if_another_attempt_would_outlast_its_hold() {
+    let mut scheduler = scheduler(HoldLimits { max_hold: Some(Millis(60_000)), ..HoldLimits::default() });
+    let mut step = |now, event| {
+        let job = |action| if let QueueAction::Start(job) = action { Some(job) } else { None };
+        scheduler.step(Millis(now), event).into_iter().find_map(job)
+    };
+    let arrival = Arrival { redelivered: true, ..Arrival::default() };
+    let job = step(0, QueueEvent::Received(vec![(Ticket(0), arrival)])).expect("the message runs").id;
+    let next =
+        step(40_000, QueueEvent::Finished { job, outcome: Outcome::Failed, report: JobReport::default() });
+    assert!(next.is_some_and(|job| job.park.is_some()));
+}
