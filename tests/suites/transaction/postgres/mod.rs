@@ -47,6 +47,7 @@ mod privileges;
 mod progress;
 #[path = "../both/registry.rs"]
 mod registry;
+mod replay_locks;
 #[path = "../both/replays.rs"]
 mod replays;
 mod replication;

@@ -92,7 +92,8 @@ impl HeldStore for Postgres {
     ) -> sqlx::Result<()> {
         let update = query(
             "UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $3), taken = $2
-             WHERE id = ANY ($1) AND replay_at IS NOT NULL AND taken > 0",
+             WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
+                                   WHERE id = ANY ($1) AND replay_at IS NOT NULL AND taken > 0 ORDER BY id FOR UPDATE))",
         );
         update
             .persistent(false)

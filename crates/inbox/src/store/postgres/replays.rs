@@ -1,5 +1,8 @@
 //! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
 //! statistics are updated, so a cached plan would scan it. They run in transactions, as a pooler requires of such statements.
+//!
+//! Statements that update several rows lock them in ID order, like a worker that closes one dead letter and schedules the
+//! next. Any other order can deadlock.
 
 use sqlx::{PgConnection, Postgres};
 
@@ -106,7 +109,8 @@ impl ReplayStore for Postgres {
     async fn request_replays(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<()> {
         query(
             "UPDATE handstamp.dead_letters SET replay_at = now(), replay_error = NULL, taken = 0
-             WHERE id = ANY ($1) AND closed_at IS NULL",
+             WHERE id IN (SELECT id FROM handstamp.dead_letters
+                          WHERE id = ANY ($1) AND closed_at IS NULL ORDER BY id FOR UPDATE)",
         )
         .bind(letters)
         .execute(connection)
@@ -119,7 +123,10 @@ impl ReplayStore for Postgres {
         query(
             "UPDATE handstamp.dead_letters d
              SET replay_at = now() + make_interval(secs => due.delay), replay_error = NULL, taken = 0
-             FROM unnest($1::int8[], $2::int4[]) AS due (id, delay) WHERE d.id = due.id AND d.closed_at IS NULL",
+             FROM (SELECT id, delay FROM unnest($1::int8[], $2::int4[]) AS asked (id, delay)
+                   JOIN handstamp.dead_letters letter USING (id)
+                   WHERE closed_at IS NULL ORDER BY id FOR UPDATE OF letter) AS due
+             WHERE d.id = due.id",
         ).bind(ids).bind(delays).execute(connection).await.map(drop)
     }
 
@@ -141,7 +148,6 @@ impl ReplayStore for Postgres {
     }
 
     async fn stop_replays(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<Vec<i64>> {
-        // Lock in ID order, like a worker that closes one dead letter and schedules the next.
         query_scalar(
             "UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0
              WHERE id IN (SELECT id FROM handstamp.dead_letters
