@@ -127,7 +127,12 @@ impl ReplayStore for Postgres {
                    JOIN handstamp.dead_letters letter USING (id)
                    WHERE closed_at IS NULL ORDER BY id FOR UPDATE OF letter) AS due
              WHERE d.id = due.id",
-        ).bind(ids).bind(delays).execute(connection).await.map(drop)
+        )
+        .bind(ids)
+        .bind(delays)
+        .execute(connection)
+        .await
+        .map(drop)
     }
 
     async fn cancellable(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<Vec<i64>> {
