@@ -26,6 +26,12 @@ fn start(scene: &Scene, gate: Gate) -> Running {
     Running::start(builder.state(gate).consume::<ledger>(scene.topic.name()))
 }
 
+async fn stop(workers: impl IntoIterator<Item = Running>) {
+    for worker in workers {
+        worker.stop().await.expect("a clean stop");
+    }
+}
+
 /// Freezes the broker until every member's next heartbeat has timed out.
 async fn freeze(kafka: &PrivateKafka) {
     kafka.pause().await;
@@ -55,6 +61,7 @@ async fn a_worker_releases_a_partition_whose_revocation_it_missed() {
     scene.until_at(0, 1).await;
     scene.until_at(1, 1).await;
     assert_eq!(scene.applied().await.len(), 2);
+    stop([first, second]).await;
 }
 
 /// A member without partitions always asks for its assignment, so the third worker must miss its second partition.
@@ -83,6 +90,7 @@ async fn a_worker_reads_a_partition_whose_assignment_it_missed() {
         scene.until_at(partition, 2).await;
     }
     assert_eq!(scene.applied().await.len(), 12);
+    stop([slow, second, third]).await;
 }
 
 #[tokio::test]
@@ -95,5 +103,5 @@ async fn a_worker_that_missed_nothing_keeps_its_client() {
     sleep(SOON).await;
     let rebuilt = worker.heard().iter().find(|notice| matches!(notice, Notice::ClientRebuilt { .. }));
     assert!(rebuilt.is_none(), "{rebuilt:?}");
-    worker.stop().await.expect("a clean stop");
+    stop([worker]).await;
 }
