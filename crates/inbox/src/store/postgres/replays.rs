@@ -1,8 +1,8 @@
 //! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
 //! statistics are updated, so a cached plan would scan it. They run in transactions, as a pooler requires of such statements.
 //!
-//! Statements that update several rows lock them in ID order, like a worker that closes one dead letter and schedules the
-//! next. Any other order can deadlock.
+//! `request_replays`, `schedule_replays` and `stop_replays` lock rows in ID order. A worker closes one dead letter and then
+//! schedules the next, so another order could deadlock with it.
 
 use sqlx::{PgConnection, Postgres};
 
