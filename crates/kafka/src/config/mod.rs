@@ -67,8 +67,10 @@ impl fmt::Debug for KafkaConfigError {
     }
 }
 
-/// librdkafka's default for `max.poll.interval.ms`.
-const MAX_POLL_INTERVAL: Duration = Duration::from_mins(5);
+/// The default for `max.poll.interval.ms`, which also limits how long a rebalance waits for a member. A restarted
+/// broker can fail to expire a dead member and wait that long. librdkafka's five minutes allow for processing on the
+/// poll thread, which the worker never does.
+const MAX_POLL_INTERVAL: Duration = Duration::from_mins(1);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -257,7 +259,8 @@ impl Kafka {
 
     #[doc(hidden)]
     pub fn max_poll_interval(&self) -> Duration {
-        self.milliseconds("max.poll.interval.ms").unwrap_or(MAX_POLL_INTERVAL)
+        // librdkafka refuses an interval below the session timeout.
+        self.milliseconds("max.poll.interval.ms").unwrap_or(MAX_POLL_INTERVAL.max(self.session_timeout()))
     }
 
     #[doc(hidden)]
@@ -290,6 +293,7 @@ impl Kafka {
     pub(crate) fn consumer(&self, group: &str) -> ClientConfig {
         let mut config = self.client();
         let refresh_interval = REFRESH_INTERVAL.as_millis().to_string();
+        let max_poll_interval = self.max_poll_interval().as_millis().to_string();
         config
             .set("group.id", group)
             .set("enable.auto.commit", "false")
@@ -311,6 +315,7 @@ impl Kafka {
             // A client waiting for metadata to join its group does not notice that the broker it queried was replaced
             // (librdkafka 2.12.1). It recovers at this refresh, which defaults to five minutes.
             ("topic.metadata.refresh.interval.ms", &refresh_interval),
+            ("max.poll.interval.ms", &max_poll_interval),
         ] {
             if self.get(property).is_none() {
                 config.set(property, value);
@@ -371,6 +376,21 @@ mod tests {
         assert_eq!((kafka.brokers(), kafka.refresh_interval()), ("localhost:2", Duration::from_millis(500)));
         assert_eq!(kafka.consumer("group").get("fetch.message.max.bytes"), Some("4096"));
         assert_eq!(kafka.producer().get("topic.request.required.acks"), None);
+    }
+
+    #[test]
+    fn a_rebalance_waits_a_minute_unless_configured_otherwise() {
+        for (property, value, expected) in [
+            ("group.protocol", "classic", "60000"),
+            ("group.protocol", "consumer", "60000"),
+            ("session.timeout.ms", "6000", "60000"),
+            ("session.timeout.ms", "120000", "120000"),
+            ("max.poll.interval.ms", "300000", "300000"),
+        ] {
+            let config = Kafka::new("").property(property, value).consumer("group");
+            assert_eq!(config.get("max.poll.interval.ms"), Some(expected), "{property}={value}");
+            let _: rdkafka::consumer::BaseConsumer = config.create().expect("librdkafka accepts it");
+        }
     }
 
     #[test]
