@@ -62,7 +62,7 @@ async fn run_seeds(arguments: &Arguments) -> SoakSummary {
     let logs =
         arguments.logs.clone().unwrap_or_else(|| std::env::temp_dir().join(unique("handstamp-lab-soak")));
     let Arguments { mut seed, minutes, keep_logs, .. } = *arguments;
-    let arena = Arena { postgres, kafka, logs, keep_logs, seed, broken: None };
+    let mut arena = Arena { postgres, kafka, logs, keep_logs, seed, broken: None };
     let mut reports = Vec::new();
     loop {
         let report = run_seed(&arena, seed).await;
@@ -76,6 +76,9 @@ async fn run_seeds(arguments: &Arguments) -> SoakSummary {
             return SoakSummary::new(reports, started.elapsed());
         }
         seed = seed.wrapping_add(1);
+        // Earlier seeds' offsets slow down the coordinator's load after a restart. If leadership changes during that
+        // load, Kafka 4.3.1 can leave the coordinator unusable.
+        arena.kafka = PrivateKafka::launch().await;
     }
 }
 
