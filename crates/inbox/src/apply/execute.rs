@@ -12,7 +12,7 @@ use super::read::{DecodedMessage, OrderKey};
 use super::roles;
 use super::sharing::BatchMonitor;
 use super::spec::Input;
-use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Times, UnusableValue};
+use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Times};
 use crate::failure::{Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
@@ -118,15 +118,10 @@ async fn execute_once<DB: Store>(
     // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
     let direct = matches!(job.origin, Origin::Direct);
     let machine = if direct { machine.giving_back_early() } else { machine };
-    let unusable = batch
-        .iter()
-        .flat_map(|decoded| decoded.unusable().chain(handler.mixed_versions(decoded.version.as_ref())))
-        .collect();
     let executor = Executor {
         run: &run,
         handler,
         batch,
-        unusable,
         cancel,
         phase,
         failure: None,
@@ -174,7 +169,6 @@ struct Executor<'a, DB: Store> {
     run: &'a BatchContext<'a, DB>,
     handler: &'a HandlerInstance<DB>,
     batch: Vec<DecodedMessage<'a>>,
-    unusable: Vec<UnusableValue>,
     cancel: Cancel<'a>,
     phase: &'a mut CallPhase<DB>,
     /// The error of the last failed step.
@@ -208,26 +202,7 @@ impl<DB: Store> Executor<'_, DB> {
                     }
                     Err(failure) => machine.answer(self.failed(failure)),
                 },
-                Step::End(Ok(())) => {
-                    let Self { batch, unusable, parked, crowded, ages, times, monitor, .. } = self;
-                    let given_up = machine.count_given_up(crowded == Some(true));
-                    let keys = batch.iter().filter_map(|decoded| decoded.key.as_ref());
-                    let quoted = keys.filter(|key| key.is_quoted()).count();
-                    let duplicates = ages.into_iter().enumerate();
-                    let duplicates = duplicates
-                        .filter_map(|(member, age)| Some(Duplicate { cause: machine.cause(member)?, age }));
-                    return Ok(Some(JobDone {
-                        dispositions: machine.dispositions().collect(),
-                        parked,
-                        given_up,
-                        blocked: machine.count_blocked(),
-                        duplicates: duplicates.collect(),
-                        quoted,
-                        unusable,
-                        times,
-                        sharing: monitor.report,
-                    }));
-                }
+                Step::End(Ok(())) => return Ok(Some(self.into_done(&machine))),
                 Step::End(Err(AbortReason::Unregistered)) => return Ok(None),
                 Step::End(Err(_)) => {
                     let failure = self.failure.take().unwrap_or_else(unexplained);
@@ -241,6 +216,32 @@ impl<DB: Store> Executor<'_, DB> {
                 }
                 _ => machine.answer(self.failed(unexplained())),
             }
+        }
+    }
+
+    /// Builds the result of a successful job.
+    fn into_done(self, machine: &TransactionMachine) -> JobDone {
+        let Self { handler, batch, parked, crowded, ages, times, monitor, .. } = self;
+        let dispositions: Vec<_> = machine.dispositions().collect();
+        // Postponed messages have no disposition. The job that processes them counts them.
+        let processed = &batch[..dispositions.len()];
+        let keys = processed.iter().filter_map(|decoded| decoded.key.as_ref());
+        let unusable = processed
+            .iter()
+            .flat_map(|decoded| decoded.unusable().chain(handler.mixed_versions(decoded.version.as_ref())));
+        let duplicates = (0..)
+            .zip(ages)
+            .filter_map(|(member, age)| Some(Duplicate { cause: machine.cause(member)?, age }));
+        JobDone {
+            dispositions,
+            parked,
+            given_up: machine.count_given_up(crowded == Some(true)),
+            blocked: machine.count_blocked(),
+            duplicates: duplicates.collect(),
+            quoted: keys.filter(|key| key.is_quoted()).count(),
+            unusable: unusable.collect(),
+            times,
+            sharing: monitor.report,
         }
     }
 

@@ -42,6 +42,7 @@ mod outbox;
 mod parking;
 #[path = "../both/passes.rs"]
 mod passes;
+mod postponed;
 mod privileges;
 #[path = "../both/progress.rs"]
 mod progress;
