@@ -30,6 +30,7 @@ mod fitness;
 mod handlers;
 #[path = "../both/heartbeats.rs"]
 mod heartbeats;
+mod held_scan;
 mod hidden_errors;
 mod kept_connections;
 #[path = "../both/late.rs"]

@@ -43,10 +43,15 @@ impl HeldStore for Postgres {
     }
 
     async fn scan_due(connection: &mut PgConnection, consumer: ConsumerId, scan: Scan) -> sqlx::Result<Page> {
+        // Only the page's first row of a key can be its head. Each lookup skips all of the key's deleted rows for as long
+        // as an older transaction is open, so one lookup per row would be quadratic.
         let page = query_as(concat!(
-            "SELECT d.id, ", is_head!(), " FROM handstamp.dead_letters d
-             WHERE d.consumer = $1 AND d.id > $2 AND d.id <= $3 AND d.replay_at <= now() AND d.closed_at IS NULL
-             ORDER BY d.id LIMIT $4"
+            "SELECT d.id, CASE WHEN d.order_key IS NOT NULL AND d.id > min(d.id) OVER (PARTITION BY d.order_key)
+                               THEN false ELSE ", is_head!(), " END
+             FROM (SELECT id, consumer, order_key FROM handstamp.dead_letters
+                   WHERE consumer = $1 AND id > $2 AND id <= $3 AND replay_at <= now() AND closed_at IS NULL
+                   ORDER BY id LIMIT $4) AS d
+             ORDER BY d.id"
         ));
         let limit = i64::try_from(scan.limit).unwrap_or(i64::MAX);
         page.bind(consumer.0).bind(scan.after).bind(scan.until).bind(limit).fetch_all(connection).await
