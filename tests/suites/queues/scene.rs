@@ -38,13 +38,23 @@ impl Scene {
         self.queue.publish(&Message::builder().header("event_id", id).key(key).payload("{}").build());
     }
 
-    /// Waits until the queue is empty and there are `count` effects, and returns them in order.
+    /// Waits until there are `count` effects and the queue is empty, and returns the effects in order. The timeout
+    /// applies to each new effect, so a stall fails the test and a slow machine does not.
     pub async fn effects(&self, count: usize) -> Vec<String> {
-        let read = async || {
+        let read = async || -> Vec<String> {
             let effects = sqlx::query_scalar("SELECT event FROM effects ORDER BY id");
             effects.fetch_all(self.pool()).await.expect("the effects")
         };
-        until(async || self.queue.is_empty() && Vec::len(&read().await) >= count).await;
+        let mut seen = 0;
+        while seen < count {
+            seen = eventually(SOON, async || {
+                let found = read().await.len();
+                anyhow::ensure!(found > seen, "stalled at {found} of {count} effects");
+                Ok(found)
+            })
+            .await;
+        }
+        until(async || self.queue.is_empty()).await;
         read().await
     }
 
