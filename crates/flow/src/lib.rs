@@ -18,6 +18,7 @@
 mod abort_reason;
 mod action;
 mod admission;
+mod assignment;
 mod calls;
 mod circuit;
 mod commit;
@@ -63,6 +64,7 @@ mod watermark;
 
 pub use self::abort_reason::AbortReason;
 pub use self::action::{Action, Job, JobRecord, OutOfOrderOffsets, ReassignReason, Save, StopReason, Task};
+pub use self::assignment::{AssignmentComparison, AssignmentStatus};
 pub use self::calls::{CallDecision, CallHistory, OnUnknown};
 pub use self::circuit::{CircuitBreaker, MAX_PARKED};
 pub use self::config::Config;

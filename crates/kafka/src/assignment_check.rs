@@ -13,16 +13,9 @@ use rdkafka::consumer::Consumer as _;
 
 use super::metadata::lookup_client;
 use super::{Consumer, Kafka, Topics, ffi};
-use handstamp_flow::TopicPartition;
+use handstamp_flow::{AssignmentComparison, AssignmentStatus, TopicPartition};
 
-/// The delay before each lookup.
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many lookups in a row must find the same difference. Together they outlast the longest heartbeat interval that a
-/// broker allows by default, 15 seconds, after which a working member would know of the change.
-const DIFFERING_LOOKUPS: u32 = 6;
-/// How many must find no difference. The first can overtake the timed-out heartbeat.
-const MATCHING_LOOKUPS: u32 = 2;
 
 type Partitions = BTreeSet<TopicPartition>;
 
@@ -31,16 +24,13 @@ type Partitions = BTreeSet<TopicPartition>;
 pub(super) struct AssignmentCheck {
     next_lookup: Option<Instant>,
     lookup: Option<Receiver<Option<Partitions>>>,
-    /// The member's and the broker's assignment at the last lookup.
-    previous: Option<(Partitions, Partitions)>,
-    /// How many lookups in a row had that result.
-    repeats: u32,
+    comparison: AssignmentComparison,
 }
 
 impl AssignmentCheck {
     pub(super) fn request_timed_out(&mut self) {
-        self.previous = None;
-        self.next_lookup.get_or_insert_with(|| Instant::now() + LOOKUP_INTERVAL);
+        self.comparison = AssignmentComparison::default();
+        self.next_lookup.get_or_insert_with(next_lookup);
     }
 
     /// Advances the check without blocking. Returns whether the member has missed an assignment.
@@ -62,21 +52,19 @@ impl AssignmentCheck {
             Err(TryRecvError::Empty) => return false,
             result => result.ok().flatten(),
         };
-        (self.lookup, self.next_lookup) = (None, Some(Instant::now() + LOOKUP_INTERVAL));
+        (self.lookup, self.next_lookup) = (None, Some(next_lookup()));
         let owned = consumer.context().assignment(|held| held.owned().clone());
-        expected.is_some_and(|expected| self.compare(owned, expected))
-    }
-
-    fn compare(&mut self, owned: Partitions, expected: Partitions) -> bool {
-        let (differ, current) = (owned != expected, Some((owned, expected)));
-        self.repeats = if self.previous == current { self.repeats + 1 } else { 1 };
-        self.previous = current;
-        if self.repeats < if differ { DIFFERING_LOOKUPS } else { MATCHING_LOOKUPS } {
-            return false;
+        let status =
+            expected.map_or(AssignmentStatus::Undecided, |expected| self.comparison.record(owned, expected));
+        if status != AssignmentStatus::Undecided {
+            *self = Self::default();
         }
-        *self = Self::default();
-        differ
+        status == AssignmentStatus::Missed
     }
+}
+
+fn next_lookup() -> Instant {
+    Instant::now() + Duration::from(AssignmentComparison::LOOKUP_INTERVAL)
 }
 
 /// Asks the broker for a member's partitions on another thread. The result is `None` if the lookup fails, or if the
@@ -92,25 +80,4 @@ fn look_up(kafka: Kafka, group: String, member: CString, topics: Topics) -> Rece
     };
     let _detached = thread::Builder::new().name("handstamp-group".to_owned()).spawn(lookup);
     receiver
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_lasting_difference_is_a_missed_assignment() {
-        let mut check = AssignmentCheck::default();
-        let set = |count: i32| (0..count).map(|partition| TopicPartition { topic: 0, partition }).collect();
-        check.request_timed_out();
-        assert!(!check.compare(set(1), set(1)));
-        for owned in [1, 2] {
-            assert!((1..DIFFERING_LOOKUPS).all(|_| !check.compare(set(owned), set(3))));
-        }
-        assert!(check.compare(set(2), set(3)));
-
-        check.request_timed_out();
-        assert!(!check.compare(set(3), set(3)) && check.next_lookup.is_some());
-        assert!(!check.compare(set(3), set(3)) && check.next_lookup.is_none());
-    }
 }
