@@ -59,6 +59,7 @@ mod sub_lane;
 mod tests;
 mod time;
 pub mod truncation;
+mod truncation_gate;
 mod versions;
 mod watermark;
 
@@ -91,4 +92,5 @@ pub use self::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, SubLaneSnaps
 pub use self::stall::{Idle, IdleCause, StallDetector};
 pub use self::step::{Step, StepResult};
 pub use self::time::Millis;
+pub use self::truncation_gate::{Arriving, Check, Cleared, TruncationGate};
 pub use self::versions::{OnEqual, OnGap, Version, Versions};

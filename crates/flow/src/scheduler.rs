@@ -141,6 +141,12 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
+    /// Returns whether the scheduler wants a partition not to fetch.
+    #[must_use]
+    pub fn is_paused(&self, tp: TopicPartition) -> bool {
+        self.partitions.get(&tp).is_none_or(|partition| partition.paused || !partition.is_open())
+    }
+
     /// Returns the partition if `epoch` is current and it is not draining.
     fn open(&mut self, tp: TopicPartition, epoch: Epoch) -> Option<&mut Partition<R>> {
         self.partitions.get_mut(&tp).filter(|partition| partition.epoch == epoch && partition.is_open())

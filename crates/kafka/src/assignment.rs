@@ -83,11 +83,6 @@ impl Assignment {
         self.held.is_empty()
     }
 
-    /// Returns each held partition with its epoch and next offset.
-    pub(super) fn positions(&self) -> impl Iterator<Item = (TopicPartition, Epoch, i64)> {
-        self.held.iter().map(|(tp, held)| (*tp, held.epoch, held.next))
-    }
-
     /// Records newly assigned partitions. With the eager protocol, they replace all previous ones.
     pub(super) fn given(&mut self, consumer: &Consumer, tps: &[TopicPartition]) {
         if !is_cooperative(consumer) {

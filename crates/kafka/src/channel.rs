@@ -24,8 +24,8 @@ pub enum Input {
     Records(Vec<Fetched>),
     /// The client's positions, which also advance past transaction markers when no records are delivered.
     Positions(Vec<(TopicPartition, Epoch, i64)>),
-    /// An offset is out of range. librdkafka does not name the partition, so this lists the positions of all.
-    OffsetOutOfRange(Vec<(TopicPartition, Epoch, i64)>),
+    /// An offset is out of range. librdkafka does not name the partition, and stops fetching it.
+    OffsetOutOfRange,
     /// librdkafka failed to assign these partitions.
     NotAssigned(Vec<TopicPartition>),
     /// An error to report to the operator.

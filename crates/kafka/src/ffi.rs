@@ -270,13 +270,12 @@ pub(super) fn leader_epoch(message: &BorrowedMessage<'_>) -> i32 {
     unsafe { sys::rd_kafka_message_leader_epoch(message.ptr()) }
 }
 
-/// Returns the leader epoch of a list's first element, or -1.
-pub(super) fn first_leader_epoch(list: &TopicPartitionList) -> i32 {
-    if list.count() == 0 {
-        return -1;
-    }
-    // SAFETY: the list is alive and has a first element.
-    unsafe { sys::rd_kafka_topic_partition_get_leader_epoch((*list.ptr()).elems) }
+/// Returns the leader epochs of a list's elements, in order. An unknown one is -1.
+pub(super) fn leader_epochs(list: &TopicPartitionList) -> impl Iterator<Item = i32> {
+    // SAFETY: the list is borrowed, and the index is in bounds.
+    (0..list.count()).map(|index| unsafe {
+        sys::rd_kafka_topic_partition_get_leader_epoch((*list.ptr()).elems.add(index))
+    })
 }
 
 /// Sets the leader epochs of a list's elements, in order.

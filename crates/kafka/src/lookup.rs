@@ -2,16 +2,15 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
+use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::{Offset, TopicPartitionList};
 use uuid::Uuid;
 
 use super::channel::{Command, Denial};
 use super::poll::{Poll, Slot, lock};
 use super::{Consumer, Kafka, Topics, assignment, ffi, metadata};
 use handstamp_flow::TopicPartition;
-use handstamp_flow::truncation::LogRange;
 
 /// How long any single request to the brokers may take.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);
@@ -41,7 +40,7 @@ pub enum LookupError {
 pub type Committed = Result<Option<i64>, LookupError>;
 
 impl LookupError {
-    fn of(what: &'static str, error: &KafkaError) -> Self {
+    pub(super) fn of(what: &'static str, error: &KafkaError) -> Self {
         match error.rdkafka_error_code() {
             Some(code) => Self::Code { what, code },
             None => Self::Other { what, text: error.to_string() },
@@ -106,7 +105,7 @@ impl Broker {
         ffi::known_end(&consumer, self.topics.name(tp), tp.partition)
     }
 
-    async fn ask<T: Send + 'static>(
+    pub(super) async fn ask<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&Consumer, &Topics) -> Result<T, LookupError> + Send + 'static,
     ) -> Result<T, LookupError> {
@@ -193,29 +192,6 @@ impl Broker {
             let found = metadata.topics().iter().find(|found| found.name() == &**name);
             let partitions = found.map(rdkafka::metadata::MetadataTopic::partitions).unwrap_or_default();
             Ok(partitions.iter().map(|found| TopicPartition { topic, partition: found.id() }).collect())
-        })
-        .await
-    }
-
-    /// Returns the extent of a partition's log and the epoch of its leader.
-    pub async fn log_range(&self, tp: TopicPartition) -> Result<LogRange, LookupError> {
-        const WHAT: &str = "read the partition's offset range";
-        self.ask(move |consumer, topics| {
-            let lookup = |which| {
-                let mut list = TopicPartitionList::new();
-                list.add_partition_offset(topics.name(tp), tp.partition, which)?;
-                let list = consumer.offsets_for_times(list, LIMIT)?;
-                let offset =
-                    list.elements().first().map(|element| element.error().map(|()| element.offset()));
-                match offset.transpose()? {
-                    Some(Offset::Offset(offset)) => Ok((offset, ffi::first_leader_epoch(&list))),
-                    _ => Err(KafkaError::OffsetFetch(RDKafkaErrorCode::OffsetNotAvailable)),
-                }
-            };
-            let failed = |error| LookupError::of(WHAT, &error);
-            let (low, _) = lookup(Offset::Beginning).map_err(failed)?;
-            let (high, leader_epoch) = lookup(Offset::End).map_err(failed)?;
-            Ok(LogRange { low, high, leader_epoch })
         })
         .await
     }

@@ -108,7 +108,7 @@ impl Poll {
                 }
             }
             let (mut records, mut bytes) = (Vec::new(), 0);
-            let mut wait = POLL;
+            let (mut wait, mut failure) = (POLL, None);
             while records.len() < BATCH && bytes < BATCH_BYTES {
                 match consumer.poll(wait) {
                     Some(Ok(record)) => {
@@ -127,9 +127,7 @@ impl Poll {
                         }
                     }
                     Some(Err(error)) => {
-                        if let Some(fatal) = self.evaluate(consumer, &error) {
-                            return End::Fatal(fatal);
-                        }
+                        failure = Some(error);
                         break;
                     }
                     None => break,
@@ -141,7 +139,10 @@ impl Poll {
                     return End::Asked;
                 }
             }
-            // Report positions only after the records that precede them.
+            // Report errors and positions only after the records that precede them.
+            if let Some(fatal) = failure.and_then(|error| self.evaluate(consumer, &error)) {
+                return End::Fatal(fatal);
+            }
             if positions_read.elapsed() >= POSITIONS_INTERVAL {
                 positions_read = Instant::now();
                 self.positions(consumer);
@@ -225,10 +226,7 @@ impl Poll {
         }
         let code = error.rdkafka_error_code()?;
         match code {
-            Code::AutoOffsetReset => {
-                let positions = consumer.context().assignment(|held| held.positions().collect());
-                self.notify(Input::OffsetOutOfRange(positions));
-            }
+            Code::AutoOffsetReset => self.notify(Input::OffsetOutOfRange),
             Code::PollExceeded => self.notify(Input::Error(ClientError::Evicted)),
             // The context has reported these, with their reasons.
             Code::Authentication | Code::SaslAuthenticationFailed | Code::SSL => {}

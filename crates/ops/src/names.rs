@@ -185,7 +185,7 @@ pub(super) const REASSIGNMENTS: Metric = counted(
 pub(super) const LOOKUP_FAILURES: Metric = counted(
     "handstamp_start_lookup_failures_total",
     BY_GROUP,
-    "Start offset lookups that failed in Kafka or the database. The worker retries them.",
+    "Start offset lookups and truncation checks that failed in Kafka or the database. The worker retries them.",
 );
 pub(super) const SAVE_FAILURES: Metric = counted(
     "handstamp_progress_save_failures_total",

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::ownership::Ticket;
 use handstamp_flow::truncation::{Anchor, LogRange};
-use handstamp_flow::{Epoch, Idle, JobId, LaneStart, NextOffset, Saved, TopicPartition};
+use handstamp_flow::{Check, Epoch, Idle, JobId, LaneStart, NextOffset, Saved, TopicPartition};
 use handstamp_inbox::apply::{JobDone, JobFailure};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::progress::TrackedPartition;
@@ -21,7 +21,9 @@ pub(super) enum Completion {
     TopicIds(Vec<Option<Uuid>>),
     /// For each topic, whether describing it was denied. `None` if the request failed.
     AccessProbed(Option<Vec<bool>>),
-    OffsetOutOfRange(Vec<(TopicPartition, Epoch)>),
+    /// Whether a log still has what was accepted from it.
+    Checked(Check, Result<bool, String>),
+    CheckRoundEnded,
     Probed(Vec<(Idle, Option<LogRange>)>),
 }
 
@@ -34,14 +36,6 @@ pub(super) struct Row {
     pub(super) consumer: ConsumerId,
     pub(super) partition: Arc<TrackedPartition>,
     /// The newest record fetched in this epoch or before it.
-    pub(super) anchor: Option<Anchor>,
-}
-
-/// The client's fetch position in a partition.
-pub(super) struct FetchPosition {
-    pub(super) tp: TopicPartition,
-    pub(super) epoch: Epoch,
-    pub(super) next: i64,
     pub(super) anchor: Option<Anchor>,
 }
 

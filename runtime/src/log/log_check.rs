@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sqlx::Pool;
 
-use handstamp_flow::TopicPartition;
 use handstamp_flow::truncation::{Anchor, Divergence, Hazard, LogRange, Recovery};
+use handstamp_flow::{Check, TopicPartition};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::progress::{Progress, TrackedPartition};
 use handstamp_inbox::store::{Store, truncation};
-use handstamp_kafka::Sampler;
+use handstamp_kafka::{Broker, Sampler};
 
 /// One round of checks, which share a Kafka client.
 pub(super) struct LogCheck(Arc<Mutex<Option<Sampler>>>);
@@ -68,7 +68,25 @@ impl LogCheck {
         })
     }
 
-    pub(super) async fn compare(
+    /// Reports for each partition whether its log still has everything that was accepted, and the offset after it.
+    pub(super) async fn accepted(
+        &self,
+        broker: &Broker,
+        checks: Vec<(Check, Option<Anchor>)>,
+        report: impl Fn(Check, Result<bool, String>),
+    ) {
+        let logs = broker.log_ranges(checks.iter().map(|(check, _)| check.tp).collect()).await;
+        for (check, anchor) in checks {
+            let is_intact = match logs.of(check.tp) {
+                Ok(log) if !(log.low..=log.high).contains(&check.next) => Ok(false),
+                Ok(log) => self.compare(check.tp, anchor, log).await.map(|divergence| divergence.is_none()),
+                Err(error) => Err(error.to_string()),
+            };
+            report(check, is_intact);
+        }
+    }
+
+    async fn compare(
         &self,
         tp: TopicPartition,
         anchor: Option<Anchor>,

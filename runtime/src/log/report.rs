@@ -58,6 +58,15 @@ impl Log {
         }
     }
 
+    pub(super) fn unchecked(&mut self, topic: &str, partition: i32, cause: &str) {
+        if let Some(repeats) = self.should_log("unchecked") {
+            warn!(
+                group = &*self.group,
+                repeats, "{topic}[{partition}] waits until its log can be checked for truncation: {cause}"
+            );
+        }
+    }
+
     pub(super) fn refused(&self, topic: &str, partition: i32, reason: &str) {
         error!(group = &*self.group, "{topic}[{partition}] is halted: {reason}");
     }

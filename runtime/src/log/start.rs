@@ -6,7 +6,7 @@ use sqlx::Pool;
 use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 
-use super::completion::{Completion, FetchPosition, OpenLane, Opened, Row, StartOutcome};
+use super::completion::{Completion, OpenLane, Opened, Row, StartOutcome};
 use super::log_check::{LogCheck, RowStatus};
 use super::ownership::Ticket;
 use handstamp_flow::OutOfRange;
@@ -18,7 +18,7 @@ use handstamp_inbox::handler::{OnOutOfRange, OnStuck, StartAt};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::progress::{self, Progress, Remembered, TrackedPartition};
 use handstamp_inbox::store::{Store, pending};
-use handstamp_kafka::{Broker, Committed, Kafka, Sampler, Topics};
+use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
@@ -88,9 +88,9 @@ impl<DB: Store> StartResolver<DB> {
             Err(error) => return (Vec::new(), Some(error)),
         };
         let (mut found, mut left, mut reason) = (Vec::new(), Vec::new(), None);
-        let check = self.log_check();
+        let (check, logs) = (self.log_check(), self.broker.log_ranges(tps.clone()).await);
         for tp in std::mem::take(tps) {
-            match self.decide(tp, &mut read, &check, rewound).await {
+            match self.decide(tp, &mut read, &logs, &check, rewound).await {
                 Ok(decided) => found.push((tp, decided)),
                 Err(error) => {
                     left.push(tp);
@@ -187,7 +187,9 @@ impl<DB: Store> StartResolver<DB> {
             // skipped instead of blocking the others.
             let patient = new.iter().all(|index| handlers[*index].0.options().start_at == StartAt::Earliest);
             let mut rows = Vec::new();
-            for (tp, committed) in self.broker.committed(partitions).await.map_err(text)? {
+            let offsets = self.broker.committed(partitions.clone()).await.map_err(text)?;
+            let logs = self.broker.log_ranges(partitions).await;
+            for (tp, committed) in offsets {
                 let committed = match committed {
                     Ok(committed) => committed.map(NextOffset),
                     Err(_) if patient => continue,
@@ -198,7 +200,7 @@ impl<DB: Store> StartResolver<DB> {
                 else {
                     continue;
                 };
-                let LogRange { low, high, .. } = match self.broker.log_range(tp).await {
+                let LogRange { low, high, .. } = match logs.of(tp) {
                     Ok(range) => range,
                     Err(_) if patient => continue,
                     Err(error) => return Err(text(error)),
@@ -256,7 +258,7 @@ impl<DB: Store> StartResolver<DB> {
         }
     }
 
-    fn log_check(&self) -> LogCheck {
+    pub(super) fn log_check(&self) -> LogCheck {
         LogCheck::new(Sampler::new(&self.kafka, &self.group, &self.topics))
     }
 
@@ -265,6 +267,7 @@ impl<DB: Store> StartResolver<DB> {
         &self,
         tp: TopicPartition,
         read: &mut Read,
+        logs: &LogRanges,
         check: &LogCheck,
         rewound: &mut Vec<(TopicPartition, String)>,
     ) -> Result<StartOutcome, String> {
@@ -287,7 +290,7 @@ impl<DB: Store> StartResolver<DB> {
             Ok(start) => start,
             Err(refusal) => return Ok(StartOutcome::Refused(refusal.to_string())),
         };
-        let log = self.broker.log_range(tp).await.map_err(text)?;
+        let log = logs.of(tp).map_err(text)?;
         let mut halted = Vec::new();
         for (index, (consumer, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
             let Some(row) = read.row(tp, index) else { continue };
@@ -392,22 +395,6 @@ impl<DB: Store> StartResolver<DB> {
             .and_now(next, Restarts::reach(next, NextOffset(high), options.order, options.batch_size()));
         counted.insert((tp, consumer.name()), restarts);
         restarts
-    }
-
-    /// Finds the partitions that are out of range or truncated. The client's error does not name them.
-    pub(super) async fn off_log(&self, stands: Vec<FetchPosition>, answer: UnboundedSender<Completion>) {
-        let (check, mut off) = (self.log_check(), Vec::new());
-        for FetchPosition { tp, epoch, next, anchor } in stands {
-            // The stall detector finds a partition that cannot be checked now.
-            let Ok(log) = self.broker.log_range(tp).await else { continue };
-            if next < log.low
-                || next > log.high
-                || matches!(check.compare(tp, anchor, log).await, Ok(Some(_)))
-            {
-                off.push((tp, epoch));
-            }
-        }
-        let _gone = answer.send(Completion::OffsetOutOfRange(off));
     }
 
     /// Whether all handlers of the partition accept a gap.

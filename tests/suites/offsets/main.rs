@@ -10,6 +10,7 @@ mod back_pressure;
 mod cluster_id;
 mod decisions;
 mod gaps;
+mod leaders;
 mod lost_assignment;
 mod membership;
 mod newcomers;

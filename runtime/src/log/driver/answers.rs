@@ -10,7 +10,6 @@ use handstamp_inbox::apply::{JobFailure, summarise};
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::store::Store;
 use handstamp_ops::job_log::JobInfo;
-use handstamp_ops::metrics::Reopened;
 
 /// Handles the results of spawned tasks.
 impl<DB: Store> Driver<DB> {
@@ -36,9 +35,10 @@ impl<DB: Store> Driver<DB> {
             Completion::Opened(opened) => self.opened(opened),
             Completion::TopicIds(ids) => self.compare_topic_ids(&ids),
             Completion::AccessProbed(hidden) => self.access_probed(hidden.as_deref()),
-            Completion::OffsetOutOfRange(off) => {
-                self.metrics.reopened(Reopened::OffsetOutOfRange, off.len());
-                self.open_again(off);
+            Completion::Checked(check, is_intact) => self.checked(check, is_intact),
+            Completion::CheckRoundEnded => {
+                self.check_rounds -= 1;
+                self.start_checks();
             }
             Completion::Probed(probes) => self.probed(probes),
         }

@@ -25,29 +25,13 @@ impl<DB: Store> Driver<DB> {
         match input {
             Input::Records(records) => {
                 self.log.broker_answers();
-                for last in
-                    records.chunk_by(|a, b| (a.tp, a.epoch) == (b.tp, b.epoch)).filter_map(<[_]>::last)
-                {
-                    let anchor = Anchor::from(last.id());
-                    self.raise_anchors(last.tp, last.epoch, |_| Some(anchor));
-                }
-                for record in records {
-                    let event = Event::Record {
-                        tp: record.tp,
-                        epoch: record.epoch,
-                        offset: Offset(record.offset),
-                        key: self.order_key(&record),
-                        bytes: record.message.size() + BOOKKEEPING,
-                        handle: record.message,
-                    };
-                    self.step(event);
-                    self.perform();
-                }
+                self.fetched(records);
             }
             Input::Positions(positions) => {
                 for (tp, epoch, position) in positions {
-                    self.raise_anchors(tp, epoch, |anchor| Some(Anchor { end: position, ..anchor? }));
-                    self.step(Event::Position { tp, epoch, position: NextOffset(position) });
+                    if self.gate.position(tp, epoch, position) {
+                        self.accept_position(tp, epoch, position);
+                    }
                 }
             }
             Input::Owned(tps) => {
@@ -82,10 +66,9 @@ impl<DB: Store> Driver<DB> {
                 self.owned.released(&tps);
                 self.step(Event::Lost { tps });
             }
-            Input::OffsetOutOfRange(positions) => {
-                let stands = positions.into_iter().map(|position| self.stand(position)).collect();
-                let (opening, answer) = (Arc::clone(&self.opening), self.answer.clone());
-                tokio::spawn(async move { opening.off_log(stands, answer).await });
+            Input::OffsetOutOfRange => {
+                self.gate.suspect_all();
+                self.start_checks();
             }
             Input::NotAssigned(tps) => {
                 let ours: Vec<TopicPartition> =
@@ -106,6 +89,31 @@ impl<DB: Store> Driver<DB> {
             }
             Input::Closed => self.poll_thread_ended(),
         }
+    }
+
+    /// Hands records that have passed the truncation gate to the scheduler.
+    pub(super) fn accept_records(&mut self, records: Vec<Fetched>) {
+        for last in records.chunk_by(|a, b| (a.tp, a.epoch) == (b.tp, b.epoch)).filter_map(<[_]>::last) {
+            let anchor = Anchor::from(last.id());
+            self.raise_anchors(last.tp, last.epoch, |_| Some(anchor));
+        }
+        for record in records {
+            let event = Event::Record {
+                tp: record.tp,
+                epoch: record.epoch,
+                offset: Offset(record.offset),
+                key: self.order_key(&record),
+                bytes: record.message.size() + BOOKKEEPING,
+                handle: record.message,
+            };
+            self.step(event);
+            self.perform();
+        }
+    }
+
+    pub(super) fn accept_position(&mut self, tp: TopicPartition, epoch: Epoch, position: i64) {
+        self.raise_anchors(tp, epoch, |anchor| Some(Anchor { end: position, ..anchor? }));
+        self.step(Event::Position { tp, epoch, position: NextOffset(position) });
     }
 
     /// Advances a partition's anchors. Call this before the scheduler sees the offsets, so that progress never passes
@@ -130,6 +138,7 @@ impl<DB: Store> Driver<DB> {
     /// Removes a partition that this worker no longer owns. Returns whether it was open.
     pub(super) fn forget(&mut self, tp: TopicPartition) -> bool {
         let open = self.owned.remove(tp);
+        self.gate.close(tp);
         self.metrics.closed(tp);
         let topic = self.topics.name(tp);
         self.health.update(|health| health.closed(&self.group, topic, tp.partition));

@@ -4,6 +4,7 @@ mod answers;
 mod inputs;
 mod partitions;
 mod stalls;
+mod truncation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -25,10 +26,11 @@ use crate::notice::Observers;
 use handstamp_core::message::{Message, Position};
 use handstamp_flow::{
     Action, Epoch, Event, JobId, LaneId, LogScheduler, Millis, Offset, Order, StallDetector, TopicPartition,
+    TruncationGate,
 };
 use handstamp_inbox::apply;
 use handstamp_inbox::store::{Connections, Store};
-use handstamp_kafka::{Broker, Command, Input, Kafka, Topics};
+use handstamp_kafka::{Broker, Command, Fetched, Input, Kafka, Topics};
 use handstamp_ops::Intervals;
 use handstamp_ops::batching::BatchModeReporter;
 use handstamp_ops::circuit::CircuitReporter;
@@ -86,6 +88,9 @@ pub(super) struct Driver<DB: Store> {
     zero: Instant,
     owned: Owned,
     stalls: StallDetector,
+    gate: TruncationGate<Fetched>,
+    /// How many rounds of the gate's checks are running.
+    check_rounds: usize,
     access: AccessTracker,
     /// Drained partitions that are yet to be handed back to the group.
     drained: Vec<TopicPartition>,
@@ -154,6 +159,8 @@ impl<DB: Store> Driver<DB> {
             zero: Instant::now(),
             owned: Owned::default(),
             stalls: StallDetector::new(Millis::from(parts.intervals.idle)),
+            gate: TruncationGate::default(),
+            check_rounds: 0,
             access: AccessTracker::default(),
             drained: Vec::new(),
             epochs: 0,

@@ -4,7 +4,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{Driver, Running};
-use crate::log::completion::{Completion, FetchPosition, Opened, StartOutcome};
+use crate::log::completion::{Completion, Opened, StartOutcome};
 use crate::log::start;
 use crate::notice::Notice;
 use handstamp_core::message::Position;
@@ -23,6 +23,9 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn open_after(&mut self, pause: Duration, tps: &[TopicPartition]) {
         let ticket = self.owned.opening(tps);
+        for tp in tps {
+            self.gate.close(*tp);
+        }
         self.health.update(|health| {
             for tp in tps {
                 health.opening(&self.group, self.topics.name(*tp), tp.partition);
@@ -55,6 +58,7 @@ impl<DB: Store> Driver<DB> {
                     self.epochs += 1;
                     let epoch = Epoch(self.epochs);
                     self.owned.opened(tp, epoch);
+                    self.gate.open(tp, epoch, at, leader_epoch);
                     let position = self.position(tp, at);
                     self.log.started(&position, &notes);
                     self.metrics.started(gone);
@@ -82,6 +86,7 @@ impl<DB: Store> Driver<DB> {
     pub(super) fn refuse(&mut self, tp: TopicPartition, reason: &str) {
         let topic = Arc::clone(self.topics.name(tp));
         self.metrics.closed(tp);
+        self.gate.close(tp);
         if self.owned.refused(tp, reason) {
             self.metrics.refused();
             self.health.update(|health| health.refused(&self.group, &topic, tp.partition, reason));
@@ -103,6 +108,8 @@ impl<DB: Store> Driver<DB> {
             return;
         }
         self.connections.release_idle();
+        self.gate.retry_failed();
+        self.start_checks();
         let refused = self.owned.all_refused();
         if !refused.is_empty() {
             self.open(&refused);
@@ -212,11 +219,6 @@ impl<DB: Store> Driver<DB> {
         // The next owner reads and rewrites the count, so this must come first.
         let _unrecorded = tokio::time::timeout(super::HANDOVER_TIMEOUT, recorded).await;
         self.owned.released(tps);
-    }
-
-    pub(super) fn stand(&self, (tp, epoch, next): (TopicPartition, Epoch, i64)) -> FetchPosition {
-        let anchor = self.rows.get(&(tp, epoch)).into_iter().flatten().filter_map(|row| row.anchor).max();
-        FetchPosition { tp, epoch, next, anchor }
     }
 
     pub(super) fn open_again(&mut self, tps: Vec<(TopicPartition, Epoch)>) {

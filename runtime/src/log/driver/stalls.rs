@@ -20,10 +20,8 @@ impl<DB: Store> Driver<DB> {
         }
         let (broker, answer) = (self.broker.clone(), self.answer.clone());
         tokio::spawn(async move {
-            let mut probes = Vec::new();
-            for idle in due {
-                probes.push((idle, broker.log_range(idle.tp).await.ok()));
-            }
+            let logs = broker.log_ranges(due.iter().map(|idle| idle.tp).collect()).await;
+            let probes = due.into_iter().map(|idle| (idle, logs.of(idle.tp).ok())).collect();
             let _gone = answer.send(Completion::Probed(probes));
         });
     }
@@ -33,19 +31,21 @@ impl<DB: Store> Driver<DB> {
         let mut rebuild = None;
         for (idle @ Idle { tp, epoch, next }, log) in probes {
             let position = self.position(tp, next);
+            if let Some(log) = log {
+                self.gate.probed(tp, epoch, log.leader_epoch);
+            }
             match self.stalls.probed(self.now(), idle, log, self.broker.known_end(tp)) {
                 Some(IdleCause::Stalled) => {
                     self.log.stalled(&position);
                     self.metrics.reopened(Reopened::Stalled, 1);
                     rebuild = Some(Command::Rebuild(tp));
                 }
-                Some(IdleCause::OffsetOutOfRange) => {
-                    self.answered(Completion::OffsetOutOfRange(vec![(tp, epoch)]));
-                }
+                Some(IdleCause::OffsetOutOfRange) => self.reopen_out_of_range(tp, epoch),
                 Some(IdleCause::OpenTransaction) => self.log.open_transaction(&position),
                 None => {}
             }
         }
+        self.start_checks();
         if let Some(rebuild) = rebuild {
             self.measure();
             self.broker.command(rebuild);

@@ -1,0 +1,87 @@
+//! Passes fetched records through the truncation gate, and runs the checks that it asks for.
+
+use std::sync::Arc;
+
+use super::Driver;
+use crate::log::completion::Completion;
+use handstamp_flow::truncation::Anchor;
+use handstamp_flow::{Arriving, Check, Epoch, TopicPartition};
+use handstamp_inbox::store::Store;
+use handstamp_kafka::{Command, Fetched};
+use handstamp_ops::metrics::Reopened;
+
+/// The most rounds of checks that run at once. Each has a Kafka client of its own.
+const MAX_ROUNDS: usize = 4;
+
+impl<DB: Store> Driver<DB> {
+    pub(super) fn fetched(&mut self, records: Vec<Fetched>) {
+        let count = records.len();
+        let pass = |record: Fetched| {
+            let Fetched { tp, epoch, offset, leader_epoch, .. } = record;
+            self.gate.record(
+                tp,
+                epoch,
+                Arriving { offset, leader_epoch, bytes: record.message.size(), handle: record },
+            )
+        };
+        let accepted: Vec<_> = records.into_iter().filter_map(pass).collect();
+        if accepted.len() < count {
+            for (tp, epoch) in self.gate.overflowing() {
+                self.broker.command(Command::Pause(tp, epoch));
+            }
+            self.start_checks();
+        }
+        self.accept_records(accepted);
+    }
+
+    pub(super) fn start_checks(&mut self) {
+        if self.check_rounds >= MAX_ROUNDS || self.stopping {
+            return;
+        }
+        let due = self.gate.due();
+        let checks: Vec<_> =
+            due.into_iter().map(|check| (check, self.anchor(check.tp, check.epoch))).collect();
+        if checks.is_empty() {
+            return;
+        }
+        self.check_rounds += 1;
+        let (resolver, answer) = (Arc::clone(&self.opening), self.answer.clone());
+        tokio::spawn(async move {
+            let report = |check, result| drop(answer.send(Completion::Checked(check, result)));
+            resolver.log_check().accepted(&resolver.broker, checks, report).await;
+            let _gone = answer.send(Completion::CheckRoundEnded);
+        });
+    }
+
+    /// `is_intact` says whether the log still has everything that was accepted, and the offset after it.
+    pub(super) fn checked(&mut self, check: Check, is_intact: Result<bool, String>) {
+        let Check { tp, epoch, .. } = check;
+        match is_intact {
+            Ok(true) => {
+                let Some(cleared) = self.gate.intact(check) else { return };
+                if cleared.was_paused && !self.core.is_paused(tp) {
+                    self.broker.command(Command::Resume(tp, epoch));
+                }
+                self.accept_records(cleared.records);
+                if let Some(position) = cleared.position {
+                    self.accept_position(tp, epoch, position);
+                }
+            }
+            Ok(false) => self.reopen_out_of_range(tp, epoch),
+            Err(error) => {
+                self.gate.failed(check);
+                self.metrics.lookup_failed();
+                self.log.unchecked(self.topics.name(tp), tp.partition, &error);
+            }
+        }
+    }
+
+    pub(super) fn reopen_out_of_range(&mut self, tp: TopicPartition, epoch: Epoch) {
+        self.metrics.reopened(Reopened::OffsetOutOfRange, 1);
+        self.open_again(vec![(tp, epoch)]);
+    }
+
+    fn anchor(&self, tp: TopicPartition, epoch: Epoch) -> Option<Anchor> {
+        self.rows.get(&(tp, epoch)).into_iter().flatten().filter_map(|row| row.anchor).max()
+    }
+}
