@@ -17,6 +17,11 @@ use handstamp_core::message::Message;
 use handstamp_flow::TopicPartition;
 use handstamp_flow::truncation::RecordId;
 
+/// The `fetch.wait.max.ms` of a read. A longer one would let a fetch at the end of one log delay the next read.
+const SHORT_WAIT: &str = "1";
+/// The wait of a second try. Before Kafka 3.8 it also limits a read from tiered storage (KAFKA-15776).
+const LONG_WAIT: &str = "4000";
+
 /// A client that never joins its group. It connects on first use. Reading from it and dropping it both block.
 pub struct Sampler {
     kafka: Kafka,
@@ -33,7 +38,6 @@ impl Sampler {
         config
             .set("enable.partition.eof", "true")
             .set("fetch.min.bytes", "1")
-            .set("fetch.wait.max.ms", "1")
             .set("fetch.message.max.bytes", "16384")
             .set("queued.min.messages", "1");
         Self { kafka: kafka.clone(), config, topics: topics.clone(), client: None }
@@ -41,13 +45,18 @@ impl Sampler {
 
     /// Returns the first record at or after an offset, or `None` if there is none.
     pub fn first_from(&mut self, tp: TopicPartition, offset: i64) -> KafkaResult<Option<RecordId>> {
-        let client = match &mut self.client {
-            Some(client) => client,
-            none => none.insert(
-                Client::new(&self.kafka, &self.config, Diagnostics::default())
-                    .map_err(|error| KafkaError::ClientCreation(error.to_string()))?,
-            ),
-        };
+        let client = self.client.take().map_or_else(|| self.connect(SHORT_WAIT), Ok)?;
+        let record = self.read(&client, tp, offset);
+        self.client = Some(client);
+        record.or_else(|_| self.read(&self.connect(LONG_WAIT)?, tp, offset))
+    }
+
+    fn connect(&self, wait: &str) -> KafkaResult<LookupClient> {
+        Client::new(&self.kafka, self.config.clone().set("fetch.wait.max.ms", wait), Diagnostics::default())
+            .map_err(|error| KafkaError::ClientCreation(error.to_string()))
+    }
+
+    fn read(&self, client: &LookupClient, tp: TopicPartition, offset: i64) -> KafkaResult<Option<RecordId>> {
         let topic = self.topics.name(tp);
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(topic, tp.partition, Offset::Offset(offset))?;
