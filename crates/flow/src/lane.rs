@@ -202,9 +202,9 @@ impl Lane {
         self.sub_lane(sub_lane).map_or(after, |sub_lane| sub_lane.failed(offsets, outcome, ending, seed, job))
     }
 
-    pub(crate) fn wait_until(&mut self, sub_lane: u16, at: Millis) {
+    pub(crate) fn wait_until(&mut self, sub_lane: u16, now: Millis, at: Millis) {
         if let Some(sub_lane) = self.sub_lane(sub_lane) {
-            sub_lane.wait_until(at);
+            sub_lane.wait_until(now, at);
         }
     }
 

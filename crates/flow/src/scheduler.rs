@@ -299,7 +299,7 @@ impl<R: Clone> LogScheduler<R> {
         let delay = match next {
             Next::Probe => {
                 if open {
-                    state.wait_until(number, Millis(u64::MAX));
+                    state.wait_until(number, now, Millis(u64::MAX));
                     self.circuits.entry(lane.handler_id()).or_default().held.push_back(sub_lane);
                 }
                 return;
@@ -319,7 +319,7 @@ impl<R: Clone> LogScheduler<R> {
         if delay == Millis(0) {
             self.want(sub_lane);
         } else {
-            state.wait_until(number, now + delay);
+            state.wait_until(number, now, now + delay);
             self.waiting.insert((now + delay, sub_lane));
         }
     }

@@ -56,6 +56,8 @@ pub struct SubLaneSnapshot {
     pub waiting_until: Option<Millis>,
     /// How often its first record has failed.
     pub failures: u32,
+    /// Since when its first record is being retried, and that record.
+    pub retrying: Option<(Millis, Offset)>,
     /// Its first record, if that record's handler call repeatedly hits database failures.
     pub stuck: Option<Offset>,
     /// Whether its first record must not be run again.

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use super::truncation::LogRange;
 use super::{Epoch, Millis, Snapshot, TopicPartition};
 
+/// How many probes in a row must fail. One failure may be a leader election.
+const FAILED_PROBES: u32 = 2;
+
 /// A partition that has no work running or scheduled, and has made no progress for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Idle {
@@ -19,12 +22,14 @@ pub struct Idle {
 /// Why a partition is idle, if not for lack of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdleCause {
-    /// Its log has had readable records at two probes in a row.
+    /// Its log has had readable records at two probes, with no progress between them.
     Stalled,
     /// Its offset is not in the log.
     OffsetOutOfRange,
     /// The remaining records follow a producer's open transaction.
     OpenTransaction,
+    /// Its log cannot be probed, so nothing shows that it has no records.
+    Unreachable,
 }
 
 /// Watches the partitions of one client.
@@ -41,7 +46,9 @@ struct Watch {
     at: Idle,
     /// `None` while a probe is running.
     probe_at: Option<Millis>,
+    /// The result of the last probe that the broker answered.
     last_probe: Option<IdleCause>,
+    failed_probes: u32,
 }
 
 impl StallDetector {
@@ -66,7 +73,8 @@ impl StallDetector {
                 self.stalled.remove(&at.tp);
             }
             if !is_busy {
-                let fresh = Watch { at, probe_at: Some(now + self.period), last_probe: None };
+                let fresh =
+                    Watch { at, probe_at: Some(now + self.period), last_probe: None, failed_probes: 0 };
                 self.watches
                     .insert(at.tp, before.remove(&at.tp).filter(|watch| watch.at == at).unwrap_or(fresh));
             }
@@ -89,9 +97,13 @@ impl StallDetector {
         high_watermark: Option<i64>,
     ) -> Option<IdleCause> {
         let watch = self.watches.get_mut(&at.tp).filter(|watch| watch.at == at)?;
-        watch.probe_at = Some(now + self.period);
+        let Some(log) = log else {
+            watch.probe_at = Some(now + Millis(self.period.0 / 2));
+            watch.failed_probes = watch.failed_probes.saturating_add(1);
+            return (watch.failed_probes >= FAILED_PROBES).then_some(IdleCause::Unreachable);
+        };
+        (watch.probe_at, watch.failed_probes) = (Some(now + self.period), 0);
         let previous = watch.last_probe.take();
-        let log = log?;
         watch.last_probe = if at.next < log.low || at.next > log.high {
             Some(IdleCause::OffsetOutOfRange)
         } else if at.next < log.high {
@@ -113,6 +125,11 @@ impl StallDetector {
     /// Returns the partitions that stalled and have made no progress since, each with its offset.
     pub fn stalled(&self) -> impl Iterator<Item = (TopicPartition, i64)> {
         self.stalled.iter().map(|(tp, next)| (*tp, *next))
+    }
+
+    /// Returns the idle partitions whose logs cannot be probed.
+    pub fn unreachable(&self) -> impl Iterator<Item = TopicPartition> {
+        self.watches.values().filter(|watch| watch.failed_probes >= FAILED_PROBES).map(|watch| watch.at.tp)
     }
 
     /// Returns the partitions that wait for a producer to end its transaction.

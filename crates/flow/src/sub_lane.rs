@@ -15,6 +15,8 @@ pub(crate) struct SubLane {
     policy: RetryPolicy,
     state: State,
     first: RetryState,
+    /// When its first record first had to wait for a retry.
+    retrying_since: Option<Millis>,
     sizer: BatchSizer,
     /// The record in whose handler a batch failed. The records before it run together, and it runs alone.
     culprit: Option<Offset>,
@@ -67,6 +69,7 @@ impl SubLane {
             },
             state: State::Idle,
             first: RetryState::default(),
+            retrying_since: None,
             sizer: BatchSizer::new(lane.batch),
             culprit: None,
             suspect_until: None,
@@ -195,6 +198,7 @@ impl SubLane {
         self.culprit.take_if(|culprit| !self.queue.contains(culprit));
         self.state = State::Idle;
         self.first = RetryState::default();
+        self.retrying_since = None;
         if ending.turn_wait.is_some() {
             self.sizer.end_caution();
         }
@@ -243,7 +247,8 @@ impl SubLane {
         self.first.failed(self.policy, outcome, JobReport { in_handler, ..ending }, seed, job)
     }
 
-    pub(crate) fn wait_until(&mut self, at: Millis) {
+    pub(crate) fn wait_until(&mut self, now: Millis, at: Millis) {
+        self.retrying_since.get_or_insert(now);
         self.state = State::Waiting(at);
     }
 
@@ -255,6 +260,7 @@ impl SubLane {
                 _ => None,
             },
             failures: self.first.failures,
+            retrying: self.retrying_since.zip(self.queue.first().copied()),
             stuck: self.queue.first().copied().filter(|_| self.first.is_stuck()),
             halted: self.state == State::Halted,
         }

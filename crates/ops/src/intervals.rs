@@ -7,6 +7,8 @@ pub struct Intervals {
     pub inspect: Duration,
     /// How long a partition may be idle before its log is probed. Two probes in a row that find lag make a stall.
     pub idle: Duration,
+    /// How long a message may be retried before the worker is not ready.
+    pub retrying: Duration,
     /// Between polls for requested replays.
     pub replay_poll: Duration,
     /// Between polls for stored and enqueued messages.
@@ -24,6 +26,7 @@ impl Default for Intervals {
         Self {
             inspect: Duration::from_secs(5),
             idle: Duration::from_secs(15),
+            retrying: Duration::from_secs(45),
             replay_poll: Duration::from_secs(2),
             stored_poll: Duration::from_millis(250),
             catch_up: Duration::from_secs(30),

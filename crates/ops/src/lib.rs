@@ -21,6 +21,7 @@ mod messaging;
 pub mod metrics;
 pub mod names;
 pub mod outbox;
+pub mod retrying;
 pub mod signal;
 pub mod spans;
 pub mod tasks;

@@ -197,6 +197,7 @@ pub struct GroupMetrics {
     paused: Gauge,
     opening: Gauge,
     refused: Gauge,
+    unreachable: Gauge,
     rebalances: Family<Rebalance>,
     starts: Counter,
     gone: Counter,
@@ -231,6 +232,7 @@ impl GroupMetrics {
             paused: partitions("paused"),
             opening: partitions("opening"),
             refused: partitions("refused"),
+            unreachable: names::UNREACHABLE.gauge(&labels),
             rebalances: Family::new(names::REBALANCES, &labels, rebalance, &REBALANCES),
             starts: names::PARTITION_STARTS.counter(&labels),
             gone: names::GONE_OFFSETS.counter(&labels),
@@ -263,6 +265,10 @@ impl GroupMetrics {
 
     pub fn reopened(&self, reason: Reopened, partitions: usize) {
         self.reopened.add(reason, count(partitions));
+    }
+
+    pub fn unreachable(&self, partitions: usize) {
+        self.unreachable.set(float(partitions));
     }
 
     pub fn lookup_failed(&self) {

@@ -318,6 +318,8 @@ pub const ALL: &[Metric] = &[
     STORED_OLDEST,
     UNUSABLE_VALUES,
     CIRCUIT_OPEN,
+    UNREACHABLE,
+    NO_PROGRESS,
     BATCH_MODE,
 ];
 
@@ -378,6 +380,20 @@ pub(super) const CIRCUIT_OPEN: Metric = gauged(
     &["consumer"],
     Unit::Count,
     "1 while the handler is paused because most of its messages fail, otherwise 0.",
+);
+
+pub(super) const UNREACHABLE: Metric = gauged(
+    "handstamp_unreachable_partitions",
+    BY_GROUP,
+    Unit::Count,
+    "Idle partitions whose leader has failed two probes in a row. Their lag is unknown.",
+);
+
+pub(super) const NO_PROGRESS: Metric = gauged(
+    "handstamp_no_progress",
+    &["consumer", "topic"],
+    Unit::Count,
+    "1 while a message has been retried for over 45 seconds and blocks those ordered after it, otherwise 0.",
 );
 
 pub(super) const BATCH_MODE: Metric = gauged(

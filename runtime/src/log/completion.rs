@@ -24,7 +24,7 @@ pub(super) enum Completion {
     /// Whether a log still has what was accepted from it.
     Checked(Check, Result<bool, String>),
     CheckRoundEnded,
-    Probed(Vec<(Idle, Option<LogRange>)>),
+    Probed(Vec<(Idle, Result<LogRange, LookupError>)>),
 }
 
 /// How a job ended.

@@ -20,6 +20,8 @@ use handstamp_inbox::store::progress::{self, Remembered, Tracking};
 use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::spans;
 
+pub(super) const UNRECORDED: &str = "the cause was not recorded";
+
 /// The latest failure of each sub-lane's first message, kept for its dead letter.
 #[derive(Debug, Default)]
 pub(super) struct Failures(BTreeMap<(LaneId, u16), (Offset, Reason, String)>);
@@ -39,7 +41,7 @@ impl Failures {
     pub(super) fn park(&self, sub_lane: (LaneId, u16), offset: Option<Offset>, attempts: u32) -> apply::Task {
         let (reason, error) = match self.0.get(&sub_lane) {
             Some((at, reason, error)) if Some(*at) == offset => (*reason, error.clone()),
-            _ => (Reason::Failed, "the cause was not recorded".to_owned()),
+            _ => (Reason::Failed, UNRECORDED.to_owned()),
         };
         apply::Task::Park { reason, error, attempts }
     }

@@ -91,6 +91,12 @@ impl Log {
         error!(group = &*self.group, %position, "the Kafka client stopped fetching a partition that has records; rebuilding it");
     }
 
+    pub(super) fn unreachable(&mut self, position: &Position, cause: &LookupError) {
+        if let Some(repeats) = self.should_log("unreachable") {
+            error!(group = &*self.group, %position, repeats, "cannot reach the leader of an idle partition: {cause}");
+        }
+    }
+
     pub(super) fn open_transaction(&mut self, position: &Position) {
         if let Some(repeats) = self.should_log("open transaction") {
             warn!(group = &*self.group, %position, repeats, "waiting for a producer to commit or abort its Kafka transaction");

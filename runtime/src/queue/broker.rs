@@ -386,8 +386,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             handler.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
 
         let id = |index: usize| messages[index].id().map(str::to_owned);
-        let position =
-            &|index| id(index).map_or_else(|| name.to_string(), |id| format!("{name}@{}", Escaped(id)));
+        let position = &|index: usize| self.describe(&items[index]);
         let info = JobInfo {
             consumer,
             metrics: &self.jobs,
@@ -434,6 +433,11 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         let Binding { consumer, id, name, .. } = &self.binding;
         let key = consumer.stored_key(&item.message);
         ParkedAt::Queue(*id, name.to_string(), dead_letters::digest(&item.message, key.as_deref()))
+    }
+
+    fn describe(&self, item: &Item<AnyReceipt>) -> String {
+        let name = &self.binding.name;
+        item.message.id().map_or_else(|| name.to_string(), |id| format!("{name}@{}", Escaped(id)))
     }
 
     fn report_mode(&self, mode: BatchMode) {

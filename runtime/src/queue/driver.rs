@@ -21,6 +21,7 @@ use handstamp_inbox::apply::Task;
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::store::replays::ParkedAt;
 use handstamp_ops::circuit::{self, CircuitReporter};
+use handstamp_ops::retrying::RetryReporter;
 
 const NEAR_DELIVERY_LIMIT: &str = "the handler made no progress for several deliveries, and the broker would soon have \
                                    dropped this message; replay it once the handler works";
@@ -53,6 +54,7 @@ struct QueueDriver<F: Feed> {
     cancel_receive: StopSignal,
     cancel_jobs: StopSignal,
     circuit: CircuitReporter,
+    retries: RetryReporter,
     error: Option<WorkerError>,
 }
 
@@ -91,10 +93,11 @@ pub(crate) async fn run<F: Feed>(
 
 impl<F: Feed> QueueDriver<F> {
     fn new(feed: Arc<F>) -> Self {
-        let Binding { context, consumer, config, .. } = feed.binding();
+        let Binding { context, consumer, name, config, .. } = feed.binding();
         Self {
             scheduler: QueueScheduler::new(*config, feed.limits()),
             circuit: CircuitReporter::new(consumer.name(), &context.health),
+            retries: RetryReporter::new(consumer.name(), name, &context.health),
             zero: Instant::now(),
             tasks: JoinSet::new(),
             writes: JoinSet::new(),
@@ -300,7 +303,7 @@ impl<F: Feed> QueueDriver<F> {
     }
 
     fn inspect(&mut self) {
-        let Binding { consumer, name, connections, log, .. } = self.feed.binding();
+        let Binding { context, consumer, name, connections, log, .. } = self.feed.binding();
         let snapshot = self.scheduler.snapshot();
         let stuck = snapshot.stuck.map(|ticket| self.cause(ticket).1);
         if let Some(error) = &stuck {
@@ -309,6 +312,11 @@ impl<F: Feed> QueueDriver<F> {
         for (started, messages) in self.running.values() {
             lock(log).check_running(consumer.name(), &consumer.options(), name, *messages, started.elapsed());
         }
+        let overdue = snapshot
+            .retrying
+            .filter(|(since, _)| Duration::from(*since) + context.intervals.retrying <= self.zero.elapsed());
+        self.retries
+            .set(overdue.map(|(_, ticket)| (self.feed.describe(&self.items[&ticket]), self.cause(ticket).1)));
         self.circuit.set(snapshot.is_paused);
         self.feed.report_state(snapshot, stuck);
         connections.release_idle();

@@ -157,6 +157,9 @@ pub(crate) trait Feed: Send + Sync + 'static {
     /// Identifies the dead letter of a message.
     fn parked_at(&self, item: &Item<Self::Receipt>) -> ParkedAt;
 
+    /// Names a message for the operator.
+    fn describe(&self, item: &Item<Self::Receipt>) -> String;
+
     fn report_mode(&self, _mode: BatchMode) {}
 
     fn report_state(&self, _snapshot: QueueSnapshot, _stuck: Option<String>) {}

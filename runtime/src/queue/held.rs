@@ -352,6 +352,10 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         }
     }
 
+    fn describe(&self, item: &Item<Lease>) -> String {
+        format!("dead letter {}", item.receipt.letter.id)
+    }
+
     fn parked_at(&self, item: &Item<Lease>) -> ParkedAt {
         ParkedAt::Row(item.receipt.letter.id)
     }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use handstamp::{Kafka, Notice};
+use anyhow::ensure;
+use handstamp::{Kafka, Notice, Problem};
 use handstamp_ops::Intervals;
-use handstamp_tests::{Running, TestTopic};
+use handstamp_tests::{Running, TestTopic, eventually};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -73,4 +74,33 @@ async fn records_of_a_new_leader_wait_until_the_log_is_checked() {
     let starts = worker.heard().iter().filter(|notice| matches!(notice, Notice::PartitionStarted { .. }));
     assert_eq!(starts.count(), 12, "an intact log needs no restart");
     assert_eq!(cluster.scene.applied().await, [ids("a", 0..12), ids("b", 0..12)].concat());
+}
+
+#[tokio::test]
+async fn an_unreachable_broker_is_a_problem_for_its_own_partitions_only() {
+    let cluster = Cluster::new().await;
+    cluster.produce("a").await;
+    let (mut worker, health) = cluster.start();
+    worker.until_done(12).await;
+
+    cluster.mock.broker_down(3).unwrap();
+    eventually(2 * SOON, async || {
+        let problems = health.report().problems;
+        let partition = |problem: &Problem| match problem {
+            Problem::Unreachable { partition, .. } => Some(*partition),
+            _ => None,
+        };
+        ensure!(problems.iter().map(partition).eq([2, 5, 8, 11].map(Some)), "{problems:?}");
+        Ok(())
+    })
+    .await;
+
+    cluster.mock.broker_up(3).unwrap();
+    eventually(2 * SOON, async || {
+        ensure!(health.is_ready(), "{health:?}");
+        Ok(())
+    })
+    .await;
+    cluster.produce("b").await;
+    worker.until_done(12).await;
 }

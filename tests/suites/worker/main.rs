@@ -21,6 +21,7 @@ mod installation;
 mod isolation;
 mod log_escaping;
 mod logs;
+mod no_progress;
 mod offset_first;
 mod order;
 mod outages;

@@ -13,6 +13,8 @@ pub(super) struct Entry {
     /// When its deadline was last set.
     pub(super) extended: Millis,
     pub(super) retry: RetryState,
+    /// When it first failed on its own.
+    pub(super) retrying_since: Option<Millis>,
     /// The reason to give once `retry` says to park it.
     pub(super) park_reason: ParkReason,
     /// `None` until the stored count has been read.
@@ -51,6 +53,7 @@ impl Backlog {
                 received: now,
                 extended: now,
                 retry: RetryState::after(arrival.failures),
+                retrying_since: None,
                 park_reason: ParkReason::Failed,
                 crashes: (!arrival.redelivered).then_some(0),
                 max_batch: if arrival.malformed { 1 } else { usize::MAX },

@@ -230,6 +230,7 @@ impl QueueScheduler {
             entry.retry.failed(policy, outcome, report, self.config.seed, job.id)
         };
         entry.max_batch = 1;
+        entry.retrying_since.get_or_insert(self.now);
         let is_abort = outcome == Outcome::Environment && report.in_handler;
         entry.aborts = entry.aborts.saturating_add(is_abort.into());
         let parks_as_stuck = is_abort

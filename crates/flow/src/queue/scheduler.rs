@@ -105,6 +105,8 @@ pub struct QueueSnapshot {
     pub is_paused: bool,
     /// A message that keeps hitting database failures.
     pub stuck: Option<Ticket>,
+    /// The message that has been retried for longest, and since when.
+    pub retrying: Option<(Millis, Ticket)>,
 }
 
 impl QueueScheduler {
@@ -207,6 +209,10 @@ impl QueueScheduler {
             bytes: self.held_bytes(),
             running: self.jobs.len(),
             is_paused: self.breaker.is_open() && !self.backlog.entries.is_empty(),
+            retrying: entries
+                .clone()
+                .filter_map(|(ticket, entry)| Some((entry.retrying_since?, *ticket)))
+                .min(),
             stuck: entries.find(|(_, entry)| entry.retry.is_stuck()).map(|(ticket, _)| *ticket),
         }
     }

@@ -16,10 +16,18 @@ fn probe(shell: &Shell, ends: &[Option<i64>]) -> Vec<IdleCause> {
 }
 
 #[test]
-fn a_stall_takes_two_probes_in_a_row_that_find_lag() {
+fn a_stall_takes_two_probes_that_find_lag() {
     let shell = Shell::assigned();
-    assert_eq!(probe(&shell, &[Some(0), Some(0), Some(5), None, Some(5)]), []);
+    assert_eq!(probe(&shell, &[Some(0), Some(0), Some(5)]), []);
     assert_eq!(probe(&shell, &[Some(5), Some(5)]), [IdleCause::Stalled]);
+    assert_eq!(probe(&shell, &[Some(5), None, Some(5)]), [IdleCause::Stalled]);
+}
+
+#[test]
+fn two_failed_probes_in_a_row_are_a_problem() {
+    let shell = Shell::assigned();
+    assert_eq!(probe(&shell, &[None, Some(0), None, Some(0)]), []);
+    assert_eq!(probe(&shell, &[None, None, Some(0)]), [IdleCause::Unreachable]);
 }
 
 #[test]

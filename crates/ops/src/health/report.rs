@@ -11,7 +11,7 @@ use handstamp_core::escape::Escaped;
 pub struct HealthReport {
     /// `true` until `run` ends.
     pub live: bool,
-    /// Whether the worker is reading all assigned partitions and matched topics, and the database is available.
+    /// Whether every assigned partition, matched topic and queue recently made progress or had no work.
     pub ready: bool,
     /// Why it is not ready; empty if it is.
     pub problems: Vec<Problem>,
@@ -193,9 +193,32 @@ pub enum Problem {
         /// The cause.
         error: String,
     },
+    /// A partition is idle and its leader does not answer, so it may have records that the worker cannot see.
+    Unreachable {
+        /// The group.
+        #[serde(serialize_with = "text")]
+        group: Arc<str>,
+        /// The topic.
+        #[serde(serialize_with = "text")]
+        topic: Arc<str>,
+        /// The partition.
+        partition: i32,
+    },
+    /// A message has been retried for over 45 seconds, and blocks the messages ordered after it.
+    NoProgress {
+        /// The consumer.
+        consumer: &'static str,
+        /// The topic or queue, or `database` for stored messages and replays.
+        #[serde(serialize_with = "text")]
+        source: Arc<str>,
+        /// Which message it is.
+        message: String,
+        /// Its most recent error.
+        error: String,
+    },
 }
 
-/// A condition that needs attention but does not affect readiness. It blocks few or no messages, but worsens over time.
+/// A condition that needs attention but does not affect readiness. It may worsen over time.
 /// Its `Display` text describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "warning", rename_all = "snake_case")]
@@ -330,6 +353,16 @@ impl fmt::Display for Problem {
                     f,
                     "group {group}: {topic}[{partition}] is stalled at offset {offset}; rebuilding the client"
                 )
+            }
+            Self::Unreachable { group, topic, partition } => {
+                write!(
+                    f,
+                    "group {group}: cannot reach the leader of {topic}[{partition}]; check that it has one, and that \
+                     this host can connect to every broker"
+                )
+            }
+            Self::NoProgress { consumer, message, error, .. } => {
+                write!(f, "consumer {consumer} keeps retrying {}: {}", Escaped(message), Escaped(error))
             }
             Self::AccessDenied { group, error } => write!(f, "group {group}: cannot access Kafka: {error}"),
             Self::Source { consumer, source, error } => {

@@ -20,6 +20,8 @@ pub struct State {
     outage: Option<Outage>,
     /// Consumers whose circuit breaker is open.
     paused: BTreeMap<&'static str, usize>,
+    /// The [`Problem::NoProgress`] of each consumer and source.
+    retrying: BTreeMap<(&'static str, Arc<str>), Problem>,
     queues: BTreeMap<(&'static str, Arc<str>), QueueHealth>,
     /// The consecutive failure count and latest error of each consumer whose last sweep failed.
     sweeps: BTreeMap<&'static str, (u32, String)>,
@@ -207,6 +209,12 @@ impl State {
         open > 0
     }
 
+    pub(crate) fn retrying(&mut self, consumer: &'static str, source: &Arc<str>, problem: Option<Problem>) {
+        let key = (consumer, Arc::clone(source));
+        self.retrying.remove(&key);
+        self.retrying.extend(problem.map(|problem| (key, problem)));
+    }
+
     /// Returns the entry of a queue, and creates it if necessary.
     #[doc(hidden)]
     pub fn queue(&mut self, consumer: &'static str, source: &Arc<str>) -> &mut QueueHealth {
@@ -257,6 +265,12 @@ impl State {
             group.report(name, &mut problems);
         }
         problems.extend(self.paused.keys().map(|consumer| Problem::CircuitOpen { consumer }));
+        // An outage of the database or of a dependency already explains it.
+        if !problems.iter().any(|problem| matches!(problem, Problem::Database { .. })) {
+            let unexplained =
+                self.retrying.iter().filter(|((consumer, _), _)| !self.paused.contains_key(consumer));
+            problems.extend(unexplained.map(|(_, problem)| problem.clone()));
+        }
         problems.extend(self.queues.values().filter_map(QueueHealth::problem));
         problems.extend(self.left_out.iter().cloned());
         let partitions = self.groups.iter().flat_map(|(group, state)| {

@@ -90,7 +90,7 @@ impl<DB: Store> Driver<DB> {
         match reason {
             StopReason::GivenUp { lane, offset } => Some(WorkerError::GivenUp {
                 consumer: self.consumer(lane).name().to_owned(),
-                error: self.failures.of(lane, offset).unwrap_or("the cause was not recorded").to_owned(),
+                error: self.failures.of(lane, offset).unwrap_or(jobs::UNRECORDED).to_owned(),
                 position,
             }),
             StopReason::TooManyParked { lane, .. } => {

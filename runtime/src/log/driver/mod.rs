@@ -37,6 +37,7 @@ use handstamp_ops::circuit::CircuitReporter;
 use handstamp_ops::health::Health;
 use handstamp_ops::job_log::JobLog;
 use handstamp_ops::metrics::GroupMetrics;
+use handstamp_ops::retrying::RetryReporter;
 
 /// How long a handover waits for the database to record it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -97,6 +98,8 @@ pub(super) struct Driver<DB: Store> {
     circuits: Vec<CircuitReporter>,
     /// Indexed by topic, then by handler.
     batch_modes: Vec<Vec<BatchModeReporter>>,
+    /// Indexed by topic, then by handler.
+    retries: Vec<Vec<RetryReporter>>,
     epochs: u64,
     /// The progress rows of each partition and epoch, one per lane.
     rows: BTreeMap<(TopicPartition, Epoch), Vec<Row>>,
@@ -143,7 +146,11 @@ impl<DB: Store> Driver<DB> {
             topics.all().zip(handlers.iter().map(|handlers| names(handlers))).map(|(topic, names)| {
                 names.into_iter().map(|name| BatchModeReporter::new(name, topic)).collect()
             });
+        let retries = topics.all().zip(&handlers).map(|(topic, handlers)| {
+            names(handlers).into_iter().map(|name| RetryReporter::new(name, topic, &parts.health)).collect()
+        });
         Self {
+            retries: retries.collect(),
             batch_modes: batch_modes.collect(),
             circuits: consumers.into_iter().map(|name| CircuitReporter::new(name, &parts.health)).collect(),
             by_key,

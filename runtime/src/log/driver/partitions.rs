@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 use super::{Driver, Running};
 use crate::log::completion::{Completion, Opened, StartOutcome};
+use crate::log::jobs::UNRECORDED;
 use crate::log::start;
 use crate::notice::Notice;
 use handstamp_core::message::Position;
@@ -145,8 +146,11 @@ impl<DB: Store> Driver<DB> {
         self.probe_idle(&snapshot);
         let mut warnings = self.report_stuck(&snapshot);
         warnings.extend(self.transaction_warnings());
-        let problems = self.access_problems().chain(self.stall_problems()).collect();
+        let unreachable = self.unreachable_problems();
+        self.metrics.unreachable(unreachable.len());
+        let problems = self.access_problems().chain(self.stall_problems()).chain(unreachable).collect();
         self.health.update(|health| health.inspected(&self.group, problems, warnings));
+        self.report_retrying(&snapshot);
         self.report_overdue();
     }
 
@@ -173,8 +177,7 @@ impl<DB: Store> Driver<DB> {
                 for offset in lane.sub_lanes.iter().filter_map(|sub_lane| sub_lane.stuck) {
                     let (consumer, position) =
                         (self.consumer(lane_id).name(), self.position(partition.tp, offset.0));
-                    let error =
-                        self.failures.of(lane_id, offset).unwrap_or("the cause was not recorded").to_owned();
+                    let error = self.failures.of(lane_id, offset).unwrap_or(UNRECORDED).to_owned();
                     self.job_log.stuck(consumer, &position, &error);
                     let Position { topic, partition, offset, .. } = position;
                     warnings.push(Warning::Stuck { consumer, topic, partition, offset, error });

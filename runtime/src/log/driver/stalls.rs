@@ -1,13 +1,15 @@
-//! Probes idle partitions, and rebuilds the client when one has stalled.
+//! Reports partitions that make no progress. Probes idle ones, and rebuilds the client when one has stalled.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Driver;
 use crate::log::completion::Completion;
+use crate::log::jobs::UNRECORDED;
 use handstamp_flow::truncation::LogRange;
-use handstamp_flow::{Idle, IdleCause, Snapshot};
+use handstamp_flow::{Idle, IdleCause, LaneId, Snapshot};
 use handstamp_inbox::store::Store;
-use handstamp_kafka::Command;
+use handstamp_kafka::{Command, LookupError};
 use handstamp_ops::health::{Problem, Warning};
 use handstamp_ops::metrics::Reopened;
 
@@ -21,20 +23,20 @@ impl<DB: Store> Driver<DB> {
         let (broker, answer) = (self.broker.clone(), self.answer.clone());
         tokio::spawn(async move {
             let logs = broker.log_ranges(due.iter().map(|idle| idle.tp).collect()).await;
-            let probes = due.into_iter().map(|idle| (idle, logs.of(idle.tp).ok())).collect();
+            let probes = due.into_iter().map(|idle| (idle, logs.of(idle.tp))).collect();
             let _gone = answer.send(Completion::Probed(probes));
         });
     }
 
-    pub(super) fn probed(&mut self, probes: Vec<(Idle, Option<LogRange>)>) {
+    pub(super) fn probed(&mut self, probes: Vec<(Idle, Result<LogRange, LookupError>)>) {
         self.stalls.observe(self.now(), &self.core.snapshot());
         let mut rebuild = None;
         for (idle @ Idle { tp, epoch, next }, log) in probes {
             let position = self.position(tp, next);
-            if let Some(log) = log {
+            if let Ok(log) = &log {
                 self.gate.probed(tp, epoch, log.leader_epoch);
             }
-            match self.stalls.probed(self.now(), idle, log, self.broker.known_end(tp)) {
+            match self.stalls.probed(self.now(), idle, log.clone().ok(), self.broker.known_end(tp)) {
                 Some(IdleCause::Stalled) => {
                     self.log.stalled(&position);
                     self.metrics.reopened(Reopened::Stalled, 1);
@@ -42,12 +44,15 @@ impl<DB: Store> Driver<DB> {
                 }
                 Some(IdleCause::OffsetOutOfRange) => self.reopen_out_of_range(tp, epoch),
                 Some(IdleCause::OpenTransaction) => self.log.open_transaction(&position),
+                Some(IdleCause::Unreachable) => {
+                    log.err().iter().for_each(|error| self.log.unreachable(&position, error))
+                }
                 None => {}
             }
         }
         self.start_checks();
+        self.measure();
         if let Some(rebuild) = rebuild {
-            self.measure();
             self.broker.command(rebuild);
         }
     }
@@ -61,6 +66,40 @@ impl<DB: Store> Driver<DB> {
                 offset,
             }
         })
+    }
+
+    pub(super) fn unreachable_problems(&self) -> Vec<Problem> {
+        let unreachable = self.stalls.unreachable().filter(|tp| self.owned.contains(*tp));
+        let problem = |tp| Problem::Unreachable {
+            group: Arc::clone(&self.group),
+            topic: Arc::clone(self.topics.name(tp)),
+            partition: tp.partition,
+        };
+        unreachable.map(problem).collect()
+    }
+
+    pub(super) fn report_retrying(&self, snapshot: &Snapshot) {
+        let (now, mut overdue) = (self.now(), BTreeMap::new());
+        for partition in &snapshot.partitions {
+            for (handler, lane) in (0..).zip(&partition.lanes) {
+                if let Some((since, offset)) =
+                    lane.sub_lanes.iter().filter_map(|sub_lane| sub_lane.retrying).min()
+                    && since + self.intervals.retrying.into() <= now
+                {
+                    let error = self.failures.of(LaneId { tp: partition.tp, handler }, offset);
+                    let found = (
+                        self.position(partition.tp, offset.0).to_string(),
+                        error.unwrap_or(UNRECORDED).to_owned(),
+                    );
+                    overdue.entry((partition.tp.topic, handler)).or_insert(found);
+                }
+            }
+        }
+        for (topic, reporters) in (0..).zip(&self.retries) {
+            for (handler, reporter) in (0..).zip(reporters) {
+                reporter.set(overdue.remove(&(topic, handler)));
+            }
+        }
     }
 
     pub(super) fn transaction_warnings(&self) -> impl Iterator<Item = Warning> {
