@@ -138,6 +138,8 @@ pub struct JobReport {
     pub uses_snapshot: bool,
     /// How many of its last records it left for the next job, because it ran out of time.
     pub postponed: usize,
+    /// How many subtransactions of a batch have written, if the server tells.
+    pub subtransactions: Option<u32>,
 }
 
 /// How a job ended.

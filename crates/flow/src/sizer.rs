@@ -13,6 +13,9 @@ const STEP: usize = 16;
 /// The minimum estimate of the records between failures, after the first failure.
 const FIRST_GAP: usize = 64;
 
+/// How many subtransactions a batch aims for. Beyond 64, PostgreSQL's snapshots slow down for every connection.
+const SUBTRANSACTIONS: usize = 48;
+
 /// How long a transaction took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct JobTimes {
@@ -33,19 +36,30 @@ pub(crate) struct BatchSizer {
     since_failure: usize,
     /// The moving average of a transaction's overhead, measured in handler calls.
     overhead: usize,
+    /// How many records stay within [`SUBTRANSACTIONS`].
+    subtransaction_limit: usize,
 }
 
 impl BatchSizer {
     pub(crate) fn new(most: usize) -> Self {
-        Self { most: most.max(1), limit: 1, is_cautious: false, gap: None, since_failure: 0, overhead: STEP }
+        Self {
+            most: most.max(1),
+            limit: 1,
+            is_cautious: false,
+            gap: None,
+            since_failure: 0,
+            overhead: STEP,
+            subtransaction_limit: usize::MAX,
+        }
     }
 
     pub(crate) fn limit(self) -> usize {
-        let Some(gap) = self.gap.map(|gap| gap.max(self.since_failure)) else { return self.limit };
+        let limit = self.limit.min(self.subtransaction_limit);
+        let Some(gap) = self.gap.map(|gap| gap.max(self.since_failure)) else { return limit };
         // Between two failures, batches of `n` pay `overhead * gap / n` and discard `n / 2` calls. This minimises the
         // sum.
         let cheapest = gap.saturating_mul(2 * self.overhead).isqrt();
-        cheapest.min(gap / 3).clamp(1, self.limit)
+        cheapest.min(gap / 3).clamp(1, limit)
     }
 
     /// Records a committed transaction.
@@ -69,6 +83,17 @@ impl BatchSizer {
             self.limit = self.limit.saturating_add(step).min(fitting);
             self.is_cautious &= self.limit < fitting;
         }
+    }
+
+    /// Records how many subtransactions a batch of this many records used.
+    pub(crate) fn used_subtransactions(&mut self, records: usize, subtransactions: Option<u32>) {
+        let fitting = records.saturating_mul(SUBTRANSACTIONS);
+        self.subtransaction_limit = match subtransactions {
+            None => return,
+            Some(0) => self.subtransaction_limit.max(fitting),
+            // Only batches are measured, so a limit of 1 would never rise again.
+            Some(used) => (fitting / used as usize).max(2),
+        };
     }
 
     /// Lets the limit double again, because batches that take turns do not abort each other.

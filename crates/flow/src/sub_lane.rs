@@ -204,6 +204,7 @@ impl SubLane {
         }
         let all = Millis(took.all.0.saturating_sub(ending.turn_wait.unwrap_or_default().0));
         self.sizer.done(offsets.len(), JobTimes { all, ..took });
+        self.sizer.used_subtransactions(offsets.len(), ending.subtransactions);
     }
 
     /// Returns the current attempt of its first record and how many it may have, unless that record is being parked.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp::{EventId, Json, Notice, idempotent};
 use handstamp_tests::{Record, Running};
-use sqlx::{Connection as _, PgConnection};
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 
 use crate::scene::{Scene, event_id};
 
@@ -97,4 +97,50 @@ async fn a_batch_that_runs_long_commits_early_and_loses_nothing() {
     assert_eq!(scene.effects().await, (0..40).map(event_id).collect::<Vec<_>>());
     let slow = "SELECT count(DISTINCT xmin::text) FROM effects WHERE event IN ('evt-25', 'evt-26', 'evt-27')";
     assert_eq!(sqlx::query_scalar::<_, i64>(slow).fetch_one(scene.database.pool()).await.unwrap(), 3);
+}
+
+/// Applies 4,000 events on four partitions, with a trigger that keeps a total and ignores its own errors.
+async fn a_trigger_sees_every_event(trigger: &str) {
+    let scene = scene_with(4, (0..4_000).map(|_| (Vec::new(), 0))).await;
+    let setup = format!(
+        "CREATE FUNCTION add() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN UPDATE accounts SET balance = balance + 1 WHERE id = 0; RETURN NULL;
+         EXCEPTION WHEN OTHERS THEN RETURN NULL; END $$;
+         CREATE {trigger} FOR EACH ROW EXECUTE FUNCTION add()"
+    );
+    sqlx::raw_sql(AssertSqlSafe(setup)).execute(scene.database.pool()).await.expect("a trigger");
+    let mut worker = Running::start(scene.worker().consume::<transfer>(scene.topic.name()));
+    worker.until_done(4_000).await;
+    let total = sqlx::query_scalar::<_, i32>("SELECT balance FROM accounts WHERE id = 0");
+    assert_eq!(total.fetch_one(scene.database.pool()).await.expect("the total"), 4_000);
+}
+
+#[tokio::test]
+async fn a_trigger_that_catches_every_error_loses_no_write() {
+    a_trigger_sees_every_event("TRIGGER add AFTER INSERT ON effects").await;
+}
+
+#[tokio::test]
+async fn a_deferred_trigger_that_catches_every_error_loses_no_write() {
+    a_trigger_sees_every_event("CONSTRAINT TRIGGER add AFTER INSERT ON effects INITIALLY DEFERRED").await;
+}
+
+/// Writes its transaction's id in each of two savepoints.
+#[idempotent(consumer = "savepoints", key = header("event_id"))]
+async fn with_savepoints(conn: &mut PgConnection) -> sqlx::Result<()> {
+    let write =
+        "SAVEPOINT s; INSERT INTO effects (event, attempt) VALUES (pg_current_xact_id(), 1); RELEASE s";
+    sqlx::raw_sql(AssertSqlSafe([write; 2].join("; "))).execute(conn).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_batch_stays_within_the_subtransactions_that_the_server_counts() {
+    let scene = scene_with(1, (0..1_000).map(|_| (Vec::new(), 0))).await;
+    let mut worker = Running::start(scene.worker().consume::<with_savepoints>(scene.topic.name()));
+    worker.until_done(1_000).await;
+    let largest = "SELECT count(*), current_setting('server_version_num')::int4 >= 160000
+                   FROM effects GROUP BY event ORDER BY 1 DESC";
+    let (largest, is_counted): (i64, bool) =
+        sqlx::query_as(largest).fetch_one(scene.database.pool()).await.unwrap();
+    assert!(largest > 2 && (largest <= 64 || !is_counted), "{largest}");
 }

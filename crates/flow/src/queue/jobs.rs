@@ -166,6 +166,7 @@ impl QueueScheduler {
         }
         let all = Millis(took.all.0.saturating_sub(report.turn_wait.unwrap_or_default().0));
         self.sizer.done(messages, JobTimes { all, ..took });
+        self.sizer.used_subtransactions(messages, report.subtransactions);
         let rounds = usize::try_from(self.config.prefetch.0 / all.0.max(1)).unwrap_or(0) + 1;
         let wanted = self.config.max_running * rounds * self.sizer.limit();
         self.window = wanted.min(self.window * 2).min(self.config.max_messages);

@@ -21,11 +21,12 @@ pub(super) async fn call<DB: Store>(
     inbox: &mut Inbox<DB>,
     cancel: Cancel<'_>,
 ) -> Result<(), Failure> {
+    let watcher = inbox.transaction().watch_locks();
     let handler = async {
         code.call(input, Target::Transaction(inbox)).await?;
         inbox.write_output().await
     };
-    let called = limited(spec, handler, cancel).await;
+    let called = watcher.run(limited(spec, handler, cancel)).await;
     classified(called, inbox).await
 }
 
@@ -37,7 +38,8 @@ pub(super) async fn write<DB: Store>(
     before: Option<&DB::Effects>,
     cancel: Cancel<'_>,
 ) -> Result<(), Failure> {
-    let written = limited(spec, inbox.write(before), cancel).await;
+    let watcher = inbox.transaction().watch_locks();
+    let written = watcher.run(limited(spec, inbox.write(before), cancel)).await;
     classified(written, inbox).await
 }
 

@@ -7,9 +7,9 @@ use super::call::{Cancel, call, cancelled, write};
 use super::cause::{Gap, ParkCause, blocked, collision, late, version_conflict};
 use super::context::{BatchContext, CallPhase};
 use super::instance::HandlerInstance;
+use super::learned::{CHANGES_ROLE, UNOBSERVED};
 use super::park;
 use super::read::{DecodedMessage, OrderKey};
-use super::roles;
 use super::sharing::BatchMonitor;
 use super::spec::Input;
 use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Times};
@@ -44,6 +44,9 @@ pub(super) async fn execute<DB: Store>(
     loop {
         match Box::pin(execute_once(handler, connections, messages, job, cancel.as_mut(), phase)).await {
             Err(failed) if failed.sharing.found_role_change => {}
+            Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
+                UNOBSERVED.insert(handler.spec.type_id)
+            }
             Err(failed) if messages.len() == 1 && failed.failure.is_serialization_failure() => {
                 conflicts += 1;
                 let seed = uuid::Uuid::now_v7().as_u64_pair().1;
@@ -132,7 +135,7 @@ async fn execute_once<DB: Store>(
         ages: Vec::new(),
         times: Times::default(),
         footprint: None,
-        restores_role: roles::changes_role(spec.type_id),
+        restores_role: CHANGES_ROLE.contains(spec.type_id),
         monitor: BatchMonitor::new(job, messages.len(), handler.checked_calls.as_ref()),
     };
     executor.execute(machine).await
@@ -422,7 +425,7 @@ impl<DB: Store> Executor<'_, DB> {
     ) -> Result<StepResult, Failure> {
         let writes = step == Step::Write || !self.handler.spec.records;
         if writes {
-            self.monitor.enter(inbox).await?;
+            self.monitor.enter(inbox, self.handler.spec.type_id).await?;
         }
         let begun = Instant::now();
         let answer = match step {
@@ -545,7 +548,7 @@ impl<DB: Store> Executor<'_, DB> {
         let applied = self.batch.iter().enumerate().filter(|(member, _)| machine.is_handled(*member));
         let applied = applied.filter_map(|(_, decoded)| self.run.position(decoded.message));
         let applied: Vec<_> = applied.map(|(_, offset)| offset).collect();
-        if let Err(failure) = self.monitor.inspect(inbox).await {
+        if let Err(failure) = self.monitor.inspect(inbox, true).await {
             return self.failed(failure);
         }
         if let Some(footprint) = self.footprint.take().filter(|_| self.monitor.has_entered) {
@@ -594,7 +597,7 @@ impl<DB: Store> Executor<'_, DB> {
             inbox.was_denied || (is_ours && failure.sqlstate().as_deref() == Some(INSUFFICIENT_PRIVILEGE));
         let failure = inbox.rollback(failure).await;
         if was_denied && !self.restores_role {
-            roles::note_role_change(self.handler.spec.type_id);
+            CHANGES_ROLE.insert(self.handler.spec.type_id);
             self.monitor.report.found_role_change = true;
             return self.failed(cancelled());
         }

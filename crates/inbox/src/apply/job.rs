@@ -164,6 +164,8 @@ pub struct SharingReport {
     pub found_role_change: bool,
     /// The transaction-scoped state that the batch was rolled back for.
     pub left_state: Option<&'static str>,
+    /// How many subtransactions of a batch have written, if the server tells.
+    pub subtransactions: Option<u32>,
 }
 
 /// The result of a failed job.
@@ -203,6 +205,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
         conflict: sharing.conflict,
         turn_wait: sharing.turn_wait.map(Millis::from),
         saw_fallback: sharing.saw_fallback,
+        subtransactions: sharing.subtransactions,
         ..JobReport::default()
     };
     match ended {

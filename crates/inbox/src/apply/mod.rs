@@ -12,10 +12,10 @@ mod format;
 mod ingest;
 mod instance;
 mod job;
+mod learned;
 mod leased;
 mod park;
 mod read;
-mod roles;
 mod sharing;
 mod spec;
 

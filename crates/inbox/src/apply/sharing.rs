@@ -1,9 +1,11 @@
 //! The precautions of a transaction that several messages share.
 
+use std::any::TypeId;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::time::Instant;
 
+use super::learned::UNOBSERVED;
 use super::{Job, SharingReport};
 use crate::failure::{Failure, FailureKind};
 use crate::store::{Inbox, Store};
@@ -38,7 +40,11 @@ impl<'a> BatchMonitor<'a> {
     }
 
     /// Prepares the transaction for its first handler statement. Later calls do nothing.
-    pub(super) async fn enter<DB: Store>(&mut self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+    pub(super) async fn enter<DB: Store>(
+        &mut self,
+        inbox: &mut Inbox<DB>,
+        handler: TypeId,
+    ) -> Result<(), Failure> {
         if std::mem::replace(&mut self.has_entered, true) {
             return Ok(());
         }
@@ -51,6 +57,8 @@ impl<'a> BatchMonitor<'a> {
             let budget = inbox.enter_batch().await?;
             // Only a scheduler can run postponed messages later.
             self.deadline = self.coordination.and(Instant::now().checked_add(budget));
+        } else if UNOBSERVED.contains(handler) {
+            inbox.lift_lock_timeout().await?;
         }
         Ok(())
     }
@@ -66,16 +74,21 @@ impl<'a> BatchMonitor<'a> {
                 && calls.fetch_add(1, Ordering::Relaxed) < CHECKED_CALLS
         });
         // Outside the claim's transaction, releasing claims could delete another process's keys.
-        let is_open = (is_overdue || is_checked) && self.inspect(inbox).await?;
+        let is_open = (is_overdue || is_checked) && self.inspect(inbox, false).await?;
         Ok(if is_overdue && is_open { StepResult::Overdue } else { StepResult::Done })
     }
 
     /// Checks a batch's transaction, and returns whether it is still open. The guard reports one that is not.
-    pub(super) async fn inspect<DB: Store>(&mut self, inbox: &mut Inbox<DB>) -> Result<bool, Failure> {
+    pub(super) async fn inspect<DB: Store>(
+        &mut self,
+        inbox: &mut Inbox<DB>,
+        is_last: bool,
+    ) -> Result<bool, Failure> {
         if !(self.is_batch && self.has_entered) {
             return Ok(true);
         }
-        let inspection = inbox.inspect_batch().await?;
+        let inspection = inbox.inspect_batch(is_last).await?;
+        self.report.subtransactions = inspection.subtransactions;
         self.report.saw_fallback = inspection.saw_fallback;
         self.report.left_state =
             inspection.changed.filter(|_| self.checked_calls.is_some() && !inspection.ended);

@@ -8,7 +8,8 @@ use std::{io, iter};
 use sqlx::error::DatabaseError;
 
 use super::marker::{Instruction, Marker};
-use super::{BoxError, Failure, FailureKind};
+use super::{BoxError, Failure, FailureKind, LockConflict};
+use handstamp_flow::Interruption;
 
 /// The classification of an error chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,10 +175,16 @@ impl Failure {
         self.kind == FailureKind::Environment && self.sqlstate().as_deref() == Some("40001")
     }
 
-    /// Returns whether this is a serialization failure, a deadlock or a lock timeout.
+    /// Returns whether this is a serialization failure, a deadlock or a lock wait.
     pub(crate) fn is_conflict(&self) -> bool {
         self.kind == FailureKind::Environment
-            && self.sqlstate().is_some_and(|code| Class::of_sqlstate(&code) == Class::CONTENTION)
+            && (self.error.is::<LockConflict>()
+                || self.sqlstate().is_some_and(|code| Class::of_sqlstate(&code) == Class::CONTENTION))
+    }
+
+    /// Returns whether the worker could not watch the handler's lock waits.
+    pub(crate) fn is_unobserved(&self) -> bool {
+        matches!(self.error.downcast_ref(), Some(LockConflict(Interruption::Unobserved)))
     }
 
     /// Classifies the error that a handler returned.

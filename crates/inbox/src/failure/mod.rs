@@ -10,6 +10,7 @@ use std::fmt;
 use std::time::Duration;
 
 use handstamp_core::escape::Escaped;
+use handstamp_flow::Interruption;
 
 pub(crate) use class::{Class, outcome_is_open, sqlstate};
 pub use handstamp_core::error::{BoxError, storable};
@@ -200,3 +201,11 @@ struct AtStep {
     step: &'static str,
     source: sqlx::Error,
 }
+
+/// The worker rolled back a handler call because of its lock waits.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", match .0 {
+    Interruption::LockWait => "the handler waited too long for a lock that another transaction holds",
+    Interruption::Unobserved => "no second connection could confirm that the handler met no lock timeout",
+})]
+pub(crate) struct LockConflict(pub(crate) Interruption);

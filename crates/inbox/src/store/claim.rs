@@ -155,6 +155,17 @@ pub enum GuardFailure {
     Overtaken,
 }
 
+/// What the server does for a transaction whose connection is silent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// Nothing, so the connection or the server has failed.
+    None,
+    /// It executes a statement.
+    Executing,
+    /// A statement waits for a lock.
+    LockWait,
+}
+
 /// Table names for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tables {
@@ -211,13 +222,13 @@ pub trait ClaimStore: Database {
         key: &[u8],
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
-    /// Returns whether the server is executing a statement of this transaction. Asks over a new connection, because the
+    /// Returns what the server does for this transaction. Asks over a new connection, because the
     /// transaction's own is not answering. An embedded database cannot be unreachable.
-    fn is_executing(
+    fn backend_activity(
         _pool: &Pool<Self>,
         _mark: &Self::Mark,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        async { Ok(true) }
+    ) -> impl Future<Output = sqlx::Result<Activity>> + Send {
+        async { Ok(Activity::Executing) }
     }
 
     /// Releases claims by deleting their keys.

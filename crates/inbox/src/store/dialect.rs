@@ -10,6 +10,7 @@ use super::held::HeldStore;
 use super::inbox_stats::StatsStore;
 use super::keys::KeyStore;
 use super::leases::LeaseStore;
+use super::locks::LockStore;
 use super::migrations::MigrationStore;
 use super::outbox::OutboxStore;
 use super::outbox_admin::OutboxAdminStore;
@@ -56,6 +57,7 @@ pub trait Store:
     + OutboxAdminStore
     + RelayLeaseStore
     + LeaseStore
+    + LockStore
     + ResultStore
 {
 }
@@ -87,6 +89,7 @@ impl<
         + OutboxAdminStore
         + RelayLeaseStore
         + LeaseStore
+        + LockStore
         + ResultStore,
 > Store for DB
 {

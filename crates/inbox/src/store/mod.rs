@@ -22,6 +22,7 @@ pub mod inbox_stats;
 pub mod keys;
 mod layout;
 pub mod leases;
+mod locks;
 pub(crate) mod migrations;
 mod open;
 pub mod outbox;

@@ -3,7 +3,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use super::checkout::CheckedOutConnection;
-use super::claim::{Begin, Claim, ClaimRequest, Guard, GuardFailure};
+use super::claim::{Activity, Begin, Claim, ClaimRequest, Guard, GuardFailure};
 use super::consumers;
 use super::consumers::ConsumerId;
 use super::dead_letters::{self, NewDeadLetter, Reason};
@@ -16,12 +16,12 @@ use super::role::Role;
 use super::transaction::{Transaction, within};
 use super::versions::{self, Reached};
 use super::{Connections, Store};
-use crate::failure::{Class, Failure, FailureKind, describe, sqlstate};
+use crate::failure::{Class, Failure, FailureKind, LockConflict, describe, sqlstate};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, Record};
-use handstamp_flow::{AbortReason, ClaimedRow, NextOffset, Versions};
+use handstamp_flow::{AbortReason, ClaimedRow, Interruption, NextOffset, Versions};
 
 /// The timeout for checking whether a failed handler ended its transaction. The rollback that follows has its own
 /// timeout, and a shutdown may wait for both.
@@ -420,27 +420,31 @@ impl<DB: Store> Inbox<DB> {
         };
         let pool = self.transaction.pool().clone();
         let (connection, mark) = self.transaction.parts();
-        // A slow statement and a hung database both leave the connection silent. Only the first costs an attempt.
-        let is_hung = async {
+        // A slow statement, a lock wait and a hung database all leave the connection silent. Only the first costs an
+        // attempt.
+        let probe = async {
             tokio::time::sleep(PROBE_DELAY).await;
-            !within(PROBE_TIMEOUT, DB::is_executing(&pool, mark)).await.unwrap_or(false)
+            within(PROBE_TIMEOUT, DB::backend_activity(&pool, mark)).await.unwrap_or(Activity::None)
         };
-        let (ended, hung) = {
+        let (ended, activity) = {
             let mut ended = pin!(within(CLASSIFY_TIMEOUT, DB::was_ended(connection, mark, consumer, &key)));
             tokio::select! {
                 biased;
-                ended = &mut ended => (ended, false),
-                hung = Box::pin(is_hung), if failure.kind() == FailureKind::Handler => (ended.await, hung),
+                ended = &mut ended => (ended, Activity::Executing),
+                activity = Box::pin(probe), if failure.kind() == FailureKind::Handler => (ended.await, activity),
             }
         };
-        match ended {
-            Ok(true) => self.broken(GuardFailure::Ended { committed: None }, 0),
-            _ if hung => Failure::new(
+        match (ended, activity) {
+            (Ok(true), _) => self.broken(GuardFailure::Ended { committed: None }, 0),
+            (_, Activity::LockWait) => {
+                Failure::new(FailureKind::Environment, LockConflict(Interruption::LockWait))
+            }
+            (_, Activity::None) => Failure::new(
                 FailureKind::Environment,
                 "the database stopped responding while the handler was running",
             ),
             // A connection that does not answer is closed by the rollback.
-            Ok(false) | Err(_) => failure,
+            (Ok(false) | Err(_), Activity::Executing) => failure,
         }
     }
 

@@ -6,7 +6,7 @@ use super::claim::ClaimStore;
 use super::role::Role;
 use super::transaction::within;
 use super::{Inbox, Store};
-use crate::failure::Failure;
+use crate::failure::{Class, Failure, FailureKind, sqlstate};
 
 /// The state of a batch's transaction after a handler call.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,6 +17,8 @@ pub struct Inspection {
     pub changed: Option<&'static str>,
     /// Whether a peer has fallen back to single messages.
     pub saw_fallback: bool,
+    /// How many subtransactions have written, if the server tells.
+    pub subtransactions: Option<u32>,
 }
 
 /// The SQL for shared transactions. The defaults suit a database with one writer and no transaction-scoped settings.
@@ -44,11 +46,12 @@ pub trait SharingStore: ClaimStore {
         async { Ok(Duration::MAX) }
     }
 
-    /// Compares the transaction with its state at [`Self::enter_batch`].
+    /// Compares the transaction with its state at [`Self::enter_batch`]. The last inspection also runs deferred triggers.
     fn inspect_batch(
         _connection: &mut Self::Connection,
         _mark: &Self::Mark,
         _consumer: &str,
+        _is_last: bool,
     ) -> impl Future<Output = sqlx::Result<Inspection>> + Send {
         async { Ok(Inspection::default()) }
     }
@@ -69,12 +72,30 @@ impl<DB: Store> Inbox<DB> {
             .map_err(|error| Failure::environment("starting a batch", error))
     }
 
-    pub(crate) async fn inspect_batch(&mut self) -> Result<Inspection, Failure> {
+    pub(crate) async fn inspect_batch(&mut self, is_last: bool) -> Result<Inspection, Failure> {
         self.use_role(Role::Handler).await?;
-        let consumer = self.consumer;
+        let (consumer, watcher) = (self.consumer, self.transaction().watch_locks());
+        let inspected = async {
+            let (connection, mark) = self.transaction().parts();
+            let inspection =
+                within(DB::STATEMENT_TIMEOUT, DB::inspect_batch(connection, mark, consumer, is_last)).await;
+            inspection.map_err(|error| match Class::of_sqlx(&error) {
+                Some(class)
+                    if class.kind == FailureKind::Handler
+                        && !sqlstate(&error).is_some_and(|code| code.starts_with("25")) =>
+                {
+                    Failure::at(FailureKind::Handler, "running deferred triggers", error)
+                }
+                _ => self.guard_failed(error),
+            })
+        };
+        watcher.run(inspected).await
+    }
+
+    pub(crate) async fn lift_lock_timeout(&mut self) -> Result<(), Failure> {
         let (connection, mark) = self.transaction().parts();
-        within(DB::STATEMENT_TIMEOUT, DB::inspect_batch(connection, mark, consumer))
+        within(DB::STATEMENT_TIMEOUT, DB::lift_lock_timeout(connection, mark))
             .await
-            .map_err(|error| self.guard_failed(error))
+            .map_err(|error| Failure::environment("removing the lock timeout", error))
     }
 }

@@ -8,9 +8,11 @@ use tokio::time::timeout;
 use super::checkout::CheckedOutConnection;
 pub use super::checkout::acquire;
 use super::claim::{Begin, Guard, Guarded};
+use super::locks::LockWatcher;
 use super::{Connections, Store};
-use crate::failure::{Class, Failure, FailureKind, outcome_is_open};
+use crate::failure::{Class, Failure, FailureKind, LockConflict, outcome_is_open};
 use handstamp_core::failpoint::{self, Point};
+use handstamp_flow::Interruption;
 
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,6 +30,8 @@ pub struct Transaction<DB: Store> {
     home: Connections<DB>,
     /// The result of a COMMIT that was sent with the guard.
     committed: Option<sqlx::Result<()>>,
+    /// Whether the worker cancelled a lock wait of that COMMIT.
+    was_cancelled: bool,
 }
 
 impl<DB: Store> Transaction<DB> {
@@ -47,7 +51,13 @@ impl<DB: Store> Transaction<DB> {
         failpoint::reached(Point::BeforeBegin);
         // From here on, a drop closes the connection. Only a commit or rollback returns it for reuse.
         connection.close_on_drop();
-        let mut this = Self { connection, mark: DB::Mark::default(), home: home.clone(), committed: None };
+        let mut this = Self {
+            connection,
+            mark: DB::Mark::default(),
+            home: home.clone(),
+            committed: None,
+            was_cancelled: false,
+        };
         let (raw, session) = this.connection.parts();
         within(DB::BEGIN_TIMEOUT, DB::begin(raw, session, &mut this.mark, options.into()))
             .await
@@ -72,6 +82,10 @@ impl<DB: Store> Transaction<DB> {
         (&mut self.connection, &mut self.mark)
     }
 
+    pub(crate) fn watch_locks(&self) -> LockWatcher<DB> {
+        LockWatcher::new(self.pool(), &self.mark)
+    }
+
     /// Returns the nesting depth, which is 1 unless a handler left a nested transaction open.
     pub async fn depth(&mut self) -> usize {
         let depth = |connection: &_| DB::TransactionManager::get_transaction_depth(connection);
@@ -90,7 +104,11 @@ impl<DB: Store> Transaction<DB> {
         } else {
             DB::STATEMENT_TIMEOUT
         };
-        match within(limit, DB::guard(&mut self.connection, &mut self.mark, guard)).await {
+        let watcher = self.watch_locks();
+        let (guarded, was_cancelled) =
+            watcher.commit(within(limit, DB::guard(&mut self.connection, &mut self.mark, guard))).await;
+        self.was_cancelled = was_cancelled;
+        match guarded {
             Ok(Guarded::Held) => {}
             Ok(Guarded::Broken) => return Ok(false),
             Ok(Guarded::Committed(result)) => self.committed = Some(result),
@@ -104,16 +122,21 @@ impl<DB: Store> Transaction<DB> {
 
     /// Commits. Fails with `CommitUnknown` if the outcome is uncertain.
     pub async fn commit(mut self) -> Result<(), Failure> {
-        let committed = if let Some(committed) = self.committed.take() {
-            committed
+        let (committed, was_cancelled) = if let Some(committed) = self.committed.take() {
+            (committed, self.was_cancelled)
         } else {
             failpoint::reached(Point::BeforeCommit);
-            within(
-                COMMIT_TIMEOUT,
-                failpoint::sent(Point::CommitSent, DB::TransactionManager::commit(&mut self.connection)),
-            )
-            .await
+            let watcher = self.watch_locks();
+            let commit =
+                failpoint::sent(Point::CommitSent, DB::TransactionManager::commit(&mut self.connection));
+            watcher.commit(within(COMMIT_TIMEOUT, commit)).await
         };
+        if was_cancelled {
+            // A cancel that comes too late can cut short the wait for a synchronous standby.
+            let is_rolled_back = committed.is_err_and(|error| !outcome_is_open(&error));
+            let kind = if is_rolled_back { FailureKind::Environment } else { FailureKind::CommitUnknown };
+            return Err(Failure::new(kind, LockConflict(Interruption::LockWait)));
+        }
         let Err(error) = committed else {
             failpoint::reached(Point::AfterCommit);
             self.home.give_back(self.connection);

@@ -36,6 +36,7 @@ mod kept_connections;
 #[path = "../both/late.rs"]
 mod late;
 mod leases;
+mod lock_waits;
 mod orders;
 #[path = "../both/outbox.rs"]
 mod outbox;

@@ -62,11 +62,16 @@ async fn a_stronger_commit_is_not_lowered() {
 async fn the_roles_shorter_limits_win() {
     let shorter = [
         ("statement_timeout", "900ms"),
-        ("lock_timeout", "1s"),
+        ("lock_timeout", "600ms"),
         ("idle_in_transaction_session_timeout", "6s"),
     ];
     let settings = settings_of(&shorter).await;
-    assert_eq!(settings, "on 900ms 1s 6s");
+    assert_eq!(settings, "on 900ms 600ms 6s");
+}
+
+#[tokio::test]
+async fn a_lock_wait_ends_before_the_roles_statement_timeout() {
+    assert_eq!(settings_of(&[("statement_timeout", "2s")]).await, "on 2s 1500ms 7s");
 }
 
 #[tokio::test]

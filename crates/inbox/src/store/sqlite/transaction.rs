@@ -11,6 +11,7 @@ use crate::store::claim::{
 };
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::DeadLetterStore;
+use crate::store::locks::LockStore;
 use crate::store::progress::{self, TrackedPartition, Tracking};
 use crate::store::role::RoleStore;
 use crate::store::sharing::SharingStore;
@@ -29,6 +30,8 @@ impl Default for Savepoint {
 impl SharingStore for Sqlite {}
 
 impl RoleStore for Sqlite {}
+
+impl LockStore for Sqlite {}
 
 impl ClaimStore for Sqlite {
     type Mark = Savepoint;

@@ -9,11 +9,17 @@ use crate::store::progress::multirange;
 use crate::store::schema::query_as;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets};
 
-/// Claims the keys. Also returns the transaction id as text.
+/// The transaction that claimed, as the server prints it.
+pub(super) struct Claimed {
+    pub(super) xid: String,
+    pub(super) lock_timeout: String,
+}
+
+/// Claims the keys.
 pub(super) async fn claim(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
-) -> sqlx::Result<(String, Claim)> {
+) -> sqlx::Result<(Claimed, Claim)> {
     if request.relied.is_none_or(Offsets::is_empty)
         && let Some(claimed) = claim_in_turn(connection, request).await?
     {
@@ -27,7 +33,7 @@ pub(super) async fn claim(
 async fn claim_in_turn(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
-) -> sqlx::Result<Option<(String, Claim)>> {
+) -> sqlx::Result<Option<(Claimed, Claim)>> {
     let ClaimRequest { partition, messages, .. } = request;
     let keyed = messages.iter().filter_map(|message| Some((message.key?, message.remembered())));
     let (keys, fingerprints): (Vec<_>, Vec<_>) = keyed.unzip();
@@ -58,7 +64,7 @@ async fn claim_in_turn(
     };
     let query = if order_keys.is_empty() { query } else { query.bind(&order_keys) };
     let row: Option<InTurn> = query.fetch_optional(&mut *connection).await?;
-    let Some((xid, consumer, some, next, passed, uses_snapshot)) = row else { return Ok(None) };
+    let Some((xid, consumer, some, next, passed, uses_snapshot, lock_timeout)) = row else { return Ok(None) };
     let some: Option<HashSet<_>> = some.map(|keys| keys.into_iter().collect());
     let stamped = |key: &[u8]| some.as_ref().is_none_or(|some| some.contains(key));
     let found = messages.iter().map(|message| ClaimStatus {
@@ -74,13 +80,16 @@ async fn claim_in_turn(
     let mut found = found.collect::<Vec<_>>();
     let ages = recall(connection, consumer, request, &mut found).await?;
     let row = claimed_row(next, passed, false);
-    Ok(Some((xid, Claim { consumer: Some(consumer), found, ages, row, uses_snapshot })))
+    Ok(Some((
+        Claimed { xid, lock_timeout },
+        Claim { consumer: Some(consumer), found, ages, row, uses_snapshot },
+    )))
 }
 
 async fn claim_whatever_comes(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
-) -> sqlx::Result<(String, Claim)> {
+) -> sqlx::Result<(Claimed, Claim)> {
     let partition = request.partition;
     let keys: Vec<_> = request.messages.iter().map(|message| message.key).collect();
     let offsets: Vec<_> = request.messages.iter().map(|message| message.offset).collect();
@@ -104,7 +113,8 @@ async fn claim_whatever_comes(
         .bind(&canonical)
         .fetch_one(&mut *connection)
         .await?;
-    let (xid, consumer, stamped, parked, ahead, next, passed, proved, blocked, uses_snapshot) = row;
+    let (xid, consumer, stamped, parked, ahead, next, passed, proved, blocked, uses_snapshot, lock_timeout) =
+        row;
     let stamped: HashSet<_> = stamped.into_iter().collect();
     let blocked: HashSet<_> = blocked.into_iter().collect();
     let (parked, ahead): (HashSet<_>, HashSet<_>) =
@@ -124,7 +134,7 @@ async fn claim_whatever_comes(
         None => Vec::new(),
     };
     let row = claimed_row(next, passed, proved == Some(false));
-    Ok((xid, Claim { consumer, found, ages, row, uses_snapshot }))
+    Ok((Claimed { xid, lock_timeout }, Claim { consumer, found, ages, row, uses_snapshot }))
 }
 
 /// Returns the values of the columns `fingerprint` and `canonical`. The second list omits trailing nulls, which `unnest`
@@ -222,8 +232,8 @@ macro_rules! statements {
 }
 
 /// The fast path's result: the transaction id, the consumer, the new keys (`None` if all are new), `next`, `passed`,
-/// and whether the transaction uses a snapshot.
-type InTurn = (String, i16, Option<Vec<Vec<u8>>>, Option<i64>, Option<i64>, bool);
+/// whether the transaction uses a snapshot, and its lock timeout.
+type InTurn = (String, i16, Option<Vec<Vec<u8>>>, Option<i64>, Option<i64>, bool, String);
 
 /// Builds the fast-path claim, for when no offset is below `passed` and `ahead` is empty. Otherwise the statement
 /// inserts nothing and returns no row.
@@ -254,7 +264,7 @@ WITH tracked AS (
 )
 SELECT pg_current_xact_id()::text, id, ",
             $new,
-            ", next, passed, NOT starts_with(current_setting('transaction_isolation'), 'read')
+            ", next, passed, NOT starts_with(current_setting('transaction_isolation'), 'read'), current_setting('lock_timeout')
 FROM tracked"
         )
     };
@@ -292,8 +302,8 @@ macro_rules! claim_all_in_turn {
 }
 
 /// The general claim's result: the transaction id, the consumer, the new keys, the parked offsets, the out-of-order
-/// offsets, `next`, `passed`, whether the row covers `relied`, the blocked order keys, and whether the transaction uses
-/// a snapshot.
+/// offsets, `next`, `passed`, whether the row covers `relied`, the blocked order keys, whether the transaction uses a
+/// snapshot, and its lock timeout.
 type ClaimRow = (
     String,
     Option<i16>,
@@ -305,6 +315,7 @@ type ClaimRow = (
     Option<bool>,
     Vec<Vec<u8>>,
     bool,
+    String,
 );
 
 /// Builds the general claim, which always returns one row.
@@ -349,7 +360,8 @@ SELECT pg_current_xact_id()::text AS xid, (SELECT id FROM consumer) AS consumer,
        (SELECT passed FROM tracked) AS passed, (SELECT proved FROM tracked) AS proved,
        ARRAY (SELECT order_key FROM handstamp.blocked
               WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ($13)) AS blocked,
-       NOT starts_with(current_setting('transaction_isolation'), 'read') AS uses_snapshot"#
+       NOT starts_with(current_setting('transaction_isolation'), 'read') AS uses_snapshot,
+       current_setting('lock_timeout') AS lock_timeout"#
         )
     };
 }

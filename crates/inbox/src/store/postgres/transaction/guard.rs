@@ -10,12 +10,12 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 
 use super::TransactionState;
 use super::role::USE_HANDLER_ROLE;
-use super::sharing::BatchState;
 use crate::failure::sqlstate;
 use crate::store::claim::{Guard, Guarded};
 use crate::store::progress::{TrackedPartition, Tracking, encode_anchor, multirange};
 use crate::store::schema::{here, raw_sql};
 use handstamp_core::failpoint::{self, Point};
+use handstamp_flow::Millis;
 
 /// The errors that the guard function raises.
 const TRANSACTION_ENDED: &str = "HS001";
@@ -29,21 +29,17 @@ pub(super) async fn commit(
     tracking: &Tracking,
 ) -> sqlx::Result<Guarded> {
     let call = call(&format!("'{}'", state.xid.as_deref().unwrap_or("0")), guard, tracking);
-    let mut script = match state.batch {
-        // Sub-lanes of one partition queue for the progress row, so the guard gets the normal timeout. COMMIT gets the
-        // short one, because deferred triggers take the application's locks.
-        Some(BatchState { normal_timeout, short_timeout, .. }) => {
-            format!(
-                "SET LOCAL lock_timeout = {normal_timeout}; {call}; SET LOCAL lock_timeout = {short_timeout}"
-            )
-        }
+    let mut script = match state.lock_timeout.filter(|_| state.locks.timeout != state.lock_timeout) {
+        // Sub-lanes of one partition queue for the progress row, so the guard needs the normal timeout.
+        Some(Millis(timeout)) => format!("SET LOCAL lock_timeout = {timeout}; {call}"),
         None => call,
     };
     // Deferred triggers run at COMMIT, and belong to the handler.
     if std::mem::take(&mut state.role_is_switched) {
         let _ = write!(script, "; {}", here(USE_HANDLER_ROLE));
     }
-    script.push_str("; COMMIT");
+    // A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
+    script.push_str("; SET LOCAL lock_timeout = 0; COMMIT");
     let mut held = false;
     let run = async {
         let mut rows = connection.fetch(AssertSqlSafe(script));

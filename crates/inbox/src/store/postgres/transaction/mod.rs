@@ -1,22 +1,27 @@
 mod claim;
 mod guard;
+mod locks;
 mod role;
 mod settings;
 mod sharing;
 
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, Postgres, SqlSafeStr};
+use sqlx::{
+    AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, Postgres, Row as _, SqlSafeStr,
+};
 use sqlx_core::transaction::TransactionManager;
 
+use self::claim::Claimed;
 use self::settings::SessionCache;
 use crate::store::claim::{
-    Begin, Claim, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, Isolation, Tables,
+    Activity, Begin, Claim, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, Isolation, Tables,
 };
 use crate::store::consumers::ConsumerId;
 use crate::store::progress::Tracking;
 use crate::store::progress::multirange;
 use crate::store::schema::{here, query, query_as, query_scalar, raw_sql};
+use handstamp_flow::{LockLimits, Millis};
 
 /// The state of one inbox transaction.
 #[derive(Debug, Default)]
@@ -31,7 +36,12 @@ pub struct TransactionState {
     worker_role: Option<String>,
     /// Whether the worker's role has temporarily replaced the handler's.
     role_is_switched: bool,
-    batch: Option<sharing::BatchState>,
+    /// The lock timeout that it began with.
+    lock_timeout: Option<Millis>,
+    /// The limits on its lock waits now.
+    locks: LockLimits,
+    /// The settings before a batch's first handler call. `None` for a single message.
+    batch_settings: Option<Vec<String>>,
 }
 
 type Manager = <Postgres as sqlx::Database>::TransactionManager;
@@ -95,8 +105,10 @@ impl ClaimStore for Postgres {
         mark: &mut TransactionState,
         request: &ClaimRequest<'_>,
     ) -> sqlx::Result<Claim> {
-        let (xid, claim) = claim::claim(connection, request).await?;
+        let (Claimed { xid, lock_timeout }, claim) = claim::claim(connection, request).await?;
         mark.xid = Some(xid);
+        mark.lock_timeout = settings::milliseconds(&lock_timeout);
+        mark.locks = LockLimits { timeout: mark.lock_timeout, patience: None };
         // A sweep may have pruned a key since the snapshot, which then lacks the new cutoff. The lock fails in that
         // case.
         if claim.uses_snapshot && request.messages.iter().any(|message| message.event_time.is_some()) {
@@ -137,17 +149,19 @@ impl ClaimStore for Postgres {
         }
     }
 
-    async fn is_executing(pool: &PgPool, mark: &TransactionState) -> sqlx::Result<bool> {
+    async fn backend_activity(pool: &PgPool, mark: &TransactionState) -> sqlx::Result<Activity> {
+        let Some(xid) = mark.xid.as_deref().and_then(|xid| xid.parse().ok()) else {
+            return Ok(Activity::None);
+        };
         let mut connection = PgConnection::connect_with(&pool.connect_options()).await?;
-        let executing = query_scalar(
-            "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity
-                            WHERE backend_xid = $1::text::xid8::xid AND coalesce(state, '') NOT LIKE 'idle%')",
-        )
-        .bind(mark.xid.as_deref())
-        .fetch_one(&mut connection)
-        .await?;
+        let columns = "coalesce(state, '') NOT LIKE 'idle%', wait_event_type IS NOT DISTINCT FROM 'Lock'";
+        let rows = connection.fetch_all(locks::of_backend(columns, xid)).await?;
         connection.close().await?;
-        Ok(executing)
+        Ok(match rows.first() {
+            Some(row) if row.try_get(1)? => Activity::LockWait,
+            Some(row) if row.try_get(0)? => Activity::Executing,
+            _ => Activity::None,
+        })
     }
 
     async fn unclaim(
@@ -172,7 +186,15 @@ impl ClaimStore for Postgres {
     ) -> sqlx::Result<Guarded> {
         match guard.tracking {
             Some(tracking) => guard::commit(connection, mark, guard, tracking).await,
-            None => Ok(if is_open(connection, mark).await? { Guarded::Held } else { Guarded::Broken }),
+            None => {
+                // See `guard::commit` for why COMMIT has no lock timeout.
+                let (current, _): (Option<String>, String) = query_as(
+                    "SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true)",
+                )
+                .fetch_one(connection)
+                .await?;
+                Ok(if current == mark.xid { Guarded::Held } else { Guarded::Broken })
+            }
         }
     }
 

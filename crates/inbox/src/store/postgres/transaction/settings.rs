@@ -3,6 +3,7 @@ use std::time::Duration;
 use sqlx::PgConnection;
 
 use crate::store::schema::query_as;
+use handstamp_flow::Millis;
 
 /// A cache of a connection's settings outside any transaction.
 #[derive(Debug, Default)]
@@ -87,7 +88,7 @@ struct Limits {
 
 impl Limits {
     /// Derives the statement and idle timeouts so that the handler's own timeout fires first. The lock timeout is
-    /// fixed.
+    /// fixed, but stays below the connection's own statement timeout, which would count as the handler's failure.
     fn for_handlers_of(limit: Duration) -> Self {
         // These settings accept at most `i32::MAX`.
         let milliseconds = |more: u64| {
@@ -99,8 +100,8 @@ impl Limits {
 
     fn compared_with(&self, settings: &Settings) -> String {
         let Settings { synchronous_commit, statement, lock, idle, .. } = settings;
-        let (statement, lock, idle) =
-            (shorter(self.statement, *statement), shorter(self.lock, *lock), shorter(self.idle, *idle));
+        let lock = shorter(shorter(self.lock, *lock), statement - statement / 4);
+        let (statement, idle) = (shorter(self.statement, *statement), shorter(self.idle, *idle));
         format!(
             "SET LOCAL synchronous_commit = {synchronous_commit}; SET LOCAL statement_timeout = {statement}; \
              SET LOCAL lock_timeout = {lock}; SET LOCAL idle_in_transaction_session_timeout = {idle}"
@@ -109,17 +110,33 @@ impl Limits {
 
     fn compared_by_the_server(&self) -> String {
         let statement = at_most("statement_timeout", self.statement);
-        let lock = at_most("lock_timeout", self.lock);
+        let lock = format!(
+            "set_config('lock_timeout', LEAST({}, nullif({}, 0), nullif(ceil({} * 0.75), 0))::int4::text, true)",
+            self.lock,
+            in_milliseconds("lock_timeout"),
+            in_milliseconds("statement_timeout")
+        );
         let idle = at_most("idle_in_transaction_session_timeout", self.idle);
+        // The lock timeout comes first, because it reads the connection's own statement timeout.
         format!(
             "SELECT set_config('synchronous_commit', CASE current_setting('synchronous_commit') \
-             WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true), {statement}, {lock}, {idle}"
+             WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true), {lock}, {statement}, {idle}"
         )
     }
 }
 
 fn shorter(ours: Limit, theirs: Limit) -> Limit {
     if theirs > 0 { ours.min(theirs) } else { ours }
+}
+
+fn in_milliseconds(setting: &str) -> String {
+    format!("extract(epoch FROM current_setting('{setting}')::interval) * 1000")
+}
+
+/// Parses a timeout of less than a minute, as the server prints it. Returns `None` if it is disabled.
+pub(super) fn milliseconds(setting: &str) -> Option<Millis> {
+    let seconds = || Some(setting.strip_suffix('s')?.parse::<u64>().ok()? * 1_000);
+    setting.strip_suffix("ms").map_or_else(seconds, |number| number.parse().ok()).map(Millis)
 }
 
 fn at_most(setting: &str, milliseconds: Limit) -> String {

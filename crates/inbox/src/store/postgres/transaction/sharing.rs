@@ -2,19 +2,21 @@
 //!
 //! PostgreSQL checks for a deadlock once, after a transaction has waited for `deadlock_timeout`, and aborts the
 //! transaction that runs the check. A batch therefore waits only briefly and ends well within that time, before an
-//! application transaction that waits for it runs the check.
+//! application transaction that waits for it runs the check. Its own lock timeout is below `deadlock_timeout`
+//! too, because SQL could catch a deadlock error unnoticed.
 
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
-use sqlx::{PgConnection, Postgres};
+use sqlx::{AssertSqlSafe, Executor as _, FromRow as _, PgConnection, Postgres, Row as _};
 
 use super::TransactionState;
 use crate::store::schema::{here, query, query_as, query_scalar};
 use crate::store::sharing::{Inspection, SharingStore};
+use handstamp_flow::{LockLimits, Millis};
 
 /// How long a batch waits for a lock. A batch's target duration is longer, so batches that queue for a row notice it.
-const LOCK_TIMEOUT_MS: i32 = 20;
+const PATIENCE: Millis = Millis(20);
 
 /// Settings that change what later statements read or write. Listing all of `pg_settings` would cost more than a small
 /// batch saves, and it omits custom settings anyway.
@@ -31,17 +33,6 @@ const WATCHED: [&str; 10] = [
     "default_text_search_config",
 ];
 
-/// The state of a transaction before its first handler call.
-#[derive(Debug)]
-pub(super) struct BatchState {
-    /// `lock_timeout` for a single message, in milliseconds.
-    pub(super) normal_timeout: i32,
-    /// `lock_timeout` for the batch.
-    pub(super) short_timeout: i32,
-    /// The value of each of [`WATCHED`].
-    settings: Vec<String>,
-}
-
 impl SharingStore for Postgres {
     async fn policy_settings(connection: &mut PgConnection) -> sqlx::Result<Vec<String>> {
         query_scalar(POLICY_SETTINGS).fetch_all(connection).await
@@ -56,30 +47,43 @@ impl SharingStore for Postgres {
         connection: &mut PgConnection,
         state: &mut TransactionState,
     ) -> sqlx::Result<Duration> {
-        let (normal_timeout, short_timeout, deadlock, settings): (_, _, i32, _) =
-            query_as(ENTER).bind(LOCK_TIMEOUT_MS).bind(WATCHED).fetch_one(connection).await?;
-        state.batch = Some(BatchState { normal_timeout, short_timeout, settings });
-        Ok(Duration::from_millis(deadlock.unsigned_abs().into()) * 2 / 5)
+        let (budget, timeout, settings): (i32, i32, _) =
+            query_as(ENTER).bind(WATCHED).fetch_one(connection).await?;
+        let timeout = Millis(timeout.unsigned_abs().into());
+        state.locks =
+            LockLimits { timeout: Some(timeout), patience: Some(PATIENCE.min(Millis(timeout.0 / 2))) };
+        state.batch_settings = Some(settings);
+        Ok(Duration::from_millis(budget.unsigned_abs().into()))
     }
 
     async fn inspect_batch(
         connection: &mut PgConnection,
         state: &TransactionState,
         consumer: &str,
+        is_last: bool,
     ) -> sqlx::Result<Inspection> {
-        let (xid, saw_fallback, settings, has_temporary_schema): (Option<String>, _, Vec<String>, bool) =
-            query_as(INSPECT)
-                .bind(lock_id("fallback", consumer))
-                .bind(WATCHED)
-                .fetch_one(&mut *connection)
-                .await?;
-        let before = state.batch.iter().flat_map(|batch| &batch.settings);
+        let mut script = inspect(lock_id("fallback", consumer));
+        if is_last {
+            // Deferred triggers wait for locks too, and at COMMIT the batch could no longer be rolled back.
+            script.push_str("; SET CONSTRAINTS ALL IMMEDIATE");
+            if connection.server_version_num() >= Some(160_000) {
+                script.push_str(COUNT_SUBTRANSACTIONS);
+            }
+        }
+        let rows = connection.fetch_all(AssertSqlSafe(script)).await?;
+        let (xid, saw_fallback, settings, has_temporary_schema) =
+            <(Option<String>, _, Vec<String>, bool)>::from_row(
+                rows.first().ok_or(sqlx::Error::RowNotFound)?,
+            )?;
+        let subtransactions =
+            rows.get(1).map(|row| row.try_get::<i32, _>(0)).transpose()?.map(i32::unsigned_abs);
+        let before = state.batch_settings.iter().flatten();
         let mut changed =
             before.zip(&settings).position(|(before, now)| before != now).map(|index| WATCHED[index]);
         if has_temporary_schema && query_scalar(USES_TEMPORARY_TABLE).fetch_one(connection).await? {
             changed = Some("a temporary table");
         }
-        Ok(Inspection { ended: xid != state.xid, changed, saw_fallback })
+        Ok(Inspection { ended: xid != state.xid, changed, saw_fallback, subtransactions })
     }
 }
 
@@ -96,19 +100,29 @@ fn lock_id(purpose: &str, consumer: &str) -> i64 {
 const ENTER: &str = "
 WITH limits AS MATERIALIZED (
     SELECT (date_part('epoch', current_setting('lock_timeout')::interval) * 1000)::int4 AS normal,
-           LEAST(date_part('epoch', current_setting('deadlock_timeout')::interval) * 1000, 1000)::int4 AS deadlock
+           ceil(LEAST(date_part('epoch', current_setting('deadlock_timeout')::interval), 1) * 400)::int4 AS budget
 )
-SELECT normal, short, deadlock, ARRAY (SELECT current_setting(unnest($2::text[]))),
-       set_config('lock_timeout', short::text, true)
-FROM (SELECT *, LEAST($1, normal, deadlock / 4 + 1) AS short FROM limits) AS chosen";
+SELECT budget, short, ARRAY (SELECT current_setting(unnest($1::text[]))), set_config('lock_timeout', short::text, true)
+FROM (SELECT *, LEAST(nullif(normal, 0), budget) AS short FROM limits) AS chosen";
 
 /// The probe releases its lock within the same expression, so it is safe behind a transaction pooler. A batch that
 /// happens to probe at the same instant holds the lock exclusively, which the second probe tells from a signal.
-const INSPECT: &str = "
-SELECT pg_current_xact_id_if_assigned()::text,
-       CASE WHEN pg_try_advisory_lock($1) THEN NOT pg_advisory_unlock($1)
-            WHEN pg_try_advisory_lock_shared($1) THEN pg_advisory_unlock_shared($1) ELSE false END,
-       ARRAY (SELECT current_setting(unnest($2::text[]))), pg_my_temp_schema() <> 0";
+fn inspect(lock: i64) -> String {
+    let settings = WATCHED.map(|name| format!("current_setting('{name}')")).join(", ");
+    let lock = format!("'{lock}'::int8");
+    format!(
+        "SELECT pg_current_xact_id_if_assigned()::text,
+                CASE WHEN pg_try_advisory_lock({lock}) THEN NOT pg_advisory_unlock({lock})
+                     WHEN pg_try_advisory_lock_shared({lock}) THEN pg_advisory_unlock_shared({lock}) ELSE false END,
+                ARRAY[{settings}], pg_my_temp_schema() <> 0"
+    )
+}
+
+/// The server stops counting when its cache overflows, so the count is then doubled.
+const COUNT_SUBTRANSACTIONS: &str = ";
+SELECT CASE WHEN subxact_overflowed THEN 2 * subxact_count ELSE subxact_count END
+FROM pg_stat_get_backend_idset() AS id, pg_stat_get_backend_subxact(id)
+WHERE pg_stat_get_backend_pid(id) = pg_backend_pid()";
 
 /// The locks tell this transaction's temporary tables from those that other users of the pool left in the session.
 const USES_TEMPORARY_TABLE: &str = "
