@@ -35,9 +35,16 @@ impl Link {
         let (cut, silenced, round_trips) =
             (this.cut.clone(), this.silenced.clone(), this.round_trips.clone());
         tokio::spawn(async move {
+            let mut round_trips = Some(round_trips);
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(&target).await.expect("the server answers");
-                tokio::spawn(pass(client, server, cut.clone(), silenced.clone(), round_trips.clone()));
+                tokio::spawn(pass(
+                    client,
+                    server,
+                    cut.clone(),
+                    silenced.clone(),
+                    round_trips.take().unwrap_or_default(),
+                ));
             }
         });
         this
@@ -47,7 +54,8 @@ impl Link {
         options.host("127.0.0.1").port(self.port)
     }
 
-    /// How often the client has asked and waited for an answer, over all its connections.
+    /// How often the client has asked and waited for an answer on its first connection. On a busy machine, it opens
+    /// another to probe for lock waits.
     pub fn round_trips(&self) -> usize {
         self.round_trips.load(Ordering::SeqCst)
     }

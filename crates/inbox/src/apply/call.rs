@@ -24,6 +24,10 @@ pub(super) async fn call<DB: Store>(
     let watcher = inbox.transaction().watch_locks();
     let handler = async {
         code.call(input, Target::Transaction(inbox)).await?;
+        if inbox.transaction().has_dropped_begin() {
+            let text = "the handler cancelled a pending `begin()`, which rolls back its whole transaction";
+            return Err(Failure::new(FailureKind::Handler, text));
+        }
         inbox.write_output().await
     };
     let called = watcher.run(limited(spec, handler, cancel)).await;

@@ -418,6 +418,9 @@ impl<DB: Store> Inbox<DB> {
         let (Some(consumer), Some(key)) = (self.claimed, key.map(Key::stored)) else {
             return failure;
         };
+        if self.transaction.has_dropped_begin() {
+            return failure;
+        }
         let pool = self.transaction.pool().clone();
         let (connection, mark) = self.transaction.parts();
         // A slow statement, a lock wait and a hung database all leave the connection silent. Only the first costs an
@@ -493,7 +496,7 @@ impl<DB: Store> Inbox<DB> {
     /// an `Environment` failure.
     pub(crate) async fn rollback(mut self, failure: Failure) -> Failure {
         let ended = failure.kind() == FailureKind::TransactionEnded;
-        if ended || failure.breaks_connection() || self.transaction.depth().await != 1 {
+        if ended || failure.breaks_connection() || self.transaction.depth().await > 1 {
             return failure;
         }
         match self.transaction.rollback().await {

@@ -96,6 +96,12 @@ impl<DB: Store> Transaction<DB> {
         depth(&self.connection)
     }
 
+    /// Returns whether the handler has just dropped a pending `begin()`. sqlx then queues a ROLLBACK of the whole
+    /// transaction. It has not sent it yet, so no statement has run outside the transaction.
+    pub(crate) fn has_dropped_begin(&self) -> bool {
+        DB::TransactionManager::get_transaction_depth(&self.connection) == 0 && self.connection.should_flush()
+    }
+
     /// Runs the guard, and returns whether [`Self::commit`] is next. Nothing may be written after a guard with
     /// progress.
     pub async fn guard(&mut self, guard: &Guard<'_>) -> sqlx::Result<bool> {
@@ -159,7 +165,12 @@ impl<DB: Store> Transaction<DB> {
     /// # Errors
     /// The ROLLBACK's error, which shows that the connection was already lost.
     pub(crate) async fn rollback(mut self) -> sqlx::Result<()> {
-        within(ROLLBACK_TIMEOUT, DB::TransactionManager::rollback(&mut self.connection)).await?;
+        if DB::TransactionManager::get_transaction_depth(&self.connection) == 0 {
+            // sqlx has rolled back already.
+            within(ROLLBACK_TIMEOUT, self.connection.ping()).await?;
+        } else {
+            within(ROLLBACK_TIMEOUT, DB::TransactionManager::rollback(&mut self.connection)).await?;
+        }
         self.home.give_back(self.connection);
         Ok(())
     }

@@ -17,6 +17,13 @@ async fn sound(EventId(event): EventId, conn: &mut Connection) -> sqlx::Result<(
     record(&event, conn).await
 }
 
+#[idempotent(consumer = "nested", key = header("event_id"))]
+async fn nested(EventId(event): EventId, conn: &mut Connection) -> sqlx::Result<()> {
+    let mut savepoint = sqlx::Connection::begin(conn).await?;
+    record(&event, &mut savepoint).await?;
+    savepoint.commit().await
+}
+
 #[idempotent(consumer = "calls-out", key = header("event_id"))]
 async fn calls_out(
     EventId(event): EventId,
@@ -134,4 +141,12 @@ async fn a_handler_that_drops_messages_of_a_batch_is_found() {
         matches!(error.faults(), [fault] if fault.trial == Trial::Batched && fault.why.contains("evt-2")),
         "{error}"
     );
+}
+
+#[tokio::test]
+async fn a_handler_with_a_savepoint_survives_cancellation_at_every_point() {
+    let database = new_database().await;
+    let messages: Vec<_> = (0..10).map(|number| message(&format!("evt-{number}"))).collect();
+    torture::<nested>(&database.pool, &messages, async || effects(&database).await).await.unwrap();
+    assert_eq!(effects(&database).await.len(), 10);
 }
