@@ -123,6 +123,8 @@ pub struct JobReport {
     pub retry_after: Option<Millis>,
     /// Whether the failure occurred in the handler, after BEGIN and the claim succeeded.
     pub in_handler: bool,
+    /// Whether the error describes the data, such as a constraint violation. It is no sign of an outage.
+    pub is_data_error: bool,
     /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed job, the
     /// index of its last parked record.
     pub culprit: Option<usize>,

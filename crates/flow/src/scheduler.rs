@@ -280,7 +280,7 @@ impl<R: Clone> LogScheduler<R> {
         let open = partition.is_open();
         let Some(state) = partition.lane(lane) else { return };
         let is_held = if let (Outcome::Failed, [offset], Some((attempt, attempts))) =
-            (outcome, offsets, state.guarded_attempt(number))
+            (outcome, offsets, state.guarded_attempt(number).filter(|_| !ending.is_data_error))
         {
             self.circuits.entry(lane.handler_id()).or_default().breaker.failed(
                 now,

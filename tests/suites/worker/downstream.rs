@@ -71,3 +71,25 @@ async fn one_partition_replays_what_it_parked_before_the_breaker_opened() {
 async fn stored_messages_pause_and_resume() {
     assert_eq!(recovers::<stored>(1).await, 0);
 }
+
+#[idempotent(consumer = "constrained", key = header("event_id"))]
+async fn constrained(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    write_effect(conn, &event, 1).await
+}
+
+#[tokio::test]
+async fn constraint_violations_in_a_row_do_not_open_the_breaker() {
+    let scene = Scene::new(1).await;
+    let constraint = "ALTER TABLE effects ADD CHECK (event !~ '^evt-[0-4]$')";
+    sqlx::query(constraint).execute(scene.database.pool()).await.unwrap();
+    scene.topic.produce_all(events(25)).await;
+    let builder = scene.worker().consume::<constrained>(scene.topic.name());
+    let (health, _worker) = (builder.health(), Running::start(builder));
+    eventually(SOON, async || {
+        let problems = health.report().problems;
+        assert!(!problems.contains(&Problem::CircuitOpen { consumer: "constrained" }));
+        ensure!(scene.effects().await.len() == 20, "{problems:?}");
+        Ok(())
+    })
+    .await;
+}

@@ -224,6 +224,7 @@ impl QueueScheduler {
         let (policy, is_attempt) = (self.config.retry, outcome == Outcome::Failed && job.park.is_none());
         let is_paused = is_attempt
             && self.config.circuit_breaker
+            && !report.is_data_error
             && self.breaker.failed(self.now, ticket, job.attempt, policy.attempts);
         let next = if is_paused {
             entry.retry.hold(report)

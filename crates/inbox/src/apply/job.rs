@@ -225,7 +225,13 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
             let retry_after = failure.retry_after().map(Millis::from);
             (
                 AbortReason::from(failure.kind()).into(),
-                JobReport { retry_after, in_handler, culprit, ..report },
+                JobReport {
+                    retry_after,
+                    in_handler,
+                    culprit,
+                    is_data_error: failure.describes_data(),
+                    ..report
+                },
             )
         }
     }

@@ -8,7 +8,7 @@ use std::{io, iter};
 use sqlx::error::DatabaseError;
 
 use super::marker::{Instruction, Marker};
-use super::{BoxError, Failure, FailureKind, LockConflict};
+use super::{BoxError, Failure, FailureKind, LockConflict, UnexpectedRows};
 use handstamp_flow::Interruption;
 
 /// The classification of an error chain.
@@ -180,6 +180,21 @@ impl Failure {
         self.kind == FailureKind::Environment
             && (self.error.is::<LockConflict>()
                 || self.sqlstate().is_some_and(|code| Class::of_sqlstate(&code) == Class::CONTENTION))
+    }
+
+    /// Returns whether the error describes the message or the rows that it needs, and so says nothing about an outage.
+    pub(crate) fn describes_data(&self) -> bool {
+        let error: &(dyn Error + 'static) = &*self.error;
+        let is_missing_row = iter::successors(Some(error), |&error| error.source()).any(|error| {
+            matches!(error.downcast_ref(), Some(sqlx::Error::RowNotFound)) || error.is::<UnexpectedRows>()
+        });
+        is_missing_row
+            || self.sqlstate().is_some_and(|code| match code.get(..2).filter(|_| code.len() == 5) {
+                // Cardinality, data exception, constraint, triggered change, check option, and PL/pgSQL's RAISE.
+                Some(class) => ["21", "22", "23", "27", "44", "P0"].contains(&class),
+                // SQLite's TOOBIG, CONSTRAINT and MISMATCH.
+                None => code.parse::<u32>().is_ok_and(|extended| (18..=20).contains(&(extended & 0xff))),
+            })
     }
 
     /// Returns whether the worker could not watch the handler's lock waits.

@@ -209,3 +209,8 @@ struct AtStep {
     Interruption::Unobserved => "no second connection could confirm that the handler met no lock timeout",
 })]
 pub(crate) struct LockConflict(pub(crate) Interruption);
+
+/// A recorded statement affected another number of rows than its handler expected.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UnexpectedRows(pub(crate) String);

@@ -12,7 +12,7 @@ pub use arguments::EffectArguments;
 use arguments::Recorded;
 use block::Block;
 
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Failure, FailureKind, UnexpectedRows};
 use crate::store::effects::{Call, EffectStore, PendingOutput};
 use crate::store::{Access, Inbox};
 use handstamp_core::record::Record;
@@ -222,7 +222,7 @@ async fn run(connection: &mut PgConnection, effect: &Effect) -> Result<(), Failu
     match effect.rows {
         Some(expected) if expected != affected => {
             let text = format!("{}: affected {affected} rows instead of {expected}", effect.sql());
-            Err(Failure::new(FailureKind::Handler, text))
+            Err(Failure::new(FailureKind::Handler, UnexpectedRows(text)))
         }
         _ => Ok(()),
     }
