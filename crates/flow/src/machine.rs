@@ -21,6 +21,8 @@ pub struct TransactionMachine {
     together: bool,
     /// Whether the handler records effects instead of executing SQL.
     recorded: bool,
+    /// Whether the claim inserts the keys.
+    claims: bool,
     /// How many more rejected messages may be parked without a rollback.
     rejections_left: u32,
     /// Whether a message whose key was applied with another payload becomes a dead letter.
@@ -65,6 +67,12 @@ impl TransactionMachine {
     #[must_use]
     pub fn recorded(self) -> Self {
         Self { recorded: true, ..self }
+    }
+
+    /// Declares that the keys are only looked up, so there is no claim to release. No message may be applied.
+    #[must_use]
+    pub fn without_claims(self) -> Self {
+        Self { claims: false, ..self }
     }
 
     /// Skips messages whose key was applied with another payload, instead of parking them.
@@ -115,6 +123,7 @@ impl TransactionMachine {
             entries,
             together,
             recorded: false,
+            claims: true,
             rejections_left: MAX_REJECTIONS,
             parks_collisions: true,
             parks_expired: true,
@@ -376,7 +385,8 @@ impl TransactionMachine {
             return Step::RollBack(AbortReason::Unreadable);
         }
         let first = |index: usize| self.entries[index].key == Some(index);
-        let unused = |index: usize| first(index) && found[index].stamped && taken[index].is_none();
+        let unused =
+            |index: usize| self.claims && first(index) && found[index].stamped && taken[index].is_none();
         self.released = (0..self.entries.len()).map(unused).collect();
         if self.released.contains(&true) { Step::ReleaseClaims } else { self.first() }
     }

@@ -96,6 +96,10 @@ impl JobEnd {
         Self { outcome, report: summary, cause }
     }
 
+    pub(super) fn skipped() -> Self {
+        Self { outcome: Outcome::Skipped, report: JobReport::default(), cause: None }
+    }
+
     pub(super) fn failed(failure: Failure) -> Self {
         Self::of(&Err(JobFailure::elsewhere(failure)), 0)
     }

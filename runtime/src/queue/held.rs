@@ -165,6 +165,13 @@ impl<DB: Store> HeldFeed<DB> {
             }
             // Another worker or an operator closed it.
             (Err(_), Outcome::Superseded) => Outcome::Done,
+            // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
+            (Err(failed), _) if failed.is_behind_peer() => {
+                match held::reschedule(&context.pool, &[letter.id], letter.crashes, LEASE).await {
+                    Ok(()) => return JobEnd::skipped(),
+                    Err(failure) => return JobEnd::failed(failure),
+                }
+            }
             // It now waits for earlier versions.
             (Err(failed), _) if failed.failure.reason() == Some(Reason::Early) => {
                 self.notify(letter, Some(failed.failure.to_string()));
@@ -338,7 +345,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
             return JobEnd::failed(failure);
         }
         if !lease.is_valid() {
-            return JobEnd { outcome: Outcome::Skipped, report: JobReport::default(), cause: None };
+            return JobEnd::skipped();
         }
         self.apply(&items[0], job.attempt, cancel).await
     }

@@ -35,6 +35,7 @@ mod removed_options;
 mod scene;
 mod shutdown;
 mod stored;
+mod stored_duplicates;
 mod sweeping;
 mod transaction_state;
 mod zombies;

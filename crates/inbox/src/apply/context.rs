@@ -16,6 +16,8 @@ pub(super) struct BatchContext<'a, DB: Store> {
     pub(super) by_day: bool,
     /// Whether the claim may fail with a unique violation if a key is not new.
     pub(super) expects_new: bool,
+    /// Whether the job only stores or parks messages, and so claims no key.
+    pub(super) only_stores: bool,
     /// The initial version of an entity with no applied events.
     pub(super) start: Option<i64>,
     pub(super) job: &'a Job,
@@ -62,6 +64,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
             partition: self.tracking().map(|tracking| &*tracking.partition),
             by_day: self.by_day,
             expects_new: self.expects_new,
+            only_looks: self.only_stores,
             relied: self.tracking().map(|tracking| &tracking.ahead.relied),
             start: self.start,
             messages,

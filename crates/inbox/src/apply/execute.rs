@@ -81,6 +81,7 @@ async fn execute_once<DB: Store>(
         key_definition,
         by_day,
         expects_new,
+        only_stores: spec.options.workers.is_some() && job.origin.is_broker(),
         start,
         job,
     };
@@ -97,6 +98,7 @@ async fn execute_once<DB: Store>(
         Span::One | Span::Any => TransactionMachine::new(entries),
     };
     let machine = if spec.records { machine.recorded() } else { machine };
+    let machine = if run.only_stores { machine.without_claims() } else { machine };
     let machine = match spec.options.on_collision {
         OnCollision::Park | OnCollision::Off => machine,
         OnCollision::Skip => machine.skipping_collisions(),

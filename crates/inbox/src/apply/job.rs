@@ -190,6 +190,12 @@ impl JobFailure {
         self.failure.reason().or(is_stuck.then_some(Reason::Stuck))
     }
 
+    /// Returns whether one of the inbox's own statements timed out behind another transaction, such as one that is
+    /// applying a duplicate.
+    pub fn is_behind_peer(&self) -> bool {
+        !self.in_handler && self.failure.sqlstate().as_deref() == Some("55P03")
+    }
+
     /// Wraps a failure that occurred outside the transaction's handler steps.
     pub fn elsewhere(failure: Failure) -> Self {
         Self { at: 0, failure, in_handler: false, culprit: None, sharing: SharingReport::default() }

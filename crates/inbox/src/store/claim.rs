@@ -51,6 +51,8 @@ pub struct ClaimRequest<'a> {
     pub by_day: bool,
     /// Whether the claim may fail with a unique violation if a key is not new.
     pub expects_new: bool,
+    /// Whether the keys are only looked up, because no message is applied. That waits for no running handler.
+    pub only_looks: bool,
     /// Acknowledged out-of-order offsets that the progress row must still cover.
     pub relied: Option<&'a Offsets>,
     /// The initial version of an entity with no applied events.
@@ -211,6 +213,15 @@ pub trait ClaimStore: Database {
         mark: &mut Self::Mark,
         request: &ClaimRequest<'_>,
     ) -> impl Future<Output = sqlx::Result<Claim>> + Send;
+
+    /// Reads the committed keys of the messages that were not stamped. Stores their fingerprints in `found`, and
+    /// returns their ages.
+    fn recall(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        request: &ClaimRequest<'_>,
+        found: &mut [ClaimStatus],
+    ) -> impl Future<Output = sqlx::Result<Vec<Option<Duration>>>> + Send;
 
     /// Returns whether the handler ended the transaction that claimed `key`.
     ///

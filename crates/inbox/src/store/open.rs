@@ -3,7 +3,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use super::checkout::CheckedOutConnection;
-use super::claim::{Activity, Begin, Claim, ClaimRequest, Guard, GuardFailure};
+use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
 use super::consumers;
 use super::consumers::ConsumerId;
 use super::dead_letters::{self, NewDeadLetter, Reason};
@@ -261,14 +261,33 @@ impl<DB: Store> Inbox<DB> {
 
     /// Claims the keys, waiting for other transactions that have claimed any of them.
     pub(crate) async fn claim(&mut self, request: &ClaimRequest<'_>) -> Result<Claim, Failure> {
-        let (connection, mark) = self.transaction.parts();
-        let mut claim = within(DB::STATEMENT_TIMEOUT, DB::claim(connection, mark, request))
-            .await
-            .map_err(claim_failed)?;
+        let claim = if request.only_looks {
+            within(DB::STATEMENT_TIMEOUT, Box::pin(self.look_up(request))).await
+        } else {
+            let (connection, mark) = self.transaction.parts();
+            within(DB::STATEMENT_TIMEOUT, DB::claim(connection, mark, request)).await
+        };
+        let mut claim = claim.map_err(claim_failed)?;
         failpoint::reached(Point::AfterClaim);
         self.claimed = claim.consumer;
         self.look_for_expired(request, &mut claim).await?;
-        self.look_for_versions(request, &mut claim).await?;
+        if !request.only_looks {
+            self.look_for_versions(request, &mut claim).await?;
+        }
+        Ok(claim)
+    }
+
+    /// Reports each key that is not committed as stamped, without inserting it.
+    async fn look_up(&mut self, request: &ClaimRequest<'_>) -> sqlx::Result<Claim> {
+        let (connection, mark) = self.transaction.parts();
+        let keyless: Vec<_> =
+            request.messages.iter().map(|message| ClaimItem { key: None, ..*message }).collect();
+        let mut claim = DB::claim(connection, mark, &ClaimRequest { messages: &keyless, ..*request }).await?;
+        let Some(consumer) = claim.consumer else { return Ok(claim) };
+        claim.ages = DB::recall(connection, consumer, request, &mut claim.found).await?;
+        for ((found, age), message) in claim.found.iter_mut().zip(&claim.ages).zip(request.messages) {
+            found.stamped = message.key.is_some() && !found.parked && age.is_none();
+        }
         Ok(claim)
     }
 

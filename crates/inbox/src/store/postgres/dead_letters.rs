@@ -118,12 +118,14 @@ impl DeadLetterStore for Postgres {
     }
 
     async fn place_letter(connection: &mut PgConnection, letter: &NewDeadLetter<'_>) -> sqlx::Result<()> {
+        // A stored message has its place already, and its running handler may hold the row.
         let (entity, version) = letter.sequence.unzip();
         let Some((partition, offset)) = letter.position else {
             return query(
                 r#"UPDATE handstamp.dead_letters
                    SET order_key = coalesce(order_key, $4), entity = coalesce(entity, $5), version = coalesce(version, $6)
-                   WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL AND closed_at IS NULL"#,
+                   WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL AND closed_at IS NULL
+                     AND reason <> 'stored'"#,
             )
             .bind(letter.consumer.0)
             .bind(letter.source)
@@ -139,7 +141,7 @@ impl DeadLetterStore for Postgres {
             r#"UPDATE handstamp.dead_letters
                SET order_key = coalesce(order_key, $7), entity = coalesce(entity, $8), version = coalesce(version, $9)
                WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5 AND "offset" = $6
-                 AND closed_at IS NULL"#,
+                 AND closed_at IS NULL AND reason <> 'stored'"#,
         )
         .bind(letter.consumer.0)
         .bind(&*partition.cluster)

@@ -123,11 +123,23 @@ impl ClaimStore for Sqlite {
                 version: None,
             });
         }
-        let mut ages = Vec::new();
         for (found, asked) in found.iter_mut().zip(request.messages) {
             found.stamped = asked.key.is_some_and(|key| new.contains(key));
+        }
+        let ages = Self::recall(connection, id, request, &mut found).await?;
+        Ok(Claim { consumer, found, ages, row, uses_snapshot: false })
+    }
+
+    async fn recall(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        request: &ClaimRequest<'_>,
+        found: &mut [ClaimStatus],
+    ) -> sqlx::Result<Vec<Option<Duration>>> {
+        let mut ages = Vec::new();
+        for (found, asked) in found.iter_mut().zip(request.messages) {
             let known = match asked.known_key(*found) {
-                Some(key) => recall(connection, id, key).await?,
+                Some(key) => recall(connection, consumer, key).await?,
                 None => None,
             };
             found.fingerprint = known
@@ -135,11 +147,9 @@ impl ClaimStore for Sqlite {
                 .filter(|_| asked.fingerprint.is_some());
             ages.push(known.map(|(_, _, age)| Duration::from_secs(u64::try_from(age).unwrap_or_default())));
         }
-        Ok(Claim { consumer, found, ages, row, uses_snapshot: false })
+        Ok(ages)
     }
 
-    /// Detects a handler's commit by the presence of the key. A missing savepoint is not enough, because SQLite also
-    /// rolls back on its own, for a full disk or `ON CONFLICT ROLLBACK`.
     async fn was_ended(
         connection: &mut SqliteConnection,
         mark: &Savepoint,

@@ -153,7 +153,7 @@ type RecalledRow = (Vec<u8>, Option<i64>, Option<i64>, i32);
 
 /// Reads the stored fingerprints of existing keys into `found` and returns the keys' ages. Skips the query if there are
 /// no such keys.
-async fn recall(
+pub(super) async fn recall(
     connection: &mut PgConnection,
     consumer: ConsumerId,
     request: &ClaimRequest<'_>,

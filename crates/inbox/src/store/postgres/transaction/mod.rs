@@ -21,7 +21,7 @@ use crate::store::consumers::ConsumerId;
 use crate::store::progress::Tracking;
 use crate::store::progress::multirange;
 use crate::store::schema::{here, query, query_as, query_scalar, raw_sql};
-use handstamp_flow::{LockLimits, Millis};
+use handstamp_flow::{ClaimStatus, LockLimits, Millis};
 
 /// The state of one inbox transaction.
 #[derive(Debug, Default)]
@@ -128,6 +128,15 @@ impl ClaimStore for Postgres {
             lock.bind(request.consumer).execute(connection).await?;
         }
         Ok(claim)
+    }
+
+    async fn recall(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        request: &ClaimRequest<'_>,
+        found: &mut [ClaimStatus],
+    ) -> sqlx::Result<Vec<Option<Duration>>> {
+        claim::recall(connection, consumer, request, found).await
     }
 
     async fn was_ended(
