@@ -1,7 +1,7 @@
 //! What the drivers of one worker share.
 
 use sqlx::Pool;
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::notice::Observers;
@@ -17,10 +17,6 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent jobs of each Kafka group and each queue.
     pub(crate) max_running: usize,
-    /// Held by every job from a queue, and exclusively by one whose message may crash the process.
-    pub(crate) queue_isolation: RwLock<()>,
-    /// The isolation lock for held messages. Their handlers may run for hours, which a queue cannot wait for.
-    pub(crate) held_isolation: RwLock<()>,
     /// Lets one replay at a time use a spare connection.
     pub(crate) replay_slot: Semaphore,
 }

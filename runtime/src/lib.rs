@@ -103,6 +103,7 @@ mod avro;
 #[cfg(doc)]
 pub mod docs;
 mod error;
+mod isolation;
 #[cfg(feature = "kafka")]
 mod log;
 mod notice;

@@ -7,7 +7,7 @@ use super::{Config, Millis, NextOffset, Offset, Order};
 /// The number of consecutive starts, each within the reach of the previous one, that indicates a crash loop.
 const STARTS: u32 = 3;
 /// The longest time that records run one at a time after a crash loop is detected.
-pub(crate) const MAX_ISOLATION: Millis = Millis(60_000);
+pub const MAX_ISOLATION: Millis = Millis(60_000);
 /// How often a record or a replayed dead letter may crash a process before it fails permanently.
 pub const MAX_CRASHES: u32 = 3;
 

@@ -71,7 +71,7 @@ pub use self::calls::{CallDecision, CallHistory, OnUnknown};
 pub use self::circuit::{CircuitBreaker, MAX_PARKED};
 pub use self::config::Config;
 pub use self::contention::{BatchMode, Coordination};
-pub use self::crash::{CrashMarker, Crashed, MAX_CRASHES, Restarts};
+pub use self::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
 pub use self::decision::{Cause, ClaimStatus, ClaimedRow, Disposition, Place};
 use self::decision::{Claim, ClaimDecision};
 pub use self::entry::{BatchEntry, Intent};

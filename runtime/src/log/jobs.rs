@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument as _;
 
 use super::completion::{Completion, Ended, Row};
+use crate::isolation::Permit;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
 use handstamp_flow::{
@@ -84,18 +85,27 @@ pub(super) async fn run<DB: Store>(
         report.ended = Some(Err(JobFailure::elsewhere(failure)));
         return;
     };
+    // A dropped sender is not a cancellation.
+    let mut cancelled = Box::pin(async {
+        if cancelled.await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    });
+    let crash_marker = job.crash_marker.filter(|_| job.task == Task::Apply);
+    let permit = tokio::select! {
+        biased;
+        permit = Permit::acquire(crash_marker.is_some()) => permit,
+        () = &mut cancelled => {
+            let failure = Failure::new(FailureKind::Cancelled, "cancelled while another message ran in isolation");
+            report.ended = Some(Err(JobFailure::elsewhere(failure)));
+            return;
+        }
+    };
     let remember = async |restarts| {
         let partition = Arc::clone(&row.partition);
         progress::remember(connections.pool(), &[Remembered { consumer: row.consumer, partition, restarts }])
             .await
     };
-    let crash_marker = job.crash_marker.filter(|_| job.task == Task::Apply);
-    if let Some(crash_marker) = crash_marker
-        && let Err(failure) = remember(crash_marker.before).await
-    {
-        report.ended = Some(Err(JobFailure::elsewhere(failure)));
-        return;
-    }
     let tracking = Tracking {
         partition: Arc::clone(&row.partition),
         watermark: job.watermark.0,
@@ -109,21 +119,21 @@ pub(super) async fn run<DB: Store>(
         task,
         coordination: Some(job.coordination),
     };
-    // A dropped sender is not a cancellation.
-    let cancelled = async {
-        if cancelled.await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    };
     let messages: Vec<_> = job.records.iter().map(|record| &*record.handle).collect();
     let span = spans::apply(consumer.name(), &group, &messages, job.attempt);
-    let run = consumer.run(&connections, &messages, &apply, Box::pin(cancelled));
-    report.ended = Some(run.instrument(span).await);
-    if let Some(crash_marker) = crash_marker
-        && let Err(error) = remember(crash_marker.after).await
-    {
-        tracing::debug!(%error, "failed to clear the crash marker; a crash now would be attributed to a processed message");
-    }
+    let marked = async {
+        if let Some(crash_marker) = crash_marker {
+            remember(crash_marker.before).await.map_err(JobFailure::elsewhere)?;
+        }
+        let ended = consumer.run(&connections, &messages, &apply, cancelled).instrument(span).await;
+        if let Some(crash_marker) = crash_marker
+            && let Err(error) = remember(crash_marker.after).await
+        {
+            tracing::debug!(%error, "failed to clear the crash marker; a crash now would be attributed to a processed message");
+        }
+        ended
+    };
+    report.ended = Some(permit.run(marked).await);
 }
 
 /// Saves progress outside a message's transaction. A save whose epoch has ended has no row and is reported as failed.

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use tokio::sync::{OnceCell, RwLock, Semaphore, watch};
+use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use tracing::{Instrument as _, error, info, warn};
 
@@ -264,10 +264,6 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             max_hold: max_hold.map(Into::into),
             deliveries: delivery_limit,
         }
-    }
-
-    fn gates(&self) -> (&RwLock<()>, Option<&Semaphore>) {
-        (&self.binding.context.queue_isolation, None)
     }
 
     async fn open(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 
 use crate::context::{WorkerContext, seed, stopped, unix_time};
 use handstamp_core::message::Message;
@@ -115,8 +115,10 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     fn limits(&self) -> HoldLimits;
 
-    /// Returns the lock that isolates a job, and the limit on jobs that this feed shares with others, if any.
-    fn gates(&self) -> (&RwLock<()>, Option<&Semaphore>);
+    /// Returns the limit on jobs that this feed shares with others, if any.
+    fn slots(&self) -> Option<&Semaphore> {
+        None
+    }
 
     /// Returns whether it reconnected.
     async fn open(&self) -> bool {

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, RwLock, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{Instrument as _, debug, warn};
 
@@ -291,9 +291,8 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         Some(letters.into_iter().map(item).collect())
     }
 
-    fn gates(&self) -> (&RwLock<()>, Option<&Semaphore>) {
-        let context = &self.binding.context;
-        (&context.held_isolation, self.only_replays.then_some(&context.replay_slot))
+    fn slots(&self) -> Option<&Semaphore> {
+        self.only_replays.then_some(&self.binding.context.replay_slot)
     }
 
     async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {

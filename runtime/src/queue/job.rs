@@ -1,9 +1,10 @@
 //! Runs one job, and counts a crash against its messages while it does.
 
-use futures_util::future::{Either, OptionFuture};
+use futures_util::future::OptionFuture;
 use tokio::sync::{Semaphore, watch};
 
 use super::feed::{Feed, Items, JobEnd, lock, until_abandoned};
+use crate::isolation::Permit;
 use handstamp_flow::Outcome;
 use handstamp_flow::queue::QueueJob;
 use handstamp_inbox::apply::Task;
@@ -22,7 +23,15 @@ pub(super) async fn run<F: Feed>(
     task: Task,
     cancel: watch::Receiver<bool>,
 ) -> JobResult {
-    marked(feed, job, items, task, cancel).await.unwrap_or_else(|failure| {
+    let turn = async {
+        let slot = OptionFuture::from(feed.slots().map(Semaphore::acquire)).await;
+        Ok((slot, Permit::acquire(job.isolated).await))
+    };
+    let ended = match until_abandoned(&cancel, turn).await {
+        Ok((_slot, permit)) => permit.run(marked(feed, job, items, task, cancel)).await,
+        Err(failure) => Err(failure),
+    };
+    ended.unwrap_or_else(|failure| {
         let binding = feed.binding();
         lock(&binding.log).attempt_failed(binding.consumer.name(), &binding.name, job.attempt, &failure);
         JobResult::Ended(JobEnd::failed(failure))
@@ -36,19 +45,6 @@ async fn marked<F: Feed>(
     task: Task,
     cancel: watch::Receiver<bool>,
 ) -> Result<JobResult, Failure> {
-    let turn = async {
-        let (isolation, slots) = feed.gates();
-        let slot = OptionFuture::from(slots.map(Semaphore::acquire)).await;
-        Ok((
-            slot,
-            if job.isolated {
-                Either::Left(isolation.write().await)
-            } else {
-                Either::Right(isolation.read().await)
-            },
-        ))
-    };
-    let _turn = until_abandoned(&cancel, turn).await?;
     let Some(assumed) = job.crashes else {
         return Ok(JobResult::Ended(feed.run(items, job, task, cancel).await));
     };

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tracing::{error, info};
 
@@ -73,8 +73,6 @@ impl<DB: Store> Supervisor<DB> {
             health: health.clone(),
             intervals,
             max_running,
-            queue_isolation: RwLock::default(),
-            held_isolation: RwLock::default(),
             replay_slot: Semaphore::new(1),
         });
 

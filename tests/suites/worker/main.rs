@@ -5,6 +5,7 @@
 mod backlog;
 mod bulk;
 mod contention;
+mod crash_isolation;
 mod crashes;
 mod credit;
 mod delivery;
