@@ -11,7 +11,7 @@ use crate::spelling::{nearest, suggest};
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 29] = [
+const OPTIONS: [&str; 30] = [
     "consumer",
     "key",
     "format",
@@ -22,6 +22,7 @@ const OPTIONS: [&str; 29] = [
     "newer",
     "sequence",
     "attempts",
+    "retry_for",
     "timeout",
     "effect",
     "on_unknown",

@@ -126,6 +126,7 @@ fn contradictions(args: &Args, errors: &mut Errors) {
         }
     };
     refuse("park_limit", "remove `park_limit`");
+    refuse("retry_for", "remove `retry_for`");
     for name in ["on_collision", "on_tombstone", "on_late"] {
         if is(name, PARK.word()) {
             refuse(name, &format!("remove `{name}` or use `{name} = skip`"));

@@ -19,6 +19,8 @@ const MAX_BATCH: usize = 10_000;
 pub enum Setting {
     Order(Choice),
     Attempts(u32),
+    /// 0 disables scheduled retries.
+    RetryForMs(u64),
     TimeoutMs(u64),
     Batch(usize),
     Isolation(Choice),
@@ -105,6 +107,7 @@ impl Setting {
         [
             args.read("order", order, errors).map(Self::Order),
             args.read("attempts", attempts, errors).map(Self::Attempts),
+            args.read("retry_for", retry_for, errors).map(Self::RetryForMs),
             args.read("timeout", timeout, errors).map(Self::TimeoutMs),
             args.read("batch", batch, errors).map(Self::Batch),
             args.read("isolation", isolation, errors).map(Self::Isolation),
@@ -135,6 +138,16 @@ fn attempts(input: ParseStream) -> Result<u32> {
         .ok()
         .filter(|attempts| *attempts >= 1)
         .ok_or_else(|| Error::new_spanned(tokens, "`attempts` must be a positive integer"))
+}
+
+fn retry_for(input: ParseStream) -> Result<u64> {
+    if input.fork().parse::<Ident>().is_ok_and(|word| word == OFF.word) {
+        return input.parse::<Ident>().map(|_| 0);
+    }
+    match span(input, "`retry_for`, unless it is `off`,", "24 hours")? {
+        (_, milliseconds @ 1_000..) => Ok(milliseconds),
+        (literal, _) => Err(Error::new(literal.span(), "`retry_for` must be at least 1 second, or `off`")),
+    }
 }
 
 fn batch(input: ParseStream) -> Result<usize> {
@@ -290,6 +303,7 @@ impl Setting {
         match self {
             Self::Order(choice) => quote!(.order(#root::handler::Order::#choice)),
             Self::Attempts(attempts) => quote!(.attempts(#attempts)),
+            Self::RetryForMs(milliseconds) => quote!(.retry_for_ms(#milliseconds)),
             Self::TimeoutMs(milliseconds) => quote!(.timeout_ms(#milliseconds)),
             Self::Batch(messages) => quote!(.batch(#messages)),
             Self::OnFailure(choice) => quote!(.on_failure(#root::handler::OnFailure::#choice)),
@@ -324,6 +338,10 @@ impl fmt::Display for Setting {
         match self {
             Self::Order(choice) => write!(f, "order = {}", choice.word),
             Self::Attempts(attempts) => write!(f, "attempts = {attempts}"),
+            Self::RetryForMs(0) => write!(f, "retry_for = off"),
+            Self::RetryForMs(milliseconds) => {
+                write!(f, "retry_for = \"{}\"", duration::written(*milliseconds))
+            }
             Self::TimeoutMs(milliseconds) => write!(f, "timeout = \"{}\"", duration::written(*milliseconds)),
             Self::Batch(messages) => write!(f, "batch = {messages}"),
             Self::OnFailure(choice) => write!(f, "on_failure = {}", choice.word),

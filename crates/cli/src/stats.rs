@@ -191,8 +191,9 @@ impl StatsReport {
     fn cells(&self, outbox: OutboxCounts) -> [String; 10] {
         let none = || "-".to_owned();
         let time = |at: Option<ProcessedAt>| at.map_or_else(none, |at| utc(at.unix()));
-        let ConsumerStats { keys, letters, stored, blocked, .. } = &self.share;
-        let letters: Vec<_> = letters.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
+        let ConsumerStats { keys, letters, retrying, stored, blocked, .. } = &self.share;
+        let mut letters: Vec<_> = letters.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
+        letters.extend((*retrying > 0).then(|| format!("{retrying} to be retried")));
         [
             self.consumer.clone(),
             self.window().map_or_else(|| "unlimited".to_owned(), |window| spelled(window.span())),
@@ -231,6 +232,7 @@ impl StatsReport {
             "swept_at": self.record.swept_at.map(time),
             "stored_messages": self.share.stored,
             "open_dead_letters": self.share.letters,
+            "retrying_dead_letters": self.share.retrying,
             "blocked_order_keys": self.share.blocked,
             "abandoned_calls": self.calls.iter().map(|call| &call.idempotency_key).collect::<Vec<_>>(),
             "outbox": {

@@ -41,12 +41,10 @@ pub enum Action<R> {
         /// Why the epoch was closed.
         reason: ReassignReason,
     },
-    /// Request a replay of a record that was parked during an outage.
-    Replay {
-        /// The lane that parked it.
+    /// Make a handler's scheduled retries due now, because an outage has ended.
+    RetryParked {
+        /// One of the handler's lanes.
         lane: LaneId,
-        /// The record.
-        offset: Offset,
     },
     /// Report that a handler's batch mode changed.
     BatchMode {

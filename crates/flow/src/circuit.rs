@@ -12,8 +12,8 @@ const MAX_PROBE_DELAY: Millis = Millis(5_000);
 /// How long an open breaker holds every message before it lets one be parked. Doubles each time.
 const FIRST_HOLD: Millis = Millis(30_000);
 const MAX_HOLD: Millis = Millis(120_000);
-/// How many parked messages a breaker remembers for replay.
-pub const MAX_PARKED: usize = 1_000;
+/// How long an open breaker still counts as holding messages back after one was parked as `blocked`.
+const BLOCKING: Millis = Millis(30_000);
 
 /// The circuit breaker of one handler. `M` identifies a message.
 ///
@@ -21,14 +21,12 @@ pub const MAX_PARKED: usize = 1_000;
 /// subtracts one. While the breaker is open, failed messages are held instead of parked, and retried one at a time.
 ///
 /// The held messages may all be bad, with good ones queued behind them. So from time to time one is released to be
-/// parked, which lets its successor run. Once a retry succeeds, the messages parked during the outage are replayed.
+/// parked, which lets its successor run. Its [`RetrySchedule`](super::RetrySchedule) then takes over.
 #[derive(Debug)]
 pub struct CircuitBreaker<M> {
     score: usize,
     last_failure: Millis,
     open: Option<Open<M>>,
-    /// Messages parked since the score was last zero.
-    parked: Vec<M>,
 }
 
 #[derive(Debug)]
@@ -38,11 +36,12 @@ struct Open<M> {
     release_at: Millis,
     hold: Millis,
     released: Option<M>,
+    blocking_until: Millis,
 }
 
 impl<M> Default for CircuitBreaker<M> {
     fn default() -> Self {
-        Self { score: 0, last_failure: Millis(0), open: None, parked: Vec::new() }
+        Self { score: 0, last_failure: Millis(0), open: None }
     }
 }
 
@@ -61,6 +60,7 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
                 release_at: now + FIRST_HOLD,
                 hold: FIRST_HOLD,
                 released: None,
+                blocking_until: now,
             });
             if now >= open.release_at {
                 open.hold = MAX_HOLD.min(open.hold + open.hold);
@@ -70,23 +70,26 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
                 return true;
             }
         }
-        if attempt >= attempts && self.parked.len() < MAX_PARKED {
-            self.parked.push(message);
-        }
         false
     }
 
-    /// Records that messages were applied, on a retry or at once. If that closes the breaker, returns the messages to
-    /// replay.
-    pub fn succeeded(&mut self, messages: usize, on_retry: bool) -> Vec<M> {
+    /// Records that messages were applied, on a retry or at once. Returns whether that closes the breaker.
+    pub fn succeeded(&mut self, messages: usize, on_retry: bool) -> bool {
         self.score = if on_retry { 0 } else { self.score.saturating_sub(messages) };
-        if self.score < OPEN_AT && self.open.take().is_some() {
-            return std::mem::take(&mut self.parked);
+        self.score < OPEN_AT && self.open.take().is_some()
+    }
+
+    /// Records that messages were parked behind a dead letter with their key, without a handler call.
+    pub fn blocked(&mut self, now: Millis) {
+        if let Some(open) = &mut self.open {
+            open.blocking_until = now + BLOCKING;
         }
-        if self.score == 0 {
-            self.parked.clear();
-        }
-        Vec::new()
+    }
+
+    /// Returns whether it is open and messages keep being blocked. With `order = key`, it may then hold none.
+    #[must_use]
+    pub fn is_blocking(&self, now: Millis) -> bool {
+        self.open.as_ref().is_some_and(|open| now < open.blocking_until)
     }
 
     /// Returns when the next held message may be retried, or `None` if the breaker is closed.

@@ -2,20 +2,23 @@
 
 use super::pending::Circuit;
 use super::scheduler::LogScheduler;
-use super::{Action, LaneId, Millis};
+use super::{Action, JobReport, LaneId, Millis};
 
 impl<R: Clone> LogScheduler<R> {
-    /// Records that a handler applied records, and replays what it parked if that ends an outage.
+    /// Tells a handler's breaker about a committed job.
     pub(crate) fn applied(
         &mut self,
         lane: LaneId,
-        records: usize,
+        report: JobReport,
         on_retry: bool,
         actions: &mut Vec<Action<R>>,
     ) {
-        if let Some(circuit) = self.circuits.get_mut(&lane.handler_id()).filter(|_| records > 0) {
-            let parked = circuit.breaker.succeeded(records, on_retry);
-            actions.extend(parked.into_iter().map(|(lane, offset)| Action::Replay { lane, offset }));
+        let Some(Circuit { breaker, .. }) = self.circuits.get_mut(&lane.handler_id()) else { return };
+        if report.waiting > 0 {
+            breaker.blocked(self.now);
+        }
+        if report.applied > 0 && breaker.succeeded(report.applied, on_retry) {
+            actions.push(Action::RetryParked { lane });
         }
     }
 
@@ -40,9 +43,14 @@ impl<R: Clone> LogScheduler<R> {
             .min()
     }
 
-    /// Returns the lanes that have a failed record and an open breaker.
+    /// Returns the lanes that an open breaker holds back.
     pub(crate) fn paused_lanes(&self) -> Vec<LaneId> {
         let lanes = self.partitions.values().flat_map(super::partition::Partition::lanes);
-        lanes.filter(|(id, lane)| self.is_circuit_open(*id) && lane.is_retrying()).map(|(id, _)| id).collect()
+        let is_blocking = |id: LaneId| {
+            self.circuits.get(&id.handler_id()).is_some_and(|circuit| circuit.breaker.is_blocking(self.now))
+        };
+        let held =
+            lanes.filter(|(id, lane)| self.is_circuit_open(*id) && (lane.is_retrying() || is_blocking(*id)));
+        held.map(|(id, _)| id).collect()
     }
 }

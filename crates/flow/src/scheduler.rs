@@ -245,7 +245,7 @@ impl<R: Clone> LogScheduler<R> {
                     lane,
                     Sample { committed, took, has_backlog, saw_fallback: ending.saw_fallback },
                 );
-                self.applied(lane, ending.applied, attempt > 1, actions);
+                self.applied(lane, ending, attempt > 1, actions);
                 // The few records that an open breaker releases must not end the worker in a long outage.
                 let limit = limit.filter(|_| attempt == 1 || !self.is_circuit_open(lane));
                 let tried = offsets.len().saturating_sub(ending.waiting);

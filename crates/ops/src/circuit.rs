@@ -1,17 +1,12 @@
-//! Reports circuit breakers, and replays what they parked.
-
-use std::time::Duration;
+//! Reports circuit breakers, and brings retries forward when one closes.
 
 use sqlx::Pool;
-use tracing::{error, info, warn};
+use tracing::{debug, error, info};
 
 use crate::health::Health;
 use crate::maintenance::CircuitMetrics;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::replays::{self, ParkedAt};
-
-/// Lets a transaction that is still parking the message commit before its replay is requested.
-const REPLAY_DELAY: Duration = Duration::from_secs(1);
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::{Store, replays};
 
 /// Publishes the state of a consumer's breaker to the log, the metrics and the health report.
 pub struct CircuitReporter {
@@ -45,10 +40,9 @@ impl Drop for CircuitReporter {
     }
 }
 
-/// Requests the replay of a message that was parked during an outage.
-pub async fn replay<DB: Store>(pool: Pool<DB>, message: ParkedAt) {
-    tokio::time::sleep(REPLAY_DELAY).await;
-    if let Err(error) = replays::retry_parked(&pool, &message).await {
-        warn!(parked = ?message, "a message parked during an outage needs `handstamp dlq replay`: {error}");
+/// Makes a consumer's scheduled retries due now.
+pub async fn retry_parked<DB: Store>(pool: Pool<DB>, consumer: ConsumerId) {
+    if let Err(error) = replays::retry_now(&pool, consumer).await {
+        debug!(%error, "failed to bring retries forward; they run as scheduled");
     }
 }

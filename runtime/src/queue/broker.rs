@@ -23,8 +23,7 @@ use handstamp_flow::{BatchMode, Cause, Disposition, OrderKey};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::replays::ParkedAt;
-use handstamp_inbox::store::{Store, dead_letters, pending, queues};
+use handstamp_inbox::store::{Store, pending, queues};
 use handstamp_ops::batching::BatchModeReporter;
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::job_log::JobInfo;
@@ -423,12 +422,6 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
                 .for_each(|state| lock(&self.batch_mode).left_state(state)),
         }
         JobEnd::of(&ended, messages.len())
-    }
-
-    fn parked_at(&self, item: &Item<AnyReceipt>) -> ParkedAt {
-        let Binding { consumer, id, name, .. } = &self.binding;
-        let key = consumer.stored_key(&item.message);
-        ParkedAt::Queue(*id, name.to_string(), dead_letters::digest(&item.message, key.as_deref()))
     }
 
     fn describe(&self, item: &Item<AnyReceipt>) -> String {

@@ -13,18 +13,17 @@ use super::job::{self, JobResult};
 use crate::context::{StopSignal, sleep_until};
 use crate::error::WorkerError;
 use handstamp_core::source::Settle;
+use handstamp_flow::JobId;
 use handstamp_flow::queue::{
     ParkReason, QueueAction, QueueEvent, QueueJob, QueueScheduler, QueueStop, Settlement, Ticket,
 };
-use handstamp_flow::{JobId, MAX_PARKED};
 use handstamp_inbox::apply::Task;
 use handstamp_inbox::failure::Reason;
-use handstamp_inbox::store::replays::ParkedAt;
 use handstamp_ops::circuit::{self, CircuitReporter};
 use handstamp_ops::retrying::RetryReporter;
 
 const NEAR_DELIVERY_LIMIT: &str = "the handler made no progress for several deliveries, and the broker would soon have \
-                                   dropped this message; replay it once the handler works";
+                                   dropped this message";
 
 /// The result of a spawned task.
 enum Completion<R> {
@@ -46,8 +45,6 @@ struct QueueDriver<F: Feed> {
     identities: HashMap<String, Ticket>,
     /// The latest failure of each message, kept for its dead letter.
     causes: HashMap<Ticket, (Reason, String)>,
-    /// The recent dead letters that the circuit breaker may replay.
-    parked: BTreeMap<Ticket, ParkedAt>,
     /// The start and size of each running job.
     running: BTreeMap<JobId, (Instant, usize)>,
     next_ticket: u64,
@@ -104,7 +101,6 @@ impl<F: Feed> QueueDriver<F> {
             items: HashMap::new(),
             identities: HashMap::new(),
             causes: HashMap::new(),
-            parked: BTreeMap::new(),
             running: BTreeMap::new(),
             next_ticket: 0,
             cancel_receive: StopSignal::default(),
@@ -242,13 +238,9 @@ impl<F: Feed> QueueDriver<F> {
                     QueueEvent::Closed
                 });
             }
-            QueueAction::Replay(ticket) => {
-                // The message may still be waiting for the job that parks it.
-                if let Some(parked) =
-                    self.parked.remove(&ticket).or_else(|| Some(feed.parked_at(self.items.get(&ticket)?)))
-                {
-                    self.writes.spawn(circuit::replay(feed.binding().context.pool.clone(), parked));
-                }
+            QueueAction::RetryParked => {
+                self.writes
+                    .spawn(circuit::retry_parked(feed.binding().context.pool.clone(), feed.binding().id));
             }
             QueueAction::BatchMode(mode) => feed.report_mode(mode),
             QueueAction::Stop(ticket, reason) => self.stop(ticket, reason),
@@ -262,19 +254,16 @@ impl<F: Feed> QueueDriver<F> {
             (None, None) => Task::Apply,
             (None, Some(ParkReason::Crashed)) => Task::park_crashed(attempts),
             (None, Some(ParkReason::DeliveryLimit)) => {
-                Task::Park { reason: Reason::Failed, error: NEAR_DELIVERY_LIMIT.to_owned(), attempts }
+                Task::Rescue { reason: Reason::Failed, error: NEAR_DELIVERY_LIMIT.to_owned(), attempts }
             }
-            (None, Some(ParkReason::Failed)) => {
-                let (reason, error) = self.cause(first);
-                Task::Park { reason, error, attempts }
-            }
+            (None, Some(ParkReason::Failed)) => match self.cause(first) {
+                // Without `on_stuck = park`, only a delivery limit parks a message that waits for a lock.
+                (reason @ Reason::Stuck, error) if !self.feed.binding().config.retry.parks_stuck => {
+                    Task::Rescue { reason, error, attempts }
+                }
+                (reason, error) => Task::Park { reason, error, attempts },
+            },
         };
-        if let Task::Park { reason: Reason::Failed, .. } = task {
-            self.parked.insert(first, self.feed.parked_at(&items[0]));
-            if self.parked.len() > MAX_PARKED.max(self.feed.binding().config.max_messages) {
-                self.parked.pop_first();
-            }
-        }
         let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
         self.running.insert(job.id, (Instant::now(), items.len()));
         // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.

@@ -14,7 +14,6 @@ use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::handler::OnStuck;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::replays::ParkedAt;
 use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::job_log::JobLog;
 
@@ -159,9 +158,6 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     /// Schedules a retry. Called only if the configuration has `defer_after`.
     async fn defer(&self, _item: &Item<Self::Receipt>, _failures: u32, _error: &str, _delay: Duration) {}
-
-    /// Identifies the dead letter of a message.
-    fn parked_at(&self, item: &Item<Self::Receipt>) -> ParkedAt;
 
     /// Names a message for the operator.
     fn describe(&self, item: &Item<Self::Receipt>) -> String;

@@ -16,14 +16,15 @@ use crate::notice::Notice;
 use handstamp_core::escape::Escaped;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HeldSearch, HoldLimits, QueueJob, Settlement};
-use handstamp_flow::{JobReport, Millis, OnFailure, Outcome};
+use handstamp_flow::{JobReport, Millis, OnFailure, Outcome, RetrySchedule};
 use handstamp_inbox::apply::{Consumer, Disposition, Job, Task};
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState};
 use handstamp_inbox::store::held::{self, LeaseRequest};
-use handstamp_inbox::store::replays::{self, ParkedAt};
+use handstamp_inbox::store::replays;
 use handstamp_inbox::store::{Connections, Store};
+use handstamp_ops::circuit;
 use handstamp_ops::maintenance::ReplayMetrics;
 use handstamp_ops::spans;
 
@@ -38,11 +39,16 @@ const DEFER_AFTER: Millis = Millis(10_000);
 /// The delay before polling again after a database error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The shortest time between two successful retries that each bring the others forward.
+const RETRY_ALL_INTERVAL: Duration = Duration::from_mins(1);
+
 /// A leased row.
 pub(crate) struct Lease {
     letter: DeadLetter,
     /// When the lease expires. It stays expired, because another worker may then have taken and parked the row.
     until: Mutex<Instant>,
+    /// The delay that the handler asked for when it last failed.
+    retry_after: Mutex<Option<Millis>>,
 }
 
 impl Lease {
@@ -60,6 +66,8 @@ pub(crate) struct HeldFeed<DB: Store> {
     /// The order key of each message finished since the last search.
     finished: Mutex<Vec<Option<Vec<u8>>>>,
     has_finished: Notify,
+    /// When a successful retry may next bring the others forward.
+    retry_all_at: Mutex<Instant>,
     metrics: ReplayMetrics,
 }
 
@@ -94,6 +102,7 @@ impl<DB: Store> HeldFeed<DB> {
             zero: Instant::now(),
             finished,
             has_finished,
+            retry_all_at: Mutex::new(Instant::now()),
             metrics,
         })
     }
@@ -142,6 +151,7 @@ impl<DB: Store> HeldFeed<DB> {
         let ended =
             consumer.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
         let end = JobEnd::of(&ended, 1);
+        *lock(&item.receipt.retry_after) = end.report.retry_after;
         let unwanted = |reason, text: &str| JobEnd {
             outcome: Outcome::Rejected,
             report: end.report,
@@ -161,6 +171,9 @@ impl<DB: Store> HeldFeed<DB> {
                 context.observers.counters.count(consumer.name(), disposition);
                 self.metrics.closed(consumer.name(), disposition == Disposition::Duplicate);
                 self.notify(letter, None);
+                if disposition == Disposition::Applied {
+                    self.retry_others(letter);
+                }
                 outcome
             }
             // Another worker or an operator closed it.
@@ -188,27 +201,61 @@ impl<DB: Store> HeldFeed<DB> {
         JobEnd { outcome, ..end }
     }
 
-    /// Records a permanent failure, and leaves the row open for an operator.
+    /// With `order = key`, every new message may be blocked, so that only a retry can show that an outage has ended.
+    fn retry_others(&self, applied: &DeadLetter) {
+        let mut not_before = lock(&self.retry_all_at);
+        if applied.retried_for.is_some_and(|age| RetrySchedule::ends_long_outage(age.into()))
+            && *not_before <= Instant::now()
+        {
+            *not_before = Instant::now() + RETRY_ALL_INTERVAL;
+            tokio::spawn(circuit::retry_parked(self.binding.context.pool.clone(), self.binding.id));
+        }
+    }
+
+    /// Returns when a message whose handler has failed is retried. An operator's replay starts no schedule.
+    fn next_retry(&self, Lease { letter, retry_after, .. }: &Lease) -> Option<Duration> {
+        let options = self.binding.consumer.options();
+        let delay = match letter.retried_for {
+            Some(age) => options.rescue_schedule()?.delay(age.into())?,
+            None if letter.state == HeldState::Dead => return None,
+            None => options.retry_schedule()?.delay(Millis(0))?,
+        };
+        Some(delay.max(lock(retry_after).unwrap_or_default()).into())
+    }
+
+    /// Records a failure, and leaves the row open for a scheduled retry or an operator.
     async fn park(
         &self,
-        letter: &DeadLetter,
+        lease: &Lease,
         reason: Reason,
         error: String,
         attempts: u32,
     ) -> Result<JobEnd, Failure> {
-        let (pool, consumer, is_new) =
-            (&self.binding.context.pool, self.binding.consumer.name(), letter.state == HeldState::Queued);
+        let (letter, pool, consumer) =
+            (&lease.letter, &self.binding.context.pool, self.binding.consumer.name());
+        let is_new = letter.state == HeldState::Queued;
+        let retry_in = self.next_retry(lease).filter(|_| reason == Reason::Failed);
         if is_new {
-            replays::mark_dead(pool, letter.id, reason, &error, attempts).await?;
+            replays::mark_dead(pool, letter.id, reason, &error, attempts, retry_in).await?;
             warn!(consumer, letter = letter.id, "a stored message was parked: {}", Escaped(&error));
         } else {
-            replays::failed(pool, letter.id, reason, &error).await?;
-            warn!(
-                consumer,
-                letter = letter.id,
-                "a replay failed; the dead letter stays open: {}",
-                Escaped(&error)
-            );
+            replays::failed(pool, letter.id, reason, &error, retry_in).await?;
+            if retry_in.is_none() {
+                warn!(
+                    consumer,
+                    letter = letter.id,
+                    "a replay failed; the dead letter stays open: {}",
+                    Escaped(&error)
+                );
+            } else if let Some(repeats) = lock(&self.binding.log).should_log(consumer, "retry") {
+                warn!(
+                    consumer,
+                    letter = letter.id,
+                    repeats,
+                    "a dead letter failed again and will be retried: {}",
+                    Escaped(&error)
+                );
+            }
         }
         self.metrics.failed(consumer);
         self.notify(letter, Some(error.clone()));
@@ -268,7 +315,7 @@ fn item(mut letter: DeadLetter) -> Item<Lease> {
         identity: Some(format!("{} {} {}", letter.id, letter.reason, letter.replays)),
         malformed: None,
         crashes: letter.crashes.into(),
-        receipt: Lease { letter, until: Mutex::new(Instant::now() + LEASE) },
+        receipt: Lease { letter, until: Mutex::new(Instant::now() + LEASE), retry_after: Mutex::default() },
     }
 }
 
@@ -333,7 +380,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     ) -> JobEnd {
         let lease = &items[0].receipt;
         if let Task::Park { reason, error, attempts } = task {
-            return until_abandoned(&cancel, self.park(&lease.letter, reason, error, attempts))
+            return until_abandoned(&cancel, self.park(lease, reason, error, attempts))
                 .await
                 .unwrap_or_else(JobEnd::failed);
         }
@@ -360,9 +407,5 @@ impl<DB: Store> Feed for HeldFeed<DB> {
 
     fn describe(&self, item: &Item<Lease>) -> String {
         format!("dead letter {}", item.receipt.letter.id)
-    }
-
-    fn parked_at(&self, item: &Item<Lease>) -> ParkedAt {
-        ParkedAt::Row(item.receipt.letter.id)
     }
 }

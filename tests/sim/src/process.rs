@@ -217,7 +217,7 @@ impl Process {
                 }
                 Action::Released { tps } => released.extend(tps),
                 Action::Stop { .. } | Action::BatchMode { .. } => {}
-                Action::Replay { .. } => unreachable!("these handlers have no circuit breaker"),
+                Action::RetryParked { .. } => unreachable!("these handlers have no circuit breaker"),
                 Action::Finished => self.finished = true,
             }
         }

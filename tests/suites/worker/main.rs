@@ -34,6 +34,7 @@ mod recording;
 mod refusals;
 mod removed_options;
 mod scene;
+mod scheduled_retries;
 mod shutdown;
 mod stored;
 mod stored_duplicates;

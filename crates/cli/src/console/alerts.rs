@@ -179,7 +179,8 @@ fn dead_letters(snapshot: &ConsumerSnapshot) -> Option<Alert> {
         let advice = html! {
             (reasons.join(", "))
             @if share.blocked > 0 { ", blocking " (count(share.blocked, "message key")) }
-            ". " a href=(url("/letters", &[("consumer", name)])) { "Review the errors" } ", fix the cause, then replay."
+            ". " @if share.retrying > 0 { (share.retrying) " will be retried automatically. " }
+            a href=(url("/letters", &[("consumer", name)])) { "Review the errors" } ", fix the cause, then replay."
         };
         Alert::warning(format!("{name} has {}", count(snapshot.dead_letters(), "dead letter")), advice)
     })

@@ -124,7 +124,9 @@ pub(super) fn consumer_select(consumers: &[Consumer], selected: &str) -> Markup 
 
 /// The form carries IDs, so that it never replays a dead letter that arrived after the page was loaded.
 fn replay_form<'a>(label: &str, letters: impl Iterator<Item = &'a DeadLetter>) -> Markup {
-    let open = letters.filter(|letter| letter.closed_at.is_none() && letter.replay_at.is_none());
+    let open = letters.filter(|letter| {
+        letter.closed_at.is_none() && (letter.replay_at.is_none() || letter.retry_at().is_some())
+    });
     let ids: Vec<_> = open.map(|letter| letter.id.to_string()).collect();
     html! {
         @if !ids.is_empty() {

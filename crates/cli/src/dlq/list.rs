@@ -65,7 +65,7 @@ impl database::Command for List {
                 origin(letter),
                 letter.attempts.to_string(),
                 utc(letter.parked_at),
-                state(letter).to_owned(),
+                state(letter),
                 one_line(&letter.error, ERROR_WIDTH),
             ]);
         }

@@ -51,11 +51,13 @@ pub(super) fn origin(letter: &DeadLetter) -> String {
 }
 
 /// Returns a dead letter's state for display.
-pub(super) fn state(letter: &DeadLetter) -> &str {
-    match letter.closed_at {
-        None if letter.replay_at.is_some() => "to be replayed",
-        None => "open",
-        Some(_) => letter.outcome.as_deref().unwrap_or("closed"),
+pub(super) fn state(letter: &DeadLetter) -> String {
+    match (letter.closed_at, letter.retry_at()) {
+        (Some(_), _) => letter.outcome.as_deref().unwrap_or("closed").to_owned(),
+        (None, Some(at)) => format!("will be retried at {}", utc(at)),
+        (None, None) if letter.replay_at.is_some() => "to be replayed".to_owned(),
+        (None, None) if letter.needs_operator() => "needs you".to_owned(),
+        (None, None) => "waits for an earlier message".to_owned(),
     }
 }
 
@@ -76,6 +78,8 @@ pub(crate) fn document(letter: &DeadLetter) -> Value {
         "closed_at": letter.closed_at.map(utc),
         "outcome": letter.outcome,
         "replay_at": letter.replay_at.map(utc),
+        "retry_at": letter.retry_at().map(utc),
+        "needs_operator": letter.needs_operator(),
         "replays": letter.replays,
         "replay_error": letter.replay_error,
         "relay_error": letter.relay_error,

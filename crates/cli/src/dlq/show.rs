@@ -56,7 +56,7 @@ fn page(letter: &DeadLetter, full: bool) -> String {
     } else if letter.replay_stopped && letter.closed_at.is_none() {
         details.field("replay", STOPPED);
     }
-    if let Some(replay_at) = letter.replay_at {
+    if let Some(replay_at) = letter.replay_at.filter(|_| letter.retry_at().is_none()) {
         details.field("replay due", utc(replay_at));
     }
     if let Some(error) = &letter.relay_error {

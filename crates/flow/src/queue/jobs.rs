@@ -6,7 +6,7 @@ use crate::admission::TURN_TIMEOUT;
 use crate::contention::Sample;
 use crate::retry::{Next, RetryState};
 use crate::sizer::JobTimes;
-use crate::{BatchMode, Coordination, JobId, JobReport, MAX_PARKED, Millis, OnFailure, Outcome};
+use crate::{BatchMode, Coordination, JobId, JobReport, Millis, OnFailure, Outcome};
 
 /// How many messages an open circuit breaker pauses before it also rations untried ones.
 const MAX_PAUSED: usize = 16;
@@ -138,16 +138,18 @@ impl QueueScheduler {
         if report.applied + report.parked > 0 {
             self.last_write = self.now;
         }
-        if job.park == Some(ParkReason::DeliveryLimit) && self.rescued.len() < MAX_PARKED {
-            self.rescued.extend(done);
-        }
+        self.has_rescued |= job.park == Some(ParkReason::DeliveryLimit);
         self.adapt(done.len(), took, report);
+        if report.waiting > 0 {
+            self.breaker.blocked(self.now);
+        }
         if report.applied > 0 {
             self.has_trial = true;
             self.cancel_rescue();
-            self.replay_rescued();
-            let parked = self.breaker.succeeded(report.applied, job.attempt > 1);
-            self.actions.extend(parked.into_iter().map(QueueAction::Replay));
+            let has_closed = self.breaker.succeeded(report.applied, job.attempt > 1);
+            if std::mem::take(&mut self.has_rescued) || has_closed {
+                self.actions.push(QueueAction::RetryParked);
+            }
         }
         // Messages parked because of an outage must not stop the worker.
         let is_outage =

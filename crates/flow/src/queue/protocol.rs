@@ -132,8 +132,8 @@ pub enum QueueAction {
     Close(Vec<Ticket>),
     /// Write to the database, and answer with `Probed`.
     Probe,
-    /// Request a replay of a message that was parked while the circuit breaker was open, or for the delivery limit.
-    Replay(Ticket),
+    /// Make the handler's scheduled retries due now, because an outage has ended.
+    RetryParked,
     /// Report that the batch mode changed.
     BatchMode(BatchMode),
     /// Report that this message stops the worker. The scheduler starts draining.

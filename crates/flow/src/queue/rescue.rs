@@ -1,10 +1,10 @@
-//! Parks messages that a broker would otherwise drop at its delivery limit, and replays them once the handler works.
+//! Parks messages that a broker would otherwise drop at its delivery limit. They are retried from the database.
 //!
 //! Each hold that runs out costs a delivery, and the message may go to another worker each time. No worker can count
 //! those deliveries, so a paused handler does not return a message that has been returned before.
 
 use super::scheduler::QueueScheduler;
-use super::{ParkReason, QueueAction, Ticket};
+use super::{ParkReason, Ticket};
 use crate::Millis;
 
 /// How long before the end of a hold receiving stops. It exceeds the driver's long poll.
@@ -78,9 +78,5 @@ impl QueueScheduler {
         {
             (entry.retry.park, entry.park_reason) = (true, ParkReason::DeliveryLimit);
         }
-    }
-
-    pub(super) fn replay_rescued(&mut self) {
-        self.actions.extend(self.rescued.drain(..).map(QueueAction::Replay));
     }
 }

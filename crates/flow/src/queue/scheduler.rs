@@ -91,8 +91,8 @@ pub struct QueueScheduler {
     pub(super) last_progress: Millis,
     /// Until this time, redelivered messages are parked instead of run.
     pub(super) rescue_until: Millis,
-    /// The messages parked that way, to be replayed.
-    pub(super) rescued: Vec<Ticket>,
+    /// Whether a message was parked that way since the handler last applied one.
+    pub(super) has_rescued: bool,
     pub(super) park_limiter: ParkLimiter,
 }
 
@@ -142,7 +142,7 @@ impl QueueScheduler {
             has_trial: false,
             last_progress: Millis(0),
             rescue_until: Millis(0),
-            rescued: Vec::new(),
+            has_rescued: false,
             park_limiter: ParkLimiter::default(),
         }
     }
@@ -208,7 +208,8 @@ impl QueueScheduler {
             messages: self.held_messages(),
             bytes: self.held_bytes(),
             running: self.jobs.len(),
-            is_paused: self.breaker.is_open() && !self.backlog.entries.is_empty(),
+            is_paused: self.breaker.is_open()
+                && (!self.backlog.entries.is_empty() || self.breaker.is_blocking(self.now)),
             retrying: entries
                 .clone()
                 .filter_map(|(ticket, entry)| Some((entry.retrying_since?, *ticket)))

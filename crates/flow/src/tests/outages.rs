@@ -6,7 +6,8 @@ use super::*;
 struct Summary {
     failures: usize,
     parked: Vec<(LaneId, Offset)>,
-    replayed: Vec<(LaneId, Offset)>,
+    /// Whether the scheduler asked to retry what it had parked.
+    retried: bool,
     opened: bool,
     seconds: u64,
 }
@@ -51,10 +52,8 @@ fn run(partitions: i32, order: Order, fails: impl Fn(u64, i64) -> bool) -> Summa
     }
     let snapshot = shell.core.snapshot();
     assert!(!snapshot.stopping && snapshot.circuit_open.is_empty(), "{summary:?}");
-    summary.replayed = shell.taken(|action| match action {
-        Action::Replay { lane, offset } => Some((*lane, *offset)),
-        _ => None,
-    });
+    summary.retried =
+        !shell.taken(|action| matches!(action, Action::RetryParked { .. }).then_some(())).is_empty();
     summary
 }
 
@@ -70,11 +69,11 @@ fn a_short_outage_parks_nothing_and_is_probed_sparingly() {
 }
 
 #[test]
-fn whatever_an_outage_parks_is_replayed_after_it() {
+fn whatever_an_outage_parks_is_retried_right_after_it() {
     for (partitions, seconds, most) in [(1, 20, 2), (2, 20, 2), (12, 600, 6), (3, 5 * 3_600, 160)] {
         let summary = run(partitions, Order::Partition, |second, _| second < seconds);
         assert!((1..=most).contains(&summary.parked.len()), "{summary:?}");
-        assert_eq!(summary.replayed, summary.parked);
+        assert!(summary.retried);
     }
 }
 
@@ -82,7 +81,7 @@ fn whatever_an_outage_parks_is_replayed_after_it() {
 fn single_bad_messages_are_parked_promptly() {
     let summary = run(1, Order::Partition, |_, offset| offset % 20 == 7);
     assert!(
-        !summary.opened && summary.parked.len() == 10 && summary.replayed.is_empty() && summary.seconds <= 15,
+        !summary.opened && summary.parked.len() == 10 && !summary.retried && summary.seconds <= 15,
         "{summary:?}"
     );
 }
@@ -91,4 +90,17 @@ fn single_bad_messages_are_parked_promptly() {
 fn a_bad_message_at_the_head_of_every_partition_is_not_a_dead_end() {
     let summary = run(12, Order::Partition, |_, offset| offset == 0);
     assert!(summary.opened && summary.parked.len() == 12 && summary.seconds < 45, "{summary:?}");
+}
+
+#[test]
+fn an_open_breaker_is_reported_while_new_messages_are_only_blocked() {
+    let mut breaker = CircuitBreaker::default();
+    breaker.blocked(Millis(0));
+    assert!(!breaker.is_blocking(Millis(0)));
+    for message in 0..5 {
+        breaker.failed(Millis(0), message, 1, 5);
+    }
+    breaker.blocked(Millis(90_000));
+    assert!(breaker.is_blocking(Millis(100_000)));
+    assert!(breaker.succeeded(1, false) && !breaker.is_blocking(Millis(100_000)));
 }

@@ -47,7 +47,10 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
             Some(limit) => format!(" (the worker stops at {limit} of {})", limit.saturating_mul(2)),
             None => String::new(),
         };
-        format!("parked in {}{copies}{limit}", tables.dead_letters)
+        let retries = options
+            .retry_schedule()
+            .map(|schedule| format!(", and retried from there for {}", human(schedule.window.into())));
+        format!("parked in {}{copies}{limit}{}", tables.dead_letters, retries.unwrap_or_default())
     });
     let sources =
         if topics.is_empty() { "enqueued messages and replays".to_owned() } else { topics.join(", ") };

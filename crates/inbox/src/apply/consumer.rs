@@ -166,6 +166,14 @@ impl<DB: Store> Consumer<DB> {
             (Err(failure), Task::Park { error, .. }, Origin::Queue(_)) => {
                 (None, &Job { task: Task::ParkMalformed(format!("{failure}; {error}")), ..job.clone() })
             }
+            (Err(failure), Task::Rescue { error, attempts, .. }, _) => {
+                let task = Task::Rescue {
+                    reason: Reason::Decode,
+                    error: format!("{failure}; {error}"),
+                    attempts: *attempts,
+                };
+                (None, &Job { task, ..job.clone() })
+            }
             (decoded, ..) => (decoded.map_err(JobFailure::elsewhere)?, job),
         };
         let decoded: Option<Vec<_>> = decoded.as_ref().map(|decoded| decoded.iter().collect());

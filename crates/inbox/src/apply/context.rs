@@ -1,11 +1,12 @@
 use super::Job;
 use super::read::DecodedMessage;
+use crate::failure::Reason;
 use crate::store::effects::PendingOutput;
 use crate::store::leases::Lease;
 use crate::store::progress::{TrackedPartition, Tracking};
 use crate::store::{ClaimItem, ClaimRequest, Connections, Store};
 use handstamp_core::message::Message;
-use handstamp_flow::{Intent, NextOffset, Offset, Place};
+use handstamp_flow::{Intent, NextOffset, Offset, Place, RetrySchedule};
 
 /// The context shared by all messages in a batch.
 pub(super) struct BatchContext<'a, DB: Store> {
@@ -18,6 +19,8 @@ pub(super) struct BatchContext<'a, DB: Store> {
     pub(super) expects_new: bool,
     /// Whether the job only stores or parks messages, and so claims no key.
     pub(super) only_stores: bool,
+    /// The reason whose dead letters are retried automatically, and their schedule.
+    pub(super) retries: (Reason, Option<RetrySchedule>),
     /// The initial version of an entity with no applied events.
     pub(super) start: Option<i64>,
     pub(super) job: &'a Job,

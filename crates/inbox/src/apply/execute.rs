@@ -12,7 +12,7 @@ use super::park;
 use super::read::{DecodedMessage, OrderKey};
 use super::sharing::BatchMonitor;
 use super::spec::Input;
-use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Times};
+use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Task, Times};
 use crate::failure::{Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
@@ -81,6 +81,10 @@ async fn execute_once<DB: Store>(
         key_definition,
         by_day,
         expects_new,
+        retries: match job.task {
+            Task::Rescue { reason, .. } => (reason, spec.options.rescue_schedule()),
+            _ => (Reason::Failed, spec.options.retry_schedule()),
+        },
         only_stores: spec.options.workers.is_some() && job.origin.is_broker(),
         start,
         job,

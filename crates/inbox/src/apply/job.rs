@@ -56,6 +56,15 @@ pub enum Task {
         /// The number of attempts made.
         attempts: u32,
     },
+    /// Park a message that has attempts left, before its broker drops it, and schedule its retries.
+    Rescue {
+        /// The dead letter's reason. With `Decode`, the message is parked without reading it.
+        reason: Reason,
+        /// The error text.
+        error: String,
+        /// The number of attempts made.
+        attempts: u32,
+    },
 }
 
 impl Task {

@@ -9,6 +9,7 @@ use crate::store::transaction::{HOUSEKEEPING, Transaction, within};
 use crate::store::{Connections, Store, replays};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
+use handstamp_flow::Millis;
 
 /// Writes dead letters for messages whose handler ended the transaction. Their keys may be committed, so this changes
 /// neither the keys nor the progress.
@@ -43,7 +44,11 @@ impl ParkCause {
         order_key: Option<&'a [u8]>,
         sequence: Option<(&'a [u8], i64)>,
     ) -> NewDeadLetter<'a> {
+        let (retried, schedule) = run.retries;
+        let retry_in =
+            schedule.filter(|_| self.reason == retried).and_then(|schedule| schedule.delay(Millis(0)));
         NewDeadLetter {
+            retry_in: retry_in.map(Into::into),
             consumer,
             reason: self.reason,
             error: &self.error,

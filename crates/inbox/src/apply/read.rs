@@ -53,7 +53,7 @@ impl<'a> DecodedMessage<'a> {
             each: None,
             park_cause: None,
         };
-        if let Task::ParkMalformed(error) = &job.task {
+        if let Task::ParkMalformed(error) | Task::Rescue { reason: Reason::Decode, error, .. } = &job.task {
             return nothing.unreadable(job, Reason::Decode, error.clone());
         }
         match caught(|| spec.filter.evaluate(message, &mut nothing.near_miss)) {
@@ -99,7 +99,7 @@ impl<'a> DecodedMessage<'a> {
         if let Some(error) = unversioned {
             return keyed.unreadable(job, Reason::Version, error);
         }
-        if let Task::Park { reason, error, attempts } = &job.task {
+        if let Task::Park { reason, error, attempts } | Task::Rescue { reason, error, attempts } = &job.task {
             return keyed.given_up(ParkCause { reason: *reason, error: error.clone(), attempts: *attempts });
         }
         if spec.options.workers.is_some() && job.origin.is_broker() {

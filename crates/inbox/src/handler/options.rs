@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::store::Isolation;
 use handstamp_flow::start::First;
-use handstamp_flow::{OnFailure, OnUnknown, Order};
+use handstamp_flow::{OnFailure, OnUnknown, Order, RetrySchedule};
 
 /// The default maximum number of messages per transaction.
 const BATCH: usize = 500;
@@ -11,6 +11,9 @@ pub(crate) const BULK: usize = 5_000;
 
 /// The default `park_limit`: the worker stops after parking this many messages out of at most twice as many.
 const PARK_LIMIT: u32 = 100;
+
+/// The default `retry_for`.
+const RETRY_FOR: Duration = Duration::from_hours(24);
 
 /// The options of `#[idempotent]` beyond `consumer` and `key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,8 +26,10 @@ pub struct Options {
     pub on_failure: OnFailure,
     #[doc(hidden)]
     pub park_limit: Option<u32>,
-    /// Whether `attempts` or `park_limit` was set.
-    pub(crate) explicit_limits: bool,
+    pub(crate) has_explicit_attempts: bool,
+    pub(crate) has_explicit_park_limit: bool,
+    /// `None` for the default, and zero if retries are disabled.
+    pub(crate) retry_for: Option<Duration>,
     #[doc(hidden)]
     pub order: Order,
     #[doc(hidden)]
@@ -140,7 +145,9 @@ impl Options {
             timeout: Duration::from_secs(30),
             on_failure: OnFailure::Park,
             park_limit: Some(PARK_LIMIT),
-            explicit_limits: false,
+            has_explicit_attempts: false,
+            has_explicit_park_limit: false,
+            retry_for: None,
             order: Order::Partition,
             batch: None,
             start_at: StartAt::Earliest,
@@ -163,8 +170,29 @@ impl Options {
     #[must_use]
     pub const fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = attempts;
-        self.explicit_limits = true;
+        self.has_explicit_attempts = true;
         self
+    }
+
+    /// Sets how long a `failed` dead letter is retried automatically, in milliseconds. 0 disables these retries.
+    #[must_use]
+    pub const fn retry_for_ms(mut self, milliseconds: u64) -> Self {
+        self.retry_for = Some(Duration::from_millis(milliseconds));
+        self
+    }
+
+    /// Returns the schedule of a message that has used its attempts. An explicit `attempts` is final, unless
+    /// `retry_for` is set too.
+    #[doc(hidden)]
+    pub fn retry_schedule(&self) -> Option<RetrySchedule> {
+        self.rescue_schedule().filter(|_| self.retry_for.is_some() || !self.has_explicit_attempts)
+    }
+
+    /// Returns the schedule of a message that was parked with attempts left, before its broker could drop it.
+    #[doc(hidden)]
+    pub fn rescue_schedule(&self) -> Option<RetrySchedule> {
+        let window = self.retry_for.unwrap_or(RETRY_FOR);
+        (!window.is_zero()).then(|| RetrySchedule { window: window.into() })
     }
 
     /// Sets the timeout for one handler call, in milliseconds.
@@ -185,7 +213,7 @@ impl Options {
     #[must_use]
     pub const fn park_limit(mut self, messages: u32) -> Self {
         self.park_limit = if messages == 0 { None } else { Some(messages) };
-        self.explicit_limits = true;
+        self.has_explicit_park_limit = true;
         self
     }
 
@@ -225,7 +253,7 @@ impl Options {
     /// exactly that policy.
     #[doc(hidden)]
     pub fn has_circuit_breaker(&self) -> bool {
-        !self.explicit_limits && self.on_failure == OnFailure::Park
+        !self.has_explicit_attempts && !self.has_explicit_park_limit && self.on_failure == OnFailure::Park
     }
 
     /// Sets where a new consumer starts reading.

@@ -1,6 +1,8 @@
 //! The `dead_letters` table: failed, waiting, stored and enqueued messages. A record is copied byte for byte in
 //! the transaction that advances the progress past it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use sqlx::{Database, Pool};
@@ -41,9 +43,17 @@ pub struct NewDeadLetter<'a> {
     pub position: Option<(&'a TrackedPartition, i64)>,
     /// The queue's name, or [`DIRECT_SOURCE`]. Unused if the message has a position.
     pub source: &'a str,
+    /// The delay of its first automatic retry, if it gets one.
+    pub retry_in: Option<Duration>,
 }
 
 impl NewDeadLetter<'_> {
+    /// Returns in how many seconds a worker is to run it.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(super) fn due_in(&self) -> Option<i32> {
+        if self.reason == Reason::Stored { Some(0) } else { self.retry_in.map(super::replays::seconds) }
+    }
+
     /// Returns the [`digest`] of the message.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
@@ -115,6 +125,8 @@ pub struct DeadLetter {
     pub outcome: Option<String>,
     /// When its replay is due, in Unix seconds, if one is scheduled.
     pub replay_at: Option<i64>,
+    /// The time since its automatic retries began, if they did. They have ended if no replay is scheduled.
+    pub retried_for: Option<Duration>,
     /// Rows with the same order key are processed in order.
     pub order_key: Option<Vec<u8>>,
     /// How many workers in a row leased it and reported no outcome.
@@ -152,6 +164,20 @@ impl HeldState {
 }
 
 impl DeadLetter {
+    /// Returns when it is retried automatically, in Unix seconds.
+    #[must_use]
+    pub fn retry_at(&self) -> Option<i64> {
+        self.retried_for.and(self.replay_at)
+    }
+
+    /// Returns whether it stays parked until an operator replays or drops it.
+    #[must_use]
+    pub fn needs_operator(&self) -> bool {
+        self.closed_at.is_none()
+            && self.replay_at.is_none()
+            && (self.state == HeldState::Dead || self.replay_stopped)
+    }
+
     /// Reconstructs the original message.
     #[must_use]
     pub fn message(&self) -> Message {

@@ -29,6 +29,8 @@ pub struct ConsumerStats {
     pub oldest: Option<ProcessedAt>,
     /// The number of open dead letters, by reason.
     pub letters: BTreeMap<String, u64>,
+    /// How many of those will be retried automatically.
+    pub retrying: u64,
     /// The number of messages stored for background processing (`mode = stored`).
     pub stored: u64,
     /// The number of order keys blocked by a dead letter.
@@ -44,6 +46,19 @@ pub struct KeyCount {
     pub keys: u64,
     /// When the oldest sampled key was claimed.
     pub oldest: Option<ProcessedAt>,
+}
+
+/// One consumer's open rows of `dead_letters` with one reason.
+#[derive(Clone, Debug)]
+pub struct LetterCount {
+    /// The consumer.
+    pub consumer: ConsumerId,
+    /// The reason.
+    pub reason: String,
+    /// The number of rows.
+    pub open: u64,
+    /// How many of them will be retried automatically.
+    pub retrying: u64,
 }
 
 /// Collects table statistics. On PostgreSQL, reads at most about `pages` pages of keys.
@@ -62,8 +77,9 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
         let share = shares.entry(consumer).or_default();
         (share.keys, share.oldest) = (keys, oldest.filter(|_| counted));
     }
-    for (consumer, reason, count) in letters {
+    for LetterCount { consumer, reason, open: count, retrying } in letters {
         let share = shares.entry(consumer).or_default();
+        share.retrying += retrying;
         if HeldState::of(&reason) == HeldState::Queued {
             share.stored = count;
         } else {
@@ -111,7 +127,7 @@ pub trait StatsStore: Database {
     /// Counts open dead letters by consumer and reason.
     fn open_letters(
         connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<(ConsumerId, String, u64)>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<LetterCount>>> + Send;
 
     /// Returns a consumer's backlog of stored messages.
     fn stored_messages(

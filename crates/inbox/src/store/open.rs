@@ -169,6 +169,7 @@ impl<DB: Store> Inbox<DB> {
             sequence: None,
             position: None,
             source: dead_letters::DIRECT_SOURCE,
+            retry_in: None,
         };
         dead_letters::park::<DB>(connection, &letter).await?;
         self.published = self.published.saturating_add(1);

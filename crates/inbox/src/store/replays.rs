@@ -15,7 +15,6 @@ use super::dead_letters::{HeldState, Reason, Selection};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use super::{Store, audit, versions};
 use crate::failure::{Failure, FailureKind, storable};
-use handstamp_core::message::Position;
 
 /// The outcome of a replay that called the handler.
 pub const REPLAYED: &str = "replayed";
@@ -182,7 +181,7 @@ impl From<(i64, i16, Option<Vec<u8>>, String)> for ReplayCandidate {
     }
 }
 
-/// Counts rows of `(is closed, is scheduled, state)`. The state is a closed dead letter's outcome, or an open one's
+/// Counts rows of `(is closed, is requested, state)`. The state is a closed dead letter's outcome, or an open one's
 /// reason or [`STOPPED`].
 impl FromIterator<(bool, bool, String)> for ReplayProgress {
     fn from_iter<I: IntoIterator<Item = (bool, bool, String)>>(letters: I) -> Self {
@@ -333,26 +332,15 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
     Ok(applied.len())
 }
 
-/// A message that was parked during an outage.
-#[derive(Clone, Debug)]
-pub enum ParkedAt {
-    /// A stored message, by the id of its row.
-    Row(i64),
-    /// A record, by its consumer and position.
-    Record(ConsumerId, Position),
-    /// A queue's message, by its consumer, source and digest. Its reason is `decode` if its schema was unavailable.
-    Queue(ConsumerId, String, [u8; 32]),
-}
-
-/// Schedules a replay of a message if it is still an open `failed` dead letter. Unlike an operator's request, this
-/// never repeats a call whose outcome is unknown.
+/// Makes a consumer's automatic retries due now. Leaves those alone that have not failed since they were scheduled, which
+/// are due soon or at the rate that an operator chose.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn retry_parked<DB: Store>(pool: &Pool<DB>, message: &ParkedAt) -> Result<(), Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::retry_parked(&mut *acquire(pool).await?, message))
+pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+    within(DB::STATEMENT_TIMEOUT, DB::retry_now(&mut *acquire(pool).await?, consumer))
         .await
-        .map_err(|error| Failure::environment("requesting replays", error))
+        .map_err(|error| Failure::environment("rescheduling retries", error))
 }
 
 /// Closes dead letters permanently without applying them. An order key is unblocked once all its dead letters are
@@ -432,15 +420,22 @@ pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<Replay
 }
 
 /// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
-/// changes only if it was `early` or `blocked`, or if its effects may now exist.
+/// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
+/// an operator has cancelled that.
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn failed<DB: Store>(pool: &Pool<DB>, id: i64, reason: Reason, error: &str) -> Result<(), Failure> {
+pub async fn failed<DB: Store>(
+    pool: &Pool<DB>,
+    id: i64,
+    reason: Reason,
+    error: &str,
+    retry_in: Option<Duration>,
+) -> Result<(), Failure> {
     let failed = |error| Failure::environment("recording a failed replay", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let error = storable(error);
-    let noted = DB::replay_failed(transaction.connection(), id, reason, &error);
+    let noted = DB::replay_failed(transaction.connection(), id, reason, &error, retry_in.map(seconds));
     within(DB::STATEMENT_TIMEOUT, noted).await.map_err(failed)?;
     transaction.commit().await
 }
@@ -455,10 +450,12 @@ pub async fn mark_dead<DB: Store>(
     reason: Reason,
     error: &str,
     attempts: u32,
+    retry_in: Option<Duration>,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let error = storable(error);
-    within(DB::STATEMENT_TIMEOUT, DB::mark_dead(transaction.connection(), id, reason, &error, attempts))
+    let marked = DB::mark_dead(transaction.connection(), id, reason, &error, attempts, retry_in.map(seconds));
+    within(DB::STATEMENT_TIMEOUT, marked)
         .await
         .map_err(|error| Failure::environment("parking a stored message", error))?;
     transaction.commit().await
@@ -537,8 +534,8 @@ pub trait ReplayStore: Database {
         letters: &[i64],
     ) -> impl Future<Output = sqlx::Result<Vec<ReplayCandidate>>> + Send;
 
-    /// Returns these consumers' open dead letters that have a reason in `CLOSED_BY_RESENDING`, were never replayed, and
-    /// whose key was claimed in the last hour. Keys are retained for at least a day, so the replay still finds the key.
+    /// Returns these consumers' open dead letters that have a reason in `CLOSED_BY_RESENDING`, were never replayed or
+    /// only retried automatically, and whose key was claimed in the last hour. Keys are retained for at least a day, so the replay still finds the key.
     fn applied_since(
         connection: &mut Self::Connection,
         consumers: &[ConsumerId],
@@ -570,10 +567,10 @@ pub trait ReplayStore: Database {
         letters: &[i64],
     ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
 
-    /// See [`retry_parked`].
-    fn retry_parked(
+    /// See [`retry_now`].
+    fn retry_now(
         connection: &mut Self::Connection,
-        message: &ParkedAt,
+        consumer: ConsumerId,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Records the time at which an operator explicitly requested these replays.
@@ -605,12 +602,13 @@ pub trait ReplayStore: Database {
         letters: &[i64],
     ) -> impl Future<Output = sqlx::Result<ReplayProgress>> + Send;
 
-    /// Records a failed replay, and unschedules it and the later replays with its order key.
+    /// Records a failed replay, and unschedules the later replays with its order key.
     fn replay_failed(
         connection: &mut Self::Connection,
         id: i64,
         reason: Reason,
         error: &str,
+        retry_in: Option<i32>,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Turns a stored message into a dead letter.
@@ -620,6 +618,7 @@ pub trait ReplayStore: Database {
         reason: Reason,
         error: &str,
         attempts: u32,
+        retry_in: Option<i32>,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Records the attempt count and error, and makes the row due in `seconds`.

@@ -12,7 +12,6 @@ use handstamp_core::message::{Message, Position};
 use handstamp_flow::{Action, Job, StopReason, Task};
 use handstamp_inbox::apply;
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::replays::ParkedAt;
 use handstamp_kafka::Command;
 use handstamp_ops::circuit;
 use handstamp_ops::metrics::Reopened;
@@ -60,10 +59,9 @@ impl<DB: Store> Driver<DB> {
                     self.open(&[tp]);
                 }
             }
-            Action::Replay { lane, offset } => {
+            Action::RetryParked { lane } => {
                 let (_, consumer) = self.handlers[usize::from(lane.tp.topic)][usize::from(lane.handler)];
-                let message = ParkedAt::Record(consumer, self.position(lane.tp, offset.0));
-                tokio::spawn(circuit::replay(self.connections.pool().clone(), message));
+                tokio::spawn(circuit::retry_parked(self.connections.pool().clone(), consumer));
             }
             Action::BatchMode { topic, handler, mode } => {
                 self.batch_modes[usize::from(topic)][usize::from(handler)].set(mode);

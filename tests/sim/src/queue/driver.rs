@@ -254,7 +254,7 @@ impl Driver {
                     format!("stopped: {reason:?}")
                 })?;
             }
-            QueueAction::Replay(ticket) => self.rescued.retain(|rescued| *rescued != ticket),
+            QueueAction::RetryParked => self.rescued.clear(),
             QueueAction::BatchMode(_) => {}
         }
         Ok(())

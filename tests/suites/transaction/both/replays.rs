@@ -121,7 +121,7 @@ async fn c26_a_letter_that_fails_again_stays_open_with_nothing_written() {
     let letter = letters(&database).await.remove(0);
     let failure = replay(&database, &by_key, &letter).await.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Handler);
-    replays::failed(&database.pool, letter.id, Reason::Failed, &failure.to_string()).await.unwrap();
+    replays::failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None).await.unwrap();
     let letter = letters(&database).await.remove(0);
     assert_eq!((letter.closed_at, letter.replays), (None, 1));
     assert_eq!(letter.replay_error.as_deref(), Some("there is no account"));
@@ -190,7 +190,7 @@ async fn requests_are_taken_in_order_and_one_that_fails_calls_off_those_behind_i
     replay(&database, &by_key, &taken).await.unwrap();
     let second = take().await.expect("the second");
     assert_eq!(second.offset, Some(1));
-    replays::failed(&database.pool, second.id, Reason::Failed, "no").await.unwrap();
+    replays::failed(&database.pool, second.id, Reason::Failed, "no", None).await.unwrap();
     assert!(take().await.is_none());
     let tally = replays::tally(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.failed, tally.waiting), (1, 2, 0));
@@ -250,7 +250,7 @@ async fn a_letter_that_nobody_gives_back_is_counted_until_somebody_says_how_it_e
     let id = letters(&database).await[0].id;
     held::reschedule(&database.pool, &[id], 0, Duration::ZERO).await.unwrap();
     assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
-    replays::failed(&database.pool, id, Reason::Failed, "no").await.unwrap();
+    replays::failed(&database.pool, id, Reason::Failed, "no", None).await.unwrap();
     replays::request(&database.pool, &selection).await.unwrap();
     assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
 }
@@ -293,7 +293,9 @@ async fn close_resent(
     let resent = replays::request_applied(&database.pool, &[id]).await.unwrap();
     while let Some(letter) = handstamp_tests::lease_next(&database.pool, id, LEASE).await {
         if let Err(failure) = replay(database, consumer, &letter).await {
-            replays::failed(&database.pool, letter.id, Reason::Failed, &failure.to_string()).await.unwrap();
+            replays::failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None)
+                .await
+                .unwrap();
         }
     }
     resent

@@ -81,7 +81,7 @@ impl Model {
             let result =
                 run_alone(&self.handler, &Connections::of(pool), &letter.message(), &job, pending()).await;
             if result.is_err() && dead_letters::show(pool, letter.id).await.unwrap().reason != "early" {
-                replays::failed(pool, letter.id, Reason::Rejected, "unusable").await.unwrap();
+                replays::failed(pool, letter.id, Reason::Rejected, "unusable", None).await.unwrap();
             }
         }
     }

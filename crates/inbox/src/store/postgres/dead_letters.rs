@@ -1,11 +1,11 @@
+use std::time::Duration;
+
 use bytes::Bytes;
 use sqlx::postgres::PgRow;
 use sqlx::{PgConnection, Postgres, Row};
 
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::{
-    DeadLetter, DeadLetterStore, HeldState, NewDeadLetter, Reason, Refusal, Selection,
-};
+use crate::store::dead_letters::{DeadLetter, DeadLetterStore, HeldState, NewDeadLetter, Refusal, Selection};
 use crate::store::replays::STOPPED;
 use crate::store::schema::{query, query_scalar};
 use handstamp_core::message::Headers;
@@ -19,8 +19,9 @@ impl DeadLetterStore for Postgres {
             r#"INSERT INTO handstamp.dead_letters
                    (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
                     payload_digest, event_key, message_key, payload, headers, timestamp_ms,
-                    order_key, entity, version, replay_at, message_id)
-               VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, CASE WHEN $20 THEN now() END, $21)
+                    order_key, entity, version, replay_at, message_id, retrying_since)
+               VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19,
+                       now() + make_interval(secs => $20::int4), $21, CASE WHEN $22 THEN now() END)
                ON CONFLICT DO NOTHING"#,
         )
         .bind(letter.consumer.0)
@@ -42,8 +43,9 @@ impl DeadLetterStore for Postgres {
         .bind(letter.order_key)
         .bind(entity)
         .bind(version)
-        .bind(letter.reason == Reason::Stored)
+        .bind(letter.due_in())
         .bind(letter.message.id().map(str::as_bytes))
+        .bind(letter.retry_in.is_some())
         .execute(connection)
         .await?;
         Ok(written.rows_affected() == 1)
@@ -272,7 +274,8 @@ macro_rules! letters {
                   d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
                   extract(epoch FROM d.parked_at)::int8 AS parked_at,
                   extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome,
-                  extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error
+                  extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
+                  extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for
            FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
            "#
     };
@@ -283,6 +286,7 @@ pub(super) fn letter(row: &PgRow) -> sqlx::Result<DeadLetter> {
     let bytes = |column| Ok::<_, sqlx::Error>(row.try_get::<Option<Vec<u8>>, _>(column)?.map(Bytes::from));
     let mut replay_error: Option<String> = row.try_get("replay_error")?;
     let replay_stopped = replay_error.take_if(|error| error == STOPPED).is_some();
+    let retried_for: Option<i64> = row.try_get("retried_for")?;
     Ok(DeadLetter {
         id: row.try_get("id")?,
         consumer: row.try_get("name")?,
@@ -307,6 +311,7 @@ pub(super) fn letter(row: &PgRow) -> sqlx::Result<DeadLetter> {
         closed_at: row.try_get("closed_at")?,
         outcome: row.try_get("outcome")?,
         replay_at: row.try_get("replay_at")?,
+        retried_for: retried_for.map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0))),
         replays: row.try_get("replays")?,
         replay_error,
         replay_stopped,

@@ -120,6 +120,11 @@ impl MigrationStore for Postgres {
             name: "sinks",
             sql: include_str!("../../../migrations/postgres/0022_sinks.sql"),
         },
+        Migration {
+            version: 23,
+            name: "retries",
+            sql: include_str!("../../../migrations/postgres/0023_retries.sql"),
+        },
     ];
 
     fn misplaced() -> Option<String> {

@@ -10,8 +10,7 @@ use super::dead_letters::selected;
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{DeadLetterStore as _, Reason, Selection};
 use crate::store::replays::{
-    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayCandidate, ReplayProgress, ReplayStore, STOPPED,
-    behind_failed,
+    CLOSED_BY_RESENDING, DROPPED, ReplayCandidate, ReplayProgress, ReplayStore, STOPPED, behind_failed,
 };
 use crate::store::schema::{query, query_as, query_scalar};
 
@@ -92,7 +91,9 @@ impl ReplayStore for Postgres {
                  SELECT date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - 3600 AS since
              )
              SELECT d.id FROM stamped, handstamp.dead_letters d
-             WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL AND d.replay_at IS NULL AND d.replays = 0 AND d.reason = ANY ($2)
+             WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL
+               AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL AND d.replays = 0 ELSE d.taken = 0 END
+               AND d.reason = ANY ($2)
                AND d.reason <> 'stored' AND d.event_key IS NOT NULL -- Selects the index without stored messages.
                AND (EXISTS (SELECT FROM handstamp.inbox i
                             WHERE i.consumer = d.consumer AND i.key = d.event_key AND i.at > since)
@@ -154,40 +155,22 @@ impl ReplayStore for Postgres {
 
     async fn stop_replays(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<Vec<i64>> {
         query_scalar(
-            "UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0
+            "UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
+                 retrying_since = NULL
              WHERE id IN (SELECT id FROM handstamp.dead_letters
                           WHERE id = ANY ($1) AND closed_at IS NULL AND reason <> 'early' ORDER BY id FOR UPDATE)
              RETURNING id",
         ).bind(letters).bind(STOPPED).fetch_all(connection).await
     }
 
-    async fn retry_parked(connection: &mut PgConnection, message: &ParkedAt) -> sqlx::Result<()> {
-        let update = match message {
-            ParkedAt::Row(id) => query(
-                "UPDATE handstamp.dead_letters SET replay_at = now()
-                 WHERE id = $1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
-            )
-            .bind(id),
-            ParkedAt::Queue(consumer, source, digest) => query(
-                r#"UPDATE handstamp.dead_letters SET replay_at = now()
-                   WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
-                     AND reason IN ('failed', 'decode') AND closed_at IS NULL AND replay_at IS NULL"#,
-            )
-            .bind(consumer.0)
-            .bind(source)
-            .bind(digest.as_slice()),
-            ParkedAt::Record(consumer, position) => query(
-                r#"UPDATE handstamp.dead_letters SET replay_at = now()
-                   WHERE id = (SELECT max(id) FROM handstamp.dead_letters
-                               WHERE consumer = $1 AND topic = $2 AND partition = $3 AND "offset" = $4)
-                     AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL"#,
-            )
-            .bind(consumer.0)
-            .bind(&*position.topic)
-            .bind(position.partition)
-            .bind(position.offset),
-        };
-        update.execute(connection).await.map(drop)
+    async fn retry_now(connection: &mut PgConnection, consumer: ConsumerId) -> sqlx::Result<()> {
+        let update = query(
+            "UPDATE handstamp.dead_letters SET replay_at = now()
+             WHERE id IN (SELECT id FROM handstamp.dead_letters
+                          WHERE consumer = $1 AND closed_at IS NULL AND replay_at > now() AND taken = 0
+                            AND retrying_since IS NOT NULL AND replay_error IS NOT NULL FOR UPDATE SKIP LOCKED)",
+        );
+        update.bind(consumer.0).execute(connection).await.map(drop)
     }
 
     async fn note_decision(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<()> {
@@ -245,7 +228,8 @@ impl ReplayStore for Postgres {
         let blocked = hold_order(connection, id).await?;
         query(
             "UPDATE handstamp.dead_letters
-             SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL, taken = 0
+             SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL, taken = 0,
+                 retrying_since = NULL
              WHERE id = $1 AND closed_at IS NULL",
         )
         .persistent(false).bind(id).bind(entity).bind(version).bind(error).execute(&mut *connection).await?;
@@ -254,7 +238,7 @@ impl ReplayStore for Postgres {
 
     async fn tally(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<ReplayProgress> {
         let rows: Vec<(bool, bool, String)> = query_as(
-            "SELECT closed_at IS NOT NULL, replay_at IS NOT NULL,
+            "SELECT closed_at IS NOT NULL, replay_at IS NOT NULL AND (retrying_since IS NULL OR replay_error IS NULL),
                     coalesce(outcome, CASE WHEN replay_error = $2 THEN $2 ELSE reason END)
              FROM handstamp.dead_letters WHERE id = ANY ($1)",
         )
@@ -270,9 +254,13 @@ impl ReplayStore for Postgres {
         id: i64,
         reason: Reason,
         error: &str,
+        retry_in: Option<i32>,
     ) -> sqlx::Result<()> {
         query(
-            "UPDATE handstamp.dead_letters SET replay_at = NULL, taken = 0, replays = replays + 1, replay_error = $2,
+            "UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
+                 replay_at = CASE WHEN replay_at IS NOT NULL THEN now() + make_interval(secs => $4::int4) END,
+                 retrying_since = CASE WHEN $3 = 'failed' AND replay_at IS NOT NULL
+                                       THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN now() END) END,
                  error = CASE WHEN reason IN ('early', 'blocked') THEN $2 ELSE error END,
                  reason = CASE WHEN reason IN ('early', 'blocked') OR $3 IN ('unknown', 'transaction_ended_by_handler')
                                THEN $3 ELSE reason END
@@ -281,10 +269,12 @@ impl ReplayStore for Postgres {
         .persistent(false).bind(id)
         .bind(error)
         .bind(reason.as_str())
+        .bind(retry_in)
         .execute(&mut *connection)
         .await?;
         query(
-            "UPDATE handstamp.dead_letters behind SET replay_at = NULL, replay_error = $2
+            "UPDATE handstamp.dead_letters behind
+             SET replay_at = CASE WHEN behind.retrying_since IS NOT NULL THEN behind.replay_at END, replay_error = $2
              FROM handstamp.dead_letters failed
              WHERE failed.id = $1 AND behind.consumer = failed.consumer AND behind.order_key = failed.order_key
                AND behind.id > $1 AND behind.closed_at IS NULL AND behind.replay_at IS NOT NULL AND behind.reason <> 'stored'",
@@ -302,10 +292,12 @@ impl ReplayStore for Postgres {
         reason: Reason,
         error: &str,
         attempts: u32,
+        retry_in: Option<i32>,
     ) -> sqlx::Result<()> {
         query(
             "UPDATE handstamp.dead_letters
-             SET reason = $2, error = $3, attempts = $4, parked_at = now(), replay_at = NULL, taken = 0,
+             SET reason = $2, error = $3, attempts = $4, parked_at = now(), taken = 0,
+                 replay_at = now() + make_interval(secs => $5::int4), retrying_since = CASE WHEN $5 IS NOT NULL THEN now() END,
                  order_key = CASE WHEN $2 <> 'filter' THEN order_key END
              WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL",
         )
@@ -314,6 +306,7 @@ impl ReplayStore for Postgres {
         .bind(reason.as_str())
         .bind(error)
         .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+        .bind(retry_in)
         .execute(connection)
         .await?;
         Ok(())

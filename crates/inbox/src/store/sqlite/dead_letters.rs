@@ -1,11 +1,11 @@
+use std::time::Duration;
+
 use bytes::Bytes;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Row, Sqlite, SqliteConnection};
 
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::{
-    DeadLetter, DeadLetterStore, HeldState, NewDeadLetter, Reason, Refusal, Selection,
-};
+use crate::store::dead_letters::{DeadLetter, DeadLetterStore, HeldState, NewDeadLetter, Refusal, Selection};
 use crate::store::replays::STOPPED;
 use handstamp_core::message::Headers;
 
@@ -18,8 +18,8 @@ impl DeadLetterStore for Sqlite {
             r#"INSERT INTO handstamp_dead_letters
                    (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
                     payload_digest, event_key, message_key, payload, headers, timestamp_ms,
-                    order_key, entity, version, replay_at, message_id)
-               VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, iif(?, unixepoch(), NULL), ?)
+                    order_key, entity, version, replay_at, message_id, retrying_since)
+               VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, unixepoch() + ?, ?, iif(?, unixepoch(), NULL))
                ON CONFLICT DO NOTHING"#,
         )
         .bind(letter.consumer.0)
@@ -41,8 +41,9 @@ impl DeadLetterStore for Sqlite {
         .bind(letter.order_key)
         .bind(entity)
         .bind(version)
-        .bind(letter.reason == Reason::Stored)
+        .bind(letter.due_in())
         .bind(letter.message.id().map(str::as_bytes))
+        .bind(letter.retry_in.is_some())
         .execute(connection)
         .await?;
         Ok(written.rows_affected() == 1)
@@ -232,7 +233,8 @@ macro_rules! letters {
     () => {
         r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
                   d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
-                  d.parked_at, d.closed_at, d.outcome, d.replay_at, d.replays, d.replay_error, d.relay_error
+                  d.parked_at, d.closed_at, d.outcome, d.replay_at, d.replays, d.replay_error, d.relay_error,
+                  unixepoch() - d.retrying_since AS retried_for
            FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer
            "#
     };
@@ -247,6 +249,7 @@ pub(super) fn letter(row: &SqliteRow) -> sqlx::Result<DeadLetter> {
     let bytes = |column| Ok::<_, sqlx::Error>(row.try_get::<Option<Vec<u8>>, _>(column)?.map(Bytes::from));
     let mut replay_error: Option<String> = row.try_get("replay_error")?;
     let replay_stopped = replay_error.take_if(|error| error == STOPPED).is_some();
+    let retried_for: Option<i64> = row.try_get("retried_for")?;
     Ok(DeadLetter {
         id: row.try_get("id")?,
         consumer: row.try_get("name")?,
@@ -271,6 +274,7 @@ pub(super) fn letter(row: &SqliteRow) -> sqlx::Result<DeadLetter> {
         closed_at: row.try_get("closed_at")?,
         outcome: row.try_get("outcome")?,
         replay_at: row.try_get("replay_at")?,
+        retried_for: retried_for.map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0))),
         replays: row.try_get("replays")?,
         replay_error,
         replay_stopped,

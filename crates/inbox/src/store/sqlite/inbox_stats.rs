@@ -1,7 +1,7 @@
 use sqlx::{Sqlite, SqliteConnection};
 
 use crate::store::consumers::ConsumerId;
-use crate::store::inbox_stats::{KeyCount, StatsStore, Waiting};
+use crate::store::inbox_stats::{KeyCount, LetterCount, StatsStore, Waiting};
 use crate::store::sweep::ProcessedAt;
 
 impl StatsStore for Sqlite {
@@ -22,16 +22,22 @@ impl StatsStore for Sqlite {
         Ok((true, counts.collect()))
     }
 
-    async fn open_letters(connection: &mut SqliteConnection) -> sqlx::Result<Vec<(ConsumerId, String, u64)>> {
-        let rows: Vec<(i16, String, i64)> = sqlx::query_as(
-            "SELECT consumer, reason, count(*) FROM handstamp_dead_letters WHERE closed_at IS NULL
+    async fn open_letters(connection: &mut SqliteConnection) -> sqlx::Result<Vec<LetterCount>> {
+        let rows: Vec<(i16, String, i64, i64)> = sqlx::query_as(
+            "SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL AND replay_at IS NOT NULL)
+             FROM handstamp_dead_letters WHERE closed_at IS NULL
              GROUP BY consumer, reason",
         )
         .fetch_all(connection)
         .await?;
         let counts = rows.into_iter();
         Ok(counts
-            .map(|(consumer, reason, count)| (ConsumerId(consumer), reason, count.unsigned_abs()))
+            .map(|(consumer, reason, open, retrying)| LetterCount {
+                consumer: ConsumerId(consumer),
+                reason,
+                open: open.unsigned_abs(),
+                retrying: retrying.unsigned_abs(),
+            })
             .collect())
     }
 

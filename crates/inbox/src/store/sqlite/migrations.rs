@@ -114,6 +114,11 @@ impl MigrationStore for Sqlite {
             name: "sinks",
             sql: include_str!("../../../migrations/sqlite/0022_sinks.sql"),
         },
+        Migration {
+            version: 23,
+            name: "retries",
+            sql: include_str!("../../../migrations/sqlite/0023_retries.sql"),
+        },
     ];
 
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {

@@ -4,8 +4,7 @@ use super::dead_letters::{json, selected};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{DeadLetterStore as _, Reason, Selection};
 use crate::store::replays::{
-    CLOSED_BY_RESENDING, DROPPED, ParkedAt, ReplayCandidate, ReplayProgress, ReplayStore, STOPPED,
-    behind_failed,
+    CLOSED_BY_RESENDING, DROPPED, ReplayCandidate, ReplayProgress, ReplayStore, STOPPED, behind_failed,
 };
 
 impl ReplayStore for Sqlite {
@@ -86,7 +85,8 @@ impl ReplayStore for Sqlite {
         let reasons = serde_json::Value::from(CLOSED_BY_RESENDING.map(Reason::as_str).to_vec());
         sqlx::query_scalar(
             "SELECT d.id FROM handstamp_dead_letters d
-             WHERE d.consumer IN (SELECT value FROM json_each(?1)) AND d.closed_at IS NULL AND d.replay_at IS NULL AND d.replays = 0
+             WHERE d.consumer IN (SELECT value FROM json_each(?1)) AND d.closed_at IS NULL
+               AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL AND d.replays = 0 ELSE d.taken = 0 END
                AND d.reason IN (SELECT value FROM json_each(?2)) AND d.reason <> 'stored' AND d.event_key IS NOT NULL
                AND EXISTS (SELECT 1 FROM handstamp_inbox i
                            WHERE i.consumer = d.consumer AND i.key = d.event_key
@@ -144,38 +144,19 @@ impl ReplayStore for Sqlite {
 
     async fn stop_replays(connection: &mut SqliteConnection, letters: &[i64]) -> sqlx::Result<Vec<i64>> {
         sqlx::query_scalar(
-            "UPDATE handstamp_dead_letters SET replay_at = NULL, replay_error = ?2, asked_at = NULL, taken = 0
+            "UPDATE handstamp_dead_letters SET replay_at = NULL, replay_error = ?2, asked_at = NULL, taken = 0,
+                 retrying_since = NULL
              WHERE id IN (SELECT value FROM json_each(?1)) AND closed_at IS NULL RETURNING id",
         ).bind(json(letters.iter().copied())).bind(STOPPED).fetch_all(connection).await
     }
 
-    async fn retry_parked(connection: &mut SqliteConnection, message: &ParkedAt) -> sqlx::Result<()> {
-        let update = match message {
-            ParkedAt::Row(id) => sqlx::query(
-                "UPDATE handstamp_dead_letters SET replay_at = unixepoch()
-                 WHERE id = ?1 AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL",
-            )
-            .bind(id),
-            ParkedAt::Queue(consumer, source, digest) => sqlx::query(
-                r#"UPDATE handstamp_dead_letters SET replay_at = unixepoch()
-                   WHERE consumer = ?1 AND source = ?2 AND payload_digest = ?3 AND "offset" IS NULL
-                     AND reason IN ('failed', 'decode') AND closed_at IS NULL AND replay_at IS NULL"#,
-            )
-            .bind(consumer.0)
-            .bind(source)
-            .bind(digest.as_slice()),
-            ParkedAt::Record(consumer, position) => sqlx::query(
-                r#"UPDATE handstamp_dead_letters SET replay_at = unixepoch()
-                   WHERE id = (SELECT max(id) FROM handstamp_dead_letters
-                               WHERE consumer = ?1 AND topic = ?2 AND partition = ?3 AND "offset" = ?4)
-                     AND reason = 'failed' AND closed_at IS NULL AND replay_at IS NULL"#,
-            )
-            .bind(consumer.0)
-            .bind(&*position.topic)
-            .bind(position.partition)
-            .bind(position.offset),
-        };
-        update.execute(connection).await.map(drop)
+    async fn retry_now(connection: &mut SqliteConnection, consumer: ConsumerId) -> sqlx::Result<()> {
+        let update = sqlx::query(
+            "UPDATE handstamp_dead_letters SET replay_at = unixepoch()
+             WHERE consumer = ?1 AND closed_at IS NULL AND replay_at > unixepoch() AND taken = 0
+               AND retrying_since IS NOT NULL AND replay_error IS NOT NULL",
+        );
+        update.bind(consumer.0).execute(connection).await.map(drop)
     }
 
     async fn note_decision(connection: &mut SqliteConnection, letters: &[i64]) -> sqlx::Result<()> {
@@ -217,7 +198,8 @@ impl ReplayStore for Sqlite {
         let blocked = hold_order(connection, id).await?;
         sqlx::query(
             "UPDATE handstamp_dead_letters
-             SET reason = 'early', error = ?4, entity = ?2, version = ?3, order_key = NULL, replay_at = NULL, taken = 0
+             SET reason = 'early', error = ?4, entity = ?2, version = ?3, order_key = NULL, replay_at = NULL, taken = 0,
+                 retrying_since = NULL
              WHERE id = ?1 AND closed_at IS NULL",
         )
         .bind(id).bind(entity).bind(version).bind(error).execute(&mut *connection).await?;
@@ -226,7 +208,7 @@ impl ReplayStore for Sqlite {
 
     async fn tally(connection: &mut SqliteConnection, letters: &[i64]) -> sqlx::Result<ReplayProgress> {
         let rows: Vec<(bool, bool, String)> = sqlx::query_as(
-            "SELECT closed_at IS NOT NULL, replay_at IS NOT NULL,
+            "SELECT closed_at IS NOT NULL, replay_at IS NOT NULL AND (retrying_since IS NULL OR replay_error IS NULL),
                     coalesce(outcome, CASE WHEN replay_error = ?2 THEN ?2 ELSE reason END)
              FROM handstamp_dead_letters WHERE id IN (SELECT value FROM json_each(?1))",
         )
@@ -242,9 +224,13 @@ impl ReplayStore for Sqlite {
         id: i64,
         reason: Reason,
         error: &str,
+        retry_in: Option<i32>,
     ) -> sqlx::Result<()> {
         sqlx::query(
-            "UPDATE handstamp_dead_letters SET replay_at = NULL, taken = 0, replays = replays + 1, replay_error = ?2,
+            "UPDATE handstamp_dead_letters SET taken = 0, replays = replays + 1, replay_error = ?2,
+                 replay_at = CASE WHEN replay_at IS NOT NULL THEN unixepoch() + ?4 END,
+                 retrying_since = CASE WHEN ?3 = 'failed' AND replay_at IS NOT NULL
+                                       THEN coalesce(retrying_since, CASE WHEN ?4 IS NOT NULL THEN unixepoch() END) END,
                  error = CASE WHEN reason IN ('early', 'blocked') THEN ?2 ELSE error END,
                  reason = CASE WHEN reason IN ('early', 'blocked') OR ?3 IN ('unknown', 'transaction_ended_by_handler')
                                THEN ?3 ELSE reason END
@@ -253,10 +239,12 @@ impl ReplayStore for Sqlite {
         .bind(id)
         .bind(error)
         .bind(reason.as_str())
+        .bind(retry_in)
         .execute(&mut *connection)
         .await?;
         sqlx::query(
-            "UPDATE handstamp_dead_letters AS behind SET replay_at = NULL, replay_error = ?2
+            "UPDATE handstamp_dead_letters AS behind
+             SET replay_at = CASE WHEN behind.retrying_since IS NOT NULL THEN behind.replay_at END, replay_error = ?2
              FROM handstamp_dead_letters AS failed
              WHERE failed.id = ?1 AND behind.consumer = failed.consumer AND behind.order_key = failed.order_key
                AND behind.id > ?1 AND behind.closed_at IS NULL AND behind.replay_at IS NOT NULL AND behind.reason <> 'stored'",
@@ -274,10 +262,12 @@ impl ReplayStore for Sqlite {
         reason: Reason,
         error: &str,
         attempts: u32,
+        retry_in: Option<i32>,
     ) -> sqlx::Result<()> {
         sqlx::query(
             "UPDATE handstamp_dead_letters
-             SET reason = ?2, error = ?3, attempts = ?4, parked_at = unixepoch(), replay_at = NULL, taken = 0,
+             SET reason = ?2, error = ?3, attempts = ?4, parked_at = unixepoch(), taken = 0,
+                 replay_at = unixepoch() + ?5, retrying_since = CASE WHEN ?5 IS NOT NULL THEN unixepoch() END,
                  order_key = CASE WHEN ?2 <> 'filter' THEN order_key END
              WHERE id = ?1 AND reason = 'stored' AND closed_at IS NULL",
         )
@@ -285,6 +275,7 @@ impl ReplayStore for Sqlite {
         .bind(reason.as_str())
         .bind(error)
         .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+        .bind(retry_in)
         .execute(connection)
         .await?;
         Ok(())
