@@ -9,11 +9,13 @@ use handstamp_flow::Millis;
 use handstamp_inbox::store::Store;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
+use handstamp_ops::tasks::pauses::Pauses;
 
 pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) pool: Pool<DB>,
     pub(crate) observers: Observers,
     pub(crate) health: Health,
+    pub(crate) pauses: Pauses,
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent jobs of each Kafka group and each queue.
     pub(crate) max_running: usize,

@@ -104,6 +104,7 @@ fn scheduler(messages: Vec<Message>, batch: usize) {
         park_limit: Some(100),
         batch,
         parks_stuck: false,
+        pauses_at_limit: false,
         circuit_breaker: false,
         restarts: Restarts::default(),
     };

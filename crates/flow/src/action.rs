@@ -46,6 +46,11 @@ pub enum Action<R> {
         /// One of the handler's lanes.
         lane: LaneId,
     },
+    /// Report that a handler reached its park limit. It stays paused until [`super::Event::Paused`] resumes it.
+    ParkLimitReached {
+        /// The lane that reached the limit.
+        lane: LaneId,
+    },
     /// Report that a handler's batch mode changed.
     BatchMode {
         /// The topic's index.

@@ -1,4 +1,4 @@
-//! Holds back the sub-lanes that a handler's batch mode does not let run now.
+//! Holds back the sub-lanes that a pause or a handler's batch mode does not let run now.
 
 use super::contention::Sample;
 use super::pending::Admission;
@@ -18,7 +18,9 @@ impl<R: Clone> LogScheduler<R> {
         let handler = sub_lane.lane.handler_id();
         let admission = self.admissions.entry(handler).or_default();
         let mode = admission.mode();
-        if admission.uses_snapshot && self.jobs.values().any(|job| job.sub_lane.lane == sub_lane.lane) {
+        if admission.is_paused
+            || (admission.uses_snapshot && self.jobs.values().any(|job| job.sub_lane.lane == sub_lane.lane))
+        {
             admission.deferred.push(sub_lane);
             return None;
         }
@@ -40,6 +42,12 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn readmit(&mut self, lane: LaneId) {
         let admission = self.admissions.entry(lane.handler_id()).or_default();
         admission.turn_deadline = None;
+        admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
+    }
+
+    pub(crate) fn set_paused(&mut self, handler: (u16, u16), is_paused: bool) {
+        let admission = self.admissions.entry(handler).or_default();
+        admission.is_paused = is_paused;
         admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
     }
 

@@ -63,6 +63,15 @@ pub enum Event<R> {
         /// The consumer's position.
         position: NextOffset,
     },
+    /// A handler was paused or resumed. Its running jobs finish, and its records stay buffered.
+    Paused {
+        /// The topic's index.
+        topic: u16,
+        /// The handler's index within the topic.
+        handler: u16,
+        /// Whether it is paused now.
+        is_paused: bool,
+    },
     /// The deadline from [`super::LogScheduler::next_wakeup`] was reached.
     Tick,
     /// Partitions are being revoked and should drain. [`super::Action::Released`] follows for each.
@@ -97,6 +106,8 @@ pub struct LaneStart {
     pub on_failure: OnFailure,
     /// Stops the handler once it parks this many records out of at most twice as many.
     pub park_limit: Option<u32>,
+    /// Whether reaching that limit only pauses the handler, instead of stopping the scheduler.
+    pub pauses_at_limit: bool,
     /// Whether the handler has a [`super::CircuitBreaker`].
     pub circuit_breaker: bool,
     /// How many records one job may take. At least 1.

@@ -21,6 +21,7 @@ pub(crate) struct Lane {
     /// Unordered records that no sub-lane has taken yet.
     free: BTreeSet<Offset>,
     pub(crate) park_limit: Option<u32>,
+    pub(crate) pauses_at_limit: bool,
     circuit_breaker: bool,
     /// Whether the progress row was verified since the last confirmation round.
     confirmed: bool,
@@ -48,6 +49,7 @@ impl Lane {
             sub_lanes: (0..lane.order.sub_lanes()).map(|_| SubLane::new(lane)).collect(),
             free: BTreeSet::new(),
             park_limit: lane.park_limit,
+            pauses_at_limit: lane.pauses_at_limit,
             circuit_breaker: lane.circuit_breaker,
             confirmed: true,
             restarts: lane.restarts,

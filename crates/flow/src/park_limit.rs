@@ -23,7 +23,7 @@ impl OnFailure {
     }
 }
 
-/// Stops a handler that parks too many messages, so that a bad deployment cannot dead-letter a whole topic.
+/// Pauses or stops a handler that parks too many messages, so that a bad deployment cannot dead-letter a whole topic.
 #[derive(Debug, Default)]
 pub struct ParkLimiter {
     parked: u32,
@@ -32,13 +32,13 @@ pub struct ParkLimiter {
 
 impl ParkLimiter {
     /// Records a job's counts, and returns whether at least `limit` messages and half of the current window were
-    /// parked. The window resets after twice `limit` messages.
+    /// parked. The window then resets, as it does after twice `limit` messages.
     pub fn trips(&mut self, dealt_with: usize, parked: usize, limit: u32) -> bool {
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
         self.dealt_with = self.dealt_with.saturating_add(count(dealt_with));
         self.parked = self.parked.saturating_add(count(parked));
         let trips = self.parked >= limit && self.parked >= self.dealt_with / 2;
-        if self.dealt_with >= limit.saturating_mul(2) {
+        if trips || self.dealt_with >= limit.saturating_mul(2) {
             *self = Self::default();
         }
         trips

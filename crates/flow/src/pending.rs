@@ -15,6 +15,8 @@ pub(crate) struct Admission {
     pub(crate) turn_deadline: Option<Millis>,
     /// Whether the handler has left state in a transaction. This lasts as long as the scheduler.
     pub(crate) leaves_state: bool,
+    /// Whether none of its sub-lanes may run.
+    pub(crate) is_paused: bool,
     /// Whether its transactions read from one snapshot. Of those that update one progress row concurrently, only one
     /// could commit, so a lane then runs one job at a time.
     pub(crate) uses_snapshot: bool,

@@ -103,6 +103,7 @@ impl<R: Clone> LogScheduler<R> {
             Event::Finished { job, outcome, ending } => self.finished(job, outcome, ending, actions),
             Event::ProgressSaved { saved } => self.progress_saved(&saved, actions),
             Event::Committed { offsets, ok } => self.committed(&offsets, ok),
+            Event::Paused { topic, handler, is_paused } => self.set_paused((topic, handler), is_paused),
             Event::Tick => {}
             Event::Revoke { tps } => self.revoke(tps, actions),
             Event::DrainDeadline { tps } => self.cut(&tps, actions),
@@ -136,6 +137,12 @@ impl<R: Clone> LogScheduler<R> {
             running: self.jobs.len(),
             bytes: self.bytes,
             circuit_open: self.paused_lanes(),
+            paused_topics: self
+                .admissions
+                .iter()
+                .filter(|(_, handler)| handler.is_paused)
+                .map(|((topic, _), _)| *topic)
+                .collect(),
             stopping: self.lifecycle != Lifecycle::Running,
             partitions: self.partitions.values().map(Partition::snapshot).collect(),
         }
@@ -236,6 +243,7 @@ impl<R: Clone> LogScheduler<R> {
             Outcome::Done | Outcome::Skipped => {
                 let acknowledged = (outcome == Outcome::Done).then_some(watermark);
                 let limit = partition.lane(lane).and_then(|state| state.park_limit);
+                let pauses = partition.lane(lane).is_some_and(|state| state.pauses_at_limit);
                 let freed = partition.finished(sub_lane, &offsets, took, ending, acknowledged);
                 self.end_isolation();
                 self.free(freed, actions);
@@ -250,7 +258,11 @@ impl<R: Clone> LogScheduler<R> {
                 let limit = limit.filter(|_| attempt == 1 || !self.is_circuit_open(lane));
                 let tried = offsets.len().saturating_sub(ending.waiting);
                 let breaker = self.breakers.entry(lane.handler_id()).or_default();
-                if limit.is_some_and(|limit| breaker.trips(tried, ending.parked, limit)) {
+                let trips = limit.is_some_and(|limit| breaker.trips(tried, ending.parked, limit));
+                if trips && pauses {
+                    self.set_paused(lane.handler_id(), true);
+                    actions.push(Action::ParkLimitReached { lane });
+                } else if trips {
                     self.saves.touch([lane]);
                     self.commits.touch(lane.tp);
                     return self.stop(StopReason::TooManyParked { lane, offset }, actions);

@@ -11,6 +11,8 @@ pub struct Snapshot {
     pub stopping: bool,
     /// The lanes that an open circuit breaker holds back.
     pub circuit_open: Vec<LaneId>,
+    /// The topics that have a paused handler.
+    pub paused_topics: Vec<u16>,
     /// The assigned partitions, sorted.
     pub partitions: Vec<PartitionSnapshot>,
 }

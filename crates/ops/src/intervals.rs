@@ -9,7 +9,7 @@ pub struct Intervals {
     pub idle: Duration,
     /// How long a message may be retried before the worker is not ready.
     pub retrying: Duration,
-    /// Between polls for requested replays.
+    /// Between polls for requested replays, scheduled retries and pauses.
     pub replay_poll: Duration,
     /// Between polls for stored and enqueued messages.
     pub stored_poll: Duration,

@@ -320,6 +320,7 @@ pub const ALL: &[Metric] = &[
     CIRCUIT_OPEN,
     UNREACHABLE,
     NO_PROGRESS,
+    CONSUMER_PAUSED,
     BATCH_MODE,
 ];
 
@@ -394,6 +395,13 @@ pub(super) const NO_PROGRESS: Metric = gauged(
     &["consumer", "topic"],
     Unit::Count,
     "1 while a message has been retried for over 45 seconds and blocks those ordered after it, otherwise 0.",
+);
+
+pub(super) const CONSUMER_PAUSED: Metric = gauged(
+    "handstamp_consumer_paused",
+    &["consumer"],
+    Unit::Count,
+    "1 while the consumer is paused by an operator or by its park limit, otherwise 0.",
 );
 
 pub(super) const BATCH_MODE: Metric = gauged(

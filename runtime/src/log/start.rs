@@ -458,6 +458,7 @@ fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, rest
         attempts: options.attempts,
         on_failure: options.on_failure,
         park_limit: options.park_limit,
+        pauses_at_limit: options.pauses_at_park_limit(),
         circuit_breaker: options.has_circuit_breaker(),
         batch: options.batch_size(),
         parks_stuck: options.on_stuck == OnStuck::Park,

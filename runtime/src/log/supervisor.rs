@@ -272,6 +272,7 @@ impl<DB: Store> LogSupervisor<DB> {
             session_timeout: kafka.session_timeout(),
             observers: context.observers.clone(),
             health: context.health.clone(),
+            pauses: context.pauses.clone(),
             parked: Arc::clone(parked),
         }))
     }

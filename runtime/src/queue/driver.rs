@@ -62,6 +62,7 @@ pub(crate) async fn run<F: Feed>(
 ) -> Result<(), WorkerError> {
     let mut inspect = tokio::time::interval(feed.binding().context.intervals.inspect);
     inspect.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut paused, consumer) = (feed.binding().context.pauses.subscribe(), feed.binding().consumer.name());
     let (mut driver, mut is_stopping) = (QueueDriver::new(feed), false);
     while !driver.scheduler.is_finished() {
         let wakeup = driver.scheduler.next_wakeup().map(|at| driver.zero + Duration::from(at));
@@ -71,6 +72,7 @@ pub(crate) async fn run<F: Feed>(
                 is_stopping = true;
                 QueueEvent::Drain
             }
+            Ok(()) = paused.changed() => QueueEvent::Paused(paused.borrow_and_update().contains_key(consumer)),
             _ = inspect.tick() => {
                 driver.inspect();
                 QueueEvent::Tick
@@ -242,6 +244,10 @@ impl<F: Feed> QueueDriver<F> {
                 self.writes
                     .spawn(circuit::retry_parked(feed.binding().context.pool.clone(), feed.binding().id));
             }
+            QueueAction::ParkLimitReached => {
+                let Binding { context, consumer, config, .. } = feed.binding();
+                context.pauses.park_limit_reached(consumer.name(), config.park_limit.unwrap_or_default());
+            }
             QueueAction::BatchMode(mode) => feed.report_mode(mode),
             QueueAction::Stop(ticket, reason) => self.stop(ticket, reason),
         }
@@ -306,7 +312,7 @@ impl<F: Feed> QueueDriver<F> {
             .filter(|(since, _)| Duration::from(*since) + context.intervals.retrying <= self.zero.elapsed());
         self.retries
             .set(overdue.map(|(_, ticket)| (self.feed.describe(&self.items[&ticket]), self.cause(ticket).1)));
-        self.circuit.set(snapshot.is_paused);
+        self.circuit.set(snapshot.is_circuit_open);
         self.feed.report_state(snapshot, stuck);
         connections.release_idle();
         while self.writes.try_join_next().is_some() {}

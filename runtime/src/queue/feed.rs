@@ -50,6 +50,7 @@ impl<DB: Store> Binding<DB> {
                 parks_stuck: options.on_stuck == OnStuck::Park,
             },
             park_limit: options.park_limit,
+            pauses_at_limit: options.pauses_at_park_limit(),
             circuit_breaker: options.has_circuit_breaker(),
             defer_after: None,
             drain: context.intervals.drain.into(),

@@ -21,6 +21,7 @@ use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::tasks::backlog::BacklogMonitor;
 use handstamp_ops::tasks::heartbeat::Heartbeat;
 use handstamp_ops::tasks::outbox_monitor::OutboxMonitor;
+use handstamp_ops::tasks::pauses::{PauseMonitor, Pauses};
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
 use handstamp_ops::tasks::{self, ConsumerScope, MaintenanceTask};
 use handstamp_ops::{batching, names};
@@ -71,6 +72,7 @@ impl<DB: Store> Supervisor<DB> {
             pool: pool.clone(),
             observers: observers.clone(),
             health: health.clone(),
+            pauses: Pauses::default(),
             intervals,
             max_running,
             replay_slot: Semaphore::new(1),
@@ -97,14 +99,18 @@ impl<DB: Store> Supervisor<DB> {
         );
         heartbeat.probes_database = !reads_kafka && queues.is_empty();
         let mut opened = Vec::new();
-        for (consumer, workers) in &consumers {
-            let own = queues.extract_if(.., |(reader, _)| reader.name() == consumer.name()).collect();
-            if let Err(error) = this.add_consumer(consumer, *workers, own, &mut opened).await {
-                for feed in opened {
-                    feed.close().await;
-                }
-                return Err(error);
+        let added = async {
+            for (consumer, workers) in &consumers {
+                let own = queues.extract_if(.., |(reader, _)| reader.name() == consumer.name()).collect();
+                this.add_consumer(consumer, *workers, own, &mut opened).await?;
             }
+            this.watch_pauses().await
+        };
+        if let Err(error) = added.await {
+            for feed in opened {
+                feed.close().await;
+            }
+            return Err(error);
         }
 
         let stores =
@@ -134,6 +140,16 @@ impl<DB: Store> Supervisor<DB> {
 
     fn maintain(&mut self, task: impl MaintenanceTask + 'static) {
         self.maintenance.push(Box::pin(tasks::run(task, self.stop_maintenance.subscribe())));
+    }
+
+    /// Reads the pauses before any driver runs, so that a restart processes no message of a paused consumer.
+    async fn watch_pauses(&mut self) -> Result<(), WorkerError> {
+        let WorkerContext { pool, pauses, health, intervals, .. } = &*self.context;
+        let mut monitor =
+            PauseMonitor::new(pool, pauses, &self.scopes.borrow(), health, intervals.replay_poll);
+        monitor.refresh().await.map_err(WorkerError::startup)?;
+        self.maintain(monitor);
+        Ok(())
     }
 
     /// Adds the Kafka drivers and the outbox relay. Returns how the sweeper fetches end offsets.

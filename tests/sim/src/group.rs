@@ -203,6 +203,7 @@ impl World {
             park_limit: None,
             batch,
             parks_stuck: false,
+            pauses_at_limit: false,
             circuit_breaker: false,
             restarts: row.restarts,
         });

@@ -217,7 +217,9 @@ impl Process {
                 }
                 Action::Released { tps } => released.extend(tps),
                 Action::Stop { .. } | Action::BatchMode { .. } => {}
-                Action::RetryParked { .. } => unreachable!("these handlers have no circuit breaker"),
+                Action::RetryParked { .. } | Action::ParkLimitReached { .. } => {
+                    unreachable!("these handlers have no circuit breaker or park limit")
+                }
                 Action::Finished => self.finished = true,
             }
         }

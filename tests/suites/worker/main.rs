@@ -28,6 +28,7 @@ mod order;
 mod outages;
 mod outbox;
 mod patterns;
+mod pauses;
 mod poison;
 mod publishing;
 mod recording;

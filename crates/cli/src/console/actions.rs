@@ -1,4 +1,4 @@
-//! Requests that change state: unlock, replay and drop.
+//! Requests that change state: unlock, replay, drop, pause and resume.
 
 use axum::extract::{Form, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -10,8 +10,9 @@ use super::access::Permission;
 use super::context::{ConsoleContext, SharedContext};
 use super::format::count;
 use super::layout::Page;
+use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::{Store, bulk_replay, replays};
+use handstamp_inbox::store::{Store, bulk_replay, pauses, replays};
 
 #[derive(Deserialize)]
 pub(super) struct UnlockForm {
@@ -21,6 +22,13 @@ pub(super) struct UnlockForm {
     /// Otherwise, the query string of the list to return to.
     #[serde(default)]
     search: String,
+    /// If set, return to the overview instead.
+    overview: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ConsumerForm {
+    consumer: String,
 }
 
 #[derive(Deserialize)]
@@ -39,7 +47,7 @@ pub(super) fn unlock_form(permission: Permission, field: &str, value: &str) -> M
             form method="post" action="/token" {
                 input type="hidden" name=(field) value=(value);
                 label { "Token " input name="token" type="password" autocomplete="current-password" required; }
-                button { "Unlock replay and drop" }
+                button { "Unlock changes" }
             }
         },
         Permission::Write => Markup::default(),
@@ -58,7 +66,11 @@ pub(super) async fn unlock<DB: Store>(
     let search = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(form_urlencoded::parse(form.search.as_bytes()))
         .finish();
-    let target = form.back.map_or_else(|| format!("/letters?{search}"), |id| format!("/letters/{id}"));
+    let target = match form.back {
+        _ if form.overview.is_some() => "/".to_owned(),
+        Some(id) => format!("/letters/{id}"),
+        None => format!("/letters?{search}"),
+    };
     ([(header::SET_COOKIE, token.cookie())], Redirect::to(&target)).into_response()
 }
 
@@ -117,6 +129,27 @@ pub(super) async fn replay_many<DB: Store>(
         }
     };
     Ok(Page::new("/letters", title, body))
+}
+
+pub(super) async fn pause_or_resume<DB: Store>(
+    State(context): SharedContext<DB>,
+    Path(action): Path<String>,
+    headers: HeaderMap,
+    Form(form): Form<ConsumerForm>,
+) -> Result<Redirect, Page> {
+    authorize(&context, &headers)?;
+    let reason = match &*action {
+        "pause" => Some(pauses::BY_OPERATOR),
+        "resume" => None,
+        _ => return Err(Page::error(StatusCode::NOT_FOUND, "The action must be `pause` or `resume`.")),
+    };
+    match pauses::set(&context.pool, &form.consumer, reason).await {
+        Ok(_) => Ok(Redirect::to("/")),
+        Err(failure) if failure.kind() == FailureKind::Configuration => {
+            Err(Page::error(StatusCode::NOT_FOUND, &failure.to_string()))
+        }
+        Err(failure) => Err(failure.into()),
+    }
 }
 
 fn authorize<DB: Store>(context: &ConsoleContext<DB>, headers: &HeaderMap) -> Result<(), Page> {

@@ -64,6 +64,7 @@ pub(super) fn collect(snapshots: &[ConsumerSnapshot], lag_error: Option<&str>, n
     }
     for snapshot in snapshots {
         alerts.extend(halts(snapshot));
+        alerts.extend(pause(snapshot));
         alerts.extend(state(snapshot, now));
         alerts.extend(worker_reports(snapshot));
         alerts.extend(snapshot.outbox.iter().filter_map(|backlog| outbox(backlog, now)));
@@ -92,6 +93,12 @@ fn halts(snapshot: &ConsumerSnapshot) -> Option<Alert> {
         format!("{} is halted on {}[{}]", first.consumer, first.topic, first.partition),
         advice,
     ))
+}
+
+fn pause(snapshot: &ConsumerSnapshot) -> Option<Alert> {
+    let (name, reason) = (&snapshot.consumer.name, snapshot.paused.as_ref()?);
+    let advice = format!("Reason: {reason}. Resume it with `handstamp consumers resume {name}`.");
+    Some(Alert::error(format!("{name} is paused"), prose(&advice)))
 }
 
 fn state(snapshot: &ConsumerSnapshot, now: i64) -> Option<Alert> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 
+use super::access::Permission;
 use super::chart::{self, TimeRange};
 use super::format::{count, duration, number};
 use super::snapshot::ConsumerSnapshot;
@@ -21,7 +22,12 @@ struct PartitionRow<'a> {
     halted: bool,
 }
 
-pub(super) fn render(snapshot: &ConsumerSnapshot, range: TimeRange, now: i64) -> Markup {
+pub(super) fn render(
+    snapshot: &ConsumerSnapshot,
+    range: TimeRange,
+    now: i64,
+    permission: Permission,
+) -> Markup {
     let ConsumerSnapshot { consumer, stats, .. } = snapshot;
     html! {
         section.card id={ "consumer-" (consumer.id.0) } {
@@ -35,6 +41,12 @@ pub(super) fn render(snapshot: &ConsumerSnapshot, range: TimeRange, now: i64) ->
                     @if let Some(window) = stats.window() { "for " (spelled(window.span())) } @else { "indefinitely" }
                     @if let Some(oldest) = stats.oldest() { ", oldest " (duration(now - oldest.unix())) }
                     @if stats.share.stored > 0 { " · " (count(stats.share.stored, "stored message")) " waiting" }
+                }
+                @if permission == Permission::Write {
+                    @let (action, label) = if snapshot.paused.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };
+                    form method="post" action={ "/consumers/" (action) } {
+                        button name="consumer" value=(consumer.name) { (label) }
+                    }
                 }
             }
             div.panels {

@@ -85,6 +85,7 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/letters/replay", post(actions::replay_many::<DB>))
         .route("/letters/{id}", get(letter::show::<DB>))
         .route("/letters/{id}/{action}", post(actions::replay_or_drop::<DB>))
+        .route("/consumers/{action}", post(actions::pause_or_resume::<DB>))
         .route("/outbox", get(outbox::show::<DB>))
         .route("/keys", get(keys::show::<DB>))
         .route("/token", post(actions::unlock::<DB>))

@@ -6,16 +6,18 @@ use super::lag::ConsumerLag;
 use super::state::ConsumerState;
 use crate::stats::{self, StatsReport};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::heartbeats::{self, HaltedPartition, Heartbeat, MessageCounts, WorkerStatus};
 use handstamp_inbox::store::outbox_admin::{self, Backlog};
+use handstamp_inbox::store::{Store, pauses};
 
 /// Everything that the overview shows about one consumer.
 pub(super) struct ConsumerSnapshot {
     pub(super) consumer: Consumer,
     pub(super) state: ConsumerState,
     pub(super) reason: String,
+    /// Why it is paused, if it is.
+    pub(super) paused: Option<String>,
     pub(super) stats: StatsReport,
     /// Newest first.
     pub(super) heartbeats: Vec<Heartbeat>,
@@ -57,6 +59,7 @@ pub(super) async fn load<DB: Store>(
     let pool = &context.pool;
     let (reports, _) = stats::collect(pool, None, None).await?;
     let consumers = consumers::list(pool).await?;
+    let mut paused = pauses::list(pool).await?;
     let mut heartbeats = heartbeats::latest(pool).await?;
     let mut halted = heartbeats::halted_partitions(pool).await?;
     let mut activity = heartbeats::activity(pool, range.step, range.intervals).await?;
@@ -74,8 +77,9 @@ pub(super) async fn load<DB: Store>(
         let (state, reason) = ConsumerState::evaluate(consumer, &heartbeats, halted.len(), progress_age);
         snapshots.push(ConsumerSnapshot {
             consumer: consumer.clone(),
-            state,
+            state: if paused.contains_key(&consumer.id) { state.min(ConsumerState::Paused) } else { state },
             reason,
+            paused: paused.remove(&consumer.id),
             stats: report,
             heartbeats,
             halted,

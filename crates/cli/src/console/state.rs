@@ -10,6 +10,8 @@ use handstamp_inbox::store::heartbeats::{HEARTBEAT_TIMEOUT, Heartbeat};
 pub(super) enum ConsumerState {
     Halted,
     Stopped,
+    /// An operator or the park limit has paused it.
+    Paused,
     /// A worker runs and reports a problem.
     Degraded,
     /// The consumer has a group, but its workers send no heartbeats.
@@ -65,6 +67,7 @@ impl Render for ConsumerState {
         let (class, label) = match self {
             Self::Halted => ("error", "Halted"),
             Self::Stopped => ("error", "Stopped"),
+            Self::Paused => ("error", "Paused"),
             Self::Degraded => ("error", "Degraded"),
             Self::Unknown => ("warning", "Unknown"),
             Self::Running => ("ok", "Running"),

@@ -3,8 +3,10 @@ use serde_json::json;
 use sqlx::Pool;
 
 use crate::error::CliError;
+use crate::printable::one_line;
+use crate::queues::TEXT_WIDTH;
 use crate::{database, output};
-use handstamp_inbox::store::{Store, consumers, queues};
+use handstamp_inbox::store::{Store, consumers, pauses, queues};
 
 /// List registered consumers
 #[derive(Debug, Args)]
@@ -16,7 +18,7 @@ pub(crate) struct List {
 
 impl database::Command for List {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let mut consumers = Vec::new();
+        let (mut consumers, paused) = (Vec::new(), pauses::list(pool).await?);
         for consumer in consumers::list(pool).await? {
             let queues = queues::list(pool, consumer.id).await?.into_iter().map(|queue| queue.source);
             consumers.push((consumer, queues.collect::<Vec<_>>()));
@@ -30,11 +32,12 @@ impl database::Command for List {
                     "group": consumer.group,
                     "topics": consumer.topics,
                     "queues": queues,
+                    "paused": paused.get(&consumer.id),
                 })
             });
             return output::json(&document.collect::<Vec<_>>());
         }
-        let mut table = output::table(["consumer", "key", "handler", "group", "topics", "queues"]);
+        let mut table = output::table(["consumer", "key", "handler", "group", "topics", "queues", "paused"]);
         for (consumer, queues) in consumers {
             table.add_row([
                 consumer.name,
@@ -43,6 +46,7 @@ impl database::Command for List {
                 consumer.group.unwrap_or_default(),
                 consumer.topics.join(", "),
                 queues.join(", "),
+                paused.get(&consumer.id).map(|reason| one_line(reason, TEXT_WIDTH)).unwrap_or_default(),
             ]);
         }
         output::table_or(&table, "no consumer is registered; a worker registers its consumers at startup")

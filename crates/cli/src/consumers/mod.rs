@@ -1,6 +1,7 @@
 mod accept_key;
 mod list;
 mod move_keys;
+mod pause;
 mod release;
 mod rename;
 
@@ -13,6 +14,8 @@ use super::error::CliError;
 #[derive(Debug, Subcommand)]
 pub(super) enum Consumers {
     List(list::List),
+    Pause(pause::Pause),
+    Resume(pause::Resume),
     AcceptKey(accept_key::AcceptKey),
     Rename(rename::Rename),
     Move(move_keys::Move),
@@ -23,6 +26,8 @@ impl Consumers {
     pub(super) async fn run(self, database: Database) -> Result<(), CliError> {
         match self {
             Self::List(list) => database.run(list).await,
+            Self::Pause(pause) => database.run(pause).await,
+            Self::Resume(resume) => database.run(resume).await,
             Self::AcceptKey(accept_key) => database.run(accept_key).await,
             Self::Rename(rename) => database.run(rename).await,
             Self::Move(moving) => database.run(moving).await,

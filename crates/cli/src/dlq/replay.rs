@@ -101,7 +101,7 @@ impl database::Command for Replay {
         if tally.waiting > 0 {
             return Err(CliError::failed(format!(
                 "{} of {} replay(s) are still scheduled after {patience} s without progress; check that an \
-                 up-to-date worker is running and that its handler is not stuck",
+                 up-to-date worker is running, and that its consumer is neither paused nor stuck",
                 tally.waiting,
                 plan.letters.len()
             )));

@@ -156,7 +156,11 @@ impl QueueScheduler {
             job.park == Some(ParkReason::DeliveryLimit) || (job.attempt > 1 && self.breaker.is_open());
         let (tried, limit) =
             (done.len().saturating_sub(report.waiting), self.config.park_limit.filter(|_| !is_outage));
-        if limit.is_some_and(|limit| self.park_limiter.trips(tried, report.parked, limit)) {
+        let trips = limit.is_some_and(|limit| self.park_limiter.trips(tried, report.parked, limit));
+        if trips && self.config.pauses_at_limit {
+            self.is_paused = true;
+            self.actions.push(QueueAction::ParkLimitReached);
+        } else if trips {
             self.stop(job.tickets[0], QueueStop::TooManyParked);
         }
     }

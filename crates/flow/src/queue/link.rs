@@ -110,7 +110,7 @@ impl QueueScheduler {
         }
     }
 
-    fn drain(&mut self) {
+    pub(super) fn drain(&mut self) {
         if self.link == Link::Open {
             let margin = self.limits.max_hold.map_or(self.config.drain, |Millis(max)| Millis(max / 10));
             self.link = Link::Draining(self.now + self.config.drain.min(margin));
@@ -152,7 +152,13 @@ impl QueueScheduler {
                 self.request_messages();
             }
             // A shutdown cancels its jobs and waits for them, so that it acknowledges whatever they committed.
-            Link::Draining(deadline) if !self.jobs.is_empty() && (self.is_stopping || now < deadline) => {
+            // A pause waits too, unless the broker would take the messages back.
+            Link::Draining(deadline)
+                if !self.jobs.is_empty()
+                    && (self.is_stopping
+                        || now < deadline
+                        || (self.is_paused && self.limits.max_hold.is_none())) =>
+            {
                 self.request_extension();
             }
             Link::Draining(_)
@@ -165,7 +171,11 @@ impl QueueScheduler {
                 ));
             }
             Link::Closed(at)
-                if at <= now && !self.is_stopping && self.probe.is_none() && self.jobs.is_empty() =>
+                if at <= now
+                    && !self.is_stopping
+                    && !self.is_paused
+                    && self.probe.is_none()
+                    && self.jobs.is_empty() =>
             {
                 self.link = Link::Opening;
                 self.actions.push(QueueAction::Open);

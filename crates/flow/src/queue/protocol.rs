@@ -23,6 +23,8 @@ pub struct QueueConfig {
     pub refill_at: usize,
     pub retry: RetryPolicy,
     pub park_limit: Option<u32>,
+    /// Whether reaching the park limit only pauses the handler, instead of stopping the worker.
+    pub pauses_at_limit: bool,
     pub circuit_breaker: bool,
     /// A longer retry delay is left to the source. `None` unless the source stores attempts and keeps order itself.
     pub defer_after: Option<Millis>,
@@ -93,6 +95,8 @@ pub enum QueueEvent {
     /// Whether the database accepted a write.
     Probed(bool),
     Closed,
+    /// The handler was paused or resumed. A paused handler closes its source, so that it holds no deliveries.
+    Paused(bool),
     /// The deadline from `next_wakeup` was reached.
     Tick,
     /// Shut down.
@@ -134,6 +138,8 @@ pub enum QueueAction {
     Probe,
     /// Make the handler's scheduled retries due now, because an outage has ended.
     RetryParked,
+    /// Report that the handler reached its park limit. It stays paused until `Paused` resumes it.
+    ParkLimitReached,
     /// Report that the batch mode changed.
     BatchMode(BatchMode),
     /// Report that this message stops the worker. The scheduler starts draining.

@@ -50,6 +50,7 @@ pub(super) struct Streaks {
 
 /// Decides what to receive, run, extend and acknowledge. It starts with an open source and a working database.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct QueueScheduler {
     pub(super) config: QueueConfig,
     pub(super) limits: HoldLimits,
@@ -57,6 +58,7 @@ pub struct QueueScheduler {
     pub(super) actions: Vec<QueueAction>,
     pub(super) link: Link,
     pub(super) is_stopping: bool,
+    pub(super) is_paused: bool,
     /// When a shutdown cancels the running jobs.
     pub(super) cancel_at: Option<Millis>,
     pub(super) streaks: Streaks,
@@ -102,7 +104,7 @@ pub struct QueueSnapshot {
     pub messages: usize,
     pub bytes: usize,
     pub running: usize,
-    pub is_paused: bool,
+    pub is_circuit_open: bool,
     /// A message that keeps hitting database failures.
     pub stuck: Option<Ticket>,
     /// The message that has been retried for longest, and since when.
@@ -120,6 +122,7 @@ impl QueueScheduler {
             actions: Vec::new(),
             link: Link::Open,
             is_stopping: false,
+            is_paused: false,
             cancel_at: None,
             streaks: Streaks::default(),
             receive: idle,
@@ -160,8 +163,12 @@ impl QueueScheduler {
             QueueEvent::Extended(results) => self.extended(&results),
             QueueEvent::Probed(works) => self.probed(works),
             QueueEvent::Closed => self.closed(),
+            QueueEvent::Paused(is_paused) => self.is_paused = is_paused,
             QueueEvent::Tick => {}
             QueueEvent::Drain => self.shut_down(),
+        }
+        if self.is_paused {
+            self.drain();
         }
         self.dispatch();
         self.maintain_link();
@@ -208,7 +215,7 @@ impl QueueScheduler {
             messages: self.held_messages(),
             bytes: self.held_bytes(),
             running: self.jobs.len(),
-            is_paused: self.breaker.is_open()
+            is_circuit_open: self.breaker.is_open()
                 && (!self.backlog.entries.is_empty() || self.breaker.is_blocking(self.now)),
             retrying: entries
                 .clone()

@@ -194,7 +194,7 @@ impl World {
                 Action::Reassign { tp, .. } => {
                     self.models.remove(&tp);
                 }
-                Action::RetryParked { .. } | Action::BatchMode { .. } => {
+                Action::RetryParked { .. } | Action::ParkLimitReached { .. } | Action::BatchMode { .. } => {
                     unreachable!("these handlers have no circuit breaker")
                 }
                 Action::Finished => self.finished = true,

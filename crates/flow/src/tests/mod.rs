@@ -94,6 +94,7 @@ impl Shell {
             attempts,
             on_failure,
             park_limit,
+            pauses_at_limit: false,
             circuit_breaker: self.circuit_breaker,
             batch,
             parks_stuck,

@@ -43,6 +43,7 @@ fn record_is_done_when_all_its_handlers_are() {
         park_limit: None,
         batch: 1,
         parks_stuck: false,
+        pauses_at_limit: false,
         circuit_breaker: false,
         restarts: Restarts::default(),
     };

@@ -13,6 +13,7 @@ fn scheduler(limits: HoldLimits) -> QueueScheduler {
         refill_at: usize::MAX,
         retry: RetryPolicy { attempts: 3, on_failure: OnFailure::Park, parks_stuck: false },
         park_limit: None,
+        pauses_at_limit: false,
         circuit_breaker: true,
         defer_after: None,
         drain: Millis(1_000),

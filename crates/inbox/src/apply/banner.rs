@@ -44,6 +44,9 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
     let on_failure = options.on_failure.describe(|| {
         let copies = if copies { " and copied to <topic>.dlq" } else { "" };
         let limit = match options.park_limit {
+            Some(limit) if options.pauses_at_park_limit() => {
+                format!(" (the consumer pauses at {limit} of {})", limit.saturating_mul(2))
+            }
             Some(limit) => format!(" (the worker stops at {limit} of {})", limit.saturating_mul(2)),
             None => String::new(),
         };

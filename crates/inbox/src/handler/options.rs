@@ -9,7 +9,7 @@ const BATCH: usize = 500;
 /// The default maximum for handlers that write a whole batch at once, and so benefit from larger batches.
 pub(crate) const BULK: usize = 5_000;
 
-/// The default `park_limit`: the worker stops after parking this many messages out of at most twice as many.
+/// The default `park_limit`: the consumer is paused after parking this many messages out of at most twice as many.
 const PARK_LIMIT: u32 = 100;
 
 /// The default `retry_for`.
@@ -254,6 +254,12 @@ impl Options {
     #[doc(hidden)]
     pub fn has_circuit_breaker(&self) -> bool {
         !self.has_explicit_attempts && !self.has_explicit_park_limit && self.on_failure == OnFailure::Park
+    }
+
+    /// Returns whether reaching the park limit pauses the consumer, instead of stopping the worker.
+    #[doc(hidden)]
+    pub fn pauses_at_park_limit(&self) -> bool {
+        !self.has_explicit_park_limit
     }
 
     /// Sets where a new consumer starts reading.

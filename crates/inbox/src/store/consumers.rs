@@ -175,6 +175,18 @@ pub trait ConsumerStore: Database {
         key_definition: &str,
     ) -> impl Future<Output = sqlx::Result<Option<ConsumerId>>> + Send;
 
+    /// Returns the id of each paused consumer, and the reason.
+    fn paused(
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<Vec<(i16, String)>>> + Send;
+
+    /// Pauses or resumes a consumer, and returns whether that changed its state.
+    fn set_paused(
+        connection: &mut Self::Connection,
+        id: ConsumerId,
+        reason: Option<&str>,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
     /// Applies an operator's change.
     fn edit_consumer(
         connection: &mut Self::Connection,

@@ -216,6 +216,13 @@ pub enum Problem {
         /// Its most recent error.
         error: String,
     },
+    /// An operator or the park limit has paused a consumer, until `handstamp consumers resume`.
+    Paused {
+        /// The consumer.
+        consumer: &'static str,
+        /// Why it is paused.
+        reason: String,
+    },
 }
 
 /// A condition that needs attention but does not affect readiness. It may worsen over time.
@@ -363,6 +370,13 @@ impl fmt::Display for Problem {
             }
             Self::NoProgress { consumer, message, error, .. } => {
                 write!(f, "consumer {consumer} keeps retrying {}: {}", Escaped(message), Escaped(error))
+            }
+            Self::Paused { consumer, reason } => {
+                write!(
+                    f,
+                    "consumer {consumer} is paused until `handstamp consumers resume {consumer}`: {}",
+                    Escaped(reason)
+                )
             }
             Self::AccessDenied { group, error } => write!(f, "group {group}: cannot access Kafka: {error}"),
             Self::Source { consumer, source, error } => {

@@ -19,7 +19,9 @@ pub struct State {
     left_out: Vec<Problem>,
     outage: Option<Outage>,
     /// Consumers whose circuit breaker is open.
-    paused: BTreeMap<&'static str, usize>,
+    open_circuits: BTreeMap<&'static str, usize>,
+    /// Paused consumers, each with the reason.
+    pauses: BTreeMap<&'static str, String>,
     /// The [`Problem::NoProgress`] of each consumer and source.
     retrying: BTreeMap<(&'static str, Arc<str>), Problem>,
     queues: BTreeMap<(&'static str, Arc<str>), QueueHealth>,
@@ -110,6 +112,7 @@ impl State {
             self.groups.clear();
             self.queues.clear();
             self.left_out.clear();
+            self.pauses.clear();
             self.outage = None;
         }
     }
@@ -203,10 +206,22 @@ impl State {
     #[doc(hidden)]
     pub fn circuit(&mut self, consumer: &'static str, is_open: bool) -> bool {
         // A consumer has one breaker per source.
-        let open =
-            self.paused.remove(consumer).unwrap_or(0).saturating_add_signed(if is_open { 1 } else { -1 });
-        self.paused.extend((open > 0).then_some((consumer, open)));
+        let open = self.open_circuits.remove(consumer).unwrap_or(0).saturating_add_signed(if is_open {
+            1
+        } else {
+            -1
+        });
+        self.open_circuits.extend((open > 0).then_some((consumer, open)));
         open > 0
+    }
+
+    /// Returns whether the consumer was paused before.
+    pub(crate) fn set_paused(&mut self, consumer: &'static str, reason: Option<String>) -> bool {
+        match reason {
+            Some(reason) => self.pauses.insert(consumer, reason),
+            None => self.pauses.remove(consumer),
+        }
+        .is_some()
     }
 
     pub(crate) fn retrying(&mut self, consumer: &'static str, source: &Arc<str>, problem: Option<Problem>) {
@@ -264,11 +279,15 @@ impl State {
         for (name, group) in &self.groups {
             group.report(name, &mut problems);
         }
-        problems.extend(self.paused.keys().map(|consumer| Problem::CircuitOpen { consumer }));
-        // An outage of the database or of a dependency already explains it.
+        problems.extend(self.open_circuits.keys().map(|consumer| Problem::CircuitOpen { consumer }));
+        problems.extend(
+            self.pauses.iter().map(|(consumer, reason)| Problem::Paused { consumer, reason: reason.clone() }),
+        );
+        // An outage or a pause already explains it.
         if !problems.iter().any(|problem| matches!(problem, Problem::Database { .. })) {
-            let unexplained =
-                self.retrying.iter().filter(|((consumer, _), _)| !self.paused.contains_key(consumer));
+            let unexplained = self.retrying.iter().filter(|((consumer, _), _)| {
+                !self.open_circuits.contains_key(consumer) && !self.pauses.contains_key(consumer)
+            });
             problems.extend(unexplained.map(|(_, problem)| problem.clone()));
         }
         problems.extend(self.queues.values().filter_map(QueueHealth::problem));

@@ -114,8 +114,8 @@ impl ConsumerScope {
                 Problem::Refused { group, topic, partition, reason } => {
                     halted.insert((group, topic, partition), bounded(reason));
                 }
-                // Normal during startup and shutdown.
-                Problem::Opening { .. } | Problem::Stopping { error: None } => {}
+                // The first two are normal during startup and shutdown. Readers take a pause from the consumer's row.
+                Problem::Opening { .. } | Problem::Stopping { error: None } | Problem::Paused { .. } => {}
                 // The topic was left out, so it is not in `self.topics`.
                 Problem::TopicRefused { group, .. } if self.group.as_ref() == Some(group) => {
                     status.problems.push(bounded(problem));

@@ -63,6 +63,11 @@ impl<DB: Store> Driver<DB> {
                 let (_, consumer) = self.handlers[usize::from(lane.tp.topic)][usize::from(lane.handler)];
                 tokio::spawn(circuit::retry_parked(self.connections.pool().clone(), consumer));
             }
+            Action::ParkLimitReached { lane } => {
+                let consumer = self.consumer(lane);
+                self.pauses
+                    .park_limit_reached(consumer.name(), consumer.options().park_limit.unwrap_or_default());
+            }
             Action::BatchMode { topic, handler, mode } => {
                 self.batch_modes[usize::from(topic)][usize::from(handler)].set(mode);
             }

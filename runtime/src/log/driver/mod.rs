@@ -38,6 +38,7 @@ use handstamp_ops::health::Health;
 use handstamp_ops::job_log::JobLog;
 use handstamp_ops::metrics::GroupMetrics;
 use handstamp_ops::retrying::RetryReporter;
+use handstamp_ops::tasks::pauses::{Paused, Pauses};
 
 /// How long a handover waits for the database to record it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -62,6 +63,7 @@ pub(super) struct Parts<DB: Store> {
     pub(super) session_timeout: Duration,
     pub(super) observers: Observers,
     pub(super) health: Health,
+    pub(super) pauses: Pauses,
     pub(super) parked: Arc<tokio::sync::Notify>,
 }
 
@@ -82,6 +84,7 @@ pub(super) struct Driver<DB: Store> {
     session_timeout: Duration,
     observers: Observers,
     health: Health,
+    pauses: Pauses,
     parked: Arc<tokio::sync::Notify>,
     opening: Arc<StartResolver<DB>>,
     answers: mpsc::UnboundedReceiver<Completion>,
@@ -160,6 +163,7 @@ impl<DB: Store> Driver<DB> {
             session_timeout: parts.session_timeout,
             observers: parts.observers,
             health: parts.health,
+            pauses: parts.pauses,
             intervals: parts.intervals,
             parked: parts.parked,
             actions: Vec::new(),
@@ -198,7 +202,7 @@ impl<DB: Store> Driver<DB> {
         let mut look = tokio::time::interval(self.intervals.inspect);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut explain = self.zero + EXPLAIN_AFTER;
-        let mut answers = Vec::new();
+        let (mut answers, mut paused) = (Vec::new(), self.pauses.subscribe());
         while !self.finished {
             let wake = self.core.next_wakeup().map(|at| self.zero + Duration::from_millis(at.0));
             tokio::select! {
@@ -216,6 +220,10 @@ impl<DB: Store> Driver<DB> {
                 () = sleep_until(self.owned.deadline()) => {
                     let tps = self.owned.overdue(Instant::now());
                     self.step(Event::DrainDeadline { tps });
+                }
+                Ok(()) = paused.changed() => {
+                    let paused = paused.borrow_and_update().clone();
+                    self.pause_handlers(&paused);
                 }
                 _ = look.tick() => self.look(),
                 () = tokio::time::sleep_until(explain), if !self.heard_of_group => {
@@ -248,6 +256,14 @@ impl<DB: Store> Driver<DB> {
         self.finished = true;
         self.stopped
             .get_or_insert_with(|| WorkerError::Internal("the poll thread exited unexpectedly".to_owned()));
+    }
+
+    fn pause_handlers(&mut self, paused: &Paused) {
+        for (topic, handlers) in (0..).zip(self.handlers.clone()) {
+            for (handler, name) in (0..).zip(names(&handlers)) {
+                self.step(Event::Paused { topic, handler, is_paused: paused.contains_key(name) });
+            }
+        }
     }
 
     fn begin_to_stop(&mut self) {

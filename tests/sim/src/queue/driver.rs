@@ -255,6 +255,7 @@ impl Driver {
                 })?;
             }
             QueueAction::RetryParked => self.rescued.clear(),
+            QueueAction::ParkLimitReached => unreachable!("this handler stops at its park limit"),
             QueueAction::BatchMode(_) => {}
         }
         Ok(())

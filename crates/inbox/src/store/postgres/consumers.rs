@@ -75,6 +75,23 @@ impl ConsumerStore for Postgres {
         Ok(())
     }
 
+    async fn paused(connection: &mut PgConnection) -> sqlx::Result<Vec<(i16, String)>> {
+        query_as("SELECT id, paused FROM handstamp.consumers WHERE paused IS NOT NULL")
+            .fetch_all(connection)
+            .await
+    }
+
+    async fn set_paused(
+        connection: &mut PgConnection,
+        id: ConsumerId,
+        reason: Option<&str>,
+    ) -> sqlx::Result<bool> {
+        let update = query(
+            "UPDATE handstamp.consumers SET paused = $2 WHERE id = $1 AND (paused IS NULL) <> ($2 IS NULL)",
+        );
+        Ok(update.bind(id.0).bind(reason).execute(connection).await?.rows_affected() == 1)
+    }
+
     async fn edit_consumer(
         connection: &mut PgConnection,
         id: ConsumerId,

@@ -125,6 +125,11 @@ impl MigrationStore for Postgres {
             name: "retries",
             sql: include_str!("../../../migrations/postgres/0023_retries.sql"),
         },
+        Migration {
+            version: 24,
+            name: "pauses",
+            sql: include_str!("../../../migrations/postgres/0024_pauses.sql"),
+        },
     ];
 
     fn misplaced() -> Option<String> {

@@ -73,6 +73,23 @@ impl ConsumerStore for Sqlite {
         Ok(())
     }
 
+    async fn paused(connection: &mut SqliteConnection) -> sqlx::Result<Vec<(i16, String)>> {
+        sqlx::query_as("SELECT id, paused FROM handstamp_consumers WHERE paused IS NOT NULL")
+            .fetch_all(connection)
+            .await
+    }
+
+    async fn set_paused(
+        connection: &mut SqliteConnection,
+        id: ConsumerId,
+        reason: Option<&str>,
+    ) -> sqlx::Result<bool> {
+        let update = sqlx::query(
+            "UPDATE handstamp_consumers SET paused = ?2 WHERE id = ?1 AND (paused IS NULL) <> (?2 IS NULL)",
+        );
+        Ok(update.bind(id.0).bind(reason).execute(connection).await?.rows_affected() == 1)
+    }
+
     async fn edit_consumer(
         connection: &mut SqliteConnection,
         id: ConsumerId,

@@ -119,6 +119,11 @@ impl MigrationStore for Sqlite {
             name: "retries",
             sql: include_str!("../../../migrations/sqlite/0023_retries.sql"),
         },
+        Migration {
+            version: 24,
+            name: "pauses",
+            sql: include_str!("../../../migrations/sqlite/0024_pauses.sql"),
+        },
     ];
 
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {

@@ -1,0 +1,133 @@
+//! A paused consumer holds up only itself.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use handstamp::testing::MemoryQueue;
+use handstamp::{EventId, Health, Json, Message, Problem, Worker, WorkerBuilder, idempotent};
+use handstamp_inbox::store::pauses;
+use handstamp_ops::Intervals;
+use handstamp_tests::{Record, Running, eventually};
+use sqlx::{PgConnection, Postgres};
+
+use crate::credit::write_effect;
+use crate::scene::{SOON, Scene};
+
+#[derive(serde::Deserialize)]
+enum Order {
+    Placed,
+}
+
+#[idempotent(consumer = "orders", key = header("event_id"))]
+async fn orders(
+    EventId(event): EventId,
+    Json(Order::Placed): Json<Order>,
+    conn: &mut PgConnection,
+) -> sqlx::Result<()> {
+    write_effect(conn, &event, 1).await
+}
+
+#[idempotent(consumer = "orders", key = header("event_id"), mode = stored, order = none)]
+async fn stored(event: EventId, order: Json<Order>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    orders(event, order, conn).await
+}
+
+#[idempotent(consumer = "audit", key = header("event_id"))]
+async fn audit(conn: &mut PgConnection) -> sqlx::Result<()> {
+    write_effect(conn, "audited", 1).await
+}
+
+const NEW_VARIANT: &str = r#""Refunded""#;
+const KNOWN: &str = r#""Placed""#;
+
+fn record(id: &str, payload: &str) -> Record {
+    Record::new(payload).header("event_id", id)
+}
+
+fn start(builder: WorkerBuilder<Postgres, ()>) -> (Health, Running) {
+    let short = Duration::from_millis(200);
+    let intervals = Intervals { inspect: short, idle: short, replay_poll: short, ..Intervals::default() };
+    (builder.health(), Running::with_intervals(builder, intervals))
+}
+
+async fn until_paused(scene: &Scene, health: &Health) {
+    eventually(SOON, async || {
+        let problems = health.report().problems;
+        ensure!(matches!(problems[..], [Problem::Paused { consumer: "orders", .. }]), "{problems:?}");
+        ensure!(pauses::list(scene.database.pool()).await?.len() == 1);
+        Ok(())
+    })
+    .await;
+}
+
+async fn count(scene: &Scene, event: &str) -> usize {
+    scene.effects().await.iter().filter(|effect| *effect == event).count()
+}
+
+async fn until_counted(scene: &Scene, event: &str, expected: usize) {
+    eventually(SOON, async || {
+        ensure!(count(scene, event).await == expected);
+        Ok(())
+    })
+    .await;
+}
+
+async fn resume(scene: &Scene, health: &Health) {
+    assert_eq!(count(scene, "good").await, 0);
+    assert!(pauses::set(scene.database.pool(), "orders", None).await.expect("the consumer exists"));
+    until_counted(scene, "good", 1).await;
+    eventually(SOON, async || {
+        ensure!(health.is_ready(), "{health:?}");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_default_park_limit_pauses_one_consumer_across_a_restart() {
+    let scene = Scene::new(1).await;
+    scene.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
+    let worker = || {
+        let worker = Worker::builder(scene.database.pool().clone()).kafka(scene.kafka());
+        let worker = worker.group(format!("{}-1", scene.group)).consume::<orders>(scene.topic.name());
+        start(worker.group(format!("{}-2", scene.group)).consume::<audit>(scene.topic.name()))
+    };
+    let (health, first) = worker();
+    until_paused(&scene, &health).await;
+    scene.topic.produce(record("good", KNOWN)).await;
+    until_counted(&scene, "audited", 101).await;
+    first.stop().await.expect("a pause is no error");
+
+    let (health, mut second) = worker();
+    scene.topic.produce(record("later", KNOWN)).await;
+    until_counted(&scene, "audited", 102).await;
+    until_paused(&scene, &health).await;
+    resume(&scene, &health).await;
+    assert!(!second.heard().iter().any(|notice| matches!(notice, handstamp::Notice::ClientRebuilt { .. })));
+}
+
+#[tokio::test]
+async fn a_paused_queue_keeps_its_messages_in_the_broker() {
+    let (scene, queue) = (Scene::new(1).await, MemoryQueue::new("orders"));
+    let publish = |id: &str, payload| {
+        queue.publish(&Message::builder().header("event_id", id).payload(payload).build())
+    };
+    (0..100).for_each(|number| publish(&format!("new-{number}"), NEW_VARIANT));
+    let (health, _worker) = start(scene.worker().consume_from::<orders>(queue.source()));
+    until_paused(&scene, &health).await;
+    publish("good", KNOWN);
+    let (other, _other) = start(scene.worker().consume_from::<orders>(queue.source()));
+    until_paused(&scene, &other).await;
+    assert_eq!((queue.len(), other.report().queues[0].held), (1, 0));
+    resume(&scene, &health).await;
+}
+
+#[tokio::test]
+async fn stored_messages_pause_too() {
+    let scene = Scene::new(1).await;
+    scene.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
+    let (health, _worker) = start(scene.worker().consume::<stored>(scene.topic.name()));
+    until_paused(&scene, &health).await;
+    scene.topic.produce(record("good", KNOWN)).await;
+    resume(&scene, &health).await;
+}
