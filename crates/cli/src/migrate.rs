@@ -11,7 +11,7 @@ use handstamp_inbox::store::Store;
 /// Create or upgrade the tables, or print the SQL to do so
 #[derive(Debug, Args)]
 pub(super) struct Migrate {
-    /// Print the migrations and GRANT statements without connecting to a database
+    /// Print the migrations, one transaction each, and the GRANT statements without connecting to a database
     #[arg(long, value_name = "DIALECT", conflicts_with = "json")]
     #[expect(clippy::option_option, reason = "the option can be given without its value")]
     print: Option<Option<Dialect>>,

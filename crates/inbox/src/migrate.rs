@@ -1,22 +1,30 @@
 //! Schema migrations for the inbox tables.
 
+use std::borrow::Cow;
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
 use sqlx::error::DatabaseError;
+use tokio::time::{Instant, sleep};
 
 use crate::failure::{Failure, FailureKind, describe};
 use crate::store::Store;
-use crate::store::migrations::{Migrated, Migration};
+use crate::store::migrations::{LOCK_DEADLINE, Migrated, Migration};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+
+/// How often a process checks whether another has finished its migration.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Applies pending migrations to the inbox tables.
 ///
 /// Safe to call from several processes concurrently. If the schema is current, it changes nothing and
-/// needs no `CREATE` privilege.
+/// needs no `CREATE` privilege. A migration retries for a minute if its tables are in use, and has no time limit once
+/// it has locked them.
 ///
 /// # Errors
 /// Fails with `Configuration` if the role lacks a privilege, which the error names, or an applied migration has
-/// changed. Fails with `Environment` or `CommitUnknown` if the database fails.
+/// changed. Fails with `Environment` or `CommitUnknown` if the database fails or the tables stay in use.
 pub async fn migrate<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
     crate::precompiled!(Migrate<DB>).0(pool).await
 }
@@ -40,16 +48,16 @@ async fn run_pending<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
 
 /// Runs the first pending migration. Returns `false` if there is none.
 async fn run_next<DB: Store>(pool: &Pool<DB>) -> Result<bool, Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let mut transaction = begin_locked(pool).await?;
     let connection = transaction.connection();
-    within(HOUSEKEEPING, DB::lock_migrations(connection)).await.map_err(failed)?;
     let migrated = within(DB::STATEMENT_TIMEOUT, DB::migrated(connection)).await.map_err(failed)?;
     let pending = pending::<DB>(&migrated)?;
     let Some(migration) = pending.first() else {
         transaction.rollback().await.map_err(failed)?;
         return Ok(false);
     };
-    if let Err(error) = within(HOUSEKEEPING, DB::run(connection, migration)).await {
+    // No timeout: an index build that exceeded it once would exceed it on every attempt.
+    if let Err(error) = DB::run(connection, migration).await {
         drop(transaction);
         return Err(refused(pool, error).await);
     }
@@ -58,6 +66,26 @@ async fn run_next<DB: Store>(pool: &Pool<DB>) -> Result<bool, Failure> {
     within(DB::STATEMENT_TIMEOUT, record).await.map_err(failed)?;
     transaction.commit().await?;
     Ok(true)
+}
+
+/// Opens a transaction that holds the migration lock.
+async fn begin_locked<DB: Store>(pool: &Pool<DB>) -> Result<Transaction<DB>, Failure> {
+    let deadline = Instant::now() + LOCK_DEADLINE;
+    loop {
+        match Transaction::begin(pool, HOUSEKEEPING).await {
+            Ok(mut transaction) => {
+                let lock = DB::try_lock_migrations(transaction.connection());
+                if within(DB::STATEMENT_TIMEOUT, lock).await.map_err(failed)? {
+                    return Ok(transaction);
+                }
+                transaction.rollback().await.map_err(failed)?;
+            }
+            // SQLite's write lock, which another process may hold for longer than the busy timeout.
+            Err(failure) if is_busy(&failure) && Instant::now() < deadline => {}
+            Err(failure) => return Err(failure),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Checks, without writing, that the inbox tables are recent enough for this program. A newer schema is accepted: old
@@ -81,16 +109,17 @@ pub async fn require_migrated<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure>
 /// Returns the SQL of all migrations after version `above`, and the grants for `role`, which services connect as.
 ///
 /// Use this when an administrator must apply schema changes. Pass 0 for all migrations, or the database's current
-/// version: `SELECT max(version) FROM handstamp.migrations`.
+/// version: `SELECT max(version) FROM handstamp.migrations`. Each migration has its own transaction, so do not wrap
+/// the script in another.
 #[must_use]
 pub fn migration_sql<DB: Store>(role: &str, above: i32) -> String {
-    let mut sql = String::from("BEGIN;\n");
-    for migration in DB::MIGRATIONS.iter().filter(|migration| migration.version > above) {
-        sql.push('\n');
-        sql.push_str(&DB::text(migration));
+    let migrations = DB::MIGRATIONS.iter().filter(|migration| migration.version > above).map(DB::text);
+    let grants = Some(DB::grants(role).into()).filter(|grants: &Cow<'_, str>| !grants.is_empty());
+    // sqlx reads the first line as a directive.
+    let mut sql = String::from("-- no-transaction\n");
+    for statements in migrations.chain(grants) {
+        sql.extend(["\n", DB::BEGIN, ";\n", statements.trim(), "\nCOMMIT;\n"]);
     }
-    sql.push_str(&DB::grants(role));
-    sql.push_str("\nCOMMIT;\n");
     sql
 }
 
@@ -112,6 +141,11 @@ fn unread(error: sqlx::Error) -> Failure {
          `handstamp migrate --print`: {error}"
     );
     Failure::new(FailureKind::Configuration, text)
+}
+
+fn is_busy(failure: &Failure) -> bool {
+    // The code is `SQLITE_BUSY`.
+    failure.sqlstate().as_deref() == Some("5")
 }
 
 fn is_denied(error: &sqlx::Error) -> bool {

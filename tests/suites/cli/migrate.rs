@@ -40,9 +40,9 @@ async fn the_sql_for_a_database_of_an_older_version_has_what_is_new_alone() {
     let database = TestDatabase::new().await;
     let role = Role::create(&database).await;
     let (all, new) = (role.sql().await, role.sql_above("6").await);
-    let new_part = new.strip_prefix("BEGIN;\n").expect("one transaction");
+    let new_part = new.strip_prefix("-- no-transaction\n").expect("the directive for sqlx");
     let old = all.strip_suffix(new_part).expect("the same up to there");
-    execute(database.pool(), format!("{old}COMMIT;")).await;
+    execute(database.pool(), old.to_owned()).await;
     let owner = Tool::on(&database.url());
     assert!(owner.run(["consumers", "list"]).await.refused().contains("the inbox tables are at version 6"));
     assert!(

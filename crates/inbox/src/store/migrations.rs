@@ -1,9 +1,13 @@
 //! The interface to a database's migration history.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use sqlx::Database;
+
+/// How long a migration retries a lock that other transactions hold.
+pub(crate) const LOCK_DEADLINE: Duration = Duration::from_mins(1);
 
 /// A schema migration.
 #[derive(Clone, Copy, Debug)]
@@ -36,12 +40,15 @@ pub trait MigrationStore: Database {
     /// All migrations, in order.
     const MIGRATIONS: &'static [Migration];
 
+    /// The statement that opens a migration's transaction in a script.
+    const BEGIN: &'static str;
+
     /// Returns an error message if the configured location of the tables is invalid.
     fn misplaced() -> Option<String> {
         None
     }
 
-    /// Returns a migration's SQL for the configured schema.
+    /// Returns the statements of a migration's transaction, for the configured schema.
     fn text(migration: &'static Migration) -> Cow<'static, str> {
         Cow::Borrowed(migration.sql)
     }
@@ -54,10 +61,12 @@ pub trait MigrationStore: Database {
     /// Applies database settings that must be set before migrating and outside a transaction.
     fn prepare(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Acquires the migration lock, which is held until the transaction ends.
-    fn lock_migrations(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
+    /// Acquires the migration lock until the transaction ends. Returns `false` if another process holds it.
+    fn try_lock_migrations(
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
-    /// Runs one migration.
+    /// Runs a migration's [`text`](Self::text).
     fn run(
         connection: &mut Self::Connection,
         migration: &'static Migration,

@@ -1,6 +1,7 @@
-use handstamp::{FailureKind, migrate, require_migrated};
+use handstamp::{FailureKind, migrate, migration_sql, require_migrated};
+use sqlx::migrate::Migrator;
 
-use super::{empty_database, execute, new_database, versions};
+use super::{Store, empty_database, execute, new_database, versions};
 use crate::messages::kind;
 
 #[tokio::test]
@@ -47,6 +48,17 @@ async fn tables_made_by_other_means_are_taken_as_they_are() {
     let database = new_database().await;
     execute(&database, "UPDATE {migrations} SET checksum = NULL").await;
     migrate(&database.pool).await.unwrap();
+    assert_eq!(versions(&database).await, all());
+}
+
+#[tokio::test]
+async fn sqlx_runs_the_printed_script_as_one_of_its_migrations() {
+    let (database, folder) = (empty_database().await, tempfile::tempdir().unwrap());
+    let script = migration_sql::<Store>("pg_monitor", 0);
+    assert!(script.matches("\nCOMMIT;\n").count() >= all().len(), "one transaction per migration");
+    std::fs::write(folder.path().join("1_handstamp.sql"), script).unwrap();
+    // Its session lock would not survive a pooler.
+    Migrator::new(folder.path()).await.unwrap().set_locking(false).run(&database.pool).await.unwrap();
     assert_eq!(versions(&database).await, all());
 }
 

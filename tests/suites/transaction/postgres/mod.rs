@@ -37,6 +37,7 @@ mod kept_connections;
 mod late;
 mod leases;
 mod lock_waits;
+mod migrations;
 mod orders;
 #[path = "../both/outbox.rs"]
 mod outbox;

@@ -24,3 +24,17 @@ async fn a_first_start_waits_for_others_that_write_before_it_changes_the_mode() 
     let mode: String = sqlx::query_scalar("PRAGMA journal_mode").fetch_one(&pool).await.unwrap();
     assert_eq!(mode, "wal");
 }
+
+#[tokio::test]
+async fn a_migration_outwaits_a_writer_that_exceeds_the_busy_timeout() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = SqliteConnectOptions::new().filename(folder.path().join("inbox.db")).create_if_missing(true);
+    let mut other = SqliteConnection::connect_with(&file).await.unwrap();
+    other.execute("PRAGMA journal_mode = WAL; BEGIN IMMEDIATE").await.unwrap();
+    let pool = SqlitePoolOptions::new().connect_with(file.busy_timeout(Duration::ZERO)).await.unwrap();
+    let (migrated, ()) = tokio::join!(migrate(&pool), async {
+        sleep(Duration::from_secs(1)).await;
+        other.execute("COMMIT").await.unwrap();
+    });
+    migrated.unwrap();
+}

@@ -1,9 +1,10 @@
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
-use sqlx::{PgConnection, Postgres};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres};
 
-use crate::store::migrations::{Migrated, Migration, MigrationStore};
-use crate::store::schema::{self, here, query, query_as, query_scalar, raw_sql};
+use crate::store::migrations::{LOCK_DEADLINE, Migrated, Migration, MigrationStore};
+use crate::store::schema::{self, here, query, query_as, query_scalar};
 
 /// The migration lock's key, "handstmp" in ASCII. The lock is advisory because there may be no table to lock yet.
 const LOCK: i64 = 0x6861_6e64_7374_6d70;
@@ -132,12 +133,20 @@ impl MigrationStore for Postgres {
         },
     ];
 
+    const BEGIN: &'static str = "BEGIN";
+
     fn misplaced() -> Option<String> {
         schema::unusable()
     }
 
     fn text(migration: &'static Migration) -> Cow<'static, str> {
-        here(migration.sql)
+        let text = TRANSACTION
+            .replace("{version}", &migration.version.to_string())
+            .replace("{lock}", &schema::number(LOCK).to_string())
+            .replace("{seconds}", &LOCK_DEADLINE.as_secs().to_string())
+            .replace("{tables}", &changed_tables(migration.sql).join(","))
+            .replace("{sql}", migration.sql);
+        Cow::Owned(here(&text).into_owned())
     }
 
     async fn migrated(connection: &mut PgConnection) -> sqlx::Result<Vec<Migrated>> {
@@ -162,16 +171,14 @@ impl MigrationStore for Postgres {
         Ok(())
     }
 
-    async fn lock_migrations(connection: &mut PgConnection) -> sqlx::Result<()> {
-        // A concurrent migration may take longer than the usual lock timeout.
-        query("SELECT set_config('lock_timeout', '25s', true)").execute(&mut *connection).await?;
-        query("SELECT pg_advisory_xact_lock($1)").bind(schema::number(LOCK)).execute(connection).await?;
-        Ok(())
+    /// Does not wait, because behind a pooler every waiting process would take a connection from the workers.
+    async fn try_lock_migrations(connection: &mut PgConnection) -> sqlx::Result<bool> {
+        let lock = query_scalar("SELECT pg_try_advisory_xact_lock($1)");
+        lock.bind(schema::number(LOCK)).fetch_one(connection).await
     }
 
     async fn run(connection: &mut PgConnection, migration: &'static Migration) -> sqlx::Result<()> {
-        raw_sql(migration.sql).execute(connection).await?;
-        Ok(())
+        connection.execute(AssertSqlSafe(Self::text(migration))).await.map(drop)
     }
 
     async fn record_checksum(
@@ -205,6 +212,64 @@ impl MigrationStore for Postgres {
         here(GRANTS).replace("{role}", &role.replace('"', "\"\""))
     }
 }
+
+/// Returns the existing tables that a migration alters or indexes.
+fn changed_tables(sql: &str) -> Vec<&str> {
+    let changes = sql
+        .lines()
+        .filter(|line| ["ALTER TABLE ", "CREATE INDEX "].iter().any(|verb| line.starts_with(verb)));
+    let tables = changes.filter_map(|line| line.split(' ').find(|word| word.starts_with("handstamp.")));
+    let existing = tables.filter(|table| !sql.contains(&format!("CREATE TABLE {table} ")));
+    existing.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// The statements around a migration, for both `migrate` and printed scripts.
+///
+/// - A request for a table lock blocks every statement that arrives after it, so it waits briefly and is retried. The
+///   exception block releases the table locks and keeps the advisory lock, so only one process at a time retries.
+/// - Autovacuum yields only to a request that has waited for `deadlock_timeout`. `SHARE UPDATE EXCLUSIVE` can wait that
+///   long, because it blocks neither reads nor writes.
+/// - The version checks let a script run again after a failure, and stop psql from continuing past one.
+const TRANSACTION: &str = "\
+SET LOCAL statement_timeout = 0;
+SET LOCAL lock_timeout = 0;
+DO $migration$
+DECLARE
+    latest   int4 := 0;
+    deadline timestamptz;
+    changed  regclass;
+BEGIN
+    PERFORM pg_advisory_xact_lock({lock});
+    IF to_regclass('handstamp.migrations') IS NOT NULL THEN
+        IF EXISTS (SELECT FROM handstamp.migrations WHERE version = {version}) THEN
+            RETURN;
+        END IF;
+        SELECT coalesce(max(version), 0) INTO latest FROM handstamp.migrations;
+    END IF;
+    IF latest < {version} - 1 THEN
+        RAISE 'migration {version} cannot follow version %: apply the migrations in between first', latest;
+    END IF;
+    deadline := clock_timestamp() + interval '{seconds} seconds';
+    LOOP
+        BEGIN
+            PERFORM set_config('lock_timeout', '5s', true);
+            FOREACH changed IN ARRAY '{{tables}}'::text[] LOOP
+                EXECUTE format('LOCK TABLE %s IN SHARE UPDATE EXCLUSIVE MODE', changed);
+            END LOOP;
+            PERFORM set_config('lock_timeout', '300ms', true);
+            EXECUTE $sql$
+{sql}$sql$;
+            RETURN;
+        EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+            IF clock_timestamp() >= deadline THEN
+                RAISE 'migration {version} could not lock its tables within {seconds} seconds: end the long transactions '
+                      'in pg_stat_activity or stop the workers, then migrate again' USING ERRCODE = 'lock_not_available';
+            END IF;
+        END;
+        PERFORM pg_sleep(1);
+    END LOOP;
+END $migration$;
+";
 
 const GRANTS: &str = r#"
 GRANT USAGE ON SCHEMA handstamp TO "{role}";

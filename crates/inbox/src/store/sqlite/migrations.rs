@@ -126,6 +126,8 @@ impl MigrationStore for Sqlite {
         },
     ];
 
+    const BEGIN: &'static str = "BEGIN IMMEDIATE";
+
     async fn migrated(connection: &mut SqliteConnection) -> sqlx::Result<Vec<Migrated>> {
         let exists: bool = sqlx::query_scalar(
             "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'handstamp_migrations')",
@@ -161,8 +163,8 @@ impl MigrationStore for Sqlite {
     }
 
     /// Does nothing, because BEGIN IMMEDIATE already took the database's only write lock.
-    async fn lock_migrations(_: &mut SqliteConnection) -> sqlx::Result<()> {
-        Ok(())
+    async fn try_lock_migrations(_: &mut SqliteConnection) -> sqlx::Result<bool> {
+        Ok(true)
     }
 
     async fn run(connection: &mut SqliteConnection, migration: &'static Migration) -> sqlx::Result<()> {

@@ -1,0 +1,124 @@
+//! Migrations beside other transactions, and the printed script after a failure.
+
+use anyhow::ensure;
+use handstamp::{migrate, migration_sql, require_migrated};
+use handstamp_tests::eventually;
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, Postgres};
+use tokio::task::JoinHandle;
+
+use super::{empty_database, execute, versions};
+use crate::database::{Database, PATIENCE, direct};
+
+/// A role that every server has.
+const ROLE: &str = "pg_monitor";
+
+fn script(above: i32) -> String {
+    migration_sql::<Postgres>(ROLE, above)
+}
+
+async fn database_at(version: i32) -> Database<Postgres> {
+    let (database, all) = (empty_database().await, script(0));
+    let later = script(version).len() - "-- no-transaction\n".len();
+    database.pool.execute(AssertSqlSafe(&all[..all.len() - later])).await.unwrap();
+    database
+}
+
+async fn session(database: &Database<Postgres>, sql: &'static str) -> PgConnection {
+    let mut connection = PgConnection::connect_with(&direct().database(database.name())).await.unwrap();
+    connection.execute(sql).await.unwrap();
+    connection
+}
+
+fn start_migrate(pool: &PgPool) -> JoinHandle<()> {
+    let pool = pool.clone();
+    tokio::spawn(async move { migrate(&pool).await.unwrap() })
+}
+
+fn start_script(pool: &PgPool, above: i32) -> JoinHandle<()> {
+    let pool = pool.clone();
+    tokio::spawn(async move { pool.execute(AssertSqlSafe(script(above))).await.map(drop).unwrap() })
+}
+
+async fn until_waiting(connection: &mut PgConnection, event: &str) {
+    eventually(PATIENCE, async || {
+        let waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = $1";
+        ensure!(sqlx::query(waiting).bind(event).fetch_optional(&mut *connection).await?.is_some());
+        Ok(())
+    })
+    .await;
+}
+
+/// Claims keys while a report is open and migrations wait for it. Checks that they finish after it.
+async fn claims_pass_an_open_report(start: impl FnOnce(&PgPool) -> Vec<JoinHandle<()>>) {
+    let database = database_at(18).await;
+    let mut report = session(&database, "BEGIN; SELECT FROM handstamp.processed_messages").await;
+    let mut worker = session(&database, "SET lock_timeout = '5s'").await;
+    let migrations = start(&database.pool);
+    for _ in 0..3 {
+        until_waiting(&mut worker, "relation").await;
+        // Migration 19 has committed, so its lock on the dead letters is gone too.
+        worker
+            .execute("DELETE FROM handstamp.inbox; SELECT message_id FROM handstamp.dead_letters")
+            .await
+            .unwrap();
+    }
+    assert!(!migrations.iter().any(JoinHandle::is_finished));
+    report.execute("COMMIT").await.unwrap();
+    for migration in migrations {
+        migration.await.unwrap();
+    }
+    require_migrated(&database.pool).await.unwrap();
+}
+
+#[tokio::test]
+async fn processes_that_migrate_beside_an_open_report_do_not_block_claims() {
+    claims_pass_an_open_report(|pool| (0..8).map(|_| start_migrate(pool)).collect()).await;
+}
+
+#[tokio::test]
+async fn the_printed_script_beside_an_open_report_does_not_block_claims() {
+    claims_pass_an_open_report(|pool| vec![start_script(pool, 18), start_migrate(pool)]).await;
+}
+
+#[tokio::test]
+async fn a_request_that_autovacuum_yields_to_does_not_block_claims() {
+    let database = database_at(19).await;
+    let mut vacuum = session(&database, "BEGIN; LOCK handstamp.inbox IN SHARE UPDATE EXCLUSIVE MODE").await;
+    let mut worker = session(&database, "SET lock_timeout = 1").await;
+    let migration = start_migrate(&database.pool);
+    eventually(PATIENCE, async || {
+        let waited = "SELECT FROM pg_locks WHERE relation = 'handstamp.inbox'::regclass
+                      AND waitstart < clock_timestamp() - current_setting('deadlock_timeout')::interval";
+        ensure!(sqlx::query(waited).fetch_optional(&mut worker).await?.is_some());
+        Ok(())
+    })
+    .await;
+    worker.execute("DELETE FROM handstamp.inbox").await.unwrap();
+    vacuum.execute("COMMIT").await.unwrap();
+    migration.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_slow_index_build_outlasts_the_statement_timeout() {
+    let mut database = database_at(18).await;
+    let slow = "CREATE FUNCTION slow() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3); END';
+                CREATE EVENT TRIGGER slow ON ddl_command_end WHEN TAG IN ('DROP INDEX') EXECUTE FUNCTION slow()";
+    execute(&database, slow).await;
+    migrate(&database.pool_of_role(&[("statement_timeout", "2s")]).await).await.unwrap();
+    require_migrated(&database.pool).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_printed_script_can_run_again_after_a_partial_run() {
+    let database = database_at(20).await;
+    start_script(&database.pool, 0).await.unwrap();
+    require_migrated(&database.pool).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_printed_script_never_skips_a_migration() {
+    let database = database_at(18).await;
+    let error = session(&database, "").await.execute(AssertSqlSafe(script(19))).await.unwrap_err();
+    assert!(error.to_string().contains("migration 20 cannot follow version 18"), "{error}");
+    assert_eq!(versions(&database).await.last(), Some(&18));
+}
