@@ -60,6 +60,12 @@ kafka_cluster_properties() {
     else
         printf '%s\n' process.roles=broker "listeners=PLAINTEXT://127.0.0.1:$1" "controller.quorum.voters=0@${KAFKA_CONTROLLER:?}"
     fi
+    # A client learns the brokers' addresses for the listener that it connected to, so it stays behind the proxies.
+    if [[ -n ${KAFKA_PROXY_PORT-} ]]; then
+        printf '%s\n' listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,PROXIED:PLAINTEXT \
+            "listeners=PLAINTEXT://127.0.0.1:$1,PROXIED://127.0.0.1:$(($1 + 1))" \
+            "advertised.listeners=PLAINTEXT://127.0.0.1:$1,PROXIED://127.0.0.1:$KAFKA_PROXY_PORT"
+    fi
 }
 
 kafka_pid() { cat "$KAFKA_DIR/pid" 2>/dev/null || true; }
