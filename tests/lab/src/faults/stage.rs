@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use futures_util::future::select;
+use futures_util::future::{join_all, select};
 use handstamp_tests::{KafkaCluster, TestDatabase, TestTopic, unique};
 use sqlx::{ConnectOptions, PgConnection};
 use tokio::process::Command;
@@ -265,6 +265,11 @@ impl Stage {
             let topic = TestTopic::on(&brokers, setup.partitions).await;
             (brokers, topic)
         };
+        if mock.is_none() {
+            // Wait until every leader serves requests. If one refuses a producer's first batch and accepts the second,
+            // librdkafka reports both as delivered.
+            join_all((0..setup.partitions).map(|partition| topic.end_offset(partition))).await;
+        }
         let copies = setup.copying.then(|| Copies::of(&brokers, topic.name()));
         let (group, pause) = (unique("group"), Arc::default());
         let partitions = usize::try_from(setup.partitions)?;
