@@ -3,6 +3,7 @@ use std::path::PathBuf;
 use handstamp_tests::{PrivateKafka, PrivatePostgres};
 
 use super::Arguments;
+use super::stage::Site;
 use super::worker::Broken;
 
 /// The private servers of a run.
@@ -24,6 +25,10 @@ impl Arena {
         let (postgres, kafka) = tokio::join!(PrivatePostgres::launch(), PrivateKafka::launch());
         let Arguments { keep_logs, seed, broken, .. } = *arguments;
         Self { postgres, kafka, logs, keep_logs, seed, broken }
+    }
+
+    pub fn site(&self) -> Site<'_> {
+        Site { postgres: self.postgres.url(), brokers: self.kafka.brokers(), broken: self.broken }
     }
 
     /// Restores both servers after a scenario that ended in the middle of a fault.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use tokio::time::{sleep, timeout};
 
+use super::health::HealthReports;
 use super::ledger::index;
 use super::member::PATIENCE;
 use super::openings::Openings;
@@ -26,6 +27,7 @@ struct Pages {
     counts: Counts,
     recoveries: Vec<Duration>,
     openings: Openings,
+    health: HealthReports,
     /// Partition and offset of each start.
     starts: Vec<(i32, i64)>,
     processes: BTreeMap<ProcessNumber, u32>,
@@ -91,7 +93,9 @@ impl Journal {
 
     /// Records that a process exited.
     pub fn leave(&self, process: ProcessNumber) {
-        self.pages().processes.remove(&process);
+        let mut pages = self.pages();
+        pages.processes.remove(&process);
+        pages.health.remove(process);
     }
 
     /// Records that a process was asked to stop.
@@ -147,8 +151,16 @@ impl Journal {
             }
             Told::Rebuilt { .. } => pages.counts.rebuilds += 1,
             Told::Refused { partition, reason } => pages.openings.refused(*partition, reason),
+            Told::Health { ready, partitions } => {
+                pages.health.record(Instant::now(), process, *ready, partitions.clone());
+            }
             Told::Reached { .. } => {}
         }
+    }
+
+    /// Returns since when the workers that answer for this partition have reported that they are ready.
+    pub fn ready_since(&self, partition: i32) -> Option<Instant> {
+        self.pages().health.ready_since(Instant::now(), partition)
     }
 
     pub fn counts(&self) -> Counts {

@@ -27,6 +27,8 @@ pub struct Book {
     pub gone: BTreeSet<(i32, i64)>,
     /// Partition, offset and event of records that were applied and then lost to log truncation.
     pub truncated: BTreeSet<(i32, i64, usize)>,
+    /// Valid events that were already reported as left parked, and so are not counted again as lost.
+    pub left_parked: BTreeSet<usize>,
     /// Whether order is required only per account, which is the message key.
     pub keyed: bool,
 }
@@ -105,6 +107,11 @@ impl Ledger {
         book.truncated.extend((end..).zip(lost).map(|(offset, number)| (partition, offset, number)));
     }
 
+    /// Records that these events were reported as left parked.
+    pub fn left_parked(&self, events: impl IntoIterator<Item = usize>) {
+        self.book().left_parked.extend(events);
+    }
+
     pub fn not_written(&self) {
         self.book().unwritten += 1;
     }
@@ -131,6 +138,21 @@ impl Ledger {
 
     fn book(&self) -> MutexGuard<'_, Book> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Book {
+    /// Returns the ledger of a handler that applies every event with a payload, in partition order.
+    pub fn without_failures(mut self) -> Self {
+        for event in self.events.iter_mut().filter(|event| event.fate != Fate::Skipped) {
+            event.fate = Fate::Applied(Trouble::None);
+        }
+        Self { keyed: false, ..self }
+    }
+
+    /// Returns the number of the event in a record.
+    pub fn number_at(&self, partition: i32, offset: i64) -> Option<usize> {
+        self.logs.get(usize::try_from(partition).ok()?)?.get(usize::try_from(offset).ok()?).copied()
     }
 }
 

@@ -11,11 +11,11 @@ use tokio::time::timeout;
 
 const COMMIT: &[u8] = b"COMMIT\0";
 
-/// A TCP proxy between one worker and PostgreSQL. It can disconnect at a COMMIT, or stop forwarding.
+/// A TCP proxy between workers and a server. It can stop forwarding, close connections, or disconnect at a COMMIT.
 #[derive(Debug)]
 pub struct Link {
     port: u16,
-    target: watch::Sender<(String, u16)>,
+    target: watch::Sender<Option<(String, u16)>>,
     flow: watch::Sender<Flow>,
     armed: Arc<Mutex<Option<Armed>>>,
     accepting: JoinHandle<()>,
@@ -44,6 +44,8 @@ enum Flow {
     Silent,
     /// Forwards new connections. The silenced ones stay half-open.
     PassingAnew,
+    /// Closes every connection, including new ones.
+    Closing,
 }
 
 /// What happens to existing connections after a silence.
@@ -65,7 +67,15 @@ struct Pair {
 impl Link {
     /// Creates a link to the server in these options.
     pub async fn to(server: &PgConnectOptions) -> anyhow::Result<Self> {
-        let (target, current) = watch::channel((server.get_host().to_owned(), server.get_port()));
+        let link = Self::listen().await?;
+        link.redirect(server);
+        Ok(link)
+    }
+
+    /// Creates a link for a server that must know the link's port before it starts. Until it is redirected, the link
+    /// closes every connection.
+    pub async fn listen() -> anyhow::Result<Self> {
+        let (target, current) = watch::channel(None::<(String, u16)>);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let port = listener.local_addr()?.port();
         let (flow, watched) = watch::channel(Flow::Passing);
@@ -73,7 +83,7 @@ impl Link {
         let shared = Arc::clone(&armed);
         let accepting = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let target = current.borrow().clone();
+                let Some(target) = current.borrow().clone() else { continue };
                 // The server may be down.
                 let Ok(server) = TcpStream::connect(&target).await else { continue };
                 // Nagle's algorithm would delay requests that span several reads.
@@ -97,7 +107,12 @@ impl Link {
 
     /// Sends new connections to another server.
     pub fn redirect(&self, server: &PgConnectOptions) {
-        self.target.send_replace((server.get_host().to_owned(), server.get_port()));
+        self.redirect_to(server.get_host(), server.get_port());
+    }
+
+    /// Sends new connections to this address.
+    pub fn redirect_to(&self, host: &str, port: u16) {
+        self.target.send_replace(Some((host.to_owned(), port)));
     }
 
     /// Stops forwarding and leaves the connections open.
@@ -123,6 +138,13 @@ impl Link {
             Old::HalfOpen => Flow::PassingAnew,
         });
     }
+
+    /// Closes all connections, and new ones for `span`.
+    pub async fn be_closed(&self, span: Duration) {
+        self.flow.send_replace(Flow::Closing);
+        tokio::time::sleep(span).await;
+        self.flow.send_replace(Flow::Passing);
+    }
 }
 
 impl Drop for Link {
@@ -135,7 +157,8 @@ impl Pair {
     async fn pass(mut self) {
         let (mut asked, mut answered) = (vec![0; 65_536], vec![0; 65_536]);
         loop {
-            if *self.flow.borrow_and_update() == Flow::Silent && !self.outlasts_silence().await {
+            let flow = *self.flow.borrow_and_update();
+            if flow == Flow::Closing || (flow == Flow::Silent && !self.outlasts_silence().await) {
                 return;
             }
             tokio::select! {

@@ -38,6 +38,11 @@ pub struct Mix {
     pub relenting: u64,
     /// Events without a payload.
     pub tombstones: u64,
+    /// Every nth valid event of a partition calls the dependency. Random ones would form runs that look like a total
+    /// outage.
+    pub dependent_every: Option<u64>,
+    /// How many accounts the events use, up to [`ACCOUNTS`].
+    pub accounts: u64,
     /// The handler duration for valid events. By default, handlers do not sleep.
     pub slow: Option<Slow>,
     /// The lag above which a partition gets no more records.
@@ -63,6 +68,8 @@ impl Default for Mix {
             poison: 2,
             relenting: 0,
             tombstones: 2,
+            dependent_every: None,
+            accounts: ACCOUNTS,
             slow: None,
             backlog: 400,
             padding: 0,
@@ -88,6 +95,8 @@ struct Writer {
     random: Random,
     /// The events that it created, in order. Events that scenarios write are not resent.
     own: Vec<usize>,
+    /// The number of valid events that it created, by partition.
+    valid: Vec<u64>,
     sent: mpsc::UnboundedSender<(usize, DeliveryFuture)>,
 }
 
@@ -114,7 +123,9 @@ impl Load {
             Clerk { ledger: Arc::clone(&ledger), producer: producer.clone(), brokers: brokers.to_owned() };
         let reader = tokio::spawn(clerk.enter(deliveries));
         let (topic, own) = (topic.to_owned(), producer.clone());
-        let writer = Writer { topic, producer: own, ledger, committed, mix, random, own: Vec::new(), sent };
+        let valid = vec![0; ledger.ends().len()];
+        let writer =
+            Writer { topic, producer: own, ledger, committed, mix, random, own: Vec::new(), valid, sent };
         Self { stop, writer: tokio::spawn(writer.write(stopped)), producer, reader }
     }
 
@@ -151,7 +162,7 @@ impl Writer {
         if ends[partition] - self.committed.borrow()[partition] > self.mix.backlog {
             return;
         }
-        let number = self.choose();
+        let number = self.choose(partition);
         let event = self.ledger.event(number);
         let (mut payload, key) = (event.payload(number), event.account.to_string());
         if let Some(payload) = &mut payload {
@@ -174,21 +185,21 @@ impl Writer {
         }
     }
 
-    fn choose(&mut self) -> usize {
+    fn choose(&mut self, partition: usize) -> usize {
         let (known, random) = (self.own.len(), &mut self.random);
         if known > 0 && random.chance(self.mix.repeated) {
             let back = random.below(MEMORY.min(u64::try_from(known).expect("numbers fit")));
             return self.own[known - 1 - usize::try_from(back).expect("numbers fit")];
         }
-        let account = i64::try_from(random.below(ACCOUNTS)).expect("accounts are few");
+        let account = i64::try_from(random.below(self.mix.accounts)).expect("accounts are few");
         let amount = i64::try_from(random.between(1, 1_000)).expect("amounts are small");
-        let fate = self.fate();
+        let fate = self.fate(partition);
         let number = self.ledger.add(Event { account, amount, fate });
         self.own.push(number);
         number
     }
 
-    fn fate(&mut self) -> Fate {
+    fn fate(&mut self, partition: usize) -> Fate {
         let Mix { flaky, poison, relenting, tombstones, .. } = self.mix;
         let drawn = self.random.below(1_000);
         if drawn < flaky {
@@ -203,6 +214,10 @@ impl Writer {
         }
         if drawn < flaky + poison + relenting + tombstones {
             return Fate::Skipped;
+        }
+        self.valid[partition] += 1;
+        if self.mix.dependent_every.is_some_and(|nth| self.valid[partition].is_multiple_of(nth)) {
+            return Fate::Applied(Trouble::NeedsDependency);
         }
         Fate::Applied(match self.mix.slow {
             None => Trouble::None,

@@ -20,6 +20,7 @@
 
 mod arena;
 mod defect;
+mod health;
 mod intruder;
 mod journal;
 mod ledger;

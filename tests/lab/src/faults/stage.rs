@@ -8,12 +8,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{join_all, select};
 use handstamp_tests::{KafkaCluster, TestDatabase, TestTopic, unique};
+use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, PgConnection};
 use tokio::process::Command;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::arena::Arena;
 use super::journal::Journal;
 use super::ledger::{Event, Ledger};
 use super::load::{ACCOUNTS, Load, Mix};
@@ -22,7 +22,7 @@ use super::mock::{self, Mock};
 use super::offsets::Offsets;
 use super::oracle::{Copies, Holdings, LookingAway, Subject, Verdict, Watch, Watched};
 use super::rows::{calls, services, stored, upkeep};
-use super::worker::{Broken, Handler, Provider, Trigger};
+use super::worker::{Broken, Dependency, Handler, Provider, Receipts, Trigger, argument};
 use handstamp_sim::random::Random;
 
 /// How long the final drain may go without progress.
@@ -31,6 +31,15 @@ const DRAIN_LIMIT: Duration = Duration::from_mins(1);
 /// A transaction that writes progress or a dead letter may take 30 s; the server ends one whose client went
 /// silent 5 s after that.
 const IDLE_LIMIT: Duration = Duration::from_secs(40);
+
+/// The servers on which a stage opens, unless its setup names others.
+#[derive(Clone, Copy, Debug)]
+pub struct Site<'a> {
+    pub postgres: &'a str,
+    pub brokers: &'a str,
+    /// Replaces the real workers with ones that violate the guarantee.
+    pub broken: Option<Broken>,
+}
 
 /// A stage's configuration.
 #[derive(Clone, Debug)]
@@ -46,6 +55,8 @@ pub struct Setup {
     /// The next service's topic.
     pub next: Option<String>,
     pub handler: Handler,
+    /// A second handler in each process.
+    pub receipts: Option<Receipts>,
     /// Bootstrap servers and name of an existing topic to use instead of a new one on the arena's broker.
     pub topic: Option<(String, String)>,
     /// URL of a PostgreSQL server to use instead of the arena's.
@@ -63,6 +74,7 @@ impl Default for Setup {
             copying: false,
             next: None,
             handler: Handler::InOrder,
+            receipts: None,
             topic: None,
             postgres: None,
         }
@@ -196,6 +208,7 @@ pub struct Post {
     is_static: bool,
     trigger: Option<Trigger>,
     database: Option<String>,
+    brokers: Option<String>,
 }
 
 impl Post {
@@ -218,6 +231,11 @@ impl Post {
     pub fn by_way_of(self, database: String) -> Self {
         Self { database: Some(database), ..self }
     }
+
+    /// Sets the bootstrap servers through which the processes reach Kafka.
+    pub fn through_brokers(self, brokers: String) -> Self {
+        Self { brokers: Some(brokers), ..self }
+    }
 }
 
 /// The results of a stage's final audit.
@@ -237,9 +255,9 @@ pub struct Findings {
 }
 
 impl Stage {
-    pub async fn open(arena: &Arena, setup: Setup, random: Random, logs: PathBuf) -> Result<Self> {
+    pub async fn open(site: Site<'_>, setup: Setup, random: Random, logs: PathBuf) -> Result<Self> {
         fs::create_dir_all(&logs).with_context(|| format!("making {}", logs.display()))?;
-        let database = TestDatabase::on(setup.postgres.as_deref().unwrap_or(arena.postgres.url())).await;
+        let database = TestDatabase::on(setup.postgres.as_deref().unwrap_or(site.postgres)).await;
         handstamp::migrate(database.pool()).await.context("making the inbox")?;
         for statement in [
             "CREATE TABLE account (id int8 PRIMARY KEY, balance int8 NOT NULL DEFAULT 0)",
@@ -248,8 +266,10 @@ impl Stage {
             // The index is not unique, because deduplication is the inbox's job.
             "CREATE INDEX effects_event ON effects (event)",
             Provider::BOOKS,
+            Dependency::TABLES,
+            Receipts::TABLE,
         ] {
-            sqlx::query(statement).execute(database.pool()).await?;
+            sqlx::raw_sql(statement).execute(database.pool()).await?;
         }
         sqlx::query("INSERT INTO account (id) SELECT generate_series(0, $1)")
             .bind(i64::try_from(ACCOUNTS)?)
@@ -261,7 +281,7 @@ impl Stage {
         } else if let Some((brokers, name)) = &setup.topic {
             (brokers.clone(), TestTopic::named(brokers, name))
         } else {
-            let brokers = arena.kafka.brokers().to_owned();
+            let brokers = site.brokers.to_owned();
             let topic = TestTopic::on(&brokers, setup.partitions).await;
             (brokers, topic)
         };
@@ -276,7 +296,10 @@ impl Stage {
         let (ledger, journal) = (
             Arc::new(Ledger::new(
                 partitions,
-                matches!(setup.handler, Handler::Keyed | Handler::Kept | Handler::Stored),
+                matches!(
+                    setup.handler,
+                    Handler::Keyed | Handler::DefaultsKeyed | Handler::Kept | Handler::Stored
+                ),
             )),
             Arc::new(Journal::new(partitions)),
         );
@@ -284,14 +307,14 @@ impl Stage {
             brokers: brokers.clone(),
             topic: topic.name().to_owned(),
             group: group.clone(),
-            database: database.options().application_name("lab-oracle"),
+            database: oracle_options(&database),
             ledger: Arc::clone(&ledger),
             journal: Arc::clone(&journal),
             pause: Arc::clone(&pause),
         });
         let load =
             Load::start(&brokers, topic.name(), setup.mix, random, Arc::clone(&ledger), watch.committed());
-        let broken = arena.broken;
+        let broken = site.broken;
         let processes = AtomicU32::new(0);
         Ok(Self {
             database,
@@ -317,12 +340,16 @@ impl Stage {
         let mut command =
             Command::new(std::env::current_exe().expect("failed to find the current executable"));
         let database = post.database.clone().unwrap_or_else(|| self.database.url());
-        command.args(["worker", "--database", &database, "--brokers", &self.brokers]);
+        let brokers = post.brokers.as_ref().unwrap_or(&self.brokers);
+        command.args(["worker", "--database", &database, "--brokers", brokers]);
         command.args(["--topic", self.topic.name(), "--group", &self.group]);
         for (name, value) in &self.setup.properties {
             command.args(["--property", &format!("{name}={value}")]);
         }
-        command.args(["--handler", &self.setup.handler.name()]);
+        command.args(["--handler", &argument(&self.setup.handler)]);
+        if let Some(receipts) = &self.setup.receipts {
+            command.args(["--receipts", &argument(receipts)]);
+        }
         if post.is_static {
             command.args(["--property", &format!("group.instance.id={}", post.name)]);
         }
@@ -332,12 +359,8 @@ impl Stage {
         if let Some(next) = &self.setup.next {
             command.args(["--next", next]);
         }
-        if let Some(broken) = self.broken {
-            let broken = match broken {
-                Broken::EffectsFirst => "effects-first",
-                Broken::OffsetFirst => "offset-first",
-            };
-            command.args(["--broken", broken]);
+        if let Some(broken) = &self.broken {
+            command.args(["--broken", &argument(broken)]);
         }
         if let Some((name, value)) = post.trigger.map(Trigger::variable) {
             command.env(name, value);
@@ -392,7 +415,7 @@ impl Stage {
 
     /// A connection that no worker uses.
     pub async fn connect(&self) -> Result<PgConnection> {
-        Ok(self.database.options().application_name("lab-oracle").connect().await?)
+        Ok(oracle_options(&self.database).connect().await?)
     }
 
     /// Another client that asks for the group's offsets.
@@ -453,6 +476,8 @@ impl Stage {
             | Handler::Together
             | Handler::Recorded
             | Handler::Keyed
+            | Handler::Defaults
+            | Handler::DefaultsKeyed
             | Handler::Charging => None,
         };
         for (partition, end) in (0..).zip(&ends) {
@@ -463,7 +488,7 @@ impl Stage {
                 ensure!(start == 0, "partition {partition} starts at {start}: the mock has trimmed it");
             }
         }
-        let mut connection = self.database.options().application_name("lab-oracle").connect().await?;
+        let mut connection = self.connect().await?;
         let idle_transactions = idle_transactions(&mut connection).await?;
         let mischarged = match self.setup.handler {
             Handler::Charging => calls::audit(&mut connection).await?,
@@ -487,6 +512,10 @@ impl Stage {
         let book = self.ledger.snapshot();
         ensure!(book.unwritten == 0, "{} records could not be written", book.unwritten);
         let mut verdict = Holdings::read(&mut connection).await?.judge(&book);
+        if self.setup.receipts.is_some() {
+            verdict +=
+                Holdings::read_receipts(&mut connection).await?.judge(&book.clone().without_failures());
+        }
         verdict.early_offsets = u64::try_from(watched.early.len())?;
         verdict.examples.extend(watched.early.iter().take(3).cloned());
         let stuck = stuck.or(left_over);
@@ -503,6 +532,11 @@ impl Stage {
         let events = u64::try_from(book.events.len())?;
         Ok(Findings { verdict, watched, unclean, idle_transactions, uncopied, mischarged, events })
     }
+}
+
+/// Returns the options of the lab's own connections, which ignore a statement timeout that is set on the database.
+pub fn oracle_options(database: &TestDatabase) -> PgConnectOptions {
+    database.options().application_name("lab-oracle").options([("statement_timeout", "0")])
 }
 
 /// Returns the idle transactions that remain after the server has had time to end those of silent connections. An

@@ -87,7 +87,7 @@ impl Trial {
             *stages
         };
         let logs = self.logs.join(number.to_string());
-        Stage::open(&self.arena, setup, self.random(u64::MAX - number), logs).await
+        Stage::open(self.arena.site(), setup, self.random(u64::MAX - number), logs).await
     }
 
     /// Waits until no member has an abandoned client, which can use a whole CPU core.

@@ -4,16 +4,19 @@ use sqlx::PgConnection;
 
 use super::Verdict;
 use crate::faults::ledger::{Book, Fate};
+use crate::faults::worker::{CONSUMER, Receipts, Trouble};
 
-/// The database's contents at the end of a stage.
+/// One consumer's contents of the database at the end of a stage.
 #[derive(Clone, Debug, Default)]
 pub struct Holdings {
     /// In the order in which they were written.
     pub effects: Vec<Effect>,
-    /// Partition and offset of every dead letter that is open.
+    /// Partition and offset of every dead letter that is open, whether or not a retry is scheduled.
     pub letters: Vec<(i32, i64)>,
     /// The dead letters with reason `crashed`. The database cannot tell what caused a crash.
     pub crashed: BTreeSet<(i32, i64)>,
+    /// Partition and offset of every dead letter that is closed.
+    pub closed: BTreeSet<(i32, i64)>,
     /// The balances of the accounts that received deposits.
     pub balances: HashMap<i64, i64>,
 }
@@ -28,12 +31,27 @@ pub struct Effect {
 }
 
 impl Holdings {
-    /// Reads the database's contents.
+    /// Reads what the first handler wrote.
     pub async fn read(connection: &mut PgConnection) -> sqlx::Result<Self> {
+        let effects = "SELECT event, account, amount, partition, position FROM effects ORDER BY id";
+        Self::query(connection, CONSUMER, effects, "SELECT id, balance FROM account WHERE balance <> 0").await
+    }
+
+    /// Reads what the second handler wrote. It keeps no balances, so they are derived.
+    pub async fn read_receipts(connection: &mut PgConnection) -> sqlx::Result<Self> {
+        let effects = "SELECT event, account, amount, partition, position FROM receipts ORDER BY id";
+        let balances = "SELECT account, sum(amount)::int8 FROM receipts GROUP BY account";
+        Self::query(connection, Receipts::CONSUMER, effects, balances).await
+    }
+
+    async fn query(
+        connection: &mut PgConnection,
+        consumer: &str,
+        effects: &'static str,
+        balances: &'static str,
+    ) -> sqlx::Result<Self> {
         let effects: Vec<(i64, i64, i64, i32, i64)> =
-            sqlx::query_as("SELECT event, account, amount, partition, position FROM effects ORDER BY id")
-                .fetch_all(&mut *connection)
-                .await?;
+            sqlx::query_as(effects).fetch_all(&mut *connection).await?;
         let effect = |(event, account, amount, partition, position)| Effect {
             event,
             account,
@@ -42,18 +60,21 @@ impl Holdings {
             position,
         };
         let effects = effects.into_iter().map(effect).collect();
-        let letters: Vec<(i32, i64, bool)> = sqlx::query_as(
-            r#"SELECT partition, "offset", reason = 'crashed' FROM handstamp.dead_letters WHERE closed_at IS NULL"#,
+        let letters: Vec<(i32, i64, bool, bool)> = sqlx::query_as(
+            r#"SELECT partition, "offset", closed_at IS NULL, reason = 'crashed' FROM handstamp.dead_letters
+               WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)"#,
         )
+        .bind(consumer)
         .fetch_all(&mut *connection)
         .await?;
-        let place = |&(partition, offset, _): &(i32, i64, bool)| (partition, offset);
+        let (letters, closed): (Vec<_>, Vec<_>) =
+            letters.into_iter().partition(|(_, _, is_open, _)| *is_open);
+        let place = |&(partition, offset, ..): &(i32, i64, bool, bool)| (partition, offset);
+        let closed = closed.iter().map(place).collect();
         let crashed = letters.iter().filter(|(.., crashed)| *crashed).map(place).collect();
         let letters = letters.iter().map(place).collect();
-        let balances: Vec<(i64, i64)> = sqlx::query_as("SELECT id, balance FROM account WHERE balance <> 0")
-            .fetch_all(connection)
-            .await?;
-        Ok(Self { effects, letters, crashed, balances: balances.into_iter().collect() })
+        let balances: Vec<(i64, i64)> = sqlx::query_as(balances).fetch_all(connection).await?;
+        Ok(Self { effects, letters, crashed, closed, balances: balances.into_iter().collect() })
     }
 
     /// Compares the contents with the ledger.
@@ -75,8 +96,8 @@ impl Holdings {
                 verdict.example(|| format!("applied again: {effect:?}"));
             }
             *sums.entry(effect.account).or_default() += effect.amount;
-            // The offset now belongs to a later record, so it says nothing about order.
-            if truncated {
+            // A truncated offset now belongs to a later record, so it says nothing about order.
+            if truncated || self.may_land_late(effect, book) {
                 continue;
             }
             let one_after_the_other = (effect.partition, book.keyed.then_some(effect.account));
@@ -93,6 +114,15 @@ impl Holdings {
         verdict
     }
 
+    /// Without `order = key`, later events overtake one that an outage parked. No other fault excuses that.
+    fn may_land_late(&self, effect: &Effect, book: &Book) -> bool {
+        let is_dependent =
+            |number: usize| book.events[number].fate == Fate::Applied(Trouble::NeedsDependency);
+        !book.keyed
+            && self.closed.contains(&(effect.partition, effect.position))
+            && book.number_at(effect.partition, effect.position).is_some_and(is_dependent)
+    }
+
     fn judge_fates(&self, book: &Book, applied: &BTreeMap<i64, u64>, verdict: &mut Verdict) {
         let mut letters: HashMap<(i32, i64), u64> = HashMap::new();
         for letter in &self.letters {
@@ -101,7 +131,7 @@ impl Holdings {
         let mut missing = BTreeSet::new();
         let mut listed: BTreeMap<i64, u64> = BTreeMap::new();
         for (partition, log) in (0..).zip(&book.logs) {
-            for (offset, number) in (0..).zip(log) {
+            for (offset, number) in (0..).zip(log).filter(|(_, number)| !book.left_parked.contains(*number)) {
                 let event = i64::try_from(*number).expect("numbers fit");
                 let is_applied = applied.contains_key(&event);
                 let dead = letters.get(&(partition, offset)).copied().unwrap_or(0);
@@ -160,8 +190,7 @@ impl Effect {
             return false;
         }
         let record = || {
-            let log = book.logs.get(usize::try_from(self.partition).ok()?)?;
-            let number = *log.get(usize::try_from(self.position).ok()?)?;
+            let number = book.number_at(self.partition, self.position)?;
             Some((i64::try_from(number).ok()?, book.events.get(number)?))
         };
         record().is_some_and(|(number, event)| {
@@ -178,7 +207,7 @@ fn count(items: impl Iterator) -> u64 {
 mod tests {
     use super::*;
     use crate::faults::ledger::Event;
-    use crate::faults::worker::{Mischief, Trouble};
+    use crate::faults::worker::Mischief;
 
     /// One partition: a good event, a poison one, another good one, and the first once more.
     fn book() -> Book {
@@ -305,6 +334,34 @@ mod tests {
     fn effects_that_changed_places_are_out_of_order() {
         let verdict = judged(|holdings| holdings.effects.reverse());
         assert_eq!(verdict, Verdict { out_of_order: 1, ..Verdict::default() });
+    }
+
+    #[test]
+    fn only_an_event_that_an_outage_parked_may_land_late_and_never_with_key_order() {
+        let overtaken = |trouble, was_parked: bool, keyed| {
+            let mut book = Book { keyed, ..book() };
+            book.events[0].fate = Fate::Applied(trouble);
+            let verdict = judged_by(&book, |holdings| {
+                holdings.effects.reverse();
+                holdings.closed.extend(was_parked.then_some((0, 0)));
+            });
+            verdict.out_of_order
+        };
+        assert_eq!(overtaken(Trouble::NeedsDependency, true, false), 0);
+        assert_eq!(overtaken(Trouble::NeedsDependency, true, true), 1);
+        assert_eq!(overtaken(Trouble::NeedsDependency, false, false), 1);
+        assert_eq!(overtaken(Trouble::None, true, false), 1);
+    }
+
+    #[test]
+    fn a_parked_event_is_lost_unless_it_was_reported_as_left_parked() {
+        let park = |holdings: &mut Holdings| {
+            holdings.effects.pop();
+            holdings.balances.insert(1, 10);
+            holdings.letters.push((0, 2));
+        };
+        assert_eq!(judged(park), Verdict { lost: 1, wrongly_dead: 1, ..Verdict::default() });
+        assert_eq!(judged_by(&Book { left_parked: BTreeSet::from([2]), ..book() }, park), Verdict::default());
     }
 
     #[test]

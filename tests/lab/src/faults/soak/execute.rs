@@ -1,90 +1,111 @@
-//! The phases of one seed: backlog, faults, fault-free recovery and audit.
+//! The phases of one seed: backlog, waves, incident, fault-free recovery and audit.
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
-use tokio::time::sleep;
+use anyhow::{Error, Result, ensure};
+use handstamp_tests::PrivatePostgres;
+use sqlx::AssertSqlSafe;
+use tokio::time::Instant;
 
+use super::brokers::Brokers;
+use super::incident::{Incident, elections, trigger};
 use super::inject::Injector;
 use super::plan::Plan;
 use super::report::SeedReport;
-use crate::faults::arena::Arena;
-use crate::faults::ledger::Event;
-use crate::faults::load::ACCOUNTS;
+use super::traffic::{drain, write, write_each};
 use crate::faults::member::Member;
-use crate::faults::stage::Stage;
+use crate::faults::oracle::{LeftParked, ReadinessWatch};
+use crate::faults::rows::services::until_none;
+use crate::faults::stage::{Site, Stage, oracle_options};
 use handstamp_sim::random::Random;
 
 /// Part of the error that a worker logs when it rebuilds its client to recover a stalled partition.
 const STALL_MESSAGE: &str = "stopped fetching";
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// At least 90 s, and longer on a starved machine. A half-open connection alone can hold locks for 35 s.
-const MAX_IDLE_POLLS: u32 = 360;
 /// New records per partition after the workers have caught up.
 const PROBES: u64 = 5;
+/// How many records the slowest consumer is behind the fastest.
+const LAG_BETWEEN_CONSUMERS: &str = "
+SELECT coalesce(max(total) - min(total), 0)::int8
+FROM (SELECT (SELECT coalesce(sum(next), 0) FROM handstamp.progress WHERE consumer = c.id) AS total
+      FROM handstamp.consumers c) AS totals";
 
 /// Runs a plan and fills in the report. An error means that the seed ended before its audit.
-pub async fn run(arena: &Arena, plan: &Plan, logs: PathBuf, report: &mut SeedReport) -> Result<()> {
-    let mut stage = Stage::open(arena, plan.setup(), Random::new(!plan.seed), logs).await?;
+pub async fn run(
+    postgres: &PrivatePostgres,
+    plan: &Plan,
+    logs: PathBuf,
+    report: &mut SeedReport,
+) -> Result<()> {
+    // Every seed has new brokers. Earlier seeds' offsets slow down the coordinator's load after a restart, and if
+    // leadership changes during that load, Kafka 4.3.1 can leave the coordinator unusable.
+    let brokers = Brokers::launch(plan.theme).await?;
+    let mut stage = open(postgres, &brokers, plan, logs).await?;
+    let (ledger, journal) = (Arc::clone(&stage.ledger), Arc::clone(&stage.journal));
     write(&stage, &plan.backlog, plan.max_backlog_events()).await;
-    let mut injector = Injector::start(arena, &stage, plan).await?;
+    let mut injector = Injector::start(postgres, &brokers, &stage, plan).await?;
+    let readiness =
+        ReadinessWatch::start(oracle_options(&stage.database), Arc::clone(&ledger), Arc::clone(&journal));
     for wave in &plan.waves {
         report.faults_hit += injector.run(&stage, wave).await?;
     }
+    if let Some(incident) = plan.incident {
+        drain(&stage).await?;
+        incident.inject(&mut stage, &brokers, &injector).await?;
+        report.faults_hit += 1;
+    }
+    let faults_ended = Instant::now();
     let members = injector.take_members()?;
     report.stalls_during_faults = count_stalls(&members);
-    let faults_ended = Instant::now();
     let recovery = recover(&mut stage, &members, report.stalls_during_faults).await;
     report.recovery_seconds = faults_ended.elapsed().as_secs();
     let stuck = recovery.err().map(|error| error.to_string());
-    let journal = Arc::clone(&stage.journal);
+
+    let mut connection = stage.connect().await?;
+    let parked = LeftParked::after(faults_ended, &ledger.snapshot(), &mut connection).await?;
+    ledger.left_parked(parked.0.keys().map(|(event, _)| *event));
+    report.record_left_parked(parked);
+    report.record_false_ready(readiness.stop().await);
+    if let Some(Incident::SwallowingTrigger { .. }) = plan.incident {
+        report.record_lost_writes(trigger::lost_writes(&mut connection).await?);
+    }
     report.record(stage.audit(members, stuck).await?, &journal);
     Ok(())
 }
 
-/// Writes the given number of records to each partition, repeating its events after `max_events`. Like a keyed
-/// producer, it keeps an account in one partition.
-async fn write(stage: &Stage, counts: &[u64], max_events: u64) {
-    let mut records = Vec::new();
-    for (partition, &count) in (0..).zip(counts) {
-        let accounts = (i64::from(partition)..ACCOUNTS.cast_signed()).step_by(counts.len()).cycle();
-        let events: Vec<_> = (0..count.min(max_events))
-            .zip(accounts)
-            .map(|(_, account)| stage.ledger.add(Event::valid(account)))
-            .collect();
-        records.extend((0..count).zip(events.iter().cycle()).map(|(_, &event)| (partition, event)));
+async fn open(postgres: &PrivatePostgres, brokers: &Brokers, plan: &Plan, logs: PathBuf) -> Result<Stage> {
+    let mut setup = plan.setup();
+    if let Brokers::Replicated(cluster) = brokers {
+        let topic = match plan.incident {
+            Some(Incident::UncleanElections { .. }) => {
+                elections::create_topic(&cluster.kafka, setup.partitions).await
+            }
+            _ => cluster.kafka.create_topic(setup.partitions).await,
+        };
+        setup.topic = Some((brokers.direct(), topic));
     }
-    stage.write_all(&records).await;
+    let site = Site { postgres: postgres.url(), brokers: &brokers.direct(), broken: None };
+    let stage = Stage::open(site, setup, Random::new(!plan.seed), logs).await?;
+    for (name, milliseconds) in plan.database_timeouts() {
+        let database = stage.database.options().get_database().unwrap_or_default().to_owned();
+        let alter = format!("ALTER DATABASE {database} SET {name} = {milliseconds}");
+        sqlx::query(AssertSqlSafe(alter)).execute(stage.database.pool()).await?;
+    }
+    Ok(stage)
 }
 
 /// The fault-free phase: the running workers must catch up, then process new records on every partition.
 async fn recover(stage: &mut Stage, members: &[Member], earlier_stalls: usize) -> Result<()> {
     stage.stop_load().await;
     drain(stage).await?;
-    write(stage, &vec![PROBES; stage.ledger.ends().len()], PROBES).await;
+    write_each(stage, PROBES).await;
     drain(stage).await?;
+    // A second handler may have a group of its own.
+    let what = "records were not processed by the second handler";
+    until_none(stage.database.pool(), LAG_BETWEEN_CONSUMERS, what).await?.map_err(Error::msg)?;
     ensure!(!members.iter().any(Member::has_exited), "a worker exited and needs a restart");
     ensure!(count_stalls(members) == earlier_stalls, "a worker logged `{STALL_MESSAGE}` after the faults");
     Ok(())
-}
-
-/// Waits until the group has committed every record, for as long as it makes progress.
-async fn drain(stage: &Stage) -> Result<()> {
-    let (mut lowest_lag, mut processed, mut idle_polls) = (i64::MAX, 0, 0);
-    while idle_polls < MAX_IDLE_POLLS {
-        if stage.committed() == stage.ledger.ends() {
-            return Ok(());
-        }
-        // Redeliveries are not progress: a worker could repeat them indefinitely.
-        let counts = stage.journal.counts();
-        let progress = (lowest_lag.min(stage.behind()), counts.deliveries - counts.redeliveries);
-        idle_polls = if progress == (lowest_lag, processed) { idle_polls + 1 } else { 0 };
-        (lowest_lag, processed) = progress;
-        sleep(POLL_INTERVAL).await;
-    }
-    bail!("no progress after the faults; {}", stage.describe_lag())
 }
 
 fn count_stalls(members: &[Member]) -> usize {

@@ -1,17 +1,17 @@
-//! Injection of the faults in a plan.
+//! Injection of the faults in a wave.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::{join_all, try_join_all};
-use handstamp_tests::Signal;
+use handstamp_tests::{PrivateKafka, PrivatePostgres, Signal};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::brokers::Brokers;
 use super::plan::{FaultKind, Plan, ScheduledFault, Wave};
 use super::slot::WorkerSlot;
-use crate::faults::arena::Arena;
 use crate::faults::link::{Cut, Link, Old};
 use crate::faults::member::Member;
 use crate::faults::rows::broker::answers;
@@ -23,17 +23,23 @@ const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Owns the workers and their database links, and injects faults into them and into the servers.
 pub struct Injector<'a> {
-    arena: &'a Arena,
+    postgres: &'a PrivatePostgres,
+    brokers: &'a Brokers,
     slots: Vec<Mutex<WorkerSlot>>,
     links: BTreeMap<usize, Link>,
 }
 
 impl<'a> Injector<'a> {
     /// Starts the workers. A link costs throughput, so only workers with a link fault in the plan get one.
-    pub async fn start(arena: &'a Arena, stage: &Stage, plan: &Plan) -> Result<Self> {
+    pub async fn start(
+        postgres: &'a PrivatePostgres,
+        brokers: &'a Brokers,
+        stage: &Stage,
+        plan: &Plan,
+    ) -> Result<Self> {
         let (mut slots, mut links) = (Vec::new(), BTreeMap::new());
         for worker in 0..plan.workers {
-            let mut post = Post::dynamic(format!("worker-{worker}"));
+            let mut post = Post::dynamic(format!("worker-{worker}")).through_brokers(brokers.for_workers());
             if plan.faults().any(|fault| fault.link() == Some(worker)) {
                 let link = Link::to(&stage.database.options()).await?;
                 post = post.by_way_of(link.url(stage.database.options()));
@@ -42,7 +48,7 @@ impl<'a> Injector<'a> {
             slots.push(WorkerSlot::new(post));
         }
         try_join_all(slots.iter_mut().map(|slot| slot.start(stage))).await?;
-        Ok(Self { arena, slots: slots.into_iter().map(Mutex::new).collect(), links })
+        Ok(Self { postgres, brokers, slots: slots.into_iter().map(Mutex::new).collect(), links })
     }
 
     /// Runs a wave until every server and worker is up again. Returns the number of faults that hit their target.
@@ -50,7 +56,17 @@ impl<'a> Injector<'a> {
         sleep(Duration::from_millis(wave.pause_ms)).await;
         // An error must not cancel the other faults, which could leave a server frozen.
         let results = join_all(wave.faults.iter().map(|fault| self.inject(stage, *fault))).await;
+        self.brokers.until_in_sync().await;
         results.into_iter().map(|hit| hit.map(usize::from)).sum()
+    }
+
+    /// Restarts the workers that have crashed, and returns their number.
+    pub async fn restart_crashed(&self, stage: &Stage) -> Result<u32> {
+        let mut restarted = 0;
+        for slot in &self.slots {
+            restarted += u32::from(slot.lock().await.restart_if_crashed(stage).await?);
+        }
+        Ok(restarted)
     }
 
     /// Hands over the running workers. Their links stay open until the injector is dropped.
@@ -62,12 +78,14 @@ impl<'a> Injector<'a> {
     async fn inject(&self, stage: &Stage, fault: ScheduledFault) -> Result<bool> {
         sleep(Duration::from_millis(fault.delay_ms)).await;
         let duration = Duration::from_millis(fault.duration_ms);
-        let Arena { kafka, postgres, .. } = self.arena;
-        let broker_outage = async || !tokio::join!(answers(kafka.brokers()), sleep(duration)).0;
+        let postgres = self.postgres;
+        let broker_outage =
+            async |kafka: &PrivateKafka| !tokio::join!(answers(kafka.brokers()), sleep(duration)).0;
         let mut hit = true;
         match fault.kind {
             FaultKind::JoinAndLeave => {
-                let mut slot = WorkerSlot::new(Post::dynamic("temporary"));
+                let mut slot =
+                    WorkerSlot::new(Post::dynamic("temporary").through_brokers(self.brokers.for_workers()));
                 tokio::join!(slot.start(stage), sleep(duration)).0?;
                 slot.end(Signal::Terminate).await?;
             }
@@ -75,13 +93,15 @@ impl<'a> Injector<'a> {
             FaultKind::StopWorker(worker) => self.restart(stage, worker, Signal::Terminate, duration).await?,
             FaultKind::FreezeWorker(worker) => self.slots[worker].lock().await.freeze(duration).await?,
             FaultKind::KillBroker => {
+                let kafka = self.brokers.next_target();
                 kafka.kill().await;
-                hit = broker_outage().await;
+                hit = broker_outage(kafka).await;
                 kafka.start().await;
             }
             FaultKind::FreezeBroker => {
+                let kafka = self.brokers.next_target();
                 kafka.pause().await;
-                hit = broker_outage().await;
+                hit = broker_outage(kafka).await;
                 kafka.resume().await;
             }
             FaultKind::CrashDatabase => {
@@ -103,7 +123,14 @@ impl<'a> Injector<'a> {
         Ok(hit)
     }
 
-    async fn restart(&self, stage: &Stage, worker: usize, signal: Signal, downtime: Duration) -> Result<()> {
+    /// Ends a worker with this signal, and starts it again after `downtime`.
+    pub async fn restart(
+        &self,
+        stage: &Stage,
+        worker: usize,
+        signal: Signal,
+        downtime: Duration,
+    ) -> Result<()> {
         let mut slot = self.slots[worker].lock().await;
         tokio::join!(slot.end(signal), sleep(downtime)).0?;
         slot.start(stage).await

@@ -2,13 +2,17 @@
 
 use serde::Serialize;
 
+use super::incident::Incident;
+use super::theme::Theme;
 use crate::faults::load::Mix;
 use crate::faults::stage::Setup;
-use crate::faults::worker::Handler;
+use crate::faults::worker::{Handler, Receipts};
 use handstamp_sim::random::Random;
 
 /// The session timeout of the classic protocols. With KIP-848 the broker sets it, to 6 s.
 const SESSION_MS: u32 = 4_000;
+/// librdkafka's default. An eviction makes the worker check every partition, which would hide a missed truncation.
+const ELECTION_SESSION_MS: u32 = 45_000;
 /// A backlog that reliably triggers the worker's back pressure, which starts at 10,000 buffered records.
 const LARGE_BACKLOG: u64 = 12_000;
 const MAX_BACKLOG: u64 = 100_000;
@@ -18,12 +22,16 @@ const WAVES: usize = 3;
 #[derive(Clone, Debug, Serialize)]
 pub struct Plan {
     pub seed: u64,
+    pub theme: Theme,
     pub handler: Handler,
+    /// A second handler in each process.
+    pub receipts: Option<Receipts>,
     pub protocol: Protocol,
     pub workers: usize,
     /// Records in each partition before the first worker starts.
     pub backlog: Vec<u64>,
     pub waves: Vec<Wave>,
+    pub incident: Option<Incident>,
 }
 
 /// The consumer group protocol.
@@ -70,7 +78,7 @@ pub enum FaultKind {
     CutCommits(usize),
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Target {
     Group,
     Worker(usize),
@@ -80,9 +88,17 @@ enum Target {
 }
 
 impl Plan {
-    pub fn draw(seed: u64) -> Self {
-        use Handler::{Alone, Charging, InOrder, Keyed, Recorded, Stored, Together};
+    pub fn draw(seed: u64, theme: Theme) -> Self {
         let random = &mut Random::new(seed);
+        if theme == Theme::Waves {
+            Self::draw_waves(random, seed)
+        } else {
+            Self::draw_themed(random, seed, theme)
+        }
+    }
+
+    fn draw_waves(random: &mut Random, seed: u64) -> Self {
+        use Handler::{Alone, Charging, InOrder, Keyed, Recorded, Stored, Together};
         let handler = random.pick(&[
             Recorded, Recorded, Recorded, InOrder, InOrder, Together, Keyed, Alone, Stored, Charging,
         ]);
@@ -91,8 +107,35 @@ impl Plan {
         // Every worker gets a partition, including one that joins temporarily.
         let partitions = workers + 1 + random.index(3);
         let backlog = draw_backlog(random, handler, partitions);
-        let waves = (1..=WAVES).map(|wave| Wave::draw(random, handler, workers, wave == WAVES)).collect();
-        Self { seed, handler, protocol, workers, backlog, waves }
+        // A rebalance in the last wave exposes state that earlier faults left in a client.
+        let required = |wave| (wave == WAVES).then_some(Target::Group);
+        let waves = (1..=WAVES).map(|wave| Wave::draw(random, handler, workers, required(wave))).collect();
+        let theme = Theme::Waves;
+        Self { seed, theme, handler, receipts: None, protocol, workers, backlog, waves, incident: None }
+    }
+
+    /// Favours default options, because most applications run with them.
+    fn draw_themed(random: &mut Random, seed: u64, theme: Theme) -> Self {
+        use Protocol::{Cooperative, Eager, Kip848};
+        let handler = random.pick(&[Handler::DefaultsKeyed, Handler::Defaults, Handler::Defaults]);
+        let protocol = random.pick(&[Eager, Eager, Cooperative, Kip848]);
+        let workers = random.pick(&[1, 1, 2]);
+        let (workers, partitions) = match theme {
+            Theme::UncleanElections => (1, 12),
+            Theme::Cluster | Theme::UnreachableBroker => (workers, 6),
+            Theme::SwallowingTrigger => (workers, 4),
+            // With two workers, the two groups could assign the crashing message to different processes.
+            Theme::SeveralHandlers => (1, 2),
+            // With more partitions, so many messages fail at once that every outage looks total.
+            _ => (workers, workers + 1),
+        };
+        let receipts = (theme == Theme::SeveralHandlers)
+            .then(|| random.pick(&[Receipts::OwnGroup, Receipts::OwnGroup, Receipts::SharedGroup]));
+        let backlog = draw_backlog(random, handler, partitions);
+        let incident = Incident::draw(random, theme);
+        let (count, required) = if incident.is_some() { (1, None) } else { (WAVES, Some(Target::Broker)) };
+        let waves = (0..count).map(|_| Wave::draw(random, handler, workers, required)).collect();
+        Self { seed, theme, handler, receipts, protocol, workers, backlog, waves, incident }
     }
 
     pub fn partitions(&self) -> i32 {
@@ -105,6 +148,17 @@ impl Plan {
         if self.handler == Handler::Recorded { MAX_BACKLOG } else { 3_000 }
     }
 
+    /// The timeouts to set on the seed's database, in milliseconds.
+    pub fn database_timeouts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        // Large batches deadlock on the shared accounts. At the default of 1 s, detection dominates the run time.
+        let deadlock = (self.theme == Theme::Waves).then_some(("deadlock_timeout", 100));
+        let statement = match self.incident {
+            Some(Incident::LockedRows { statement_timeout_ms, .. }) => statement_timeout_ms,
+            _ => None,
+        };
+        deadlock.into_iter().chain(statement.map(|timeout| ("statement_timeout", timeout)))
+    }
+
     pub fn faults(&self) -> impl Iterator<Item = FaultKind> {
         self.waves.iter().flat_map(|wave| &wave.faults).map(|fault| fault.kind)
     }
@@ -112,10 +166,20 @@ impl Plan {
     /// The stage for this plan. It leaves all buffer and fetch properties of the client at their defaults.
     pub fn setup(&self) -> Setup {
         let mix = Mix { rate: 20, backlog: i64::MAX, ..Mix::default() };
-        let setup = Setup { partitions: self.partitions(), mix, ..Setup::default() }.session(SESSION_MS);
+        let mix = match self.incident {
+            // Few accounts put events behind a parked one with the same key. A transient failure on a retry would
+            // extend the outage.
+            Some(Incident::Outage { one_in, .. }) => {
+                Mix { dependent_every: Some(one_in), accounts: 100, flaky: 0, ..mix }
+            }
+            _ => mix,
+        };
+        let session = if self.theme == Theme::UncleanElections { ELECTION_SESSION_MS } else { SESSION_MS };
+        let setup = Setup { partitions: self.partitions(), mix, receipts: self.receipts, ..Setup::default() };
+        let setup = setup.session(session);
         let setup = match self.handler {
             Handler::Recorded => setup.recorded(),
-            Handler::Keyed => setup.keyed(),
+            handler @ (Handler::Keyed | Handler::DefaultsKeyed) => Setup { handler, ..setup.keyed() },
             Handler::Stored => setup.stored(),
             handler => Setup { handler, ..setup },
         };
@@ -142,15 +206,15 @@ fn draw_backlog(random: &mut Random, handler: Handler, partitions: usize) -> Vec
 }
 
 impl Wave {
-    /// The last wave always includes a rebalance, which exposes state that earlier faults left in a client.
-    fn draw(random: &mut Random, handler: Handler, workers: usize, is_last: bool) -> Self {
+    fn draw(random: &mut Random, handler: Handler, workers: usize, required: Option<Target>) -> Self {
         let mut candidates: Vec<_> = (0..workers).map(Target::Worker).chain([Target::Broker]).collect();
         // The payment provider lives in the same database, and its outage may correctly park an event.
         if handler != Handler::Charging {
             candidates.extend([Target::Database, Target::Link(random.index(workers))]);
         }
-        let mut targets = Vec::new();
-        if is_last { &mut targets } else { &mut candidates }.push(Target::Group);
+        candidates.push(Target::Group);
+        candidates.retain(|target| Some(*target) != required);
+        let mut targets: Vec<_> = required.into_iter().collect();
         let count = random.pick(&[2, 3]);
         while targets.len() < count {
             targets.push(candidates.swap_remove(random.index(candidates.len())));
@@ -190,5 +254,24 @@ impl FaultKind {
             Self::SilenceLink(worker) | Self::HalfOpenLink(worker) | Self::CutCommits(worker) => Some(worker),
             _ => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Several known faults show only with the default order, assignment strategy or groups.
+    #[test]
+    fn the_first_seeds_meet_their_themes_with_default_options() {
+        let first = |theme| {
+            let seed = (1..=11).find(|seed| Theme::of(*seed, &[]) == theme).expect("every theme comes early");
+            Plan::draw(seed, theme)
+        };
+        for theme in [Theme::PartialOutage, Theme::SwallowingTrigger, Theme::UncleanElections] {
+            assert_eq!(first(theme).handler, Handler::Defaults, "{theme:?}");
+        }
+        assert!(matches!(first(Theme::UncleanElections).protocol, Protocol::Eager));
+        assert_eq!(first(Theme::SeveralHandlers).receipts, Some(Receipts::OwnGroup));
     }
 }

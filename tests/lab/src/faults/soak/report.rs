@@ -4,20 +4,28 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use handstamp_flow::MAX_CRASHES;
 use serde::Serialize;
 
-use super::plan::{FaultKind, Plan};
+use super::plan::Plan;
 use crate::faults::journal::Journal;
+use crate::faults::oracle::LeftParked;
 use crate::faults::stage::Findings;
+
+/// How many violations of one kind a report describes.
+const EXAMPLES: usize = 3;
 
 /// Violation counts. Records that a stuck worker never reached also count as lost.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 struct Violations {
+    /// Events without their effect, and writes that a trigger dropped.
     lost: u64,
     twice: u64,
     out_of_order: u64,
     stuck: u64,
+    /// Valid events that the workers did not recover from the dead letters in time.
+    left_parked: u64,
+    /// Partitions, per consumer, in which records waited for over a minute under a ready worker.
+    false_ready: u64,
     /// The oracle's remaining checks, such as wrong dead letters and offsets committed early.
     #[serde(rename = "other_violations")]
     other: u64,
@@ -74,6 +82,26 @@ impl SeedReport {
         self.violations != Violations::default() || !self.failures.is_empty()
     }
 
+    pub fn record_left_parked(&mut self, LeftParked(parked): LeftParked) {
+        self.violations.left_parked = u64::try_from(parked.len()).expect("counts fit");
+        self.failures.extend(parked.into_values().take(EXAMPLES));
+    }
+
+    /// `None` means that readiness was never checked.
+    pub fn record_false_ready(&mut self, violations: Option<Vec<String>>) {
+        let Some(violations) = violations else {
+            return self.failures.push("no worker was ever seen to be ready".to_owned());
+        };
+        self.violations.false_ready = u64::try_from(violations.len()).expect("counts fit");
+        self.failures.extend(violations.into_iter().take(EXAMPLES));
+    }
+
+    pub fn record_lost_writes(&mut self, lost: u64) {
+        self.violations.lost += lost;
+        self.failures
+            .extend((lost > 0).then(|| format!("a trigger swallowed errors and lost {lost} writes")));
+    }
+
     /// Adds the result of the audit.
     pub fn record(&mut self, findings: Findings, journal: &Journal) {
         let Findings { verdict, watched, unclean, idle_transactions, uncopied, mischarged, events } =
@@ -81,19 +109,16 @@ impl SeedReport {
         let (lost, twice, out_of_order, stuck) =
             (verdict.lost, verdict.applied_twice, verdict.out_of_order, verdict.stuck);
         let other = verdict.breaches() - lost - twice - out_of_order - stuck;
-        self.violations = Violations { lost, twice, out_of_order, stuck, other };
+        let lost = self.violations.lost + lost;
+        self.violations = Violations { lost, twice, out_of_order, stuck, other, ..self.violations };
         self.events = events;
         self.redeliveries = journal.counts().redeliveries;
         // The audit lists a stall last, and it explains the other examples.
         self.failures.extend(verdict.examples.into_iter().rev());
         self.failures.extend([unclean, idle_transactions, mischarged].into_iter().flatten().chain(uncopied));
-        self.failures.extend(journal.refusals().into_iter().take(3));
+        self.failures.extend(journal.refusals().into_iter().take(EXAMPLES));
         if watched.samples == 0 {
             self.failures.push("committed offsets were never compared with the database".to_owned());
-        }
-        let kills = self.plan.faults().map(|fault| u64::from(matches!(fault, FaultKind::KillWorker(_))));
-        if verdict.given_up * u64::from(MAX_CRASHES) > kills.sum() {
-            self.failures.push("more records were parked as `crashed` than the kills explain".to_owned());
         }
     }
 }
@@ -108,6 +133,8 @@ impl SoakSummary {
                 twice: sum(|seed| seed.violations.twice),
                 out_of_order: sum(|seed| seed.violations.out_of_order),
                 stuck: sum(|seed| seed.violations.stuck),
+                left_parked: sum(|seed| seed.violations.left_parked),
+                false_ready: sum(|seed| seed.violations.false_ready),
                 other: sum(|seed| seed.violations.other),
             },
             events: sum(|seed| seed.events),
@@ -124,19 +151,23 @@ impl SoakSummary {
 
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { lost, twice, out_of_order, stuck, other } = self;
-        write!(f, "lost {lost}, twice {twice}, out of order {out_of_order}, stuck {stuck}, other {other}")
+        let Self { lost, twice, out_of_order, stuck, left_parked, false_ready, other } = self;
+        write!(
+            f,
+            "lost {lost}, twice {twice}, out of order {out_of_order}, stuck {stuck}, left parked {left_parked}, \
+             false ready {false_ready}, other {other}"
+        )
     }
 }
 
 impl fmt::Display for SeedReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { plan, violations, faults_hit, seconds, .. } = self;
-        let Plan { seed, handler, protocol, workers, backlog, .. } = plan;
+        let Plan { seed, theme, handler, protocol, workers, backlog, .. } = plan;
         let outcome = if self.failed() { "FAILED" } else { "ok" };
         write!(
             f,
-            "seed {seed} {outcome} in {seconds} s: {handler:?}, {protocol:?}, workers {workers}, \
+            "seed {seed} {outcome} in {seconds} s: {theme:?}, {handler:?}, {protocol:?}, workers {workers}, \
              backlog {backlog:?}, faults {faults_hit}; {violations}"
         )?;
         if let Some(failure) = self.failures.first().and_then(|failure| failure.lines().next()) {

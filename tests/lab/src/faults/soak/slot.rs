@@ -57,6 +57,15 @@ impl WorkerSlot {
         Ok(())
     }
 
+    /// Starts a new process if this one has killed itself, and returns whether it had. Fails if it ended otherwise.
+    pub async fn restart_if_crashed(&mut self, stage: &Stage) -> Result<bool> {
+        let Some(member) = self.member.take_if(|member| member.has_exited()) else { return Ok(false) };
+        let (status, log) = member.reap().await;
+        ensure!(status.signal() == Some(libc::SIGKILL), "a worker exited with {status}: {log}");
+        self.start(stage).await?;
+        Ok(true)
+    }
+
     pub async fn freeze(&self, duration: Duration) -> Result<()> {
         let member = self.member.as_ref().context("the worker is not running")?;
         member.signal(Signal::Freeze);

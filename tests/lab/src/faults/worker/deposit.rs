@@ -6,9 +6,15 @@ use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, Postgres};
 use tokio::time::sleep;
 
+use super::dependency::Dependency;
 use super::mischief::Mischief;
 use super::rivalry::Rivalry;
+use super::trigger::signal_self;
 
+/// The consumer name of every handler that makes deposits.
+pub const CONSUMER: &str = "laboratory";
+/// How long a handler runs before [`Trouble::Crashes`] ends its process.
+pub const TIME_TO_CRASH: Duration = Duration::from_secs(2);
 /// How often a message may fail before it is parked.
 pub const ATTEMPTS: u32 = 3;
 
@@ -37,6 +43,10 @@ pub enum Trouble {
     Contends(Rivalry),
     /// Misuses the transaction.
     Misbehaves(Mischief),
+    /// Fails while the [`Dependency`] is down.
+    NeedsDependency,
+    /// Crashes the process.
+    Crashes,
 }
 
 /// The handler of most scenarios.
@@ -57,9 +67,36 @@ pub async fn deposit(
         }
         Trouble::Contends(rivalry) => Ok(rivalry.act(inbox).await?),
         Trouble::Misbehaves(mischief) => mischief.act(position.partition, position.offset, inbox).await,
+        Trouble::NeedsDependency => Dependency::call(inbox).await,
+        Trouble::Crashes => {
+            sleep(TIME_TO_CRASH).await;
+            signal_self(libc::SIGKILL);
+            // The signal may reach this thread last.
+            std::future::pending().await
+        }
         Trouble::Fails(times) if attempt <= times => Err(format!("failure {attempt} of {times}").into()),
         _ => Ok(()),
     }
+}
+
+/// Like `deposit`, with default options. An explicit `attempts` disables the worker's own handling of outages.
+#[idempotent(consumer = "laboratory", key = header("event_id"))]
+pub async fn defaults(
+    message: Json<Deposit>,
+    position: Position,
+    inbox: &mut Inbox<Postgres>,
+) -> Result<(), BoxError> {
+    deposit(message, position, inbox).await
+}
+
+/// Like `defaults`, with `order = key`.
+#[idempotent(consumer = "laboratory", key = header("event_id"), order = key)]
+pub async fn defaults_keyed(
+    message: Json<Deposit>,
+    position: Position,
+    inbox: &mut Inbox<Postgres>,
+) -> Result<(), BoxError> {
+    deposit(message, position, inbox).await
 }
 
 /// Like `deposit`, with one transaction per message.

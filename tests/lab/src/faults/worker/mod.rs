@@ -1,12 +1,14 @@
-//! The worker process under test: the runtime with failpoints and one handler. It reports each event on standard
+//! The worker process under test: the runtime with failpoints and one or two handlers. It reports each event on standard
 //! output.
 
 mod charge;
 mod crash;
+mod dependency;
 mod deposit;
 mod mischief;
 mod pass_on;
 mod plain;
+mod receipt;
 mod rivalry;
 mod told;
 mod trigger;
@@ -17,15 +19,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use handstamp::{Disposition, Kafka, Notice, Worker};
+use handstamp::{Disposition, Health, Kafka, Notice, Worker};
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 
 pub use self::charge::Provider;
-pub use self::deposit::{ATTEMPTS, Deposit, Trouble};
+pub use self::dependency::Dependency;
+pub use self::deposit::{ATTEMPTS, CONSUMER, Deposit, Trouble};
 pub use self::mischief::Mischief;
 use self::pass_on::NextTopic;
+pub use self::receipt::Receipts;
 pub use self::rivalry::Rivalry;
 pub use self::told::{Ending, Told};
 pub use self::trigger::Trigger;
@@ -34,6 +38,7 @@ pub use self::trigger::Trigger;
 pub const APPLICATION: &str = "lab-worker";
 /// The size of a worker's pool.
 const CONNECTIONS: u32 = 8;
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub struct WorkerArguments {
@@ -56,6 +61,9 @@ pub struct WorkerArguments {
     pub next: Option<String>,
     #[arg(long, value_enum)]
     pub handler: Handler,
+    /// Run a second handler on the same topic.
+    #[arg(long, value_enum)]
+    pub receipts: Option<Receipts>,
     #[arg(long)]
     pub broken: Option<Broken>,
 }
@@ -82,13 +90,15 @@ pub enum Handler {
     Charging,
     /// In order, publishing each event to the next service.
     PassingOn,
+    /// In order, with default options.
+    Defaults,
+    /// In order per message key, with otherwise default options.
+    DefaultsKeyed,
 }
 
-impl Handler {
-    /// Returns the name used on the command line.
-    pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
-    }
+/// Returns a value's name on the command line.
+pub fn argument(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 /// A worker that violates the guarantee, to test the oracle.
@@ -126,10 +136,17 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
     for (name, value) in &arguments.properties {
         kafka = kafka.property(name, value);
     }
-    let mut worker = Worker::builder(pool).kafka(kafka).group(&*arguments.group).observe(tell);
-    let topic = &*arguments.topic;
+    let (topic, group) = (&*arguments.topic, arguments.group.clone());
+    let mut worker = Worker::builder(pool).kafka(kafka).observe(move |notice| tell(notice, &group));
+    worker = match arguments.receipts {
+        None => worker.group(&*arguments.group),
+        Some(Receipts::OwnGroup) => worker.consume::<receipt::receipt>(topic).group(&*arguments.group),
+        Some(Receipts::SharedGroup) => worker.group(&*arguments.group).consume::<receipt::receipt>(topic),
+    };
     worker = match arguments.handler {
         Handler::InOrder => worker.consume::<deposit::deposit>(topic),
+        Handler::Defaults => worker.consume::<deposit::defaults>(topic),
+        Handler::DefaultsKeyed => worker.consume::<deposit::defaults_keyed>(topic),
         Handler::Alone => worker.consume::<deposit::alone>(topic),
         Handler::Together => worker.consume::<deposit::together>(topic),
         Handler::Recorded => worker.consume::<deposit::recorded>(topic),
@@ -148,8 +165,19 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
     if arguments.copies {
         worker = worker.copy_dead_letters();
     }
+    tokio::spawn(report_health(worker.health()));
     worker.run().await?;
     Ok(())
+}
+
+/// Prints the part of the health report that decides the status of `/readyz`.
+async fn report_health(health: Health) {
+    loop {
+        let report = health.report();
+        let partitions = report.partitions.iter().map(|health| health.partition).collect();
+        Told::Health { ready: report.ready, partitions }.say();
+        tokio::time::sleep(HEALTH_INTERVAL).await;
+    }
 }
 
 fn pool(database: &str) -> Result<PgPool> {
@@ -158,8 +186,15 @@ fn pool(database: &str) -> Result<PgPool> {
     Ok(pool.connect_lazy_with(options))
 }
 
-fn tell(notice: &Notice) {
+/// Reports the notices of the first handler and its group.
+fn tell(notice: &Notice, first_group: &str) {
     let told = match notice {
+        Notice::PartitionStarted { group, .. } | Notice::PartitionEnded { group, .. }
+            if **group != *first_group =>
+        {
+            return;
+        }
+        Notice::Done { consumer, .. } | Notice::Failed { consumer, .. } if *consumer != CONSUMER => return,
         Notice::PartitionStarted { position, .. } => {
             Told::Started { partition: position.partition, offset: position.offset }
         }

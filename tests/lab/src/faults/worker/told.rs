@@ -20,6 +20,8 @@ pub enum Told {
     Rebuilt { error: String },
     /// A trigger fired.
     Reached { point: String },
+    /// The current answer of `/readyz`, with the partitions that it lists.
+    Health { ready: bool, partitions: Vec<i32> },
 }
 
 /// A record's outcome.

@@ -95,7 +95,7 @@ fn reached(point: Point) {
     }
 }
 
-fn signal_self(signal: libc::c_int) {
+pub fn signal_self(signal: libc::c_int) {
     // SAFETY: neither call has a precondition.
     unsafe { libc::kill(libc::getpid(), signal) };
 }

@@ -1,0 +1,83 @@
+//! Finds valid events that stay parked after the faults.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sqlx::PgConnection;
+use tokio::time::{Instant, sleep};
+
+use crate::faults::ledger::{Book, Fate};
+use crate::faults::worker::Receipts;
+
+/// The 30 seconds that a worker has after a short outage, and 15 more for a busy machine.
+const GRACE: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A scheduled retry does not excuse a dead letter. Stored messages are waiting, not parked.
+const OPEN: &str = r#"
+SELECT c.name, l.partition, l."offset", l.reason
+FROM handstamp.dead_letters l JOIN handstamp.consumers c ON c.id = l.consumer
+WHERE l.closed_at IS NULL AND l.reason <> 'stored'"#;
+
+/// Consumer, partition, offset and reason.
+type OpenLetter = (String, i32, i64, String);
+
+/// A description of each valid event that is parked, by event number and consumer.
+#[derive(Debug)]
+pub struct LeftParked(pub BTreeMap<(usize, String), String>);
+
+impl LeftParked {
+    /// Waits for the workers to close the dead letters of valid events, and returns those left when their time is up.
+    /// It only reads: a replay by the lab would hide that the workers do not recover on their own.
+    pub async fn after(
+        faults_ended: Instant,
+        book: &Book,
+        connection: &mut PgConnection,
+    ) -> sqlx::Result<Self> {
+        loop {
+            let is_overdue = faults_ended.elapsed() >= GRACE;
+            let left = Self::among(sqlx::query_as(OPEN).fetch_all(&mut *connection).await?, book);
+            if left.0.is_empty() || is_overdue {
+                return Ok(left);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn among(letters: Vec<OpenLetter>, book: &Book) -> Self {
+        let valid = |(consumer, partition, offset, reason): OpenLetter| {
+            let number = book.number_at(partition, offset)?;
+            let is_valid =
+                consumer == Receipts::CONSUMER || matches!(book.events[number].fate, Fate::Applied(_));
+            let text =
+                format!("left parked by `{consumer}` as `{reason}`: event {number} at {partition}@{offset}");
+            is_valid.then_some(((number, consumer), text))
+        };
+        Self(letters.into_iter().filter_map(valid).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::faults::ledger::Event;
+    use crate::faults::worker::{CONSUMER, Trouble};
+
+    /// Counts the events left parked in a partition with a valid event, a crashing one, and the first once more.
+    fn left(consumer: &str, offsets: &[i64]) -> usize {
+        let events = vec![Event::valid(1), Event { fate: Fate::Parked(Trouble::Crashes), ..Event::valid(1) }];
+        let book = Book { events, logs: vec![vec![0, 1, 0]], ..Book::default() };
+        let letters = offsets.iter().map(|offset| (consumer.to_owned(), 0, *offset, "crashed".to_owned()));
+        LeftParked::among(letters.collect(), &book).0.len()
+    }
+
+    #[test]
+    fn a_valid_event_counts_once_however_many_of_its_records_are_parked() {
+        assert_eq!(left(CONSUMER, &[0, 2]), 1);
+    }
+
+    #[test]
+    fn a_poison_event_counts_only_for_the_handler_that_could_apply_it() {
+        assert_eq!((left(CONSUMER, &[1]), left(Receipts::CONSUMER, &[1])), (0, 1));
+    }
+}
