@@ -24,10 +24,11 @@ pub trait Sink: Send {
     /// Sends events and waits up to `limit`. Returns one result per event, in the same order.
     ///
     /// Events with the same topic and key must arrive in order: if one is not acknowledged, leave the later ones
-    /// [`Pending`](Sent::Pending). The relay drops the future after twice `limit`.
+    /// [`Pending`](Sent::Pending). The relay drops the future after twice `limit`, so return the results that
+    /// you have once `limit` has passed.
     ///
     /// # Errors
-    /// After an error, a panic or a timeout, the relay sends all the events again.
+    /// After an error, a panic or a timeout, the relay sends all the events again, in smaller calls of one topic each.
     fn send(
         &mut self,
         events: &[&NewEvent],
@@ -49,7 +50,8 @@ pub enum Sent {
     },
     /// The event has not been sent yet.
     Pending,
-    /// The broker may or may not have received the event. The relay logs this error and sends the event again.
+    /// The broker may or may not have received the event. The relay logs this error and sends the event again,
+    /// separately from other topics.
     Unknown(String),
 }
 
@@ -58,6 +60,6 @@ pub enum Sent {
 pub enum RefusalScope {
     /// Only this record. A retry is unlikely to succeed.
     Record,
-    /// Every record for the topic, until an operator intervenes.
+    /// Every record for the topic, until an operator intervenes. The relay tries a few of them every ten seconds.
     Topic,
 }

@@ -47,6 +47,7 @@ mod processed;
 pub mod queue;
 mod range;
 mod ready_queue;
+pub mod relay;
 mod retry;
 mod retry_schedule;
 mod save;

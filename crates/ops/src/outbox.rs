@@ -4,39 +4,39 @@ use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 use tokio::time::timeout;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, Relayed};
 use crate::tasks::MaintenanceTask;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
-use handstamp_core::sink::{KAFKA, NewEvent, Sent, Sink};
+use handstamp_core::sink::{KAFKA, NewEvent, RefusalScope, Sent, Sink};
+use handstamp_flow::Millis;
+use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::{Held, RefusedEvent};
+use handstamp_inbox::store::outbox::{Held, NotHeld, RefusedEvent, WaitingEvent};
 
-/// How often the relay polls an empty outbox. This bounds a new event's wait while the relay is idle.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for broker acknowledgements. Twice this must fit in a relay's lease.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before retrying a rejected event, in seconds.
-const AGAIN_IN: i32 = 10;
+/// How long a drain continues without an acknowledgement. This lets it get past a topic that times out.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sends one destination's events, and deletes them once the broker acknowledges them.
 pub struct OutboxRelay<DB: Store, S> {
     pool: Pool<DB>,
     destination: String,
     sender: S,
-    log: Limiter,
+    scheduler: RelayScheduler,
+    /// The origin of the scheduler's clock.
+    started: Instant,
+    acknowledged_at: Instant,
+    /// The last error that left an event unconfirmed, until its topic recovers.
+    error: Option<String>,
+    errors: Limiter,
+    refusals: Limiter,
     metrics: OutboxMetrics,
-}
-
-/// The numbers of events sent and rejected in one pass.
-#[derive(Default)]
-struct Passed {
-    sent: usize,
-    refused: usize,
 }
 
 impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
@@ -44,74 +44,112 @@ impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
     const DRAIN: Option<Duration> = Some(Duration::from_secs(5));
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        let Passed { sent, refused } =
-            self.send_next().await.map_err(|error| format!("{}: {error}", self.destination))?;
-        Ok(if sent + refused == 0 { POLL_INTERVAL } else { Duration::ZERO })
+        Ok(self.next_round().await.map_err(|error| format!("{}: {error}", self.destination))?)
     }
 }
 
 impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     pub fn new(pool: &Pool<DB>, destination: &str, sender: S) -> Self {
-        let (pool, destination) = (pool.clone(), destination.to_owned());
-        Self { pool, destination, sender, log: Limiter::default(), metrics: OutboxMetrics::new() }
-    }
-
-    /// Sends events until none are due, or until a whole retry interval has produced only rejections.
-    pub async fn drain(mut self) -> Result<(), String> {
-        let again = Duration::from_secs(u64::from(AGAIN_IN.unsigned_abs()));
-        let mut sent_at = Instant::now();
-        loop {
-            match self.send_next().await? {
-                Passed { sent: 0, refused: 0 } => return Ok(()),
-                Passed { sent: 0, .. } if sent_at.elapsed() >= again => return Ok(()),
-                Passed { sent: 0, .. } => {}
-                Passed { .. } => sent_at = Instant::now(),
-            }
+        Self {
+            pool: pool.clone(),
+            destination: destination.to_owned(),
+            sender,
+            scheduler: RelayScheduler::default(),
+            started: Instant::now(),
+            acknowledged_at: Instant::now(),
+            error: None,
+            errors: Limiter::default(),
+            refusals: Limiter::default(),
+            metrics: OutboxMetrics::new(),
         }
     }
 
-    /// Sends the next events.
-    async fn send_next(&mut self) -> Result<Passed, String> {
-        let Some(held) = Held::next(&self.pool, &self.destination).await.map_err(text)? else {
-            return Ok(Passed::default());
+    /// Sends events until none are due, or until the broker has acknowledged none for a while.
+    pub async fn drain(mut self) -> Result<(), String> {
+        loop {
+            let delay = self.next_round().await.map_err(|failure| failure.to_string())?;
+            let is_idle = !delay.is_zero() && self.scheduler.is_idle(self.now());
+            if is_idle || self.acknowledged_at.elapsed() >= DRAIN_TIMEOUT {
+                return self.error.map_or(Ok(()), Err);
+            }
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    fn now(&self) -> Millis {
+        self.started.elapsed().into()
+    }
+
+    /// Runs the round that the scheduler chooses, and returns the delay before the next.
+    async fn next_round(&mut self) -> Result<Duration, Failure> {
+        let round = self.scheduler.start(self.now());
+        let mut held = match Held::next(&self.pool, &self.destination, &round).await? {
+            Ok(held) => held,
+            Err(NotHeld::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
+            Err(NotHeld::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
         };
-        let events: Vec<_> = held.events.iter().map(|waiting| &waiting.event).collect();
-        let answers = self.send(&events).await;
-        let (mut sent, mut refused, mut failed) = (Vec::new(), Vec::new(), None);
-        for (waiting, answer) in held.events.iter().zip(answers) {
-            let (shard, id) = (waiting.shard, waiting.id);
-            match answer {
-                Sent::Acknowledged => sent.push((shard, id)),
-                Sent::Refused { error, .. } => {
-                    self.metrics.sent(Relayed::Refused, 1);
-                    let kind = &waiting.event.topic;
-                    if let Some(repeats) = self.log.should_log(kind, Instant::now()) {
-                        let event = Escaped(&waiting.event.event_id).to_string();
-                        let error = Escaped(&error);
-                        warn!(
-                            event,
-                            destination = self.destination,
-                            repeats,
-                            "the broker refused an event, which blocks its key: {error}"
-                        );
-                    }
-                    // PostgreSQL cannot store NUL in text.
-                    let error = error.replace('\0', "\\0");
-                    refused.push(RefusedEvent { shard, id, error, again_in: AGAIN_IN });
-                }
+        let waiting = std::mem::take(&mut held.events);
+        let events: Vec<_> = waiting.iter().map(|waiting| &waiting.event).collect();
+        let results = self.send(&events).await;
+        let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);
+        for (waiting, result) in waiting.iter().zip(results) {
+            let topic = waiting.event.topic.as_str();
+            outcomes.push((topic, outcome(&result)));
+            match result {
+                Sent::Acknowledged => sent.push((waiting.shard, waiting.id)),
+                Sent::Refused { error, .. } => refused.push(self.refused(waiting, &error)),
                 Sent::Pending => {}
                 Sent::Unknown(error) => {
                     self.metrics.sent(Relayed::Failed, 1);
-                    failed.get_or_insert(error);
+                    failed.get_or_insert((topic, error));
                 }
             }
         }
-        held.done(&sent, &refused).await.map_err(text)?;
-        self.metrics.sent(Relayed::Copied, sent.len());
-        if let Some(error) = failed {
-            return Err(error);
+        if let Some((topic, error)) = failed {
+            self.failed(topic, error);
         }
-        Ok(Passed { sent: sent.len(), refused: refused.len() })
+        held.done(&sent, &refused).await?;
+        self.metrics.sent(Relayed::Copied, sent.len());
+        if !sent.is_empty() {
+            self.acknowledged_at = Instant::now();
+        }
+        Ok(self.finish_round(&round, &RoundResult::Sent(outcomes)))
+    }
+
+    fn finish_round(&mut self, round: &Round, result: &RoundResult<'_>) -> Duration {
+        let delay = self.scheduler.finish(round, result, self.now());
+        if self.error.take_if(|_| !self.scheduler.has_unconfirmed()).is_some() {
+            self.errors.over(Self::ACTIVITY);
+            info!(destination = self.destination, "{} works again", Self::ACTIVITY);
+        }
+        delay.into()
+    }
+
+    /// Logs a failed send. It does not fail the pass, because the retry delay would apply to all topics.
+    fn failed(&mut self, topic: &str, error: String) {
+        if let Some(repeats) = self.errors.should_log(Self::ACTIVITY, Instant::now()) {
+            let (destination, topic) = (&self.destination, Escaped(topic).to_string());
+            warn!(topic, repeats, "{} failed; retrying: {destination}: {}", Self::ACTIVITY, Escaped(&error));
+        }
+        self.error = Some(error);
+    }
+
+    /// Logs a refusal, and returns what to store about it.
+    fn refused(&mut self, waiting: &WaitingEvent, error: &str) -> RefusedEvent {
+        self.metrics.sent(Relayed::Refused, 1);
+        if let Some(repeats) = self.refusals.should_log(&waiting.event.topic, Instant::now()) {
+            let event = Escaped(&waiting.event.event_id).to_string();
+            warn!(
+                event,
+                destination = self.destination,
+                repeats,
+                "the broker refused an event, which blocks its key: {}",
+                Escaped(error)
+            );
+        }
+        let again_in = i32::try_from(RelayScheduler::REFUSAL_DELAY.0 / 1_000).unwrap_or(i32::MAX);
+        // PostgreSQL cannot store NUL in text.
+        RefusedEvent { shard: waiting.shard, id: waiting.id, error: error.replace('\0', "\\0"), again_in }
     }
 
     /// Returns one result per event, even if the sink fails or hangs.
@@ -137,7 +175,12 @@ pub fn relay_advice(destination: &str) -> String {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "made for map_err")]
-fn text(failure: Failure) -> String {
-    failure.to_string()
+fn outcome(sent: &Sent) -> SendOutcome {
+    match sent {
+        Sent::Acknowledged => SendOutcome::Acknowledged,
+        Sent::Refused { refused: RefusalScope::Record, .. } => SendOutcome::RecordRefused,
+        Sent::Refused { refused: RefusalScope::Topic, .. } => SendOutcome::TopicRefused,
+        Sent::Pending => SendOutcome::Pending,
+        Sent::Unknown(_) => SendOutcome::Unknown,
+    }
 }

@@ -10,6 +10,7 @@ mod consumers;
 mod days;
 mod dlq;
 mod doctor;
+mod failing_topics;
 mod keys;
 mod migrate;
 mod named;

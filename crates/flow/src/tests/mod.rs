@@ -11,6 +11,7 @@ mod offsets;
 mod outages;
 mod pressure;
 mod queues;
+mod relay;
 mod retries;
 mod stalls;
 mod sub_lanes;

@@ -16,6 +16,7 @@ use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 use crate::failure::Failure;
 use handstamp_core::key::Key;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
+pub use handstamp_flow::relay::Round;
 
 /// An event that is still to be sent.
 #[derive(Clone, Debug)]
@@ -60,51 +61,78 @@ pub struct Held<DB: Store> {
     pub events: Vec<WaitingEvent>,
 }
 
+/// Why a relay got no events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotHeld {
+    /// None can be sent now.
+    Empty,
+    /// Other relays hold them.
+    Busy,
+}
+
 enum BatchLock<DB: Store> {
     Shards(Transaction<DB>),
     Lease { pool: Pool<DB>, holder: Uuid },
 }
 
 impl<DB: Store> Held<DB> {
-    /// Locks the next events. Returns `None` if there are none or other relays hold them.
+    /// Locks a round's events.
     ///
     /// # Errors
-    /// `Environment`.
-    pub async fn next(pool: &Pool<DB>, destination: &str) -> Result<Option<Self>, Failure> {
+    /// `Environment` or `CommitUnknown`.
+    pub async fn next(
+        pool: &Pool<DB>,
+        destination: &str,
+        round: &Round,
+    ) -> Result<Result<Self, NotHeld>, Failure> {
         // The outbox is usually empty, so check before opening a transaction.
         let mut connection = acquire(pool).await?;
-        if !within(DB::STATEMENT_TIMEOUT, DB::has_events(&mut connection, destination))
+        if !within(DB::STATEMENT_TIMEOUT, DB::has_events(&mut connection, destination, round))
             .await
             .map_err(unread)?
         {
-            return Ok(None);
+            return Ok(Err(NotHeld::Empty));
         }
         drop(connection);
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-        let connection = transaction.connection();
-        let holder = Uuid::now_v7();
-        let shards =
-            within(DB::STATEMENT_TIMEOUT, DB::hold_shards(connection, destination)).await.map_err(unread)?;
-        // Read only after locking, because another relay may have just sent the events.
-        let events = within(DB::STATEMENT_TIMEOUT, async {
-            if shards.is_none() && !DB::take_relay_lease(connection, destination, holder).await? {
-                return Ok(Vec::new());
-            }
-            DB::waiting_events(connection, destination, shards.as_deref().unwrap_or_default()).await
-        });
-        let events = events.await.map_err(unread)?;
-        if events.is_empty() {
+        let (connection, holder) = (transaction.connection(), Uuid::now_v7());
+        let shards = within(DB::STATEMENT_TIMEOUT, DB::hold_shards(connection, destination, round))
+            .await
+            .map_err(unread)?;
+        let is_locked = match &shards {
+            Some(shards) => !shards.is_empty(),
+            None => within(DB::STATEMENT_TIMEOUT, DB::take_relay_lease(connection, destination, holder))
+                .await
+                .map_err(unread)?,
+        };
+        if !is_locked {
             // Dropping the transaction would close its connection.
             transaction.rollback().await.map_err(unread)?;
-            return Ok(None);
+            return Ok(Err(NotHeld::Busy));
         }
-        let lock = if shards.is_some() {
-            BatchLock::Shards(transaction)
-        } else {
+        let held = |lock, events| Self { lock, destination: destination.to_owned(), events };
+        let lease = BatchLock::Lease { pool: pool.clone(), holder };
+        // Read only after locking, because another relay may have just sent the events.
+        if DB::WRITERS == 1 {
+            // The read may pass a large backlog, and must not hold the database's only write lock meanwhile.
             transaction.commit().await?;
-            BatchLock::Lease { pool: pool.clone(), holder }
-        };
-        Ok(Some(Self { lock, destination: destination.to_owned(), events }))
+            let held = held(lease, read::<DB>(&mut *acquire(pool).await?, destination, &[], round).await?);
+            if held.events.is_empty() {
+                return held.done(&[], &[]).await.map(|()| Err(NotHeld::Empty));
+            }
+            return Ok(Ok(held));
+        }
+        let events =
+            read::<DB>(connection, destination, shards.as_deref().unwrap_or_default(), round).await?;
+        if events.is_empty() {
+            transaction.rollback().await.map_err(unread)?;
+            return Ok(Err(NotHeld::Empty));
+        }
+        if shards.is_some() {
+            return Ok(Ok(held(BatchLock::Shards(transaction), events)));
+        }
+        transaction.commit().await?;
+        Ok(Ok(held(lease, events)))
     }
 
     /// Deletes the sent events and schedules retries for the refused ones.
@@ -128,13 +156,23 @@ impl<DB: Store> Held<DB> {
         within(DB::STATEMENT_TIMEOUT, DB::forget_events(connection, destination, sent))
             .await
             .map_err(failed)?;
-        for event in refused {
-            within(DB::STATEMENT_TIMEOUT, DB::put_off_event(connection, destination, event))
+        if !refused.is_empty() {
+            within(DB::STATEMENT_TIMEOUT, DB::put_off_events(connection, destination, refused))
                 .await
                 .map_err(failed)?;
         }
         transaction.commit().await
     }
+}
+
+async fn read<DB: Store>(
+    connection: &mut DB::Connection,
+    destination: &str,
+    shards: &[i16],
+    round: &Round,
+) -> Result<Vec<WaitingEvent>, Failure> {
+    let events = DB::waiting_events(connection, destination, shards, round);
+    within(DB::STATEMENT_TIMEOUT, events).await.map_err(unread)
 }
 
 /// Returns the backlog for Kafka.
@@ -189,24 +227,27 @@ pub trait OutboxStore: Database {
         event: &NewEvent,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Returns whether there are events to send.
+    /// Returns whether a round selects any event. It may count blocked events.
     fn has_events(
         connection: &mut Self::Connection,
         destination: &str,
+        round: &Round,
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
-    /// Locks some shards that have events until the transaction ends. Skips locked shards. Returns `None` if the
-    /// destination has no shards.
+    /// Locks some shards that have events for a round until the transaction ends. Skips locked shards. Returns `None`
+    /// if the destination has no shards.
     fn hold_shards(
         connection: &mut Self::Connection,
         destination: &str,
+        round: &Round,
     ) -> impl Future<Output = sqlx::Result<Option<Vec<i16>>>> + Send;
 
-    /// Returns the next events in write order, except those blocked by a refused event.
+    /// Returns a round's events in write order, except those blocked by a refused event.
     fn waiting_events(
         connection: &mut Self::Connection,
         destination: &str,
         shards: &[i16],
+        round: &Round,
     ) -> impl Future<Output = sqlx::Result<Vec<WaitingEvent>>> + Send;
 
     /// Deletes events by shard and row id.
@@ -216,11 +257,11 @@ pub trait OutboxStore: Database {
         events: &[(i16, i64)],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Records why an event was refused and schedules its retry.
-    fn put_off_event(
+    /// Records why events were refused and schedules their retries.
+    fn put_off_events(
         connection: &mut Self::Connection,
         destination: &str,
-        event: &RefusedEvent,
+        events: &[RefusedEvent],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Returns the backlog for Kafka.

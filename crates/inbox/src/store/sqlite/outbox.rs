@@ -1,26 +1,58 @@
 use bytes::Bytes;
-use sqlx::{Sqlite, SqliteConnection};
+use futures_util::TryStreamExt as _;
+use serde_json::Value;
+use sqlx::query::QueryAs;
+use sqlx::sqlite::{SqliteArguments, SqliteRow};
+use sqlx::{FromRow, Sqlite, SqliteConnection};
 
+use super::dead_letters::json;
 use crate::store::consumers::ConsumerId;
-use crate::store::outbox::{Depth, DepthRow, KAFKA, NewEvent, OutboxStore, RefusedEvent, WaitingEvent};
+use crate::store::outbox::{
+    Depth, DepthRow, KAFKA, NewEvent, OutboxStore, RefusedEvent, Round, WaitingEvent,
+};
 use handstamp_core::message::Headers;
 
 /// Relays lease a whole destination, so there is one shard.
 const SHARD: i16 = 0;
+const MAX_EVENTS: u16 = 1_000;
+/// The payload bytes after which a round ends.
+const MAX_BYTES: usize = 8 << 20;
 
 type Row = (i64, String, String, Option<Vec<u8>>, Option<Vec<u8>>, Vec<u8>);
+type RoundQuery<'q, O> = QueryAs<'q, Sqlite, O, SqliteArguments>;
 
-/// Prefixes a query with `events`: the rows for the destination that is bound as `?1`.
-macro_rules! with_events {
-    ($destination:expr, $query:literal) => {
+/// Selects the events `e` of a round in write order. `?1` is the destination, `?2`, `?3` and `?4` are the round's
+/// `topics`, `is_isolated` and `retries`, and `?5` is the limit.
+///
+/// Kafka's table has no index of refused events, so the query collects them once instead of searching for each event.
+macro_rules! select_round {
+    ($destination:expr, $columns:literal) => {
         match $destination {
-            KAFKA => concat!("WITH events AS NOT MATERIALIZED (SELECT *, ?1 FROM handstamp_outbox) ", $query),
-            _ => concat!(
-                "WITH events AS NOT MATERIALIZED (SELECT * FROM handstamp_sink_outbox WHERE destination = ?1) ",
-                $query
-            ),
+            KAFKA => select_round!(@ "handstamp_outbox WHERE", $columns),
+            _ => select_round!(@ "handstamp_sink_outbox WHERE destination = ?1 AND", $columns),
         }
     };
+    (@ $rows:literal, $columns:literal) => {
+        concat!(
+            "WITH events AS NOT MATERIALIZED (
+                 SELECT * FROM ", $rows, " (topic IN (SELECT value FROM json_each(?2))) = ?3
+             ), blockers AS MATERIALIZED (
+                 SELECT topic, message_key, min(id) AS id FROM events WHERE retry_at IS NOT NULL GROUP BY topic, message_key
+             )
+             SELECT ", $columns, " FROM events e
+             LEFT JOIN blockers b ON b.topic = e.topic AND b.message_key = e.message_key
+             WHERE (e.retry_at IS NULL OR (?4 AND e.retry_at <= unixepoch())) AND coalesce(b.id >= e.id, TRUE)
+             ORDER BY e.id LIMIT ?5"
+        )
+    };
+}
+
+fn bind_round<'q, O>(sql: &'static str, destination: &'q str, round: &Round, limit: u16) -> RoundQuery<'q, O>
+where
+    O: for<'r> FromRow<'r, SqliteRow>,
+{
+    let topics = Value::from(round.topics.as_slice()).to_string();
+    sqlx::query_as(sql).bind(destination).bind(topics).bind(round.is_isolated).bind(round.retries).bind(limit)
 }
 
 impl OutboxStore for Sqlite {
@@ -52,15 +84,16 @@ impl OutboxStore for Sqlite {
         Ok(())
     }
 
-    async fn has_events(connection: &mut SqliteConnection, destination: &str) -> sqlx::Result<bool> {
-        let exists = with_events!(
-            destination,
-            "SELECT EXISTS (SELECT 1 FROM events WHERE retry_at IS NULL OR retry_at <= unixepoch())"
-        );
-        sqlx::query_scalar(exists).bind(destination).fetch_one(connection).await
+    async fn has_events(
+        connection: &mut SqliteConnection,
+        destination: &str,
+        round: &Round,
+    ) -> sqlx::Result<bool> {
+        let first = bind_round::<(i64,)>(select_round!(destination, "e.id"), destination, round, 1);
+        Ok(first.fetch_optional(connection).await?.is_some())
     }
 
-    async fn hold_shards(_: &mut SqliteConnection, _: &str) -> sqlx::Result<Option<Vec<i16>>> {
+    async fn hold_shards(_: &mut SqliteConnection, _: &str, _: &Round) -> sqlx::Result<Option<Vec<i16>>> {
         Ok(None)
     }
 
@@ -68,26 +101,25 @@ impl OutboxStore for Sqlite {
         connection: &mut SqliteConnection,
         destination: &str,
         _: &[i16],
+        round: &Round,
     ) -> sqlx::Result<Vec<WaitingEvent>> {
-        let rows: Vec<Row> = sqlx::query_as(with_events!(
-            destination,
-            "SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers FROM events e
-             WHERE (e.retry_at IS NULL OR e.retry_at <= unixepoch())
-               AND NOT EXISTS (SELECT 1 FROM events refused
-                               WHERE refused.retry_at IS NOT NULL AND refused.id < e.id
-                                 AND refused.topic = e.topic AND refused.message_key = e.message_key)
-             ORDER BY e.id LIMIT 100"
-        ))
-        .bind(destination)
-        .fetch_all(connection)
-        .await?;
-        Ok(rows
-            .into_iter()
-            .map(|(id, event_id, topic, key, payload, headers)| {
-                let headers = Headers::from_encoded(Bytes::from(headers));
-                WaitingEvent { id, shard: SHARD, event: NewEvent { event_id, topic, key, payload, headers } }
-            })
-            .collect())
+        let sql =
+            select_round!(destination, "e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers");
+        let mut rows =
+            bind_round::<Row>(sql, destination, round, round.size.min(MAX_EVENTS)).fetch(connection);
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        while bytes < MAX_BYTES
+            && let Some((id, event_id, topic, key, payload, headers)) = rows.try_next().await?
+        {
+            bytes += payload.as_ref().map_or(0, Vec::len);
+            let headers = Headers::from_encoded(Bytes::from(headers));
+            events.push(WaitingEvent {
+                id,
+                shard: SHARD,
+                event: NewEvent { event_id, topic, key, payload, headers },
+            });
+        }
+        Ok(events)
     }
 
     async fn forget_events(
@@ -96,31 +128,30 @@ impl OutboxStore for Sqlite {
         events: &[(i16, i64)],
     ) -> sqlx::Result<()> {
         let delete = match destination {
-            KAFKA => "DELETE FROM handstamp_outbox WHERE id = ?",
-            _ => "DELETE FROM handstamp_sink_outbox WHERE id = ?",
+            KAFKA => "DELETE FROM handstamp_outbox WHERE id IN (SELECT value FROM json_each(?))",
+            _ => "DELETE FROM handstamp_sink_outbox WHERE id IN (SELECT value FROM json_each(?))",
         };
-        for (_, id) in events {
-            sqlx::query(delete).bind(id).execute(&mut *connection).await?;
-        }
-        Ok(())
+        sqlx::query(delete).bind(json(events.iter().map(|&(_, id)| id))).execute(connection).await.map(drop)
     }
 
-    async fn put_off_event(
+    async fn put_off_events(
         connection: &mut SqliteConnection,
         destination: &str,
-        event: &RefusedEvent,
+        events: &[RefusedEvent],
     ) -> sqlx::Result<()> {
         let update = match destination {
-            KAFKA => "UPDATE handstamp_outbox SET error = ?2, retry_at = unixepoch() + ?3 WHERE id = ?1",
-            _ => "UPDATE handstamp_sink_outbox SET error = ?2, retry_at = unixepoch() + ?3 WHERE id = ?1",
+            KAFKA => {
+                "UPDATE handstamp_outbox AS o SET error = value ->> 1, retry_at = unixepoch() + (value ->> 2)
+                 FROM json_each(?) WHERE o.id = value ->> 0"
+            }
+            _ => {
+                "UPDATE handstamp_sink_outbox AS o SET error = value ->> 1, retry_at = unixepoch() + (value ->> 2)
+                 FROM json_each(?) WHERE o.id = value ->> 0"
+            }
         };
-        sqlx::query(update)
-            .bind(event.id)
-            .bind(&event.error)
-            .bind(event.again_in)
-            .execute(connection)
-            .await?;
-        Ok(())
+        let events: Value =
+            events.iter().map(|event| serde_json::json!([event.id, event.error, event.again_in])).collect();
+        sqlx::query(update).bind(events.to_string()).execute(connection).await.map(drop)
     }
 
     async fn outbox_depth(connection: &mut SqliteConnection) -> sqlx::Result<Depth> {

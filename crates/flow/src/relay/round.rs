@@ -1,0 +1,80 @@
+//! The relay scheduler's output and input.
+
+use super::size::RoundSize;
+
+/// Selects the events for one call of a sink. The default selects as many as possible, of all topics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Round {
+    /// The topic of an isolated round, or the topics that a shared round leaves out.
+    pub topics: Vec<String>,
+    /// Whether the round sends only `topics`, instead of all others.
+    pub is_isolated: bool,
+    /// Whether the round includes refused events that are due again.
+    pub retries: bool,
+    /// The maximum number of events.
+    pub size: u16,
+}
+
+impl Default for Round {
+    fn default() -> Self {
+        Self { topics: Vec::new(), is_isolated: false, retries: true, size: RoundSize::MAX.get() }
+    }
+}
+
+/// The result of a [`Round`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RoundResult<'a> {
+    /// The round selects no event.
+    Empty,
+    /// Another relay holds the events.
+    Busy,
+    /// The topic and the outcome of each event.
+    Sent(Vec<(&'a str, SendOutcome)>),
+}
+
+/// What a sink reported for one event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SendOutcome {
+    /// The broker stored the event.
+    Acknowledged,
+    /// The broker rejected this event.
+    RecordRefused,
+    /// The broker rejects every event of the topic.
+    TopicRefused,
+    /// The sink did not send the event.
+    Pending,
+    /// The send failed or timed out.
+    Unknown,
+}
+
+/// Counts the outcomes of a round, or of one topic in it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OutcomeCounts {
+    pub(super) events: u64,
+    pub(super) acknowledged: u64,
+    /// Refusals of either scope.
+    pub(super) refused: u64,
+    pub(super) topic_refused: u64,
+    pub(super) unknown: u64,
+}
+
+impl OutcomeCounts {
+    pub(super) fn add(&mut self, outcome: SendOutcome) {
+        self.events += 1;
+        match outcome {
+            SendOutcome::Acknowledged => self.acknowledged += 1,
+            SendOutcome::RecordRefused => self.refused += 1,
+            SendOutcome::TopicRefused => {
+                self.refused += 1;
+                self.topic_refused += 1;
+            }
+            SendOutcome::Pending => {}
+            SendOutcome::Unknown => self.unknown += 1,
+        }
+    }
+
+    /// Returns whether the whole topic is refused. An acknowledgement disproves that, whatever scope the sink reports.
+    pub(super) fn is_topic_refused(self) -> bool {
+        self.topic_refused > 0 && self.acknowledged == 0
+    }
+}

@@ -1,0 +1,38 @@
+//! Adapts the size of a relay's rounds to the broker's speed.
+
+use super::round::OutcomeCounts;
+use crate::Millis;
+
+/// How long a round should take at most. A sink has five seconds.
+const TARGET: Millis = Millis(3_500);
+const MAX_GROWTH: u64 = 4;
+
+/// The maximum number of events in a round.
+///
+/// Only an unconfirmed event shrinks it. A slow round does not, because its duration may not depend on its size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RoundSize(u16);
+
+impl RoundSize {
+    pub(super) const MAX: Self = Self(4_000);
+    /// The size for a topic that the broker refuses.
+    pub(super) const PROBE: Self = Self(100);
+
+    pub(super) fn get(self) -> u16 {
+        self.0
+    }
+
+    /// Returns the size that follows a round with these outcomes.
+    pub(super) fn after(self, counts: OutcomeCounts, took: Millis) -> Self {
+        let acknowledged = counts.acknowledged;
+        if counts.unknown > 0 {
+            return Self::of(acknowledged / 2);
+        }
+        let fitting = (acknowledged * TARGET.0).div_ceil(took.0.max(1));
+        self.max(Self::of(fitting.min(acknowledged * MAX_GROWTH)))
+    }
+
+    fn of(events: u64) -> Self {
+        Self(u16::try_from(events).unwrap_or(u16::MAX).clamp(1, Self::MAX.0))
+    }
+}
