@@ -3,6 +3,7 @@
 //! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
 #![cfg(feature = "client")]
 
+mod confirms;
 mod delivery;
 mod endpoint;
 mod management;

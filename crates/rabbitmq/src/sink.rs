@@ -1,6 +1,5 @@
 //! Publishes outbox events.
 
-use std::collections::HashSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -13,13 +12,19 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel, Connection};
 use tokio::time::{Instant, timeout_at};
 
+use crate::confirms::{Confirms, message_id};
 use crate::endpoint::{Endpoint, call, classify, reply_code, short};
 
 const PERSISTENT: u8 = 2;
 /// The broker closes the channel on an oversized message, so payloads above this size are published alone.
 const LARGE_BYTES: usize = 512 << 10;
+/// The most that is published before waiting for confirms. A timeout resends no more than this.
+const WINDOW_EVENTS: usize = 500;
+const WINDOW_BYTES: usize = 1 << 20;
 /// An upper bound on a header frame's size without its header table.
 const FRAME_OVERHEAD: usize = 512;
+const BLOCKED: &str = "RabbitMQ is blocking publishers; clear its memory or disk alarm";
+const TIMED_OUT: &str = "RabbitMQ did not confirm in time";
 
 /// Publishes outbox events to RabbitMQ as persistent, mandatory messages, and waits for their confirms.
 ///
@@ -27,18 +32,15 @@ const FRAME_OVERHEAD: usize = 512;
 pub struct RabbitMqSink {
     endpoint: Endpoint,
     exchange: String,
-    link: Option<Link>,
-}
-
-struct Link {
-    connection: Connection,
-    channel: Channel,
+    connection: Option<Connection>,
+    /// A channel without outstanding confirms. A send takes it, so a cancelled one cannot leave any behind.
+    channel: Option<Channel>,
 }
 
 impl RabbitMqSink {
     /// Creates a sink for the default exchange. `url` is `amqp://user:password@host:port/vhost`, or `amqps://…` for TLS.
     pub fn new(url: impl Into<String>) -> Self {
-        Self { endpoint: Endpoint::new(url.into()), exchange: String::new(), link: None }
+        Self { endpoint: Endpoint::new(url.into()), exchange: String::new(), connection: None, channel: None }
     }
 
     /// Publishes to this existing exchange.
@@ -62,34 +64,73 @@ impl RabbitMqSink {
         self
     }
 
-    /// Takes the link, reopening what the broker has closed. A cancelled send drops it with its unread confirms.
-    async fn take_link(&mut self) -> Result<Link, BoxError> {
-        let connection = match self.link.take() {
-            Some(link) if link.channel.status().connected() => return Ok(link),
-            Some(link) if link.connection.status().connected() => link.connection,
-            _ => self.endpoint.connect("outbox").await?,
+    /// Takes the channel, reopening what is closed. Also returns the connection's `frame_max`.
+    async fn take_channel(&mut self) -> Result<(Channel, usize), BoxError> {
+        self.connection.take_if(|connection| !connection.status().connected());
+        let connection = match &self.connection {
+            Some(connection) => connection,
+            None => self.connection.insert(self.endpoint.connect("outbox").await?),
         };
+        let frame_max = connection.configuration().frame_max() as usize;
+        if let Some(channel) = self.channel.take().filter(|channel| channel.status().connected()) {
+            return Ok((channel, frame_max));
+        }
         let channel = call(connection.create_channel()).await?;
         call(channel.confirm_select(ConfirmSelectOptions::default())).await?;
-        Ok(Link { connection, channel })
+        Ok((channel, frame_max))
     }
 
-    /// Returns one result per event, or `None` if the broker closed the channel because of one of several.
-    async fn send_round(&mut self, events: &[&NewEvent]) -> Result<Option<Vec<Sent>>, BoxError> {
+    /// Returns whether the broker has stopped reading the connection because of an alarm. It would not read a request to
+    /// close it either, so replacing the connection would leak it.
+    fn is_blocked(&self) -> bool {
+        self.connection
+            .as_ref()
+            .map(Connection::status)
+            .is_some_and(|status| status.connected() && status.blocked())
+    }
+
+    /// Publishes events together. Those that stay pending shared a channel that the broker closed, and must go alone.
+    async fn send_window(&mut self, events: &[&NewEvent], deadline: Instant) -> Result<Vec<Sent>, BoxError> {
         let exchange = short("exchange name", &self.exchange)?;
-        let link = self.take_link().await?;
-        let published = link.publish(&exchange, events).await;
-        self.link = Some(link);
-        match published {
-            Ok(results) => Ok(Some(results)),
-            Err(_) if events.len() > 1 => Ok(None),
-            Err(error) if error.is_amqp_soft_error() => {
-                let refused =
-                    if reply_code(&error) == Some(406) { RefusalScope::Record } else { RefusalScope::Topic };
-                Ok(Some(vec![Sent::Refused { error: classify(&error).to_string(), refused }]))
-            }
-            Err(error) => Err(classify(&error).into()),
+        if self.is_blocked() {
+            return Err(BLOCKED.into());
         }
+        let opened =
+            timeout_at(deadline, self.take_channel()).await.unwrap_or_else(|_| Err(TIMED_OUT.into()));
+        if opened.is_err() && !self.is_blocked() {
+            // Flow control for one queue stalls the whole connection.
+            self.connection = None;
+        }
+        let (channel, frame_max) = opened?;
+        let mut confirms = Confirms::default();
+        let publishing = async {
+            let options = BasicPublishOptions { mandatory: true, immediate: false };
+            for event in events {
+                let payload = event.payload.as_deref().unwrap_or_default();
+                match encode(event, frame_max) {
+                    Ok((route, properties)) => confirms.expect(
+                        channel.basic_publish(exchange.clone(), route, options, payload, properties).await?,
+                    ),
+                    Err(error) => confirms.refuse(error),
+                }
+            }
+            confirms.wait().await
+        };
+        let published = timeout_at(deadline, publishing).await;
+        if matches!(published, Ok(Ok(()))) {
+            self.channel = Some(channel);
+        }
+        let unconfirmed = || match &published {
+            Ok(Err(_)) if events.len() > 1 => Sent::Pending,
+            Ok(Err(error)) if error.is_amqp_soft_error() => {
+                let refused =
+                    if reply_code(error) == Some(406) { RefusalScope::Record } else { RefusalScope::Topic };
+                Sent::Refused { error: classify(error).to_string(), refused }
+            }
+            Ok(Err(error)) => Sent::Unknown(classify(error).to_string()),
+            _ => Sent::Unknown(if self.is_blocked() { BLOCKED } else { TIMED_OUT }.into()),
+        };
+        Ok(confirms.into_results(events).into_iter().map(|sent| sent.unwrap_or_else(unconfirmed)).collect())
     }
 }
 
@@ -98,88 +139,40 @@ impl Sink for RabbitMqSink {
         let started = Instant::now();
         let mut results: Vec<_> = events.iter().map(|_| Sent::Pending).collect();
         let mut isolating = false;
-        // A round that starts late would time out, and its events would be sent twice.
+        // A window that starts late would time out, and its events would be sent twice.
         while started.elapsed() < limit / 2 {
-            let mut round = next_round(events, &results, |_| true);
-            let is_alone = |&index: &usize| {
-                isolating || events[index].payload.as_ref().is_some_and(|payload| payload.len() > LARGE_BYTES)
-            };
-            if let Some(position) = round.iter().position(is_alone) {
-                round.truncate(position.max(1));
-            }
-            if round.is_empty() {
+            let mut window = next_round(events, &results, |_| true);
+            let sizes = window.iter().map(|&index| events[index].payload.as_ref().map_or(0, Vec::len));
+            let length = if isolating { 1 } else { window_length(sizes) };
+            window.truncate(length);
+            if window.is_empty() {
                 break;
             }
-            let batch: Vec<_> = round.iter().map(|&index| events[index]).collect();
-            let sent = timeout_at(started + limit, self.send_round(&batch)).await;
-            match sent.unwrap_or_else(|_| {
-                Err("RabbitMQ did not confirm in time; check its memory and disk alarms".into())
-            }) {
-                Ok(Some(sent)) => round.into_iter().zip(sent).for_each(|(index, sent)| results[index] = sent),
-                Ok(None) => isolating = true,
-                Err(error) => {
-                    for index in round {
-                        results[index] = Sent::Unknown(error.to_string());
-                    }
-                    break;
-                }
+            let batch: Vec<_> = window.iter().map(|&index| events[index]).collect();
+            let sent = self.send_window(&batch, started + limit).await;
+            let sent =
+                sent.unwrap_or_else(|error| batch.iter().map(|_| Sent::Unknown(error.to_string())).collect());
+            isolating |= sent.iter().any(|sent| matches!(sent, Sent::Pending));
+            let has_failed = sent.iter().any(|sent| matches!(sent, Sent::Unknown(_)));
+            for (index, sent) in window.into_iter().zip(sent) {
+                results[index] = sent;
+            }
+            if has_failed {
+                break;
             }
         }
         Ok(results)
     }
 }
 
-impl Link {
-    async fn publish(&self, exchange: &ShortString, events: &[&NewEvent]) -> lapin::Result<Vec<Sent>> {
-        let frame_max = self.connection.configuration().frame_max() as usize;
-        let options = BasicPublishOptions { mandatory: true, immediate: false };
-        let mut confirms = Vec::new();
-        for event in events {
-            let payload = event.payload.as_deref().unwrap_or_default();
-            confirms.push(match encode(event, frame_max) {
-                Ok((route, properties)) => Ok(self
-                    .channel
-                    .basic_publish(exchange.clone(), route, options, payload, properties)
-                    .await?),
-                Err(error) => Err(error),
-            });
-        }
-        let (mut results, mut unroutable) = (Vec::new(), HashSet::new());
-        for confirm in confirms {
-            let confirmation = match confirm {
-                Ok(confirm) => confirm.await?,
-                Err(error) => {
-                    results.push(Sent::Refused { error, refused: RefusalScope::Record });
-                    continue;
-                }
-            };
-            results.push(if confirmation.is_ack() {
-                Sent::Acknowledged
-            } else {
-                let error =
-                    "RabbitMQ rejected the message; check whether the queue is full or unavailable".into();
-                Sent::Refused { error, refused: RefusalScope::Topic }
-            });
-            // lapin attaches a returned message to whichever confirm arrives next, so match it by content.
-            if let Some(returned) = confirmation.take_message() {
-                let id = returned.delivery.properties.message_id().as_ref().map(ToString::to_string);
-                unroutable.insert((returned.delivery.routing_key.to_string(), id));
-            }
-        }
-        for (event, result) in events.iter().zip(&mut results) {
-            if unroutable.contains(&(event.topic.clone(), message_id(event).map(String::from))) {
-                let error =
-                    format!("RabbitMQ has no queue for routing key `{}`; declare or bind one", event.topic);
-                *result = Sent::Refused { error, refused: RefusalScope::Topic };
-            }
-        }
-        Ok(results)
-    }
-}
-
-/// Returns the event's id if it fits the property. The `event_id` header always has it.
-fn message_id(event: &NewEvent) -> Option<ShortString> {
-    ShortString::try_new(&event.event_id).ok()
+/// Returns how many of the payloads of these sizes to publish together.
+fn window_length(sizes: impl Iterator<Item = usize>) -> usize {
+    let mut bytes = 0;
+    let fitting = sizes.take(WINDOW_EVENTS).take_while(|&size| {
+        bytes += size;
+        size <= LARGE_BYTES && bytes <= WINDOW_BYTES
+    });
+    fitting.count().max(1)
 }
 
 /// Returns an event's routing key and properties, or why AMQP cannot carry it.
