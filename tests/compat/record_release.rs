@@ -1,4 +1,4 @@
-//! Writes the fixtures and lists in `released/` with the released binaries. Run it with `./record-release`.
+//! Writes a release's fixtures and lists with its binaries. Run it with `./record-release`.
 
 mod harness;
 
@@ -7,40 +7,49 @@ use std::fs;
 use handstamp_tests::{Record, TestTopic};
 use tokio::process::Command;
 
+use harness::broker::Broker;
 use harness::build::Build::Released;
-use harness::build::{Server, release_dir, run};
+use harness::build::{Server, run};
 use harness::database::{Database, Dialect};
-use harness::events::{Event, key_samples, undecodable};
+use harness::events::{Event, garbled, key_samples, keyless, undecodable};
+use harness::release::Release;
 use harness::surface::{self, Surface};
-use harness::{released, wait_until_consumed};
+use harness::wait_until_consumed;
 
 #[tokio::test]
 async fn record_release() {
+    let commit = std::env::var("COMPAT_RELEASE").expect("COMPAT_RELEASE is not set: use record-release");
+    let release = Release::ALL.into_iter().find(|release| release.commit() == commit);
+    let release = release.expect("the release is missing from harness/release.rs");
     for dialect in [Dialect::Postgres, Dialect::Sqlite] {
         let database = Database::new(dialect).await;
-        consume_events(&database).await;
-        // No worker runs from here on, so replay requests, outbox rows and enqueued messages stay pending.
-        operate_on_dead_letters(&database).await;
-        apply_events(&database, dialect).await;
-        if dialect == Dialect::Postgres {
-            interrupt_calls(&database).await;
+        consume_events(release, &database).await;
+        if release >= Release::E0707f4 {
+            consume_queues(release, &database).await;
         }
-        database.save_as_fixture().await;
+        // No worker runs from here on, so replay requests, outbox rows and enqueued messages stay pending.
+        operate_on_dead_letters(release, &database).await;
+        apply_events(release, &database, dialect).await;
+        if dialect == Dialect::Postgres {
+            interrupt_calls(release, &database).await;
+        }
+        database.save_as_fixture(release).await;
     }
-    save("commands.txt", surface::commands(Released).await);
-    save("json-keys.txt", surface::json_keys(Released).await);
-    save("routes.txt", surface::routes(Released).await);
-    save("metrics.txt", surface::metrics(Released, &documented_metrics()).await);
+    let build = Released(release);
+    save(release, "commands.txt", surface::commands(build).await);
+    save(release, "json-keys.txt", surface::json_keys(release, build).await);
+    save(release, "routes.txt", surface::routes(release, build).await);
+    save(release, "metrics.txt", surface::metrics(release, build, &documented_metrics(release)).await);
 }
 
 /// The released service, set to fail on fragile events.
-fn during_outage(database: &Database, arguments: &[&str]) -> Command {
-    let mut command = Released.service(database, arguments);
+fn during_outage(release: Release, database: &Database, arguments: &[&str]) -> Command {
+    let mut command = Released(release).service(database, arguments);
     command.env("COMPAT_OUTAGE", "1");
     command
 }
 
-async fn consume_events(database: &Database) {
+async fn consume_events(release: Release, database: &Database) {
     let topic = TestTopic::create(1).await;
     let binary = Record::new([0xff, 0]).key([0xfe]).header("event_id", "binary").header("to", "orders");
     let records = [
@@ -56,45 +65,97 @@ async fn consume_events(database: &Database) {
         Event::versioned("ledger", 3).record(),
     ];
     topic.produce_all(records).await;
-    let worker = Server::start(during_outage(database, &["worker", topic.name()])).await;
+    let worker = Server::start(during_outage(release, database, &["worker", topic.name()])).await;
     wait_until_consumed(&topic, 1).await;
     database.wait_for_count("handstamp.dead_letters WHERE reason = 'stored' AND attempts = 1", 1).await;
     worker.stop().await;
     topic.delete().await;
 }
 
-async fn operate_on_dead_letters(database: &Database) {
+async fn consume_queues(release: Release, database: &Database) {
+    let broker = Broker::new();
+    for (event, key) in [
+        (Event::new("payments", "paid-1"), "a"),
+        (Event::new("payments", "paid-2"), "a"),
+        (Event::fragile("payments", "declined"), "b"),
+        (Event::new("payments", "behind"), "b"),
+        (Event::fragile("transfers", "bounced"), "a"),
+        (Event::fragile("exports", "1"), "a"),
+        (Event::new("exports", "2"), "a"),
+    ] {
+        broker.publish(event.consumer, &event.queued(key));
+    }
+    broker.publish("payments", &garbled());
+    let command = || during_outage(release, database, &["queue-worker", broker.path()]);
+    let worker = Server::start(command()).await;
+    broker.wait_until_acknowledged().await;
+    for (rows, count) in [
+        ("dead_letters WHERE reason = 'stored' AND attempts = 1", 2),
+        ("sink_outbox WHERE error IS NOT NULL", 1),
+        ("queues WHERE source = 'folder:payments' AND caught_up_at IS NOT NULL", 1),
+    ] {
+        database.wait_for_count(&format!("handstamp.{rows}"), count).await;
+    }
+    worker.stop().await;
+
+    broker.publish("transfers", &Event::crashing());
+    run(command()).await;
+    assert_eq!(database.column("crashes", "handstamp.crashes").await, ["1"]);
+}
+
+async fn operate_on_dead_letters(release: Release, database: &Database) {
     for (command, event) in [("dlq replay --no-wait", "requested"), ("dlq drop --yes", "dropped")] {
-        run(Released.cli_on(database, &format!("{command} {}", database.dead_letter(event).await))).await;
+        run(Released(release).cli_on(database, &format!("{command} {}", database.dead_letter(event).await)))
+            .await;
     }
     // Keep the local user and host name out of the committed dump.
     database.execute("UPDATE handstamp.audit SET operator = 'operator@host'").await;
 }
 
-async fn apply_events(database: &Database, dialect: Dialect) {
+async fn apply_events(release: Release, database: &Database, dialect: Dialect) {
     let events = [Event::invoiced(), Event::versioned("profiles", 5), Event::dated(12)];
     let events = events.map(|event| (event.consumer, event.message()));
-    for (consumer, message) in key_samples(dialect).into_iter().chain(events) {
-        assert_eq!(Released.apply(database, consumer, &message).await, "applied", "{consumer}: {message}");
+    for (consumer, message) in key_samples(release, dialect).into_iter().chain(events) {
+        assert_eq!(
+            Released(release).apply(database, consumer, &message).await,
+            "applied",
+            "{consumer}: {message}"
+        );
     }
-    assert_eq!(Released.apply(database, "orders", &undecodable()).await, "parked");
+    assert_eq!(Released(release).apply(database, "orders", &undecodable()).await, "parked");
+    if release >= Release::E0707f4 {
+        assert_eq!(Released(release).apply(database, "orders", &keyless()).await, "parked");
+    }
 }
 
-async fn interrupt_calls(database: &Database) {
+async fn interrupt_calls(release: Release, database: &Database) {
     for (consumer, id) in [("charges", "unanswered"), ("charges", "confirmed"), ("refunds", "unanswered")] {
         let message = Event::fragile(consumer, id).message().to_string();
-        assert_eq!(run(during_outage(database, &["apply", consumer, &message])).await, "interrupted");
+        assert_eq!(
+            run(during_outage(release, database, &["apply", consumer, &message])).await,
+            "interrupted"
+        );
     }
-    assert_eq!(run(Released.service(database, &["confirm", "charges:confirmed"])).await, "true");
+    if release >= Release::E0707f4 {
+        // Only a second unanswered call records the time of the first. End the lease instead of waiting for it.
+        let lease = "idempotency_key = 'charges:unanswered'";
+        database.execute(&format!("UPDATE handstamp.leases SET locked_until = now() WHERE {lease}")).await;
+        let message = Event::fragile("charges", "unanswered").message().to_string();
+        assert_eq!(
+            run(during_outage(release, database, &["apply", "charges", &message])).await,
+            "interrupted"
+        );
+    }
+    assert_eq!(run(Released(release).service(database, &["confirm", "charges:confirmed"])).await, "true");
 }
 
 /// A test in the release keeps this page equal to the set of declared metrics.
-fn documented_metrics() -> Surface {
-    let page = fs::read_to_string(release_dir().join("runtime/docs/metrics.md")).expect("read the page");
+fn documented_metrics(release: Release) -> Surface {
+    let page = fs::read_to_string(release.tree().join("runtime/docs/metrics.md")).expect("read the page");
     page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).map(str::to_owned).collect()
 }
 
-fn save(name: &str, surface: Surface) {
+fn save(release: Release, name: &str, surface: Surface) {
     let text: String = surface.into_iter().map(|line| line + "\n").collect();
-    fs::write(released(name), text).expect("write the list");
+    fs::write(release.file(name), text).expect("write the list");
 }

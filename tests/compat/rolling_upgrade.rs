@@ -1,5 +1,6 @@
-//! Released and current workers share a group and a database under load. Run it with `./rolling-upgrade`.
+//! Released and current workers share their input and a database under load. Run it with `./rolling-upgrade`.
 
+#[macro_use]
 mod harness;
 
 use std::cell::Cell;
@@ -10,40 +11,67 @@ use anyhow::ensure;
 use handstamp_tests::{TestTopic, eventually};
 use tokio::time::MissedTickBehavior;
 
+use harness::broker::Broker;
 use harness::build::Build::{self, Current, Released};
 use harness::build::Server;
 use harness::database::{Database, Dialect};
 use harness::events::Event;
+use harness::release::Release;
 use harness::{TIMEOUT, wait_until_consumed};
 
 const PARTITIONS: i32 = 4;
 /// A transactional, a stored and a leased handler, with the number of new events per tick for each.
 const LOAD: [(&str, usize); 3] = [("orders", 10), ("reports", 1), ("charges", 1)];
+/// The queue handler, which also publishes to the sink. It gets one new event per tick.
+const QUEUE: &str = "payments";
 const TICK: Duration = Duration::from_millis(100);
 
-#[tokio::test]
-async fn rolling_upgrade_applies_every_event_exactly_once() {
-    let (database, topic) = (Database::new(Dialect::Postgres).await, TestTopic::create(PARTITIONS).await);
+/// The servers that both versions use.
+struct Deployment {
+    database: Database,
+    topic: TestTopic,
+    /// `None` if the release has no queues.
+    broker: Option<Broker>,
+}
+
+mod every_event_is_applied_exactly_once {
+    release_tests!(since Ac3c584: super::every_event_is_applied_exactly_once);
+}
+
+async fn every_event_is_applied_exactly_once(release: Release) {
+    let deployment = Deployment {
+        database: Database::new(Dialect::Postgres).await,
+        topic: TestTopic::create(PARTITIONS).await,
+        broker: (release >= Release::E0707f4).then(Broker::new),
+    };
+    let Deployment { database, topic, broker } = &deployment;
     let finished = Cell::new(false);
-    let (events, workers) = tokio::join!(produce_until(&finished, &topic), async {
-        let workers = upgrade(&database, &topic).await;
+    let (events, workers) = tokio::join!(deployment.produce_until(&finished), async {
+        let workers = deployment.upgrade(Released(release)).await;
         finished.set(true);
         workers
     });
-    wait_until_consumed(&topic, PARTITIONS).await;
+    wait_until_consumed(topic, PARTITIONS).await;
     database.wait_for_count("handstamp.dead_letters WHERE reason = 'stored' AND closed_at IS NULL", 0).await;
-    for worker in workers {
-        worker.stop().await;
+    if let Some(broker) = broker {
+        broker.wait_until_acknowledged().await;
+        database.wait_for_count("handstamp.sink_outbox", 0).await;
+        let ids: BTreeSet<_> = broker.sent().iter().map(|event| event["event_id"].to_string()).collect();
+        let payments = events.iter().filter(|event| event.consumer == QUEUE).count();
+        assert_eq!(ids.len(), payments, "the sink must get one event id per payment");
     }
+    stop(workers).await;
 
-    let (old, new) = (database.applied(Released, "").await, database.applied(Current, "").await);
+    let (old, new) = (database.applied(Released(release), "").await, database.applied(Current, "").await);
     let expected: BTreeSet<_> =
         events.iter().map(|event| format!("{}:{}", event.consumer, event.id)).collect();
     let applied: BTreeSet<_> = old.iter().chain(&new).cloned().collect();
     let (old, new) = (old.len(), new.len());
     let (lost, twice) = (expected.difference(&applied).count(), old + new - applied.len());
-    println!("{} events: {old} applied by the release, {new} by the current version", events.len());
-    println!("{lost} lost, {twice} applied twice");
+    let (commit, total) = (release.commit(), events.len());
+    println!(
+        "{total} events: {old} applied by {commit}, {new} by this version, {lost} lost, {twice} applied twice"
+    );
     assert_eq!((lost, twice), (0, 0), "(lost, applied twice)");
     assert_eq!(applied.len(), expected.len(), "events were applied under unexpected keys");
     assert_eq!(
@@ -53,71 +81,94 @@ async fn rolling_upgrade_applies_every_event_exactly_once() {
     );
 }
 
-/// Migrates under a released worker, adds a current worker, then restarts the released one.
-async fn upgrade(database: &Database, topic: &TestTopic) -> [Server; 2] {
-    let old = Released.worker(database, topic).await;
-    wait_for_progress(database, Released).await;
-
-    let before = database.count("handstamp.migrations").await;
-    Current.migrate(database).await;
-    let after = database.count("handstamp.migrations").await;
-    println!("migrated from schema version {before} to {after}");
-    wait_for_progress(database, Released).await;
-
-    let new = Current.worker(database, topic).await;
-    wait_for_progress(database, Current).await;
-    wait_for_progress(database, Released).await;
-
-    old.stop().await;
-    wait_for_progress(database, Current).await;
-
-    let old = Released.worker(database, topic).await;
-    wait_for_progress(database, Released).await;
-    wait_for_progress(database, Current).await;
-    [old, new]
-}
-
-/// Waits until `build` has applied more events with each handler.
-async fn wait_for_progress(database: &Database, build: Build) {
-    for (consumer, per_tick) in LOAD {
-        let target = database.applied(build, consumer).await.len() + 5 * per_tick;
-        eventually(TIMEOUT, async || {
-            let applied = database.applied(build, consumer).await.len();
-            ensure!(applied >= target, "{build:?} applied {applied} {consumer}, expected {target}");
-            Ok(())
-        })
-        .await;
+async fn stop(workers: Vec<Server>) {
+    for worker in workers {
+        worker.stop().await;
     }
 }
 
-/// Produces events with two kinds of duplicates, and returns the distinct events.
-///
-/// On every other tick, each event is copied to a second partition, so that workers race for it, and an
-/// earlier event is sent again. Events of the other ticks are sent once, so that a lost record shows.
-async fn produce_until(finished: &Cell<bool>, topic: &TestTopic) -> Vec<Event> {
-    let (mut events, mut duplicated) = (Vec::new(), Vec::new());
-    let mut partitions = (0..PARTITIONS).cycle();
-    let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut with_duplicates = false;
-    while !finished.get() {
-        ticks.tick().await;
-        with_duplicates = !with_duplicates;
-        let mut records = Vec::new();
-        for consumer in LOAD.into_iter().flat_map(|(consumer, count)| std::iter::repeat_n(consumer, count)) {
-            let event = Event::new(consumer, &events.len().to_string());
-            records.push(event.record());
-            if with_duplicates {
-                duplicated.push(event.record());
-                records.extend([event.record(), duplicated[duplicated.len() / 2].clone()]);
-            }
-            events.push(event);
+impl Deployment {
+    /// Migrates under released workers, adds current workers, then restarts the released ones.
+    async fn upgrade(&self, released: Build) -> Vec<Server> {
+        let old = self.start(released).await;
+        self.wait_for_progress(released).await;
+
+        let before = self.database.count("handstamp.migrations").await;
+        Current.migrate(&self.database).await;
+        let after = self.database.count("handstamp.migrations").await;
+        println!("migrated from schema version {before} to {after}");
+        self.wait_for_progress(released).await;
+
+        let mut workers = self.start(Current).await;
+        self.wait_for_progress(Current).await;
+        self.wait_for_progress(released).await;
+
+        stop(old).await;
+        self.wait_for_progress(Current).await;
+
+        workers.extend(self.start(released).await);
+        self.wait_for_progress(released).await;
+        self.wait_for_progress(Current).await;
+        workers
+    }
+
+    async fn start(&self, build: Build) -> Vec<Server> {
+        let mut workers = vec![build.worker(&self.database, &self.topic).await];
+        if let Some(broker) = &self.broker {
+            workers.push(build.queue_worker(&self.database, broker).await);
         }
-        topic
-            .produce_all(records.into_iter().zip(&mut partitions).map(|(record, to)| record.partition(to)))
-            .await;
-        // Rotate, so that each handler gets events on every partition.
-        partitions.next();
+        workers
     }
-    events
+
+    /// Waits until `build` has applied more events with each handler.
+    async fn wait_for_progress(&self, build: Build) {
+        for (consumer, per_tick) in LOAD.into_iter().chain(self.broker.as_ref().map(|_| (QUEUE, 1))) {
+            let target = self.database.applied(build, consumer).await.len() + 5 * per_tick;
+            eventually(TIMEOUT, async || {
+                let applied = self.database.applied(build, consumer).await.len();
+                ensure!(applied >= target, "{build:?} applied {applied} {consumer}, expected {target}");
+                Ok(())
+            })
+            .await;
+        }
+    }
+
+    /// Produces events with two kinds of duplicates, and returns the distinct events.
+    ///
+    /// On every other tick, each event is copied to a second partition, so that workers race for it, and an
+    /// earlier event is sent again. Events of the other ticks are sent once, so that a lost record shows.
+    /// The queue delivers to all workers at once, so they race for each of its messages.
+    async fn produce_until(&self, finished: &Cell<bool>) -> Vec<Event> {
+        let (mut events, mut duplicated) = (Vec::new(), Vec::new());
+        let mut partitions = (0..PARTITIONS).cycle();
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut with_duplicates = false;
+        while !finished.get() {
+            ticks.tick().await;
+            with_duplicates = !with_duplicates;
+            let mut records = Vec::new();
+            for consumer in
+                LOAD.into_iter().flat_map(|(consumer, count)| std::iter::repeat_n(consumer, count))
+            {
+                let event = Event::new(consumer, &events.len().to_string());
+                records.push(event.record());
+                if with_duplicates {
+                    duplicated.push(event.record());
+                    records.extend([event.record(), duplicated[duplicated.len() / 2].clone()]);
+                }
+                events.push(event);
+            }
+            let records = records.into_iter().zip(&mut partitions).map(|(record, to)| record.partition(to));
+            self.topic.produce_all(records).await;
+            // Rotate, so that each handler gets events on every partition.
+            partitions.next();
+            if let Some(broker) = &self.broker {
+                let event = Event::new(QUEUE, &events.len().to_string());
+                broker.publish(QUEUE, &event.queued("a"));
+                events.push(event);
+            }
+        }
+        events
+    }
 }

@@ -1,6 +1,4 @@
-//! Runs the binaries of the released or the current version.
-
-use std::path::PathBuf;
+//! Runs the binaries of a release or of the current version.
 
 use anyhow::Context;
 use handstamp_tests::{ChildProcess, Signal, TestTopic, eventually};
@@ -10,25 +8,21 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use super::TIMEOUT;
+use super::broker::Broker;
 use super::database::Database;
+use super::release::Release;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Build {
-    Released,
+    Released(Release),
     Current,
-}
-
-/// Returns the directory that `build-release` printed.
-pub fn release_dir() -> PathBuf {
-    let directory = std::env::var_os("HANDSTAMP_RELEASE_DIR");
-    directory.expect("HANDSTAMP_RELEASE_DIR is not set: use the scripts in tests/compat").into()
 }
 
 impl Build {
     /// The value that this build writes to `applied.build`.
     pub fn label(self) -> &'static str {
         match self {
-            Self::Released => "handstamp-compat-released",
+            Self::Released(_) => "handstamp-compat-released",
             Self::Current => "handstamp-compat",
         }
     }
@@ -36,7 +30,7 @@ impl Build {
     /// The CLI with whitespace-separated arguments, and no servers inherited from the environment.
     pub fn cli(self, arguments: &str) -> Command {
         let mut command = Command::new(match self {
-            Self::Released => release_dir().join("target/debug/handstamp"),
+            Self::Released(release) => release.tree().join("target/debug/handstamp"),
             Self::Current => handstamp_tests::binary("handstamp"),
         });
         command.args(arguments.split_whitespace()).env_remove("DATABASE_URL").env_remove("KAFKA_BROKERS");
@@ -51,10 +45,12 @@ impl Build {
 
     pub fn service(self, database: &Database, arguments: &[&str]) -> Command {
         let mut command = Command::new(match self {
-            Self::Released => release_dir().join("target/debug/compat-service"),
+            Self::Released(release) => release.tree().join("target/debug/compat-service"),
             Self::Current => env!("CARGO_BIN_EXE_compat-service").into(),
         });
-        command.args(arguments).env("DATABASE_URL", database.url());
+        command.args(arguments).env("DATABASE_URL", database.url()).env("COMPAT_BUILD", self.label());
+        // Heartbeats store the host name, which must stay out of the committed dumps.
+        command.env("HOSTNAME", "host");
         command
     }
 
@@ -69,6 +65,10 @@ impl Build {
 
     pub async fn worker(self, database: &Database, topic: &TestTopic) -> Server {
         Server::start(self.service(database, &["worker", topic.name()])).await
+    }
+
+    pub async fn queue_worker(self, database: &Database, broker: &Broker) -> Server {
+        Server::start(self.service(database, &["queue-worker", broker.path()])).await
     }
 }
 
@@ -108,16 +108,13 @@ impl Server {
     }
 
     pub async fn get(&self, path: &str) -> Response {
-        self.request(&format!("GET {path}"), "", "").await
+        self.request(&format!("GET {path}"), &[], "").await
     }
 
-    pub async fn request(&self, target: &str, cookie: &str, form: &str) -> Response {
-        let request = format!(
-            "{target} HTTP/1.0\r\nHost: 127.0.0.1:{}\r\nCookie: {cookie}\r\n\
-             Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {}\r\n\r\n{form}",
-            self.port,
-            form.len(),
-        );
+    pub async fn request(&self, target: &str, headers: &[&str], body: &str) -> Response {
+        let start =
+            format!("{target} HTTP/1.0\r\nHost: 127.0.0.1:{}\r\nContent-Length: {}", self.port, body.len());
+        let request = [&[&*start], headers, &["", body]].concat().join("\r\n");
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.expect("connect to the server");
         stream.write_all(request.as_bytes()).await.expect("send the request");
         let mut response = String::new();

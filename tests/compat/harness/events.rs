@@ -1,9 +1,10 @@
-//! Events that the release processed for the fixtures and that the tests deliver again.
+//! Events that the releases processed for the fixtures and that the tests deliver again.
 
 use handstamp_tests::Record;
 use serde_json::{Value, json};
 
 use super::database::Dialect;
+use super::release::Release;
 
 /// An event for one consumer of the service.
 #[derive(Clone)]
@@ -43,6 +44,22 @@ impl Event {
         Self::with_fields("orders", "invoiced", r#","invoice":"invoice 42""#)
     }
 
+    /// A transfer that crashes the process during the recorder's simulated outage. Only a redelivery is counted.
+    pub fn crashing() -> Value {
+        let event = Self::with_fields("transfers", "crashing", r#","fragile":true,"invoice":"""#);
+        let mut message = event.queued("a");
+        message["redelivered"] = true.into();
+        message
+    }
+
+    /// The message as a queue delivers it, with a message key and the broker's id.
+    pub fn queued(&self, key: &str) -> Value {
+        let mut message = self.message();
+        message["key"] = key.as_bytes().into();
+        message["id"] = format!("id-{}", self.id).into();
+        message
+    }
+
     pub fn message(&self) -> Value {
         json!({ "headers": { "event_id": self.id, "to": self.consumer }, "payload": self.payload })
     }
@@ -57,12 +74,28 @@ pub fn undecodable() -> Value {
     json!({ "headers": { "event_id": "undecodable", "to": "orders" }, "payload": "not JSON" })
 }
 
+/// A message that is parked with neither a position nor an event key.
+pub fn keyless() -> Value {
+    json!({ "headers": { "to": "orders" }, "key": b"a", "payload": "{}" })
+}
+
+/// A queue's message that is parked.
+pub fn garbled() -> Value {
+    json!({ "id": "id-garbled", "headers": { "event_id": "garbled" }, "payload": "not JSON" })
+}
+
 /// Consumers whose key form turns payload fingerprints off.
-pub const WITHOUT_FINGERPRINT: [&str; 5] =
-    ["key-content", "key-partial-content", "key-position", "key-stripe", "key-stripe-object"];
+pub const WITHOUT_FINGERPRINT: [&str; 6] = [
+    "key-content",
+    "key-connect-content",
+    "key-partial-content",
+    "key-position",
+    "key-stripe",
+    "key-stripe-object",
+];
 
 /// Returns consumers and messages that cover every key form and every stored key encoding.
-pub fn key_samples(dialect: Dialect) -> Vec<(&'static str, Value)> {
+pub fn key_samples(release: Release, dialect: Dialect) -> Vec<(&'static str, Value)> {
     const UUID: &str = "0194AAAA-0000-7000-8000-000000000001";
     const DOCUMENT: &str = r#"{"type":"paid","id":"evt_1","line":2,"price":1.50e1,"trace_id":"t","data":{"object":{"id":"\u00e9"}}}"#;
     let header = |name: &str, value: &str| json!({ "headers": { name: value }, "payload": DOCUMENT });
@@ -105,6 +138,70 @@ pub fn key_samples(dialect: Dialect) -> Vec<(&'static str, Value)> {
     ];
     if dialect == Dialect::Postgres {
         samples.push(("key-daily", header("event_id", UUID)));
+    }
+    if release >= Release::E0707f4 {
+        let http_cloud_event = json!({
+            "headers": { "ce-specversion": "1.0", "ce-type": "paid", "ce-source": "/sh%C3%B6p", "ce-id": "3" },
+            "payload": DOCUMENT,
+        });
+        samples.extend([
+            ("key-message-id", json!({ "id": "message 1", "payload": DOCUMENT })),
+            ("key-uuid", header("event_id", "AZSqqgAAcACAAAAAAAAAAg==")),
+            ("key-cloudevents", http_cloud_event),
+            ("key-connect-content", payload(r#"{"schema":null,"payload":{"line":2}}"#)),
+        ]);
+        samples
+            .extend(encoding_samples(dialect).into_iter().map(|sample| (sample.consumer, sample.original)));
+    }
+    samples
+}
+
+/// An event that a release with canonical fingerprints applied, and two resends under the same key.
+pub struct EncodingSample {
+    pub consumer: &'static str,
+    pub original: Value,
+    /// The same event in other bytes.
+    pub equivalent: Value,
+    pub different: Value,
+}
+
+/// Returns samples for every canonical form that needs no schema registry.
+pub fn encoding_samples(dialect: Dialect) -> Vec<EncodingSample> {
+    const SPELLINGS: [&str; 3] =
+        [r#"{"b":1.50,"a":"\u00e9"}"#, r#"{ "a": "é", "b": 1.5 }"#, r#"{"a":"é","b":2}"#];
+    let sample = |consumer, id: &str, payloads: [&str; 3]| {
+        let [original, equivalent, different] =
+            payloads.map(|payload| json!({ "headers": { "event_id": id }, "payload": payload }));
+        EncodingSample { consumer, original, equivalent, different }
+    };
+    let structured_cloud_event = |data: u8| {
+        let event =
+            json!({ "specversion": "1.0", "type": "paid", "source": "/shop", "id": "4", "data": [data] });
+        json!({ "headers": { "content-type": "application/cloudevents+json" }, "payload": event.to_string() })
+    };
+    let envelope = r#"{"schema":{"type":"string"},"payload":"{\"id\":1,\"a\":1}"}"#;
+    // A registry frame is a zero byte and a four-byte schema id. Protobuf adds a message index.
+    let framed_json = ["\0\0\0\0\x07{\"a\":1}", "\u{feff}{\"a\":1}", "\0\0\0\0\x07{\"a\":2}"];
+    let protobuf = ["\0\0\0\0\x01\0\x08\x01", "\0\0\0\0\x02\0\x08\x01", "\0\0\0\0\x01\0\x08\x02"];
+    let mut samples = vec![
+        sample("key-header", "spelling", SPELLINGS),
+        // A payload that is already canonical is stored without a second hash.
+        sample("key-header", "canonical", [r#"{"a":1}"#, r#"{ "a": 1.0 }"#, r#"{"a":2}"#]),
+        sample("key-header", "framed", framed_json),
+        sample("key-connect", "", [envelope, r#"{"a":1,"id":1}"#, r#"{"a":2,"id":1}"#]),
+        sample("key-protobuf", "protobuf", protobuf),
+        EncodingSample {
+            consumer: "key-cloudevents",
+            original: structured_cloud_event(1),
+            equivalent: json!({
+                "headers": { "ce_specversion": "1.0", "ce_type": "paid", "ce_source": "/shop", "ce_id": "4" },
+                "payload": "[1]",
+            }),
+            different: structured_cloud_event(2),
+        },
+    ];
+    if dialect == Dialect::Postgres {
+        samples.push(sample("key-daily", "0194bbbb-0000-7000-8000-000000000001", SPELLINGS));
     }
     samples
 }

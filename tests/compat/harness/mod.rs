@@ -1,23 +1,20 @@
 //! Code shared by the test suite, the recorder and the rolling upgrade. Everything panics on failure.
 #![allow(dead_code, reason = "each target uses a subset")]
 
+pub mod broker;
 pub mod build;
 pub mod database;
 pub mod events;
+#[macro_use]
+pub mod release;
 pub mod surface;
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp_tests::{TestTopic, eventually};
 
 pub const TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Returns the path of a file recorded from the release.
-pub fn released(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
-}
 
 /// Waits until the service's group has committed the end offset of every partition.
 pub async fn wait_until_consumed(topic: &TestTopic, partitions: i32) {

@@ -1,6 +1,7 @@
 //! Lists the commands, flags, JSON keys, routes and metrics of a build, one entry per line.
 //!
-//! The recorder saves the lists of the release. The tests require the current lists to contain them.
+//! The recorder saves the lists of a release. The tests require the current lists to contain them.
+//! A `release` argument selects the fixture, and leaves out the requests that this release did not understand.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +9,18 @@ use anyhow::ensure;
 use handstamp_tests::{TestTopic, eventually, kafka_brokers};
 use serde_json::Value;
 
+use super::broker::Broker;
 use super::build::{Build, Server, run};
 use super::database::{Database, Dialect};
 use super::events::Event;
+use super::release::Release;
 use super::{TIMEOUT, wait_until_consumed};
 
 pub type Surface = BTreeSet<String>;
+
+/// GitHub's signature of the body `{}` with the service's secret.
+const SIGNATURE: &str =
+    "X-Hub-Signature-256: sha256=2f59040b63b7200598444239da2c9a4f3abc5c434259b23126d72514dab8cd09";
 
 /// Lists commands, flags, their accepted values and their environment variables, from the help output.
 pub async fn commands(build: Build) -> Surface {
@@ -48,8 +55,8 @@ pub async fn commands(build: Build) -> Surface {
 }
 
 /// Runs every command that has `--json` on the PostgreSQL fixture and lists the key paths of its output.
-pub async fn json_keys(build: Build) -> Surface {
-    let database = Database::from_fixture(Dialect::Postgres, build).await;
+pub async fn json_keys(release: Release, build: Build) -> Surface {
+    let database = Database::from_fixture(release, Dialect::Postgres, build).await;
     let (input, output) = (TestTopic::create(1).await, TestTopic::create(1).await);
     database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", output.name())).await;
     let (topic, brokers) = (input.name(), format!("--brokers {} -X client.id=compat", kafka_brokers()));
@@ -78,6 +85,21 @@ pub async fn json_keys(build: Build) -> Surface {
     invoke("dlq replay", &format!("{blocked} --dry-run")).await;
     invoke("dlq drop", &format!("{binary} --yes")).await;
     invoke("prune", "orders --older-than 40d --no-archive").await;
+    if release >= Release::E0707f4 {
+        let declined = database.dead_letter("declined").await;
+        let event = &database.column("min(id)", "handstamp.sink_outbox").await[0];
+        invoke("dlq show", &declined).await;
+        invoke("dlq replay", "--consumer payments --limit 1 --rate 0.5 --no-wait").await;
+        invoke("dlq cancel", "--consumer payments").await;
+        invoke("outbox list", "payments --via billing --topic receipts --limit 10").await;
+        invoke("outbox show", event).await;
+        invoke("outbox retry", event).await;
+        invoke("outbox drop", "--via billing --all --yes").await;
+        invoke("prune", "payments --dry-run").await;
+        invoke("progress list", "payments").await;
+        invoke("progress drop", "payments --topic folder:payments --yes").await;
+        invoke("set-version", "ledger 9 --as text --to 41 --reason test --yes").await;
+    }
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 
@@ -118,42 +140,85 @@ fn key_paths(path: &str, value: &Value, surface: &mut Surface) {
     }
 }
 
-/// Lists the status of each console and health route, and the JSON keys of the health report.
-pub async fn routes(build: Build) -> Surface {
-    let database = Database::from_fixture(Dialect::Postgres, build).await;
-    let id = database.dead_letter("binary").await;
-    let console = Server::start(build.cli_on(&database, "console --listen 127.0.0.1:0 --token test")).await;
-    let login = console.request("POST /token", "", &format!("token=test&back={id}")).await;
-    let cookie = login.head.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
-    let cookie = cookie.expect("POST /token sets a cookie");
-    let mut surface = Surface::from([format!("console POST /token {}", login.status)]);
-    for route in
-        ["GET /", "GET /letters", "GET /letters/ID", "POST /letters/ID/replay", "POST /letters/ID/drop"]
-    {
-        let response = console.request(&route.replace("ID", &id), cookie, "").await;
-        surface.insert(format!("console {route} {}", response.status));
-    }
-
-    let (database, topic) = (Database::new(Dialect::Postgres).await, TestTopic::create(1).await);
-    let worker = build.worker(&database, &topic).await;
-    topic.produce(Event::new("orders", "new").record()).await;
-    wait_until_consumed(&topic, 1).await;
-    for path in ["/livez", "/readyz"] {
-        let response = worker.get(path).await;
-        surface.insert(format!("worker GET {path} {}", response.status));
-        let report = serde_json::from_str(&response.body).unwrap_or_default();
-        key_paths(&format!("worker GET {path}: "), &report, &mut surface);
+/// Lists the status of each console, health and webhook route, and the JSON keys of the health report.
+pub async fn routes(release: Release, build: Build) -> Surface {
+    let mut surface = console_routes(release, build).await;
+    let workers = busy_workers(release, build).await;
+    for (name, worker) in &workers.servers {
+        eventually(TIMEOUT, async || {
+            let report: Value = serde_json::from_str(&worker.get("/readyz").await.body)?;
+            // `outbox` is null until the worker has counted it.
+            ensure!(report["ready"] == true && report.get("outbox") != Some(&Value::Null), "{report}");
+            Ok(())
+        })
+        .await;
+        for path in ["/livez", "/readyz"] {
+            let response = worker.get(path).await;
+            surface.insert(format!("{name} GET {path} {}", response.status));
+            let report = serde_json::from_str(&response.body).unwrap_or_default();
+            key_paths(&format!("{name} GET {path}: "), &report, &mut surface);
+        }
+        let delivery = "X-GitHub-Delivery: 0194aaaa-0000-7000-8000-000000000001";
+        for (case, headers) in
+            [("signed", &[SIGNATURE, delivery][..]), ("unsigned", &[delivery]), ("keyless", &[SIGNATURE])]
+        {
+            let response = worker.request("POST /webhook", headers, "{}").await;
+            surface.insert(format!("{name} POST /webhook {case} {}", response.status));
+        }
     }
     surface
 }
 
-/// Scrapes a worker until it exports `required`. Lists metric names, types, labels and fixed label values.
-pub async fn metrics(build: Build, required: &Surface) -> Surface {
+async fn console_routes(release: Release, build: Build) -> Surface {
+    const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
+    let database = Database::from_fixture(release, Dialect::Postgres, build).await;
+    let id = database.dead_letter("binary").await;
+    let console = Server::start(build.cli_on(&database, "console --listen 127.0.0.1:0 --token test")).await;
+    let login = console.request("POST /token", &[FORM], &format!("token=test&back={id}")).await;
+    let cookie = login.head.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
+    let cookie = format!("Cookie: {}", cookie.expect("POST /token sets a cookie"));
+    let mut routes = vec!["GET /", "GET /letters", "GET /letters/ID"];
+    if release >= Release::E0707f4 {
+        routes.extend(["GET /outbox", "GET /keys?key=done&consumer=orders&as=text", "POST /letters/replay"]);
+    }
+    let mut surface = Surface::from([format!("console POST /token {}", login.status)]);
+    for route in routes.into_iter().chain(["POST /letters/ID/replay", "POST /letters/ID/drop"]) {
+        let form = if route == "POST /letters/replay" { format!("ids={id}") } else { String::new() };
+        let response = console.request(&route.replace("ID", &id), &[FORM, &cookie], &form).await;
+        surface.insert(format!("console {route} {}", response.status));
+    }
+    surface
+}
+
+/// Running workers by name, and the resources that must outlive them.
+struct Workers {
+    servers: Vec<(&'static str, Server)>,
+    _resources: (Database, TestTopic, Broker),
+}
+
+/// Starts each kind of worker that `release` had on a new database, and waits until it has applied an event.
+async fn busy_workers(release: Release, build: Build) -> Workers {
     let (database, topic) = (Database::new(Dialect::Postgres).await, TestTopic::create(1).await);
+    let broker = Broker::new();
     topic.produce(Event::new("orders", "new").record()).await;
-    let worker = build.worker(&database, &topic).await;
+    let mut servers = vec![("worker", build.worker(&database, &topic).await)];
+    if release >= Release::E0707f4 {
+        broker.publish("payments", &Event::new("payments", "new").queued("a"));
+        servers.push(("queue-worker", build.queue_worker(&database, &broker).await));
+    }
+    wait_until_consumed(&topic, 1).await;
+    broker.wait_until_acknowledged().await;
+    Workers { servers, _resources: (database, topic, broker) }
+}
+
+/// Scrapes workers until they export `required`. Lists metric names, types, labels and fixed label values.
+pub async fn metrics(release: Release, build: Build, required: &Surface) -> Surface {
+    let workers = busy_workers(release, build).await;
     eventually(TIMEOUT, async || {
-        let surface = parse_metrics(&worker.get("/metrics").await.body);
+        let mut surface = Surface::new();
+        for (_, worker) in &workers.servers {
+            surface.extend(parse_metrics(&worker.get("/metrics").await.body));
+        }
         let missing: Vec<_> = required.difference(&surface).collect();
         ensure!(missing.is_empty(), "missing metrics: {missing:#?}");
         Ok(surface)
@@ -173,7 +238,9 @@ fn parse_metrics(exposition: &str) -> Surface {
             for (label, value) in labels.split(',').filter_map(|pair| pair.split_once('=')) {
                 surface.extend(match label {
                     "quantile" => None,
-                    "consumer" | "group" | "topic" | "partition" => Some(format!("{metric} label {label}")),
+                    "consumer" | "group" | "topic" | "partition" | "source" => {
+                        Some(format!("{metric} label {label}"))
+                    }
                     _ => Some(format!("{metric} label {label}={value}")),
                 });
             }

@@ -15,14 +15,20 @@ pub struct Event {
 impl Event {
     /// Whether the handler must fail, which leaves pending work in the database.
     pub fn fails(&self) -> bool {
-        self.fragile && std::env::var_os("COMPAT_OUTAGE").is_some()
+        self.fragile && is_outage()
     }
+}
+
+pub fn is_outage() -> bool {
+    std::env::var_os("COMPAT_OUTAGE").is_some()
 }
 
 #[derive(Deserialize)]
 struct MessageArgument {
     #[serde(default)]
     headers: BTreeMap<String, String>,
+    #[cfg(feature = "since-e0707f4")]
+    id: Option<String>,
     key: Option<Vec<u8>>,
     offset: Option<i64>,
     topic_id: Option<String>,
@@ -34,6 +40,10 @@ pub fn parse_message(json: &str) -> Result<Message, BoxError> {
     let mut message = Message::builder().payload(argument.payload);
     for (name, value) in argument.headers {
         message = message.header(name, value);
+    }
+    #[cfg(feature = "since-e0707f4")]
+    if let Some(id) = argument.id {
+        message = message.id(&id);
     }
     if let Some(key) = argument.key {
         message = message.key(key);

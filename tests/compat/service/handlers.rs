@@ -2,8 +2,9 @@
 
 /// Declares handlers that only record their effect, and `apply_recording` to call one by consumer name.
 macro_rules! recording_handlers {
-    ($db:ty; $($name:ident($consumer:tt, $($options:tt)*);)*) => {
+    ($db:ty; $($(#[$condition:meta])? $name:ident($consumer:tt, $($options:tt)*);)*) => {
         $(
+            $(#[$condition])?
             #[idempotent(consumer = $consumer, $($options)*)]
             async fn $name(inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
                 record(inbox).await
@@ -12,7 +13,7 @@ macro_rules! recording_handlers {
 
         async fn apply_recording(pool: &Pool<$db>, consumer: &str, message: &Message) -> Result<Disposition, BoxError> {
             match consumer {
-                $($consumer => Ok(Box::pin(apply::<$name>(pool, message)).await?),)*
+                $($(#[$condition])? $consumer => Ok(Box::pin(apply::<$name>(pool, message)).await?),)*
                 _ => Err(format!("unknown consumer `{consumer}`").into()),
             }
         }
@@ -22,7 +23,8 @@ macro_rules! recording_handlers {
 /// Declares the shared handlers and `run`. The calling module provides `subscribe` and `apply_other`.
 macro_rules! shared_handlers {
     ($db:ty) => {
-        use handstamp::{BoxError, Disposition, Inbox, Json, Message, WorkerBuilder, apply, idempotent};
+        use handstamp::{BoxError, Disposition, Inbox, Json, Kafka, Message, Worker, WorkerBuilder};
+        use handstamp::{apply, idempotent};
         use sqlx::Pool;
 
         use crate::event::{Event, custom_key, parse_message};
@@ -31,7 +33,7 @@ macro_rules! shared_handlers {
 
         async fn record(inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
             let key = inbox.idempotency_key();
-            sqlx::query(RECORD).bind(key).bind(crate::BUILD).execute(&mut **inbox).await?;
+            sqlx::query(RECORD).bind(key).bind(crate::build_label()).execute(&mut **inbox).await?;
             Ok(())
         }
 
@@ -57,7 +59,18 @@ macro_rules! shared_handlers {
             profiles("profiles", key = header("event_id"), newer(json("/version"), per = json("/entity"), equal = skip));
             ledger("ledger", key = header("event_id"), when = header("to") == "ledger",
                 sequence(json("/version"), per = json("/entity")));
+            #[cfg(feature = "since-e0707f4")]
+            by_message_id("key-message-id", key = message_id);
+            #[cfg(feature = "since-e0707f4")]
+            in_envelope("key-connect", key = json("/id"), format = connect(json_string));
+            #[cfg(feature = "since-e0707f4")]
+            by_enveloped_content("key-connect-content", key = content_hash, format = connect);
+            #[cfg(feature = "since-e0707f4")]
+            in_frame("key-protobuf", key = header("event_id"), format = protobuf);
         }
+
+        #[cfg(feature = "since-e0707f4")]
+        crate::queues::queue_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retention = "30 days")]
@@ -77,6 +90,10 @@ macro_rules! shared_handlers {
         #[idempotent(consumer = "reports", key = header("event_id"), when = json("/to") == "reports",
             mode = stored, workers = 2)]
         async fn reports(Json(event): Json<Event>, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
+            record_unless_postponed(&event, inbox).await
+        }
+
+        async fn record_unless_postponed(event: &Event, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
             if event.fails() {
                 let delay = std::time::Duration::from_mins(5);
                 return Err(handstamp::retry_after(delay, "simulated outage").into());
@@ -85,6 +102,8 @@ macro_rules! shared_handlers {
         }
 
         pub async fn run(pool: &Pool<$db>, arguments: &[&str]) -> Result<(), BoxError> {
+            let signature = handstamp::Signature::github("test-secret");
+            let webhook = || axum::routing::post(handstamp::webhook::<by_github>(pool, signature));
             match *arguments {
                 ["migrate"] => handstamp::migrate(pool).await?,
                 ["apply", consumer, message] => {
@@ -101,10 +120,11 @@ macro_rules! shared_handlers {
                 }
                 ["confirm", key] => println!("{}", handstamp::confirm_call(pool, key).await?),
                 ["worker", topic] => {
-                    let signature = handstamp::Signature::github("test-secret");
-                    let webhook = || axum::routing::post(handstamp::webhook::<by_github>(pool, signature));
-                    Box::pin(crate::serve(pool, topic, |worker| subscribe(worker, topic), webhook)).await?;
+                    let worker = Worker::builder(pool.clone()).kafka(Kafka::from_env()?).group(topic);
+                    Box::pin(crate::serve(pool, subscribe(worker.copy_dead_letters(), topic), webhook)).await?;
                 }
+                #[cfg(feature = "since-e0707f4")]
+                ["queue-worker", broker] => Box::pin(crate::serve(pool, queue_worker(pool, broker)?, webhook)).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

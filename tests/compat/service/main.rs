@@ -1,4 +1,4 @@
-//! A small service that compiles against both the released and the current handstamp.
+//! A small service that compiles against every release and the current handstamp.
 //!
 //! ```text
 //! compat-service migrate
@@ -6,25 +6,32 @@
 //! compat-service result MESSAGE           prints the result that `orders` stored
 //! compat-service confirm IDEMPOTENCY_KEY  confirms an external call
 //! compat-service worker TOPIC             consumes in a group named after the topic
+//! compat-service queue-worker FOLDER      consumes and publishes through a folder, without Kafka
 //! ```
 //!
-//! It reads `DATABASE_URL` and `KAFKA_BROKERS`. With `COMPAT_OUTAGE` set, events marked `fragile` fail.
+//! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
+//! `COMPAT_OUTAGE` set, events marked `fragile` fail.
 
+#[cfg(feature = "since-e0707f4")]
+mod broker;
 mod event;
 mod handlers;
 mod postgres;
+#[cfg(feature = "since-e0707f4")]
+mod queues;
 mod sqlite;
 
 use std::env;
 
 use axum::routing::{MethodRouter, get};
-use handstamp::{BoxError, Kafka, Store, Worker, WorkerBuilder};
+use handstamp::{BoxError, Store, WorkerBuilder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use sqlx::Pool;
 use tokio::net::TcpListener;
 
-/// Stored with every effect. The released build has a different package name.
-const BUILD: &str = env!("CARGO_PKG_NAME");
+fn build_label() -> String {
+    env::var("COMPAT_BUILD").unwrap_or_default()
+}
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -42,14 +49,11 @@ async fn main() -> Result<(), BoxError> {
 /// Migrates, then runs a worker until SIGTERM. Serves health, metrics and a webhook on a free loopback port.
 async fn serve<DB: Store>(
     pool: &Pool<DB>,
-    group: &str,
-    subscribe: impl FnOnce(WorkerBuilder<DB, ()>) -> WorkerBuilder<DB, ()>,
+    worker: WorkerBuilder<DB, ()>,
     webhook: impl FnOnce() -> MethodRouter,
 ) -> Result<(), BoxError> {
     let metrics = PrometheusBuilder::new().install_recorder()?;
     handstamp::migrate(pool).await?;
-    let kafka = Kafka::from_env()?;
-    let worker = subscribe(Worker::builder(pool.clone()).kafka(kafka).group(group).copy_dead_letters());
     let routes = worker.health().routes();
     let routes = routes.route("/metrics", get(async move || metrics.render())).route("/webhook", webhook());
     let listener = TcpListener::bind("127.0.0.1:0").await?;

@@ -34,7 +34,7 @@ async fn call_provider(event: &Event, effects: &mut Effects) {
         println!("repeating the call");
     }
     let key = effects.call().idempotency_key.clone();
-    effects.execute(RECORD, (key, crate::BUILD.to_owned()));
+    effects.execute(RECORD, (key, crate::build_label()));
 }
 
 async fn apply_other(

@@ -92,6 +92,40 @@ handlers! { (_: &mut Inbox<Db>):
     [key = message_key, crate = reexport::renamed]
 }
 
+// Since e0707f4.
+handlers! { (_: Json<u8>, _: &mut Inbox<Db>):
+    [key = message_id]
+    [key = uuid(message_id)]
+    [key = (header("tenant"), message_id)]
+
+    [key = json("/id"), format = connect]
+    [key = json("/id"), format = json_string]
+    [key = json("/id"), format = connect(json_string)]
+
+    [key = message_key, isolation = read_committed]
+    [key = message_key, isolation = repeatable_read]
+    [key = message_key, isolation = serializable]
+}
+
+#[cfg(feature = "protobuf")]
+handlers! { (_: handstamp::Protobuf<String>, _: &mut Inbox<Db>):
+    [key = message_key, format = protobuf]
+    [key = message_key, format = protobuf(index = [1, 0])]
+}
+
+#[cfg(feature = "avro")]
+static REGISTRY: std::sync::LazyLock<handstamp::SchemaRegistry> =
+    std::sync::LazyLock::new(|| handstamp::SchemaRegistry::new("https://registry.example.com"));
+
+#[cfg(feature = "avro")]
+handlers! { (_: Json<u8>, _: &mut Inbox<Db>):
+    [key = json("/id"), format = avro]
+    [key = json("/id"), format = avro(tagged)]
+    [key = json("/id"), format = avro(json_string)]
+    [key = json("/id"), format = avro(registry = REGISTRY)]
+    [key = json("/id"), format = avro(tagged, json_string, registry = REGISTRY)]
+}
+
 handlers! { (_: Payload, _: Text, _: Headers, _: EventId, _: Position, _: Message, _: &mut Inbox<Db>): [key = position] }
 handlers! { (_: Option<Json<u8>>, _: Result<Json<u8>, BoxError>, _: &mut Inbox<Db>): [key = position] }
 handlers! { (_: &mut Inbox<Db>, _: (CloudEvent<u8>, EventId), _: Custom): [key = position] }
@@ -118,6 +152,11 @@ fn apply_is_send(pool: sqlx::Pool<Db>, message: Message) -> impl Send {
 fn worker_is_send(pool: sqlx::Pool<Db>) -> impl Send {
     let consumers = handstamp::consumers![single => "a", bulk => ["a", "b"]];
     handstamp::Worker::builder(pool).state(String::new()).consumers(consumers).run()
+}
+
+fn queue_worker_is_send(pool: sqlx::Pool<Db>) -> impl Send {
+    let worker = handstamp::Worker::builder(pool).state(String::new());
+    worker.consume_from::<single>(Custom).consume_enqueued::<bulk>().publish_to("sink", Custom).run()
 }
 
 #[cfg(feature = "postgres")]

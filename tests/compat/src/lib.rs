@@ -1,4 +1,4 @@
-//! Compile test: this library builds only while the released API exists under the enabled features.
+//! Compile test: this library builds only while the API of every release exists under the enabled features.
 #![allow(dead_code, reason = "the items are type-checked, never called")]
 
 #[rustfmt::skip]
@@ -6,4 +6,5 @@
 mod api;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod attribute;
+mod queues;
 mod traits;

@@ -36,6 +36,17 @@ impl handstamp::testing::Look for Custom {
     }
 }
 
+#[cfg(feature = "http")]
+impl handstamp::Verifier for Custom {
+    async fn verify(&self, _: &axum::http::request::Parts, _: &[u8]) -> Result<(), handstamp::VerifyError> {
+        Ok(())
+    }
+
+    fn secret_headers(&self) -> &[&str] {
+        &[]
+    }
+}
+
 struct Manual<DB>(PhantomData<fn() -> DB>);
 
 impl<DB: Store> Handler for Manual<DB> {

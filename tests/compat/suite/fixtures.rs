@@ -1,4 +1,4 @@
-//! The current build continues from a database that the release wrote. `record_release.rs` shows its content.
+//! The current build continues from a database that a release wrote. `record_release.rs` shows its content.
 
 use handstamp_tests::TestTopic;
 use serde_json::{Value, json};
@@ -6,28 +6,15 @@ use serde_json::{Value, json};
 use crate::harness::build::Build::{Current, Released};
 use crate::harness::build::run;
 use crate::harness::database::{Database, Dialect};
-use crate::harness::events::{Event, WITHOUT_FINGERPRINT, key_samples, undecodable};
+use crate::harness::events::{
+    Event, WITHOUT_FINGERPRINT, encoding_samples, key_samples, keyless, undecodable,
+};
+use crate::harness::release::Release;
 use crate::harness::wait_until_consumed;
 
-macro_rules! on_both_databases {
-    ($($test:ident,)*) => {$(
-        mod $test {
-            #[tokio::test]
-            async fn postgres() {
-                super::$test(super::Dialect::Postgres).await;
-            }
-
-            #[tokio::test]
-            async fn sqlite() {
-                super::$test(super::Dialect::Sqlite).await;
-            }
-        }
-    )*};
-}
-
-on_both_databases! {
+on_both_databases! { since Ac3c584:
     old_events_are_duplicates,
-    changed_payloads_are_collisions,
+    added_whitespace_collides_only_with_raw_fingerprints,
     idempotency_keys_are_unchanged,
     derived_event_ids_are_unchanged,
     versions_still_reject_stale_events,
@@ -37,8 +24,19 @@ on_both_databases! {
     pending_work_completes,
 }
 
-async fn upgraded(dialect: Dialect) -> Database {
-    Database::from_fixture(dialect, Current).await
+on_both_databases! { since E0707f4:
+    canonical_fingerprints_tell_resends_from_collisions,
+    keyless_messages_are_not_parked_again,
+}
+
+per_release! { since Ac3c584:
+    unanswered_call_is_repeated_with_on_unknown_retry,
+    unanswered_call_is_parked_with_on_unknown_park,
+    confirmed_call_is_not_repeated,
+}
+
+async fn upgraded(release: Release, dialect: Dialect) -> Database {
+    Database::from_fixture(release, dialect, Current).await
 }
 
 async fn apply(database: &Database, event: Event) -> String {
@@ -49,21 +47,24 @@ async fn assert_no_effects(database: &Database) {
     assert_eq!(database.applied(Current, "").await, Vec::<String>::new());
 }
 
-async fn old_events_are_duplicates(dialect: Dialect) {
-    let database = upgraded(dialect).await;
-    for (consumer, message) in key_samples(dialect) {
+async fn old_events_are_duplicates(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
+    for (consumer, message) in key_samples(release, dialect) {
         assert_eq!(Current.apply(&database, consumer, &message).await, "duplicate", "{consumer}: {message}");
     }
     assert_no_effects(&database).await;
 }
 
-async fn changed_payloads_are_collisions(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn added_whitespace_collides_only_with_raw_fingerprints(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     let mut collisions = 0;
-    for (consumer, mut message) in key_samples(dialect) {
-        // Trailing whitespace changes the fingerprint but not the key.
+    // Whitespace is significant in Protobuf.
+    for (consumer, mut message) in
+        key_samples(release, dialect).into_iter().filter(|(name, _)| *name != "key-protobuf")
+    {
+        // Trailing whitespace changes the raw fingerprint, but neither the canonical one nor the key.
         message["payload"] = format!("{} ", message["payload"].as_str().expect("a text payload")).into();
-        let collides = !WITHOUT_FINGERPRINT.contains(&consumer);
+        let collides = release < Release::E0707f4 && !WITHOUT_FINGERPRINT.contains(&consumer);
         let expected = if collides { "parked" } else { "duplicate" };
         assert_eq!(Current.apply(&database, consumer, &message).await, expected, "{consumer}: {message}");
         collisions += usize::from(collides);
@@ -72,22 +73,35 @@ async fn changed_payloads_are_collisions(dialect: Dialect) {
     assert_no_effects(&database).await;
 }
 
+async fn canonical_fingerprints_tell_resends_from_collisions(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
+    let samples = encoding_samples(dialect);
+    for sample in &samples {
+        for (message, expected) in [(&sample.equivalent, "duplicate"), (&sample.different, "parked")] {
+            let disposition = Current.apply(&database, sample.consumer, message).await;
+            assert_eq!(disposition, expected, "{}: {message}", sample.consumer);
+        }
+    }
+    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'collision'").await, samples.len());
+    assert_no_effects(&database).await;
+}
+
 /// External providers deduplicate by these keys.
-async fn idempotency_keys_are_unchanged(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn idempotency_keys_are_unchanged(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     database.execute("DELETE FROM handstamp.inbox").await;
     if dialect == Dialect::Postgres {
         database.execute("DELETE FROM handstamp.inbox_by_day").await;
     }
-    for (consumer, message) in key_samples(dialect) {
+    for (consumer, message) in key_samples(release, dialect) {
         assert_eq!(Current.apply(&database, consumer, &message).await, "applied", "{consumer}: {message}");
     }
-    assert_eq!(database.applied(Current, "key-").await, database.applied(Released, "key-").await);
+    assert_eq!(database.applied(Current, "key-").await, database.applied(Released(release), "key-").await);
 }
 
 /// Downstream consumers deduplicate by these ids.
-async fn derived_event_ids_are_unchanged(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn derived_event_ids_are_unchanged(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     let released = database.column("event_id", "handstamp.outbox").await;
     for table in ["inbox", "results", "outbox"] {
         database.execute(&format!("DELETE FROM handstamp.{table}")).await;
@@ -96,22 +110,22 @@ async fn derived_event_ids_are_unchanged(dialect: Dialect) {
     assert_eq!(database.column("event_id", "handstamp.outbox").await, released);
 }
 
-async fn versions_still_reject_stale_events(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn versions_still_reject_stale_events(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     assert_eq!(apply(&database, Event::versioned("profiles", 4)).await, "stale");
     assert_eq!(apply(&database, Event::versioned("profiles", 6)).await, "applied");
     assert_eq!(apply(&database, Event::dated(11)).await, "stale");
     assert_eq!(apply(&database, Event::dated(13)).await, "applied");
 }
 
-async fn stored_results_are_readable(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn stored_results_are_readable(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     let message = Event::invoiced().message().to_string();
     assert_eq!(run(Current.service(&database, &["result", &message])).await, "invoice 42");
 }
 
-async fn dead_letters_keep_their_message(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn dead_letters_keep_their_message(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     let show = format!("dlq show {} --json", database.dead_letter("binary").await);
     let shown: Value =
         serde_json::from_str(&run(Current.cli_on(&database, &show)).await).expect("JSON output");
@@ -128,16 +142,22 @@ async fn dead_letters_keep_their_message(dialect: Dialect) {
     }
 }
 
-async fn parked_messages_are_not_parked_again(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn parked_messages_are_not_parked_again(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     let before = database.count("handstamp.dead_letters").await;
     Current.apply(&database, "orders", &undecodable()).await;
     assert_eq!(database.count("handstamp.dead_letters").await, before);
 }
 
+async fn keyless_messages_are_not_parked_again(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
+    Current.apply(&database, "orders", &keyless()).await;
+    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'key'").await, 1);
+}
+
 /// One test, because a worker resumes all kinds of pending work at once.
-async fn pending_work_completes(dialect: Dialect) {
-    let database = upgraded(dialect).await;
+async fn pending_work_completes(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
     let (topic, invoices) = (TestTopic::create(1).await, TestTopic::create(1).await);
     database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", invoices.name())).await;
     let outbox_id = database.column("event_id", "handstamp.outbox").await.pop().expect("an outbox row");
@@ -148,7 +168,8 @@ async fn pending_work_completes(dialect: Dialect) {
     wait_until_consumed(&topic, 1).await;
     database.wait_for_count("applied WHERE idempotency_key = 'orders:requested'", 1).await;
     run(Current.cli_on(&database, &format!("dlq replay {}", database.dead_letter("failed").await))).await;
-    let pending = "closed_at IS NULL AND reason IN ('stored', 'early', 'failed', 'blocked')";
+    let pending = "closed_at IS NULL AND reason IN ('stored', 'early', 'failed', 'blocked')
+        AND consumer IN (SELECT id FROM handstamp.consumers WHERE name IN ('orders', 'reports', 'ledger'))";
     database.wait_for_count(&format!("handstamp.dead_letters WHERE {pending}"), 0).await;
     database.wait_for_count("handstamp.outbox", 0).await;
     worker.stop().await;
@@ -168,9 +189,8 @@ async fn pending_work_completes(dialect: Dialect) {
     }
 }
 
-#[tokio::test]
-async fn unanswered_call_is_repeated_with_on_unknown_retry() {
-    let database = upgraded(Dialect::Postgres).await;
+async fn unanswered_call_is_repeated_with_on_unknown_retry(release: Release) {
+    let database = upgraded(release, Dialect::Postgres).await;
     assert_eq!(
         apply(&database, Event::fragile("charges", "unanswered")).await,
         "repeating the call\napplied"
@@ -179,17 +199,15 @@ async fn unanswered_call_is_repeated_with_on_unknown_retry() {
     assert_eq!(database.count("handstamp.leases WHERE idempotency_key = 'charges:unanswered'").await, 0);
 }
 
-#[tokio::test]
-async fn unanswered_call_is_parked_with_on_unknown_park() {
-    let database = upgraded(Dialect::Postgres).await;
+async fn unanswered_call_is_parked_with_on_unknown_park(release: Release) {
+    let database = upgraded(release, Dialect::Postgres).await;
     assert_eq!(apply(&database, Event::fragile("refunds", "unanswered")).await, "parked");
     assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'unknown'").await, 1);
     assert_no_effects(&database).await;
 }
 
-#[tokio::test]
-async fn confirmed_call_is_not_repeated() {
-    let database = upgraded(Dialect::Postgres).await;
+async fn confirmed_call_is_not_repeated(release: Release) {
+    let database = upgraded(release, Dialect::Postgres).await;
     assert_eq!(apply(&database, Event::fragile("charges", "confirmed")).await, "applied");
     assert_no_effects(&database).await;
 }

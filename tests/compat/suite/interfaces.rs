@@ -1,57 +1,86 @@
-//! Everything that the release exposed still exists. Additions are allowed.
+//! Everything that a release exposed still exists. Additions are allowed.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
 
 use crate::harness::build::Build::Current;
-use crate::harness::released;
+use crate::harness::release::Release;
 use crate::harness::surface::{self, Surface};
 
-fn recorded(name: &str) -> Surface {
-    let text = std::fs::read_to_string(released(name)).expect("read the list");
+per_release! { since Ac3c584:
+    released_commands_and_flags_exist,
+    released_json_keys_exist,
+    released_routes_exist,
+    released_metrics_and_labels_exist,
+}
+
+fn recorded(release: Release, name: &str) -> Surface {
+    let text = fs::read_to_string(release.file(name)).expect("read the list");
     assert!(!text.is_empty(), "{name} is empty");
     text.lines().map(str::to_owned).collect()
 }
 
-fn assert_contains(current: &Surface, name: &str) {
-    let missing = &recorded(name) - current;
-    assert!(missing.is_empty(), "entries of released/{name} no longer exist: {missing:#?}");
+fn assert_contains(current: &Surface, release: Release, name: &str) {
+    let missing = &recorded(release, name) - current;
+    assert!(
+        missing.is_empty(),
+        "entries of released/{}/{name} no longer exist: {missing:#?}",
+        release.commit()
+    );
 }
 
-#[tokio::test]
-async fn released_commands_and_flags_exist() {
-    assert_contains(&surface::commands(Current).await, "commands.txt");
+async fn released_commands_and_flags_exist(release: Release) {
+    assert_contains(&surface::commands(Current).await, release, "commands.txt");
 }
 
-#[tokio::test]
-async fn released_json_keys_exist() {
-    assert_contains(&surface::json_keys(Current).await, "json-keys.txt");
+async fn released_json_keys_exist(release: Release) {
+    assert_contains(&surface::json_keys(release, Current).await, release, "json-keys.txt");
 }
 
-#[tokio::test]
-async fn released_routes_exist() {
-    assert_contains(&surface::routes(Current).await, "routes.txt");
+async fn released_routes_exist(release: Release) {
+    assert_contains(&surface::routes(release, Current).await, release, "routes.txt");
 }
 
-#[tokio::test]
-async fn released_metrics_and_labels_exist() {
-    surface::metrics(Current, &recorded("metrics.txt")).await;
+async fn released_metrics_and_labels_exist(release: Release) {
+    surface::metrics(release, Current, &recorded(release, "metrics.txt")).await;
+}
+
+#[test]
+fn every_recorded_release_is_listed() {
+    let folders =
+        fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("released")).expect("read the folder");
+    let recorded: BTreeSet<_> = folders.map(|folder| folder.expect("read the folder").path()).collect();
+    assert_eq!(recorded, Release::ALL.map(|release| release.file("")).into());
 }
 
 #[test]
 fn json_keys_cover_every_released_command_with_json_output() {
-    let (commands, keys) = (recorded("commands.txt"), recorded("json-keys.txt"));
-    let with_json =
-        commands.iter().filter_map(|line| line.strip_prefix("handstamp ")?.strip_suffix(" --json"));
-    let covered = keys.iter().filter_map(|line| line.split(':').next());
-    assert_eq!(covered.collect::<BTreeSet<_>>(), with_json.collect());
+    for release in Release::ALL {
+        let (commands, keys) = (recorded(release, "commands.txt"), recorded(release, "json-keys.txt"));
+        let with_json =
+            commands.iter().filter_map(|line| line.strip_prefix("handstamp ")?.strip_suffix(" --json"));
+        let covered = keys.iter().filter_map(|line| line.split(':').next());
+        assert_eq!(covered.collect::<BTreeSet<_>>(), with_json.collect(), "{release:?}");
+    }
 }
 
 #[test]
 fn compile_test_covers_every_line_of_the_released_api() {
-    let items = include_str!("../src/api.rs").split(" line_").skip(1);
-    let covered: BTreeSet<usize> =
-        items.filter_map(|item| item.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()).collect();
-    let listing = std::fs::read_to_string(released("public-api.txt")).expect("read the list");
-    let missing: Vec<_> = (1..).zip(listing.lines()).filter(|(line, _)| !covered.contains(line)).collect();
-    assert!(missing.is_empty(), "run generate_api.py; not covered: {missing:#?}");
+    for release in Release::ALL {
+        let commit = release.commit();
+        assert!(
+            include_str!("../src/api/mod.rs").contains(&format!("mod {commit};")),
+            "{commit} is not compiled"
+        );
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/api/{commit}.rs"));
+        let source = fs::read_to_string(source).expect("read the compile test");
+        let items = source.split(" line_").skip(1);
+        let covered: BTreeSet<usize> =
+            items.filter_map(|item| item.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()).collect();
+        let listing = fs::read_to_string(release.file("public-api.txt")).expect("read the list");
+        let missing: Vec<_> =
+            (1..).zip(listing.lines()).filter(|(line, _)| !covered.contains(line)).collect();
+        assert!(missing.is_empty(), "run generate_api.py; not covered in {commit}: {missing:#?}");
+    }
 }

@@ -1,0 +1,48 @@
+//! The releases that the current version must stay compatible with.
+
+use std::path::{Path, PathBuf};
+
+/// A release, named after its commit. Later releases compare greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Release {
+    /// Schema 14.
+    Ac3c584,
+    /// Schema 22. Adds queues, sinks, formats and canonical fingerprints.
+    E0707f4,
+}
+
+/// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
+#[allow(unused_macros, reason = "the recorder takes its release from the environment")]
+macro_rules! release_tests {
+    (since Ac3c584: $($call:tt)*) => {
+        release_tests!(ac3c584 = Ac3c584: $($call)*);
+        release_tests!(since E0707f4: $($call)*);
+    };
+    (since E0707f4: $($call:tt)*) => {
+        release_tests!(e0707f4 = E0707f4: $($call)*);
+    };
+    ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
+        #[tokio::test]
+        async fn $name() {
+            Box::pin($test(crate::harness::release::Release::$release $(, $argument)*)).await;
+        }
+    };
+}
+
+impl Release {
+    pub const ALL: [Self; 2] = [Self::Ac3c584, Self::E0707f4];
+
+    pub fn commit(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    /// Returns the path of a file recorded from this release.
+    pub fn file(self, name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(self.commit()).join(name)
+    }
+
+    /// Returns the source tree that `build-release` extracts and builds.
+    pub fn tree(self) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/compat").join(self.commit())
+    }
+}

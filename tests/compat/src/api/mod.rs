@@ -1,0 +1,4 @@
+//! One generated module per release.
+
+mod ac3c584;
+mod e0707f4;
