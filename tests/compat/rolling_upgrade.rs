@@ -25,6 +25,8 @@ const LOAD: [(&str, usize); 3] = [("orders", 10), ("reports", 1), ("charges", 1)
 /// The queue handler, which also publishes to the sink. It gets one new event per tick.
 const QUEUE: &str = "payments";
 const TICK: Duration = Duration::from_millis(100);
+/// The producer pauses at this many unapplied events, so that a slow machine builds no backlog that it cannot drain.
+const MAX_BACKLOG: usize = 100;
 
 /// The servers that both versions use.
 struct Deployment {
@@ -146,6 +148,9 @@ impl Deployment {
         let mut with_duplicates = false;
         while !finished.get() {
             ticks.tick().await;
+            if events.len() >= self.database.count("applied").await + MAX_BACKLOG {
+                continue;
+            }
             with_duplicates = !with_duplicates;
             let mut records = Vec::new();
             for consumer in
