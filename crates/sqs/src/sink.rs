@@ -1,6 +1,6 @@
 //! Publishes outbox events.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -52,11 +52,14 @@ impl SqsSink {
 
     async fn connect(&self, queue: &str) -> Result<(&Client, String), SourceError> {
         let client = self.client.get_or_try_init(|| Box::pin(from_environment(""))).await?;
-        let mut urls = self.urls.lock().await;
-        if !urls.contains_key(queue) {
-            urls.insert(queue.to_owned(), Box::pin(queue_url(client, queue, None)).await?);
+        // The lock is not held during the request, so that one queue's lookup cannot time out the others.
+        let known = self.urls.lock().await.get(queue).cloned();
+        if let Some(url) = known {
+            return Ok((client, url));
         }
-        Ok((client, urls[queue].clone()))
+        let url = Box::pin(queue_url(client, queue, None)).await?;
+        self.urls.lock().await.insert(queue.to_owned(), url.clone());
+        Ok((client, url))
     }
 
     /// Returns one result per entry. All stay pending if SQS refuses the request because of one of several.
@@ -105,9 +108,11 @@ impl Sink for SqsSink {
             .iter()
             .map(|event| event.payload.as_ref().is_some_and(|payload| payload.len() > LARGE_BYTES))
             .collect();
+        let mut failed_queues = HashSet::<&String>::new();
         // A round that starts late would time out, and its events would be sent twice.
         while started.elapsed() < limit / 2 {
-            let round = next_round(events, &results, |event| is_fifo(&event.topic));
+            let mut round = next_round(events, &results, |event| is_fifo(&event.topic));
+            round.retain(|&index| !failed_queues.contains(&events[index].topic));
             if round.is_empty() {
                 break;
             }
@@ -131,9 +136,12 @@ impl Sink for SqsSink {
                 .map(|(queue, batch)| timeout_at(started + limit, self.send_batch(queue, batch)))
                 .collect();
             let answers = join_all(requests).await;
-            for ((_, batch), answer) in batches.iter().zip(answers) {
+            for ((queue, batch), answer) in batches.iter().zip(answers) {
                 let answer =
                     answer.unwrap_or_else(|_| Err(SourceError::unavailable("SQS did not answer in time")));
+                if answer.is_err() {
+                    failed_queues.insert(*queue);
+                }
                 let sent = answer.unwrap_or_else(|error| batch.iter().map(|_| failed(&error)).collect());
                 for (&(index, _), sent) in batch.iter().zip(sent) {
                     alone[index] = matches!(sent, Sent::Pending);
