@@ -180,7 +180,8 @@ tests:
             exp_annotations:
               summary: "c parked messages from t"
               description: >-
-                Run `handstamp dlq list c` for the reasons, then replay or drop the dead letters.
+                Run `handstamp dlq list c`. It shows which dead letters will be retried automatically. Replay or drop
+                those that need you.
               runbook: docs/runbook.md#handstampparked
       - eval_time: 5m
         alertname: HandstampCollision
@@ -700,3 +701,78 @@ tests:
       - expr: count_over_time(ALERTS[1h])
         eval_time: 60m
         exp_samples: []
+
+  - name: a partition's leader stays unreachable
+    interval: 1m
+    input_series:
+      - series: 'handstamp_unreachable_partitions{group="x"}'
+        values: '0x10 3x20 0x10'
+      - series: 'handstamp_unreachable_partitions{group="brief"}'
+        values: '0x13 1 1 0x25'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: HandstampPartitionsUnreachable
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampPartitionsUnreachable
+        exp_alerts:
+          - exp_labels: { severity: critical, group: x }
+            exp_annotations:
+              summary: "x cannot reach the leaders of 3 partitions"
+              description: >-
+                Their records wait, and their lag is unknown. /readyz names the partitions. Check that each has a
+                leader, and that the worker can connect to every broker.
+              runbook: docs/runbook.md#handstamppartitionsunreachable
+      - eval_time: 35m
+        alertname: HandstampPartitionsUnreachable
+        exp_alerts: []
+
+  - name: a message is retried without progress
+    interval: 1m
+    input_series:
+      - series: 'handstamp_no_progress{consumer="x", topic="t"}'
+        values: '0x10 1x20 0x10'
+      - series: 'handstamp_no_progress{consumer="brief", topic="t"}'
+        values: '0x13 1 1 0x25'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: HandstampNoProgress
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampNoProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x, topic: t }
+            exp_annotations:
+              summary: "x keeps retrying a message from t"
+              description: >-
+                The messages ordered after it wait. /readyz shows the message and its error. Look for a locked row, or a
+                failing handler with on_failure = block.
+              runbook: docs/runbook.md#handstampnoprogress
+      - eval_time: 35m
+        alertname: HandstampNoProgress
+        exp_alerts: []
+
+  - name: a consumer stays paused
+    interval: 1m
+    input_series:
+      - series: 'handstamp_consumer_paused{consumer="x"}'
+        values: '0x10 1x20 0x10'
+      - series: 'handstamp_consumer_paused{consumer="brief"}'
+        values: '0x13 1 1 0x25'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: HandstampConsumerPaused
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampConsumerPaused
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x }
+            exp_annotations:
+              summary: "x is paused by an operator or its park limit"
+              description: >-
+                It does not resume by itself. /readyz shows the reason. Fix the cause, then run `handstamp consumers
+                resume x`.
+              runbook: docs/runbook.md#handstampconsumerpaused
+      - eval_time: 35m
+        alertname: HandstampConsumerPaused
+        exp_alerts: []

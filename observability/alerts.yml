@@ -86,7 +86,8 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} parked messages from {{ $labels.topic }}"
           description: >-
-            Run `handstamp dlq list {{ $labels.consumer }}` for the reasons, then replay or drop the dead letters.
+            Run `handstamp dlq list {{ $labels.consumer }}`. It shows which dead letters will be retried automatically.
+            Replay or drop those that need you.
           runbook: docs/runbook.md#handstampparked
 
       - alert: HandstampCrashed
@@ -360,3 +361,39 @@ groups:
             Its workers are down, cannot write to the database, or cannot be scraped. If you retired or renamed the
             consumer, silence this alert for a day.
           runbook: docs/runbook.md#handstampnoworker
+
+      - alert: HandstampPartitionsUnreachable
+        expr: sum by (group) (handstamp_unreachable_partitions) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.group }} cannot reach the leaders of {{ $value }} partitions"
+          description: >-
+            Their records wait, and their lag is unknown. /readyz names the partitions. Check that each has a leader,
+            and that the worker can connect to every broker.
+          runbook: docs/runbook.md#handstamppartitionsunreachable
+
+      - alert: HandstampNoProgress
+        expr: max by (consumer, topic) (handstamp_no_progress) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.consumer }} keeps retrying a message from {{ $labels.topic }}"
+          description: >-
+            The messages ordered after it wait. /readyz shows the message and its error. Look for a locked row, or a
+            failing handler with on_failure = block.
+          runbook: docs/runbook.md#handstampnoprogress
+
+      - alert: HandstampConsumerPaused
+        expr: max by (consumer) (handstamp_consumer_paused) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.consumer }} is paused by an operator or its park limit"
+          description: >-
+            It does not resume by itself. /readyz shows the reason. Fix the cause, then run
+            `handstamp consumers resume {{ $labels.consumer }}`.
+          runbook: docs/runbook.md#handstampconsumerpaused
