@@ -81,6 +81,21 @@ async fn the_printed_script_beside_an_open_report_does_not_block_claims() {
 }
 
 #[tokio::test]
+async fn a_migration_passes_slow_handlers_that_overlap_without_a_gap() {
+    let database = database_at(23).await;
+    let mut handlers = tokio::task::JoinSet::new();
+    for _ in 0..4 {
+        let mut worker = session(&database, "").await;
+        handlers.spawn(async move {
+            while worker.execute("SELECT FROM handstamp.consumers; SELECT pg_sleep(1)").await.is_ok() {}
+        });
+        tokio::time::sleep(std::time::Duration::from_millis(250)).await;
+    }
+    migrate(&database.pool).await.unwrap();
+    assert!(handlers.try_join_next().is_none(), "a handler failed");
+}
+
+#[tokio::test]
 async fn a_request_that_autovacuum_yields_to_does_not_block_claims() {
     let database = database_at(19).await;
     let mut vacuum = session(&database, "BEGIN; LOCK handstamp.inbox IN SHARE UPDATE EXCLUSIVE MODE").await;

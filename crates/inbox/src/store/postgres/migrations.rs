@@ -227,6 +227,8 @@ fn changed_tables(sql: &str) -> Vec<&str> {
 ///
 /// - A request for a table lock blocks every statement that arrives after it, so it waits briefly and is retried. The
 ///   exception block releases the table locks and keeps the advisory lock, so only one process at a time retries.
+/// - If the transactions that were in the way end within seconds, they are handlers and not a report. Handlers may
+///   overlap without a gap, so the next request waits long enough for them to finish.
 /// - Autovacuum yields only to a request that has waited for `deadlock_timeout`. `SHARE UPDATE EXCLUSIVE` can wait that
 ///   long, because it blocks neither reads nor writes.
 /// - The version checks let a script run again after a failure, and stop psql from continuing past one.
@@ -238,6 +240,9 @@ DECLARE
     latest   int4 := 0;
     deadline timestamptz;
     changed  regclass;
+    patience interval := '300 ms';
+    gave_up  timestamptz;
+    holders  text[];
 BEGIN
     PERFORM pg_advisory_xact_lock({lock});
     IF to_regclass('handstamp.migrations') IS NOT NULL THEN
@@ -256,7 +261,7 @@ BEGIN
             FOREACH changed IN ARRAY '{{tables}}'::text[] LOOP
                 EXECUTE format('LOCK TABLE %s IN SHARE UPDATE EXCLUSIVE MODE', changed);
             END LOOP;
-            PERFORM set_config('lock_timeout', '300ms', true);
+            PERFORM set_config('lock_timeout', (extract(epoch FROM patience) * 1000)::int4::text, true);
             EXECUTE $sql$
 {sql}$sql$;
             RETURN;
@@ -266,7 +271,21 @@ BEGIN
                       'in pg_stat_activity or stop the workers, then migrate again' USING ERRCODE = 'lock_not_available';
             END IF;
         END;
-        PERFORM pg_sleep(1);
+        gave_up := clock_timestamp();
+        holders := ARRAY(SELECT virtualtransaction FROM pg_locks
+                         WHERE granted AND pid <> pg_backend_pid()
+                           AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                           AND relation = ANY ('{{tables}}'::text[]::regclass[]::oid[]));
+        LOOP
+            PERFORM pg_sleep(0.25);
+            IF NOT EXISTS (SELECT FROM pg_locks WHERE virtualtransaction = ANY (holders)) THEN
+                patience := least(patience + 2 * (clock_timestamp() - gave_up), '5 s');
+                EXIT;
+            ELSIF clock_timestamp() > gave_up + interval '5 s' THEN
+                patience := '300 ms';
+                EXIT;
+            END IF;
+        END LOOP;
     END LOOP;
 END $migration$;
 ";
