@@ -113,6 +113,12 @@ impl<DB: Store> LockWatcher<DB> {
         (tokio::join!(commit, self.cancel()).0, true)
     }
 
+    /// Returns whether the server confirms that the transaction is still open.
+    pub(super) async fn is_open(&self) -> bool {
+        let probe = self.ask(|connection, id| Box::pin(DB::probe_locks(connection, id))).await;
+        probe.is_some_and(|probe| probe != LockProbe::Failed)
+    }
+
     async fn interruption(&mut self) -> Interruption {
         while let Some(delay) = self.watch.delay(self.now()) {
             sleep(delay.into()).await;

@@ -438,7 +438,8 @@ impl<DB: Store> Inbox<DB> {
         let (Some(consumer), Some(key)) = (self.claimed, key.map(Key::stored)) else {
             return failure;
         };
-        if self.transaction.has_dropped_begin() {
+        // While the transaction is open, no statement has run outside it. Asking its own connection would end it.
+        if self.transaction.has_dropped_begin() && self.transaction.watch_locks().is_open().await {
             return failure;
         }
         let pool = self.transaction.pool().clone();

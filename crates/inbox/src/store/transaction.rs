@@ -96,8 +96,8 @@ impl<DB: Store> Transaction<DB> {
         depth(&self.connection)
     }
 
-    /// Returns whether the handler has just dropped a pending `begin()`. sqlx then queues a ROLLBACK of the whole
-    /// transaction. It has not sent it yet, so no statement has run outside the transaction.
+    /// Returns whether the handler may just have dropped a pending `begin()`. sqlx then queues a ROLLBACK of the whole
+    /// transaction, and sends it before the next statement.
     pub(crate) fn has_dropped_begin(&self) -> bool {
         DB::TransactionManager::get_transaction_depth(&self.connection) == 0 && self.connection.should_flush()
     }

@@ -20,6 +20,7 @@ mod collisions;
 mod days;
 #[path = "../both/delivery.rs"]
 mod delivery;
+mod dropped_begin;
 #[path = "../both/duplicates.rs"]
 mod duplicates;
 mod effects;
