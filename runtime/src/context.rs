@@ -19,7 +19,7 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent jobs of each Kafka group and each queue.
     pub(crate) max_running: usize,
-    /// Lets one replay at a time use a spare connection.
+    /// Limits replays to a third of the pool. Each consumer runs one at a time.
     pub(crate) replay_slot: Semaphore,
 }
 

@@ -75,7 +75,7 @@ impl<DB: Store> Supervisor<DB> {
             pauses: Pauses::default(),
             intervals,
             max_running,
-            replay_slot: Semaphore::new(1),
+            replay_slot: Semaphore::new((pool.options().get_max_connections() as usize / 3).max(1)),
         });
 
         let publishes = consumers.iter().any(|(consumer, _)| consumer.publishes());

@@ -4,12 +4,14 @@
 //! message would be quadratic. One cursor therefore passes each row once. The successor of a finished message is looked
 //! up by its key. A second, slower cursor cycles behind the first for rows that became due later.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use crate::Millis;
 
 /// The number of due rows that one scan examines.
 const PAGE: usize = 500;
+/// How many of the oldest candidates get a turn before an older row gets another.
+const ROUND: usize = 32;
 /// The pause after a page of new rows of which none can run, while there is no other work.
 const BLOCKED_DELAY: Millis = Millis(25);
 
@@ -37,6 +39,8 @@ pub struct HeldSearch {
     front: Cursor,
     rear: Cursor,
     candidates: BTreeSet<i64>,
+    /// The candidates that are next. Without it, two old rows that fail slowly could alternate for ever.
+    round: VecDeque<i64>,
 }
 
 impl HeldSearch {
@@ -91,7 +95,13 @@ impl HeldSearch {
 
     /// Removes and returns the oldest candidates.
     pub fn take(&mut self, count: usize) -> Vec<i64> {
-        std::iter::from_fn(|| self.candidates.pop_first()).take(count).collect()
+        let next = || {
+            if self.round.is_empty() {
+                self.round.extend(self.candidates.iter().take(ROUND));
+            }
+            self.candidates.take(&self.round.pop_front()?)
+        };
+        std::iter::from_fn(next).take(count).collect()
     }
 
     /// Returns when there is next something to scan or take.
@@ -180,6 +190,16 @@ mod tests {
             // The rear cursor takes four seconds to pass this backlog.
             assert!((1..=10).all(|id| table.finished[&id] <= due(id) + 4_000 + POLL), "{keys} keys");
         }
+    }
+
+    #[test]
+    fn old_rows_that_are_always_due_again_do_not_starve_a_newer_one() {
+        let mut search = HeldSearch::new(Millis(POLL));
+        let turns = (0..3).flat_map(|_| {
+            search.follow([1, 2, 3]);
+            search.take(1)
+        });
+        assert_eq!(turns.collect::<Vec<_>>(), [1, 2, 3]);
     }
 
     #[test]
