@@ -57,6 +57,13 @@ impl From<RecordId> for Anchor {
 }
 
 impl Anchor {
+    /// Creates an anchor for a position that follows a transaction marker, which a consumer never sees. Any record that
+    /// later appears at the marker's offset shows a truncation.
+    #[must_use]
+    pub fn after_marker(next: i64, log: LogRange) -> Self {
+        RecordId { offset: next - 1, leader_epoch: log.leader_epoch, digest: 0 }.into()
+    }
+
     /// Compares the anchor with a log. `read` returns the first record at or after an offset, or `None` at the end.
     ///
     /// # Errors
@@ -181,6 +188,24 @@ mod tests {
         anchor
             .compare::<()>(log, |offset| Ok(records.clone().find(|record| record.offset >= offset)))
             .unwrap()
+    }
+
+    #[test]
+    fn a_record_at_the_offset_of_a_marker_is_truncation() {
+        let anchor = Anchor::after_marker(200, LogRange { low: 0, high: 200, leader_epoch: 3 });
+        for (first_new, divergence) in [(200, None), (150, Some(Divergence::At(150)))] {
+            let record = |offset| RecordId {
+                offset,
+                leader_epoch: if offset < first_new { 3 } else { 4 },
+                digest: OLD,
+            };
+            let read =
+                |offset| Ok(Some(record(if offset == 199 && first_new == 200 { 200 } else { offset })));
+            assert_eq!(
+                anchor.compare::<()>(LogRange { low: 0, high: 300, leader_epoch: 4 }, read),
+                Ok(divergence)
+            );
+        }
     }
 
     #[test]

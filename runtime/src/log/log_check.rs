@@ -1,6 +1,7 @@
 //! Checks that a partition's log is still the one that its progress rows describe.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
@@ -9,7 +10,7 @@ use handstamp_flow::{Check, TopicPartition};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::progress::{Progress, TrackedPartition};
 use handstamp_inbox::store::{Store, truncation};
-use handstamp_kafka::{Broker, Sampler};
+use handstamp_kafka::{Broker, LogRanges, Sampler};
 
 /// One round of checks, which share a Kafka client.
 pub(super) struct LogCheck(Arc<Mutex<Option<Sampler>>>);
@@ -75,8 +76,10 @@ impl LogCheck {
         checks: Vec<(Check, Option<Anchor>)>,
         report: impl Fn(Check, Result<bool, String>),
     ) {
-        let logs = broker.log_ranges(checks.iter().map(|(check, _)| check.tp).collect()).await;
-        for (check, anchor) in checks {
+        let tps: Vec<_> = checks.iter().map(|(check, _)| check.tp).collect();
+        let mut logs = FreshRanges::new(broker);
+        for (index, (check, anchor)) in checks.into_iter().enumerate() {
+            let logs = logs.of(&tps[index..]).await;
             let is_intact = match logs.of(check.tp) {
                 Ok(log) if !(log.low..=log.high).contains(&check.next) => Ok(false),
                 Ok(log) => self.compare(check.tp, anchor, log).await.map(|divergence| divergence.is_none()),
@@ -106,7 +109,8 @@ impl LogCheck {
         if next <= log.low {
             return Ok(None);
         }
-        Ok(self.sample(move |sampler| sampler.first_from(tp, next - 1)).await?.map(Anchor::from))
+        let record = self.sample(move |sampler| sampler.first_from(tp, next - 1)).await?;
+        Ok(record.map(Anchor::from).or((next <= log.high).then(|| Anchor::after_marker(next, log))))
     }
 
     async fn sample<T: Send + 'static, E: ToString>(
@@ -121,6 +125,32 @@ impl LogCheck {
         task.await
             .unwrap_or_else(|panic| Err(panic.to_string()))
             .map_err(|error| format!("failed to check the log for truncation: {error}"))
+    }
+}
+
+/// The log ranges of a round that samples one partition after another.
+///
+/// A broker that goes silent during the round would cost a timeout for each of its partitions. So after a slow step the
+/// ranges are read again, which fails all of those partitions at once.
+pub(super) struct FreshRanges<'a> {
+    broker: &'a Broker,
+    last: Option<(LogRanges, Instant)>,
+}
+
+impl<'a> FreshRanges<'a> {
+    const SLOW_STEP: Duration = Duration::from_secs(5);
+
+    pub(super) fn new(broker: &'a Broker) -> Self {
+        Self { broker, last: None }
+    }
+
+    /// Returns the ranges for the next step. `remaining` are the partitions that the round has not checked yet.
+    pub(super) async fn of(&mut self, remaining: &[TopicPartition]) -> &LogRanges {
+        let ranges = match self.last.take() {
+            Some((ranges, used)) if used.elapsed() < Self::SLOW_STEP => ranges,
+            _ => self.broker.log_ranges(remaining.to_vec()).await,
+        };
+        &self.last.insert((ranges, Instant::now())).0
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 
 use super::completion::{Completion, OpenLane, Opened, Row, StartOutcome};
-use super::log_check::{LogCheck, RowStatus};
+use super::log_check::{FreshRanges, LogCheck, RowStatus};
 use super::ownership::Ticket;
 use handstamp_flow::OutOfRange;
 use handstamp_flow::start::{self, Identity, Place, Refusal};
@@ -88,9 +88,9 @@ impl<DB: Store> StartResolver<DB> {
             Err(error) => return (Vec::new(), Some(error)),
         };
         let (mut found, mut left, mut reason) = (Vec::new(), Vec::new(), None);
-        let (check, logs) = (self.log_check(), self.broker.log_ranges(tps.clone()).await);
-        for tp in std::mem::take(tps) {
-            match self.decide(tp, &mut read, &logs, &check, rewound).await {
+        let (check, mut logs) = (self.log_check(), FreshRanges::new(&self.broker));
+        for (index, &tp) in tps.iter().enumerate() {
+            match self.decide(tp, &mut read, logs.of(&tps[index..]).await, &check, rewound).await {
                 Ok(decided) => found.push((tp, decided)),
                 Err(error) => {
                     left.push(tp);
