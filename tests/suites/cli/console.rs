@@ -171,3 +171,18 @@ async fn changes_require_the_token_and_the_same_origin() {
     console.wait_for("/letters/1", &["dropped"]).await;
     console.stop().await;
 }
+
+#[tokio::test]
+async fn a_consumer_is_paused_and_resumed_only_with_the_token() {
+    let database = populated().await;
+    let console = ConsoleServer::start(&database.url(), &["--token", "sesame"]).await;
+    let (cookie, form) = (console.unlock("sesame").await, "consumer=cli-credits");
+    assert_status(&console.send("POST /consumers/pause", "", form).await, 403);
+    assert_status(&console.send("POST /consumers/pause", &cookie, "consumer=misspelt").await, 404);
+    assert_status(&console.send("POST /consumers/pause", &cookie, form).await, 303);
+    console.wait_for("/", &["cli-credits is paused"]).await;
+    assert!(console.send("GET /", &cookie, "").await.contains("/consumers/resume"));
+    assert_status(&console.send("POST /consumers/resume", &cookie, form).await, 303);
+    assert!(!console.send("GET /", &cookie, "").await.contains("is paused"));
+    console.stop().await;
+}

@@ -20,6 +20,7 @@ async fn consumers_are_listed_with_what_they_are_known_by() {
         "handler": "tests::credit",
         "group": "wallet",
         "topics": ["deposits"],
+        "paused": null,
     }]);
     assert_eq!(tool.json(["consumers", "list", "--json"]).await, document);
 }
@@ -58,6 +59,21 @@ async fn a_renamed_consumer_keeps_what_it_is_known_by() {
     tool.run(["consumers", "rename", CONSUMER, "new-name"]).await.done();
     let listed = tool.json(["consumers", "list", "--json"]).await;
     assert_eq!((&listed[0]["name"], &listed[0]["group"]), (&json!("new-name"), &json!("wallet")));
+}
+
+#[tokio::test]
+async fn a_paused_consumer_is_listed_with_its_reason_until_it_is_resumed() {
+    let database = migrated().await;
+    register(database.pool(), "position", "wallet", "deposits").await.expect("register");
+    let tool = Tool::on(&database.url());
+    for changed in [true, false] {
+        let paused = tool.json(["consumers", "pause", CONSUMER, "--reason", "ledger move", "--json"]).await;
+        assert_eq!(paused, json!({ "consumer": CONSUMER, "paused": true, "changed": changed }));
+    }
+    assert!(row(&tool.run(["consumers", "list"]).await, &[CONSUMER, "ledger move"]));
+    tool.run(["consumers", "resume", CONSUMER]).await.done();
+    assert_eq!(tool.json(["consumers", "list", "--json"]).await[0]["paused"], json!(null));
+    assert!(tool.run(["consumers", "pause", "misspelt"]).await.refused().contains("misspelt"));
 }
 
 #[tokio::test]

@@ -31,13 +31,30 @@ async fn a_dead_letter_is_shown_with_all_that_it_came_with() {
     let tool = Tool::on(&database.url());
     let listed = tool.run(["dlq", "list", CONSUMER]).await;
     let line = listed.done().lines().last().expect("a row").to_owned();
-    for word in ["1", CONSUMER, "rejected", "apply", "open", "no such account"] {
+    for word in ["1", CONSUMER, "rejected", "apply", "needs you", "no such account"] {
         assert!(line.contains(word), "no {word} in {line}");
     }
     let shown = tool.run(["dlq", "show", "1"]).await;
     for word in ["rejected", "evt-7", r"\xff", r"trace: \u{1b}\xfe", "{\"é\": 1}\\u{1b}[2J"] {
         assert!(shown.done().contains(word), "no {word} in {shown:?}");
     }
+}
+
+#[tokio::test]
+async fn a_scheduled_retry_is_told_apart_from_a_dead_letter_that_needs_an_operator() {
+    let database = migrated().await;
+    park(database.pool(), Message::builder().header("event_id", "evt-7").build()).await;
+    let tool = Tool::on(&database.url());
+    assert_eq!(tool.json(["dlq", "show", "1", "--json"]).await["needs_operator"], json!(true));
+    let schedule = "UPDATE handstamp.dead_letters
+                    SET reason = 'failed', retrying_since = now(), replay_at = '2100-01-02 03:04:05Z'";
+    crate::role::execute(database.pool(), schedule).await;
+    let listed = tool.run(["dlq", "list"]).await;
+    assert!(listed.done().contains("will be retried at 2100-01-02"), "{listed:?}");
+    assert_eq!(tool.json(["dlq", "show", "1", "--json"]).await["needs_operator"], json!(false));
+    let console = crate::console_server::ConsoleServer::start(&database.url(), &[]).await;
+    console.wait_for("/letters/1", &["will be retried at 2100-01-02"]).await;
+    console.stop().await;
 }
 
 #[tokio::test]

@@ -43,6 +43,7 @@ async fn each_consumer_is_shown_with_what_it_remembers_and_has_given_up() {
         "swept_at": "2020-01-01T00:02:00Z",
         "stored_messages": 2,
         "open_dead_letters": { "failed": 1 },
+        "retrying_dead_letters": 0,
         "blocked_order_keys": 1,
         "abandoned_calls": ["cli-credits:a"],
         "outbox": { "pending": 0, "refused": 0, "blocked": 0, "oldest": null },
