@@ -23,6 +23,7 @@ pub struct Link {
     port: u16,
     cut: Arc<Mutex<Option<Cut>>>,
     silenced: Arc<Notify>,
+    /// The most round trips of any connection.
     round_trips: Arc<AtomicUsize>,
 }
 
@@ -35,16 +36,9 @@ impl Link {
         let (cut, silenced, round_trips) =
             (this.cut.clone(), this.silenced.clone(), this.round_trips.clone());
         tokio::spawn(async move {
-            let mut round_trips = Some(round_trips);
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(&target).await.expect("the server answers");
-                tokio::spawn(pass(
-                    client,
-                    server,
-                    cut.clone(),
-                    silenced.clone(),
-                    round_trips.take().unwrap_or_default(),
-                ));
+                tokio::spawn(pass(client, server, cut.clone(), silenced.clone(), round_trips.clone()));
             }
         });
         this
@@ -54,7 +48,7 @@ impl Link {
         options.host("127.0.0.1").port(self.port)
     }
 
-    /// How often the client has asked and waited for an answer on its first connection. On a busy machine, it opens
+    /// How often the client has asked and waited for an answer on its busiest connection. On a busy machine, it opens
     /// another to probe for lock waits.
     pub fn round_trips(&self) -> usize {
         self.round_trips.load(Ordering::SeqCst)
@@ -77,7 +71,7 @@ async fn pass(
     silenced: Arc<Notify>,
     round_trips: Arc<AtomicUsize>,
 ) {
-    let mut waiting = false;
+    let (mut waiting, mut count) = (false, 0);
     let (mut asked, mut answered) = (vec![0; 65_536], vec![0; 65_536]);
     loop {
         tokio::select! {
@@ -85,7 +79,8 @@ async fn pass(
                 let Ok(length @ 1..) = read else { return };
                 let asked = &asked[..length];
                 if !std::mem::replace(&mut waiting, true) {
-                    round_trips.fetch_add(1, Ordering::SeqCst);
+                    count += 1;
+                    round_trips.fetch_max(count, Ordering::SeqCst);
                 }
                 match take_if_hit(&cut, asked) {
                     None => {
