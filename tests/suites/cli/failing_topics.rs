@@ -50,7 +50,7 @@ impl FaultySink {
     async fn expect(&self, topic: &str, count: usize) {
         let received = || self.broker().received.get(topic).cloned().unwrap_or_default();
         until("the topic's events arrive", async || received().len() >= count).await;
-        let (mut received, mut expected) = (received(), Vec::from_iter(1..=count));
+        let (mut received, mut expected) = (received(), (1..=count).collect::<Vec<_>>());
         received.sort_by_key(|number| number % KEYS);
         expected.sort_by_key(|number| number % KEYS);
         assert_eq!(received, expected);

@@ -16,7 +16,8 @@ use crate::scene::{SOON, Scene, event};
 type IsFixed = Arc<AtomicBool>;
 
 #[idempotent(consumer = "blocking", key = header("event_id"), on_failure = block)]
-async fn blocking(State(is_fixed): State<IsFixed>, _: &mut PgConnection) -> Result<(), BoxError> {
+async fn blocking(State(is_fixed): State<IsFixed>, conn: &mut PgConnection) -> Result<(), BoxError> {
+    sqlx::query("SELECT 1").execute(conn).await?;
     if is_fixed.load(Ordering::Relaxed) { Ok(()) } else { Err("no such account".into()) }
 }
 

@@ -17,6 +17,7 @@ const RETRY_FOR: Duration = Duration::from_hours(24);
 
 /// The options of `#[idempotent]` beyond `consumer` and `key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct Options {
     #[doc(hidden)]
     pub attempts: u32,

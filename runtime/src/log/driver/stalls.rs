@@ -45,7 +45,7 @@ impl<DB: Store> Driver<DB> {
                 Some(IdleCause::OffsetOutOfRange) => self.reopen_out_of_range(tp, epoch),
                 Some(IdleCause::OpenTransaction) => self.log.open_transaction(&position),
                 Some(IdleCause::Unreachable) => {
-                    log.err().iter().for_each(|error| self.log.unreachable(&position, error))
+                    log.err().iter().for_each(|error| self.log.unreachable(&position, error));
                 }
                 None => {}
             }

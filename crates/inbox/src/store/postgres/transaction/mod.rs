@@ -193,18 +193,15 @@ impl ClaimStore for Postgres {
         mark: &mut TransactionState,
         guard: &Guard<'_>,
     ) -> sqlx::Result<Guarded> {
-        match guard.tracking {
-            Some(tracking) => guard::commit(connection, mark, guard, tracking).await,
-            None => {
-                // See `guard::commit` for why COMMIT has no lock timeout.
-                let (current, _): (Option<String>, String) = query_as(
-                    "SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true)",
-                )
+        if let Some(tracking) = guard.tracking {
+            return guard::commit(connection, mark, guard, tracking).await;
+        }
+        // See `guard::commit` for why COMMIT has no lock timeout.
+        let (current, _): (Option<String>, String) =
+            query_as("SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true)")
                 .fetch_one(connection)
                 .await?;
-                Ok(if current == mark.xid { Guarded::Held } else { Guarded::Broken })
-            }
-        }
+        Ok(if current == mark.xid { Guarded::Held } else { Guarded::Broken })
     }
 
     async fn diagnose(
