@@ -164,6 +164,8 @@ pub enum ReassignReason {
     WentBack,
     /// The progress was reset, or belongs to another topic.
     Superseded,
+    /// A handler resumed after it had let go of its records.
+    Resumed,
 }
 
 /// Why the scheduler must stop.

@@ -45,12 +45,6 @@ impl<R: Clone> LogScheduler<R> {
         admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
     }
 
-    pub(crate) fn set_paused(&mut self, handler: (u16, u16), is_paused: bool) {
-        let admission = self.admissions.entry(handler).or_default();
-        admission.is_paused = is_paused;
-        admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
-    }
-
     pub(crate) fn observe(&mut self, lane: LaneId, sample: Sample) {
         let now = self.config.unix_time + self.now;
         self.admission(lane).policy.observe(now, sample);

@@ -1,7 +1,7 @@
 use super::partition::Partition;
 use super::scheduler::{LogScheduler, Running};
 use super::sub_lane::Bounds;
-use super::{Action, BatchMode, JobId, SubLaneId, TopicPartition};
+use super::{Action, BatchMode, JobId, LaneId, SubLaneId, TopicPartition};
 
 /// Dispatch: moves sub-lanes from back-off to the ready queue, and starts their jobs.
 impl<R: Clone> LogScheduler<R> {
@@ -57,9 +57,14 @@ impl<R: Clone> LogScheduler<R> {
         self.now < self.isolating_until
     }
 
-    /// Ends crash isolation once no partition has a suspect record.
+    /// Returns the lanes that have a suspect record.
+    pub(crate) fn suspects(&self) -> impl Iterator<Item = LaneId> {
+        self.partitions.values().flat_map(Partition::suspects)
+    }
+
+    /// Ends crash isolation once no handler that can run has a suspect record.
     pub(crate) fn end_isolation(&mut self) {
-        if self.is_isolating() && !self.partitions.values().any(Partition::needs_isolation) {
+        if self.is_isolating() && self.suspects().all(|lane| self.is_lane_paused(lane)) {
             self.isolating_until = self.now;
         }
     }

@@ -63,7 +63,7 @@ pub enum Event<R> {
         /// The consumer's position.
         position: NextOffset,
     },
-    /// A handler was paused or resumed. Its running jobs finish, and its records stay buffered.
+    /// A handler was paused or resumed. Its running jobs finish, and other handlers continue.
     Paused {
         /// The topic's index.
         topic: u16,
@@ -128,6 +128,8 @@ pub struct JobReport {
     pub applied: usize,
     /// How many of its records became dead letters.
     pub parked: usize,
+    /// How many of those will be retried on a schedule.
+    pub scheduled: usize,
     /// How many records were not attempted, because they are blocked behind a dead letter.
     pub waiting: usize,
     /// The retry delay that the handler requested.
@@ -206,4 +208,12 @@ pub enum SavedResult {
     WentBack,
     /// See [`Outcome::Superseded`].
     Superseded,
+}
+
+impl JobReport {
+    /// Returns how many dead letters count towards a park limit. A pause would also stop scheduled retries, so a limit
+    /// that pauses counts only what needs an operator.
+    pub(crate) fn towards_park_limit(&self, pauses: bool) -> usize {
+        self.parked.saturating_sub(if pauses { self.scheduled } else { 0 })
+    }
 }

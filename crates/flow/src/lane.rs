@@ -11,6 +11,7 @@ use super::{
 
 /// One handler on one partition. Its sub-lanes share one progress row and one watermark.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub(crate) struct Lane {
     watermark: Watermark,
     acknowledged: NextOffset,
@@ -22,6 +23,8 @@ pub(crate) struct Lane {
     free: BTreeSet<Offset>,
     pub(crate) park_limit: Option<u32>,
     pub(crate) pauses_at_limit: bool,
+    /// Whether it takes no more records in this epoch, because its handler is paused.
+    pub(crate) is_detached: bool,
     circuit_breaker: bool,
     /// Whether the progress row was verified since the last confirmation round.
     confirmed: bool,
@@ -50,6 +53,7 @@ impl Lane {
             free: BTreeSet::new(),
             park_limit: lane.park_limit,
             pauses_at_limit: lane.pauses_at_limit,
+            is_detached: false,
             circuit_breaker: lane.circuit_breaker,
             confirmed: true,
             restarts: lane.restarts,
@@ -82,6 +86,12 @@ impl Lane {
         sub_lane.or_else(|| {
             (0..).zip(&self.sub_lanes).find(|(_, sub_lane)| sub_lane.is_idle()).map(|(number, _)| number)
         })
+    }
+
+    /// Stops taking records, and returns those that it has not finished.
+    pub(crate) fn detach(&mut self) -> Vec<Offset> {
+        self.is_detached = true;
+        self.watermark.unfinished().collect()
     }
 
     pub(crate) fn reached(&mut self, position: NextOffset) {

@@ -42,6 +42,7 @@ mod order;
 mod outage;
 mod park_limit;
 mod partition;
+mod pause;
 mod pending;
 mod processed;
 pub mod queue;

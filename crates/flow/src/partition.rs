@@ -92,20 +92,20 @@ impl<R> Partition<R> {
         bytes: usize,
         handle: R,
     ) -> Option<Vec<SubLaneId>> {
-        if self.lanes.iter().all(|lane| lane.has_passed(offset)) {
+        if self.attached().all(|lane| lane.has_passed(offset)) {
             return None;
         }
-        self.held.insert(offset, Held { bytes, handle, handlers_left: self.lanes.len() });
-        let asking = self.lanes_mut().filter_map(|(lane, state)| {
+        self.held.insert(offset, Held { bytes, handle, handlers_left: self.attached().count() });
+        let asking = self.lanes_mut().filter(|(_, state)| !state.is_detached).filter_map(|(lane, state)| {
             let number = state.fetched(offset, key)?;
             Some(SubLaneId { lane, number })
         });
         Some(asking.collect())
     }
 
-    /// Returns whether an upcoming record is suspected of crashing the process.
-    pub(crate) fn needs_isolation(&self) -> bool {
-        self.is_open() && self.lanes.iter().any(Lane::needs_isolation)
+    /// Returns the lanes with an upcoming record that is suspected of crashing the process.
+    pub(crate) fn suspects(&self) -> impl Iterator<Item = LaneId> {
+        self.lanes().filter(|(_, lane)| self.is_open() && lane.needs_isolation()).map(|(id, _)| id)
     }
 
     /// Starts the next job of a ready sub-lane.
@@ -156,8 +156,21 @@ impl<R> Partition<R> {
     ) -> usize {
         if let Some(state) = self.lane(lane) {
             state.finished(number, offsets, took, ending, acknowledged);
+            if state.is_detached {
+                return 0;
+            }
         }
         offsets.iter().map(|offset| self.let_go(*offset)).sum()
+    }
+
+    /// Detaches a lane, and returns the number of bytes freed.
+    pub(crate) fn detach(&mut self, lane: LaneId) -> usize {
+        let unfinished = self.lane(lane).map(Lane::detach).unwrap_or_default();
+        unfinished.into_iter().map(|offset| self.let_go(offset)).sum()
+    }
+
+    fn attached(&self) -> impl Iterator<Item = &Lane> {
+        self.lanes.iter().filter(|lane| !lane.is_detached)
     }
 
     fn let_go(&mut self, offset: Offset) -> usize {
@@ -171,7 +184,7 @@ impl<R> Partition<R> {
 
     /// Advances the fetch position. Every record before it must have been passed to `fetched`.
     pub(crate) fn reached(&mut self, position: NextOffset) {
-        for lane in &mut self.lanes {
+        for lane in self.lanes.iter_mut().filter(|lane| !lane.is_detached) {
             lane.reached(position);
         }
     }
@@ -181,7 +194,7 @@ impl<R> Partition<R> {
         let Self { tp, epoch, .. } = *self;
         let records = self.held.len();
         let mark = if self.paused { config.records_low + 1 } else { config.records_high };
-        let pause = records >= mark || (short && records > 0);
+        let pause = records >= mark || (short && records > 0) || self.attached().next().is_none();
         if pause == self.paused || !self.is_open() {
             return None;
         }

@@ -103,13 +103,16 @@ impl<R: Clone> LogScheduler<R> {
             Event::Finished { job, outcome, ending } => self.finished(job, outcome, ending, actions),
             Event::ProgressSaved { saved } => self.progress_saved(&saved, actions),
             Event::Committed { offsets, ok } => self.committed(&offsets, ok),
-            Event::Paused { topic, handler, is_paused } => self.set_paused((topic, handler), is_paused),
+            Event::Paused { topic, handler, is_paused } => {
+                self.set_paused((topic, handler), is_paused, actions);
+            }
             Event::Tick => {}
             Event::Revoke { tps } => self.revoke(tps, actions),
             Event::DrainDeadline { tps } => self.cut(&tps, actions),
             Event::Lost { tps } => self.lost(&tps, actions),
             Event::Drain => self.drain(actions),
         }
+        self.detach_paused(actions);
         self.update_modes(actions);
         self.admit_held();
         self.wake();
@@ -179,6 +182,7 @@ impl<R: Clone> LogScheduler<R> {
         self.saves.touch(partition.lane_ids());
         self.commits.touch(tp);
         self.partitions.insert(tp, partition);
+        self.end_isolation();
         self.schedule_rounds();
     }
 
@@ -258,9 +262,10 @@ impl<R: Clone> LogScheduler<R> {
                 let limit = limit.filter(|_| attempt == 1 || !self.is_circuit_open(lane));
                 let tried = offsets.len().saturating_sub(ending.waiting);
                 let breaker = self.breakers.entry(lane.handler_id()).or_default();
-                let trips = limit.is_some_and(|limit| breaker.trips(tried, ending.parked, limit));
+                let trips =
+                    limit.is_some_and(|limit| breaker.trips(tried, ending.towards_park_limit(pauses), limit));
                 if trips && pauses {
-                    self.set_paused(lane.handler_id(), true);
+                    self.set_paused(lane.handler_id(), true, actions);
                     actions.push(Action::ParkLimitReached { lane });
                 } else if trips {
                     self.saves.touch([lane]);
@@ -354,7 +359,7 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Pauses or resumes one partition.
-    fn regulate(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
+    pub(crate) fn regulate(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
         let partition = self.partitions.get_mut(&tp);
         actions.extend(partition.and_then(|partition| partition.regulate(&self.config, self.short)));
     }

@@ -67,8 +67,8 @@ impl StallDetector {
             let mut sub_lanes = partition.lanes.iter().flat_map(|lane| &lane.sub_lanes);
             // Its records may be waiting for a connection that another partition's job holds, or for a paused handler.
             let is_busy = partition.draining
-                || (partition.records > 0
-                    && (snapshot.running > 0 || snapshot.paused_topics.contains(&at.tp.topic)))
+                || (partition.records > 0 && snapshot.running > 0)
+                || snapshot.paused_topics.contains(&at.tp.topic)
                 || sub_lanes.any(|sub_lane| sub_lane.waiting_until.is_some());
             if self.stalled.get(&at.tp).is_some_and(|stalled_at| is_busy || at.next > *stalled_at) {
                 self.stalled.remove(&at.tp);

@@ -513,9 +513,10 @@ fn rebalance(event: Rebalance) -> &'static str {
     }
 }
 
-const REOPENED: [Reopened; 5] = [
+const REOPENED: [Reopened; 6] = [
     Reopened::Scheduler(ReassignReason::WentBack),
     Reopened::Scheduler(ReassignReason::Superseded),
+    Reopened::Scheduler(ReassignReason::Resumed),
     Reopened::Stalled,
     Reopened::OffsetOutOfRange,
     Reopened::Truncated,
@@ -525,6 +526,7 @@ fn reopened(reason: Reopened) -> &'static str {
     match reason {
         Reopened::Scheduler(ReassignReason::WentBack) => "went_back",
         Reopened::Scheduler(ReassignReason::Superseded) => "superseded",
+        Reopened::Scheduler(ReassignReason::Resumed) => "resumed",
         Reopened::Stalled => "stalled",
         Reopened::OffsetOutOfRange => "off_log",
         Reopened::Truncated => "truncated",

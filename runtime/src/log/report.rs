@@ -83,6 +83,7 @@ impl Log {
             ReassignReason::Superseded => {
                 "an operator changed the progress; resolving the start offset again"
             }
+            ReassignReason::Resumed => "a paused handler has resumed; reading again from its progress",
         };
         warn!(group = &*self.group, "{topic}[{partition}]: {reason}");
     }

@@ -260,8 +260,11 @@ impl<DB: Store> HeldFeed<DB> {
         self.metrics.failed(consumer);
         self.notify(letter, Some(error.clone()));
         // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
-        let report =
-            JobReport { parked: (is_new && reason != Reason::Filter).into(), ..JobReport::default() };
+        let report = JobReport {
+            parked: (is_new && reason != Reason::Filter).into(),
+            scheduled: retry_in.is_some().into(),
+            ..JobReport::default()
+        };
         let outcome = if is_new && reason == Reason::TransactionEnded {
             Outcome::TransactionEnded
         } else {

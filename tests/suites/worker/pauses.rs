@@ -110,7 +110,7 @@ async fn the_default_park_limit_pauses_one_consumer_across_a_restart() {
 async fn a_paused_queue_keeps_its_messages_in_the_broker() {
     let (scene, queue) = (Scene::new(1).await, MemoryQueue::new("orders"));
     let publish = |id: &str, payload| {
-        queue.publish(&Message::builder().header("event_id", id).payload(payload).build())
+        queue.publish(&Message::builder().header("event_id", id).payload(payload).build());
     };
     (0..100).for_each(|number| publish(&format!("new-{number}"), NEW_VARIANT));
     let (health, _worker) = start(scene.worker().consume_from::<orders>(queue.source()));
@@ -130,4 +130,51 @@ async fn stored_messages_pause_too() {
     until_paused(&scene, &health).await;
     scene.topic.produce(record("good", KNOWN)).await;
     resume(&scene, &health).await;
+}
+
+#[idempotent(consumer = "children", key = header("event_id"), attempts = 1, retry_for = "1 hour")]
+async fn children(conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT FROM effects WHERE event = 'parent'").fetch_one(&mut *conn).await?;
+    write_effect(conn, "child", 1).await
+}
+
+#[tokio::test]
+async fn dead_letters_that_will_be_retried_pause_nothing() {
+    let (scene, queue) = (Scene::new(1).await, MemoryQueue::new("children"));
+    scene.topic.produce_all((0..110).map(|number| record(&format!("logged-{number}"), KNOWN))).await;
+    for number in 0..110 {
+        queue.publish(&Message::builder().header("event_id", format!("queued-{number}")).build());
+    }
+    let _worker = start(
+        scene.worker().consume::<children>(scene.topic.name()).consume_from::<children>(queue.source()),
+    );
+    eventually(SOON, async || {
+        let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM handstamp.dead_letters");
+        ensure!(count.fetch_one(scene.database.pool()).await? == 220);
+        Ok(())
+    })
+    .await;
+    let mut connection = scene.database.pool().acquire().await.expect("a connection");
+    write_effect(&mut connection, "parent", 1).await.expect("the parent arrives");
+    drop(connection);
+    until_counted(&scene, "child", 220).await;
+}
+
+#[tokio::test]
+async fn a_paused_handler_neither_holds_up_its_group_nor_misses_a_record() {
+    const RECORDS: usize = 10_500;
+    let scene = Scene::new(1).await;
+    let worker =
+        Worker::builder(scene.database.pool().clone()).kafka(scene.kafka()).group(scene.group.clone());
+    let (health, _worker) =
+        start(worker.consume::<orders>(scene.topic.name()).consume::<audit>(scene.topic.name()));
+    scene.topic.produce(record("first", KNOWN)).await;
+    until_counted(&scene, "first", 1).await;
+    pauses::set(scene.database.pool(), "orders", Some("a test")).await.expect("the consumer exists");
+    until_paused(&scene, &health).await;
+    scene.topic.produce_all((1..RECORDS).map(|number| record(&format!("order-{number}"), KNOWN))).await;
+    scene.topic.produce(record("good", KNOWN)).await;
+    until_counted(&scene, "audited", RECORDS + 1).await;
+    resume(&scene, &health).await;
+    assert_eq!(scene.effects().await.len(), 2 * (RECORDS + 1));
 }

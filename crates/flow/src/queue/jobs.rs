@@ -156,7 +156,8 @@ impl QueueScheduler {
             job.park == Some(ParkReason::DeliveryLimit) || (job.attempt > 1 && self.breaker.is_open());
         let (tried, limit) =
             (done.len().saturating_sub(report.waiting), self.config.park_limit.filter(|_| !is_outage));
-        let trips = limit.is_some_and(|limit| self.park_limiter.trips(tried, report.parked, limit));
+        let parked = report.towards_park_limit(self.config.pauses_at_limit);
+        let trips = limit.is_some_and(|limit| self.park_limiter.trips(tried, parked, limit));
         if trips && self.config.pauses_at_limit {
             self.is_paused = true;
             self.actions.push(QueueAction::ParkLimitReached);

@@ -177,3 +177,21 @@ fn a_record_anywhere_in_a_backlog_is_found_within_six_crashes() {
         }
     }
 }
+
+#[test]
+fn a_paused_handlers_restarts_isolate_nothing_until_it_resumes() {
+    let mut shell = Shell { restarts: restarts(3, None), ..Shell::new(Config::default()) };
+    let (paused, other) = (tp(0), TopicPartition { topic: 1, partition: 0 });
+    let pause = |is_paused| Event::Paused { topic: paused.topic, handler: 0, is_paused };
+    shell.feed(pause(true));
+    shell.assign(paused, EPOCH, Some(0), 0);
+    shell.restarts = Restarts::default();
+    shell.assign(other, EPOCH, Some(0), 0);
+    shell.record_of(paused, EPOCH, 0);
+    shell.record_of(other, EPOCH, 0);
+    let job = shell.start();
+    assert_eq!((job.lane.tp, job.crash_marker), (other, None));
+    shell.finish(job.id, Outcome::Done);
+    shell.feed(pause(false));
+    assert!(shell.start().crash_marker.is_some());
+}

@@ -45,7 +45,7 @@ pub(super) async fn execute<DB: Store>(
         match Box::pin(execute_once(handler, connections, messages, job, cancel.as_mut(), phase)).await {
             Err(failed) if failed.sharing.found_role_change => {}
             Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
-                UNOBSERVED.insert(handler.spec.type_id)
+                UNOBSERVED.insert(handler.spec.type_id);
             }
             Err(failed) if messages.len() == 1 && failed.failure.is_serialization_failure() => {
                 conflicts += 1;
@@ -241,8 +241,10 @@ impl<DB: Store> Executor<'_, DB> {
         let duplicates = (0..)
             .zip(ages)
             .filter_map(|(member, age)| Some(Duplicate { cause: machine.cause(member)?, age }));
+        let has_schedule = handler.spec.options.retry_schedule().is_some();
         JobDone {
             dispositions,
+            scheduled: parked.iter().filter(|(reason, _)| has_schedule && *reason == Reason::Failed).count(),
             parked,
             given_up: machine.count_given_up(crowded == Some(true)),
             blocked: machine.count_blocked(),

@@ -112,6 +112,8 @@ pub struct JobDone {
     pub parked: Vec<(Reason, String)>,
     /// How many parked messages failed permanently. Early messages in a sequence count only if too many are waiting.
     pub given_up: usize,
+    /// How many of those will be retried on a schedule.
+    pub scheduled: usize,
     /// How many messages were not attempted because an earlier dead letter blocks their message key.
     pub blocked: usize,
     /// The duplicates, in message order.
@@ -229,6 +231,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
                 handlers: done.times.handlers.into(),
                 applied: done.dispositions.iter().filter(|it| **it == Disposition::Applied).count(),
                 parked: done.given_up,
+                scheduled: done.scheduled,
                 waiting: done.blocked,
                 culprit: done.dispositions.iter().rposition(|it| *it == Disposition::Parked),
                 postponed: messages - done.dispositions.len(),

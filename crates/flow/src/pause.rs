@@ -1,0 +1,47 @@
+//! Pauses one handler of a group without holding up the others.
+//!
+//! A paused lane buffers records until that would stop its partition from fetching. It then detaches: it lets go of its
+//! records and keeps its watermark. When the handler resumes, the partition is read again from its progress rows.
+
+use super::partition::Partition;
+use super::scheduler::LogScheduler;
+use super::{Action, LaneId, MAX_ISOLATION, ReassignReason};
+
+impl<R: Clone> LogScheduler<R> {
+    pub(crate) fn is_lane_paused(&self, lane: LaneId) -> bool {
+        self.admissions.get(&lane.handler_id()).is_some_and(|handler| handler.is_paused)
+    }
+
+    pub(crate) fn set_paused(&mut self, handler: (u16, u16), is_paused: bool, actions: &mut Vec<Action<R>>) {
+        let admission = self.admissions.entry(handler).or_default();
+        let resumes = std::mem::replace(&mut admission.is_paused, is_paused) && !is_paused;
+        admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
+        if resumes {
+            let open = self.partitions.values().filter(|partition| partition.is_open());
+            let lanes = open.flat_map(Partition::lanes);
+            let detached = lanes.filter(|(id, lane)| id.handler_id() == handler && lane.is_detached);
+            for tp in detached.map(|(id, _)| id.tp).collect::<Vec<_>>() {
+                self.reassign(tp, ReassignReason::Resumed, actions);
+            }
+            if self.suspects().any(|lane| lane.handler_id() == handler) {
+                self.isolating_until = self.now + MAX_ISOLATION;
+            }
+        }
+        self.end_isolation();
+    }
+
+    /// Detaches the paused lanes of partitions whose buffers are full.
+    pub(crate) fn detach_paused(&mut self, actions: &mut Vec<Action<R>>) {
+        if !self.admissions.values().any(|handler| handler.is_paused) {
+            return;
+        }
+        let full = self.partitions.values().filter(|partition| partition.paused && partition.is_open());
+        let lanes = full.flat_map(Partition::lanes);
+        let paused = lanes.filter(|(id, lane)| !lane.is_detached && self.is_lane_paused(*id));
+        for lane in paused.map(|(id, _)| id).collect::<Vec<_>>() {
+            let freed = self.partitions.get_mut(&lane.tp).map_or(0, |partition| partition.detach(lane));
+            self.free(freed, actions);
+            self.regulate(lane.tp, actions);
+        }
+    }
+}
