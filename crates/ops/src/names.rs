@@ -179,8 +179,8 @@ pub(super) const REASSIGNMENTS: Metric = counted(
     "handstamp_partition_reassignments_total",
     &["group", "reason"],
     "Times a partition's start offset was resolved again, by reason: the database lost commits \
-     (`went_back`), an operator changed the progress (`superseded`), the client stopped fetching \
-     (`stalled`), the offset is out of range (`off_log`), or the log was `truncated`.",
+     (`went_back`), a paused consumer resumed (`resumed`), an operator changed the progress (`superseded`), \
+     the client stopped fetching (`stalled`), the offset is out of range (`off_log`), or the log was `truncated`.",
 );
 pub(super) const LOOKUP_FAILURES: Metric = counted(
     "handstamp_start_lookup_failures_total",
