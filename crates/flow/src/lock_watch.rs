@@ -3,6 +3,9 @@
 //! SQL can catch a lock timeout, and then commits without the write that waited. So the worker watches a slow call
 //! from another connection, and interrupts it itself. The server's timeout remains as a limit for when that fails. A
 //! call counts only if the probes prove that this timeout cannot have expired during it.
+//!
+//! SQL can catch a deadlock error too. The server looks for a deadlock once per wait, so a call does not count if one
+//! of its waits may have ended at that moment.
 
 use super::Millis;
 
@@ -13,6 +16,8 @@ pub struct LockLimits {
     pub timeout: Option<Millis>,
     /// The wait after which the worker interrupts the call.
     pub patience: Option<Millis>,
+    /// The wait after which the server looks for a deadlock.
+    pub deadlock: Option<Millis>,
 }
 
 /// What a probe found.
@@ -43,33 +48,41 @@ pub struct LockWatch {
     safe_until: Option<Millis>,
     /// The wait that the last successful probe found.
     wait: Option<Millis>,
+    /// The earliest time of that wait's deadlock check, unless the wait has outlasted it.
+    deadlock_check: Option<Millis>,
 }
 
 impl LockWatch {
     /// Starts watching a call.
     #[must_use]
     pub fn new(limits: LockLimits) -> Self {
-        Self { limits, safe_until: limits.timeout, wait: None }
+        Self { limits, safe_until: limits.timeout, wait: None, deadlock_check: None }
     }
 
     /// Returns how long to wait before the next probe, or `None` if no probe is needed.
     #[must_use]
     pub fn delay(&self, Millis(now): Millis) -> Option<Millis> {
-        let LockLimits { timeout, patience } = self.limits;
+        let LockLimits { timeout, patience, deadlock } = self.limits;
         let wanted = patience.map(|Millis(patience)| match self.wait {
             Some(Millis(wait)) => patience.saturating_sub(wait),
             // A call that is slow for another reason is probed less and less often.
             None if timeout.is_some() => patience.max(now / 4),
             None => patience,
         });
-        let delay = wanted.into_iter().chain(timeout.map(|Millis(timeout)| timeout / 4)).min()?;
+        // Frequent probes around the check keep most waits that end by themselves from looking like a deadlock.
+        let deadlock = deadlock.map(|Millis(deadlock)| match self.deadlock_check {
+            Some(Millis(check)) => (check.saturating_sub(now) / 2).max(deadlock / 16),
+            None => deadlock / 2,
+        });
+        let delay =
+            [wanted, deadlock, timeout.map(|Millis(timeout)| timeout / 4)].into_iter().flatten().min()?;
         Some(Millis(delay.max(1)))
     }
 
     /// Evaluates a probe that was sent and answered at these times.
     pub fn probed(&mut self, sent: Millis, answered: Millis, probe: LockProbe) -> Option<Interruption> {
         let wait = match probe {
-            LockProbe::Failed => return self.ended(answered),
+            LockProbe::Failed => return self.timed_out(answered),
             LockProbe::Free => None,
             LockProbe::Waiting(wait) => Some(wait),
         };
@@ -77,6 +90,11 @@ impl LockWatch {
         if wait.is_some() && self.limits.patience.is_some_and(|Millis(patience)| waited >= patience * 3 / 4) {
             return Some(Interruption::LockWait);
         }
+        if self.deadlock_check.is_some_and(|check| check + Millis(waited) <= answered) {
+            return Some(Interruption::LockWait);
+        }
+        let deadlock = self.limits.deadlock.filter(|deadlock| wait.is_some() && waited <= deadlock.0 * 9 / 8);
+        self.deadlock_check = deadlock.map(|deadlock| Millis((sent + deadlock).0.saturating_sub(waited)));
         match self.limits.timeout {
             // The handler has replaced the timeout with a longer one of its own.
             Some(Millis(timeout)) if waited > timeout + timeout / 10 => {
@@ -85,7 +103,7 @@ impl LockWatch {
             // The next probe shows whether it has, or whether the timeout is about to expire.
             Some(Millis(timeout)) if waited >= timeout => {}
             Some(Millis(timeout)) => {
-                if let Some(interruption) = self.ended(answered) {
+                if let Some(interruption) = self.timed_out(answered) {
                     return Some(interruption);
                 }
                 self.safe_until = Some(sent + Millis(timeout - waited));
@@ -99,6 +117,11 @@ impl LockWatch {
     /// Returns why the call cannot be trusted if it ends now.
     #[must_use]
     pub fn ended(&self, now: Millis) -> Option<Interruption> {
+        let may_have_deadlocked = self.deadlock_check.is_some_and(|check| check <= now);
+        may_have_deadlocked.then_some(Interruption::LockWait).or(self.timed_out(now))
+    }
+
+    fn timed_out(&self, now: Millis) -> Option<Interruption> {
         let cause = if self.was_waiting() { Interruption::LockWait } else { Interruption::Unobserved };
         self.safe_until.is_some_and(|until| now >= until).then_some(cause)
     }
@@ -114,8 +137,10 @@ impl LockWatch {
 mod tests {
     use super::*;
 
-    const SINGLE: LockLimits = LockLimits { timeout: Some(Millis(5_000)), patience: None };
-    const BATCH: LockLimits = LockLimits { timeout: Some(Millis(400)), patience: Some(Millis(20)) };
+    const SINGLE: LockLimits =
+        LockLimits { timeout: Some(Millis(5_000)), patience: None, deadlock: Some(Millis(1_000)) };
+    const BATCH: LockLimits =
+        LockLimits { timeout: Some(Millis(400)), patience: Some(Millis(20)), deadlock: None };
 
     /// Watches a call that ends at `end`, with a probe that takes no time. Returns when and why it is rolled back.
     fn watch(limits: LockLimits, end: u64, probe: impl Fn(u64) -> LockProbe) -> Option<(u64, Interruption)> {
@@ -174,5 +199,16 @@ mod tests {
         assert_eq!(watch(SINGLE, 4_999, |_| LockProbe::Failed), None);
         assert_eq!(watch(SINGLE, 60_000, |_| LockProbe::Failed), Some((5_000, Interruption::Unobserved)));
         assert_eq!(watch(LockLimits { timeout: None, ..BATCH }, 60_000, |_| LockProbe::Failed), None);
+    }
+
+    #[test]
+    fn only_a_wait_that_ends_near_the_deadlock_check_is_distrusted() {
+        for from in (0..1_500).step_by(7) {
+            for rest in [1, 300, 10_000] {
+                let found = |wait| watch(SINGLE, from + wait + rest, waits(from, from + wait));
+                assert!(matches!(found(1_000), Some((_, Interruption::LockWait))), "{from} {rest}");
+                assert_eq!((found(850), found(1_250)), (None, None), "{from} {rest}");
+            }
+        }
     }
 }

@@ -51,6 +51,13 @@ pub trait LockStore: ClaimStore {
         async { Ok(LockProbe::Free) }
     }
 
+    /// Returns whether a user's trigger can run at COMMIT.
+    fn has_deferred_triggers(
+        _connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        async { Ok(false) }
+    }
+
     /// Cancels the statement of another connection's transaction, if it waits for a lock.
     fn cancel_lock_wait(
         _connection: &mut Self::Connection,
@@ -103,20 +110,37 @@ impl<DB: Store> LockWatcher<DB> {
     /// Runs a commit to its end, and cancels it on the server if it waits too long for a lock. Also returns
     /// whether it did.
     pub(super) async fn commit<T>(mut self, commit: impl Future<Output = T>) -> (T, bool) {
-        self.watch = LockWatch::new(LockLimits { timeout: None, patience: self.watched.commit_patience });
         let mut commit = pin!(commit);
         tokio::select! {
             biased;
             result = &mut commit => return (result, false),
-            _ = self.interruption() => {}
+            () = self.commit_interruption() => {}
         }
         (tokio::join!(commit, self.cancel()).0, true)
     }
 
-    /// Returns whether the server confirms that the transaction is still open.
-    pub(super) async fn is_open(&self) -> bool {
+    /// Returns whether the server answers that the transaction has ended.
+    pub(super) async fn has_ended(&self) -> bool {
         let probe = self.ask(|connection, id| Box::pin(DB::probe_locks(connection, id))).await;
-        probe.is_some_and(|probe| probe != LockProbe::Failed)
+        probe == Some(LockProbe::Failed)
+    }
+
+    async fn commit_interruption(&mut self) {
+        let (patience, deadlock) = (self.watched.commit_patience, self.watched.limits.deadlock);
+        let watch = |patience| LockWatch::new(LockLimits { patience, ..LockLimits::default() });
+        // A deferred trigger could catch a deadlock error, but not a cancellation before it.
+        if let Some(early) =
+            deadlock.map(|Millis(deadlock)| Millis(deadlock / 3)).filter(|early| Some(*early) < patience)
+        {
+            self.watch = watch(Some(early));
+            self.interruption().await;
+            if self.ask(|connection, _| Box::pin(DB::has_deferred_triggers(connection))).await != Some(false)
+            {
+                return;
+            }
+        }
+        self.watch = watch(patience);
+        self.interruption().await;
     }
 
     async fn interruption(&mut self) -> Interruption {

@@ -2,6 +2,8 @@ use std::ops::{Deref, DerefMut};
 use std::pin::pin;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::checkout::CheckedOutConnection;
 use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
 use super::consumers;
@@ -28,6 +30,8 @@ use handstamp_flow::{AbortReason, ClaimedRow, Interruption, NextOffset, Versions
 const CLASSIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the connection of a failed handler may be silent before the server is probed.
 const PROBE_DELAY: Duration = Duration::from_millis(250);
+/// A statement that is silent for this long, with the probe still unanswered, may have been waiting for a lock.
+const UNOBSERVED_AFTER: Duration = Duration::from_millis(750);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An open inbox transaction, for handlers that need more than its connection. Dereferences to that connection.
@@ -439,7 +443,7 @@ impl<DB: Store> Inbox<DB> {
             return failure;
         };
         // While the transaction is open, no statement has run outside it. Asking its own connection would end it.
-        if self.transaction.has_dropped_begin() && self.transaction.watch_locks().is_open().await {
+        if self.transaction.has_dropped_begin() && !self.transaction.watch_locks().has_ended().await {
             return failure;
         }
         let pool = self.transaction.pool().clone();
@@ -450,12 +454,16 @@ impl<DB: Store> Inbox<DB> {
             tokio::time::sleep(PROBE_DELAY).await;
             within(PROBE_TIMEOUT, DB::backend_activity(&pool, mark)).await.unwrap_or(Activity::None)
         };
+        let (started, is_probed) = (Instant::now(), failure.kind() == FailureKind::Handler);
         let (ended, activity) = {
             let mut ended = pin!(within(CLASSIFY_TIMEOUT, DB::was_ended(connection, mark, consumer, &key)));
             tokio::select! {
                 biased;
-                ended = &mut ended => (ended, Activity::Executing),
-                activity = Box::pin(probe), if failure.kind() == FailureKind::Handler => (ended.await, activity),
+                ended = &mut ended => {
+                    let is_unobserved = is_probed && started.elapsed() >= UNOBSERVED_AFTER;
+                    (ended, if is_unobserved { Activity::None } else { Activity::Executing })
+                }
+                activity = Box::pin(probe), if is_probed => (ended.await, activity),
             }
         };
         match (ended, activity) {
@@ -465,7 +473,7 @@ impl<DB: Store> Inbox<DB> {
             }
             (_, Activity::None) => Failure::new(
                 FailureKind::Environment,
-                "the database stopped responding while the handler was running",
+                "the database stopped responding while the handler was running, or its pooler has no free connection",
             ),
             // A connection that does not answer is closed by the rollback.
             (Ok(false) | Err(_), Activity::Executing) => failure,

@@ -37,6 +37,12 @@ async fn ignores_errors(conn: &mut Connection) -> sqlx::Result<()> {
     if adds(&mut savepoint).await.is_ok() { savepoint.commit().await } else { savepoint.rollback().await }
 }
 
+#[idempotent(consumer = "deadlocks", key = header("event_id"))]
+async fn locks_first(EventId(event): EventId, conn: &mut Connection) -> sqlx::Result<()> {
+    sqlx::query("SELECT pg_advisory_xact_lock(1), pg_sleep(1.5)").execute(&mut *conn).await?;
+    record(&event, conn).await
+}
+
 #[idempotent(consumer = "patient", key = header("event_id"))]
 async fn patient(conn: &mut Connection) -> sqlx::Result<()> {
     sqlx::query("SET LOCAL lock_timeout = 0").execute(&mut *conn).await?;
@@ -60,13 +66,18 @@ async fn total(database: &Database<Store>) -> i32 {
     sqlx::query_scalar("TABLE total").fetch_one(&database.pool).await.unwrap()
 }
 
-async fn a_trigger_loses_no_write(trigger: &str) {
-    let mut database = with_total().await;
+async fn with_trigger(trigger: &str) -> Database<Store> {
+    let database = with_total().await;
     let function = format!(
         "CREATE FUNCTION add() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN {ADD}; RETURN NULL; EXCEPTION WHEN OTHERS THEN RETURN NULL; END $$"
     );
     execute(&database, &format!("{function}; CREATE {trigger} FOR EACH ROW EXECUTE FUNCTION add()")).await;
+    database
+}
+
+async fn a_trigger_loses_no_write(trigger: &str) {
+    let mut database = with_trigger(trigger).await;
     let pool = database.pool_of_role(&[("lock_timeout", "1s")]).await;
     let holder = holding(&database, LOCK).await;
     assert_eq!(kind(apply::<plain>(&pool, &message("evt-1")).await), FailureKind::Environment);
@@ -132,4 +143,32 @@ async fn a_handler_that_cannot_be_watched_is_rerun_once_per_process() {
         apply_with_state::<blocks_its_thread>(&pool, &calls, &message(event)).await.unwrap();
     }
     assert_eq!((calls.load(Ordering::Relaxed), total(&database).await), (3, 2));
+}
+
+async fn a_deadlock_loses_no_write(trigger: &str) {
+    let (database, event) = (with_trigger(trigger).await, message("evt-1"));
+    let mut holder = holding(&database, LOCK).await;
+    // The holder has passed its only deadlock check when the handler closes the cycle.
+    let (applied, locked) = tokio::join!(apply::<locks_first>(&database.pool, &event), async {
+        while sqlx::query_scalar("SELECT pg_try_advisory_xact_lock(1)")
+            .fetch_one(&database.pool)
+            .await
+            .unwrap()
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        sqlx::query("SELECT pg_advisory_xact_lock(1)").execute(&mut holder).await
+    });
+    locked.unwrap();
+    assert_eq!(kind(applied), FailureKind::Environment);
+}
+
+#[tokio::test]
+async fn a_trigger_cannot_swallow_a_deadlock() {
+    a_deadlock_loses_no_write("TRIGGER add AFTER INSERT ON effect").await;
+}
+
+#[tokio::test]
+async fn a_deferred_trigger_cannot_swallow_a_deadlock() {
+    a_deadlock_loses_no_write("CONSTRAINT TRIGGER add AFTER INSERT ON effect INITIALLY DEFERRED").await;
 }

@@ -12,7 +12,8 @@ use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets};
 /// The transaction that claimed, as the server prints it.
 pub(super) struct Claimed {
     pub(super) xid: String,
-    pub(super) lock_timeout: String,
+    /// Its `lock_timeout` and `deadlock_timeout`.
+    pub(super) timeouts: [String; 2],
 }
 
 /// Claims the keys.
@@ -64,7 +65,7 @@ async fn claim_in_turn(
     };
     let query = if order_keys.is_empty() { query } else { query.bind(&order_keys) };
     let row: Option<InTurn> = query.fetch_optional(&mut *connection).await?;
-    let Some((xid, consumer, some, next, passed, uses_snapshot, lock_timeout)) = row else { return Ok(None) };
+    let Some((xid, consumer, some, next, passed, uses_snapshot, timeouts)) = row else { return Ok(None) };
     let some: Option<HashSet<_>> = some.map(|keys| keys.into_iter().collect());
     let stamped = |key: &[u8]| some.as_ref().is_none_or(|some| some.contains(key));
     let found = messages.iter().map(|message| ClaimStatus {
@@ -80,10 +81,7 @@ async fn claim_in_turn(
     let mut found = found.collect::<Vec<_>>();
     let ages = recall(connection, consumer, request, &mut found).await?;
     let row = claimed_row(next, passed, false);
-    Ok(Some((
-        Claimed { xid, lock_timeout },
-        Claim { consumer: Some(consumer), found, ages, row, uses_snapshot },
-    )))
+    Ok(Some((Claimed { xid, timeouts }, Claim { consumer: Some(consumer), found, ages, row, uses_snapshot })))
 }
 
 async fn claim_whatever_comes(
@@ -113,8 +111,7 @@ async fn claim_whatever_comes(
         .bind(&canonical)
         .fetch_one(&mut *connection)
         .await?;
-    let (xid, consumer, stamped, parked, ahead, next, passed, proved, blocked, uses_snapshot, lock_timeout) =
-        row;
+    let (xid, consumer, stamped, parked, ahead, next, passed, proved, blocked, uses_snapshot, timeouts) = row;
     let stamped: HashSet<_> = stamped.into_iter().collect();
     let blocked: HashSet<_> = blocked.into_iter().collect();
     let (parked, ahead): (HashSet<_>, HashSet<_>) =
@@ -134,7 +131,7 @@ async fn claim_whatever_comes(
         None => Vec::new(),
     };
     let row = claimed_row(next, passed, proved == Some(false));
-    Ok((Claimed { xid, lock_timeout }, Claim { consumer, found, ages, row, uses_snapshot }))
+    Ok((Claimed { xid, timeouts }, Claim { consumer, found, ages, row, uses_snapshot }))
 }
 
 /// Returns the values of the columns `fingerprint` and `canonical`. The second list omits trailing nulls, which `unnest`
@@ -232,8 +229,8 @@ macro_rules! statements {
 }
 
 /// The fast path's result: the transaction id, the consumer, the new keys (`None` if all are new), `next`, `passed`,
-/// whether the transaction uses a snapshot, and its lock timeout.
-type InTurn = (String, i16, Option<Vec<Vec<u8>>>, Option<i64>, Option<i64>, bool, String);
+/// whether the transaction uses a snapshot, and its timeouts.
+type InTurn = (String, i16, Option<Vec<Vec<u8>>>, Option<i64>, Option<i64>, bool, [String; 2]);
 
 /// Builds the fast-path claim, for when no offset is below `passed` and `ahead` is empty. Otherwise the statement
 /// inserts nothing and returns no row.
@@ -264,7 +261,8 @@ WITH tracked AS (
 )
 SELECT pg_current_xact_id()::text, id, ",
             $new,
-            ", next, passed, NOT starts_with(current_setting('transaction_isolation'), 'read'), current_setting('lock_timeout')
+            ", next, passed, NOT starts_with(current_setting('transaction_isolation'), 'read'),
+       ARRAY[current_setting('lock_timeout'), current_setting('deadlock_timeout')]
 FROM tracked"
         )
     };
@@ -315,7 +313,7 @@ type ClaimRow = (
     Option<bool>,
     Vec<Vec<u8>>,
     bool,
-    String,
+    [String; 2],
 );
 
 /// Builds the general claim, which always returns one row.
@@ -361,7 +359,7 @@ SELECT pg_current_xact_id()::text AS xid, (SELECT id FROM consumer) AS consumer,
        ARRAY (SELECT order_key FROM handstamp.blocked
               WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ($13)) AS blocked,
        NOT starts_with(current_setting('transaction_isolation'), 'read') AS uses_snapshot,
-       current_setting('lock_timeout') AS lock_timeout"#
+       ARRAY[current_setting('lock_timeout'), current_setting('deadlock_timeout')] AS timeouts"#
         )
     };
 }

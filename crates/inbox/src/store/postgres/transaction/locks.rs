@@ -18,7 +18,7 @@ impl LockStore for Postgres {
         state: &mut TransactionState,
     ) -> sqlx::Result<()> {
         raw_sql("SET LOCAL lock_timeout = 0").execute(connection).await?;
-        state.locks = LockLimits { timeout: None, patience: state.lock_timeout };
+        state.locks = LockLimits { timeout: None, patience: state.lock_timeout, ..state.locks };
         Ok(())
     }
 
@@ -31,6 +31,11 @@ impl LockStore for Postgres {
         let Some(row) = rows.first() else { return Ok(LockProbe::Failed) };
         let wait: Option<i64> = row.try_get(0)?;
         Ok(wait.map_or(LockProbe::Free, |wait| LockProbe::Waiting(Millis(wait.try_into().unwrap_or(0)))))
+    }
+
+    async fn has_deferred_triggers(connection: &mut PgConnection) -> sqlx::Result<bool> {
+        let triggers = "SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable AND NOT tgisinternal LIMIT 1";
+        Ok(!connection.fetch_all(triggers).await?.is_empty())
     }
 
     async fn cancel_lock_wait(connection: &mut PgConnection, transaction: u64) -> sqlx::Result<()> {

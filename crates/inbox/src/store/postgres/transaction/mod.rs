@@ -105,10 +105,15 @@ impl ClaimStore for Postgres {
         mark: &mut TransactionState,
         request: &ClaimRequest<'_>,
     ) -> sqlx::Result<Claim> {
-        let (Claimed { xid, lock_timeout }, claim) = claim::claim(connection, request).await?;
+        let (Claimed { xid, timeouts: [lock_timeout, deadlock_timeout] }, claim) =
+            claim::claim(connection, request).await?;
         mark.xid = Some(xid);
         mark.lock_timeout = settings::milliseconds(&lock_timeout);
-        mark.locks = LockLimits { timeout: mark.lock_timeout, patience: None };
+        mark.locks = LockLimits {
+            timeout: mark.lock_timeout,
+            patience: None,
+            deadlock: settings::milliseconds(&deadlock_timeout),
+        };
         // A sweep may have pruned a key since the snapshot, which then lacks the new cutoff. The lock fails in that
         // case.
         if claim.uses_snapshot && request.messages.iter().any(|message| message.event_time.is_some()) {

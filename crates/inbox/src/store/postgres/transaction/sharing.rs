@@ -50,8 +50,11 @@ impl SharingStore for Postgres {
         let (budget, timeout, settings): (i32, i32, _) =
             query_as(ENTER).bind(WATCHED).fetch_one(connection).await?;
         let timeout = Millis(timeout.unsigned_abs().into());
-        state.locks =
-            LockLimits { timeout: Some(timeout), patience: Some(PATIENCE.min(Millis(timeout.0 / 2))) };
+        state.locks = LockLimits {
+            timeout: Some(timeout),
+            patience: Some(PATIENCE.min(Millis(timeout.0 / 2))),
+            deadlock: None,
+        };
         state.batch_settings = Some(settings);
         Ok(Duration::from_millis(budget.unsigned_abs().into()))
     }

@@ -1,0 +1,22 @@
+//! Lock waits that the worker cannot probe, because the pooler has no free server connection.
+
+use handstamp::{FailureKind, Message, apply, idempotent};
+use sqlx::PgConnection;
+
+use crate::scene::Scene;
+
+#[idempotent(consumer = "hurried", key = header("event_id"), timeout = "1 second")]
+async fn hurried(conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO effects (event) VALUES ('evt')").execute(conn).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_timeout_in_a_statement_that_cannot_be_probed_costs_no_attempt() {
+    let scene = Scene::behind("1.24", &["pool_mode = transaction", "default_pool_size = 1"]).await;
+    scene.migrate().await;
+    let mut holder = scene.database.connect_directly().await;
+    sqlx::raw_sql("BEGIN; LOCK effects").execute(&mut holder).await.unwrap();
+    let message = Message::builder().header("event_id", "evt").build();
+    let failure = apply::<hurried>(&scene.pool(), &message).await.unwrap_err();
+    assert_eq!(failure.kind(), FailureKind::Environment, "{failure}");
+}
