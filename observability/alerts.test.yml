@@ -471,6 +471,25 @@ tests:
                 Add processes, or raise `workers` and the pool size. If no messages complete, check the worker's log.
               runbook: docs/runbook.md#handstampstoredmessageswait
 
+  - name: retries end
+    interval: 1m
+    input_series:
+      - series: 'handstamp_unretried_dead_letters{consumer="c"}'
+        values: '0x5 2x30'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: HandstampRetriesEnded
+        exp_alerts: []
+      - eval_time: 30m
+        alertname: HandstampRetriesEnded
+        exp_alerts:
+          - exp_labels: { severity: warning, consumer: c }
+            exp_annotations:
+              summary: "c has 2 failed messages that will not be retried"
+              description: >-
+                Run `handstamp dlq list c`. Fix the cause, then replay or drop them.
+              runbook: docs/runbook.md#handstampretriesended
+
   - name: external calls stay unresolved
     interval: 1m
     input_series:

@@ -90,6 +90,17 @@ groups:
             Replay or drop those that need you.
           runbook: docs/runbook.md#handstampparked
 
+      - alert: HandstampRetriesEnded
+        expr: max by (consumer) (handstamp_unretried_dead_letters) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.consumer }} has {{ $value }} failed messages that will not be retried"
+          description: >-
+            Run `handstamp dlq list {{ $labels.consumer }}`. Fix the cause, then replay or drop them.
+          runbook: docs/runbook.md#handstampretriesended
+
       - alert: HandstampCrashed
         expr: sum by (consumer, topic) (increase(handstamp_parked_messages_total{reason="crashed"}[10m])) > 0
         labels:

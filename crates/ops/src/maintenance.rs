@@ -92,6 +92,10 @@ impl CallMetrics {
     }
 }
 
+pub(crate) fn unretried_gauge(consumer: &'static str) -> Gauge {
+    names::UNRETRIED.gauge(&of(consumer))
+}
+
 /// A worker's dead letter replay metrics, by consumer.
 pub struct ReplayMetrics(BTreeMap<&'static str, Replays>);
 

@@ -266,6 +266,13 @@ pub(super) const ABANDONED_CALLS: Metric = gauged(
      all consumers. `handstamp stats` lists them.",
 );
 
+pub(super) const UNRETRIED: Metric = gauged(
+    "handstamp_unretried_dead_letters",
+    BY_CONSUMER,
+    Unit::Count,
+    "Open dead letters with reason `failed` that will not be retried, and need an operator.",
+);
+
 /// Every metric.
 pub const ALL: &[Metric] = &[
     MESSAGES,
@@ -309,6 +316,7 @@ pub const ALL: &[Metric] = &[
     WINDOW,
     DAYS_UNTIL,
     ABANDONED_CALLS,
+    UNRETRIED,
     PUBLISHED,
     OUTBOX_EVENTS,
     OUTBOX_OLDEST,

@@ -436,6 +436,10 @@ async fn upkeep() {
                 SELECT 'a', id, 1, now(), 'a', 'kept:a' FROM handstamp.consumers WHERE name = 'kept'";
     scene.execute(call).await;
     scene.until(&[("handstamp_abandoned_calls", &[KEPT], 1.0)]).await;
+    let ended = "INSERT INTO handstamp.dead_letters (consumer, reason, error, attempts, event_key, source, headers, retrying_since)
+                 SELECT id, 'failed', '', 5, 'a', 'direct', '', now() - interval '2 days' FROM handstamp.consumers WHERE name = 'kept'";
+    scene.execute(ended).await;
+    scene.until(&[("handstamp_unretried_dead_letters", &[KEPT], 1.0)]).await;
     scene.execute("ALTER TABLE handstamp.sweeps RENAME TO elsewhere").await;
     scene.until_some("handstamp_sweeps_total", &sweeps("failed")).await;
     scene.execute("ALTER TABLE handstamp.elsewhere RENAME TO sweeps").await;

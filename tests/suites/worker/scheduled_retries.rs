@@ -166,3 +166,15 @@ async fn one_success_after_a_long_outage_brings_the_other_retries_forward() {
     let _worker = start::<calls>(&scene, &is_up);
     until_applied(&scene, &["later", "call", "call-too"]).await;
 }
+
+#[tokio::test]
+async fn a_schedule_that_an_older_worker_dropped_is_resumed() {
+    let (scene, is_up, worker) = outage::<calls>().await;
+    failed_letter(&scene, |letter| letter.retry_at().is_some()).await;
+    worker.stop().await.expect("a clean stop");
+    let failed = "UPDATE handstamp.dead_letters SET replay_at = NULL, replays = 1, replay_error = '503'";
+    sqlx::query(failed).execute(scene.database.pool()).await.unwrap();
+    is_up.store(true, Ordering::Relaxed);
+    let _worker = start::<calls>(&scene, &is_up);
+    until_applied(&scene, &["later", "call"]).await;
+}

@@ -343,6 +343,22 @@ pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Resu
         .map_err(|error| Failure::environment("rescheduling retries", error))
 }
 
+/// Schedules the retries that an older worker dropped before the end of `window`. Returns how many `failed` dead letters
+/// have no retry.
+///
+/// # Errors
+/// `Environment`.
+pub async fn resume_retries<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    window: Duration,
+) -> Result<i64, Failure> {
+    let mut connection = acquire(pool).await?;
+    within(DB::STATEMENT_TIMEOUT, DB::resume_retries(&mut connection, consumer, seconds(window)))
+        .await
+        .map_err(|error| Failure::environment("resuming retries", error))
+}
+
 /// Closes dead letters permanently without applying them. An order key is unblocked once all its dead letters are
 /// closed.
 ///
@@ -572,6 +588,13 @@ pub trait ReplayStore: Database {
         connection: &mut Self::Connection,
         consumer: ConsumerId,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// See [`resume_retries`].
+    fn resume_retries(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        window_seconds: i32,
+    ) -> impl Future<Output = sqlx::Result<i64>> + Send;
 
     /// Records the time at which an operator explicitly requested these replays.
     fn note_decision(

@@ -2,17 +2,18 @@
 
 use std::time::{Duration, Instant};
 
+use metrics::Gauge;
 use sqlx::Pool;
 use tracing::info;
 
 use super::{ConsumerScope, MaintenanceTask};
 use crate::Intervals;
-use crate::maintenance::{CallMetrics, StoredMetrics};
+use crate::maintenance::{CallMetrics, StoredMetrics, unretried_gauge};
 use handstamp_core::error::BoxError;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Store, inbox_stats, leases, replays};
 
-/// Counts stored messages and abandoned calls, and schedules replays of dead letters whose events have since been
+/// Counts stored messages, abandoned calls and ended retries, and schedules replays of dead letters whose events have since been
 /// applied. Such a replay finds a duplicate and closes its dead letter.
 pub struct BacklogMonitor<DB: Store> {
     pool: Pool<DB>,
@@ -20,6 +21,8 @@ pub struct BacklogMonitor<DB: Store> {
     consumers: Vec<ConsumerId>,
     stored: Vec<(ConsumerId, StoredMetrics)>,
     calls: CallMetrics,
+    /// Each consumer's `retry_for`, and its count of dead letters without a retry.
+    retries: Vec<(ConsumerId, Duration, Gauge)>,
     searched: Instant,
 }
 
@@ -32,7 +35,12 @@ impl<DB: Store> BacklogMonitor<DB> {
         intervals: Intervals,
     ) -> Self {
         let stored = scopes.iter().filter(|scope| has_stored(scope.name));
+        let retries = scopes.iter().map(|scope| {
+            let window = scope.options.rescue_schedule().map(|schedule| schedule.window.into());
+            (scope.id, window.unwrap_or_default(), unretried_gauge(scope.name))
+        });
         Self {
+            retries: retries.collect(),
             pool: pool.clone(),
             intervals,
             consumers: scopes.iter().map(|scope| scope.id).collect(),
@@ -58,6 +66,10 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
                 info!(letters, "closing dead letters whose events were republished and applied");
             }
             self.calls.are_abandoned(&leases::abandoned(&self.pool).await?);
+            for (id, window, unretried) in &self.retries {
+                let count = replays::resume_retries(&self.pool, *id, *window).await?;
+                unretried.set(u32::try_from(count).unwrap_or(u32::MAX));
+            }
         }
         Ok(self.intervals.inspect)
     }

@@ -173,6 +173,30 @@ impl ReplayStore for Postgres {
         update.bind(consumer.0).execute(connection).await.map(drop)
     }
 
+    async fn resume_retries(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        window_seconds: i32,
+    ) -> sqlx::Result<i64> {
+        let count = query_scalar(
+            "WITH unscheduled AS (
+                 SELECT id, retrying_since > now() - make_interval(secs => $2::int4)
+                            AND replay_error IS DISTINCT FROM $3 AS is_dropped
+                 FROM handstamp.dead_letters
+                 WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
+                   AND event_key IS NOT NULL -- Selects the index without stored messages.
+             ), resumed AS (
+                 UPDATE handstamp.dead_letters SET replay_at = now()
+                 WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
+                                       WHERE id = ANY (ARRAY(SELECT id FROM unscheduled WHERE is_dropped))
+                                         AND closed_at IS NULL AND replay_at IS NULL AND retrying_since IS NOT NULL
+                                       FOR UPDATE SKIP LOCKED))
+             )
+             SELECT count(*) FROM unscheduled WHERE is_dropped IS NOT TRUE",
+        );
+        count.bind(consumer.0).bind(window_seconds).bind(STOPPED).fetch_one(connection).await
+    }
+
     async fn note_decision(connection: &mut PgConnection, letters: &[i64]) -> sqlx::Result<()> {
         query("UPDATE handstamp.dead_letters SET asked_at = clock_timestamp() WHERE id = ANY ($1)")
             .bind(letters)
