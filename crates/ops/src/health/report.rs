@@ -104,7 +104,7 @@ pub enum Problem {
         #[serde(serialize_with = "text")]
         group: Arc<str>,
     },
-    /// The worker is resolving a partition's start offset for the first time.
+    /// The worker is resolving a partition's start offset for the first time, or has been for 45 seconds.
     Opening {
         /// The group.
         #[serde(serialize_with = "text")]

@@ -10,6 +10,9 @@ use super::report::{
 /// needs no operator.
 const OUTAGE_AFTER: Duration = Duration::from_secs(10);
 
+/// How long a partition that a rebalance moved here may take to open before the worker is unready.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(45);
+
 /// A worker's health state. It does no I/O, and callers pass in the time.
 #[derive(Debug, Default)]
 pub struct State {
@@ -66,7 +69,8 @@ struct Group {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
-    Opening,
+    /// Since this time.
+    Opening(Instant),
     Reading,
     Refused(String),
 }
@@ -135,11 +139,11 @@ impl State {
     /// Records that a partition's start offset is being resolved. A halted partition stays halted until
     /// reading resumes.
     #[doc(hidden)]
-    pub fn opening(&mut self, group: &str, topic: &Arc<str>, partition: i32) {
+    pub fn opening(&mut self, group: &str, topic: &Arc<str>, partition: i32, now: Instant) {
         self.change(group, |group| {
-            let stage = group.partitions.entry((Arc::clone(topic), partition)).or_insert(Stage::Opening);
+            let stage = group.partitions.entry((Arc::clone(topic), partition)).or_insert(Stage::Opening(now));
             if *stage == Stage::Reading {
-                *stage = Stage::Opening;
+                *stage = Stage::Opening(now);
             }
         });
     }
@@ -277,7 +281,7 @@ impl State {
             }
         }
         for (name, group) in &self.groups {
-            group.report(name, &mut problems);
+            group.report(name, now, &mut problems);
         }
         problems.extend(self.open_circuits.keys().map(|consumer| Problem::CircuitOpen { consumer }));
         problems.extend(
@@ -298,7 +302,7 @@ impl State {
                 topic: Arc::clone(topic),
                 partition: *partition,
                 state: match stage {
-                    Stage::Opening => PartitionState::Opening,
+                    Stage::Opening(_) => PartitionState::Opening,
                     Stage::Reading => PartitionState::Reading,
                     Stage::Refused(_) => PartitionState::Refused,
                 },
@@ -334,10 +338,10 @@ impl State {
 
 impl Group {
     fn is_opening(&self) -> bool {
-        self.partitions.values().any(|stage| *stage == Stage::Opening)
+        self.partitions.values().any(|stage| matches!(stage, Stage::Opening(_)))
     }
 
-    fn report(&self, name: &Arc<str>, problems: &mut Vec<Problem>) {
+    fn report(&self, name: &Arc<str>, now: Instant, problems: &mut Vec<Problem>) {
         let group = || Arc::clone(name);
         problems.extend(self.problems.iter().cloned());
         if !self.joined {
@@ -349,7 +353,9 @@ impl Group {
         for ((topic, partition), stage) in &self.partitions {
             let (topic, partition) = (Arc::clone(topic), *partition);
             match stage {
-                Stage::Opening if !self.settled && self.lookup.is_none() => {
+                Stage::Opening(since)
+                    if (!self.settled || *since + OPENING_TIMEOUT <= now) && self.lookup.is_none() =>
+                {
                     problems.push(Problem::Opening { group: group(), topic, partition });
                 }
                 Stage::Refused(reason) => {
@@ -360,7 +366,7 @@ impl Group {
                         reason: reason.clone(),
                     });
                 }
-                Stage::Opening | Stage::Reading => {}
+                Stage::Opening(_) | Stage::Reading => {}
             }
         }
     }
@@ -376,7 +382,7 @@ mod tests {
         state.starting();
         state.running([Arc::from("g")]);
         state.joined("g");
-        state.opening("g", &topic, 0);
+        state.opening("g", &topic, 0, Instant::now());
         state.reading("g", &topic, 0);
         (state, topic)
     }
@@ -394,7 +400,7 @@ mod tests {
         state.running([Arc::from("g")]);
         assert_eq!(problems(&state), [Problem::NoAssignment { group: "g".into() }]);
         // Partitions are reported before the join.
-        state.opening("g", &topic, 0);
+        state.opening("g", &topic, 0, Instant::now());
         state.joined("g");
         let opening = Problem::Opening { group: "g".into(), topic: Arc::clone(&topic), partition: 0 };
         assert_eq!(problems(&state), [opening]);
@@ -445,7 +451,7 @@ mod tests {
         };
         assert_eq!(problems(&state), std::slice::from_ref(&refused));
         // The worker rechecks a halted partition every few seconds.
-        state.opening("g", &topic, 1);
+        state.opening("g", &topic, 1, Instant::now());
         assert_eq!(problems(&state), [refused]);
         state.reading("g", &topic, 1);
         assert_eq!(problems(&state), []);
@@ -457,16 +463,18 @@ mod tests {
     #[test]
     fn partitions_that_are_moved_here_later_are_no_problem_while_their_starts_can_be_looked_up() {
         let (mut state, topic) = reading();
-        state.opening("g", &topic, 1);
+        state.opening("g", &topic, 1, Instant::now());
         assert_eq!(problems(&state), []);
         state.looked_up("g", Some("no broker"));
         let cannot = Problem::CannotOpen { group: "g".into(), error: "no broker".to_owned() };
         assert_eq!(problems(&state), [cannot]);
         state.reading("g", &topic, 1);
         assert_eq!(problems(&state), []);
-        state.opening("g", &topic, 0);
+        state.opening("g", &topic, 0, Instant::now());
         state.looked_up("g", None);
         assert_eq!(problems(&state), []);
+        let overdue = state.report(Instant::now() + OPENING_TIMEOUT).problems;
+        assert_eq!(overdue, [Problem::Opening { group: "g".into(), topic, partition: 0 }]);
     }
 
     #[test]
@@ -477,7 +485,7 @@ mod tests {
         assert_eq!(report.problems, [Problem::NoAssignment { group: "g".into() }]);
         assert_eq!(report.partitions, []);
         state.joined("g");
-        state.opening("g", &topic, 0);
+        state.opening("g", &topic, 0, Instant::now());
         state.reading("g", &topic, 0);
         assert_eq!(problems(&state), []);
     }

@@ -1,5 +1,5 @@
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
@@ -29,7 +29,7 @@ impl<DB: Store> Driver<DB> {
         }
         self.health.update(|health| {
             for tp in tps {
-                health.opening(&self.group, self.topics.name(*tp), tp.partition);
+                health.opening(&self.group, self.topics.name(*tp), tp.partition, Instant::now());
             }
         });
         let (opening, answer, tps) = (Arc::clone(&self.opening), self.answer.clone(), tps.to_vec());
