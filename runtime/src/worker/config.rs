@@ -49,8 +49,9 @@ impl<DB: Store> WorkerConfig<DB> {
         distinct.map(|consumer| (Arc::clone(consumer), workers(consumer))).collect()
     }
 
-    /// Validates the configuration without I/O. Returns the maximum number of concurrent jobs per group or queue.
-    pub(super) fn check(&self) -> Result<usize, WorkerError> {
+    /// Validates the configuration without I/O. Returns how many jobs may run concurrently per group or queue, and how
+    /// many replays in total.
+    pub(super) fn check(&self) -> Result<(usize, usize), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
         if self.consumers.is_empty() {
             return refuse(
@@ -110,6 +111,9 @@ impl<DB: Store> WorkerConfig<DB> {
                 sources + spare
             ));
         }
-        Ok(((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS))
+        let max_running = ((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS);
+        // Replays take one spare connection, and those that no source can use. Lease renewals need the other.
+        let unused = (connections - spare).saturating_sub(max_running * sources);
+        Ok((max_running, (1 + unused).min(DB::WRITERS)))
     }
 }

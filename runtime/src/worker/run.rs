@@ -56,7 +56,7 @@ struct Supervisor<DB: Store> {
 
 impl<DB: Store> Supervisor<DB> {
     async fn prepare(config: WorkerConfig<DB>) -> Result<Self, WorkerError> {
-        let (max_running, consumers) = (config.check()?, config.distinct_consumers());
+        let ((max_running, max_replays), consumers) = (config.check()?, config.distinct_consumers());
         let WorkerConfig { pool, health, intervals, mut queues, .. } = config;
         startup::check_database(&pool).await?;
         let batched: Vec<_> = consumers
@@ -75,7 +75,7 @@ impl<DB: Store> Supervisor<DB> {
             pauses: Pauses::default(),
             intervals,
             max_running,
-            replay_slot: Semaphore::new((pool.options().get_max_connections() as usize / 3).max(1)),
+            replay_slot: Semaphore::new(max_replays),
         });
 
         let publishes = consumers.iter().any(|(consumer, _)| consumer.publishes());

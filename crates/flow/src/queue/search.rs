@@ -10,8 +10,8 @@ use crate::Millis;
 
 /// The number of due rows that one scan examines.
 const PAGE: usize = 500;
-/// How many of the oldest candidates get a turn before an older row gets another.
-const ROUND: usize = 32;
+/// How many candidates a round takes from the oldest, and how many more in rotation.
+const ROUND: usize = 16;
 /// The pause after a page of new rows of which none can run, while there is no other work.
 const BLOCKED_DELAY: Millis = Millis(25);
 
@@ -39,8 +39,10 @@ pub struct HeldSearch {
     front: Cursor,
     rear: Cursor,
     candidates: BTreeSet<i64>,
-    /// The candidates that are next. Without it, two old rows that fail slowly could alternate for ever.
+    /// The candidates that are next.
     round: VecDeque<i64>,
+    /// Where the rotation continues. Without it, old rows that fail slowly could take every turn.
+    rotation: i64,
 }
 
 impl HeldSearch {
@@ -98,6 +100,9 @@ impl HeldSearch {
         let next = || {
             if self.round.is_empty() {
                 self.round.extend(self.candidates.iter().take(ROUND));
+                let after = self.rotation.max(*self.round.back()?);
+                self.round.extend(self.candidates.range(after + 1..).take(ROUND));
+                self.rotation = if self.round.len() == 2 * ROUND { self.round[2 * ROUND - 1] } else { 0 };
             }
             self.candidates.take(&self.round.pop_front()?)
         };
@@ -195,11 +200,11 @@ mod tests {
     #[test]
     fn old_rows_that_are_always_due_again_do_not_starve_a_newer_one() {
         let mut search = HeldSearch::new(Millis(POLL));
-        let turns = (0..3).flat_map(|_| {
-            search.follow([1, 2, 3]);
+        let turns = (0..400).flat_map(|_| {
+            search.follow(1..=200);
             search.take(1)
         });
-        assert_eq!(turns.collect::<Vec<_>>(), [1, 2, 3]);
+        assert_eq!(turns.collect::<BTreeSet<_>>().len(), 200);
     }
 
     #[test]
