@@ -24,13 +24,19 @@ impl Permit {
         }
     }
 
-    /// Runs a job. A stored message may take hours, so after a minute the job no longer keeps others waiting.
-    pub(crate) async fn run<T>(self, job: impl Future<Output = T>) -> T {
+    /// Runs a job. A stored message may take hours, so after a minute the job stops keeping others waiting, as soon as
+    /// `leave` completes.
+    pub(crate) async fn run<T>(self, job: impl Future<Output = T>, leave: impl Future<Output = ()>) -> T {
         let mut job = pin!(job);
-        if let Ok(ended) = tokio::time::timeout(Duration::from(MAX_ISOLATION), &mut job).await {
-            return ended;
+        let leave = async {
+            tokio::time::sleep(Duration::from(MAX_ISOLATION)).await;
+            leave.await;
+        };
+        tokio::select! {
+            biased;
+            ended = &mut job => return ended,
+            () = leave => drop(self),
         }
-        drop(self);
         job.await
     }
 }

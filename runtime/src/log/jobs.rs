@@ -133,7 +133,13 @@ pub(super) async fn run<DB: Store>(
         }
         ended
     };
-    report.ended = Some(permit.run(marked).await);
+    // A progress row cannot record that its suspect ran beside others, so a suspect keeps the gate until its timeout.
+    let leave = async {
+        if crash_marker.is_some() {
+            std::future::pending::<()>().await;
+        }
+    };
+    report.ended = Some(permit.run(marked, leave).await);
 }
 
 /// Saves progress outside a message's transaction. A save whose epoch has ended has no row and is reported as failed.

@@ -27,8 +27,15 @@ pub(super) async fn run<F: Feed>(
         let slot = OptionFuture::from(feed.slots().map(Semaphore::acquire)).await;
         Ok((slot, Permit::acquire(job.isolated).await))
     };
+    let leave = async {
+        if let Some(crashes) = job.crashes_beside_others()
+            && let Err(error) = feed.set_crashes(items, crashes).await
+        {
+            tracing::debug!(%error, "failed to record that a suspect message no longer runs alone");
+        }
+    };
     let ended = match until_abandoned(&cancel, turn).await {
-        Ok((_slot, permit)) => permit.run(marked(feed, job, items, task, cancel)).await,
+        Ok((_slot, permit)) => permit.run(marked(feed, job, items, task, cancel), leave).await,
         Err(failure) => Err(failure),
     };
     ended.unwrap_or_else(|failure| {

@@ -96,7 +96,9 @@ impl QueueScheduler {
         for (&ticket, &crashes) in job.tickets.iter().zip(crashes) {
             let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
             (entry.is_running, entry.crashes) = (false, Some(crashes));
-            if crashes >= self.limits.max_crashes() && self.config.retry.on_failure == OnFailure::Park {
+            if let Some(crashes) = self.limits.convicting_crashes(crashes)
+                && self.config.retry.on_failure == OnFailure::Park
+            {
                 (entry.retry, entry.park_reason) = (RetryState::parking(crashes), ParkReason::Crashed);
             }
             self.backlog.schedule(ticket, self.now);

@@ -2,6 +2,9 @@
 
 use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OrderKey, Outcome, RetryPolicy};
 
+/// How many more crashes park a message that always runs beside others when the process crashes.
+const MAX_SHARED_CRASHES: u32 = 7;
+
 /// Identifies a delivery. The driver numbers deliveries in the order received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
@@ -51,6 +54,15 @@ impl HoldLimits {
     /// Returns how many crashes park a message. The last one happens in isolation, and parking takes a delivery too.
     pub(super) fn max_crashes(self) -> u32 {
         self.deliveries.map_or(MAX_CRASHES, |limit| limit.saturating_sub(1).clamp(2, MAX_CRASHES))
+    }
+
+    /// Returns how often a message crashed the process, if its stored count shows that it must be parked.
+    ///
+    /// An isolated job adds one to the count, and another if it runs for so long that other jobs resume. The parity
+    /// therefore tells whether the last crash can have had another cause.
+    pub(super) fn convicting_crashes(self, count: u32) -> Option<u32> {
+        let extra = count.checked_sub(self.max_crashes())?;
+        (extra % 2 == 0 || extra / 2 >= MAX_SHARED_CRASHES).then_some(self.max_crashes() + extra / 2)
     }
 
     /// Returns whether the limit is too low to leave a crash on the first delivery uncounted.
@@ -165,6 +177,14 @@ pub struct QueueJob {
     pub coordination: Coordination,
 }
 
+impl QueueJob {
+    /// Returns the count to store when an isolated job lets other jobs resume.
+    #[must_use]
+    pub fn crashes_beside_others(&self) -> Option<u32> {
+        self.crashes.filter(|_| self.isolated).map(|crashes| crashes.saturating_add(2))
+    }
+}
+
 /// Why a job parks a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParkReason {
@@ -183,4 +203,16 @@ pub enum QueueStop {
     GivenUp,
     TooManyParked,
     Misconfigured,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_crash_beside_other_jobs_does_not_convict_until_the_tenth() {
+        let crashes = |count| HoldLimits::default().convicting_crashes(count);
+        assert_eq!([2, 3, 4, 5].map(crashes), [None, Some(3), None, Some(4)]);
+        assert_eq!([16, 18].map(crashes), [None, Some(10)]);
+    }
 }
