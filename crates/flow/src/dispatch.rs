@@ -75,7 +75,7 @@ impl<R: Clone> LogScheduler<R> {
         let most = if alone { 1 } else { self.config.max_running.max(1) };
         while self.jobs.len() < most {
             let Some(sub_lane) = self.ready.pop() else { break };
-            if self.busy.contains(&sub_lane) {
+            if self.busy.contains(&sub_lane) || self.resuming.contains(&sub_lane.lane.tp) {
                 continue;
             }
             let Some((mode, coordination)) = self.admit(sub_lane) else { continue };

@@ -77,6 +77,7 @@ impl<R: Clone> LogScheduler<R> {
             actions.extend(partition.running().map(|job| Action::Cancel { job }));
         }
         self.unqueue(tp);
+        self.resuming.remove(&tp);
         if self.draining.remove(&tp) {
             self.released.push(tp);
         }

@@ -254,8 +254,9 @@ impl Lane {
         self.watermark.next().map(|next| next.min(self.acknowledged))
     }
 
-    pub(crate) fn snapshot(&self) -> LaneSnapshot {
+    pub(crate) fn snapshot(&self, is_paused: bool) -> LaneSnapshot {
         LaneSnapshot {
+            is_paused,
             next: self.watermark.next(),
             acknowledged: self.acknowledged,
             sub_lanes: self.sub_lanes.iter().map(SubLane::snapshot).collect(),

@@ -258,7 +258,7 @@ impl<R> Partition<R> {
         self.commit().is_some_and(|(.., durable)| self.committed != Some(durable))
     }
 
-    pub(crate) fn snapshot(&self) -> PartitionSnapshot {
+    pub(crate) fn snapshot(&self, is_paused: impl Fn(LaneId) -> bool) -> PartitionSnapshot {
         PartitionSnapshot {
             tp: self.tp,
             epoch: self.epoch,
@@ -267,7 +267,7 @@ impl<R> Partition<R> {
             draining: !self.is_open(),
             durable: self.durable(),
             committed: self.committed,
-            lanes: self.lanes.iter().map(Lane::snapshot).collect(),
+            lanes: self.lanes().map(|(id, lane)| lane.snapshot(is_paused(id) || lane.is_detached)).collect(),
         }
     }
 }

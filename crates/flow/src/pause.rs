@@ -1,7 +1,8 @@
 //! Pauses one handler of a group without holding up the others.
 //!
 //! A paused lane buffers records until that would stop its partition from fetching. It then detaches: it lets go of its
-//! records and keeps its watermark. When the handler resumes, the partition is read again from its progress rows.
+//! records and keeps its watermark. When the handler resumes, the partition finishes its running jobs and is read
+//! again from its progress rows.
 
 use super::partition::Partition;
 use super::scheduler::LogScheduler;
@@ -12,22 +13,33 @@ impl<R: Clone> LogScheduler<R> {
         self.admissions.get(&lane.handler_id()).is_some_and(|handler| handler.is_paused)
     }
 
-    pub(crate) fn set_paused(&mut self, handler: (u16, u16), is_paused: bool, actions: &mut Vec<Action<R>>) {
+    pub(crate) fn set_paused(&mut self, handler: (u16, u16), is_paused: bool) {
         let admission = self.admissions.entry(handler).or_default();
         let resumes = std::mem::replace(&mut admission.is_paused, is_paused) && !is_paused;
         admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
         if resumes {
-            let open = self.partitions.values().filter(|partition| partition.is_open());
-            let lanes = open.flat_map(Partition::lanes);
-            let detached = lanes.filter(|(id, lane)| id.handler_id() == handler && lane.is_detached);
-            for tp in detached.map(|(id, _)| id.tp).collect::<Vec<_>>() {
-                self.reassign(tp, ReassignReason::Resumed, actions);
+            for partition in self.partitions.values() {
+                let is_detached =
+                    partition.lanes().any(|(id, lane)| id.handler_id() == handler && lane.is_detached);
+                self.resuming.extend(is_detached.then_some(partition.tp));
             }
             if self.suspects().any(|lane| lane.handler_id() == handler) {
                 self.isolating_until = self.now + MAX_ISOLATION;
             }
         }
         self.end_isolation();
+    }
+
+    /// Reopens resumed partitions once their jobs have ended. Cancelling an external call would leave its outcome unknown.
+    pub(crate) fn reopen_resumed(&mut self, actions: &mut Vec<Action<R>>) {
+        let is_idle = |tp: &&_| {
+            self.partitions
+                .get(*tp)
+                .is_some_and(|partition| partition.is_open() && partition.running().next().is_none())
+        };
+        for tp in self.resuming.iter().filter(is_idle).copied().collect::<Vec<_>>() {
+            self.reassign(tp, ReassignReason::Resumed, actions);
+        }
     }
 
     /// Detaches the paused lanes of partitions whose buffers are full.

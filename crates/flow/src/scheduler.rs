@@ -23,6 +23,8 @@ pub struct LogScheduler<R> {
     pub(crate) commits: Commits,
     pub(crate) saves: Saves,
     pub(crate) draining: BTreeSet<TopicPartition>,
+    /// The partitions that start no more jobs, because a detached lane has resumed.
+    pub(crate) resuming: BTreeSet<TopicPartition>,
     /// The partitions released in the current step.
     pub(crate) released: Vec<TopicPartition>,
     pub(crate) lifecycle: Lifecycle,
@@ -73,6 +75,7 @@ impl<R: Clone> LogScheduler<R> {
             partitions: BTreeMap::new(),
             jobs: BTreeMap::new(),
             draining: BTreeSet::new(),
+            resuming: BTreeSet::new(),
             released: Vec::new(),
             lifecycle: Lifecycle::Running,
             busy: BTreeSet::new(),
@@ -103,15 +106,14 @@ impl<R: Clone> LogScheduler<R> {
             Event::Finished { job, outcome, ending } => self.finished(job, outcome, ending, actions),
             Event::ProgressSaved { saved } => self.progress_saved(&saved, actions),
             Event::Committed { offsets, ok } => self.committed(&offsets, ok),
-            Event::Paused { topic, handler, is_paused } => {
-                self.set_paused((topic, handler), is_paused, actions);
-            }
+            Event::Paused { topic, handler, is_paused } => self.set_paused((topic, handler), is_paused),
             Event::Tick => {}
             Event::Revoke { tps } => self.revoke(tps, actions),
             Event::DrainDeadline { tps } => self.cut(&tps, actions),
             Event::Lost { tps } => self.lost(&tps, actions),
             Event::Drain => self.drain(actions),
         }
+        self.reopen_resumed(actions);
         self.detach_paused(actions);
         self.update_modes(actions);
         self.admit_held();
@@ -140,14 +142,12 @@ impl<R: Clone> LogScheduler<R> {
             running: self.jobs.len(),
             bytes: self.bytes,
             circuit_open: self.paused_lanes(),
-            paused_topics: self
-                .admissions
-                .iter()
-                .filter(|(_, handler)| handler.is_paused)
-                .map(|((topic, _), _)| *topic)
-                .collect(),
             stopping: self.lifecycle != Lifecycle::Running,
-            partitions: self.partitions.values().map(Partition::snapshot).collect(),
+            partitions: self
+                .partitions
+                .values()
+                .map(|partition| partition.snapshot(|lane| self.is_lane_paused(lane)))
+                .collect(),
         }
     }
 
@@ -265,7 +265,7 @@ impl<R: Clone> LogScheduler<R> {
                 let trips =
                     limit.is_some_and(|limit| breaker.trips(tried, ending.towards_park_limit(pauses), limit));
                 if trips && pauses {
-                    self.set_paused(lane.handler_id(), true, actions);
+                    self.set_paused(lane.handler_id(), true);
                     actions.push(Action::ParkLimitReached { lane });
                 } else if trips {
                     self.saves.touch([lane]);

@@ -11,8 +11,6 @@ pub struct Snapshot {
     pub stopping: bool,
     /// The lanes that an open circuit breaker holds back.
     pub circuit_open: Vec<LaneId>,
-    /// The topics that have a paused handler.
-    pub paused_topics: Vec<u16>,
     /// The assigned partitions, sorted.
     pub partitions: Vec<PartitionSnapshot>,
 }
@@ -45,6 +43,8 @@ pub struct LaneSnapshot {
     pub next: Option<NextOffset>,
     /// The progress row's last acknowledged `next`.
     pub acknowledged: NextOffset,
+    /// Whether it makes no progress because its handler is paused.
+    pub is_paused: bool,
     /// Its sub-lanes.
     pub sub_lanes: Vec<SubLaneSnapshot>,
 }

@@ -62,13 +62,16 @@ impl StallDetector {
     pub fn observe(&mut self, now: Millis, snapshot: &Snapshot) {
         let mut before = std::mem::take(&mut self.watches);
         for partition in &snapshot.partitions {
-            let Some(next) = partition.next() else { continue };
+            let lanes = partition.lanes.iter().filter(|lane| !lane.is_paused);
+            let Some(next) = lanes.clone().map(|lane| lane.next).min().flatten() else {
+                self.stalled.remove(&partition.tp);
+                continue;
+            };
             let at = Idle { tp: partition.tp, epoch: partition.epoch, next: next.0 };
-            let mut sub_lanes = partition.lanes.iter().flat_map(|lane| &lane.sub_lanes);
-            // Its records may be waiting for a connection that another partition's job holds, or for a paused handler.
+            let mut sub_lanes = lanes.flat_map(|lane| &lane.sub_lanes);
+            // Its records may be waiting for a connection that another partition's job holds.
             let is_busy = partition.draining
                 || (partition.records > 0 && snapshot.running > 0)
-                || snapshot.paused_topics.contains(&at.tp.topic)
                 || sub_lanes.any(|sub_lane| sub_lane.waiting_until.is_some());
             if self.stalled.get(&at.tp).is_some_and(|stalled_at| is_busy || at.next > *stalled_at) {
                 self.stalled.remove(&at.tp);

@@ -9,6 +9,7 @@ mod crashes;
 mod drains;
 mod offsets;
 mod outages;
+mod pauses;
 mod pressure;
 mod queues;
 mod relay;
@@ -40,6 +41,8 @@ struct Shell {
     parks_stuck: bool,
     /// The crash-loop state of the progress rows.
     restarts: Restarts,
+    /// The number of handlers per partition.
+    lanes: usize,
 }
 
 impl Job<i64> {
@@ -71,6 +74,7 @@ impl Shell {
             handlers: Millis(0),
             parks_stuck: false,
             restarts: Restarts::default(),
+            lanes: 1,
         }
     }
 
@@ -101,7 +105,7 @@ impl Shell {
             parks_stuck,
             restarts,
         };
-        let lanes = vec![lane];
+        let lanes = vec![lane; self.lanes];
         self.feed(Event::Assigned { tp, epoch, start: start.map(NextOffset), lanes });
     }
 

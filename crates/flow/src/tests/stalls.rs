@@ -4,7 +4,7 @@ use super::truncation::LogRange;
 use super::*;
 
 /// Lets one period pass for each log end, probing with it when asked to. `None` is a broker that does not answer.
-fn probe(shell: &Shell, ends: &[Option<i64>]) -> Vec<IdleCause> {
+pub(super) fn probe(shell: &Shell, ends: &[Option<i64>]) -> Vec<IdleCause> {
     let mut detector = StallDetector::new(Millis(1));
     detector.observe(Millis(0), &shell.core.snapshot());
     let causes = (1..).map(Millis).zip(ends).filter_map(|(now, end)| {

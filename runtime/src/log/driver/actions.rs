@@ -9,7 +9,7 @@ use crate::log::completion::Completion;
 use crate::log::jobs;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::{Message, Position};
-use handstamp_flow::{Action, Job, StopReason, Task};
+use handstamp_flow::{Action, Job, StopReason, Task, TopicPartition};
 use handstamp_inbox::apply;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::Command;
@@ -21,13 +21,18 @@ impl<DB: Store> Driver<DB> {
     pub(super) fn perform(&mut self) {
         // Some actions cause the scheduler to emit further actions.
         while !self.actions.is_empty() {
+            let mut reopened = Vec::new();
             for action in std::mem::take(&mut self.actions) {
-                self.act(action);
+                self.act(action, &mut reopened);
+            }
+            // Each lookup needs a Kafka client of its own.
+            if !reopened.is_empty() {
+                self.open(&reopened);
             }
         }
     }
 
-    pub(super) fn act(&mut self, action: Action<Arc<Message>>) {
+    fn act(&mut self, action: Action<Arc<Message>>, reopened: &mut Vec<TopicPartition>) {
         match action {
             Action::Start(job) => self.start(job),
             Action::Cancel { job } => {
@@ -56,7 +61,7 @@ impl<DB: Store> Driver<DB> {
                 self.log.reassigned(self.topics.name(tp), tp.partition, reason);
                 self.metrics.reopened(Reopened::Scheduler(reason), 1);
                 if self.owned.epoch(tp) == Some(epoch) {
-                    self.open(&[tp]);
+                    reopened.push(tp);
                 }
             }
             Action::RetryParked { lane } => {
