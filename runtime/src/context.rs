@@ -21,6 +21,9 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) max_running: usize,
     /// Limits replays to a third of the pool. Each consumer runs one at a time.
     pub(crate) replay_slot: Semaphore,
+    /// Has a receiver while messages near their delivery limit may be on their way to the database. Queue handlers wait
+    /// for that, because a crash would cost those messages another delivery.
+    pub(crate) rescues: watch::Sender<()>,
 }
 
 /// Signals tasks to stop. Also signals on drop, in case the worker's future is dropped.

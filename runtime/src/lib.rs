@@ -179,6 +179,9 @@ pub use handstamp_ops::health::{
 #[cfg(feature = "pubsub")]
 #[doc(inline)]
 pub use handstamp_pubsub::PubSub;
+#[cfg(feature = "pubsub")]
+#[doc(no_inline)]
+pub use handstamp_pubsub::google_cloud_auth;
 #[cfg(feature = "rabbitmq")]
 #[doc(inline)]
 pub use handstamp_rabbitmq::{RabbitMq, RabbitMqSink};
@@ -188,6 +191,9 @@ pub use handstamp_redis::RedisStream;
 #[cfg(feature = "sqs")]
 #[doc(inline)]
 pub use handstamp_sqs::{Sqs, SqsSink};
+#[cfg(feature = "sqs")]
+#[doc(no_inline)]
+pub use handstamp_sqs::{aws_config, aws_sdk_sqs};
 pub use notice::Notice;
 #[doc(hidden)]
 pub use worker::Serves;

@@ -12,7 +12,7 @@ use crate::error::WorkerError;
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::failure::{Failure, describe};
 use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
-use handstamp_inbox::store::{Store, days, pending, server};
+use handstamp_inbox::store::{Store, days, pending, readers, server};
 use handstamp_inbox::{migrate, retention};
 use handstamp_ops::tasks::ConsumerScope;
 
@@ -59,8 +59,10 @@ pub(crate) async fn register<DB: Store>(
     pool: &Pool<DB>,
     consumer: &Consumer<DB>,
     registration: &Registration<'_>,
+    queues: &[&str],
     scopes: &watch::Sender<Vec<ConsumerScope>>,
 ) -> Result<ConsumerId, Failure> {
+    readers::check_owner(pool, registration, queues).await?;
     let (name, options, id) =
         (consumer.name(), consumer.options(), consumers::register(pool, registration).await?);
     if options.lease.is_none() {

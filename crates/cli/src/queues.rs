@@ -20,6 +20,8 @@ pub(crate) fn document(queue: &Queue) -> Value {
         "added_at": utc(queue.added_at.unix()),
         "seen_at": utc(queue.seen_at.unix()),
         "caught_up_at": queue.caught_up_at.map(|at| utc(at.unix())),
+        "backlog": queue.backlog,
+        "group": queue.group,
         "window_seconds": queue.window_seconds,
         "warnings": queue.warnings,
     })
@@ -33,7 +35,8 @@ pub(crate) fn window(queue: &Queue) -> String {
 
 /// Prints consumers' queues and their warnings, if there are any.
 pub(crate) fn print<'a>(queues: impl Iterator<Item = (&'a String, &'a Queue)>) -> Result<(), CliError> {
-    let mut table = output::table(["consumer", "queue", "broker retention", "last seen", "caught up"]);
+    let mut table =
+        output::table(["consumer", "queue", "backlog", "broker retention", "last seen", "caught up"]);
     let mut warnings = Vec::new();
     for (consumer, queue) in queues {
         let source = one_line(&queue.source, TEXT_WIDTH);
@@ -41,7 +44,15 @@ pub(crate) fn print<'a>(queues: impl Iterator<Item = (&'a String, &'a Queue)>) -
             queue.warnings.iter().map(|text| format!("\nwarning: {source}: {}", one_line(text, TEXT_WIDTH))),
         );
         let caught_up = queue.caught_up_at.map_or_else(|| "not yet".to_owned(), |at| utc(at.unix()));
-        table.add_row([consumer.clone(), source, window(queue), utc(queue.seen_at.unix()), caught_up]);
+        let backlog = queue.backlog.map_or_else(|| "-".to_owned(), |messages| messages.to_string());
+        table.add_row([
+            consumer.clone(),
+            source,
+            backlog,
+            window(queue),
+            utc(queue.seen_at.unix()),
+            caught_up,
+        ]);
     }
     if table.is_empty() {
         return Ok(());

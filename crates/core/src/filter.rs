@@ -2,15 +2,19 @@
 
 use std::fmt;
 
-use crate::format::Format;
+use crate::format::{Format, wrapper};
 use crate::key::{JsonPlace, KeyError, KeySource, json_place, with_header};
 use crate::message::{Excerpt, Message};
+
+/// How many nested wrappers are recognised, such as `EventBridge` inside SNS.
+const MAX_WRAPPERS: u8 = 3;
 
 /// Selects the messages that a handler receives. `#[idempotent]` generates it from `when = …`.
 ///
 /// A missing or null header or JSON member never compares equal, and a tombstone has no members. The message is parked
 /// if the result is ambiguous: the header or a member on the path is repeated, or the payload is not JSON or is wrapped
-/// in a string or an envelope that `format` does not declare.
+/// in a string or an envelope that `format` does not declare. On a queue, a message is also parked instead of skipped if
+/// its value is inside a common wrapper, or if its payload has a shape that the pointer cannot apply to.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Filter {
@@ -127,6 +131,45 @@ impl Filter {
         }
     }
 
+    /// Returns why the filter may have rejected a message without understanding it.
+    ///
+    /// It understood a message if it found any of its values there. A queue deletes what is rejected.
+    #[doc(hidden)]
+    pub fn doubt(&self, message: &Message) -> Option<String> {
+        let mut comparisons = Vec::new();
+        self.comparisons(&mut comparisons);
+        let is_found = |source: &KeySource| match source {
+            KeySource::Json(pointer) => matches!(json_place(pointer, message), Ok(JsonPlace::Value(_))),
+            _ => with_header(source, message, |_| ()) != Ok(None),
+        };
+        if comparisons.iter().any(is_found) {
+            return None;
+        }
+        comparisons.iter().find_map(|source| {
+            let doubt = match source {
+                KeySource::Json(pointer) => misfit(pointer, message)?,
+                KeySource::Header(name) | KeySource::HttpHeader(name) => {
+                    wrapper::has_sns_attribute(message, name).then(|| "missing".to_owned())?
+                }
+                _ => return None,
+            };
+            Some(format!("{source}: {doubt}"))
+        })
+    }
+
+    fn comparisons(&self, into: &mut Vec<KeySource>) {
+        match self {
+            Self::Header(name, _) => into.push(KeySource::Header(name)),
+            Self::HttpHeader(name, _) => into.push(KeySource::HttpHeader(name)),
+            Self::Json(pointer, _) => into.push(KeySource::Json(pointer)),
+            Self::Not(inner) => inner.comparisons(into),
+            Self::All(filters) | Self::Any(filters) => {
+                filters.iter().for_each(|filter| filter.comparisons(into));
+            }
+            Self::Everything | Self::With(_) => {}
+        }
+    }
+
     /// Returns whether the filter handles Kafka Connect's envelope itself.
     fn reads_envelope(&self) -> bool {
         match self {
@@ -157,6 +200,27 @@ fn is_wrapped(pointer: &str, message: &Message) -> bool {
     let format = message.json_bytes().ok().and_then(Format::detect);
     let unwrapped = format.and_then(|format| format.decode_offline(message));
     unwrapped.is_some_and(|message| !matches!(json_place(pointer, &message), Ok(JsonPlace::Missing(_))))
+}
+
+/// Returns why a pointer that finds nothing may not suit this payload.
+fn misfit(pointer: &str, message: &Message) -> Option<String> {
+    let Ok(JsonPlace::Missing(missing)) = json_place(pointer, message) else { return None };
+    let payload = message.json_bytes().ok()?.trim_ascii_start();
+    let is_index = pointer.split('/').nth(1).is_some_and(|token| token.parse::<usize>().is_ok());
+    if !(payload.starts_with(b"{") || (is_index && payload.starts_with(b"["))) {
+        return Some(missing.to_string());
+    }
+    let member = wrapped_in(pointer, message, MAX_WRAPPERS)?;
+    Some(format!("{missing}, but it is in the wrapper's member `{member}`"))
+}
+
+/// Returns the member that holds a pointer's value, inside at most `depth` wrappers.
+fn wrapped_in(pointer: &str, message: &Message, depth: u8) -> Option<&'static str> {
+    let holds_it = |(_, content): &(_, Message)| {
+        matches!(json_place(pointer, content), Ok(JsonPlace::Value(_)))
+            || (depth > 1 && wrapped_in(pointer, content, depth - 1).is_some())
+    };
+    wrapper::contents(message).into_iter().find(holds_it).map(|(member, _)| member)
 }
 
 /// Compares two values, ignoring quotes, surrounding white space, letter case and a fraction of `.0`.
@@ -302,6 +366,29 @@ mod tests {
         ]);
         assert!(broken.matches(&no_json).is_err());
         assert_eq!((any.matches(&no_json), all.matches(&no_json)), (Ok(true), Ok(false)));
+    }
+
+    #[test]
+    fn a_wrapper_or_another_shape_is_doubted() {
+        let paid = Filter::Json("/type", JsonScalar::Text("paid"));
+        let sns = r#"{"Type":"Notification","TopicArn":"t","Message":"{\"type\":\"paid\"}","MessageAttributes":{"type":{}}}"#;
+        for payload in [
+            sns,
+            r#"{"detail":{"type":"x"}}"#,
+            r#"{"payload":{"after":{"type":"x"}}}"#,
+            r#"[{"type":"paid"}]"#,
+            "7",
+            "null",
+        ] {
+            assert!(paid.doubt(&json(payload)).is_some(), "{payload}");
+        }
+        for payload in
+            ["{}", r#"{"type":"x","data":{"type":"paid"}}"#, r#"{"data":{}}"#, r#"{"user":{"type":"x"}}"#]
+        {
+            assert_eq!(paid.doubt(&json(payload)), None, "{payload}");
+        }
+        assert!(DEPOSIT.doubt(&json(sns)).is_some());
+        assert_eq!(Filter::Header("kind", "x").doubt(&json(sns)), None);
     }
 
     #[test]

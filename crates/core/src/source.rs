@@ -14,7 +14,7 @@ use crate::message::Message;
 /// One queue, stream or subscription.
 ///
 /// The worker calls [`open`](Self::open), then the other methods, then [`close`](Self::close), and repeats this after a
-/// failed `receive`. At most one `receive` runs at a time, concurrently with calls to `settle` and `done_until`.
+/// failed `receive`. At most one `receive` runs at a time, concurrently with calls to the other methods.
 #[async_trait]
 pub trait Source: Send + Sync + 'static {
     /// Identifies one delivery on one connection. Dropping it must not acknowledge the message.
@@ -57,6 +57,18 @@ pub trait Source: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Reports the messages that wait in the broker. The worker calls this every ten seconds while the source is open.
+    ///
+    /// # Errors
+    /// Two errors in a row make an idle worker unready, and it reconnects.
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        Ok(Backlog::default())
+    }
+
+    /// Changes how many unacknowledged messages the broker sends unasked, if [`Terms::prefetches`] is set. The change may
+    /// take effect later, and must not return any message to the broker.
+    async fn set_prefetch(&self, _messages: usize) {}
+
     /// Disconnects and stops prefetching. The broker redelivers what was not acknowledged.
     async fn close(&self) {}
 }
@@ -69,7 +81,7 @@ pub struct Demand {
     pub consumer: String,
     /// Whether the handler relies on the broker's order. False only with `order = none`.
     pub ordered: bool,
-    /// Whether the handler has `start_at = latest`. A source that cannot honour it must fail.
+    /// Whether the handler has `start_at = latest` and has never read this source. A source that cannot honour it must fail.
     pub starts_at_latest: bool,
     /// Whether the handler has `retention`. A source that can never answer [`Source::done_until`] should warn.
     pub prunes: bool,
@@ -77,6 +89,13 @@ pub struct Demand {
     pub max_messages: usize,
     /// The most bytes that a client should prefetch or return at once.
     pub max_bytes: usize,
+    /// How many unacknowledged messages the broker should send unasked, until [`Source::set_prefetch`] changes it.
+    pub prefetch: usize,
+    /// The [group](Terms::group) in which the consumer last read this source. Prefer it to `consumer`, which a rename
+    /// changes.
+    pub group: Option<String>,
+    /// The last [`Backlog::bookmark`] that a worker reported. Resume after it if the broker has no position for the group.
+    pub bookmark: Option<String>,
 }
 
 impl Demand {
@@ -90,6 +109,9 @@ impl Demand {
             prunes: false,
             max_messages: 2_000,
             max_bytes: 16 << 20,
+            prefetch: 2_000,
+            group: None,
+            bookmark: None,
         }
     }
 }
@@ -109,8 +131,28 @@ pub struct Terms {
     pub window: Option<Duration>,
     /// The consumer group, if the broker delivers each message to every group. Otherwise only one handler can read it.
     pub group: Option<String>,
+    /// Tells this queue from one with the same name on another server, such as `host:port`. It must contain no secret.
+    pub server: String,
+    /// Whether the broker sends messages before `receive` asks for them. The worker then receives them all, and limits
+    /// them with [`Source::set_prefetch`].
+    pub prefetches: bool,
+    /// Set if the broker keeps no order, to the remedy, such as `use a FIFO queue`.
+    pub unordered: Option<String>,
     /// Settings that can lose or reorder messages, each with its remedy. The log and `handstamp doctor` show them.
     pub warnings: Vec<String>,
+}
+
+/// The messages that wait in the broker. Start from `Backlog::default()` and set what applies.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// How many wait to be delivered, if the broker tells. If some wait and no worker receives any, the queue is stalled.
+    pub messages: Option<u64>,
+    /// Whether `messages` can lag by so much that it proves no stall.
+    pub is_approximate: bool,
+    /// For a broker that keeps acknowledged messages: a position up to which all are acknowledged. The worker stores it
+    /// and passes it back as [`Demand::bookmark`].
+    pub bookmark: Option<String>,
 }
 
 /// A received message.
@@ -126,6 +168,11 @@ pub struct Delivery<R> {
     /// Whether the message may have been delivered before. The worker tracks such messages in the database, to find one
     /// that crashes the process. Set it if the broker does not say.
     pub redelivered: bool,
+    /// How many deliveries count towards the broker's limit, including this one. The worker moves a message to the
+    /// database once half of the limit is spent. Without a count, it moves every redelivered message.
+    pub deliveries: Option<u32>,
+    /// A delivery limit that this delivery reveals, if the source could not read it for its [`Terms`].
+    pub delivery_limit: Option<u32>,
     /// Identifies the broker's copy of the message, if it can be redelivered while the worker holds it. The newer
     /// receipt then replaces the older one. Two messages must never share it, so do not use an id that producers set.
     pub identity: Option<String>,
@@ -136,13 +183,32 @@ pub struct Delivery<R> {
 impl<R> Delivery<R> {
     /// Creates the first delivery of an unordered message.
     pub fn new(message: Message, receipt: R) -> Self {
-        Self { message, receipt, order: None, redelivered: false, identity: None, malformed: None }
+        Self {
+            message,
+            receipt,
+            order: None,
+            redelivered: false,
+            deliveries: None,
+            delivery_limit: None,
+            identity: None,
+            malformed: None,
+        }
     }
 
     /// Converts the receipt, for a source that wraps another.
     pub fn map_receipt<T>(self, convert: impl FnOnce(R) -> T) -> Delivery<T> {
-        let Self { message, receipt, order, redelivered, identity, malformed } = self;
-        Delivery { message, receipt: convert(receipt), order, redelivered, identity, malformed }
+        let Self { message, receipt, order, redelivered, deliveries, delivery_limit, identity, malformed } =
+            self;
+        Delivery {
+            message,
+            receipt: convert(receipt),
+            order,
+            redelivered,
+            deliveries,
+            delivery_limit,
+            identity,
+            malformed,
+        }
     }
 }
 

@@ -10,7 +10,8 @@ const SUB_LANES: u16 = 16;
 pub enum Order {
     /// All messages are applied in offset order.
     Partition,
-    /// Messages with the same Kafka key are applied in order. Messages without a key are unordered.
+    /// Messages with the same Kafka key are applied in order. Messages without a key are unordered on
+    /// Kafka, and keep the broker's order on a queue.
     Key,
     /// Messages are applied in any order, as soon as there is capacity.
     None,
@@ -48,13 +49,14 @@ impl Order {
         if writers == 1 { Self::Partition } else { self }
     }
 
-    /// Chooses what orders a queue's message: the broker's ordering unit, its message key, or nothing.
+    /// Chooses what orders a queue's message: the broker's ordering unit, its message key, or nothing. A message
+    /// without a key keeps the broker's order.
     #[doc(hidden)]
     #[must_use]
     pub fn unit<T>(self, broker: Option<T>, key: Option<T>) -> Option<T> {
         match self {
             Self::Partition => broker,
-            Self::Key => key,
+            Self::Key => key.or(broker),
             Self::None => None,
         }
     }

@@ -13,6 +13,8 @@ pub struct Intervals {
     pub replay_poll: Duration,
     /// Between polls for stored and enqueued messages.
     pub stored_poll: Duration,
+    /// Between probes of a queue's backlog. Messages that wait for `retrying` while no worker is active are a stall.
+    pub backlog: Duration,
     /// Between checks of a queue's catch-up time.
     pub catch_up: Duration,
     /// Between searches for dead letters whose events were published again.
@@ -29,6 +31,7 @@ impl Default for Intervals {
             retrying: Duration::from_secs(45),
             replay_poll: Duration::from_secs(2),
             stored_poll: Duration::from_millis(250),
+            backlog: Duration::from_secs(10),
             catch_up: Duration::from_secs(30),
             resent_poll: Duration::from_secs(10),
             drain: Duration::from_secs(10),

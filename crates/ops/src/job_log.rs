@@ -125,7 +125,7 @@ impl JobLog {
         let JobInfo { consumer, messages, metrics, .. } = job;
         let (kind, position) = (failure.kind(), (job.position)(*at));
         metrics.ran(messages, job.took);
-        if sharing.left_state.is_some() {
+        if sharing.left_state.is_some() || sharing.is_behind_stored {
             return false;
         }
         if messages > 1 && (sharing.conflict || matches!(kind, FailureKind::Handler | FailureKind::Rejected))

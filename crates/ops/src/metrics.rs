@@ -140,7 +140,11 @@ impl JobMetrics {
 
 /// The metrics of one consumer on one queue, beyond those of its jobs.
 pub struct QueueMetrics {
+    labels: [Label; 2],
     held: Gauge,
+    pub stalled: Gauge,
+    /// Absent until the broker reports one.
+    backlog: std::sync::OnceLock<Gauge>,
     pub failures: Counter,
     pub lost: Counter,
 }
@@ -152,11 +156,28 @@ impl QueueMetrics {
             held: names::SOURCE_HELD.gauge(&labels),
             failures: names::SOURCE_FAILURES.counter(&labels),
             lost: names::SOURCE_LOST.counter(&labels),
+            stalled: names::SOURCE_STALLED.gauge(&labels),
+            backlog: std::sync::OnceLock::new(),
+            labels,
         }
     }
 
     pub fn holds(&self, messages: usize) {
         self.held.set(float(messages));
+    }
+
+    /// A broker that does not tell its backlog gets no series, which would claim that it is empty.
+    pub fn probed(&self, backlog: Option<u64>) {
+        if let Some(messages) = backlog {
+            let gauge = self.backlog.get_or_init(|| names::SOURCE_BACKLOG.gauge(&self.labels));
+            gauge.set(float(messages.try_into().unwrap_or(usize::MAX)));
+        }
+    }
+
+    /// Marks the backlog as unknown.
+    pub fn closed(&self) {
+        self.backlog.get().inspect(|gauge| gauge.set(f64::NAN));
+        self.stalled.set(0);
     }
 }
 

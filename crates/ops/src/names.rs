@@ -148,6 +148,18 @@ pub(super) const SOURCE_HELD: Metric = gauged(
     Unit::Count,
     "Messages received from a queue and not yet acknowledged.",
 );
+pub(super) const SOURCE_BACKLOG: Metric = gauged(
+    "handstamp_source_backlog_messages",
+    &["consumer", "source"],
+    Unit::Count,
+    "Messages that wait in a queue's broker. Absent if the broker does not tell.",
+);
+pub(super) const SOURCE_STALLED: Metric = gauged(
+    "handstamp_source_stalled",
+    &["consumer", "source"],
+    Unit::Count,
+    "1 while messages wait in a queue and no worker receives them, or while an idle worker cannot probe it.",
+);
 pub(super) const SOURCE_FAILURES: Metric = counted(
     "handstamp_source_failures_total",
     &["consumer", "source"],
@@ -297,6 +309,8 @@ pub const ALL: &[Metric] = &[
     PARTITION_STARTS,
     GONE_OFFSETS,
     SOURCE_HELD,
+    SOURCE_BACKLOG,
+    SOURCE_STALLED,
     SOURCE_FAILURES,
     SOURCE_LOST,
     HEARTBEAT,
@@ -368,7 +382,7 @@ pub(super) const STORED_MESSAGES: Metric = gauged(
     "handstamp_stored_messages",
     &["consumer"],
     Unit::Count,
-    "Stored messages waiting for their handler (`mode = stored`), capped at 100,000.",
+    "Stored messages waiting for their handler, capped at 100,000.",
 );
 pub(super) const STORED_OLDEST: Metric = gauged(
     "handstamp_stored_oldest_timestamp_seconds",

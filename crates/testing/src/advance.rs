@@ -1,5 +1,5 @@
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use sqlx::Pool;
 
@@ -8,6 +8,7 @@ use handstamp_inbox::apply::DatabaseOf;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::retention::{SweepLease, Window, declare};
+use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::retention::LogEnd;
 use handstamp_inbox::store::transaction::{HOUSEKEEPING, Transaction, within};
 use handstamp_inbox::store::{Store, consumers, progress, queues};
@@ -59,7 +60,14 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, span: Duration) -> 
         progress.map(|listed| LogEnd { end: listed.progress.next, partition: listed.progress.partition });
     lease.mark(&read.collect::<Vec<_>>()).await?;
     for queue in queues::list(pool, consumer).await? {
-        queues::report(pool, consumer, &queue.source, &Terms::default(), || Some(Duration::ZERO)).await?;
+        let mut terms = Terms::default();
+        (terms.group, terms.server) = (queue.group, queue.server.unwrap_or_default());
+        let (source, done_until) = (&queue.source, Some(SystemTime::now()));
+        queues::report(
+            pool,
+            QueueReport { consumer, source, terms: &terms, done_until, backlog: None, is_active: false },
+        )
+        .await?;
     }
     let report = if H::OPTIONS.by_day {
         match lease.begin_days(H::CONSUMER, Some(window), None).await? {

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use handstamp_core::message::Message;
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use handstamp_core::source::{
+    Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -153,7 +155,7 @@ impl Broker {
                 entry.hold = Some(Hold { connection, since: now, until: terms.hold.map(|hold| now + hold) });
                 let mut delivery = Delivery::new(entry.message.clone(), (number, entry.deliveries));
                 delivery.order = key.map(Into::into);
-                delivery.redelivered = entry.deliveries > 1;
+                (delivery.redelivered, delivery.deliveries) = (entry.deliveries > 1, Some(entry.deliveries));
                 delivery.identity = Some(number.to_string());
                 deliveries.push(delivery);
             }
@@ -247,6 +249,13 @@ impl Source for MemorySource {
         Ok(Some(
             self.queue.broker().entries.values().next().map_or_else(SystemTime::now, |oldest| oldest.sent),
         ))
+    }
+
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        let waiting = self.queue.broker().entries.values().filter(|entry| entry.hold.is_none()).count();
+        let mut backlog = Backlog::default();
+        backlog.messages = waiting.try_into().ok();
+        Ok(backlog)
     }
 
     async fn close(&self) {

@@ -153,7 +153,7 @@ impl<DB: Store> LogSupervisor<DB> {
                 .map(|one| &*one.topic)
                 .collect();
             let registration = consumer.registration(Some(group), &topics);
-            register(&self.context.pool, consumer, &registration, &self.scopes)
+            register(&self.context.pool, consumer, &registration, &[], &self.scopes)
                 .await
                 .map_err(WorkerError::startup)?;
             for line in banner::lines(&registration, &consumer.options(), &DB::tables(), self.copies) {

@@ -1,10 +1,12 @@
 //! Connects the queue driver to a [`Source`](handstamp_core::source::Source).
 
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use tokio::sync::{OnceCell, watch};
+use bytes::Bytes;
+use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::timeout;
 use tracing::{Instrument as _, error, info, warn};
 
@@ -14,25 +16,28 @@ use super::terms;
 use crate::context::{WorkerContext, stopped};
 use crate::error::WorkerError;
 use crate::notice::Notice;
-use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
-use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement};
-use handstamp_flow::{BatchMode, Cause, Disposition, OrderKey};
-use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, Task};
+use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
+use handstamp_flow::queue::{
+    Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch, start_delay,
+};
+use handstamp_flow::{BatchMode, Cause, Disposition, Order, OrderKey};
+use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, pending, queues};
+use handstamp_inbox::store::queues::{QueueReport, Starts};
+use handstamp_inbox::store::{Store, pending, queues, readers};
 use handstamp_ops::batching::BatchModeReporter;
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::job_log::JobInfo;
 use handstamp_ops::metrics::{JobMetrics, QueueMetrics};
 use handstamp_ops::spans;
-use handstamp_ops::tasks::MaintenanceTask;
 
 /// How long one receive waits for messages.
 const LONG_POLL: Duration = Duration::from_secs(10);
+/// The same for the first one, for which handlers may be waiting.
+const FIRST_POLL: Duration = Duration::from_secs(1);
 /// The timeout for connecting, receiving and asking how far a queue is processed.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// The timeout for acknowledging and extending.
@@ -43,18 +48,28 @@ const MAX_SETTLED: usize = 500;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) struct BrokerFeed<DB: Store> {
-    binding: Binding<DB>,
-    source: AnySource,
+    pub(super) binding: Binding<DB>,
+    pub(super) source: AnySource,
     demand: Demand,
     terms: Mutex<Terms>,
-    is_open: watch::Sender<bool>,
+    /// A delivery limit that only a delivery has shown.
+    revealed_limit: Mutex<Option<u32>>,
+    /// What the source was last told to prefetch.
+    prefetch: AtomicUsize,
+    pub(super) is_open: watch::Sender<bool>,
+    /// Whether a message has arrived since the last probe of the backlog.
+    pub(super) has_received: AtomicBool,
+    /// Fails the pending receive, so that the scheduler reconnects.
+    pub(super) reconnect: Notify,
     /// Crash counts that an outage left too high, with their right values.
     unrestored: Mutex<Vec<(Vec<i64>, u32)>>,
-    /// Set once no stored message can be overtaken.
-    stored_are_done: OnceCell<()>,
+    /// Set once the first receive may begin.
+    may_receive: OnceCell<()>,
+    /// Holds back handlers until the first messages are safe. In a crash loop, those are the ones that need a rescue.
+    starting: Mutex<Option<watch::Receiver<()>>>,
     hasher: RandomState,
     jobs: JobMetrics,
-    metrics: QueueMetrics,
+    pub(super) metrics: QueueMetrics,
     batch_mode: Mutex<BatchModeReporter>,
 }
 
@@ -75,15 +90,21 @@ impl<DB: Store> BrokerFeed<DB> {
             source,
             demand,
             terms: Mutex::default(),
+            revealed_limit: Mutex::default(),
+            prefetch: AtomicUsize::default(),
             is_open: watch::Sender::default(),
+            has_received: AtomicBool::default(),
+            reconnect: Notify::new(),
             unrestored: Mutex::default(),
-            stored_are_done: OnceCell::new(),
+            may_receive: OnceCell::new(),
+            starting: Mutex::default(),
             hasher: RandomState::new(),
             jobs: JobMetrics::new(consumer, &name),
             metrics: QueueMetrics::new(consumer, &name),
             batch_mode: Mutex::new(BatchModeReporter::new(consumer, &name)),
         };
-        this.try_open().await.map_err(|error| {
+        let demand = this.resumed_demand().await.map_err(WorkerError::startup)?;
+        this.try_open(&demand).await.map_err(|error| {
             let text = format!("consumer `{consumer}` cannot read {name}: {}", Escaped(&error));
             if let SourceError::Misconfigured(_) = error {
                 WorkerError::Configuration(text)
@@ -91,6 +112,7 @@ impl<DB: Store> BrokerFeed<DB> {
                 WorkerError::Source(text)
             }
         })?;
+        *lock(&this.starting) = this.limits().deliveries.map(|_| context.rescues.subscribe());
         Ok(Arc::new(this))
     }
 
@@ -111,37 +133,49 @@ impl<DB: Store> BrokerFeed<DB> {
                 )));
             }
         }
-        if self.keys_by_stream_id()
-            && let Some(other) = earlier
-                .iter()
-                .find(|other| other.binding.consumer.name() == consumer && other.keys_by_stream_id())
+        // A broker with consumer groups keeps a log, and identifies each message by its position there.
+        let terms = lock(&self.terms).clone();
+        let keys_by_position = self.binding.consumer.spec().key.has_message_id() && terms.group.is_some();
+        // The first bookmark keeps `start_at = latest` in force if the broker loses the group.
+        let backlog = limited(self.source.backlog()).await.ok();
+        let report = QueueReport { backlog: backlog.as_ref(), ..self.report(&terms) };
+        for other in readers::register(&self.binding.context.pool, report, keys_by_position)
+            .await
+            .map_err(WorkerError::startup)?
         {
-            return Err(WorkerError::Configuration(format!(
-                "consumer `{consumer}` reads {} and {name}, which can give different messages the same id, so \
-                 `key = message_id` would skip some as duplicates; use the producer's id, or one consumer per stream",
-                other.binding.name
-            )));
+            warn!(
+                consumer,
+                source = &**name,
+                "consumer `{other}` reads a queue with this name; if it is the same queue, each gets only some of its messages"
+            );
         }
-        self.record(None).await.map_err(WorkerError::startup)
+        Ok(())
     }
 
-    /// Returns whether the key is an id that is unique only within this source. A broker with consumer groups keeps a
-    /// log, and identifies each message by its position there.
-    fn keys_by_stream_id(&self) -> bool {
-        self.binding.consumer.spec().key.has_message_id() && lock(&self.terms).group.is_some()
+    /// Returns the demand with what the database knows about the consumer's earlier reading.
+    async fn resumed_demand(&self) -> Result<Demand, Failure> {
+        let (Binding { context, id, name, config, .. }, mut demand) = (&self.binding, self.demand.clone());
+        demand.prefetch = first_prefetch(config);
+        if let Some(queue) = readers::find(&context.pool, *id, name).await? {
+            (demand.starts_at_latest, demand.group, demand.bookmark) = (false, queue.group, queue.bookmark);
+            // A quorum queue reorders if a worker takes only some of the returned messages, and returns those again.
+            if let Some(prefetch) = queue.prefetch.filter(|_| demand.ordered) {
+                demand.prefetch = prefetch.min(demand.max_messages);
+            }
+        }
+        Ok(demand)
     }
 
-    pub(crate) fn catch_up_task(self: &Arc<Self>) -> impl MaintenanceTask + use<DB> {
-        CatchUp(Arc::clone(self))
-    }
-
-    async fn try_open(&self) -> Result<(), SourceError> {
-        let terms = limited(self.source.open(&self.demand)).await?;
+    async fn try_open(&self, demand: &Demand) -> Result<(), SourceError> {
+        let mut terms = limited(self.source.open(demand)).await?;
+        terms.warnings.extend(terms::warnings(&terms, demand));
         if let Err(reason) = terms::check(self.binding.consumer.spec(), &terms) {
             self.close().await;
             // A warning may say that the source had to assume the setting.
             return Err(SourceError::Misconfigured([vec![reason], terms.warnings].concat().join("; ")));
         }
+        terms.delivery_limit = terms.delivery_limit.or(*lock(&self.revealed_limit));
+        self.prefetch.store(demand.prefetch, Ordering::Relaxed);
         let known = std::mem::replace(&mut *lock(&self.terms), terms.clone()).warnings;
         for warning in terms.warnings.iter().filter(|warning| !known.contains(warning)) {
             warn!(
@@ -156,14 +190,25 @@ impl<DB: Store> BrokerFeed<DB> {
         Ok(())
     }
 
-    /// Writes the queue's row, and reports whether the database works.
-    async fn record(&self, done_until: Option<SystemTime>) -> Result<(), Failure> {
-        let (Binding { context, id, name, connections, .. }, terms) =
-            (&self.binding, lock(&self.terms).clone());
-        let lag = || Some(done_until?.elapsed().unwrap_or_default());
-        queues::report(&context.pool, *id, name, &terms, lag)
-            .await
-            .inspect_err(|failure| context.health.database_failed(failure))?;
+    fn report<'a>(&'a self, terms: &'a Terms) -> QueueReport<'a> {
+        let Binding { id, name, .. } = &self.binding;
+        QueueReport { consumer: *id, source: name, terms, done_until: None, backlog: None, is_active: false }
+    }
+
+    /// Writes the queue's row, and reports whether the database works. Returns for how long no worker has held a message.
+    pub(super) async fn record(
+        &self,
+        done_until: Option<SystemTime>,
+        backlog: Option<&Backlog>,
+        is_active: bool,
+    ) -> Result<Duration, Failure> {
+        let (Binding { context, id, connections, .. }, terms) = (&self.binding, lock(&self.terms).clone());
+        let idle = queues::report(
+            &context.pool,
+            QueueReport { done_until, backlog, is_active, ..self.report(&terms) },
+        )
+        .await
+        .inspect_err(|failure| context.health.database_failed(failure))?;
         // While messages are held, their jobs show whether an outage is over.
         let mut is_idle = false;
         self.update_health(|queue| is_idle = queue.held == 0);
@@ -175,13 +220,13 @@ impl<DB: Store> BrokerFeed<DB> {
             let restored = queues::set_crashes(connections, *id, messages, *crashes).await;
             restored.inspect_err(|_| lock(&self.unrestored).extend_from_slice(&unrestored[index..]))?;
         }
-        Ok(())
+        Ok(idle)
     }
 
     /// Waits for the messages that the consumer stored before `mode = stored` was removed.
     async fn wait_for_stored(&self) {
         let Binding { context, consumer, id, name, .. } = &self.binding;
-        while self.demand.ordered && consumer.options().workers.is_none() {
+        while self.keeps_order() && consumer.options().workers.is_none() {
             let reason = match pending::has_stored(&context.pool, *id, name).await {
                 Ok(false) => break,
                 Ok(true) => {
@@ -189,17 +234,66 @@ impl<DB: Store> BrokerFeed<DB> {
                 }
                 Err(failure) => failure.to_string(),
             };
+            lock(&self.starting).take();
             self.disconnected(&SourceError::Misconfigured(reason));
             tokio::time::sleep(context.intervals.replay_poll).await;
         }
     }
 
-    fn update_health(&self, update: impl FnOnce(&mut QueueHealth)) {
+    /// Waits if the last workers died too soon to save their messages, and counts this one among them until it has.
+    async fn outlast_restart_loop(&self) -> Result<(), Failure> {
+        let Binding { context, consumer, id, name, .. } = &self.binding;
+        if self.limits().deliveries.is_none() {
+            return Ok(());
+        }
+        let starts = queues::starts(&context.pool, (*id, name), Starts::Read).await?;
+        let delay = Duration::from(start_delay(starts));
+        if !delay.is_zero() {
+            let (consumer, source) = (consumer.name(), &**name);
+            warn!(
+                consumer,
+                source,
+                starts,
+                "workers died just after they began to receive; waiting {delay:?} to save deliveries"
+            );
+            lock(&self.starting).take();
+            tokio::time::sleep(delay).await;
+        }
+        *lock(&self.starting) = Some(context.rescues.subscribe());
+        queues::starts(&context.pool, (*id, name), Starts::Increment).await.map(drop)
+    }
+
+    fn keeps_order(&self) -> bool {
+        self.demand.ordered && lock(&self.terms).unordered.is_none()
+    }
+
+    /// Returns the broker's ordering units, if the scheduler may have stored an earlier message of one.
+    fn units(&self, items: &Items<Self>) -> Vec<Option<Bytes>> {
+        let (limits, options) = (self.limits(), &self.binding.consumer.spec().options);
+        let rescues = limits.deliveries.is_some() || limits.max_hold.is_some() || options.order == Order::Key;
+        let is_needed = rescues && self.keeps_order() && options.workers.is_none();
+        items.iter().filter(|_| is_needed).map(|item| item.order.clone()).collect()
+    }
+
+    /// Adopts a delivery limit that the terms lack. Refusing it now would return the messages, and spend their deliveries.
+    fn reveal_limit(&self, deliveries: &[Delivery<AnyReceipt>]) {
+        let Some(limit) = deliveries.iter().find_map(|delivery| delivery.delivery_limit) else { return };
+        let mut terms = lock(&self.terms);
+        if terms.delivery_limit.is_none() {
+            (terms.delivery_limit, *lock(&self.revealed_limit)) = (Some(limit), Some(limit));
+            if let Err(reason) = terms::check(self.binding.consumer.spec(), &terms) {
+                error!(consumer = self.binding.consumer.name(), source = &*self.binding.name, "{reason}");
+                terms.warnings.push(reason);
+            }
+        }
+    }
+
+    pub(super) fn update_health(&self, update: impl FnOnce(&mut QueueHealth)) {
         let Binding { context, consumer, name, .. } = &self.binding;
         context.health.update(|health| update(health.queue(consumer.name(), name)));
     }
 
-    fn failed(&self, action: &str, error: &SourceError) {
+    pub(super) fn failed(&self, action: &str, error: &SourceError) {
         let (consumer, source) = (self.binding.consumer.name(), &*self.binding.name);
         self.metrics.failures.increment(1);
         if let Some(repeats) = lock(&self.binding.log).should_log(consumer, action) {
@@ -213,24 +307,27 @@ impl<DB: Store> BrokerFeed<DB> {
     }
 
     fn item(&self, delivery: Delivery<AnyReceipt>) -> Item<AnyReceipt> {
-        let Delivery { message, receipt, order, redelivered, identity, malformed, .. } = delivery;
+        let Delivery { message, receipt, order, redelivered, deliveries, identity, malformed, .. } = delivery;
         let unit = self.binding.consumer.spec().options.order.unit(order.as_deref(), message.key());
         let arrival = Arrival {
             unit: unit.map(|unit| OrderKey(self.hasher.hash_one(unit))),
             bytes: message.size(),
             redelivered,
+            deliveries,
             malformed: malformed.is_some(),
             failures: 0,
         };
-        Item { message, receipt, arrival, identity, malformed, crashes: OnceLock::new() }
+        Item { message, receipt, arrival, order, identity, malformed, crashes: OnceLock::new() }
     }
 }
 
-async fn limited<T>(request: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+pub(super) async fn limited<T>(
+    request: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, SourceError> {
     timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-fn timed_out() -> SourceError {
+pub(super) fn timed_out() -> SourceError {
     SourceError::unavailable("the broker did not respond in time")
 }
 
@@ -257,28 +354,52 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     fn limits(&self) -> HoldLimits {
-        let Terms { hold, max_hold, delivery_limit, .. } = *lock(&self.terms);
+        let Terms { hold, max_hold, delivery_limit, prefetches, .. } = *lock(&self.terms);
         HoldLimits {
             hold: hold.map(Into::into),
             max_hold: max_hold.map(Into::into),
             deliveries: delivery_limit,
+            prefetch: prefetches.then(|| self.prefetch.load(Ordering::Relaxed)),
         }
     }
 
     async fn open(&self) -> bool {
-        self.try_open().await.inspect_err(|error| self.disconnected(error)).is_ok()
+        let Ok(demand) = self.resumed_demand().await else { return false };
+        self.try_open(&demand).await.inspect_err(|error| self.disconnected(error)).is_ok()
+    }
+
+    async fn set_prefetch(&self, messages: usize) {
+        let Binding { context, id, name, .. } = &self.binding;
+        // The next worker must know how many ordered messages this one can return, so the number is stored first.
+        while self.keeps_order()
+            && let Err(error) = queues::set_prefetch(&context.pool, (*id, name), messages).await
+        {
+            tracing::debug!(%error, "failed to record the prefetch");
+            if !*self.is_open.borrow() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        self.prefetch.store(messages, Ordering::Relaxed);
+        self.source.set_prefetch(messages).await;
     }
 
     async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<AnyReceipt>>> {
         let (consumer, source) = (self.binding.consumer.name(), &*self.binding.name);
         let receive = async {
-            self.stored_are_done.get_or_init(|| self.wait_for_stored()).await;
-            limited(self.source.receive(room, LONG_POLL)).await
+            let wait = if self.may_receive.initialized() { LONG_POLL } else { FIRST_POLL };
+            let prepare = async || {
+                self.wait_for_stored().await;
+                self.outlast_restart_loop().await.map_err(SourceError::unavailable)
+            };
+            self.may_receive.get_or_try_init(prepare).await?;
+            limited(self.source.receive(room, wait)).await
         };
         let received = tokio::select! {
             biased;
             received = receive => received,
             () = stopped(cancel) => return Some(Vec::new()),
+            () = self.reconnect.notified() => return None,
         };
         if let Err(loss @ SourceError::Lost { messages, .. }) = &received {
             error!(consumer, source, "{}", Escaped(loss));
@@ -287,7 +408,10 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             return Some(Vec::new());
         }
         let deliveries = received.inspect_err(|error| self.disconnected(error)).ok()?;
+        self.reveal_limit(&deliveries);
+        self.has_received.fetch_or(!deliveries.is_empty(), Ordering::Relaxed);
         self.update_health(|queue| {
+            queue.stalled.take_if(|_| !deliveries.is_empty());
             if queue.error.take().is_some() {
                 info!(consumer, source, "receiving again");
             }
@@ -331,12 +455,23 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
 
     async fn close(&self) {
         self.is_open.send_replace(false);
+        lock(&self.starting).take();
         let _unanswered = timeout(CLOSE_TIMEOUT, self.source.close()).await;
+    }
+
+    async fn first_messages_are_safe(&self) {
+        let Binding { context, id, name, .. } = &self.binding;
+        if self.may_receive.initialized()
+            && let Err(error) = queues::starts(&context.pool, (*id, name), Starts::Clear).await
+        {
+            tracing::debug!(%error, "failed to record a safe start; the next worker waits briefly");
+        }
+        lock(&self.starting).take();
     }
 
     async fn probe(&self) -> bool {
         let Binding { consumer, name, log, .. } = &self.binding;
-        self.record(None)
+        self.record(None, None, false)
             .await
             .inspect_err(|failure| lock(log).attempt_failed(consumer.name(), name, 0, failure))
             .is_ok()
@@ -354,7 +489,12 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         queues::set_crashes(&self.binding.connections, self.binding.id, &crash_ids(items), crashes).await
     }
 
-    async fn restore_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
+    async fn restore_crashes(
+        &self,
+        items: &Items<Self>,
+        crashes: u32,
+        _is_done: bool,
+    ) -> Result<(), Failure> {
         self.set_crashes(items, crashes)
             .await
             .inspect_err(|_| lock(&self.unrestored).push((crash_ids(items), crashes)))
@@ -372,7 +512,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         let messages: Vec<_> = items.iter().map(|item| &item.message).collect();
         let job = Job {
             attempt,
-            origin: Origin::Queue(Arc::clone(name)),
+            origin: Origin::Queue(QueueOrigin { name: Arc::clone(name), units: self.units(items) }),
             task,
             coordination: Some(job.coordination),
         };
@@ -436,22 +576,5 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     fn report_state(&self, snapshot: QueueSnapshot, stuck: Option<String>) {
         self.metrics.holds(snapshot.messages);
         self.update_health(|queue| (queue.held, queue.stuck) = (snapshot.messages, stuck));
-    }
-}
-
-/// Records how far a queue is processed, which the retention cutoff and the CLI use.
-struct CatchUp<DB: Store>(Arc<BrokerFeed<DB>>);
-
-impl<DB: Store> MaintenanceTask for CatchUp<DB> {
-    const ACTIVITY: &'static str = "recording how far a queue is processed";
-
-    async fn pass(&mut self) -> Result<Duration, BoxError> {
-        let feed = &self.0;
-        feed.is_open.subscribe().wait_for(|is_open| *is_open).await?;
-        let done_until = limited(feed.source.done_until()).await;
-        let done_until =
-            done_until.inspect_err(|error| feed.failed("fetch the queue's catch-up time", error));
-        feed.record(done_until.unwrap_or_default()).await?;
-        Ok(feed.binding.context.intervals.catch_up)
     }
 }

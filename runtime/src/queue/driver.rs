@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::feed::{Binding, Feed, Item, JobEnd, SHUTDOWN_TIMEOUT, lock};
@@ -15,15 +16,15 @@ use crate::error::WorkerError;
 use handstamp_core::source::Settle;
 use handstamp_flow::JobId;
 use handstamp_flow::queue::{
-    ParkReason, QueueAction, QueueEvent, QueueJob, QueueScheduler, QueueStop, Settlement, Ticket,
+    Arrival, ParkReason, QueueAction, QueueEvent, QueueJob, QueueScheduler, QueueStop, Settlement, Ticket,
 };
 use handstamp_inbox::apply::Task;
 use handstamp_inbox::failure::Reason;
 use handstamp_ops::circuit::{self, CircuitReporter};
 use handstamp_ops::retrying::RetryReporter;
 
-const NEAR_DELIVERY_LIMIT: &str = "the handler made no progress for several deliveries, and the broker would soon have \
-                                   dropped this message";
+/// How long after the first messages the rest of what the broker has sent may take to arrive.
+const ARRIVAL_TIME: Duration = Duration::from_millis(500);
 
 /// The result of a spawned task.
 enum Completion<R> {
@@ -40,13 +41,15 @@ struct QueueDriver<F: Feed> {
     tasks: JoinSet<Completion<F::Receipt>>,
     /// Writes that the scheduler does not wait for, but a shutdown does.
     writes: JoinSet<()>,
+    /// The latest change of the prefetch.
+    prefetch: Option<JoinHandle<()>>,
     items: HashMap<Ticket, Arc<Item<F::Receipt>>>,
     /// The messages that a redelivery would duplicate. Excludes those that are being acknowledged.
     identities: HashMap<String, Ticket>,
     /// The latest failure of each message, kept for its dead letter.
     causes: HashMap<Ticket, (Reason, String)>,
-    /// The start and size of each running job.
-    running: BTreeMap<JobId, (Instant, usize)>,
+    /// The start and size of each running job, and its hold on the worker's handlers if it stores messages.
+    running: BTreeMap<JobId, (Instant, usize, Option<watch::Receiver<()>>)>,
     next_ticket: u64,
     cancel_receive: StopSignal,
     cancel_jobs: StopSignal,
@@ -64,6 +67,8 @@ pub(crate) async fn run<F: Feed>(
     inspect.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut paused, consumer) = (feed.binding().context.pauses.subscribe(), feed.binding().consumer.name());
     let (mut driver, mut is_stopping) = (QueueDriver::new(feed), false);
+    let (mut is_starting, mut arrived_by) = (driver.feed.limits().deliveries.is_some(), None);
+    let mut now = Instant::now();
     while !driver.scheduler.is_finished() {
         let wakeup = driver.scheduler.next_wakeup().map(|at| driver.zero + Duration::from(at));
         let event = tokio::select! {
@@ -79,9 +84,20 @@ pub(crate) async fn run<F: Feed>(
             }
             Some(completion) = driver.tasks.join_next() => driver.complete(WorkerError::joined(completion.map(Ok))?),
             () = sleep_until(wakeup) => QueueEvent::Tick,
+            () = sleep_until(arrived_by.filter(|at| *at > now)) => QueueEvent::Tick,
         };
+        now = Instant::now();
+        if let QueueEvent::Received(arrivals) = &event {
+            arrived_by.get_or_insert(now + if arrivals.is_empty() { Duration::ZERO } else { ARRIVAL_TIME });
+        }
         for action in driver.scheduler.step(driver.zero.elapsed().into(), event) {
             driver.act(action);
+        }
+        let has_arrived = arrived_by.is_some_and(|at| at <= now || driver.scheduler.is_finished());
+        if is_starting && has_arrived && driver.running.values().all(|(.., rescue)| rescue.is_none()) {
+            let feed = Arc::clone(&driver.feed);
+            is_starting = false;
+            driver.writes.spawn(async move { feed.first_messages_are_safe().await });
         }
     }
     driver.inspect();
@@ -100,6 +116,7 @@ impl<F: Feed> QueueDriver<F> {
             zero: Instant::now(),
             tasks: JoinSet::new(),
             writes: JoinSet::new(),
+            prefetch: None,
             items: HashMap::new(),
             identities: HashMap::new(),
             causes: HashMap::new(),
@@ -115,10 +132,8 @@ impl<F: Feed> QueueDriver<F> {
     fn complete(&mut self, completion: Completion<F::Receipt>) -> QueueEvent {
         match completion {
             Completion::Received(items) => {
-                let arrival = |item: Item<_>| {
-                    Some(item.arrival).zip(self.hold(item)).map(|(arrival, ticket)| (ticket, arrival))
-                };
-                QueueEvent::Received(items.into_iter().filter_map(arrival).collect())
+                self.scheduler.set_delivery_limit(self.feed.limits().deliveries);
+                QueueEvent::Received(items.into_iter().map(|item| self.hold(item)).collect())
             }
             Completion::Job(job, result) => {
                 self.running.remove(&job.id);
@@ -151,13 +166,15 @@ impl<F: Feed> QueueDriver<F> {
         }
     }
 
-    /// Keeps a received message, and returns its ticket unless it only replaces an earlier delivery.
-    fn hold(&mut self, item: Item<F::Receipt>) -> Option<Ticket> {
+    /// Keeps a received message, and returns its ticket. A redelivery replaces the earlier delivery.
+    fn hold(&mut self, item: Item<F::Receipt>) -> (Ticket, Arrival) {
         self.next_ticket += 1;
         let new = Ticket(self.next_ticket);
         let ticket =
             item.identity.clone().map_or(new, |identity| *self.identities.entry(identity).or_insert(new));
-        self.items.insert(ticket, Arc::new(item)).is_none().then_some(ticket)
+        let arrival = item.arrival;
+        self.items.insert(ticket, Arc::new(item));
+        (ticket, arrival)
     }
 
     fn forget_identity(&mut self, ticket: Ticket) {
@@ -211,6 +228,14 @@ impl<F: Feed> QueueDriver<F> {
                         .map_or(Completion::Event(QueueEvent::ReceiveFailed), Completion::Received)
                 });
             }
+            QueueAction::Prefetch(messages) => {
+                let previous = self.prefetch.take();
+                self.prefetch = Some(tokio::spawn(async move {
+                    // The latest change must be made last.
+                    OptionFuture::from(previous).await;
+                    feed.set_prefetch(messages).await;
+                }));
+            }
             QueueAction::CancelReceive => std::mem::take(&mut self.cancel_receive).send(),
             QueueAction::Start(job) => self.start(job),
             QueueAction::CancelJobs => self.cancel_jobs.send(),
@@ -257,21 +282,19 @@ impl<F: Feed> QueueDriver<F> {
         let (items, first, attempts) = (self.items(&job.tickets), job.tickets[0], job.attempt);
         let task = match (&items[0].malformed, job.park) {
             (Some(error), _) => Task::ParkMalformed(error.clone()),
-            (None, None) => Task::Apply,
-            (None, Some(ParkReason::Crashed)) => Task::park_crashed(attempts),
-            (None, Some(ParkReason::DeliveryLimit)) => {
-                Task::Rescue { reason: Reason::Failed, error: NEAR_DELIVERY_LIMIT.to_owned(), attempts }
-            }
-            (None, Some(ParkReason::Failed)) => match self.cause(first) {
-                // Without `on_stuck = park`, only a delivery limit parks a message that waits for a lock.
-                (reason @ Reason::Stuck, error) if !self.feed.binding().config.retry.parks_stuck => {
-                    Task::Rescue { reason, error, attempts }
-                }
-                (reason, error) => Task::Park { reason, error, attempts },
+            (None, None) => match job.store {
+                Some(delay) => Task::Store { attempts, delay: delay.into(), is_readable: true },
+                None => Task::Apply,
             },
+            (None, Some(ParkReason::Crashed)) => Task::park_crashed(attempts),
+            (None, Some(ParkReason::Failed)) => {
+                let (reason, error) = self.cause(first);
+                Task::Park { reason, error, attempts }
+            }
         };
         let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
-        self.running.insert(job.id, (Instant::now(), items.len()));
+        let rescue = job.store.map(|_| feed.binding().context.rescues.subscribe());
+        self.running.insert(job.id, (Instant::now(), items.len(), rescue));
         // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.
         let running = tokio::spawn(async move {
             let result = job::run(&*feed, &job, &items, task, cancel).await;
@@ -304,7 +327,7 @@ impl<F: Feed> QueueDriver<F> {
         if let Some(error) = &stuck {
             lock(log).stuck(consumer.name(), name, error);
         }
-        for (started, messages) in self.running.values() {
+        for (started, messages, _) in self.running.values() {
             lock(log).check_running(consumer.name(), &consumer.options(), name, *messages, started.elapsed());
         }
         let overdue = snapshot

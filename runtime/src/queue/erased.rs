@@ -3,7 +3,9 @@
 use std::any::Any;
 use std::time::{Duration, SystemTime};
 
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use handstamp_core::source::{
+    Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
+};
 
 pub(crate) type AnyReceipt = Box<dyn Any + Send + Sync>;
 pub(crate) type AnySource = Box<dyn Source<Receipt = AnyReceipt>>;
@@ -40,6 +42,14 @@ impl<S: Source> Source for Erased<S> {
 
     async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         self.0.done_until().await
+    }
+
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        self.0.backlog().await
+    }
+
+    async fn set_prefetch(&self, messages: usize) {
+        self.0.set_prefetch(messages).await;
     }
 
     async fn close(&self) {

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{Semaphore, watch};
 
 use crate::context::{WorkerContext, seed, stopped, unix_time};
@@ -44,6 +45,7 @@ impl<DB: Store> Binding<DB> {
             max_bytes: 32 << 20,
             prefetch: Millis(250),
             refill_at: usize::MAX,
+            order: consumer.spec().options.order,
             retry: RetryPolicy {
                 attempts: options.attempts.max(1),
                 on_failure: options.on_failure,
@@ -68,6 +70,8 @@ pub(crate) struct Item<R> {
     pub(super) message: Message,
     pub(super) receipt: R,
     pub(super) arrival: Arrival,
+    /// See `Delivery::order`.
+    pub(super) order: Option<Bytes>,
     /// See `Delivery::identity`.
     pub(super) identity: Option<String>,
     pub(super) malformed: Option<String>,
@@ -89,8 +93,8 @@ impl JobEnd {
     pub(super) fn of(ended: &Result<JobDone, JobFailure>, messages: usize) -> Self {
         let (outcome, summary) = summarise(ended, messages);
         let cause = ended.as_ref().err().and_then(|failed| {
-            let reason =
-                failed.park_reason().or((outcome == Outcome::Misconfigured).then_some(Reason::Failed));
+            let is_reported = outcome == Outcome::Misconfigured || summary.is_behind_stored;
+            let reason = failed.park_reason().or(is_reported.then_some(Reason::Failed));
             Some((reason?, report(&failed.failure)))
         });
         Self { outcome, report: summary, cause }
@@ -130,7 +134,12 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement>;
 
+    async fn set_prefetch(&self, _messages: usize) {}
+
     async fn close(&self) {}
+
+    /// Called once if there is a delivery limit, when the first messages have arrived and none is left to rescue.
+    async fn first_messages_are_safe(&self) {}
 
     /// Returns whether it is worth receiving and running messages, as far as the database is concerned.
     async fn probe(&self) -> bool {
@@ -144,10 +153,8 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure>;
 
-    /// Lowers the count again, because the process survived.
-    async fn restore_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
-        self.set_crashes(items, crashes).await
-    }
+    /// Lowers the count again, because the process survived. `is_done` says that the messages will not run again.
+    async fn restore_crashes(&self, items: &Items<Self>, crashes: u32, is_done: bool) -> Result<(), Failure>;
 
     async fn run(
         &self,

@@ -16,7 +16,7 @@ use crate::notice::Notice;
 use handstamp_core::escape::Escaped;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HeldSearch, HoldLimits, QueueJob, Settlement};
-use handstamp_flow::{JobReport, Millis, OnFailure, Outcome, RetrySchedule};
+use handstamp_flow::{JobReport, Millis, OnFailure, Order, Outcome, RetrySchedule};
 use handstamp_inbox::apply::{Consumer, Disposition, Job, Task};
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::store::consumers::ConsumerId;
@@ -30,6 +30,8 @@ use handstamp_ops::spans;
 
 /// How long other workers leave a message alone after its lease was last renewed.
 const LEASE: Duration = Duration::from_secs(30);
+/// The same for a consumer that runs one message at a time. Its queue may be waiting for that message after a crash.
+const SHORT_LEASE: Duration = Duration::from_secs(10);
 /// The most messages leased in one statement, which bounds the memory of large ones.
 const MAX_LEASED: usize = 64;
 /// How many ready messages keep a worker busy while the next ones are leased.
@@ -61,6 +63,7 @@ pub(crate) struct HeldFeed<DB: Store> {
     binding: Binding<DB>,
     /// Whether the consumer only replays, and so has no connections of its own.
     only_replays: bool,
+    lease: Duration,
     search: tokio::sync::Mutex<HeldSearch>,
     zero: Instant,
     /// The order key of each message finished since the last search.
@@ -84,13 +87,13 @@ impl<DB: Store> HeldFeed<DB> {
         let config = &mut binding.config;
         (config.max_running, config.batch, config.defer_after) = (workers.max(1), 1, Some(DEFER_AFTER));
         config.refill_at = READY_PER_WORKER * config.max_running;
-        config.retry.on_failure = OnFailure::Park;
+        (config.retry.on_failure, config.order) = (OnFailure::Park, Order::None);
         // An operator's cancel or drop does not reach a prefetched message in time.
         if only_replays || binding.consumer.options().lease.is_some() {
             config.prefetch = Millis(0);
         }
         if only_replays {
-            (config.circuit_breaker, config.park_limit) = (false, None);
+            config.park_limit = None;
             binding.connections = Connections::of(&context.pool);
         }
         let poll = if only_replays { context.intervals.replay_poll } else { context.intervals.stored_poll };
@@ -98,6 +101,7 @@ impl<DB: Store> HeldFeed<DB> {
         Arc::new(Self {
             binding,
             only_replays,
+            lease: if only_replays { SHORT_LEASE } else { LEASE },
             search,
             zero: Instant::now(),
             finished,
@@ -128,7 +132,7 @@ impl<DB: Store> HeldFeed<DB> {
             let request = LeaseRequest {
                 consumer: *id,
                 count: room.min(MAX_LEASED),
-                duration: LEASE,
+                duration: self.lease,
                 finished: &finished,
                 now,
             };
@@ -150,7 +154,9 @@ impl<DB: Store> HeldFeed<DB> {
         let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, job.attempt);
         let ended =
             consumer.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
-        let end = JobEnd::of(&ended, 1);
+        let mut end = JobEnd::of(&ended, 1);
+        // A message that was parked before says nothing about an outage.
+        end.report.is_data_error |= self.only_replays && letter.state != HeldState::Queued;
         *lock(&item.receipt.retry_after) = end.report.retry_after;
         let unwanted = |reason, text: &str| JobEnd {
             outcome: Outcome::Rejected,
@@ -180,7 +186,7 @@ impl<DB: Store> HeldFeed<DB> {
             (Err(_), Outcome::Superseded) => Outcome::Done,
             // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
             (Err(failed), _) if failed.is_behind_peer() => {
-                match held::reschedule(&context.pool, &[letter.id], letter.crashes, LEASE).await {
+                match held::reschedule(&context.pool, &[letter.id], letter.crashes, self.lease).await {
                     Ok(()) => return JobEnd::skipped(),
                     Err(failure) => return JobEnd::failed(failure),
                 }
@@ -216,7 +222,7 @@ impl<DB: Store> HeldFeed<DB> {
     fn next_retry(&self, Lease { letter, retry_after, .. }: &Lease) -> Option<Duration> {
         let options = self.binding.consumer.options();
         let delay = match letter.retried_for {
-            Some(age) => options.rescue_schedule()?.delay(age.into())?,
+            Some(age) => options.retry_schedule()?.delay(age.into())?,
             None if letter.state == HeldState::Dead => return None,
             None => options.retry_schedule()?.delay(Millis(0))?,
         };
@@ -236,7 +242,11 @@ impl<DB: Store> HeldFeed<DB> {
         let is_new = letter.state == HeldState::Queued;
         let retry_in = self.next_retry(lease).filter(|_| reason == Reason::Failed);
         if is_new {
-            replays::mark_dead(pool, letter.id, reason, &error, attempts, retry_in).await?;
+            let options = &self.binding.consumer.spec().options;
+            let is_by_key =
+                letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some());
+            let blocks = is_by_key && reason != Reason::Filter;
+            replays::mark_dead(pool, letter.id, reason, &error, attempts, retry_in, blocks).await?;
             warn!(consumer, letter = letter.id, "a stored message was parked: {}", Escaped(&error));
         } else {
             replays::failed(pool, letter.id, reason, &error, retry_in).await?;
@@ -280,9 +290,10 @@ impl<DB: Store> HeldFeed<DB> {
 
     async fn renew(&self, items: &Items<Self>) -> Result<(), Failure> {
         let asked = Instant::now();
-        let scheduled = held::renew(&self.binding.context.pool, &ids(items), LEASE).await?;
+        let scheduled = held::renew(&self.binding.context.pool, &ids(items), self.lease).await?;
         for lease in items.iter().map(|item| &item.receipt).filter(|lease| lease.is_valid()) {
-            *lock(&lease.until) = if scheduled.contains(&lease.letter.id) { asked + LEASE } else { asked };
+            *lock(&lease.until) =
+                if scheduled.contains(&lease.letter.id) { asked + self.lease } else { asked };
         }
         Ok(())
     }
@@ -305,7 +316,7 @@ fn ids(items: &[Arc<Item<Lease>>]) -> Vec<i64> {
     items.iter().map(|item| item.receipt.letter.id).collect()
 }
 
-fn item(mut letter: DeadLetter) -> Item<Lease> {
+fn item(mut letter: DeadLetter, lease: Duration) -> Item<Lease> {
     let message = letter.message();
     letter.payload = None;
     let failures = if letter.state == HeldState::Dead { 0 } else { letter.attempts.unsigned_abs() };
@@ -315,10 +326,11 @@ fn item(mut letter: DeadLetter) -> Item<Lease> {
     Item {
         message,
         arrival,
+        order: None,
         identity: Some(format!("{} {} {}", letter.id, letter.reason, letter.replays)),
         malformed: None,
         crashes: letter.crashes.into(),
-        receipt: Lease { letter, until: Mutex::new(Instant::now() + LEASE), retry_after: Mutex::default() },
+        receipt: Lease { letter, until: Mutex::new(Instant::now() + lease), retry_after: Mutex::default() },
     }
 }
 
@@ -332,13 +344,13 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     }
 
     fn limits(&self) -> HoldLimits {
-        HoldLimits { hold: Some(LEASE.into()), ..HoldLimits::default() }
+        HoldLimits { hold: Some(self.lease.into()), ..HoldLimits::default() }
     }
 
     async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<Lease>>> {
         let letters = until_abandoned(&cancel, async { Ok(self.lease(room, &cancel).await) }).await.ok()?;
         self.binding.consumer.record_lease(letters.len(), self.binding.config.max_running);
-        Some(letters.into_iter().map(item).collect())
+        Some(letters.into_iter().map(|letter| item(letter, self.lease)).collect())
     }
 
     fn slots(&self) -> Option<&Semaphore> {
@@ -352,7 +364,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
                 self.has_finished.notify_one();
             }
             Settle::Extend(_) => {
-                let Ok(Ok(())) = timeout(LEASE / 3, self.renew(items)).await else {
+                let Ok(Ok(())) = timeout(self.lease / 3, self.renew(items)).await else {
                     return vec![Settlement::Failed; items.len()];
                 };
                 return items
@@ -366,12 +378,15 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     }
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
-        // Closing or parking the row has already cleared its count.
-        if crashes == 0 || !items[0].receipt.is_valid() {
-            Ok(())
-        } else {
-            held::reschedule(&self.binding.context.pool, &ids(items), crashes, LEASE).await
+        if !items[0].receipt.is_valid() {
+            return Ok(());
         }
+        held::reschedule(&self.binding.context.pool, &ids(items), crashes, self.lease).await
+    }
+
+    async fn restore_crashes(&self, items: &Items<Self>, crashes: u32, is_done: bool) -> Result<(), Failure> {
+        // Closing or parking the row has already cleared its count. A leased row counts at least one.
+        if is_done { Ok(()) } else { self.set_crashes(items, crashes.max(1)).await }
     }
 
     async fn run(

@@ -1,5 +1,7 @@
 //! Runs one job, and counts a crash against its messages while it does.
 
+use std::time::Duration;
+
 use futures_util::future::OptionFuture;
 use tokio::sync::{Semaphore, watch};
 
@@ -9,6 +11,9 @@ use handstamp_flow::Outcome;
 use handstamp_flow::queue::QueueJob;
 use handstamp_inbox::apply::Task;
 use handstamp_inbox::failure::Failure;
+
+/// The longest that a handler waits for a rescue.
+const RESCUE_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) enum JobResult {
     Ended(JobEnd),
@@ -23,7 +28,12 @@ pub(super) async fn run<F: Feed>(
     task: Task,
     cancel: watch::Receiver<bool>,
 ) -> JobResult {
+    // Storing calls no handler, and must not wait for a suspect that may crash the process.
+    if job.store.is_some() {
+        return JobResult::Ended(feed.run(items, job, task, cancel).await);
+    }
     let turn = async {
+        let _overdue = tokio::time::timeout(RESCUE_WAIT, feed.binding().context.rescues.closed()).await;
         let slot = OptionFuture::from(feed.slots().map(Semaphore::acquire)).await;
         Ok((slot, Permit::acquire(job.isolated).await))
     };
@@ -66,8 +76,9 @@ async fn marked<F: Feed>(
         until_abandoned(&cancel, feed.set_crashes(items, assumed.saturating_add(1))).await?;
     }
     let end = feed.run(items, job, task, cancel.clone()).await;
-    let remaining = if matches!(end.outcome, Outcome::Done | Outcome::Skipped) { 0 } else { assumed };
-    if let Err(error) = until_abandoned(&cancel, feed.restore_crashes(items, remaining)).await {
+    let is_done = matches!(end.outcome, Outcome::Done | Outcome::Skipped);
+    let remaining = job.crashes_after(end.outcome, end.report);
+    if let Err(error) = until_abandoned(&cancel, feed.restore_crashes(items, remaining, is_done)).await {
         tracing::debug!(%error, "failed to clear a crash marker");
     }
     Ok(JobResult::Ended(end))

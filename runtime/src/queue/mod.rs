@@ -6,6 +6,7 @@ mod erased;
 mod feed;
 mod held;
 mod job;
+mod monitor;
 mod terms;
 
 pub(crate) use broker::BrokerFeed;
@@ -15,4 +16,5 @@ pub(crate) use erased::AnyReceipt;
 pub(crate) use erased::{AnySource, erase};
 pub(crate) use feed::Feed;
 pub(crate) use held::HeldFeed;
+pub(crate) use monitor::QueueMonitor;
 pub(crate) use terms::check_handler;

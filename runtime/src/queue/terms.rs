@@ -1,29 +1,32 @@
 //! Compares a handler's options with what a queue offers.
 
-use std::time::Duration;
-
 use handstamp_core::source::{Demand, Terms};
 use handstamp_flow::{OnFailure, Order};
 use handstamp_inbox::apply::HandlerSpec;
 use handstamp_inbox::handler::{OnOutOfRange, Options, StartAt};
 use handstamp_inbox::retention::whole_days;
 
-/// The longest that prefetched messages may take if every call nearly times out. A default quorum queue drops a message
-/// that was held for ten hours in total.
-const MAX_PREFETCHED_WORK: Duration = Duration::from_hours(9);
+/// A lower delivery limit leaves too few deliveries for a restart during a rescue.
+const MIN_DELIVERIES: u32 = 5;
 
 pub(super) fn demand(spec: &HandlerSpec, options: &Options, max_running: usize) -> Demand {
     let mut demand = Demand::new(spec.consumer);
     demand.ordered = spec.options.order != Order::None;
     demand.starts_at_latest = options.start_at == StartAt::Latest;
     demand.prunes = options.retention.is_some();
-    let calls = usize::try_from(MAX_PREFETCHED_WORK.as_millis() / options.timeout.as_millis().max(1))
-        .unwrap_or(usize::MAX);
-    // Storing a message calls no handler, and a handler that takes larger batches than the default is fast.
-    let is_fast = options.workers.is_some() || options.batch_size() > Options::new().batch_size();
-    let messages = options.batch_size().saturating_mul(2).clamp(256, 10_000);
-    demand.max_messages = if is_fast { messages } else { messages.min(calls) }.max(max_running);
+    demand.max_messages = options.batch_size().saturating_mul(2).clamp(256, 10_000).max(max_running);
     demand
+}
+
+/// Returns the warnings that apply to any broker with these terms.
+pub(super) fn warnings(terms: &Terms, demand: &Demand) -> impl Iterator<Item = String> + use<> {
+    let order = terms.unordered.as_ref().filter(|_| demand.ordered);
+    let order =
+        order.map(|remedy| format!("the broker delivers in any order; {remedy}, or set `order = none`"));
+    let limit = terms.delivery_limit.filter(|limit| *limit < MIN_DELIVERIES).map(|limit| {
+        format!("the broker removes a message after {limit} deliveries, which restarts can use up; allow at least 5")
+    });
+    order.into_iter().chain(limit)
 }
 
 /// Returns the reason if no queue can honour one of the handler's options.

@@ -13,7 +13,7 @@ use super::shutdown::{self, Signal};
 use crate::context::{StopSignal, WorkerContext};
 use crate::error::WorkerError;
 use crate::notice::{Notice, Observers};
-use crate::queue::{self, AnySource, BrokerFeed, Feed as _, HeldFeed};
+use crate::queue::{self, AnySource, BrokerFeed, Feed as _, HeldFeed, QueueMonitor};
 use crate::startup;
 use handstamp_inbox::apply::{Consumer, banner};
 use handstamp_inbox::store::Store;
@@ -76,6 +76,7 @@ impl<DB: Store> Supervisor<DB> {
             intervals,
             max_running,
             replay_slot: Semaphore::new(max_replays),
+            rescues: watch::Sender::default(),
         });
 
         let publishes = consumers.iter().any(|(consumer, _)| consumer.publishes());
@@ -99,6 +100,7 @@ impl<DB: Store> Supervisor<DB> {
         );
         heartbeat.probes_database = !reads_kafka && queues.is_empty();
         let mut opened = Vec::new();
+        let readers: Vec<_> = queues.iter().map(|(reader, _)| reader.name()).collect();
         let added = async {
             for (consumer, workers) in &consumers {
                 let own = queues.extract_if(.., |(reader, _)| reader.name() == consumer.name()).collect();
@@ -113,8 +115,10 @@ impl<DB: Store> Supervisor<DB> {
             return Err(error);
         }
 
-        let stores =
-            |name: &str| consumers.iter().any(|(consumer, workers)| consumer.name() == name && *workers > 0);
+        let stores = |name: &str| {
+            readers.contains(&name)
+                || consumers.iter().any(|(consumer, workers)| consumer.name() == name && *workers > 0)
+        };
         let backlog = BacklogMonitor::new(&pool, &this.scopes.borrow(), stores, intervals);
         let sweeps = SweeperConfig {
             ends,
@@ -178,18 +182,18 @@ impl<DB: Store> Supervisor<DB> {
         queues: Vec<(Arc<Consumer<DB>>, AnySource)>,
         opened: &mut Vec<Arc<BrokerFeed<DB>>>,
     ) -> Result<(), WorkerError> {
+        let names: Vec<_> = queues.iter().map(|(_, source)| source.name()).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
         let registration = consumer.registration(None, &[]);
         let known =
             self.scopes.borrow().iter().find(|scope| scope.name == consumer.name()).map(|scope| scope.id);
         let id = match known {
             Some(id) => id,
-            None => startup::register(&self.context.pool, consumer, &registration, &self.scopes)
+            None => startup::register(&self.context.pool, consumer, &registration, &names, &self.scopes)
                 .await
                 .map_err(WorkerError::startup)?,
         };
         if known.is_none() || !queues.is_empty() {
-            let names: Vec<_> = queues.iter().map(|(_, source)| source.name()).collect();
-            let names: Vec<_> = names.iter().map(String::as_str).collect();
             for line in
                 banner::lines(&consumer.registration(None, &names), &consumer.options(), &DB::tables(), false)
             {
@@ -206,7 +210,7 @@ impl<DB: Store> Supervisor<DB> {
             let registered = feed.register(opened).await;
             opened.push(Arc::clone(&feed));
             registered?;
-            self.maintain(feed.catch_up_task());
+            self.maintain(QueueMonitor::new(&feed));
             self.drivers.push(Box::pin(queue::run(feed, self.stop_drivers.subscribe())));
         }
         let held = HeldFeed::new(&self.context, Arc::clone(consumer), id, workers);

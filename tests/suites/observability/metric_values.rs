@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::PoisonError;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use handstamp::{Disposition, Notice, Problem};
+use handstamp::{Disposition, Kafka, Notice, Problem, Worker};
+use handstamp_ops::Intervals;
 use handstamp_ops::names::ALL;
-use handstamp_tests::{PrivatePostgres, Record, Running, TestTopic, kafka_brokers, unique};
+use handstamp_tests::{PrivateKafka, PrivatePostgres, Record, Running, TestTopic, kafka_brokers, unique};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use crate::scene::{SECRET, SOON, Scene, Scrape, event, recorder, seen};
+use crate::scene::{SECRET, SOON, Scene, Scrape, event, forgiving, recorder, seen};
 
 const HANDLER: (&str, &str) = ("consumer", "observed");
 
@@ -135,6 +136,7 @@ async fn everything_that_is_listed_is_emitted_and_nothing_else() {
     webhooks_are_counted().await;
     gaps_are_counted().await;
     guards_are_reported().await;
+    unreachable().await;
     crate::health::refusal_is_seen().await;
     crate::queues::sources_are_measured().await;
     let listed: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();
@@ -237,6 +239,20 @@ async fn lag() {
             ("handstamp_running_transactions", &[], 0.0),
         ])
         .await;
+    running.stop().await.expect("a clean stop");
+}
+
+async fn unreachable() {
+    let (scene, kafka) = (Scene::new().await, PrivateKafka::launch().await);
+    let topic = TestTopic::on(kafka.brokers(), 1).await;
+    let worker = Worker::builder(scene.pool.clone()).kafka(Kafka::new(kafka.brokers())).group(&*scene.group);
+    let intervals =
+        Intervals { inspect: Duration::from_secs(1), idle: Duration::from_secs(1), ..Intervals::default() };
+    let mut running = Running::with_intervals(worker.consume::<forgiving>(topic.name()), intervals);
+    running.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
+    kafka.pause().await;
+    scene.until_some("handstamp_unreachable_partitions", &[]).await;
+    kafka.resume().await;
     running.stop().await.expect("a clean stop");
 }
 

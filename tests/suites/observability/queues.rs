@@ -3,15 +3,17 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use handstamp::source::{Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
+use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp::{BoxError, Message, Source, State, Worker, idempotent};
+use handstamp_inbox::store::pauses;
+use handstamp_ops::Intervals;
 use handstamp_tests::Running;
 use sqlx::PgConnection;
 use tokio::sync::OnceCell;
 
 use crate::scene::{Gate, Scene};
 
-/// Fails once, reports three lost messages, then delivers one.
+/// Fails once, reports three lost messages, delivers one, and then none of its backlog.
 struct Unreliable {
     name: String,
     receives: AtomicU8,
@@ -46,11 +48,18 @@ impl Source for Unreliable {
     async fn settle(&self, receipts: &[&()], _: Settle) -> Vec<Settled> {
         receipts.iter().map(|()| Settled::Done).collect()
     }
+
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        let mut backlog = Backlog::default();
+        backlog.messages = Some(5);
+        Ok(backlog)
+    }
 }
 
-#[idempotent(consumer = "queued", key = header("event_id"))]
-async fn queued(State(mut gate): State<Gate>, _: &mut PgConnection) -> Result<(), BoxError> {
-    Ok(gate.wait_for(|is_open| *is_open).await.map(drop)?)
+#[idempotent(consumer = "queued", key = header("event_id"), on_failure = block)]
+async fn queued(State(gate): State<Gate>, conn: &mut PgConnection) -> Result<(), BoxError> {
+    sqlx::query("SELECT 1").execute(conn).await?;
+    if *gate.borrow() { Ok(()) } else { Err("not yet".into()) }
 }
 
 #[tokio::test]
@@ -68,13 +77,24 @@ async fn play() {
     scene.gate.send_replace(false);
     let source = Unreliable { name: scene.topic.name().to_owned(), receives: AtomicU8::new(0) };
     let worker = Worker::builder(scene.pool.clone()).state(scene.gate.subscribe());
-    let running = Running::start(worker.consume_from::<queued>(source));
+    let short = Duration::from_millis(250);
+    let intervals = Intervals {
+        inspect: short,
+        replay_poll: short,
+        backlog: short,
+        retrying: 4 * short,
+        ..Intervals::default()
+    };
+    let running = Running::with_intervals(worker.consume_from::<queued>(source), intervals);
     let labels = [("consumer", "queued"), ("source", scene.topic.name())];
     scene
         .until(&[
             ("handstamp_source_failures_total", &labels, 1.0),
             ("handstamp_source_lost_messages_total", &labels, 3.0),
             ("handstamp_source_held_messages", &labels, 1.0),
+            ("handstamp_source_backlog_messages", &labels, 5.0),
+            ("handstamp_source_stalled", &labels, 0.0),
+            ("handstamp_no_progress", &[("consumer", "queued"), ("topic", scene.topic.name())], 1.0),
         ])
         .await;
     scene.gate.send_replace(true);
@@ -82,8 +102,11 @@ async fn play() {
         .until(&[
             ("handstamp_messages_total", &[("topic", scene.topic.name()), ("disposition", "applied")], 1.0),
             ("handstamp_source_held_messages", &labels, 0.0),
+            ("handstamp_source_stalled", &labels, 1.0),
         ])
         .await;
     scene.until_some("handstamp_heartbeat_timestamp_seconds", &labels[..1]).await;
+    pauses::set(&scene.pool, "queued", Some("a test")).await.expect("a pause");
+    scene.until_some("handstamp_consumer_paused", &labels[..1]).await;
     running.stop().await.expect("a clean stop");
 }

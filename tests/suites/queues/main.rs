@@ -3,6 +3,8 @@
 mod contention;
 mod no_broker;
 mod options;
+mod readers;
+mod rescue;
 mod scene;
 mod storing;
 
@@ -23,6 +25,6 @@ mod in_memory {
 }
 
 #[tokio::test]
-async fn a_crashing_message_is_parked_within_three_deliveries() {
+async fn a_crashing_message_is_parked_under_a_limit_of_three_deliveries() {
     conformance::a_crashing_message_is_parked(&limited(3)).await;
 }

@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use handstamp::Message;
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Consumer, Job, Origin, QueueOrigin};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
 use handstamp_inbox::store::{Connections, consumers};
 
@@ -15,7 +15,10 @@ handler!(stored, key = header("event_id"), mode = stored);
 async fn store(scene: &Scene, messages: &[Message]) -> Vec<DeadLetter> {
     let consumer = Consumer::of::<stored>(&());
     consumers::register(scene.pool(), &consumer.registration(None, &[])).await.expect("a registration");
-    let job = Job { origin: Origin::Queue("events".into()), ..Job::direct() };
+    let job = Job {
+        origin: Origin::Queue(QueueOrigin { name: "events".into(), units: Vec::new() }),
+        ..Job::direct()
+    };
     let (connections, messages) = (Connections::of(scene.pool()), Vec::from_iter(messages));
     consumer.run(&connections, &messages, &job, Box::pin(pending())).await.expect("a stored batch");
     let selection = Selection { reason: Some("stored".into()), ..Selection::default() };

@@ -43,6 +43,27 @@ pub(crate) fn evaluate(report: &StatsReport, only: &[String], now: i64) -> Vec<F
     findings
 }
 
+/// Finds queues that two consumers have both read recently. Workers refuse that only if both know the same address.
+pub(crate) fn shared(reports: &[StatsReport], only: &[String], now: i64) -> Vec<Finding> {
+    let mut readers = BTreeMap::<_, Vec<_>>::new();
+    for (report, queue) in
+        reports.iter().flat_map(|report| report.queues.iter().map(move |queue| (report, queue)))
+    {
+        if now - queue.seen_at.unix() < UNREAD_AFTER && (only.is_empty() || only.contains(&queue.source)) {
+            readers.entry((&queue.source, &queue.group)).or_default().push(format!("`{}`", report.consumer));
+        }
+    }
+    let finding = |((source, _), consumers): (_, Vec<_>)| {
+        Finding::warning(
+            "queue_readers",
+            format!("consumers {} read queue `{source}`", consumers.join(" and ")),
+            "unless these are different servers, each consumer gets only some of the messages",
+            "Give each consumer its own queue, subscription or group",
+        )
+    };
+    readers.into_iter().filter(|(_, consumers)| consumers.len() > 1).map(finding).collect()
+}
+
 /// Returns the topics that went unread while the consumer kept reading a queue, and when each was last read.
 fn stale_topics(report: &StatsReport) -> impl Iterator<Item = (&str, i64)> {
     let mut topics = BTreeMap::new();

@@ -63,13 +63,14 @@ fn queues(queues: &[Queue], now: i64) -> Markup {
     html! {
         @if !queues.is_empty() {
             div.scroll.partitions tabindex="0" { table {
-                thead { tr { @for name in ["Queue", "Broker retention", "Last seen", "Caught up"] { th { (name) } } } }
+                thead { tr { @for name in ["Queue", "Broker retention", "Last seen", "Caught up"] { th { (name) } } th.number { "Backlog" } } }
                 tbody { @for queue in queues { tr {
                     td { (one_line(&queue.source, TEXT_WIDTH)) }
                     td { (window(queue)) }
                     @for time in [Some(queue.seen_at), queue.caught_up_at] {
                         td { @if let Some(time) = time { (duration(now - time.unix())) " ago" } @else { "not yet" } }
                     }
+                    td.number { @if let Some(messages) = queue.backlog { (number(messages)) } @else { "–" } }
                 } } }
             } }
         }

@@ -90,7 +90,8 @@ async fn check_queues<DB: Store>(pool: &Pool<DB>, only: &mut Vec<String>) -> Vec
         }
     };
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
-    let findings = reports.iter().flat_map(|report| checks::queues::evaluate(report, only, now)).collect();
+    let mut findings = checks::queues::shared(&reports, only, now);
+    findings.extend(reports.iter().flat_map(|report| checks::queues::evaluate(report, only, now)));
     only.retain(|name| reports.iter().flat_map(|report| &report.queues).all(|queue| queue.source != *name));
     findings
 }

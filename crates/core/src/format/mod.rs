@@ -5,6 +5,7 @@
 mod envelope;
 pub(crate) mod frame;
 mod registry;
+pub(crate) mod wrapper;
 
 use std::fmt;
 
@@ -12,6 +13,7 @@ use bytes::Bytes;
 
 pub(crate) use self::envelope::holds_json;
 pub use self::registry::{Datum, Registry, RegistryError, RegistryLookup};
+pub use self::wrapper::sns_advice;
 use crate::message::{Excerpt, Message};
 
 /// How a handler's payloads are encoded. `#[idempotent]` generates it from `format = …`.

@@ -21,11 +21,20 @@ pub(super) struct Entry {
     pub(super) crashes: Option<u32>,
     /// The size of the largest batch that it may join. Failed batches lower it.
     pub(super) max_batch: usize,
-    /// How often the database failed inside its handler call.
-    pub(super) aborts: u32,
+    /// When its handler may be called again.
+    pub(super) retry_at: Millis,
+    /// Whether it is to be stored in the database. If so, its predecessors are too.
+    pub(super) is_rescued: bool,
     pub(super) is_running: bool,
-    has_predecessor: bool,
+    predecessor: Option<Ticket>,
     successor: Option<Ticket>,
+}
+
+impl Entry {
+    /// Returns whether its next job stores it. Parking it is as safe.
+    pub(super) fn is_stored_next(&self) -> bool {
+        self.is_rescued && !self.retry.park
+    }
 }
 
 /// Each unit is a linked list, of which only the head can be ready or waiting.
@@ -33,6 +42,8 @@ pub(super) struct Entry {
 pub(super) struct Backlog {
     pub(super) entries: BTreeMap<Ticket, Entry>,
     pub(super) bytes: usize,
+    /// How many of them are rescued.
+    pub(super) rescued: usize,
     tails: HashMap<OrderKey, Ticket>,
     pub(super) ready: BTreeSet<Ticket>,
     waiting: BTreeSet<(Millis, Ticket)>,
@@ -57,9 +68,10 @@ impl Backlog {
                 park_reason: ParkReason::Failed,
                 crashes: (!arrival.redelivered).then_some(0),
                 max_batch: if arrival.malformed { 1 } else { usize::MAX },
-                aborts: 0,
+                retry_at: now,
+                is_rescued: false,
                 is_running: false,
-                has_predecessor: predecessor.is_some(),
+                predecessor,
                 successor: None,
             },
         );
@@ -78,14 +90,16 @@ impl Backlog {
     ) -> Vec<Ticket> {
         let (mut units, max_units) = (0, self.tails.len().div_ceil(slots).max(1));
         let (mut batch, mut bytes, mut successors) = (Vec::new(), 0, BTreeSet::new());
-        let mut next = Some(first);
+        let (mut next, stores) = (Some(first), self.entries[&first].is_stored_next());
         while let Some((ticket, entry)) =
             next.and_then(|ticket| Some((ticket, self.entries.get_mut(&ticket)?)))
         {
             let is_alone = entry.retry.park || entry.retry.failures > 0 || entry.crashes > Some(0);
             limit = if is_alone { 1 } else { limit.min(entry.max_batch) };
             bytes += entry.arrival.bytes;
-            if !batch.is_empty() && (batch.len() >= limit || bytes > max_bytes) {
+            if !batch.is_empty()
+                && (batch.len() >= limit || bytes > max_bytes || entry.is_stored_next() != stores)
+            {
                 break;
             }
             entry.is_running = true;
@@ -104,8 +118,9 @@ impl Backlog {
         let entry = self.entries.remove(&ticket)?;
         self.ready.remove(&ticket);
         self.bytes -= entry.arrival.bytes;
+        self.rescued -= usize::from(entry.is_rescued);
         if let Some(successor) = entry.successor {
-            self.entries.entry(successor).and_modify(|next| next.has_predecessor = false);
+            self.entries.entry(successor).and_modify(|next| next.predecessor = None);
             self.ready.insert(successor);
         } else if let Some(unit) = entry.arrival.unit {
             self.tails.remove(&unit);
@@ -115,7 +130,7 @@ impl Backlog {
 
     /// Makes a message ready at `at`, unless it is behind another.
     pub(super) fn schedule(&mut self, ticket: Ticket, at: Millis) {
-        if self.entries.get(&ticket).is_some_and(|entry| !entry.has_predecessor) {
+        if self.entries.get(&ticket).is_some_and(|entry| entry.predecessor.is_none()) {
             self.waiting.insert((at, ticket));
         }
     }
@@ -129,12 +144,30 @@ impl Backlog {
         }
     }
 
-    /// Ends the retry delay of every redelivered message.
-    pub(super) fn wake_redelivered(&mut self) {
-        let is_redelivered =
-            |ticket: &Ticket| self.entries.get(ticket).is_some_and(|entry| entry.arrival.redelivered);
-        let woken = self.waiting.extract_if(.., |(_, ticket)| is_redelivered(ticket));
-        self.ready.extend(woken.map(|(_, ticket)| ticket));
+    /// Marks a message and its predecessors as rescued, and ends their retry delay. Returns those that were not.
+    pub(super) fn rescue(&mut self, ticket: Ticket) -> Vec<Ticket> {
+        let (mut rescued, mut next) = (Vec::new(), Some(ticket));
+        while let Some(ticket) = next
+            && let Some(entry) = self.entries.get_mut(&ticket).filter(|entry| !entry.is_rescued)
+        {
+            (entry.is_rescued, next) = (true, entry.predecessor);
+            if next.is_none() && !entry.is_running {
+                self.waiting.retain(|(_, waiting)| *waiting != ticket);
+                self.ready.insert(ticket);
+            }
+            rescued.push(ticket);
+        }
+        self.rescued += rescued.len();
+        rescued
+    }
+
+    /// Returns the last message of each unit whose handler will have been failing for `span` at its next retry.
+    pub(super) fn blocked_units(&self, span: Millis) -> Vec<Ticket> {
+        let last = |(at, ticket): &(Millis, Ticket)| {
+            let entry = self.entries.get(ticket)?;
+            (entry.retrying_since? + span <= *at).then_some(*self.tails.get(&entry.arrival.unit?)?)
+        };
+        self.waiting.iter().filter_map(last).collect()
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Millis> {

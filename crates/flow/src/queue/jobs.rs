@@ -1,17 +1,20 @@
 //! Decides which messages run, and what follows from a job's result.
 
+use super::protocol::convicting_crashes;
 use super::scheduler::Link;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
 use crate::admission::TURN_TIMEOUT;
 use crate::contention::Sample;
 use crate::retry::{Next, RetryState};
 use crate::sizer::JobTimes;
-use crate::{BatchMode, Coordination, JobId, JobReport, Millis, OnFailure, Outcome};
+use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};
 
 /// How many messages an open circuit breaker pauses before it also rations untried ones.
 const MAX_PAUSED: usize = 16;
-/// How many database failures in its handler call make a message count as stuck at the end of its hold.
-const MIN_ABORTS: u32 = 3;
+/// The longest wait before a message checks again whether its stored predecessors have run.
+const MAX_STORED_DELAY: Millis = Millis(500);
+/// How long the process must have lived before a message's last try. A restart loop then cannot convict it.
+const PROBATION: Millis = Millis(3_000);
 
 impl QueueScheduler {
     pub(super) fn dispatch(&mut self) {
@@ -24,12 +27,14 @@ impl QueueScheduler {
             self.has_trial = true;
             self.backlog.schedule(ticket, self.now);
         }
-        self.check_rescue();
         self.backlog.wake(self.now);
+        self.check_rescue();
         let slots = if self.mode == BatchMode::Turns { 1 } else { self.config.max_running };
-        while self.jobs.len() < slots
+        // The running jobs may be waiting for a rescue, so that has a slot of its own.
+        while self.jobs.len() < slots + usize::from(self.backlog.rescued > 0)
             && self.probe.is_none()
             && let Some(first) = self.next_ready()
+            && (self.jobs.len() < slots || self.backlog.entries[&first].is_stored_next())
         {
             self.start(first, slots);
         }
@@ -37,37 +42,49 @@ impl QueueScheduler {
 
     fn next_ready(&self) -> Option<Ticket> {
         let admits_untried = self.paused.len() < MAX_PAUSED || self.has_trial;
+        // No handler may crash the process before the rescued messages are safe.
+        let is_rescuing = self.backlog.rescued > 0
+            && (self.jobs.values().any(|(job, _)| job.store.is_some())
+                || self.backlog.ready.iter().any(|ticket| self.backlog.entries[ticket].is_rescued));
         self.backlog.ready.iter().copied().find(|ticket| {
             let entry = &self.backlog.entries[ticket];
-            let parks = entry.retry.park || self.is_endangered(*ticket);
+            let saves = entry.retry.park || entry.is_rescued;
             match self.link {
-                Link::Open => admits_untried || parks || entry.retry.failures > entry.arrival.failures,
+                Link::Open => {
+                    saves
+                        || (!is_rescuing && (admits_untried || entry.retry.failures > entry.arrival.failures))
+                }
                 // Finish parking, or the next worker would call the handler again.
-                Link::Draining(deadline) => parks && self.now < deadline,
+                Link::Draining(deadline) => saves && self.now < deadline,
                 Link::Closing | Link::Closed(_) | Link::Opening => false,
             }
         })
     }
 
     fn start(&mut self, first: Ticket, slots: usize) {
-        self.park_if_endangered(first);
+        let stores = self.backlog.entries[&first].is_stored_next();
         let batches = matches!(self.mode, BatchMode::Parallel | BatchMode::Turns) && !self.breaker.is_open();
-        let limit = if batches { self.sizer.limit() } else { 1 };
+        let limit = match (stores, batches) {
+            (true, _) => self.config.batch,
+            (false, true) => self.sizer.limit(),
+            (false, false) => 1,
+        };
         let tickets = self.backlog.take(first, limit, self.config.max_bytes / 8, slots);
         let entries = || tickets.iter().map(|ticket| &self.backlog.entries[ticket]);
         let head = &self.backlog.entries[&first];
         let RetryState { failures, park, .. } = head.retry;
-        self.has_trial &= failures > head.arrival.failures;
-        let is_marked =
-            self.limits.marks_first_delivery() || entries().any(|entry| entry.arrival.redelivered);
+        self.has_trial &= stores || failures > head.arrival.failures;
+        let calls = !park && !stores;
+        let is_marked = !stores && entries().any(|entry| entry.arrival.redelivered);
         let crashes = is_marked.then(|| head.crashes.unwrap_or(0));
         let job = QueueJob {
             id: JobId(self.next_job),
-            attempt: failures.saturating_add(u32::from(!park)),
+            attempt: failures.saturating_add(calls.into()),
             park: park.then_some(head.park_reason),
+            store: stores.then(|| Millis(head.retry_at.0.saturating_sub(self.now.0))),
             crashes,
-            verifies_crashes: !park && entries().any(|entry| entry.crashes.is_none()),
-            isolated: !park && crashes >= Some(self.limits.max_crashes() - 1),
+            verifies_crashes: calls && entries().any(|entry| entry.crashes.is_none()),
+            isolated: calls && crashes >= Some(MAX_CRASHES - 1),
             coordination: match self.mode {
                 BatchMode::Isolated => Coordination::Independent,
                 _ => self.contention.coordination(),
@@ -96,12 +113,13 @@ impl QueueScheduler {
         for (&ticket, &crashes) in job.tickets.iter().zip(crashes) {
             let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
             (entry.is_running, entry.crashes) = (false, Some(crashes));
-            if let Some(crashes) = self.limits.convicting_crashes(crashes)
+            if let Some(crashes) = convicting_crashes(crashes)
                 && self.config.retry.on_failure == OnFailure::Park
             {
                 (entry.retry, entry.park_reason) = (RetryState::parking(crashes), ParkReason::Crashed);
             }
-            self.backlog.schedule(ticket, self.now);
+            let may_convict = !entry.retry.park && !entry.is_rescued && crashes >= MAX_CRASHES - 1;
+            self.backlog.schedule(ticket, if may_convict { self.now.max(PROBATION) } else { self.now });
         }
     }
 
@@ -140,22 +158,20 @@ impl QueueScheduler {
         if report.applied + report.parked > 0 {
             self.last_write = self.now;
         }
-        self.has_rescued |= job.park == Some(ParkReason::DeliveryLimit);
-        self.adapt(done.len(), took, report);
+        if job.store.is_none() {
+            self.adapt(done.len(), took, report);
+        }
         if report.waiting > 0 {
             self.breaker.blocked(self.now);
         }
         if report.applied > 0 {
             self.has_trial = true;
-            self.cancel_rescue();
-            let has_closed = self.breaker.succeeded(report.applied, job.attempt > 1);
-            if std::mem::take(&mut self.has_rescued) || has_closed {
+            if self.breaker.succeeded(report.applied, job.attempt > 1) {
                 self.actions.push(QueueAction::RetryParked);
             }
         }
         // Messages parked because of an outage must not stop the worker.
-        let is_outage =
-            job.park == Some(ParkReason::DeliveryLimit) || (job.attempt > 1 && self.breaker.is_open());
+        let is_outage = job.attempt > 1 && self.breaker.is_open();
         let (tried, limit) =
             (done.len().saturating_sub(report.waiting), self.config.park_limit.filter(|_| !is_outage));
         let parked = report.towards_park_limit(self.config.pauses_at_limit);
@@ -226,9 +242,7 @@ impl QueueScheduler {
         outcome: Outcome,
         report: JobReport,
     ) {
-        let is_endangered = self.is_endangered(ticket);
-        let deadline =
-            self.backlog.entries.get(&ticket).and_then(|entry| self.retry_deadline(entry.received));
+        let rescue_at = self.backlog.entries.get(&ticket).and_then(|entry| self.rescue_time(entry.received));
         let Some(entry) = self.backlog.entries.get_mut(&ticket) else { return };
         let (policy, is_attempt) = (self.config.retry, outcome == Outcome::Failed && job.park.is_none());
         let is_paused = is_attempt
@@ -241,38 +255,33 @@ impl QueueScheduler {
             entry.retry.failed(policy, outcome, report, self.config.seed, job.id)
         };
         entry.max_batch = 1;
-        entry.retrying_since.get_or_insert(self.now);
-        let is_abort = outcome == Outcome::Environment && report.in_handler;
-        entry.aborts = entry.aborts.saturating_add(is_abort.into());
-        let parks_as_stuck = is_abort
-            && entry.aborts >= MIN_ABORTS
-            && (policy.parks_stuck || self.limits.deliveries.is_some());
+        // Stored predecessors report their own failures.
+        if !report.is_behind_stored {
+            entry.retrying_since.get_or_insert(self.now);
+        }
         match next {
             Next::Stop => self.stop(ticket, QueueStop::GivenUp),
-            _ if is_attempt && is_endangered => self.backlog.schedule(ticket, self.now),
-            Next::Probe => self.paused.push_back(ticket),
             Next::After(delay)
                 if is_attempt && self.config.defer_after.is_some_and(|longest| delay > longest) =>
             {
                 self.actions.push(QueueAction::Defer { ticket, failures: entry.retry.failures, delay });
                 self.backlog.remove(ticket);
             }
-            // Another attempt as long as this one would end too late. Its attempts would start again with each delivery,
-            // so it would never be parked.
-            Next::After(delay)
-                if (is_attempt || parks_as_stuck)
-                    && !entry.retry.park
-                    && entry.arrival.redelivered
-                    && policy.on_failure == OnFailure::Park
-                    && deadline.is_some_and(|at| at <= self.now + delay + took) =>
-            {
-                entry.retry.park = true;
-                if is_paused && self.limits.deliveries.is_some() {
-                    entry.park_reason = ParkReason::DeliveryLimit;
-                }
-                self.backlog.schedule(ticket, self.now);
+            Next::After(delay) if job.park.is_some() || job.store.is_some() => {
+                self.backlog.schedule(ticket, self.now + delay);
             }
-            Next::After(delay) => self.backlog.schedule(ticket, self.now + delay),
+            Next::Probe if entry.is_rescued => self.backlog.schedule(ticket, self.now),
+            Next::Probe => self.paused.push_back(ticket),
+            Next::After(delay) => {
+                entry.retry_at =
+                    self.now + if report.is_behind_stored { delay.min(MAX_STORED_DELAY) } else { delay };
+                let (retry_at, is_rescued) = (entry.retry_at, entry.is_rescued);
+                self.backlog.schedule(ticket, if is_rescued { self.now } else { retry_at });
+                // Another attempt as long as this one would end too late, and attempts start again with each delivery.
+                if rescue_at.is_some_and(|at| at <= retry_at + took) {
+                    self.rescue(ticket);
+                }
+            }
         }
     }
 

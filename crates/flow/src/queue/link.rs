@@ -10,6 +10,8 @@ const MAX_PROBE_DELAY: Millis = Millis(2_000);
 const IDLE_DELAY: Millis = Millis(10);
 /// After this many failed acknowledgements in a row, the scheduler reconnects so that the broker redelivers.
 const MAX_ACK_FAILURES: u32 = 5;
+/// How long a worker without a database keeps messages that it can return for free. Another worker may have one.
+const RELEASE_AFTER: Millis = Millis(10_000);
 
 impl QueueScheduler {
     pub(super) fn opened(&mut self, limits: Option<HoldLimits>) {
@@ -31,12 +33,18 @@ impl QueueScheduler {
         self.receive = Request::NotBefore(if arrivals.is_empty() { self.now + IDLE_DELAY } else { self.now });
         self.streaks.source = 0;
         for (ticket, arrival) in arrivals {
-            self.backlog.push(self.now, ticket, arrival);
-            if arrival.redelivered && self.run_alone > 0 {
-                self.run_alone -= 1;
-                self.backlog.entries.entry(ticket).and_modify(|entry| entry.max_batch = 1);
+            if !self.backlog.entries.contains_key(&ticket) && !self.committed.contains_key(&ticket) {
+                self.backlog.push(self.now, ticket, arrival);
+                if arrival.redelivered && self.run_alone > 0 {
+                    self.run_alone -= 1;
+                    self.backlog.entries.entry(ticket).and_modify(|entry| entry.max_batch = 1);
+                }
+            }
+            if self.is_endangered(arrival) {
+                self.rescue(ticket);
             }
         }
+        self.adjust_prefetch();
     }
 
     pub(super) fn receive_failed(&mut self) {
@@ -83,15 +91,19 @@ impl QueueScheduler {
     pub(super) fn probed(&mut self, works: bool) {
         self.probe = None;
         if works {
-            self.last_write = self.now;
-        } else {
-            // An outage costs one delivery however long it lasts, because the source stays closed.
-            self.cancel_rescue();
-            self.database_failed();
+            (self.last_write, self.outage_since) = (self.now, None);
+            return;
+        }
+        self.database_failed();
+        let since = *self.outage_since.get_or_insert(self.now);
+        // An outage costs one delivery however long it lasts, because the source stays closed.
+        let closes = match self.limits.deliveries {
             // The client would keep prefetching, and use up deliveries of messages that no deadline here covers.
-            if self.limits.deliveries.is_some() && self.backlog.entries.is_empty() {
-                self.drain();
-            }
+            Some(_) => self.backlog.entries.is_empty(),
+            None => since + RELEASE_AFTER <= self.now,
+        };
+        if closes {
+            self.drain();
         }
     }
 
@@ -130,7 +142,6 @@ impl QueueScheduler {
     pub(super) fn maintain_link(&mut self) {
         let now = self.now;
         if self.link == Link::Open && self.hold_deadline().is_some_and(|at| at <= now) {
-            self.hold_ran_out();
             self.drain();
             self.dispatch();
         }
@@ -187,7 +198,8 @@ impl QueueScheduler {
     /// Returns whether to probe although nothing has failed. Otherwise each idle worker in turn would take the messages
     /// that another returns during an outage, until the broker drops them.
     fn may_miss_outage(&self) -> bool {
-        self.half_a_hold_since(self.last_write)
+        let max_hold = self.limits.deliveries.and(self.limits.max_hold);
+        max_hold.is_some_and(|Millis(max)| self.last_write + Millis(max / 2) < self.now)
     }
 
     fn request_extension(&mut self) {
@@ -207,19 +219,19 @@ impl QueueScheduler {
     /// blocked unit does not starve the others.
     fn request_messages(&mut self) {
         if self.probe.is_some()
-            || self.is_about_to_return()
             || self.receive == Request::Pending
             || self.held_bytes() >= self.config.max_bytes
         {
             return;
         }
-        let running: usize = self.jobs.values().map(|(job, _)| job.tickets.len()).sum();
         let is_starved = self.backlog.ready.is_empty() && self.jobs.len() < self.config.max_running;
-        let wanted =
-            self.window.saturating_sub(running + self.backlog.ready.len()).max(usize::from(is_starved));
+        let wanted = self.window.saturating_sub(self.running_messages() + self.backlog.ready.len());
+        // The hold and the delivery count of a prefetched message run whether or not it is received.
+        let is_pushed = self.limits.prefetch.is_some();
+        let wanted = if is_pushed { usize::MAX } else { wanted.max(usize::from(is_starved)) };
         let room = wanted.min(self.config.max_messages.saturating_sub(self.held_messages()));
         let is_low = room >= self.window / 4 && self.backlog.ready.len() <= self.config.refill_at;
-        if room > 0 && (is_starved || is_low) && self.receive.start(self.now) {
+        if room > 0 && (is_pushed || is_starved || is_low) && self.receive.start(self.now) {
             self.actions.push(QueueAction::Receive(room));
         }
     }

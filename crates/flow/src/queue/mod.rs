@@ -2,19 +2,24 @@
 //!
 //! [`QueueScheduler`] acknowledges a message only after its job has committed. It retries in the process, because
 //! brokers count each return and drop a message at a limit. For the same reason it receives nothing during a database
-//! outage, and extends the deadlines of what it holds.
+//! outage, extends the deadlines of what it holds, and stores a message in the database before the broker can drop it.
 
 mod backlog;
 mod jobs;
 mod link;
+mod prefetch;
 mod protocol;
 mod rescue;
 mod scheduler;
 mod search;
+mod stall;
 
+pub use prefetch::first_prefetch;
 pub use protocol::{
     Arrival, HoldLimits, ParkReason, QueueAction, QueueConfig, QueueEvent, QueueJob, QueueStop, Settlement,
     Ticket,
 };
+pub use rescue::start_delay;
 pub use scheduler::{QueueScheduler, QueueSnapshot};
 pub use search::{HeldSearch, Page, Scan};
+pub use stall::{BacklogProbe, QueueStall, QueueStallDetector};

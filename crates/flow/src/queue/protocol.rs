@@ -1,6 +1,8 @@
 //! What the queue scheduler and its driver exchange.
 
-use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OrderKey, Outcome, RetryPolicy};
+use crate::{
+    BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, Order, OrderKey, Outcome, RetryPolicy,
+};
 
 /// How many more crashes park a message that always runs beside others when the process crashes.
 const MAX_SHARED_CRASHES: u32 = 7;
@@ -24,6 +26,8 @@ pub struct QueueConfig {
     pub prefetch: Millis,
     /// Receiving waits while more messages than this are ready, so that each request returns more.
     pub refill_at: usize,
+    /// The order that the handler relies on.
+    pub order: Order,
     pub retry: RetryPolicy,
     pub park_limit: Option<u32>,
     /// Whether reaching the park limit only pauses the handler, instead of stopping the worker.
@@ -48,27 +52,17 @@ pub struct HoldLimits {
     pub max_hold: Option<Millis>,
     /// The number of deliveries after which the broker drops a message.
     pub deliveries: Option<u32>,
+    /// How many unacknowledged messages the broker sends without being asked. `None` if it sends only on request.
+    pub prefetch: Option<usize>,
 }
 
-impl HoldLimits {
-    /// Returns how many crashes park a message. The last one happens in isolation, and parking takes a delivery too.
-    pub(super) fn max_crashes(self) -> u32 {
-        self.deliveries.map_or(MAX_CRASHES, |limit| limit.saturating_sub(1).clamp(2, MAX_CRASHES))
-    }
-
-    /// Returns how often a message crashed the process, if its stored count shows that it must be parked.
-    ///
-    /// An isolated job adds one to the count, and another if it runs for so long that other jobs resume. The parity
-    /// therefore tells whether the last crash can have had another cause.
-    pub(super) fn convicting_crashes(self, count: u32) -> Option<u32> {
-        let extra = count.checked_sub(self.max_crashes())?;
-        (extra % 2 == 0 || extra / 2 >= MAX_SHARED_CRASHES).then_some(self.max_crashes() + extra / 2)
-    }
-
-    /// Returns whether the limit is too low to leave a crash on the first delivery uncounted.
-    pub(super) fn marks_first_delivery(self) -> bool {
-        self.deliveries.is_some_and(|limit| limit <= MAX_CRASHES + 2)
-    }
+/// Returns how often a message crashed the process, if its stored count shows that it must be parked.
+///
+/// An isolated job adds one to the count, and another if it runs for so long that other jobs resume. The parity
+/// therefore tells whether the last crash can have had another cause.
+pub(super) fn convicting_crashes(count: u32) -> Option<u32> {
+    let extra = count.checked_sub(MAX_CRASHES)?;
+    (extra % 2 == 0 || extra / 2 >= MAX_SHARED_CRASHES).then_some(MAX_CRASHES + extra / 2)
 }
 
 /// A received message.
@@ -79,6 +73,8 @@ pub struct Arrival {
     pub bytes: usize,
     /// Whether it may have crashed a process before.
     pub redelivered: bool,
+    /// How many deliveries count towards the broker's limit, including this one. `None` if the source cannot tell.
+    pub deliveries: Option<u32>,
     /// Whether the source could not unwrap it. It then runs alone.
     pub malformed: bool,
     /// The failed attempts that the source has stored.
@@ -90,6 +86,7 @@ pub struct Arrival {
 pub enum QueueEvent {
     /// The source is open, or `None` if that failed.
     Opened(Option<HoldLimits>),
+    /// A ticket that the scheduler already holds stands for a redelivery of that message.
     Received(Vec<(Ticket, Arrival)>),
     ReceiveFailed,
     Finished {
@@ -130,6 +127,8 @@ pub enum QueueAction {
     Open,
     /// Receive up to this many messages, and answer with `Received` or `ReceiveFailed`.
     Receive(usize),
+    /// Let the broker send this many unacknowledged messages from now on.
+    Prefetch(usize),
     /// End the pending `Receive` early.
     CancelReceive,
     /// Run a job, and answer with `Finished` or `Suspected`.
@@ -164,10 +163,12 @@ pub struct QueueJob {
     pub id: JobId,
     /// One or more messages, in the order received.
     pub tickets: Vec<Ticket>,
-    /// The attempt number, starting at 1. When parking, the number of attempts or crashes so far.
+    /// The attempt number, starting at 1. When parking or storing, the number of attempts or crashes so far.
     pub attempt: u32,
     /// Set if the job parks its only message.
     pub park: Option<ParkReason>,
+    /// Set if the job stores its messages in the database, to run there after this delay.
+    pub store: Option<Millis>,
     /// If set, the number of crashes assumed for each message. The driver stores one more while the handler runs.
     pub crashes: Option<u32>,
     /// Whether the driver first compares `crashes` with the stored counts.
@@ -178,6 +179,17 @@ pub struct QueueJob {
 }
 
 impl QueueJob {
+    /// Returns the count to store when the job has ended. Only consecutive processes that die in a message's handler count
+    /// against it, so a restart loop does not convict a message that merely fails.
+    #[must_use]
+    pub fn crashes_after(&self, outcome: Outcome, report: JobReport) -> u32 {
+        match outcome {
+            Outcome::Done | Outcome::Skipped => 0,
+            Outcome::Failed | Outcome::Rejected if report.in_handler => 0,
+            _ => self.crashes.unwrap_or(0),
+        }
+    }
+
     /// Returns the count to store when an isolated job lets other jobs resume.
     #[must_use]
     pub fn crashes_beside_others(&self) -> Option<u32> {
@@ -192,8 +204,6 @@ pub enum ParkReason {
     Failed,
     /// It crashed the process too often.
     Crashed,
-    /// It outlasted so many holds that the broker would soon drop it.
-    DeliveryLimit,
 }
 
 /// Why the worker must stop.
@@ -211,8 +221,7 @@ mod tests {
 
     #[test]
     fn a_crash_beside_other_jobs_does_not_convict_until_the_tenth() {
-        let crashes = |count| HoldLimits::default().convicting_crashes(count);
-        assert_eq!([2, 3, 4, 5].map(crashes), [None, Some(3), None, Some(4)]);
-        assert_eq!([16, 18].map(crashes), [None, Some(10)]);
+        assert_eq!([2, 3, 4, 5].map(convicting_crashes), [None, Some(3), None, Some(4)]);
+        assert_eq!([16, 18].map(convicting_crashes), [None, Some(10)]);
     }
 }

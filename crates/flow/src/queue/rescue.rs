@@ -1,82 +1,75 @@
-//! Parks messages that a broker would otherwise drop at its delivery limit. They are retried from the database.
+//! Stores messages in the database when the broker can no longer keep them for the worker. They run from there, in order.
 //!
-//! Each hold that runs out costs a delivery, and the message may go to another worker each time. No worker can count
-//! those deliveries, so a paused handler does not return a message that has been returned before.
+//! Every restart, lost connection and expired hold costs each held message a delivery, whoever caused it. So the worker
+//! gives up a message to the database while it has deliveries to spare, and before its hold ends.
 
 use super::scheduler::QueueScheduler;
-use super::{ParkReason, Ticket};
-use crate::Millis;
+use super::{Arrival, Ticket};
+use crate::{Millis, OnFailure, Order};
 
-/// How long before the end of a hold receiving stops. It exceeds the driver's long poll.
-const RECEIVE_MARGIN: Millis = Millis(30_000);
+/// How long a key's first message may be retried before the key must make room for the others.
+const BLOCKED_AFTER: Millis = Millis(2_000);
+/// Below the time after which a waiting backlog is a stall.
+const MAX_START_DELAY: Millis = Millis(30_000);
+/// With fewer waiting messages than this, even the smallest prefetch has room.
+const CROWDED: usize = 8;
+
+/// Returns how long a new worker waits before it receives, after this many in a row died before their first messages were
+/// safe. A restart loop that is too fast for a rescue then stops spending deliveries.
+#[must_use]
+pub fn start_delay(unsafe_starts: u32) -> Millis {
+    if unsafe_starts == 0 { Millis(0) } else { Millis(250 << unsafe_starts.min(7)).min(MAX_START_DELAY) }
+}
 
 impl QueueScheduler {
-    /// Returns when to stop retrying a message received at this time, so that it is parked before its hold ends.
-    pub(super) fn retry_deadline(&self, received: Millis) -> Option<Millis> {
-        self.limits.max_hold.map(|Millis(max)| received + Millis(max / 10 * 7))
+    /// A stored message that keeps failing is parked, which the other policies forbid.
+    pub(super) fn may_rescue(&self) -> bool {
+        self.config.retry.on_failure == OnFailure::Park
     }
 
-    pub(super) fn rescue_deadline(&self) -> Option<Millis> {
-        self.limits.deliveries.filter(|_| self.breaker.is_open())?;
-        self.retry_deadline(self.backlog.entries.first_key_value()?.1.received)
+    /// Returns whether half of a message's deliveries are spent. The rest cover restarts that interrupt its rescue.
+    pub(super) fn is_endangered(&self, arrival: Arrival) -> bool {
+        let is_spent = |limit: u32| arrival.deliveries.map_or(arrival.redelivered, |count| count > limit / 2);
+        self.may_rescue() && self.limits.deliveries.is_some_and(is_spent)
+    }
+
+    /// Returns when a message received at this time is rescued, which leaves a margin before its hold ends.
+    pub(super) fn rescue_time(&self, received: Millis) -> Option<Millis> {
+        self.limits.max_hold.filter(|_| self.may_rescue()).map(|Millis(max)| received + Millis(max / 10 * 7))
+    }
+
+    /// Returns the oldest message that its age has not rescued yet, and when it will.
+    pub(super) fn next_rescue(&self) -> Option<(Ticket, Millis)> {
+        let (ticket, entry) = self.backlog.entries.range(self.aged_before..).next()?;
+        Some((*ticket, self.rescue_time(entry.received)?))
     }
 
     pub(super) fn check_rescue(&mut self) {
-        if self.now >= self.rescue_until && self.rescue_deadline().is_some_and(|at| at <= self.now) {
-            self.begin_rescue();
+        while let Some((ticket, _)) = self.next_rescue().filter(|(_, at)| *at <= self.now) {
+            self.rescue(ticket);
+            self.aged_before = Ticket(ticket.0 + 1);
+        }
+        if self.is_crowded() {
+            for last in self.backlog.blocked_units(BLOCKED_AFTER) {
+                self.rescue(last);
+            }
         }
     }
 
-    /// Covers a handler that makes no progress although its breaker is closed.
-    pub(super) fn hold_ran_out(&mut self) {
-        if self.half_a_hold_since(self.last_progress) {
-            self.begin_rescue();
-        }
+    /// Returns whether waiting messages may be keeping out those of other keys. In an outage, those would fail too.
+    fn is_crowded(&self) -> bool {
+        let waiting = self.backlog.entries.len().saturating_sub(self.running_messages());
+        self.config.order == Order::Key
+            && self.may_rescue()
+            && self.backlog.ready.is_empty()
+            && !self.breaker.is_open()
+            && self.probe.is_none()
+            && (waiting >= CROWDED || self.held_bytes() >= self.config.max_bytes / 2)
     }
 
-    /// Always false unless holds run out and the broker counts them.
-    pub(super) fn half_a_hold_since(&self, time: Millis) -> bool {
-        self.limits
-            .deliveries
-            .and(self.limits.max_hold)
-            .is_some_and(|Millis(max)| time + Millis(max / 2) < self.now)
-    }
-
-    /// Returns whether a message received now would be returned almost at once. Workers whose holds end together would
-    /// pass it along, and use up all its deliveries.
-    pub(super) fn is_about_to_return(&self) -> bool {
-        let margin = RECEIVE_MARGIN.min(Millis(self.limits.max_hold.unwrap_or_default().0 / 4));
-        self.limits.deliveries.is_some()
-            && self.now >= self.rescue_until
-            && self.hold_deadline().is_some_and(|at| at <= self.now + margin)
-    }
-
-    /// A rescue lasts long enough to reach the messages that the broker's client has prefetched.
-    fn begin_rescue(&mut self) {
-        if self.probe.is_some() || !self.backlog.entries.values().any(|entry| entry.arrival.redelivered) {
-            return;
-        }
-        self.rescue_until = self.now + Millis(self.limits.max_hold.unwrap_or_default().0 / 2);
-        for ticket in self.paused.drain(..) {
-            self.backlog.schedule(ticket, self.now);
-        }
-        self.backlog.wake_redelivered();
-    }
-
-    pub(super) fn cancel_rescue(&mut self) {
-        (self.last_progress, self.rescue_until) = (self.now, Millis(0));
-    }
-
-    pub(super) fn is_endangered(&self, ticket: Ticket) -> bool {
-        self.now < self.rescue_until
-            && self.backlog.entries.get(&ticket).is_some_and(|entry| entry.arrival.redelivered)
-    }
-
-    pub(super) fn park_if_endangered(&mut self, ticket: Ticket) {
-        if self.is_endangered(ticket)
-            && let Some(entry) = self.backlog.entries.get_mut(&ticket).filter(|entry| !entry.retry.park)
-        {
-            (entry.retry.park, entry.park_reason) = (true, ParkReason::DeliveryLimit);
-        }
+    /// Rescues a message, and those that must precede it.
+    pub(super) fn rescue(&mut self, ticket: Ticket) {
+        let rescued = self.backlog.rescue(ticket);
+        self.paused.retain(|paused| !rescued.contains(paused));
     }
 }

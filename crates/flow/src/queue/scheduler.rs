@@ -50,7 +50,6 @@ pub(super) struct Streaks {
 
 /// Decides what to receive, run, extend and acknowledge. It starts with an open source and a working database.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct QueueScheduler {
     pub(super) config: QueueConfig,
     pub(super) limits: HoldLimits,
@@ -69,6 +68,8 @@ pub struct QueueScheduler {
     pub(super) extend_sent: Millis,
     /// Set while the database is not known to work.
     pub(super) probe: Option<Request>,
+    /// When a probe first failed, unless one has succeeded since.
+    pub(super) outage_since: Option<Millis>,
     /// When the database last accepted a write.
     pub(super) last_write: Millis,
     pub(super) backlog: Backlog,
@@ -89,12 +90,8 @@ pub struct QueueScheduler {
     pub(super) paused: VecDeque<Ticket>,
     /// Whether the open breaker lets one more untried message run.
     pub(super) has_trial: bool,
-    /// When the handler last applied a message, or a database outage last kept it from running.
-    pub(super) last_progress: Millis,
-    /// Until this time, redelivered messages are parked instead of run.
-    pub(super) rescue_until: Millis,
-    /// Whether a message was parked that way since the handler last applied one.
-    pub(super) has_rescued: bool,
+    /// The messages before this one have been rescued for their age.
+    pub(super) aged_before: Ticket,
     pub(super) park_limiter: ParkLimiter,
 }
 
@@ -130,6 +127,7 @@ impl QueueScheduler {
             extend: idle,
             extend_sent: Millis(0),
             probe: None,
+            outage_since: None,
             last_write: Millis(0),
             backlog: Backlog::default(),
             committed: BTreeMap::new(),
@@ -143,9 +141,7 @@ impl QueueScheduler {
             breaker: CircuitBreaker::default(),
             paused: VecDeque::new(),
             has_trial: false,
-            last_progress: Millis(0),
-            rescue_until: Millis(0),
-            has_rescued: false,
+            aged_before: Ticket(0),
             park_limiter: ParkLimiter::default(),
         }
     }
@@ -175,6 +171,11 @@ impl QueueScheduler {
         std::mem::take(&mut self.actions)
     }
 
+    /// Sets a delivery limit that the source has learned since it was opened.
+    pub fn set_delivery_limit(&mut self, deliveries: Option<u32>) {
+        self.limits.deliveries = deliveries;
+    }
+
     /// Returns when [`QueueEvent::Tick`] is due, unless another event arrives first.
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Millis> {
@@ -187,7 +188,7 @@ impl QueueScheduler {
             self.receive.due(),
             self.probe.and_then(Request::due),
             self.turn_deadline(),
-            self.rescue_deadline(),
+            self.next_rescue().map(|(_, at)| at),
             self.cancel_at,
             match self.link {
                 Link::Open => self.hold_deadline(),
@@ -227,6 +228,10 @@ impl QueueScheduler {
 
     pub(super) fn held_messages(&self) -> usize {
         self.backlog.entries.len() + self.committed.len()
+    }
+
+    pub(super) fn running_messages(&self) -> usize {
+        self.jobs.values().map(|(job, _)| job.tickets.len()).sum()
     }
 
     pub(super) fn held_bytes(&self) -> usize {

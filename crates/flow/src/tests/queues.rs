@@ -1,9 +1,13 @@
 use crate::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, QueueScheduler, Ticket,
 };
-use crate::{JobReport, Millis, OnFailure, OrderKey, Outcome, RetryPolicy};
+use crate::{JobReport, Millis, OnFailure, Order, OrderKey, Outcome, RetryPolicy};
 
 fn scheduler(limits: HoldLimits) -> QueueScheduler {
+    ordered(Order::Partition, limits)
+}
+
+fn ordered(order: Order, limits: HoldLimits) -> QueueScheduler {
     let config = QueueConfig {
         max_running: 3,
         batch: 20,
@@ -11,6 +15,7 @@ fn scheduler(limits: HoldLimits) -> QueueScheduler {
         max_bytes: 1 << 20,
         prefetch: Millis(250),
         refill_at: usize::MAX,
+        order,
         retry: RetryPolicy { attempts: 3, on_failure: OnFailure::Park, parks_stuck: false },
         park_limit: None,
         pauses_at_limit: false,
@@ -72,7 +77,8 @@ fn unordered_messages_fill_every_batch() {
 
 /// Returns whether an idle scheduler closes its source after a failed probe.
 fn closes_in_an_outage(deliveries: Option<u32>) -> bool {
-    let mut scheduler = scheduler(HoldLimits { hold: None, max_hold: Some(Millis(60_000)), deliveries });
+    let mut scheduler =
+        scheduler(HoldLimits { hold: None, max_hold: Some(Millis(60_000)), deliveries, prefetch: None });
     let events = [QueueEvent::Tick, QueueEvent::Probed(false), QueueEvent::Received(Vec::new())];
     let mut actions =
         (0..).zip(events).flat_map(|(step, event)| scheduler.step(Millis(step * 31_000), event));
@@ -86,15 +92,72 @@ fn an_idle_worker_disconnects_in_an_outage_if_the_broker_counts_deliveries() {
 }
 
 #[test]
-fn a_redelivered_message_is_parked_if_another_attempt_would_outlast_its_hold() {
+fn a_worker_without_a_database_returns_what_costs_no_delivery() {
+    let mut scheduler = scheduler(HoldLimits::default());
+    let job = started(scheduler.step(Millis(0), received(0..2, Arrival::default())))[0].id;
+    let mut step = |now, event| scheduler.step(Millis(now), event);
+    step(0, QueueEvent::Finished { job, outcome: Outcome::Environment, report: JobReport::default() });
+    assert!(!step(1_000, QueueEvent::Probed(false)).contains(&QueueAction::CancelReceive));
+    assert!(step(11_000, QueueEvent::Probed(false)).contains(&QueueAction::CancelReceive));
+}
+
+fn started(actions: Vec<QueueAction>) -> Vec<QueueJob> {
+    let job = |action| if let QueueAction::Start(job) = action { Some(job) } else { None };
+    actions.into_iter().filter_map(job).collect()
+}
+
+/// Messages of one unit.
+fn received(tickets: std::ops::Range<u64>, arrival: Arrival) -> QueueEvent {
+    QueueEvent::Received(
+        tickets.map(|n| (Ticket(n), Arrival { unit: Some(OrderKey(0)), ..arrival })).collect(),
+    )
+}
+
+fn failed(job: &QueueJob, retry_after: u64) -> QueueEvent {
+    let report = JobReport { retry_after: Some(Millis(retry_after)), ..JobReport::default() };
+    QueueEvent::Finished { job: job.id, outcome: Outcome::Failed, report }
+}
+
+#[test]
+fn a_message_is_stored_with_its_attempts_if_its_retry_would_outlast_its_hold() {
     let mut scheduler = scheduler(HoldLimits { max_hold: Some(Millis(60_000)), ..HoldLimits::default() });
-    let mut step = |now, event| {
-        let job = |action| if let QueueAction::Start(job) = action { Some(job) } else { None };
-        scheduler.step(Millis(now), event).into_iter().find_map(job)
+    let first = started(scheduler.step(Millis(0), received(0..1, Arrival::default())));
+    let next = started(scheduler.step(Millis(30_000), failed(&first[0], 5_000)));
+    assert_eq!((next[0].store, next[0].attempt), (Some(Millis(5_000)), 1));
+}
+
+#[test]
+fn a_message_is_stored_behind_its_predecessors_once_half_its_deliveries_are_spent() {
+    for (deliveries, is_stored) in [(Some(10), false), (Some(11), true), (None, true)] {
+        let mut scheduler = scheduler(HoldLimits { deliveries: Some(21), ..HoldLimits::default() });
+        let first = started(scheduler.step(Millis(0), received(0..1, Arrival::default())));
+        scheduler.step(Millis(0), failed(&first[0], 5_000));
+        let arrival = Arrival { redelivered: true, deliveries, ..Arrival::default() };
+        let next = started(scheduler.step(Millis(0), received(1..2, arrival)));
+        assert_eq!(next.iter().any(|job| job.store.is_some() && job.tickets == [Ticket(0)]), is_stored);
+    }
+}
+
+#[test]
+fn a_blocked_key_makes_room_for_the_others() {
+    for (order, is_stored) in [(Order::Key, true), (Order::Partition, false)] {
+        let mut scheduler = ordered(order, HoldLimits::default());
+        let first = started(scheduler.step(Millis(0), received(0..16, Arrival::default())));
+        let next = started(scheduler.step(Millis(0), failed(&first[0], 5_000)));
+        assert_eq!(next.iter().any(|job| job.store.is_some()), is_stored);
+    }
+}
+
+#[test]
+fn the_prefetch_shrinks_for_large_messages_and_without_order_for_a_slow_handler() {
+    let prefetch = |order, bytes| {
+        let mut scheduler = ordered(order, HoldLimits { prefetch: Some(1_000), ..HoldLimits::default() });
+        let actions = scheduler.step(Millis(0), received(0..20, Arrival { bytes, ..Arrival::default() }));
+        actions
+            .into_iter()
+            .find_map(|action| if let QueueAction::Prefetch(n) = action { Some(n) } else { None })
     };
-    let arrival = Arrival { redelivered: true, ..Arrival::default() };
-    let job = step(0, QueueEvent::Received(vec![(Ticket(0), arrival)])).expect("the message runs").id;
-    let next =
-        step(40_000, QueueEvent::Finished { job, outcome: Outcome::Failed, report: JobReport::default() });
-    assert!(next.is_some_and(|job| job.park.is_some()));
+    assert_eq!(prefetch(Order::Partition, 100), None);
+    assert_eq!(prefetch(Order::Partition, 1 << 16), Some(8));
+    assert_eq!(prefetch(Order::None, 100), Some(16));
 }

@@ -166,13 +166,8 @@ impl<DB: Store> Consumer<DB> {
             (Err(failure), Task::Park { error, .. }, Origin::Queue(_)) => {
                 (None, &Job { task: Task::ParkMalformed(format!("{failure}; {error}")), ..job.clone() })
             }
-            (Err(failure), Task::Rescue { error, attempts, .. }, _) => {
-                let task = Task::Rescue {
-                    reason: Reason::Decode,
-                    error: format!("{failure}; {error}"),
-                    attempts: *attempts,
-                };
-                (None, &Job { task, ..job.clone() })
+            (Err(_), &Task::Store { attempts, delay, .. }, _) => {
+                (None, &Job { task: Task::Store { attempts, delay, is_readable: false }, ..job.clone() })
             }
             (decoded, ..) => (decoded.map_err(JobFailure::elsewhere)?, job),
         };

@@ -1,6 +1,5 @@
 use super::Job;
 use super::read::DecodedMessage;
-use crate::failure::Reason;
 use crate::store::effects::PendingOutput;
 use crate::store::leases::Lease;
 use crate::store::progress::{TrackedPartition, Tracking};
@@ -9,6 +8,7 @@ use handstamp_core::message::Message;
 use handstamp_flow::{Intent, NextOffset, Offset, Place, RetrySchedule};
 
 /// The context shared by all messages in a batch.
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub(super) struct BatchContext<'a, DB: Store> {
     pub(super) connections: &'a Connections<DB>,
     pub(super) consumer: &'static str,
@@ -19,8 +19,10 @@ pub(super) struct BatchContext<'a, DB: Store> {
     pub(super) expects_new: bool,
     /// Whether the job only stores or parks messages, and so claims no key.
     pub(super) only_stores: bool,
-    /// The reason whose dead letters are retried automatically, and their schedule.
-    pub(super) retries: (Reason, Option<RetrySchedule>),
+    /// Whether the messages that it stores block later ones, which is needless if all messages are stored.
+    pub(super) stored_block: bool,
+    /// The schedule of `failed` dead letters.
+    pub(super) retries: Option<RetrySchedule>,
     /// The initial version of an entity with no applied events.
     pub(super) start: Option<i64>,
     pub(super) job: &'a Job,
@@ -52,7 +54,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
         ClaimItem {
             key: decoded.stored.as_deref(),
             offset,
-            order_key: decoded.order_key.as_ref().map(<[u8; 16]>::as_slice),
+            order_key: decoded.order_key.as_ref().or(decoded.unit_key.as_ref()).map(<[u8; 16]>::as_slice),
             fingerprint: decoded.fingerprint,
             event_time: decoded.prunable_time(),
             entity: decoded.version.as_ref().map(|version| &*version.entity),

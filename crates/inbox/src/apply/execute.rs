@@ -8,11 +8,11 @@ use super::cause::{Gap, ParkCause, blocked, collision, late, version_conflict};
 use super::context::{BatchContext, CallPhase};
 use super::instance::HandlerInstance;
 use super::learned::{CHANGES_ROLE, UNOBSERVED};
-use super::park;
 use super::read::{DecodedMessage, OrderKey};
 use super::sharing::BatchMonitor;
 use super::spec::Input;
-use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Task, Times};
+use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Times};
+use super::{park, rescued};
 use crate::failure::{Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
@@ -81,16 +81,15 @@ async fn execute_once<DB: Store>(
         key_definition,
         by_day,
         expects_new,
-        retries: match job.task {
-            Task::Rescue { reason, .. } => (reason, spec.options.rescue_schedule()),
-            _ => (Reason::Failed, spec.options.retry_schedule()),
-        },
-        only_stores: spec.options.workers.is_some() && job.origin.is_broker(),
+        retries: spec.options.retry_schedule(),
+        only_stores: job.only_stores(spec),
+        stored_block: spec.options.workers.is_none(),
         start,
         job,
     };
-    let batch: Vec<_> =
+    let mut batch: Vec<_> =
         messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, job)).collect();
+    rescued::assign_units(&mut batch, &job.origin);
     if by_day {
         let stored = batch.iter().filter_map(|decoded| decoded.stored.as_deref());
         let missing = handler.days.missing(stored);
@@ -334,13 +333,22 @@ impl<DB: Store> Executor<'_, DB> {
         inbox: &mut Inbox<DB>,
     ) -> Result<Option<ConsumerId>, Failure> {
         let claimed: Vec<_> = self.batch.iter().map(|decoded| self.run.claimed(decoded)).collect();
-        let claim = inbox.claim(&self.run.request(&claimed)).await.inspect_err(|failure| {
+        let mut claim = inbox.claim(&self.run.request(&claimed)).await.inspect_err(|failure| {
             self.monitor.report.mispredicted =
                 self.run.expects_new && failure.sqlstate().as_deref() == Some("23505");
             // A cached daily table may have been dropped.
             self.handler.days.forget();
         })?;
         let Some(consumer) = claim.consumer else { return Ok(None) };
+        if self.run.stored_block && matches!(self.run.job.origin, Origin::Queue(_)) {
+            let connection = inbox.transaction().connection();
+            if let Some(first) =
+                rescued::first_waiting::<DB>(connection, consumer, &mut self.batch, &mut claim.found).await?
+            {
+                (self.at, self.monitor.report.is_behind_stored) = (first, true);
+                return Err(rescued::waiting());
+            }
+        }
         self.ages = claim.ages;
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
         if let Some(letter) = self.run.job.letter().filter(|_| claim.uses_snapshot) {

@@ -1,6 +1,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
+use super::HandlerSpec;
 use crate::failure::{Failure, FailureKind};
 use crate::store::dead_letters::DeadLetter;
 use crate::store::dead_letters::Reason;
@@ -25,12 +28,26 @@ pub struct Job {
 pub enum Origin {
     /// A Kafka partition, whose progress row the transaction advances.
     Log(Tracking),
-    /// The queue with this name.
-    Queue(Arc<str>),
+    /// A queue.
+    Queue(QueueOrigin),
     /// A call to `apply`, or a webhook. The caller retries, and no worker need be running.
     Direct,
     /// The held message with this id, which the transaction closes.
     Replay(i64),
+}
+
+/// The queue that a job's messages come from.
+#[derive(Clone, Debug)]
+pub struct QueueOrigin {
+    pub name: Arc<str>,
+    /// Each message's ordering unit at the broker. Empty if no earlier message of a unit can be in the database.
+    pub units: Vec<Option<Bytes>>,
+}
+
+impl From<&str> for QueueOrigin {
+    fn from(name: &str) -> Self {
+        Self { name: name.into(), units: Vec::new() }
+    }
 }
 
 impl Origin {
@@ -56,14 +73,14 @@ pub enum Task {
         /// The number of attempts made.
         attempts: u32,
     },
-    /// Park a message that has attempts left, before its broker drops it, and schedule its retries.
-    Rescue {
-        /// The dead letter's reason. With `Decode`, the message is parked without reading it.
-        reason: Reason,
-        /// The error text.
-        error: String,
+    /// Store messages that their broker can no longer keep. Later messages wait until these have run.
+    Store {
         /// The number of attempts made.
         attempts: u32,
+        /// How long to wait before the next one.
+        delay: Duration,
+        /// Whether the messages can be read, which needs their schema registry.
+        is_readable: bool,
     },
 }
 
@@ -89,6 +106,11 @@ impl Job {
     /// Returns the dead letter's id if this job is a replay.
     pub(super) fn letter(&self) -> Option<i64> {
         if let Origin::Replay(id) = self.origin { Some(id) } else { None }
+    }
+
+    /// Returns whether it stores its messages instead of calling the handler.
+    pub(super) fn only_stores(&self, spec: &HandlerSpec) -> bool {
+        matches!(self.task, Task::Store { .. }) || (spec.options.workers.is_some() && self.origin.is_broker())
     }
 
     /// Returns the progress to write, if the messages come from a log.
@@ -173,6 +195,8 @@ pub struct SharingReport {
     pub uses_snapshot: bool,
     /// Whether the job failed because the handler's role was not yet known to lack privileges on the inbox.
     pub found_role_change: bool,
+    /// Whether the job failed because earlier messages of its ordering unit are stored and have not run yet.
+    pub is_behind_stored: bool,
     /// The transaction-scoped state that the batch was rolled back for.
     pub left_state: Option<&'static str>,
     /// How many subtransactions of a batch have written, if the server tells.
@@ -239,14 +263,15 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
             };
             (Outcome::of(&done.dispositions), report)
         }
-        &Err(JobFailure { ref failure, in_handler, culprit, .. }) => {
+        &Err(JobFailure { ref failure, at, in_handler, culprit, .. }) => {
             let retry_after = failure.retry_after().map(Millis::from);
             (
                 AbortReason::from(failure.kind()).into(),
                 JobReport {
                     retry_after,
                     in_handler,
-                    culprit,
+                    culprit: culprit.or(sharing.is_behind_stored.then_some(at)),
+                    is_behind_stored: sharing.is_behind_stored,
                     is_data_error: failure.describes_data(),
                     ..report
                 },

@@ -16,6 +16,7 @@ mod learned;
 mod leased;
 mod park;
 mod read;
+mod rescued;
 mod sharing;
 mod spec;
 
@@ -24,7 +25,8 @@ use sqlx::Pool;
 
 pub use consumer::Consumer;
 pub use job::{
-    Duplicate, Job, JobDone, JobFailure, Origin, SharingReport, Task, Times, UnusableValue, summarise,
+    Duplicate, Job, JobDone, JobFailure, Origin, QueueOrigin, SharingReport, Task, Times, UnusableValue,
+    summarise,
 };
 pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};
 

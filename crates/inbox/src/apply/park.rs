@@ -1,7 +1,9 @@
-use super::Origin;
+use std::collections::BTreeSet;
+
 use super::cause::ParkCause;
 use super::context::BatchContext;
 use super::read::DecodedMessage;
+use super::{Origin, Task, rescued};
 use crate::failure::{Failure, FailureKind, storable};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{self, NewDeadLetter, Reason};
@@ -44,9 +46,10 @@ impl ParkCause {
         order_key: Option<&'a [u8]>,
         sequence: Option<(&'a [u8], i64)>,
     ) -> NewDeadLetter<'a> {
-        let (retried, schedule) = run.retries;
-        let retry_in =
-            schedule.filter(|_| self.reason == retried).and_then(|schedule| schedule.delay(Millis(0)));
+        let retry_in = run
+            .retries
+            .filter(|_| self.reason == Reason::Failed)
+            .and_then(|schedule| schedule.delay(Millis(0)));
         NewDeadLetter {
             retry_in: retry_in.map(Into::into),
             consumer,
@@ -58,8 +61,8 @@ impl ParkCause {
             order_key,
             sequence,
             position: run.position(message),
-            source: if let Origin::Queue(name) = &run.job.origin {
-                name
+            source: if let Origin::Queue(queue) = &run.job.origin {
+                &queue.name
             } else {
                 dead_letters::DIRECT_SOURCE
             },
@@ -121,24 +124,46 @@ pub(super) async fn write<DB: Store>(
     Ok(())
 }
 
-/// Writes stored messages in the open transaction. They block nothing, because workers process them in order.
+/// Writes stored messages in the open transaction.
 pub(super) async fn store<DB: Store>(
     transaction: &mut Transaction<DB>,
     run: &BatchContext<'_, DB>,
     consumer: ConsumerId,
     messages: &mut [DecodedMessage<'_>],
 ) -> Result<(), Failure> {
-    let cause = ParkCause { reason: Reason::Stored, error: String::new(), attempts: 0 };
+    let failed = |error| Failure::environment("storing messages", error);
+    let (attempts, delay) = match run.job.task {
+        Task::Store { attempts, delay, .. } => (attempts, Some(delay)),
+        _ => (0, None),
+    };
+    let cause = ParkCause { reason: Reason::Stored, error: String::new(), attempts };
     let mut letters = Vec::with_capacity(messages.len());
-    for DecodedMessage { message, stored, order_key, .. } in messages {
-        let order_key = order_key.as_ref().map(<[u8; 16]>::as_slice);
-        letters.push(cause.letter(run, message, consumer, stored.as_deref(), order_key, None));
+    for DecodedMessage { message, stored, order_key, unit_key, version, .. } in messages {
+        let sequence = version
+            .as_ref()
+            .filter(|_| run.start.is_some())
+            .map(|version| (&*version.entity, version.number));
+        let order_key = order_key.as_ref().or(unit_key.as_ref()).map(<[u8; 16]>::as_slice);
+        let letter = cause.letter(run, message, consumer, stored.as_deref(), order_key, sequence);
+        letters.push(NewDeadLetter { retry_in: delay, ..letter });
     }
-    let inserted = within(DB::STATEMENT_TIMEOUT, DB::store_all(transaction.connection(), &letters)).await;
-    if !inserted.map_err(|error| Failure::environment("storing messages", error))? {
+    let keys: BTreeSet<_> =
+        letters.iter().filter_map(|letter| letter.order_key).filter(|_| run.stored_block).collect();
+    rescued::block::<DB>(transaction.connection(), consumer, &keys).await.map_err(failed)?;
+    // Dropping one of these later advances its entity, which must exist by then.
+    let entities: BTreeSet<_> = letters.iter().filter_map(|letter| Some(letter.sequence?.0)).collect();
+    let inserted = if entities.is_empty() {
+        within(DB::STATEMENT_TIMEOUT, DB::store_all(transaction.connection(), &letters)).await
+    } else {
+        let entities = Vec::from_iter(entities);
+        let held = DB::hold_versions(transaction.connection(), consumer, &entities, run.start);
+        within(DB::STATEMENT_TIMEOUT, held).await.map(|_| false)
+    };
+    if !inserted.map_err(failed)? {
         for letter in &letters {
             write(transaction, letter).await?;
         }
+        rescued::unblock_unused::<DB>(transaction.connection(), consumer, &keys).await.map_err(failed)?;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use super::{HandlerSpec, Job, Origin, Task, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
 use crate::store::dead_letters::Reason;
+use handstamp_core::format::sns_advice;
 use handstamp_core::key::{EventTime, Key, event_time, fingerprint, made_at};
 use handstamp_core::message::Message;
 use handstamp_core::version::Stated;
@@ -23,6 +24,8 @@ pub(super) struct DecodedMessage<'a> {
     pub(super) stored: Option<Vec<u8>>,
     /// Identifies the messages that this one blocks if it is parked.
     pub(super) order_key: Option<OrderKey>,
+    /// Without an `order_key`, identifies the messages that this one blocks while it is stored.
+    pub(super) unit_key: Option<OrderKey>,
     /// The payload hash, if collision detection is enabled.
     pub(super) fingerprint: Option<Fingerprint>,
     /// The time of its event, if the handler checks for late events.
@@ -46,6 +49,7 @@ impl<'a> DecodedMessage<'a> {
             key: None,
             stored: None,
             order_key: order_key(spec, message, job),
+            unit_key: None,
             fingerprint: None,
             event_time: EventTime::Absent,
             near_miss: None,
@@ -53,12 +57,26 @@ impl<'a> DecodedMessage<'a> {
             each: None,
             park_cause: None,
         };
-        if let Task::ParkMalformed(error) | Task::Rescue { reason: Reason::Decode, error, .. } = &job.task {
-            return nothing.unreadable(job, Reason::Decode, error.clone());
+        match &job.task {
+            Task::ParkMalformed(error) => {
+                return nothing.given_up(ParkCause {
+                    reason: Reason::Decode,
+                    error: error.clone(),
+                    attempts: job.attempt,
+                });
+            }
+            Task::Store { is_readable: false, .. } => return Self { intent: Intent::Store, ..nothing },
+            _ => {}
         }
         match caught(|| spec.filter.evaluate(message, &mut nothing.near_miss)) {
             Ok(true) => {}
-            Ok(false) => return Self { intent: Intent::FilterOut, ..nothing },
+            Ok(false) => {
+                let is_deleted = matches!(job.origin, Origin::Queue(_));
+                return match is_deleted.then(|| spec.filter.doubt(message)).flatten() {
+                    Some(doubt) => nothing.unreadable(job, Reason::Filter, doubt),
+                    None => Self { intent: Intent::FilterOut, ..nothing },
+                };
+            }
             Err(error) => return nothing.unreadable(job, Reason::Filter, error),
         }
         if message.payload().is_none() && (spec.needs_payload || spec.key.needs_payload()) {
@@ -99,10 +117,10 @@ impl<'a> DecodedMessage<'a> {
         if let Some(error) = unversioned {
             return keyed.unreadable(job, Reason::Version, error);
         }
-        if let Task::Park { reason, error, attempts } | Task::Rescue { reason, error, attempts } = &job.task {
+        if let Task::Park { reason, error, attempts } = &job.task {
             return keyed.given_up(ParkCause { reason: *reason, error: error.clone(), attempts: *attempts });
         }
-        if spec.options.workers.is_some() && job.origin.is_broker() {
+        if job.only_stores(spec) {
             return Self { intent: Intent::Store, ..keyed };
         }
         match caught(|| (spec.extract)(message, &key)) {
@@ -138,6 +156,7 @@ impl<'a> DecodedMessage<'a> {
     }
 
     fn unreadable(self, job: &Job, reason: Reason, error: String) -> Self {
+        let error = error + sns_advice(self.message);
         self.given_up(ParkCause { reason, error, attempts: job.attempt })
     }
 
@@ -188,14 +207,15 @@ fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderKe
     let key = message.key().filter(|_| by_key)?;
     let source = match &job.origin {
         Origin::Log(_) => &message.position()?.topic,
-        Origin::Queue(name) => name,
+        Origin::Queue(queue) => &queue.name,
         Origin::Direct | Origin::Replay(_) => return None,
     };
-    let mut digest = Sha256::new();
     // NUL is a safe separator because topic names cannot contain it.
-    digest.update(source.as_bytes());
-    digest.update([0]);
-    digest.update(key);
-    let digest: [u8; 32] = digest.finalize().into();
+    digest(source, 0, key)
+}
+
+pub(super) fn digest(source: &str, separator: u8, key: &[u8]) -> Option<OrderKey> {
+    let digest: [u8; 32] =
+        Sha256::new().chain_update(source).chain_update([separator]).chain_update(key).finalize().into();
     digest.first_chunk().copied()
 }

@@ -186,13 +186,7 @@ impl Options {
     /// `retry_for` is set too.
     #[doc(hidden)]
     pub fn retry_schedule(&self) -> Option<RetrySchedule> {
-        self.rescue_schedule().filter(|_| self.retry_for.is_some() || !self.has_explicit_attempts)
-    }
-
-    /// Returns the schedule of a message that was parked with attempts left, before its broker could drop it.
-    #[doc(hidden)]
-    pub fn rescue_schedule(&self) -> Option<RetrySchedule> {
-        let window = self.retry_for.unwrap_or(RETRY_FOR);
+        let window = self.retry_for.or((!self.has_explicit_attempts).then_some(RETRY_FOR))?;
         (!window.is_zero()).then(|| RetrySchedule { window: window.into() })
     }
 

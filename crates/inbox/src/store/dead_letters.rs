@@ -51,12 +51,22 @@ impl NewDeadLetter<'_> {
     /// Returns in how many seconds a worker is to run it.
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(super) fn due_in(&self) -> Option<i32> {
-        if self.reason == Reason::Stored { Some(0) } else { self.retry_in.map(super::replays::seconds) }
+        self.retry_in.map(super::replays::seconds).or((self.reason == Reason::Stored).then_some(0))
     }
 
-    /// Returns the [`digest`] of the message.
+    /// Returns whether it starts a schedule of retries.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(super) fn is_retrying(&self) -> bool {
+        self.retry_in.is_some() && self.reason != Reason::Stored
+    }
+
+    /// Returns the [`digest`] of the message, or a unique one if it is stored without a key. With `mode = upsert`, an
+    /// equal message may undo one in between.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
+        if self.reason == Reason::Stored && self.key.is_none() {
+            return Sha256::digest(Uuid::now_v7()).into();
+        }
         digest(self.message, self.key)
     }
 }
@@ -243,7 +253,7 @@ pub async fn park<DB: Store>(
         DB::park(connection, letter).await?;
         return Ok(());
     }
-    if letter.order_key.is_some() || letter.sequence.is_some() {
+    if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
         // The existing row has neither if its handler ended the transaction, because that message was to be run again.
         DB::place_letter(connection, letter).await?;
     }
@@ -384,6 +394,20 @@ pub trait DeadLetterStore: Database {
 
     /// Returns whether an order key is blocked. If so, no other transaction can unblock it until this one ends.
     fn is_blocked(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        order_key: &[u8],
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Unblocks an order key unless it has an open row.
+    fn unblock_if_unused(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        order_key: &[u8],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Returns whether an order key's first open row is a stored message that has not failed, and so will run soon.
+    fn starts_with_untried(
         connection: &mut Self::Connection,
         consumer: ConsumerId,
         order_key: &[u8],

@@ -31,6 +31,7 @@ pub mod pauses;
 pub mod pending;
 pub mod progress;
 pub mod queues;
+pub mod readers;
 mod registration;
 pub mod relay_leases;
 pub mod replays;

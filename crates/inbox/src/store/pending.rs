@@ -49,7 +49,7 @@ pub async fn stored_partitions<DB: Store>(
         .map_err(failed)
 }
 
-/// Returns whether stored messages from a queue are waiting.
+/// Returns whether a queue has stored messages that a new message could overtake.
 pub async fn has_stored<DB: Store>(pool: &Pool<DB>, id: ConsumerId, source: &str) -> Result<bool, Failure> {
     within(DB::STATEMENT_TIMEOUT, DB::has_stored(&mut *acquire(pool).await?, id, source))
         .await

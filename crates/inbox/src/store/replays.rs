@@ -359,6 +359,22 @@ pub async fn resume_retries<DB: Store>(
         .map_err(|error| Failure::environment("resuming retries", error))
 }
 
+/// The order keys of a broker's ordering units sort below this, and those of message keys above it.
+pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
+
+/// Takes dead letters out of the order of their broker's unit. An older worker leaves them in it when it parks a stored
+/// message, which would block the whole unit.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn release_units<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    within(DB::STATEMENT_TIMEOUT, DB::release_units(transaction.connection(), consumer))
+        .await
+        .map_err(|error| Failure::environment("unblocking a queue", error))?;
+    transaction.commit().await
+}
+
 /// Closes dead letters permanently without applying them. An order key is unblocked once all its dead letters are
 /// closed.
 ///
@@ -456,7 +472,8 @@ pub async fn failed<DB: Store>(
     transaction.commit().await
 }
 
-/// Turns a stored message into an ordinary dead letter. Later messages with its order key wait behind it.
+/// Turns a stored message into an ordinary dead letter. If it `blocks`, later messages with its order key wait
+/// behind it.
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
@@ -467,10 +484,12 @@ pub async fn mark_dead<DB: Store>(
     error: &str,
     attempts: u32,
     retry_in: Option<Duration>,
+    blocks: bool,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let error = storable(error);
-    let marked = DB::mark_dead(transaction.connection(), id, reason, &error, attempts, retry_in.map(seconds));
+    let marked =
+        DB::mark_dead(transaction.connection(), id, reason, &error, attempts, retry_in.map(seconds), blocks);
     within(DB::STATEMENT_TIMEOUT, marked)
         .await
         .map_err(|error| Failure::environment("parking a stored message", error))?;
@@ -524,7 +543,7 @@ pub trait ReplayStore: Database {
         consumer: ConsumerId,
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
-    /// Returns whether stored messages from a queue are waiting.
+    /// Returns whether ordered messages from a queue are stored without blocking their order key.
     fn has_stored(
         connection: &mut Self::Connection,
         consumer: ConsumerId,
@@ -642,6 +661,13 @@ pub trait ReplayStore: Database {
         error: &str,
         attempts: u32,
         retry_in: Option<i32>,
+        blocks: bool,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// See [`release_units`].
+    fn release_units(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Records the attempt count and error, and makes the row due in `seconds`.

@@ -39,6 +39,10 @@ pub struct QueueHealth {
     pub held: usize,
     /// The number of unprocessed messages that the broker reported as deleted since the worker started.
     pub lost: u64,
+    /// The number of messages that waited in the broker at the last probe, if it tells.
+    pub backlog: Option<u64>,
+    /// Why the queue counts as stalled, if it does.
+    pub stalled: Option<String>,
     /// Why the worker cannot receive, if it cannot.
     pub error: Option<String>,
     /// The database error that one message keeps hitting, if any.
@@ -52,7 +56,7 @@ impl QueueHealth {
         Some(Problem::Source {
             consumer: self.consumer,
             source: Arc::clone(&self.source),
-            error: self.error.clone()?,
+            error: self.error.as_ref().or(self.stalled.as_ref())?.clone(),
         })
     }
 

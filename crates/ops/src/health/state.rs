@@ -242,6 +242,8 @@ impl State {
             source: Arc::clone(source),
             held: 0,
             lost: 0,
+            backlog: None,
+            stalled: None,
             error: None,
             stuck: None,
             warnings: Vec::new(),

@@ -36,7 +36,7 @@ impl<DB: Store> BacklogMonitor<DB> {
     ) -> Self {
         let stored = scopes.iter().filter(|scope| has_stored(scope.name));
         let retries = scopes.iter().map(|scope| {
-            let window = scope.options.rescue_schedule().map(|schedule| schedule.window.into());
+            let window = scope.options.retry_schedule().map(|schedule| schedule.window.into());
             (scope.id, window.unwrap_or_default(), unretried_gauge(scope.name))
         });
         Self {
@@ -66,6 +66,9 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
                 info!(letters, "closing dead letters whose events were republished and applied");
             }
             self.calls.are_abandoned(&leases::abandoned(&self.pool).await?);
+            for (id, _) in &self.stored {
+                replays::release_units(&self.pool, *id).await?;
+            }
             for (id, window, unretried) in &self.retries {
                 let count = replays::resume_retries(&self.pool, *id, *window).await?;
                 unretried.set(u32::try_from(count).unwrap_or(u32::MAX));

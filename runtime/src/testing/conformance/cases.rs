@@ -214,6 +214,23 @@ pub async fn a_crashing_message_is_parked(queue: &impl TestQueue) {
     );
 }
 
+/// Workers whose handler fails are killed more often than the delivery limit allows. Every message survives, in order.
+pub async fn a_restart_loop_costs_no_message(queue: &impl TestQueue) {
+    let sent = [vec![event("waits", "unit-0")], events(0..40, 1)].concat();
+    let scene = Scene::new(queue, &sent).await;
+    for _ in 0..scene.terms.delivery_limit.map_or(2, |limit| limit.min(25) + 1) {
+        let worker = scene.start(Fault::None);
+        until("the worker receives", async || worker.controls.lock().receives > 0).await;
+        sleep(scene.hold.min(Duration::from_secs(1))).await;
+        worker.kill().await;
+    }
+    let worker = scene.start(Fault::None);
+    worker.controls.lock().is_fixed = true;
+    scene.verify(worker, &sent, &[]).await;
+    let expected: Vec<_> = sent.iter().map(event_id).collect();
+    assert!(!queue.is_ordered() || scene.effects().await == expected, "the messages were reordered");
+}
+
 /// Each unit stays in order through retries, a kill and a second worker. An unordered queue must still apply each once.
 pub async fn order_survives_retries_and_kills(queue: &impl TestQueue) {
     let kind = |number| if number % 10 == 5 { "flaky" } else { "event" };

@@ -101,6 +101,7 @@ macro_rules! __conformance_tests {
             failed_acknowledgements_are_repeated
             a_bad_message_alone_is_parked
             a_crashing_message_is_parked
+            a_restart_loop_costs_no_message
             order_survives_retries_and_kills
             a_blocked_unit_blocks_no_other
             shutdown_releases_unfinished_messages

@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use crate::queue::{AnyReceipt, AnySource};
 use handstamp_core::message::Message;
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use handstamp_core::source::{
+    Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
+};
 
 /// How often the suite checks a condition.
 pub(super) const TICK: Duration = Duration::from_millis(20);
@@ -137,6 +139,14 @@ impl Source for Tap {
 
     async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         self.0.done_until().await
+    }
+
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        self.0.backlog().await
+    }
+
+    async fn set_prefetch(&self, messages: usize) {
+        self.0.set_prefetch(messages).await;
     }
 
     async fn close(&self) {

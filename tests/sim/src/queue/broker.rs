@@ -70,6 +70,7 @@ impl Broker {
                     unit: message.unit,
                     bytes: message.bytes,
                     redelivered: slot.deliveries > 1,
+                    deliveries: scenario.counts_deliveries.then_some(slot.deliveries),
                     malformed: message.behaviour == Behaviour::Malformed,
                     failures: slot.failures,
                 };
@@ -77,6 +78,13 @@ impl Broker {
             }
         }
         received
+    }
+
+    /// Counts the messages that a process has been sent and has not settled.
+    pub(super) fn outstanding(&self, now: u64, process: u64) -> usize {
+        let is_held =
+            |slot: &&Slot| slot.holder == Some(process) && !slot.is_removed && slot.hidden_until > now;
+        self.slots.iter().filter(is_held).count()
     }
 
     fn held(&mut self, now: u64, receipt: Receipt) -> Option<&mut Slot> {

@@ -1,7 +1,7 @@
 //! The inbox, the crash counts and the handler. Checks each commit.
 
 use handstamp_flow::queue::{ParkReason, QueueJob};
-use handstamp_flow::{JobReport, Millis, Outcome};
+use handstamp_flow::{JobReport, Millis, OnFailure, Order, Outcome};
 
 use super::broker::Receipt;
 use super::check::{Checked, ensure};
@@ -11,7 +11,7 @@ use crate::report::Promise;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Row {
-    /// Whether the message is applied or parked.
+    /// Whether the message is applied, parked or stored.
     pub(super) is_processed: bool,
     pub(super) crashes: u32,
     pub(super) was_isolated: bool,
@@ -42,7 +42,8 @@ impl Transaction<'_> {
             report.postponed = self.random.index(batch.len());
         }
         let batch = &batch[..batch.len() - report.postponed];
-        for (index, receipt) in batch.iter().enumerate().filter(|_| job.park.is_none()) {
+        for (index, receipt) in batch.iter().enumerate().filter(|_| job.park.is_none() && job.store.is_none())
+        {
             let Some(outcome) = self.call(receipt.message) else { return Ok(None) };
             if outcome != Outcome::Done {
                 // A handler that takes a whole batch names no culprit.
@@ -96,6 +97,13 @@ impl Transaction<'_> {
                 && !self.dropped.contains(earlier)
         });
         ensure(overtaken.is_none(), Promise::Order, || format!("message {index} overtook {overtaken:?}"))?;
+        if job.store.is_some() {
+            let Scenario { limits, config, .. } = self.scenario;
+            let has_reason =
+                limits.deliveries.is_some() || limits.max_hold.is_some() || config.order == Order::Key;
+            let is_justified = has_reason && config.retry.on_failure == OnFailure::Park;
+            return ensure(is_justified, Promise::OnlyBadParked, || format!("{job:?} stored {message:?}"));
+        }
         if job.park.is_none() && message.behaviour != Behaviour::Malformed {
             report.applied += 1;
             return Ok(());
@@ -109,20 +117,15 @@ impl Transaction<'_> {
     }
 
     fn may_park(&self, receipt: Receipt, reason: ParkReason) -> bool {
-        let Scenario { faults, config, limits, messages, .. } = self.scenario;
+        let Scenario { faults, config, messages, .. } = self.scenario;
         let (row, behaviour) = (&self.rows[receipt.message], messages[receipt.message].behaviour);
-        let outlasted_hold = limits.max_hold.is_some() && receipt.delivery > 1;
         match reason {
-            ParkReason::Failed if behaviour == Behaviour::Rejects || outlasted_hold => row.failures > 0,
+            ParkReason::Failed if behaviour == Behaviour::Rejects => row.failures > 0,
             ParkReason::Failed => row.failures >= config.retry.attempts,
             // A kill during an isolated job looks the same as a crash.
             ParkReason::Crashed => {
-                behaviour == Behaviour::Crashes || (*faults == Faults::All && row.was_isolated)
-            }
-            ParkReason::DeliveryLimit => {
-                outlasted_hold
-                    && limits.deliveries.is_some()
-                    && matches!(faults, Faults::DownstreamOutage | Faults::All)
+                behaviour == Behaviour::Crashes
+                    || (matches!(faults, Faults::All | Faults::RestartLoop) && row.was_isolated)
             }
         }
     }

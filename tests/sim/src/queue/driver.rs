@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use handstamp_flow::queue::{
-    ParkReason, QueueAction, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket,
-};
+use handstamp_flow::queue::{Arrival, QueueAction, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket};
 use handstamp_flow::{JobId, JobReport, Millis, Outcome};
 
 use super::broker::{Broker, Receipt};
@@ -61,8 +59,10 @@ pub(super) struct Driver {
     connection: Connection,
     items: BTreeMap<Ticket, Receipt>,
     identities: BTreeMap<usize, Ticket>,
-    /// The messages parked for the delivery limit and not replayed yet.
-    rescued: Vec<Ticket>,
+    /// How many messages the broker sends unasked, once the first receive has subscribed.
+    prefetch: Option<usize>,
+    /// What it has sent, and the scheduler has not received.
+    buffer: VecDeque<(Receipt, Arrival)>,
     next_ticket: u64,
     /// The room and the deadline of the pending receive.
     receive: Option<(usize, u64)>,
@@ -86,7 +86,8 @@ impl Driver {
             connection: Connection::Open,
             items: BTreeMap::new(),
             identities: BTreeMap::new(),
-            rescued: Vec::new(),
+            prefetch: None,
+            buffer: VecDeque::new(),
             next_ticket: 0,
             receive: None,
             waiting: VecDeque::new(),
@@ -152,7 +153,7 @@ impl Driver {
         self.wakeup = self.scheduler.next_wakeup().map(|at| self.started + at.0);
         self.has_exited = self.scheduler.is_finished();
         let jobs = self.running.len() + self.waiting.len();
-        let is_bounded = self.items.len() <= config.max_messages && jobs <= config.max_running;
+        let is_bounded = self.items.len() <= config.max_messages && jobs <= config.max_running + 1;
         ensure(is_bounded, Promise::Bounded, || format!("{} messages, {jobs} jobs", self.items.len()))?;
         let is_clean = !self.has_exited || (jobs == 0 && self.items.is_empty());
         ensure(is_clean, Promise::DriverContract, || "a shutdown left jobs or messages behind".into())
@@ -240,7 +241,7 @@ impl Driver {
                     broker.extend(now, receipt, Millis(0))
                 })?;
                 env.broker.disconnect(&env.scenario, self.id);
-                (self.items, self.identities) = Default::default();
+                (self.items, self.identities, self.prefetch, self.buffer) = Default::default();
                 self.connection = Connection::Closed;
                 self.reply(env, Input::Event(QueueEvent::Closed));
             }
@@ -254,9 +255,14 @@ impl Driver {
                     format!("stopped: {reason:?}")
                 })?;
             }
-            QueueAction::RetryParked => self.rescued.clear(),
+            QueueAction::Prefetch(messages) => {
+                let is_valid =
+                    self.prefetch.is_some() && (1..=env.scenario.config.max_messages).contains(&messages);
+                ensure(is_valid, Promise::Bounded, || format!("a prefetch of {messages}"))?;
+                self.prefetch = Some(messages);
+            }
             QueueAction::ParkLimitReached => unreachable!("this handler stops at its park limit"),
-            QueueAction::BatchMode(_) => {}
+            QueueAction::BatchMode(_) | QueueAction::RetryParked => {}
         }
         Ok(())
     }
@@ -269,6 +275,7 @@ impl Driver {
         ensure(bytes < env.scenario.config.max_bytes, Promise::Bounded, || {
             format!("received at {bytes} bytes")
         })?;
+        self.prefetch = self.prefetch.or(env.scenario.limits.prefetch);
         self.receive = Some((room, env.time.now + LONG_POLL));
         self.reply(env, Input::Poll);
         self.send(env, LONG_POLL, Input::Poll);
@@ -276,11 +283,19 @@ impl Driver {
     }
 
     fn poll(&mut self, env: &mut Environment) -> Checked {
+        if let Some(prefetch) = self.prefetch.filter(|_| self.connection == Connection::Open) {
+            let credit = prefetch.saturating_sub(env.broker.outstanding(env.time.now, self.id));
+            self.buffer.extend(env.broker.receive(&env.scenario, env.time.now, self.id, credit));
+        }
         let Some((room, deadline)) = self.receive.take() else { return Ok(()) };
         if self.connection == Connection::Broken {
             return self.step(env, QueueEvent::ReceiveFailed);
         }
-        let received = env.broker.receive(&env.scenario, env.time.now, self.id, room);
+        let received = if self.prefetch.is_some() {
+            self.buffer.drain(..room.min(self.buffer.len())).collect()
+        } else {
+            env.broker.receive(&env.scenario, env.time.now, self.id, room)
+        };
         if received.is_empty() && env.time.now < deadline {
             self.receive = Some((room, deadline));
             return Ok(());
@@ -326,7 +341,9 @@ impl Driver {
 
     fn begin_jobs(&mut self, env: &mut Environment) {
         while let Some((job, batch)) = self.waiting.pop_front_if(|(job, _)| {
-            self.is_cancelled || self.running.values().all(|(other, _)| !job.isolated && !other.isolated)
+            self.is_cancelled
+                || job.store.is_some()
+                || self.running.values().all(|(other, _)| !job.isolated && !other.isolated)
         }) {
             if self.is_cancelled || !env.has_database() {
                 let outcome = if self.is_cancelled { Outcome::Cancelled } else { Outcome::Environment };
@@ -340,7 +357,8 @@ impl Driver {
                 continue;
             }
             let mut delay = env.latency(false);
-            for &Receipt { message, .. } in batch.iter().filter(|_| job.park.is_none()) {
+            for &Receipt { message, .. } in batch.iter().filter(|_| job.park.is_none() && job.store.is_none())
+            {
                 let row = &mut env.rows[message];
                 row.crashes = job.crashes.map_or(row.crashes, |assumed| assumed + 1);
                 row.was_isolated |= job.isolated;
@@ -364,17 +382,11 @@ impl Driver {
                 .run(&job, &batch)?
         };
         let Some((outcome, report)) = ended else { return self.handle(env, Input::Kill) };
-        if let Some(assumed) = job.crashes.filter(|_| env.has_database()) {
+        if job.crashes.is_some() && env.has_database() {
             for item in batch {
-                env.rows[item.message].crashes = if outcome == Outcome::Done { 0 } else { assumed };
+                env.rows[item.message].crashes = job.crashes_after(outcome, report);
             }
         }
-        if job.park == Some(ParkReason::DeliveryLimit) && outcome == Outcome::Done {
-            self.rescued.extend(job.tickets);
-        }
-        self.step(env, QueueEvent::Finished { job: id, outcome, report })?;
-        ensure(report.applied == 0 || self.rescued.is_empty(), Promise::OnlyBadParked, || {
-            format!("{:?} stay parked although the handler works", self.rescued)
-        })
+        self.step(env, QueueEvent::Finished { job: id, outcome, report })
     }
 }

@@ -2,20 +2,24 @@
 
 use std::ops::Range;
 
-use handstamp_flow::queue::{HoldLimits, QueueConfig};
-use handstamp_flow::{Millis, OnFailure, OrderKey, RetryPolicy};
+use handstamp_flow::queue::{HoldLimits, QueueConfig, first_prefetch};
+use handstamp_flow::{Millis, OnFailure, Order, OrderKey, RetryPolicy};
 
 use crate::random::Random;
 
 const MAX_MESSAGE_BYTES: usize = 100;
 const MAX_HOLD: u64 = 60_000;
+/// RabbitMQ's default, under which no combination of faults may lose a message.
+pub(super) const SAFE_LIMIT: u32 = 21;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Faults {
     DatabaseOutage,
     DownstreamOutage,
-    CrashingMessage,
-    /// Includes kills and disconnects, which use up deliveries. Only here may the broker drop a message.
+    CrashingMessages,
+    /// A supervisor keeps killing workers whose handler fails.
+    RestartLoop,
+    /// Includes kills, disconnects and failing writes, which together can defeat a low delivery limit.
     All,
 }
 
@@ -46,6 +50,8 @@ pub(super) struct Scenario {
     pub(super) workers: usize,
     pub(super) config: QueueConfig,
     pub(super) limits: HoldLimits,
+    /// Whether the broker tells how often it has delivered a message.
+    pub(super) counts_deliveries: bool,
     /// Whether the driver recognises the redelivery of a message that it holds.
     pub(super) has_identities: bool,
     /// The delay that a failing handler requests.
@@ -61,24 +67,27 @@ pub(super) struct Scenario {
 
 impl Scenario {
     pub(super) fn draw(random: &mut Random) -> Self {
-        use Faults::{All, CrashingMessage, DatabaseOutage, DownstreamOutage};
-        let faults = random.pick(&[DatabaseOutage, DownstreamOutage, CrashingMessage, All, All, All]);
+        use Faults::{All, CrashingMessages, DatabaseOutage, DownstreamOutage, RestartLoop};
+        let faults =
+            random.pick(&[DatabaseOutage, DownstreamOutage, CrashingMessages, RestartLoop, All, All, All]);
         // The database as a source stores attempts, keeps order itself and has no limits.
         let is_broker = random.chance(850);
-        let limits = HoldLimits {
+        let mut limits = HoldLimits {
             hold: (!is_broker || random.chance(600)).then_some(Millis(30_000)),
             max_hold: (is_broker && random.chance(700)).then_some(Millis(MAX_HOLD)),
-            deliveries: (is_broker && random.chance(700)).then(|| random.pick(&[4, 5, 6, 10])),
+            deliveries: (is_broker && random.chance(700)).then(|| random.pick(&[4, 5, 10, SAFE_LIMIT])),
+            prefetch: None,
         };
         let quiet_from = match faults {
+            RestartLoop => 2 * MAX_HOLD,
             DatabaseOutage | DownstreamOutage => random.pick(&[1, 3, 10]) * MAX_HOLD,
-            CrashingMessage | All => random.pick(&[3_000, 20_000, 2 * MAX_HOLD]),
+            CrashingMessages | All => random.pick(&[3_000, 20_000, 2 * MAX_HOLD]),
         };
         let mut outage = |kind| {
             let start = random.below(1_000);
             match faults {
                 All if random.chance(400) => start..random.between(start, quiet_from),
-                _ if faults == kind => start..quiet_from,
+                _ if faults == kind || (faults, kind) == (RestartLoop, DownstreamOutage) => start..quiet_from,
                 _ => 0..0,
             }
         };
@@ -90,6 +99,7 @@ impl Scenario {
             max_messages: random.pick(&[8, 20, 256]),
             max_bytes: random.pick(&[300, 2_000, 1 << 20]),
             prefetch: Millis(random.pick(&[0, 250])),
+            order: random.pick(&[Order::Partition, Order::Key, Order::None]),
             retry: RetryPolicy {
                 attempts: random.pick(&[2, 3, 12]),
                 on_failure: if blocks { OnFailure::Block } else { OnFailure::Park },
@@ -104,11 +114,13 @@ impl Scenario {
             seed: random.next(),
             unix_time: Millis(random.below(1 << 40)),
         };
+        limits.prefetch = (limits.hold.is_none() && random.chance(700)).then(|| first_prefetch(&config));
         Self {
             faults,
             workers: random.pick(if quiet_from > 3 * MAX_HOLD { &[2, 6] } else { &[1, 1, 2, 2, 3, 6] }),
             config,
             limits,
+            counts_deliveries: random.chance(800),
             has_identities: random.chance(600),
             retry_after: random.chance(150).then(|| Millis(random.pick(&[15_000, 2 * MAX_HOLD]))),
             database_outage,
@@ -142,7 +154,7 @@ fn messages(random: &mut Random, faults: Faults, may_order: bool) -> Vec<Message
             behaviour: if random.chance(bad_rate) { bad } else { Works },
         });
     }
-    if faults == Faults::CrashingMessage {
+    for _ in 0..if faults == Faults::CrashingMessages { random.pick(&[1, 7]) } else { 0 } {
         let index = random.index(messages.len());
         messages[index].behaviour = Crashes;
     }

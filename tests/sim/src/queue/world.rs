@@ -6,7 +6,7 @@ use super::broker::Broker;
 use super::check::{Checked, ensure};
 use super::database::Row;
 use super::driver::{Driver, Environment};
-use super::scenario::{Faults, Scenario};
+use super::scenario::{Faults, SAFE_LIMIT, Scenario};
 use super::timeline::{Input, Occurrence, Timeline};
 use crate::random::Random;
 use crate::report::Promise;
@@ -60,7 +60,11 @@ impl QueueWorld {
             self.step()?;
         }
         let Environment { scenario, broker, rows, .. } = &self.env;
-        let is_excused = |message| scenario.faults == Faults::All && broker.dropped.contains(&message);
+        let is_excused = |message| {
+            scenario.faults == Faults::All
+                && scenario.limits.deliveries < Some(SAFE_LIMIT)
+                && broker.dropped.contains(&message)
+        };
         let lost = (0..rows.len()).find(|&message| !rows[message].is_processed && !is_excused(message));
         ensure(lost.is_none(), Promise::NoneLost, || format!("{:?} lost message {lost:?}", scenario.faults))
     }
@@ -81,7 +85,13 @@ impl QueueWorld {
             Occurrence::Spawn if env.scenario.database_outage.contains(&env.time.now) => {
                 env.time.after(env.scenario.database_outage.end - env.time.now, Occurrence::Spawn);
             }
-            Occurrence::Spawn if env.broker.remaining > 0 => drivers.push(Driver::new(*steps, env)),
+            Occurrence::Spawn if env.broker.remaining > 0 => {
+                drivers.push(Driver::new(*steps, env));
+                if env.scenario.faults == Faults::RestartLoop && env.time.now < env.scenario.quiet_from {
+                    env.time
+                        .after(env.random.between(1_500, 4_000), Occurrence::Process(*steps, Input::Kill));
+                }
+            }
             Occurrence::Publish => env.broker.has_changed = true,
             Occurrence::Fault if !drivers.is_empty() => {
                 let input = match env.random.below(3) {

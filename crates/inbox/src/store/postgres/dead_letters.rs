@@ -45,7 +45,7 @@ impl DeadLetterStore for Postgres {
         .bind(version)
         .bind(letter.due_in())
         .bind(letter.message.id().map(str::as_bytes))
-        .bind(letter.retry_in.is_some())
+        .bind(letter.is_retrying())
         .execute(connection)
         .await?;
         Ok(written.rows_affected() == 1)
@@ -188,6 +188,31 @@ impl DeadLetterStore for Postgres {
                 .fetch_optional(connection)
                 .await?;
         Ok(found.is_some())
+    }
+
+    async fn unblock_if_unused(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        order_key: &[u8],
+    ) -> sqlx::Result<()> {
+        let delete = query(
+            "DELETE FROM handstamp.blocked WHERE consumer = $1 AND order_key = $2
+               AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                               WHERE consumer = $1 AND order_key = $2 AND closed_at IS NULL)",
+        );
+        delete.bind(consumer.0).bind(order_key).execute(connection).await.map(drop)
+    }
+
+    async fn starts_with_untried(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        order_key: &[u8],
+    ) -> sqlx::Result<bool> {
+        let head = query_scalar(
+            "SELECT reason = 'stored' AND attempts = 0 FROM handstamp.dead_letters
+             WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL ORDER BY order_key, id LIMIT 1",
+        );
+        Ok(head.bind(consumer.0).bind(order_key).fetch_optional(connection).await? == Some(true))
     }
 
     async fn letters(

@@ -131,6 +131,11 @@ impl MigrationStore for Postgres {
             name: "pauses",
             sql: include_str!("../../../migrations/postgres/0024_pauses.sql"),
         },
+        Migration {
+            version: 25,
+            name: "readers",
+            sql: include_str!("../../../migrations/postgres/0025_readers.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN";

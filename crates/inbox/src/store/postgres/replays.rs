@@ -32,9 +32,11 @@ impl ReplayStore for Postgres {
         source: &str,
     ) -> sqlx::Result<bool> {
         let exists = query_scalar(
-            "SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+            "SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d
                             WHERE consumer = $1 AND source = $2 AND reason = 'stored'
-                              AND replay_at IS NOT NULL AND closed_at IS NULL)",
+                              AND replay_at IS NOT NULL AND closed_at IS NULL AND order_key IS NOT NULL
+                              AND NOT EXISTS (SELECT 1 FROM handstamp.blocked b
+                                              WHERE b.consumer = d.consumer AND b.order_key = d.order_key))",
         );
         exists.bind(consumer.0).bind(source).fetch_one(connection).await
     }
@@ -317,12 +319,14 @@ impl ReplayStore for Postgres {
         error: &str,
         attempts: u32,
         retry_in: Option<i32>,
+        blocks: bool,
     ) -> sqlx::Result<()> {
+        let blocked = hold_order(connection, id).await?;
         query(
             "UPDATE handstamp.dead_letters
              SET reason = $2, error = $3, attempts = $4, parked_at = now(), taken = 0,
                  replay_at = now() + make_interval(secs => $5::int4), retrying_since = CASE WHEN $5 IS NOT NULL THEN now() END,
-                 order_key = CASE WHEN $2 <> 'filter' THEN order_key END
+                 order_key = CASE WHEN $6 THEN order_key END
              WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL",
         )
         .persistent(false)
@@ -331,8 +335,28 @@ impl ReplayStore for Postgres {
         .bind(error)
         .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
         .bind(retry_in)
-        .execute(connection)
+        .bind(blocks)
+        .execute(&mut *connection)
         .await?;
+        release_order(connection, blocked, true).await
+    }
+
+    async fn release_units(connection: &mut PgConnection, consumer: ConsumerId) -> sqlx::Result<()> {
+        let parked = query_scalar(
+            "SELECT id FROM handstamp.dead_letters
+             WHERE consumer = $1 AND order_key < $2 AND closed_at IS NULL AND reason <> 'stored' ORDER BY order_key",
+        );
+        let parked: Vec<i64> = parked
+            .bind(consumer.0)
+            .bind(&crate::store::replays::UNIT_KEYS_END[..])
+            .fetch_all(&mut *connection)
+            .await?;
+        for id in parked {
+            let blocked = hold_order(connection, id).await?;
+            let update = query("UPDATE handstamp.dead_letters SET order_key = NULL WHERE id = $1");
+            update.persistent(false).bind(id).execute(&mut *connection).await?;
+            release_order(connection, blocked, true).await?;
+        }
         Ok(())
     }
 
@@ -381,15 +405,7 @@ async fn release_order(
     replay_next: bool,
 ) -> sqlx::Result<()> {
     let Some((consumer, order_key)) = blocked else { return Ok(()) };
-    query(
-        "DELETE FROM handstamp.blocked WHERE consumer = $1 AND order_key = $2
-           AND NOT EXISTS (SELECT FROM handstamp.dead_letters
-                           WHERE consumer = $1 AND order_key = $2 AND closed_at IS NULL)",
-    )
-    .bind(consumer)
-    .bind(&order_key)
-    .execute(&mut *connection)
-    .await?;
+    Postgres::unblock_if_unused(connection, ConsumerId(consumer), &order_key).await?;
     // Schedule the next blocked dead letter, even if it was parked after the replay was requested.
     query(
         "UPDATE handstamp.dead_letters SET replay_at = now(), replay_error = NULL, taken = 0

@@ -124,6 +124,11 @@ impl MigrationStore for Sqlite {
             name: "pauses",
             sql: include_str!("../../../migrations/sqlite/0024_pauses.sql"),
         },
+        Migration {
+            version: 25,
+            name: "readers",
+            sql: include_str!("../../../migrations/sqlite/0025_readers.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN IMMEDIATE";

@@ -2,32 +2,60 @@ use sqlx::{Sqlite, SqliteConnection};
 
 use super::dead_letters::json;
 use crate::store::consumers::ConsumerId;
-use crate::store::queues::{QueueRow, QueueStore};
+use crate::store::queues::{QueueReport, QueueRow, QueueStore, QueueUpdate};
 use crate::store::sweep::ProcessedAt;
 
 impl QueueStore for Sqlite {
     async fn queues(connection: &mut SqliteConnection, consumer: ConsumerId) -> sqlx::Result<Vec<QueueRow>> {
         let queues = sqlx::query_as(
-            "SELECT source, added_at, seen_at, caught_up_at, window_seconds, warnings
-             FROM handstamp_queues WHERE consumer = ?1 ORDER BY source",
+            r#"SELECT source, added_at, seen_at, caught_up_at, window_seconds, warnings, server, "group", bookmark, prefetch, backlog
+               FROM handstamp_queues WHERE consumer = ?1 ORDER BY source"#,
         );
         queues.bind(consumer.0).fetch_all(connection).await
     }
 
-    async fn write_queue(
+    async fn write_queue(connection: &mut SqliteConnection, update: &QueueUpdate<'_>) -> sqlx::Result<i32> {
+        let QueueReport { consumer, source, terms, backlog, is_active, .. } = update.report;
+        sqlx::query_scalar(
+            r#"INSERT INTO handstamp_queues AS q (consumer, source, added_at, seen_at, probed_at, active_at, caught_up_at,
+                                                  window_seconds, warnings, server, "group", backlog, bookmark)
+               VALUES (?1, ?2, ?3, ?3, ?3, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)
+               ON CONFLICT (consumer, source) DO UPDATE
+               SET seen_at = ?3, probed_at = ?3, caught_up_at = coalesce(?4, q.caught_up_at), window_seconds = ?5, warnings = ?6,
+                   server = ?7, "group" = ?8, backlog = CASE WHEN ?11 THEN ?9 ELSE q.backlog END,
+                   bookmark = coalesce(?10, q.bookmark),
+                   active_at = CASE WHEN ?12 THEN ?3 WHEN q.seen_at = q.probed_at THEN q.active_at ELSE q.seen_at END
+               RETURNING active_at"#,
+        )
+        .bind(consumer.0).bind(source).bind(update.now).bind(update.caught_up_at).bind(update.window_seconds)
+        .bind(&update.warnings).bind(&terms.server).bind(&terms.group).bind(update.backlog).bind(update.bookmark)
+        .bind(backlog.is_some()).bind(is_active)
+        .fetch_all(connection).await?.pop().ok_or(sqlx::Error::RowNotFound)
+    }
+
+    async fn write_prefetch(
         connection: &mut SqliteConnection,
         consumer: ConsumerId,
-        row: QueueRow,
+        source: &str,
+        prefetch: i32,
     ) -> sqlx::Result<()> {
-        let (source, added_at, seen_at, caught_up_at, window, warnings) = row;
-        let upsert = sqlx::query(
-            "INSERT INTO handstamp_queues AS q (consumer, source, added_at, seen_at, caught_up_at, window_seconds, warnings)
-             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
-             ON CONFLICT (consumer, source) DO UPDATE
-             SET seen_at = ?4, caught_up_at = coalesce(?5, q.caught_up_at), window_seconds = ?6, warnings = ?7",
+        let update = sqlx::query(
+            "UPDATE handstamp_queues SET prefetch = ?3
+             WHERE consumer = ?1 AND source = ?2 AND coalesce(prefetch, 0) < ?3",
         );
-        let upsert = upsert.bind(consumer.0).bind(source).bind(added_at).bind(seen_at).bind(caught_up_at);
-        upsert.bind(window).bind(warnings).execute(connection).await.map(drop)
+        update.bind(consumer.0).bind(source).bind(prefetch).execute(connection).await.map(drop)
+    }
+
+    async fn add_starts(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        source: &str,
+        added: Option<i32>,
+    ) -> sqlx::Result<Option<i32>> {
+        let update = sqlx::query_scalar(
+            "UPDATE handstamp_queues SET starts = coalesce(starts + ?3, 0) WHERE consumer = ?1 AND source = ?2 RETURNING starts",
+        );
+        update.bind(consumer.0).bind(source).bind(added).fetch_optional(connection).await
     }
 
     async fn delete_queue(

@@ -1,0 +1,38 @@
+//! Fits what a broker sends unasked to the handler's speed and the messages' size.
+
+use super::{QueueAction, QueueConfig, QueueScheduler};
+use crate::{OnFailure, Order};
+
+const MIN_PREFETCH: usize = 16;
+/// One message runs while the next arrives, however large they are.
+const MIN_LARGE: usize = 2;
+
+/// Returns the prefetch of a handler whose speed is unknown.
+#[must_use]
+pub fn first_prefetch(config: &QueueConfig) -> usize {
+    // Nothing moves a blocked key's messages out of the way, and such a queue has no delivery limit.
+    if config.order == Order::Key && config.retry.on_failure != OnFailure::Park {
+        return config.max_messages;
+    }
+    (2 * config.max_running).max(MIN_PREFETCH).min(config.max_messages)
+}
+
+impl QueueScheduler {
+    /// A change may interrupt the flow of messages, so only a large one is made.
+    pub(super) fn adjust_prefetch(&mut self) {
+        let (Some(current), held @ 1..) = (self.limits.prefetch, self.held_messages()) else { return };
+        let (bytes, budget) = (self.held_bytes(), self.config.max_bytes / 2);
+        let fitting = (budget / (bytes / held).max(1)).max(MIN_LARGE);
+        let needed = (2 * self.window).max(first_prefetch(&self.config)).min(self.config.max_messages);
+        let wanted = needed.min(fitting);
+        let grows = wanted >= (2 * current).min(self.config.max_messages) && wanted > current;
+        let is_too_large = bytes >= budget && fitting <= current / 2;
+        // Ordered messages are not shared among workers, and a smaller prefetch would take only part of those returned.
+        let hoards = self.config.order == Order::None && needed <= current / 4;
+        if grows || is_too_large || hoards {
+            let next = if is_too_large && self.config.order != Order::None { fitting } else { wanted };
+            self.limits.prefetch = Some(next);
+            self.actions.push(QueueAction::Prefetch(next));
+        }
+    }
+}
