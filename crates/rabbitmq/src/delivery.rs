@@ -6,27 +6,41 @@ use handstamp_core::message::{Message, MessageBuilder};
 use lapin::types::AMQPValue;
 use serde_json::{Value, json};
 
+use crate::repair::Removed;
+
 /// Headers that the broker changes on each delivery.
 const COUNTERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 
-pub(crate) fn message(delivery: &lapin::message::Delivery, key_header: &str) -> Message {
+/// Returns how many deliveries count towards a quorum queue's limit, including this one.
+pub(crate) fn deliveries(delivery: &lapin::message::Delivery) -> u32 {
+    // On a first delivery, the header is the publisher's.
+    let table = delivery.properties.headers().as_ref().filter(|_| delivery.redelivered);
+    let returns = table.and_then(|table| to_json(table.inner().get(COUNTERS[0])?).as_u64());
+    u32::try_from(returns.unwrap_or(0)).unwrap_or(u32::MAX).saturating_add(1)
+}
+
+pub(crate) fn message(delivery: &lapin::message::Delivery, removed: &Removed, key_header: &str) -> Message {
     let properties = &delivery.properties;
     let table = properties.headers().as_ref();
     let sent = table.into_iter().flatten().map(|(name, value)| (name.as_str(), bytes(value)));
     let derived = [
-        ("content-type", properties.content_type().as_ref()),
-        ("content-encoding", properties.content_encoding().as_ref()),
-        ("amqp.routing_key", Some(&delivery.routing_key)),
-        ("amqp.type", properties.kind().as_ref()),
-        ("amqp.correlation_id", properties.correlation_id().as_ref()),
-        ("amqp.reply_to", properties.reply_to().as_ref()),
+        ("content-type", "content_type", properties.content_type().as_ref()),
+        ("content-encoding", "content_encoding", properties.content_encoding().as_ref()),
+        ("amqp.routing_key", "routing_key", Some(&delivery.routing_key)),
+        ("amqp.type", "type", properties.kind().as_ref()),
+        ("amqp.correlation_id", "correlation_id", properties.correlation_id().as_ref()),
+        ("amqp.reply_to", "reply_to", properties.reply_to().as_ref()),
     ]
     .into_iter()
-    .filter_map(|(name, value)| Some((name, Some(Cow::from(value?.as_str().as_bytes())))))
+    .filter_map(|(name, property, value)| {
+        Some((name, Some(Cow::from(removed.property(property).unwrap_or(value?.as_str().as_bytes())))))
+    })
     .filter(|(name, _)| table.is_none_or(|table| !table.contains_key(name)));
 
     let mut message = MessageBuilder::with_capacity(delivery.data.len() + 192).payload(&delivery.data);
-    if let Some(id) = properties.message_id() {
+    if let Some(id) = removed.property("message_id") {
+        message = message.id(&hex::encode(id));
+    } else if let Some(id) = properties.message_id() {
         message = message.id(id.as_str());
     }
     if let Some(milliseconds) =
@@ -34,9 +48,11 @@ pub(crate) fn message(delivery: &lapin::message::Delivery, key_header: &str) -> 
     {
         message = message.timestamp(milliseconds);
     }
-    for (name, value) in sent.filter(|(name, _)| !COUNTERS.contains(name)).chain(derived) {
+    let parsed = sent.filter(|(name, _)| !COUNTERS.contains(name)).chain(derived);
+    let unparsed = removed.headers.iter().map(|(name, value)| (&name[..], Some(Cow::from(value))));
+    for (name, value) in parsed.map(|(name, value)| (name.as_bytes(), value)).chain(unparsed) {
         message = match value {
-            Some(value) if name == key_header => message.key(&value).header(name, value),
+            Some(value) if name == key_header.as_bytes() => message.key(&value).header(name, value),
             Some(value) => message.header(name, value),
             None => message.null_header(name),
         };

@@ -9,6 +9,9 @@ use lapin::types::ShortString;
 use lapin::uri::AMQPUri;
 use lapin::{Connection, ConnectionProperties, ErrorKind};
 
+use crate::socket;
+use crate::wire::Wire;
+
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The broker redelivers a frozen worker's messages after two missed heartbeats. Its own default is 60 s.
 const HEARTBEAT_SECONDS: u16 = 15;
@@ -36,7 +39,8 @@ impl Endpoint {
         })
     }
 
-    pub async fn connect(&self, name: &str) -> Result<Connection, SourceError> {
+    /// Connects. A consumer passes its `wire`.
+    pub async fn connect(&self, name: &str, wire: Option<&Wire>) -> Result<Connection, SourceError> {
         let mut uri = self.uri()?;
         if uri.scheme == lapin::uri::AMQPScheme::AMQP && (self.ca.is_some() || self.identity.is_some()) {
             return Err(SourceError::Misconfigured("RabbitMQ certificates need an amqps:// URL".into()));
@@ -53,6 +57,9 @@ impl Endpoint {
         };
         let properties =
             ConnectionProperties::default().with_connection_name(format!("handstamp {name}").into());
+        if let Some(wire) = wire {
+            return call(socket::connect(uri, properties, tls, wire)).await;
+        }
         let runtime = lapin::runtime::default_runtime().map_err(SourceError::unavailable)?;
         call(Connection::connect_uri_with_config(uri, properties, tls, runtime)).await
     }

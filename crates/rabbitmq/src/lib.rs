@@ -4,13 +4,17 @@
 #![cfg(feature = "client")]
 
 mod confirms;
+mod consumer;
 mod delivery;
 mod endpoint;
 mod management;
-mod prefetch;
+mod repair;
 mod session;
 mod sink;
+mod socket;
 mod source;
+mod tags;
+mod wire;
 
 pub use sink::RabbitMqSink;
 pub use source::RabbitMq;

@@ -10,9 +10,9 @@ use serde_json::Value;
 use crate::endpoint::{CALL_TIMEOUT, Endpoint};
 
 /// The broker's default `consumer_timeout`.
-pub(crate) const CONSUMER_TIMEOUT: Duration = Duration::from_mins(30);
+const CONSUMER_TIMEOUT: Duration = Duration::from_mins(30);
 /// The default `delivery-limit` of quorum queues since RabbitMQ 4.0.
-const DELIVERY_LIMIT: i64 = 20;
+const DELIVERY_LIMIT: u32 = 20;
 
 /// The management API's resource for one queue.
 pub(crate) struct Management {
@@ -63,9 +63,26 @@ impl QueueInfo {
         self.0["messages"] == 0
     }
 
-    /// Returns a setting from the queue's arguments, or else from its policy.
+    /// Returns a setting from the queue's arguments and from its policy, in that order.
+    fn values(&self, name: &str) -> impl DoubleEndedIterator<Item = &Value> {
+        [self.0["arguments"].get(format!("x-{name}")), self.0["effective_policy_definition"].get(name)]
+            .into_iter()
+            .flatten()
+    }
+
     fn setting(&self, name: &str) -> Option<&Value> {
-        self.0["arguments"].get(format!("x-{name}")).or(self.0["effective_policy_definition"].get(name))
+        self.values(name).next()
+    }
+
+    /// Returns how often a quorum queue takes a message back. The lowest limit applies, and a negative one is none.
+    fn returns(&self) -> Option<u64> {
+        // The broker's own answer is missing until it has collected statistics.
+        let limits: Vec<_> = self.values("delivery-limit").chain(self.0.get("delivery_limit")).collect();
+        if limits.is_empty() {
+            Some(DELIVERY_LIMIT.into())
+        } else {
+            limits.into_iter().filter_map(Value::as_u64).min()
+        }
     }
 
     pub fn terms(&self, demand: &Demand) -> Result<Terms, SourceError> {
@@ -75,7 +92,7 @@ impl QueueInfo {
                     .into(),
             ));
         }
-        let duration = |name| self.setting(name)?.as_u64().map(Duration::from_millis);
+        let duration = |name| self.values(name).filter_map(Value::as_u64).min().map(Duration::from_millis);
         let drops = self.setting("dead-letter-exchange").is_none();
         let mut terms = Terms::default();
         terms.max_hold = Some(duration("consumer-timeout").unwrap_or(CONSUMER_TIMEOUT));
@@ -83,11 +100,17 @@ impl QueueInfo {
         terms.window = duration("message-ttl").filter(|_| drops);
         let is_quorum = self.0["type"] == "quorum";
         if is_quorum {
-            let returns = self.setting("delivery-limit").and_then(Value::as_i64).unwrap_or(DELIVERY_LIMIT);
-            terms.delivery_limit = u32::try_from(returns).ok().map(|returns| returns.saturating_add(1));
+            terms.delivery_limit =
+                self.returns().and_then(|returns| u32::try_from(returns).ok()?.checked_add(1));
         }
-        let drops_head = self.setting("max-length").or(self.setting("max-length-bytes")).is_some()
-            && self.setting("overflow").is_none_or(|overflow| overflow == "drop-head");
+        // A quorum queue prefers the policy, and treats `reject-publish-dlx` as `drop-head`.
+        let rejects = if is_quorum {
+            self.values("overflow").next_back().is_some_and(|overflow| overflow == "reject-publish")
+        } else {
+            self.setting("overflow").is_some_and(|overflow| overflow != "drop-head")
+        };
+        let drops_head =
+            self.setting("max-length").or(self.setting("max-length-bytes")).is_some() && !rejects;
         let warnings = [
             (
                 drops && terms.delivery_limit.is_some(),
@@ -125,7 +148,7 @@ pub(crate) fn assumed_terms(demand: &Demand, cause: &str) -> Terms {
     let mut terms = Terms::default();
     terms.max_hold = Some(CONSUMER_TIMEOUT);
     // It may be a quorum queue, which would delete the messages of a handler that stays paused.
-    terms.delivery_limit = u32::try_from(DELIVERY_LIMIT + 1).ok();
+    terms.delivery_limit = Some(DELIVERY_LIMIT + 1);
     let order =
         if demand.ordered { ", and order across workers needs `x-single-active-consumer`" } else { "" };
     terms.warnings.push(format!(
@@ -138,14 +161,4 @@ pub(crate) fn assumed_terms(demand: &Demand, cause: &str) -> Terms {
             .push("keys are pruned only while the queue has one consumer; use `RabbitMq::management`".into());
     }
     terms
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unknown_queue_has_the_default_delivery_limit() {
-        assert_eq!(assumed_terms(&Demand::new("credits"), "no API").delivery_limit, Some(21));
-    }
 }

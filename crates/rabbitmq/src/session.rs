@@ -1,186 +1,140 @@
 //! One connection and its channel, within which delivery tags are unique.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
 
-use futures_util::future::try_join_all;
-use futures_util::{FutureExt, StreamExt};
-use handstamp_core::source::SourceError;
+use handstamp_core::source::{Backlog, SourceError};
+use lapin::Connection;
 use lapin::message::Delivery;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
-use lapin::types::{FieldTable, ShortString};
-use lapin::{Channel, Connection, Consumer, Queue};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-use crate::endpoint::{call, classify};
+use crate::consumer::Consumer;
 use crate::management::Management;
+use crate::repair::Removed;
+use crate::wire::Wire;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An upper bound on the age of the management API's counts. The broker refreshes them every 5 s by default.
 const STATISTICS_LAG: Duration = Duration::from_mins(2);
 
+type Received = mpsc::UnboundedReceiver<Result<Delivery, SourceError>>;
+
 pub(crate) struct Session {
     connection: Connection,
-    channel: Channel,
-    queue: ShortString,
+    wire: Wire,
+    pub consumer: Arc<Consumer>,
     max_bytes: usize,
-    pub management: Option<Management>,
-    pub single_active: bool,
-    /// Started by the first `receive`.
-    consumer: Mutex<Option<Consumer>>,
-    tags: Mutex<Tags>,
-    /// Held while acknowledging: a single ack that arrives after a multiple one covering it closes the channel.
-    acknowledging: Mutex<()>,
+    management: Option<Management>,
+    /// The first `receive` starts the consumer's task. Dropping this ends it.
+    received: OnceLock<Mutex<Received>>,
+    progress: Mutex<Progress>,
 }
 
 #[derive(Default)]
-struct Tags {
-    unacknowledged: BTreeSet<u64>,
-    last: u64,
-    /// The value of `last` at the previous `done_until`.
+struct Progress {
+    /// The latest tag at the previous `done_until`.
     last_observed: u64,
-    checkpoint: Option<Checkpoint>,
-    is_consuming: bool,
-    ack_failed: bool,
-}
-
-/// A time at which this channel held every message of the queue.
-struct Checkpoint {
-    time: SystemTime,
-    /// When all those messages were in the client's buffer.
-    buffered: Instant,
-    /// The tag that covers them, known once `receive` has drained the buffer.
-    tag: Option<u64>,
+    /// A time at which this channel held every message of the queue, and the tag that covers them.
+    checkpoint: Option<(SystemTime, u64)>,
 }
 
 impl Session {
-    pub async fn new(
+    pub fn new(
         connection: Connection,
-        queue: ShortString,
+        wire: Wire,
+        consumer: Consumer,
+        management: Option<Management>,
         max_bytes: usize,
-    ) -> Result<Self, SourceError> {
-        let channel = call(connection.create_channel()).await?;
-        let session = Self {
-            connection,
-            channel,
-            queue,
-            max_bytes,
-            management: None,
-            single_active: false,
-            consumer: Mutex::default(),
-            tags: Mutex::default(),
-            acknowledging: Mutex::default(),
-        };
-        session.inspect().await?;
-        Ok(session)
+    ) -> Self {
+        let (consumer, (received, progress)) = (Arc::new(consumer), Default::default());
+        Self { connection, wire, consumer, max_bytes, management, received, progress }
     }
 
-    pub async fn set_prefetch(&self, count: u16) -> Result<(), SourceError> {
-        call(self.channel.basic_qos(count, BasicQosOptions::default())).await
-    }
-
-    pub async fn holds_nothing(&self) -> bool {
-        self.tags.lock().await.unacknowledged.is_empty()
-    }
-
-    async fn inspect(&self) -> Result<Queue, SourceError> {
-        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        call(self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default())).await
-    }
-
-    pub async fn receive(&self, room: usize, wait: Duration) -> Result<Vec<Delivery>, SourceError> {
-        let mut slot = self.consumer.lock().await;
-        let consumer = if let Some(consumer) = &mut *slot {
-            consumer
-        } else {
-            let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
-            slot.insert(
-                call(self.channel.basic_consume(self.queue.clone(), "".into(), options, arguments)).await?,
-            )
-        };
-        let started = Instant::now();
-        let (mut received, mut bytes, mut drained) = (Vec::new(), 0, true);
-        let mut next = timeout(wait, consumer.next()).await.ok();
-        while let Some(item) = next {
-            let cancelled = || {
-                SourceError::unavailable("RabbitMQ cancelled the consumer; the queue may have been deleted")
+    fn start(&self) -> Mutex<Received> {
+        let (consumer, (sender, received)) = (Arc::clone(&self.consumer), mpsc::unbounded_channel());
+        tokio::spawn(async move {
+            let mut stream = None;
+            let running = async {
+                let Err(error) = consumer.run(&mut stream, &sender).await;
+                let _closed = sender.send(Err(error));
+                std::future::pending::<()>().await;
             };
-            let delivery = item.ok_or_else(cancelled)?.map_err(|error| classify(&error))?;
-            bytes += delivery.data.len();
-            received.push(delivery);
-            if received.len() >= room || bytes >= self.max_bytes {
-                drained = false;
-                break;
+            tokio::select! {
+                () = running => {}
+                () = sender.closed() => {}
             }
-            next = consumer.next().now_or_never();
+        });
+        Mutex::new(received)
+    }
+
+    pub async fn receive(
+        &self,
+        room: usize,
+        wait: Duration,
+    ) -> Result<Vec<(Delivery, Removed)>, SourceError> {
+        let mut deliveries = self.received.get_or_init(|| self.start()).lock().await;
+        let (mut received, mut bytes) = (Vec::new(), 0);
+        let mut next = timeout(wait, deliveries.recv()).await.ok().flatten();
+        while let Some(delivery) = next.transpose()? {
+            bytes += delivery.data.len();
+            let removed = self.wire.lock().received(delivery.delivery_tag, delivery.data.len());
+            received.push((delivery, removed));
+            next = (received.len() < room && bytes < self.max_bytes)
+                .then(|| deliveries.try_recv().ok())
+                .flatten();
         }
-        let tags = &mut *self.tags.lock().await;
-        if tags.ack_failed || !self.channel.status().connected() {
+        if self.consumer.ack_failed.load(Ordering::Relaxed) || !self.consumer.channel.status().connected() {
             return Err(SourceError::unavailable("lost the channel to RabbitMQ"));
-        }
-        tags.is_consuming = true;
-        tags.unacknowledged.extend(received.iter().map(|delivery| delivery.delivery_tag));
-        tags.last = received.last().map_or(tags.last, |delivery| delivery.delivery_tag);
-        if let Some(checkpoint) = &mut tags.checkpoint
-            && drained
-            && checkpoint.buffered < started
-        {
-            checkpoint.tag.get_or_insert(tags.last);
         }
         Ok(received)
     }
 
-    /// Acknowledges deliveries, with one frame for all those below the oldest one still held. Returns whether it did.
-    pub async fn acknowledge(&self, mut settled: Vec<u64>) -> bool {
-        let _turn = self.acknowledging.lock().await;
-        let oldest_held = {
-            let mut tags = self.tags.lock().await;
-            // A second ack of a tag closes the channel.
-            settled.retain(|tag| tags.unacknowledged.remove(tag));
-            tags.unacknowledged.first().copied().unwrap_or(u64::MAX)
-        };
-        let prefix = settled.iter().copied().filter(|tag| *tag < oldest_held).max();
-        settled.retain(|tag| *tag > oldest_held);
-        settled.extend(prefix);
-        let acks = settled
-            .into_iter()
-            .map(|tag| self.channel.basic_ack(tag, BasicAckOptions { multiple: tag < oldest_held }));
-        let sent = call(try_join_all(acks)).await.is_ok();
-        self.tags.lock().await.ack_failed |= !sent;
-        sent
+    pub async fn backlog(&self) -> Result<Backlog, SourceError> {
+        let is_consuming = self.consumer.is_consuming.load(Ordering::Relaxed);
+        let queue = self.consumer.inspect().await?;
+        // A quorum queue without a leader answers with zeros.
+        if is_consuming && queue.consumer_count() == 0 {
+            return Err(SourceError::unavailable(
+                "RabbitMQ does not know this consumer; check that a majority of the queue's nodes is running",
+            ));
+        }
+        let mut backlog = Backlog::default();
+        backlog.messages = Some(queue.message_count().into());
+        Ok(backlog)
     }
 
     pub async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
+        let (consumer, mut progress) = (&self.consumer, self.progress.lock().await);
         let (passed, is_active) = {
-            let _turn = self.acknowledging.lock().await;
-            let tags = &mut *self.tags.lock().await;
-            let oldest_held = tags.unacknowledged.first().copied().unwrap_or(u64::MAX);
-            let passed =
-                tags.checkpoint.take_if(|checkpoint| checkpoint.tag.is_some_and(|tag| tag < oldest_held));
+            let _turn = consumer.acknowledging.lock().await;
+            let tags = consumer.tags();
             (
-                passed.filter(|_| !tags.ack_failed),
-                std::mem::replace(&mut tags.last_observed, tags.last) < tags.last,
+                progress.checkpoint.take_if(|(_, tag)| tags.is_acknowledged_through(*tag)),
+                std::mem::replace(&mut progress.last_observed, tags.last) < tags.last,
             )
         };
-        let is_consuming = self.tags.lock().await.is_consuming;
+        let is_consuming = consumer.is_consuming.load(Ordering::Relaxed);
         let time = SystemTime::now();
         // The answer also proves that the broker has read the acks before it.
-        let queue = self.inspect().await?;
-        let mut done = passed.map(|checkpoint| checkpoint.time);
+        let queue = consumer.inspect().await?;
+        let mut done = passed.filter(|_| !consumer.ack_failed.load(Ordering::Relaxed)).map(|(time, _)| time);
         if queue.message_count() > 0 {
             return Ok(done);
         }
-        // That count omits delivered messages, so it is conclusive only if no other consumer can hold any.
-        let consumers = queue.consumer_count();
-        if is_consuming && (consumers == 1 || (consumers > 1 && self.single_active && is_active)) {
+        // That count omits delivered messages, so it is conclusive only if no other consumer can hold any. A quorum queue
+        // does not count standbys, so a single consumer may be another.
+        let is_alone = match (queue.consumer_count(), consumer.single_active) {
+            (1, Some(false)) => true,
+            (1, None) => is_active || consumer.came_first.load(Ordering::Relaxed),
+            (1.., Some(true)) => is_active,
+            _ => false,
+        };
+        if is_consuming && is_alone {
             // The first answer can overtake deliveries inside the broker. The second one follows them.
-            self.inspect().await?;
-            self.tags.lock().await.checkpoint.get_or_insert(Checkpoint {
-                time,
-                buffered: Instant::now(),
-                tag: None,
-            });
+            consumer.inspect().await?;
+            progress.checkpoint.get_or_insert((time, self.wire.lock().last_tag));
         } else if let Some(management) = &self.management
             && management.queue().await.map_err(SourceError::Unavailable)?.is_empty()
         {
@@ -190,11 +144,20 @@ impl Session {
     }
 
     pub async fn close(&self) {
+        self.wire.lock().close();
+        self.consumer.tags().stop_withholding();
         let _already_broken = timeout(CLOSE_TIMEOUT, async {
+            self.consumer.acknowledge(Vec::new()).await;
             // The broker answers this only after it has processed the channel's acks.
-            let _already_closed = self.channel.close(200, "OK".into()).await;
+            let _already_closed = self.consumer.channel.close(200, "OK".into()).await;
             self.connection.close(200, "OK".into()).await
         })
         .await;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.wire.lock().close();
     }
 }

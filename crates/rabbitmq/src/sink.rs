@@ -69,7 +69,7 @@ impl RabbitMqSink {
         self.connection.take_if(|connection| !connection.status().connected());
         let connection = match &self.connection {
             Some(connection) => connection,
-            None => self.connection.insert(self.endpoint.connect("outbox").await?),
+            None => self.connection.insert(self.endpoint.connect("outbox", None).await?),
         };
         let frame_max = connection.configuration().frame_max() as usize;
         if let Some(channel) = self.channel.take().filter(|channel| channel.status().connected()) {

@@ -5,14 +5,17 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use handstamp_core::round::KEY_HEADER;
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use handstamp_core::source::{
+    Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
+};
 use tokio::sync::Mutex;
 
-use crate::delivery::message;
-use crate::endpoint::{Endpoint, short};
-use crate::management::{CONSUMER_TIMEOUT, Management, assumed_terms};
-use crate::prefetch::Prefetch;
+use crate::consumer::{Consumer, WaitingSince};
+use crate::delivery::{deliveries, message};
+use crate::endpoint::{Endpoint, call, short};
+use crate::management::{Management, assumed_terms};
 use crate::session::Session;
+use crate::wire::Wire;
 
 /// A classic or quorum queue on RabbitMQ.
 pub struct RabbitMq {
@@ -21,7 +24,7 @@ pub struct RabbitMq {
     management: Option<String>,
     key_header: String,
     max_prefetch: Option<u16>,
-    prefetch: Mutex<Prefetch>,
+    waiting_since: WaitingSince,
     session: Mutex<Option<Arc<Session>>>,
 }
 
@@ -41,7 +44,7 @@ impl RabbitMq {
             management: None,
             key_header: KEY_HEADER.to_owned(),
             max_prefetch: None,
-            prefetch: Mutex::default(),
+            waiting_since: Arc::default(),
             session: Mutex::default(),
         }
     }
@@ -61,7 +64,7 @@ impl RabbitMq {
         self
     }
 
-    /// Limits the number of unacknowledged messages. RabbitMQ cannot limit their bytes, so set this for large messages.
+    /// Limits the number of unacknowledged messages, which otherwise follows the handler's speed and their size.
     #[must_use]
     pub fn prefetch(mut self, messages: u16) -> Self {
         self.max_prefetch = Some(messages);
@@ -86,20 +89,29 @@ impl RabbitMq {
         self.session.lock().await.clone().ok_or_else(|| SourceError::unavailable("not connected to RabbitMQ"))
     }
 
-    async fn read_terms(&self, session: &mut Session, demand: &Demand) -> Result<Terms, SourceError> {
-        let Some(url) = &self.management else {
-            return Ok(assumed_terms(demand, "`RabbitMq::management` is not set"));
-        };
-        match session.management.insert(Management::new(url, &self.endpoint, &self.queue)?).queue().await {
-            Ok(queue) => {
-                session.single_active = queue.has_single_active_consumer();
-                queue.terms(demand)
-            }
-            Err(error) => Ok(assumed_terms(
-                demand,
-                &format!("{error}; check the management URL and the user's `management` tag"),
-            )),
+    fn prefetch_count(&self, messages: usize) -> u16 {
+        // To the broker, 0 means no limit.
+        u16::try_from(messages).unwrap_or(u16::MAX).min(self.max_prefetch.unwrap_or(u16::MAX)).max(1)
+    }
+}
+
+async fn read_terms(
+    management: Option<&Management>,
+    consumer: &mut Consumer,
+    demand: &Demand,
+) -> Result<Terms, SourceError> {
+    let Some(management) = management else {
+        return Ok(assumed_terms(demand, "`RabbitMq::management` is not set"));
+    };
+    match management.queue().await {
+        Ok(queue) => {
+            consumer.single_active = Some(queue.has_single_active_consumer());
+            queue.terms(demand)
         }
+        Err(error) => Ok(assumed_terms(
+            demand,
+            &format!("{error}; check the management URL and the user's `management` tag"),
+        )),
     }
 }
 
@@ -121,13 +133,25 @@ impl Source for RabbitMq {
             ));
         }
         let queue = short("queue name", &self.queue).map_err(SourceError::Misconfigured)?;
-        let connection = self.endpoint.connect(&demand.consumer).await?;
-        let mut session = Session::new(connection, queue, demand.max_bytes).await?;
-        let terms = self.read_terms(&mut session, demand).await?;
-        // To the broker, 0 means no limit.
-        let max = self.max_prefetch.unwrap_or(u16::try_from(demand.max_messages).unwrap_or(u16::MAX)).max(1);
-        let count = self.prefetch.lock().await.open(max, terms.max_hold.unwrap_or(CONSUMER_TIMEOUT));
-        session.set_prefetch(count).await?;
+        let wire = Wire::new(demand.max_bytes / 2);
+        let connection = self.endpoint.connect(&demand.consumer, Some(&wire)).await?;
+        let channel = call(connection.create_channel()).await?;
+        let mut consumer = Consumer::new(
+            channel,
+            queue,
+            demand.ordered,
+            self.prefetch_count(demand.prefetch),
+            Arc::clone(&self.waiting_since),
+        );
+        consumer.inspect().await?;
+        let management = self
+            .management
+            .as_ref()
+            .map(|url| Management::new(url, &self.endpoint, &self.queue))
+            .transpose()?;
+        let mut terms = read_terms(management.as_ref(), &mut consumer, demand).await?;
+        (terms.server, terms.prefetches) = (format!("{:?}", self.endpoint), true);
+        let session = Session::new(connection, wire, consumer, management, demand.max_bytes / 16);
         *self.session.lock().await = Some(Arc::new(session));
         Ok(terms)
     }
@@ -138,18 +162,10 @@ impl Source for RabbitMq {
         wait: Duration,
     ) -> Result<Vec<Delivery<Self::Receipt>>, SourceError> {
         let session = self.session().await?;
-        if self.prefetch.lock().await.is_outgrown() {
-            return Err(SourceError::unavailable("raising the prefetch count needs a new channel"));
-        }
-        let received = session.receive(room, wait).await?;
-        if session.holds_nothing().await {
-            self.prefetch.lock().await.idle();
-        } else {
-            self.prefetch.lock().await.received();
-        }
-        let deliveries = received.into_iter().map(|received| {
+        let deliveries = session.receive(room, wait).await?.into_iter().map(|(received, removed)| {
             let receipt = RabbitMqReceipt { session: Arc::downgrade(&session), tag: received.delivery_tag };
-            let mut delivery = Delivery::new(message(&received, &self.key_header), receipt);
+            let mut delivery = Delivery::new(message(&received, &removed, &self.key_header), receipt);
+            delivery.deliveries = Some(deliveries(&received));
             delivery.order = Some("queue".into());
             delivery.redelivered = received.redelivered;
             delivery
@@ -164,10 +180,7 @@ impl Source for RabbitMq {
         let is_current = |receipt: &RabbitMqReceipt| receipt.session.as_ptr() == Arc::as_ptr(&session);
         let tags = receipts.iter().filter(|receipt| is_current(receipt)).map(|receipt| receipt.tag).collect();
         // `close` releases in order. A nack would redeliver to this consumer at once, and count against the limit.
-        let done = how != Settle::Ack || session.acknowledge(tags).await;
-        if done && how == Settle::Ack {
-            self.prefetch.lock().await.acknowledged(receipts.len());
-        }
+        let done = how != Settle::Ack || session.consumer.acknowledge(tags).await;
         receipts
             .iter()
             .map(|receipt| if done && is_current(receipt) { Settled::Done } else { Settled::Expired })
@@ -178,8 +191,17 @@ impl Source for RabbitMq {
         self.session().await?.done_until().await
     }
 
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        self.session().await?.backlog().await
+    }
+
+    async fn set_prefetch(&self, messages: usize) {
+        if let Ok(session) = self.session().await {
+            session.consumer.set_prefetch(self.prefetch_count(messages));
+        }
+    }
+
     async fn close(&self) {
-        self.prefetch.lock().await.close();
         let session = self.session.lock().await.take();
         if let Some(session) = session {
             session.close().await;

@@ -2,12 +2,14 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use handstamp::source::Settle;
-use handstamp::{RabbitMq, Source};
+use handstamp::{Message, RabbitMq, Source};
 use handstamp_brokers::rabbitmq::{RabbitQueue, source};
-use handstamp_brokers::{Queue, variable};
+use handstamp_brokers::{Queue, http, variable};
 use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
 use lapin::types::{AMQPValue, FieldTable};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::calls::{
     WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, pem, refuses, settle, take,
@@ -174,22 +176,136 @@ async fn mutual_tls_verifies_both_sides() -> Result<()> {
 }
 
 #[tokio::test]
-async fn prefetch_follows_the_speed_of_the_handler() -> Result<()> {
-    let queue = RabbitQueue::with_arguments("classic", &[("x-consumer-timeout", 10_000.into())]).await?;
-    queue.publish(&numbered(0..250)).await?;
-    let source = opened(&queue).await?;
-    take(&source, 250).await?;
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    source.close().await;
-    source.open(&demand()).await?;
-    for round in 1..=8 {
-        let held = take(&source, 16).await?;
-        assert_eq!(queue.backlog().await?, 250 - 16 * round);
-        settle(&source, &held, Settle::Ack).await;
+async fn the_prefetch_changes_without_a_return_or_a_reordering() -> Result<()> {
+    for kind in ["classic", "quorum"] {
+        let queue = RabbitQueue::create(kind).await?;
+        queue.publish(&numbered(0..300)).await?;
+        let (source, mut demand, mut taken) = (queue.source()?, demand(), 0);
+        demand.prefetch = 16;
+        source.open(&demand).await?;
+        for (count, next) in [(16, 100), (100, 4), (4, 4), (4, 4)] {
+            let held = take(&source, count as usize).await?;
+            assert_eq!(numbers(&held), (taken..taken + count).collect::<Vec<_>>());
+            assert!(held.iter().all(|delivery| !delivery.redelivered));
+            taken += count;
+            source.set_prefetch(next).await;
+            assert!(source.receive(1, WAIT).await?.is_empty());
+            assert_eq!(source.backlog().await?.messages, Some((300 - taken).into()));
+            settle(&source, &held, Settle::Ack).await;
+        }
+        queue.delete().await?;
     }
-    source.receive(1, WAIT).await.unwrap_err();
-    source.close().await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_new_connection_waits_for_the_messages_of_a_lost_one() -> Result<()> {
+    let queue = RabbitQueue::with_arguments("quorum", &[]).await?;
+    queue.publish(&numbered(0..20)).await?;
+    let (lost, new) = (queue.source()?.prefetch(10), opened(&queue).await?);
+    lost.open(&demand()).await?;
+    assert_eq!(take(&lost, 10).await?[0].deliveries, Some(1));
+    assert!(new.receive(1, 5 * WAIT).await?.is_empty());
+    lost.close().await;
+    let received = take(&new, 20).await?;
+    assert_eq!((numbers(&received), received[0].deliveries), ((0..20).collect(), Some(2)));
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn the_lower_of_argument_and_policy_applies() -> Result<()> {
+    let arguments = [("x-delivery-limit", (-1).into()), ("x-message-ttl", 90_000.into())];
+    let queue = RabbitQueue::with_arguments("quorum", &arguments).await?;
+    let url = format!("{}/api/policies/%2f/{}", variable("RABBITMQ_MANAGEMENT_URL")?, queue.name());
+    let definition = serde_json::json!({ "delivery-limit": 2, "message-ttl": 60_000 });
+    let policy = serde_json::json!({ "pattern": queue.name(), "definition": definition });
+    http(|client| client.put(url).basic_auth("guest", Some("guest")).body(policy.to_string())).await?;
+    eventually(async || {
+        let terms = queue.source()?.open(&demand()).await?;
+        Ok((terms.delivery_limit, terms.window) == (Some(3), Some(Duration::from_mins(1))))
+    })
+    .await?;
+    let unchecked = RabbitMq::new(variable("RABBITMQ_URL")?, queue.name());
+    assert_eq!(unchecked.open(&demand()).await?.delivery_limit, Some(21));
+    queue.delete().await
+}
+
+/// Returns the URL of a proxy that replaces `@@@@` with bytes that are not UTF-8, which lapin cannot send.
+async fn corrupting_proxy() -> Result<String> {
+    let (listener, url) = (TcpListener::bind("127.0.0.1:0").await?, variable("RABBITMQ_URL")?);
+    let server = url.split(['@', '/']).nth(3).expect("a host").to_owned();
+    let proxied = url.replace(&server, &listener.local_addr()?.to_string());
+    tokio::spawn(async move {
+        let (mut asked, mut client) = listener.accept().await?.0.into_split();
+        let (mut answered, mut server) = TcpStream::connect(server).await?.into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut answered, &mut client).await });
+        let mut buffer = vec![0; 1 << 20];
+        while let length @ 1.. = asked.read(&mut buffer).await? {
+            while let Some(at) = buffer[..length].windows(4).position(|bytes| bytes == b"@@@@") {
+                buffer[at..at + 4].fill(0xff);
+            }
+            server.write_all(&buffer[..length]).await?;
+        }
+        anyhow::Ok(())
+    });
+    Ok(proxied)
+}
+
+#[tokio::test]
+async fn properties_and_names_that_are_not_text_arrive_as_bytes() -> Result<()> {
+    for kind in ["classic", "quorum"] {
+        let queue = RabbitQueue::create_at(&corrupting_proxy().await?, kind, &[]).await?;
+        let (mut table, mut nested) = (FieldTable::default(), FieldTable::default());
+        nested.insert("@@@@".into(), AMQPValue::Void);
+        table.insert("event_id".into(), AMQPValue::LongString("e1".into()));
+        table.insert("@@@@".into(), AMQPValue::LongString("v".into()));
+        table.insert("nested".into(), AMQPValue::FieldTable(nested));
+        let properties = BasicProperties::default()
+            .with_headers(table)
+            .with_correlation_id("@@@@".into())
+            .with_message_id("@@@@".into())
+            .with_app_id("@@@@".into());
+        let options = BasicPublishOptions::default();
+        queue.channel.basic_publish("".into(), queue.name().into(), options, b"0", properties).await?.await?;
+        queue.publish(&numbered(1..3)).await?;
+        let received = take(&opened(&queue).await?, 3).await?;
+        assert_eq!((numbers(&received), received[0].message.id()), (vec![0, 1, 2], Some("ffffffff")));
+        let headers = headers(&received[0].message);
+        for header in
+            ["event_id=e1", r"amqp.correlation_id=\xff\xff\xff\xff", r"\xff\xff\xff\xff=v", "nested=F"]
+        {
+            assert!(headers.contains(header), "{headers}");
+        }
+        queue.delete().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn headers_may_exceed_the_frame_size() -> Result<()> {
+    let queue = RabbitQueue::create("quorum").await?;
+    let large = "x".repeat(20_000);
+    queue
+        .publish(&[Message::builder().header("large", &large).header("small", "1").payload("0").build()])
+        .await?;
+    let source = RabbitMq::new(variable("RABBITMQ_URL")? + "?frame_max=8192", queue.name());
     source.open(&demand()).await?;
-    take(&source, 250 - 16 * 8).await?;
+    let headers = headers(&take(&source, 1).await?[0].message);
+    assert!(headers.starts_with("small=1 ") && headers.ends_with(&format!("large={large}")));
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn the_client_buffers_a_bounded_number_of_bytes() -> Result<()> {
+    let queue = RabbitQueue::create("classic").await?;
+    queue.publish(&vec![Message::builder().payload(vec![0; 500_000]).build(); 60]).await?;
+    let (source, mut demand) =
+        (RabbitMq::new(variable("RABBITMQ_URL")? + "?heartbeat=2", queue.name()), demand());
+    demand.max_bytes = 2_000_000;
+    source.open(&demand).await?;
+    take(&source, 1).await?;
+    // The answer waits behind the messages that the client has left in the socket, as do the heartbeats.
+    assert!(tokio::time::timeout(35 * WAIT, source.backlog()).await.is_err());
+    assert_eq!(settle(&source, &take(&source, 59).await?, Settle::Ack).await, "Done");
     queue.delete().await
 }

@@ -1,0 +1,176 @@
+//! Consumes on one channel, acknowledges, and changes the prefetch count when [`Tags`] allows it.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::future::{OptionFuture, try_join_all};
+use handstamp_core::source::SourceError;
+use lapin::message::Delivery;
+use lapin::options::{
+    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions,
+};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{Channel, Queue};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{sleep, sleep_until};
+
+use crate::endpoint::{call, classify};
+use crate::tags::{Step, Tags};
+
+/// The longest wait for another consumer to leave. The broker returns a dead one's messages after three heartbeats, or
+/// a minute after it loses that consumer's node.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(75);
+const PREDECESSOR_POLL: Duration = Duration::from_millis(250);
+
+pub(crate) type Deliveries = mpsc::UnboundedSender<Result<Delivery, SourceError>>;
+
+/// When a source began to wait for another consumer to leave. A reconnect does not restart the wait.
+pub(crate) type WaitingSince = Arc<tokio::sync::Mutex<Option<Instant>>>;
+
+pub(crate) struct Consumer {
+    pub channel: Channel,
+    queue: ShortString,
+    is_ordered: bool,
+    /// Whether the queue has a single active consumer, if that is known.
+    pub single_active: Option<bool>,
+    waiting_since: WaitingSince,
+    tags: Mutex<Tags>,
+    tags_changed: Notify,
+    /// Held while acknowledging: a single ack that arrives after a multiple one covering it closes the channel.
+    pub acknowledging: tokio::sync::Mutex<()>,
+    pub is_consuming: AtomicBool,
+    /// Whether the queue had no other consumer when this one started.
+    pub came_first: AtomicBool,
+    pub ack_failed: AtomicBool,
+}
+
+impl Consumer {
+    pub fn new(
+        channel: Channel,
+        queue: ShortString,
+        is_ordered: bool,
+        prefetch: u16,
+        waiting_since: WaitingSince,
+    ) -> Self {
+        Self {
+            channel,
+            queue,
+            is_ordered,
+            single_active: None,
+            waiting_since,
+            tags: Mutex::new(Tags::new(prefetch)),
+            tags_changed: Notify::new(),
+            acknowledging: tokio::sync::Mutex::default(),
+            is_consuming: AtomicBool::default(),
+            came_first: AtomicBool::default(),
+            ack_failed: AtomicBool::default(),
+        }
+    }
+
+    pub fn tags(&self) -> MutexGuard<'_, Tags> {
+        self.tags.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub async fn inspect(&self) -> Result<Queue, SourceError> {
+        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        call(self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default())).await
+    }
+
+    pub fn set_prefetch(&self, count: u16) {
+        self.tags().wanted = count;
+        self.tags_changed.notify_one();
+    }
+
+    /// Returns whether the deliveries are acknowledged, or will be unless the channel closes.
+    pub async fn acknowledge(&self, tags: Vec<u64>) -> bool {
+        let _turn = self.acknowledging.lock().await;
+        self.tags().finish(tags);
+        self.tags_changed.notify_one();
+        let acks = self.tags().take_acks();
+        let acks =
+            acks.into_iter().map(|(tag, multiple)| self.channel.basic_ack(tag, BasicAckOptions { multiple }));
+        let sent = call(try_join_all(acks)).await.is_ok();
+        self.ack_failed.fetch_or(!sent, Ordering::Relaxed);
+        sent
+    }
+
+    /// Forwards deliveries until an error. The caller keeps `stream`, because dropping it would cancel it.
+    pub async fn run(
+        &self,
+        stream: &mut Option<lapin::Consumer>,
+        to: &Deliveries,
+    ) -> Result<Infallible, SourceError> {
+        self.came_first.store(self.wait_for_predecessor().await?, Ordering::Relaxed);
+        *self.waiting_since.lock().await = None;
+        loop {
+            let count = self.tags().start_consumer();
+            self.acknowledge(Vec::new()).await;
+            let stream = stream.insert(self.consume(count).await?);
+            self.is_consuming.store(true, Ordering::Relaxed);
+            self.forward(stream, to).await?;
+            self.came_first.store(false, Ordering::Relaxed);
+            call(self.channel.basic_cancel(stream.tag(), BasicCancelOptions::default())).await?;
+            // A later acknowledgement would cover any delivery that was skipped here.
+            while let Some(delivery) = stream.next().await {
+                self.deliver(delivery, to)?;
+            }
+        }
+    }
+
+    /// A consumer whose connection broke holds earlier messages until the broker notices. Returns whether none is left.
+    async fn wait_for_predecessor(&self) -> Result<bool, SourceError> {
+        let waits = self.is_ordered && self.single_active != Some(true);
+        while self.inspect().await?.consumer_count() > 0 {
+            let started = *self.waiting_since.lock().await.get_or_insert_with(Instant::now);
+            if !waits || started.elapsed() >= PREDECESSOR_TIMEOUT {
+                return Ok(false);
+            }
+            sleep(PREDECESSOR_POLL).await;
+        }
+        Ok(true)
+    }
+
+    async fn consume(&self, count: u16) -> Result<lapin::Consumer, SourceError> {
+        call(self.channel.basic_qos(count, BasicQosOptions::default())).await?;
+        let mut arguments = FieldTable::default();
+        // A quorum queue then activates the consumer with the lowest count, so a standby can take all that it returns.
+        if self.is_ordered && self.single_active != Some(false) {
+            arguments.insert("x-priority".into(), AMQPValue::LongInt(-i32::from(count)));
+        }
+        call(self.channel.basic_consume(
+            self.queue.clone(),
+            "".into(),
+            BasicConsumeOptions::default(),
+            arguments,
+        ))
+        .await
+    }
+
+    /// Returns when the consumer is to be replaced.
+    async fn forward(&self, stream: &mut lapin::Consumer, to: &Deliveries) -> Result<(), SourceError> {
+        let cancelled =
+            || SourceError::unavailable("RabbitMQ cancelled the consumer; the queue may have been deleted");
+        loop {
+            let step = self.tags().next_step(self.is_ordered);
+            match step {
+                Step::Replace => return Ok(()),
+                Step::SendAcks => drop(self.acknowledge(Vec::new()).await),
+                Step::Wait(until) => tokio::select! {
+                    biased;
+                    delivery = stream.next() => self.deliver(delivery.ok_or_else(cancelled)?, to)?,
+                    () = self.tags_changed.notified() => {}
+                    Some(()) = OptionFuture::from(until.map(|at| sleep_until(at.into()))) => {}
+                },
+            }
+        }
+    }
+
+    fn deliver(&self, delivery: lapin::Result<Delivery>, to: &Deliveries) -> Result<(), SourceError> {
+        let delivery = delivery.map_err(|error| classify(&error))?;
+        self.tags().delivered(delivery.delivery_tag);
+        to.send(Ok(delivery)).map_err(|_| SourceError::unavailable("the source is closed"))
+    }
+}
