@@ -5,9 +5,10 @@ local stream, lease, state = KEYS[1], KEYS[2], KEYS[3]
 local operation, group, consumer, epoch, hold = unpack(ARGV, 1, 5)
 local FIRST_ARGUMENT = 6
 local START = '0-0'
+local BEYOND_ALL = '18446744073709551615-0'
 local ABANDONED_AFTER_MS = 3600 * 1000
 -- Bounds how long one read blocks the server.
-local MAX_CLAIM_CALLS = 1000
+local MAX_CLAIMS = 1000
 local MAX_CHUNK = 32
 
 local function to_map(list)
@@ -15,6 +16,8 @@ local function to_map(list)
   for i = 1, #list, 2 do map[list[i]] = list[i + 1] end
   return map
 end
+
+local function entry_at(id) return redis.call('XRANGE', stream, id, id)[1] end
 
 local function group_info()
   if redis.call('EXISTS', stream) == 0 then return nil end
@@ -50,7 +53,7 @@ local function release(name)
   local pending = redis.call('XPENDING', stream, group, '-', '+', 100000, name)
   for _, entry in ipairs(pending) do
     -- XCLAIM would silently drop a trimmed entry.
-    if #redis.call('XRANGE', stream, entry[1], entry[1]) > 0 then
+    if entry_at(entry[1]) then
       redis.call('XCLAIM', stream, group, name, 0, entry[1], 'TIME', 1, 'JUSTID')
     end
   end
@@ -58,15 +61,30 @@ local function release(name)
   if #pending == 0 then redis.call('XGROUP', 'DELCONSUMER', stream, group, name) end
 end
 
+-- Tells an entry from one with the same id in a recreated stream.
+local function fingerprint(id)
+  local entry = entry_at(id)
+  return entry and redis.sha1hex(table.concat(entry[2], '\0'))
+end
+
+-- Returns whether a consumer has been heard from within its hold.
+local function is_alive(name)
+  for _, list in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
+    local other = to_map(list)
+    if other.name == name then return other.idle < tonumber(hold) end
+  end
+end
+
 local operations = {}
 
 -- Returns the epoch, which changes when the group is recreated, or nil if the stream is missing.
 function operations.open()
-  local start, creates_stream, predecessor = unpack(ARGV, FIRST_ARGUMENT)
+  local start, creates_stream, predecessor, resume, anchor, anchor_fingerprint = unpack(ARGV, FIRST_ARGUMENT)
   if creates_stream == '0' and redis.call('EXISTS', stream) == 0 then return nil end
   if not group_info() then
     -- If the group has existed before, every entry may be new.
     if redis.call('DEL', state, lease) > 0 then start = START end
+    if anchor and fingerprint(anchor) == anchor_fingerprint then start = resume end
     redis.call('XGROUP', 'CREATE', stream, group, start, 'MKSTREAM')
   end
   if redis.call('HSETNX', state, 'epoch', consumer) == 1 then count_lost(group_info()['last-delivered-id'], 0) end
@@ -103,12 +121,23 @@ function operations.read()
     end
   end
 
-  for _ = 1, MAX_CLAIM_CALLS do
-    if cursor == '' or not has_room() then break end
-    local reply = redis.call('XAUTOCLAIM', stream, group, consumer, takes_over and 0 or hold, cursor, 'COUNT', chunk())
-    add(reply[2])
-    cursor, lost = reply[1], lost + #reply[3]
-    if cursor == START then cursor, takes_over = '', false end
+  -- XAUTOCLAIM would drop a trimmed entry that a worker still holds.
+  if cursor ~= '' then
+    local limit, alive = math.min(room, MAX_CLAIMS), { [consumer] = true }
+    local pending = redis.call('XPENDING', stream, group, 'IDLE', takes_over and 0 or hold, '(' .. cursor, '+', limit)
+    local is_complete = #pending < limit
+    for _, found in ipairs(pending) do
+      if not has_room() then is_complete = false break end
+      local id, owner = found[1], found[2]
+      if entry_at(id) then
+        add(redis.call('XCLAIM', stream, group, consumer, 0, id))
+      else
+        if alive[owner] == nil then alive[owner] = not takes_over and is_alive(owner) or false end
+        if not alive[owner] then lost = lost + redis.call('XACK', stream, group, id) end
+      end
+      cursor = id
+    end
+    if is_complete then cursor, takes_over = '', false end
   end
   local claimed, from = #entries, group_info()['last-delivered-id']
   while cursor == '' and has_room() do
@@ -127,12 +156,14 @@ end
 -- Returns, for each id, whether this consumer still holds it.
 function operations.extend()
   if redis.call('GET', lease) == consumer then redis.call('PEXPIRE', lease, hold) end
+  -- Reading nothing shows that this consumer is alive, even if all its entries are trimmed.
+  redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', 1, 'STREAMS', stream, BEYOND_ALL)
   local held = {}
   for i = FIRST_ARGUMENT, #ARGV do
     local id = ARGV[i]
     -- XCLAIM would take the entry back from a new owner, and silently drop a trimmed one.
     local owned = #redis.call('XPENDING', stream, group, id, id, 1, consumer)
-    if owned == 1 and #redis.call('XRANGE', stream, id, id) > 0 then
+    if owned == 1 and entry_at(id) then
       redis.call('XCLAIM', stream, group, consumer, 0, id, 'JUSTID')
     end
     held[#held + 1] = owned
@@ -148,6 +179,20 @@ function operations.progress()
   local unfinished = {}
   for _, entry in pairs({ unread, pending }) do unfinished[#unfinished + 1] = entry[1] end
   return { newest, unfinished }
+end
+
+-- Returns the number of unread entries, and the entry at which to resume: the oldest pending one, or else the last read.
+function operations.backlog()
+  local info = group_info()
+  local position, unread = info['last-delivered-id'], 0
+  if #redis.call('XRANGE', stream, '(' .. position, '+', 'COUNT', 1) > 0 then
+    -- Redis has no lag after a deletion, and counts trimmed entries.
+    local length = redis.call('XLEN', stream)
+    unread = math.max(1, math.min(info.lag or length, length))
+  end
+  local pending = redis.call('XPENDING', stream, group, '-', '+', 1)[1]
+  local anchor = pending and pending[1] or position
+  return { unread, anchor, pending and 1 or 0, fingerprint(anchor) or '' }
 end
 
 function operations.close() release(consumer) end

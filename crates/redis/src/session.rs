@@ -3,7 +3,7 @@
 use std::mem;
 use std::time::{Duration, Instant, SystemTime};
 
-use handstamp_core::source::{Demand, SourceError};
+use handstamp_core::source::{Backlog, Demand, SourceError};
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, ErrorKind, FromRedisValue, RedisError, RedisResult, ToRedisArgs, cmd,
@@ -86,8 +86,9 @@ impl Session {
     /// Creates the group if necessary, and releases what `predecessor` held when its connection broke.
     pub async fn join(&mut self, creates_stream: bool, predecessor: &str) -> Result<(), SourceError> {
         let start = if self.demand.starts_at_latest { "$" } else { "0" };
+        let bookmark: Vec<_> = self.demand.bookmark.iter().flat_map(|bookmark| bookmark.split(' ')).collect();
         let epoch: Option<String> =
-            self.run("open", (start, creates_stream, predecessor)).await.map_err(classify)?;
+            self.run("open", (start, creates_stream, predecessor, bookmark)).await.map_err(classify)?;
         self.epoch = epoch.ok_or_else(|| {
             SourceError::Misconfigured(format!(
                 "Redis has no stream `{}`; check the name, or use `RedisStream::create_if_missing`",
@@ -196,6 +197,22 @@ impl Session {
             return Err(SourceError::Lost { messages: lost, cause: cause.into() });
         }
         Ok(Some(position))
+    }
+
+    /// The bookmark has the id after which to resume, and the id and fingerprint of an entry that must still exist. If
+    /// that entry was trimmed, so were all before it.
+    pub async fn backlog(&self) -> Result<Backlog, SourceError> {
+        let (unread, anchor, is_pending, fingerprint): (u64, String, bool, String) =
+            self.run("backlog", None::<&str>).await.map_err(classify)?;
+        let resume = match parse_id(&anchor).filter(|_| is_pending) {
+            Some((time, 0)) => format!("{}-{}", time.saturating_sub(1), u64::MAX),
+            Some((time, sequence)) => format!("{time}-{}", sequence - 1),
+            None => anchor.clone(),
+        };
+        let mut backlog = Backlog::default();
+        backlog.messages = Some(unread);
+        backlog.bookmark = Some(format!("{resume} {anchor} {fingerprint}"));
+        Ok(backlog)
     }
 
     /// Compares ids with earlier observations, because producers can choose ids that are not times.

@@ -5,7 +5,9 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use handstamp_core::round::KEY_HEADER;
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use handstamp_core::source::{
+    Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
+};
 use redis::{Client, ClientTlsConfig, IntoConnectionInfo, TlsCertificates};
 use tokio::sync::Mutex;
 use uuid::Uuid;
@@ -55,7 +57,8 @@ impl RedisStream {
         }
     }
 
-    /// Sets the consumer group, which the source creates if necessary. The default is the consumer's name.
+    /// Sets the consumer group, which the source creates if necessary. The default is the name that the consumer had
+    /// when it first read the stream.
     #[must_use]
     pub fn group(mut self, name: impl Into<String>) -> Self {
         self.group = Some(name.into());
@@ -141,16 +144,18 @@ impl Source for RedisStream {
     async fn open(&self, demand: &Demand) -> Result<Terms, SourceError> {
         // With a new name, a delayed command from a broken connection cannot read under this session's lease.
         let consumer = format!("handstamp-{}", Uuid::now_v7());
-        let group = self.group.as_ref().unwrap_or(&demand.consumer).clone();
+        let group = self.group.as_ref().or(demand.group.as_ref()).unwrap_or(&demand.consumer).clone();
         let names = Names { stream: self.stream.clone(), group: group.clone(), consumer: consumer.clone() };
-        let mut session =
-            Session::connect(&self.client()?, names, self.hold, demand).await.map_err(classify)?;
+        let client = self.client()?;
+        let mut session = Session::connect(&client, names, self.hold, demand).await.map_err(classify)?;
         let mut latest = self.consumer.lock().await;
         session.join(self.creates_stream, &latest).await?;
         *latest = consumer;
         let mut terms = Terms::default();
         terms.hold = Some(self.hold);
         terms.group = Some(group);
+        let server = client.get_connection_info();
+        terms.server = format!("{}/{}", server.addr(), server.redis_settings().db());
         terms.warnings = session.warnings().await;
         *self.session.lock().await = Some(Arc::new(session));
         Ok(terms)
@@ -203,6 +208,10 @@ impl Source for RedisStream {
 
     async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         self.session().await?.done_until().await
+    }
+
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        self.session().await?.backlog().await
     }
 
     async fn close(&self) {

@@ -191,3 +191,48 @@ async fn mutual_tls_and_the_documented_acl_suffice() -> Result<()> {
     assert!(source.open(&demand()).await?.warnings.concat().contains("INFO"));
     queue.delete().await
 }
+
+#[tokio::test]
+async fn a_new_group_resumes_at_the_bookmark_of_the_same_stream() -> Result<()> {
+    let queue = RedisQueue::create().await?;
+    let add =
+        async |id: u32, payload: u32| queue.run::<()>(("XADD", queue.name(), id, "payload", payload)).await;
+    for id in 1..=5 {
+        add(id, id).await?;
+    }
+    let (source, mut demand) = (opened(&queue).await?, demand());
+    let held = take(&source, 4).await?;
+    assert_eq!(source.backlog().await?.messages, Some(1));
+    for (acked, group, expected) in [(2, "a", 3), (4, "b", 5)] {
+        settle(&source, &held[..acked], Settle::Ack).await;
+        (demand.bookmark, demand.group) = (source.backlog().await?.bookmark, Some(group.into()));
+        let renamed = RedisStream::new(variable("REDIS_URL")?, queue.name());
+        assert_eq!(renamed.open(&demand).await?.group.as_deref(), Some(group));
+        assert_eq!(numbers(&take(&renamed, 1).await?), [expected]);
+    }
+    queue.delete().await?;
+    add(1, 11).await?;
+    add(4, 14).await?;
+    source.open(&demand).await?;
+    assert_eq!(numbers(&take(&source, 2).await?), [11, 14]);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_trimmed_entry_is_lost_only_with_the_worker_that_holds_it() -> Result<()> {
+    let queue = RedisQueue::create().await?;
+    queue.publish(&numbered(0..3)).await?;
+    let ([holder, other], mut unordered) = ([queue.source()?, queue.source()?], demand());
+    unordered.ordered = false;
+    holder.open(&unordered).await?;
+    other.open(&unordered).await?;
+    let (held, started) = (take(&holder, 3).await?, Instant::now());
+    queue.run::<()>(("XTRIM", queue.name(), "MAXLEN", 0)).await?;
+    while started.elapsed() < 2 * HOLD {
+        assert_eq!(settle(&holder, &held, Settle::Extend(HOLD)).await, "Done");
+        assert!(other.receive(9, WAIT).await?.is_empty());
+    }
+    settle(&holder, &held[..2], Settle::Ack).await;
+    assert!(matches!(other.receive(9, 5 * HOLD).await, Err(SourceError::Lost { messages: 1, .. })));
+    queue.delete().await
+}
