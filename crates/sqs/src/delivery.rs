@@ -14,6 +14,7 @@ use serde::Deserialize;
 pub struct SqsReceipt(pub(crate) String);
 
 /// How to read a queue's messages.
+#[derive(Clone)]
 pub(crate) struct Format {
     pub is_fifo: bool,
     pub unwraps_sns: bool,
@@ -87,8 +88,9 @@ impl Format {
         let mut delivery =
             Delivery::new(message.build(), SqsReceipt(received.receipt_handle.unwrap_or_default()));
         delivery.order = group.map(Into::into);
-        delivery.redelivered =
-            system.get(&Attribute::ApproximateReceiveCount).is_none_or(|count| count != "1");
+        delivery.deliveries =
+            system.get(&Attribute::ApproximateReceiveCount).and_then(|count| count.parse().ok());
+        delivery.redelivered = delivery.deliveries != Some(1);
         delivery.identity = received.message_id;
         delivery.malformed = malformed;
         delivery

@@ -6,8 +6,10 @@
 mod client;
 mod delivery;
 mod queue;
+mod receive;
 mod sink;
 mod source;
 
 pub use sink::SqsSink;
 pub use source::Sqs;
+pub use {aws_config, aws_sdk_sqs};

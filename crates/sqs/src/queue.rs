@@ -8,7 +8,7 @@ use aws_sdk_sqs::types::QueueAttributeName as Attribute;
 use handstamp_core::source::SourceError;
 use serde_json::Value;
 
-use crate::client::{CALL_TIMEOUT, call, queue_url};
+use crate::client::{CALL_TIMEOUT, call, is_fifo, queue_url};
 
 /// The longest `MessageRetentionPeriod`.
 const MAX_RETENTION: Duration = Duration::from_hours(14 * 24);
@@ -16,9 +16,9 @@ const MAX_RETENTION: Duration = Duration::from_hours(14 * 24);
 /// The state of a queue including its dead-letter queue, from which a redrive returns messages.
 pub(crate) struct QueueState {
     pub delivery_limit: Option<u32>,
-    /// The sum of the retention periods, if all are known.
+    /// How long SQS keeps a message, if all periods are known. Only a FIFO queue restarts the period when it moves one.
     pub window: Option<Duration>,
-    /// The same sum, with the maximum for each unknown period.
+    /// The sum of the periods, with the maximum for each unknown one. A redrive starts a message's period again.
     pub max_age: Duration,
     pub is_empty: bool,
     pub warnings: Vec<String>,
@@ -53,6 +53,12 @@ impl Attributes {
     }
 }
 
+/// Returns roughly how many messages wait to be received.
+pub(crate) async fn waiting(client: &Client, url: &str) -> Result<Option<u64>, SourceError> {
+    let counts = Attributes::read(client, url).await?.0;
+    Ok(counts.get(&Attribute::ApproximateNumberOfMessages).and_then(|count| count.parse().ok()))
+}
+
 impl QueueState {
     pub async fn read(client: &Client, url: &str) -> Result<Self, SourceError> {
         let queue = Attributes::read(client, url).await?;
@@ -70,10 +76,13 @@ impl QueueState {
                 Attributes::default()
             }));
         }
+        let periods: Option<Vec<_>> = queues.iter().map(Attributes::retention).collect();
         Ok(Self {
             // The count is a number or a string.
             delivery_limit: policy["maxReceiveCount"].to_string().trim_matches('"').parse().ok(),
-            window: queues.iter().map(Attributes::retention).sum(),
+            window: periods.and_then(|periods| {
+                if is_fifo(url) { Some(periods.iter().sum()) } else { periods.into_iter().max() }
+            }),
             max_age: queues.iter().map(|queue| queue.retention().unwrap_or(MAX_RETENTION)).sum(),
             is_empty: queues.iter().all(Attributes::is_empty),
             warnings,

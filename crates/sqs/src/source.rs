@@ -2,30 +2,29 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry,
-    MessageSystemAttributeName,
 };
-use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use handstamp_core::round::KEY_HEADER;
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use handstamp_core::source::{
+    Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
+};
 use tokio::sync::{Mutex, OnceCell};
-use uuid::Uuid;
+use tokio::task::JoinHandle;
 
 use crate::client::{
     CALL_TIMEOUT, MAX_BATCH, MAX_PARALLEL, call, from_environment, is_fifo, queue_name, queue_url,
 };
 use crate::delivery::{Format, SqsReceipt};
-use crate::queue::QueueState;
+use crate::queue::{QueueState, waiting};
+use crate::receive::{Receive, Received, seconds};
 
 /// SQS refuses to hide a message for longer than this after its receive.
 const MAX_VISIBILITY: Duration = Duration::from_hours(12);
-/// How long one `receive` keeps starting requests after its first message.
-const FILL_TIME: Duration = Duration::from_millis(100);
 /// An upper bound on the lag of the approximate counts.
 const COUNT_LAG: Duration = Duration::from_mins(5);
 
@@ -37,6 +36,8 @@ pub struct Sqs {
     client: OnceCell<Client>,
     url: OnceCell<String>,
     max_bytes: AtomicUsize,
+    /// The task of a running or cancelled `receive`.
+    receiving: Mutex<Option<JoinHandle<Received>>>,
     /// The start of the current run of zero counts.
     empty_since: Mutex<Option<(tokio::time::Instant, SystemTime)>>,
 }
@@ -56,6 +57,7 @@ impl Sqs {
             client: OnceCell::new(),
             url: OnceCell::new(),
             max_bytes: AtomicUsize::new(0),
+            receiving: Mutex::default(),
             empty_since: Mutex::default(),
         }
     }
@@ -94,25 +96,19 @@ impl Sqs {
         Ok((client, self.url.get_or_try_init(|| Box::pin(queue_url(client, &self.queue, None))).await?))
     }
 
-    async fn receive_batch(
-        &self,
-        room: usize,
-        wait: Duration,
-        limit: Duration,
-    ) -> Result<Vec<Delivery<SqsReceipt>>, SourceError> {
-        let (client, url) = self.connect().await?;
-        let request = client
-            .receive_message()
-            .queue_url(url)
-            .set_max_number_of_messages(room.min(MAX_BATCH).try_into().ok())
-            .wait_time_seconds(seconds(wait))
-            .visibility_timeout(seconds(self.hold))
-            .message_attribute_names("All")
-            .message_system_attribute_names(MessageSystemAttributeName::All)
-            // The SDK's retries reuse this id, so a lost response does not block its groups.
-            .set_receive_request_attempt_id(self.format.is_fifo.then(|| Uuid::now_v7().to_string()));
-        let messages = call(url, limit, request.send()).await?.messages.unwrap_or_default();
-        Ok(messages.into_iter().map(|message| self.format.delivery(message)).collect())
+    /// Returns the messages of a cancelled `receive` to the queue.
+    async fn finish_receive(&self) {
+        let Some(task) = self.receiving.lock().await.take() else { return };
+        if let Ok(Ok(received)) = task.await {
+            let receipts: Vec<_> = received.iter().map(|delivery| &delivery.receipt).collect();
+            self.settle_all(&receipts, Settle::Release).await;
+        }
+    }
+
+    async fn settle_all(&self, receipts: &[&SqsReceipt], how: Settle) -> Vec<Settled> {
+        let requests: Vec<_> =
+            receipts.chunks(MAX_BATCH).map(|batch| self.settle_batch(batch, how)).collect();
+        stream::iter(requests).buffered(MAX_PARALLEL).concat().await
     }
 
     /// Sends one request. Returns its failed entries, whose ids are indices into `receipts`.
@@ -185,44 +181,44 @@ impl Source for Sqs {
         terms.delivery_limit = state.delivery_limit;
         terms.window = state.window;
         terms.warnings = state.warnings;
-        if demand.ordered && !self.format.is_fifo {
-            terms.warnings.push(
-                "a standard queue delivers in any order; use a FIFO queue, or set `order = none`".into(),
-            );
-        }
+        url.clone_into(&mut terms.server);
+        terms.unordered = (!self.format.is_fifo).then(|| "use a FIFO queue".into());
         Ok(terms)
     }
 
     async fn receive(&self, room: usize, wait: Duration) -> Result<Vec<Delivery<SqsReceipt>>, SourceError> {
-        // A short poll samples only some servers, and would spin on an idle queue.
-        let wait = wait.clamp(Duration::from_secs(1), Duration::from_secs(20));
-        let mut received = self.receive_batch(room, wait, wait + CALL_TIMEOUT).await?;
-        let (started, mut requested) = (Instant::now(), MAX_BATCH);
-        // Fill the rest with parallel requests. A FIFO queue gives each group to only one of them.
-        while received.len() * 2 >= requested && started.elapsed() < FILL_TIME {
-            let largest = received.iter().map(|delivery| delivery.message.size()).fold(1, usize::max);
-            let fits = room.min(self.max_bytes.load(Ordering::Relaxed) / largest);
-            let wanted = fits.saturating_sub(received.len()).min(MAX_PARALLEL * MAX_BATCH);
-            // The worker cannot extend what this call has not returned.
-            let limit = (self.hold / 3).clamp(Duration::from_secs(2), CALL_TIMEOUT);
-            let requests = (0..wanted)
-                .step_by(MAX_BATCH)
-                .map(|taken| self.receive_batch(wanted - taken, Duration::ZERO, limit));
-            let before = received.len();
-            // Returning an error would discard messages. If it persists, the next call reports it.
-            received.extend(join_all(requests).await.into_iter().flatten().flatten());
-            requested += wanted;
-            if received.len() == before {
-                break;
-            }
-        }
-        Ok(received)
+        self.finish_receive().await;
+        let (client, url) = self.connect().await?;
+        let receive = Receive {
+            client: client.clone(),
+            url: url.to_owned(),
+            format: self.format.clone(),
+            hold: self.hold,
+            max_bytes: self.max_bytes.load(Ordering::Relaxed),
+        };
+        let mut receiving = self.receiving.lock().await;
+        let received = receiving.insert(tokio::spawn(receive.run(room, wait))).await;
+        *receiving = None;
+        received.map_err(SourceError::unavailable)?
     }
 
     async fn settle(&self, receipts: &[&SqsReceipt], how: Settle) -> Vec<Settled> {
-        let requests: Vec<_> =
-            receipts.chunks(MAX_BATCH).map(|batch| self.settle_batch(batch, how)).collect();
-        stream::iter(requests).buffered(MAX_PARALLEL).concat().await
+        // A pending poll would receive the released messages, which costs each another delivery.
+        if how == Settle::Release {
+            self.finish_receive().await;
+        }
+        self.settle_all(receipts, how).await
+    }
+
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        let ((client, url), mut backlog) = (self.connect().await?, Backlog::default());
+        // The count includes the messages of a FIFO group that another message blocks.
+        (backlog.messages, backlog.is_approximate) = (waiting(client, url).await?, true);
+        Ok(backlog)
+    }
+
+    async fn close(&self) {
+        self.finish_receive().await;
     }
 
     async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
@@ -239,10 +235,6 @@ impl Source for Sqs {
         }
         Ok(done)
     }
-}
-
-fn seconds(duration: Duration) -> i32 {
-    duration.as_millis().div_ceil(1000).try_into().unwrap_or(i32::MAX)
 }
 
 impl fmt::Debug for Sqs {

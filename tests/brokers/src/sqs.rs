@@ -95,7 +95,16 @@ impl SqsQueue {
             .context("no URL")
     }
 
-    pub async fn arn(&self) -> Result<String> {
+    /// Makes SQS move a message to `dead` after this many deliveries.
+    pub async fn redrive_to(&self, dead: &Self, deliveries: u32) -> Result<()> {
+        let policy =
+            serde_json::json!({ "deadLetterTargetArn": dead.arn().await?, "maxReceiveCount": deliveries });
+        let request = self.client.set_queue_attributes().queue_url(&self.url);
+        request.attributes(QueueAttributeName::RedrivePolicy, policy.to_string()).send().await?;
+        Ok(())
+    }
+
+    async fn arn(&self) -> Result<String> {
         self.attributes(vec![QueueAttributeName::QueueArn]).await?.pop().context("no ARN")
     }
 

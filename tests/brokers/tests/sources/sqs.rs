@@ -1,7 +1,6 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use aws_sdk_sqs::types::QueueAttributeName;
 use handstamp::source::Settle;
 use handstamp::{Message, Source};
 use handstamp_brokers::Queue;
@@ -18,7 +17,7 @@ async fn receives_and_acks_span_several_requests() -> Result<()> {
         let queue = SqsQueue::standard(emulator).await?;
         queue.publish(&numbered(0..60)).await?;
         let source = source(emulator, &queue.url)?.hold(LONG);
-        assert!(source.open(&demand()).await?.warnings.concat().contains("FIFO"));
+        assert!(source.open(&demand()).await?.unordered.unwrap().contains("FIFO"));
         let received = source.receive(45, WAIT).await?;
         assert_eq!(received.len(), 45);
         assert_eq!(settle(&source, &received, Settle::Ack).await, "Done");
@@ -80,20 +79,13 @@ async fn sns_envelopes_are_unwrapped_or_kept_whole() -> Result<()> {
 #[tokio::test]
 async fn the_window_includes_the_dead_letter_queue() -> Result<()> {
     let (queue, dead) = (SqsQueue::standard(Moto).await?, SqsQueue::standard(Moto).await?);
-    let policy = serde_json::json!({ "deadLetterTargetArn": dead.arn().await?, "maxReceiveCount": 7 });
-    queue
-        .client
-        .set_queue_attributes()
-        .queue_url(&queue.url)
-        .attributes(QueueAttributeName::RedrivePolicy, policy.to_string())
-        .send()
-        .await?;
-    let (source, window) = (queue.source()?, Duration::from_hours(2 * 4 * 24));
+    queue.redrive_to(&dead, 7).await?;
+    let (source, window) = (queue.source()?, Duration::from_hours(4 * 24));
     let terms = source.open(&demand()).await?;
     assert_eq!((terms.delivery_limit, terms.window), (Some(7), Some(window)));
     for _ in 0..2 {
         let (before, done) = (SystemTime::now(), source.done_until().await?.unwrap());
-        assert!((before..=SystemTime::now()).contains(&(done + window)));
+        assert!((before..=SystemTime::now()).contains(&(done + 2 * window)));
     }
     dead.delete().await?;
     let terms = source.open(&demand()).await?;
@@ -126,4 +118,17 @@ async fn misconfiguration_names_its_remedy() -> Result<()> {
         refuses(source(emulator, "missing")?, &demand(), "create it").await?;
     }
     refuses(source(Moto, "q")?, &from_latest(), "purge").await
+}
+
+#[tokio::test]
+async fn closing_returns_what_an_abandoned_poll_received() -> Result<()> {
+    let queue = SqsQueue::standard(ElasticMq).await?;
+    let source = queue.source()?.hold(LONG);
+    source.open(&demand()).await?;
+    tokio::time::timeout(WAIT, source.receive(1, LONG)).await.unwrap_err();
+    queue.publish(&numbered(0..1)).await?;
+    source.close().await;
+    assert_eq!(source.backlog().await?.messages, Some(1));
+    assert!(take(&source, 1).await?[0].deliveries.is_some());
+    queue.delete().await
 }
