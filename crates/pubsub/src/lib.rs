@@ -7,4 +7,5 @@ mod pull;
 mod source;
 mod subscription;
 
+pub use google_cloud_auth;
 pub use source::PubSub;

@@ -1,35 +1,109 @@
-//! One streaming pull and the messages that it holds.
+//! The streams of one session, and the messages that they hold.
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use google_cloud_pubsub::client::Subscriber;
 use google_cloud_pubsub::model;
 use google_cloud_pubsub::subscriber::handler::Handler;
-use google_cloud_pubsub::subscriber::{MessageStream, ShutdownToken};
+use google_cloud_pubsub::subscriber::{ShutdownBehavior, ShutdownToken};
 use handstamp_core::message::MessageBuilder;
 use handstamp_core::source::{Delivery, Demand, Settled, SourceError};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-use crate::subscription::{CALL_TIMEOUT, classify};
+use crate::subscription::{CALL_TIMEOUT, DEFAULT_ATTEMPTS, classify};
 
+pub(crate) const MAX_HOLD: Duration = Duration::from_hours(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-type Pulled = Result<(model::Message, Handler), SourceError>;
+/// Each message keeps a reference to its stream's, which tells whether the stream holds any.
+type Usage = Arc<()>;
+type Pulled = Result<(model::Message, Handler, Usage), SourceError>;
+
+struct Stream {
+    shutdown: ShutdownToken,
+    /// Its limit of unacknowledged messages, or 0 once it may be dead.
+    limit: usize,
+    usage: Usage,
+}
 
 pub(crate) struct Pull {
+    subscriber: Mutex<Subscriber>,
+    name: String,
+    hold: Duration,
+    demand: Demand,
+    sender: mpsc::Sender<Pulled>,
     pulled: Mutex<mpsc::Receiver<Pulled>>,
     /// The handlers of every delivery of each message id. Dropping a handler nacks, so receipts do not own them.
-    held: Mutex<HashMap<String, Vec<Handler>>>,
-    shutdown: ShutdownToken,
-    max_bytes: usize,
+    held: Mutex<HashMap<String, Vec<(Handler, Usage)>>>,
+    streams: Mutex<Vec<Stream>>,
+    /// When the connection was made, or a message was last delivered or acknowledged.
+    heard: Mutex<Instant>,
 }
 
 impl Pull {
-    pub fn start(mut stream: MessageStream, name: String, demand: &Demand) -> Self {
+    pub fn new(subscriber: Subscriber, name: String, hold: Duration, demand: Demand) -> Self {
         let (sender, pulled) = mpsc::channel(demand.max_messages.max(1));
-        let shutdown = stream.shutdown_token();
+        let (pulled, streams) = (pulled.into(), Mutex::default());
+        Self {
+            subscriber: subscriber.into(),
+            name,
+            hold,
+            demand,
+            sender,
+            pulled,
+            held: Mutex::default(),
+            streams,
+            heard: Instant::now().into(),
+        }
+    }
+
+    /// Returns for how long it has delivered nothing, if the streams have room for most of `prefetch`.
+    pub async fn silence(&self, prefetch: usize) -> Option<Duration> {
+        let has_room = self.held.lock().await.len() <= prefetch / 2 && self.pulled.lock().await.is_empty();
+        has_room.then_some(self.heard.lock().await.elapsed())
+    }
+
+    /// Opens further streams on this connection. The old ones stay open for as long as they hold messages.
+    pub async fn move_to(&self, subscriber: Subscriber) {
+        (*self.subscriber.lock().await, *self.heard.lock().await) = (subscriber, Instant::now());
+        self.streams.lock().await.retain_mut(|stream| {
+            let (is_used, shutdown) = (Arc::strong_count(&stream.usage) > 1, stream.shutdown.clone());
+            if !is_used {
+                tokio::spawn(async move { timeout(CLOSE_TIMEOUT, shutdown.shutdown()).await });
+            }
+            stream.limit = 0;
+            is_used
+        });
+    }
+
+    /// Adds a stream if the others allow fewer messages. A stream's limit is fixed, and closing it returns its messages.
+    pub async fn allow(&self, messages: usize) {
+        let mut streams = self.streams.lock().await;
+        let missing @ 1.. = messages.saturating_sub(streams.iter().map(|stream| stream.limit).sum()) else {
+            return;
+        };
+        let Demand { max_bytes, max_messages, .. } = self.demand;
+        let bytes = (max_bytes / max_messages.max(1)).saturating_mul(missing).clamp(max_bytes / 8, max_bytes);
+        let limit = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
+        let mut stream = self
+            .subscriber
+            .lock()
+            .await
+            .subscribe(&self.name)
+            .set_max_outstanding_messages(limit(missing))
+            .set_max_outstanding_bytes(limit(bytes))
+            .set_max_lease_extension(self.hold)
+            // A message can wait in the buffer before the worker starts counting.
+            .set_max_lease(2 * MAX_HOLD)
+            .set_shutdown_behavior(ShutdownBehavior::NackImmediately)
+            .build();
+        let usage = Usage::default();
+        let (sender, name, used) = (self.sender.clone(), self.name.clone(), Arc::downgrade(&usage));
+        streams.push(Stream { shutdown: stream.shutdown_token(), limit: missing, usage });
         // The client extends only the messages that were read from the stream, so keep reading while the worker pauses.
         tokio::spawn(async move {
             loop {
@@ -37,28 +111,33 @@ impl Pull {
                     next = stream.next() => next,
                     () = sender.closed() => None,
                 };
-                let Some(next) = next else { break };
-                if sender.send(next.map_err(|error| classify(&name, &error))).await.is_err() {
+                let Some(usage) = used.upgrade() else { break };
+                let next = next.map(|next| match next {
+                    Ok((message, handler)) => Ok((message, handler, usage)),
+                    Err(error) => Err(classify(&name, &error)),
+                });
+                let next = next.unwrap_or_else(|| Err(SourceError::unavailable("Pub/Sub ended the stream")));
+                let has_ended = next.is_err();
+                if sender.send(next).await.is_err() || has_ended {
                     break;
                 }
             }
         });
-        Self { pulled: Mutex::new(pulled), held: Mutex::default(), shutdown, max_bytes: demand.max_bytes }
     }
 
     /// Returns deliveries whose receipts are message ids.
     pub async fn receive(&self, room: usize, wait: Duration) -> Result<Vec<Delivery<String>>, SourceError> {
         let mut pulled = self.pulled.lock().await;
-        let Ok(first) = timeout(wait, pulled.recv()).await else { return Ok(Vec::new()) };
-        let first = first.ok_or_else(|| SourceError::unavailable("Pub/Sub ended the stream"))?;
+        let Ok(Some(first)) = timeout(wait, pulled.recv()).await else { return Ok(Vec::new()) };
+        *self.heard.lock().await = Instant::now();
         let mut held = self.held.lock().await;
         let (mut received, mut bytes) = (Vec::new(), 0);
         for next in [first].into_iter().chain(std::iter::from_fn(|| pulled.try_recv().ok())) {
-            let (message, handler) = next?;
+            let (message, handler, usage) = next?;
             bytes += message.data.len();
             received.push(delivery(&message, &handler));
-            held.entry(message.message_id).or_default().push(handler);
-            if received.len() >= room || bytes >= self.max_bytes {
+            held.entry(message.message_id).or_default().push((handler, usage));
+            if received.len() >= room || bytes >= self.demand.max_bytes {
                 break;
             }
         }
@@ -68,7 +147,8 @@ impl Pull {
     pub async fn acknowledge(&self, id: &str) -> Settled {
         let handlers = self.held.lock().await.remove(id).unwrap_or_default();
         let mut confirms = Vec::new();
-        for handler in handlers {
+        *self.heard.lock().await = Instant::now();
+        for (handler, _) in handlers {
             match handler {
                 Handler::ExactlyOnce(handler) => {
                     confirms.push(timeout(CALL_TIMEOUT, handler.confirmed_ack()));
@@ -85,7 +165,9 @@ impl Pull {
 
     /// Sends the buffered acks, and nacks every other message.
     pub async fn close(&self) {
-        let _unreachable = timeout(CLOSE_TIMEOUT, self.shutdown.shutdown()).await;
+        let streams = self.streams.lock().await;
+        let _unreachable =
+            timeout(CLOSE_TIMEOUT, join_all(streams.iter().map(|stream| stream.shutdown.shutdown()))).await;
     }
 }
 
@@ -106,7 +188,9 @@ fn delivery(pulled: &model::Message, handler: &Handler) -> Delivery<String> {
     let mut delivery = Delivery::new(message.build(), pulled.message_id.clone());
     delivery.order = key.cloned().map(Into::into);
     // Pub/Sub counts attempts only under a dead-letter policy.
-    delivery.redelivered = handler.delivery_attempt() != Some(1);
+    delivery.deliveries = handler.delivery_attempt().and_then(|attempt| attempt.try_into().ok());
+    delivery.delivery_limit = delivery.deliveries.map(|_| DEFAULT_ATTEMPTS);
+    delivery.redelivered = delivery.deliveries != Some(1);
     delivery.identity = Some(pulled.message_id.clone());
     delivery
 }

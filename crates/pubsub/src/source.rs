@@ -1,25 +1,28 @@
 //! The source and its options.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
 use google_cloud_auth::credentials::{self, Credentials};
 use google_cloud_pubsub::client::{Subscriber, SubscriptionAdmin};
-use google_cloud_pubsub::subscriber::ShutdownBehavior;
 use handstamp_core::error::report;
-use handstamp_core::source::{Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait};
+use handstamp_core::source::{
+    Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
+};
 use tokio::sync::Mutex;
 
-use crate::pull::Pull;
+use crate::pull::{MAX_HOLD, Pull};
 use crate::subscription;
 
-const MAX_HOLD: Duration = Duration::from_hours(1);
 /// The longest retention of a topic or subscription.
 const MAX_RETENTION: Duration = Duration::from_hours(31 * 24);
 /// The client reconnects silently and indefinitely, so an idle source checks this often that Pub/Sub answers.
-const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
+/// The client hides heartbeats and checks none, so a connection is replaced when it has been silent for this long.
+const MAX_SILENCE: Duration = Duration::from_secs(30);
 
 /// A pull subscription on Google Cloud Pub/Sub.
 pub struct PubSub {
@@ -31,18 +34,16 @@ pub struct PubSub {
 }
 
 struct Session {
-    subscriber: Subscriber,
     admin: SubscriptionAdmin,
-    demand: Demand,
-    /// Started by the first `receive`.
-    pull: OnceLock<Pull>,
+    pull: Arc<Pull>,
+    prefetch: AtomicUsize,
     answered: Mutex<Instant>,
 }
 
-/// A message's id with the stream that holds it.
+/// A message's id with the connection that holds it.
 #[derive(Debug)]
 pub struct PubSubReceipt {
-    session: Weak<Session>,
+    pull: Weak<Pull>,
     id: String,
 }
 
@@ -114,19 +115,13 @@ impl PubSub {
         Ok((subscriber.build().await?, admin.build().await?))
     }
 
-    fn start_pull(&self, session: &Session) -> Pull {
-        let limit = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
-        let stream = session
-            .subscriber
-            .subscribe(&self.subscription)
-            .set_max_outstanding_messages(limit(session.demand.max_messages))
-            .set_max_outstanding_bytes(limit(session.demand.max_bytes))
-            .set_max_lease_extension(self.hold)
-            // A message can wait in the buffer before the worker starts counting.
-            .set_max_lease(2 * MAX_HOLD)
-            .set_shutdown_behavior(ShutdownBehavior::NackImmediately)
-            .build();
-        Pull::start(stream, self.subscription.clone(), &session.demand)
+    async fn clients(&self) -> Result<(Subscriber, SubscriptionAdmin), SourceError> {
+        self.connect().await.map_err(|error| {
+            SourceError::Misconfigured(format!(
+                "cannot create the Pub/Sub client: {}; check the endpoint and GOOGLE_APPLICATION_CREDENTIALS",
+                report(&error)
+            ))
+        })
     }
 
     async fn session(&self) -> Result<Arc<Session>, SourceError> {
@@ -155,20 +150,15 @@ impl Source for PubSub {
                 "invalid subscription `{name}`; write projects/PROJECT/subscriptions/NAME"
             )));
         }
-        let (subscriber, admin) = self.connect().await.map_err(|error| {
-            SourceError::Misconfigured(format!(
-                "cannot create the Pub/Sub client: {}; check the endpoint and GOOGLE_APPLICATION_CREDENTIALS",
-                report(&error)
-            ))
-        })?;
+        let (subscriber, admin) = self.clients().await?;
         // `hold` stays unset, because the client extends deadlines itself.
-        let mut terms = subscription::terms(subscription::read(&admin, name).await?.as_ref(), demand);
-        terms.max_hold = Some(MAX_HOLD);
+        let mut terms = subscription::terms(subscription::read(&admin, name).await?.as_ref());
+        (terms.max_hold, terms.prefetches) = (Some(MAX_HOLD), true);
+        terms.server = "pubsub".into();
         let session = Session {
-            subscriber,
             admin,
-            demand: demand.clone(),
-            pull: OnceLock::new(),
+            pull: Arc::new(Pull::new(subscriber, name.clone(), self.hold, demand.clone())),
+            prefetch: demand.prefetch.max(1).into(),
             answered: Mutex::new(Instant::now()),
         };
         *self.session.lock().await = Some(Arc::new(session));
@@ -181,21 +171,22 @@ impl Source for PubSub {
         wait: Duration,
     ) -> Result<Vec<Delivery<Self::Receipt>>, SourceError> {
         let session = self.session().await?;
-        let received = session.pull.get_or_init(|| self.start_pull(&session)).receive(room, wait).await?;
-        let mut answered = session.answered.lock().await;
-        if !received.is_empty() {
-            *answered = Instant::now();
-        } else if answered.elapsed() >= PROBE_INTERVAL {
-            subscription::read(&session.admin, &self.subscription).await?;
-            *answered = Instant::now();
+        let (pull, prefetch) = (&session.pull, session.prefetch.load(Ordering::Relaxed));
+        if pull.silence(prefetch).await >= Some(MAX_SILENCE) {
+            pull.move_to(self.clients().await?.0).await;
         }
-        let receipt = |id| PubSubReceipt { session: Arc::downgrade(&session), id };
+        pull.allow(prefetch).await;
+        let received = pull.receive(room, wait).await?;
+        if !received.is_empty() {
+            *session.answered.lock().await = Instant::now();
+        }
+        let receipt = |id| PubSubReceipt { pull: Arc::downgrade(pull), id };
         Ok(received.into_iter().map(|delivery| delivery.map_receipt(receipt)).collect())
     }
 
     async fn settle(&self, receipts: &[&Self::Receipt], how: Settle) -> Vec<Settled> {
         join_all(receipts.iter().map(|receipt| async move {
-            match receipt.session.upgrade().as_ref().and_then(|session| session.pull.get()) {
+            match receipt.pull.upgrade() {
                 Some(pull) if how == Settle::Ack => pull.acknowledge(&receipt.id).await,
                 // `close` releases after it ends the stream, which would otherwise receive the message again.
                 Some(_) => Settled::Done,
@@ -213,10 +204,26 @@ impl Source for PubSub {
             .checked_sub(settings.as_ref().and_then(subscription::window).unwrap_or(MAX_RETENTION)))
     }
 
+    /// Only Cloud Monitoring has a count, so this checks only that Pub/Sub answers.
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        let session = self.session().await?;
+        if session.answered.lock().await.elapsed() >= PROBE_INTERVAL {
+            subscription::probe(&session.admin, &self.subscription).await?;
+            *session.answered.lock().await = Instant::now();
+        }
+        Ok(Backlog::default())
+    }
+
+    async fn set_prefetch(&self, messages: usize) {
+        if let Ok(session) = self.session().await {
+            session.prefetch.store(messages, Ordering::Relaxed);
+        }
+    }
+
     async fn close(&self) {
         let session = self.session.lock().await.take();
-        if let Some(pull) = session.as_ref().and_then(|session| session.pull.get()) {
-            pull.close().await;
+        if let Some(session) = session {
+            session.pull.close().await;
         }
     }
 }

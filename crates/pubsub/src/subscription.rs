@@ -9,20 +9,33 @@ use google_cloud_gax::retry_policy::{Aip194Strict, RetryPolicyExt};
 use google_cloud_pubsub::client::SubscriptionAdmin;
 use google_cloud_pubsub::model::Subscription;
 use handstamp_core::error::report;
-use handstamp_core::source::{Demand, SourceError, Terms};
+use handstamp_core::source::{SourceError, Terms};
 
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of attempts that a dead-letter policy allows if it names none.
-const DEFAULT_ATTEMPTS: u32 = 5;
+pub(crate) const DEFAULT_ATTEMPTS: u32 = 5;
 
 /// Returns the settings, or `None` without the permission, which the Subscriber role lacks.
 pub(crate) async fn read(admin: &SubscriptionAdmin, name: &str) -> Result<Option<Subscription>, SourceError> {
+    request(admin, name, &[Code::PermissionDenied]).await
+}
+
+/// Checks that Pub/Sub answers. The quota for this request does not limit pulling.
+pub(crate) async fn probe(admin: &SubscriptionAdmin, name: &str) -> Result<(), SourceError> {
+    request(admin, name, &[Code::PermissionDenied, Code::ResourceExhausted]).await.map(drop)
+}
+
+async fn request(
+    admin: &SubscriptionAdmin,
+    name: &str,
+    ignored: &[Code],
+) -> Result<Option<Subscription>, SourceError> {
     // The default policy retries past the timeout, which would hide the error.
     let request =
         admin.get_subscription().set_subscription(name).with_retry_policy(Aip194Strict.with_attempt_limit(2));
     match tokio::time::timeout(CALL_TIMEOUT, request.send()).await {
         Ok(Ok(settings)) => Ok(Some(settings)),
-        Ok(Err(error)) if code(&error) == Some(Code::PermissionDenied) => Ok(None),
+        Ok(Err(error)) if code(&error).is_some_and(|code| ignored.contains(&code)) => Ok(None),
         Ok(Err(error)) => Err(classify(name, &error)),
         Err(_) => Err(SourceError::unavailable(format!("Pub/Sub did not answer within {CALL_TIMEOUT:?}"))),
     }
@@ -35,7 +48,7 @@ pub(crate) fn window(settings: &Subscription) -> Option<Duration> {
     seconds.max(topic_seconds).try_into().ok().map(Duration::from_secs)
 }
 
-pub(crate) fn terms(settings: Option<&Subscription>, demand: &Demand) -> Terms {
+pub(crate) fn terms(settings: Option<&Subscription>) -> Terms {
     let mut terms = Terms::default();
     let Some(settings) = settings else {
         terms.warnings.push("cannot check the subscription's ordering, retention or dead-letter policy; grant `pubsub.subscriptions.get`".into());
@@ -56,12 +69,8 @@ pub(crate) fn terms(settings: Option<&Subscription>, demand: &Demand) -> Terms {
             policy.dead_letter_topic
         ));
     }
-    if demand.ordered && !settings.enable_message_ordering {
-        terms.warnings.push(
-            "the subscription delivers in any order; create it with message ordering, or set `order = none`"
-                .into(),
-        );
-    }
+    terms.unordered =
+        (!settings.enable_message_ordering).then(|| "create the subscription with message ordering".into());
     if settings.expiration_policy.as_ref().is_none_or(|policy| policy.ttl.is_some()) {
         terms.warnings.push(
             "Pub/Sub deletes the subscription when it is inactive; set its expiration period to `never`"

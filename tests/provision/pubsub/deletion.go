@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"sync"
+	"time"
 
 	pb "cloud.google.com/go/pubsub/v2/apiv1/pubsubpb"
 	"cloud.google.com/go/pubsub/v2/pstest"
@@ -30,6 +31,27 @@ func (p *pull) Recv() (*pb.StreamingPullRequest, error) {
 		p.server.pulls.Store(p, name)
 	}
 	return request, err
+}
+
+// Send removes a message soon after its last delivery. The fake would keep it, and block its ordering key for ever.
+func (p *pull) Send(response *pb.StreamingPullResponse) error {
+	value, _ := p.server.pulls.Load(p)
+	name, _ := value.(string)
+	for _, message := range response.ReceivedMessages {
+		if attempt, id := message.DeliveryAttempt, message.AckId; attempt > 1 {
+			time.AfterFunc(2*time.Second, func() { p.server.removeIfSpent(name, id, attempt) })
+		}
+	}
+	return p.Subscriber_StreamingPullServer.Send(response)
+}
+
+func (s *pubsub) removeIfSpent(name, ackID string, attempt int32) {
+	ctx := context.Background()
+	settings, err := s.GetSubscription(ctx, &pb.GetSubscriptionRequest{Subscription: name})
+	if err == nil && attempt >= settings.GetDeadLetterPolicy().GetMaxDeliveryAttempts() {
+		// This fails only if the subscription has just been deleted.
+		_, _ = s.Acknowledge(ctx, &pb.AcknowledgeRequest{Subscription: name, AckIds: []string{ackID}})
+	}
 }
 
 func (s *pubsub) StreamingPull(stream pb.Subscriber_StreamingPullServer) error {

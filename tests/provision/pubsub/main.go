@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"strings"
+	"time"
 
 	pb "cloud.google.com/go/pubsub/v2/apiv1/pubsubpb"
 	"cloud.google.com/go/pubsub/v2/pstest"
@@ -75,6 +76,8 @@ func main() {
 
 	go func() { log.Fatal(http.ListenAndServeTLS(os.Args[2], os.Args[3], os.Args[4], nil)) }()
 	server := http.Server{Addr: os.Args[1], Protocols: new(http.Protocols)}
+	// Like Pub/Sub, drop a dead connection. The fake would deliver to its streams for ever.
+	server.HTTP2 = &http.HTTP2Config{SendPingTimeout: 10 * time.Second, PingTimeout: 5 * time.Second}
 	server.Protocols.SetHTTP1(true)
 	server.Protocols.SetUnencryptedHTTP2(true)
 	log.Fatal(server.ListenAndServe())

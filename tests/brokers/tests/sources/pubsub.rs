@@ -54,7 +54,8 @@ async fn settings_that_lose_or_reorder_are_reported() -> Result<()> {
     let (source, window) = (risky.source()?, Duration::from_hours(1));
     let terms = source.open(&demand()).await?;
     assert_eq!((terms.delivery_limit, terms.window), (Some(7), Some(window)));
-    for setting in ["dead-letter", "ordering", "expiration"] {
+    assert!(terms.unordered.is_some());
+    for setting in ["dead-letter", "expiration"] {
         assert!(terms.warnings.concat().contains(setting), "{terms:?}");
     }
     let (before, done) = (SystemTime::now(), source.done_until().await?.unwrap());
