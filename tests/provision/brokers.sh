@@ -26,7 +26,7 @@ rabbitmq_install() {
 }
 
 rabbitmq_serve() {
-    local port=$2
+    local port=$2 first=${RABBITMQ_JOIN_PORT:-$2} node=test
     cat >rabbitmq.conf <<CONF
 listeners.tcp.1 = 127.0.0.1:$port
 listeners.ssl.1 = 127.0.0.1:$((port + 1))
@@ -42,13 +42,22 @@ log.console = true
 log.file = false
 CONF
     echo '[rabbitmq_management].' >plugins
-    export PATH=$1/bin:$PATH HOME=$PWD ERL_EPMD_ADDRESS=127.0.0.1 ERL_EPMD_PORT=$((port + 500))
-    export RABBITMQ_NODENAME=test@localhost RABBITMQ_DIST_PORT=$((port + 501)) RABBITMQ_CONFIG_FILE=$PWD/rabbitmq.conf
+    if ((port != first)); then
+        node=test$port
+        cp -f "$(cat "$CACHE/ports/$first")/.erlang.cookie" .
+        cat >>rabbitmq.conf <<CONF
+cluster_formation.peer_discovery_backend = classic_config
+cluster_formation.classic_config.nodes.1 = test@localhost
+cluster_formation.classic_config.nodes.2 = $node@localhost
+CONF
+    fi
+    export PATH=$1/bin:$PATH HOME=$PWD ERL_EPMD_ADDRESS=127.0.0.1 ERL_EPMD_PORT=$((first + 500))
+    export RABBITMQ_NODENAME=$node@localhost RABBITMQ_DIST_PORT=$((port + 501)) RABBITMQ_CONFIG_FILE=$PWD/rabbitmq.conf
     export RABBITMQ_ENABLED_PLUGINS_FILE=$PWD/plugins RABBITMQ_MNESIA_BASE=$PWD/data RABBITMQ_LOG_BASE=$PWD/logs
     # By default, idle Erlang schedulers spin.
     export RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS='+sbwt none +sbwtdcpu none +sbwtdio none'
     # Erlang would start epmd as a daemon, outside the process group.
-    epmd &
+    if ((port == first)); then epmd & fi
     until listening "$ERL_EPMD_PORT"; do sleep 0.05; done
     # With this variable, the script keeps Erlang in the process group too.
     RUNNING_UNDER_SYSTEMD=true "$1/lib/rabbitmq/sbin/rabbitmq-server"

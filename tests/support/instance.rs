@@ -39,6 +39,16 @@ impl Service for Kafka {
     const SETTINGS: &str = "KAFKA_PROPERTIES";
 }
 
+/// A RabbitMQ node.
+#[derive(Debug)]
+pub enum RabbitMq {}
+
+impl Service for RabbitMq {
+    const NAME: &str = "rabbitmq";
+    const ADDRESS: &str = "RABBITMQ_URL";
+    const SETTINGS: &str = "RABBITMQ_JOIN_PORT";
+}
+
 /// A private server with its own state directory. Deleted when dropped.
 #[derive(Debug)]
 pub struct Private<S: Service> {
@@ -54,6 +64,16 @@ pub type PrivatePostgres = Private<Postgres>;
 
 /// A private Kafka broker.
 pub type PrivateKafka = Private<Kafka>;
+
+/// A private RabbitMQ node.
+pub type PrivateRabbitMq = Private<RabbitMq>;
+
+impl PrivateRabbitMq {
+    /// Starts a node that joins the one on this loopback port.
+    pub async fn joining(port: u16) -> Self {
+        Self::with(&port.to_string()).await
+    }
+}
 
 impl PrivatePostgres {
     /// Starts one with more flags of `postgres`, such as `-c max_connections=20`.
@@ -174,7 +194,7 @@ impl<S: Service> Private<S> {
     }
 
     /// The value of an `export NAME=VALUE` line; addresses need no quoting.
-    async fn variable(&self, name: &str) -> String {
+    pub async fn variable(&self, name: &str) -> String {
         let lines = self.run("env").await;
         let value = lines
             .lines()
@@ -191,7 +211,8 @@ impl<S: Service> Private<S> {
             .envs(self.variables.iter().cloned())
             // These variables point to the shared servers.
             .env_remove("DATABASE_URL")
-            .env_remove("KAFKA_BROKERS");
+            .env_remove("KAFKA_BROKERS")
+            .env_remove("RABBITMQ_URL");
         command
     }
 }

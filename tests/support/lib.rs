@@ -25,7 +25,7 @@ use uuid::Uuid;
 pub use cluster::{KafkaCluster, ReplicaState};
 pub use database::TestDatabase;
 pub use eventually::eventually;
-pub use instance::{PrivateKafka, PrivatePostgres};
+pub use instance::{PrivateKafka, PrivatePostgres, PrivateRabbitMq};
 pub use introduce::introduce;
 pub use pooler::Pooler;
 pub use process::{ChildProcess, Signal, binary};

@@ -16,6 +16,11 @@ const SOURCES: [(&str, &str, &str); 5] = [
     ("pubsub", "pubsub", "PUBSUB_EMULATOR_HOST"),
 ];
 
+/// Returns the variable with a source's address.
+pub fn address_variable(source: &str) -> Option<&'static str> {
+    SOURCES.into_iter().find(|(name, ..)| *name == source).map(|(.., variable)| variable)
+}
+
 /// Requires PostgreSQL and Kafka. See [`require_for`].
 pub fn require() -> Result<()> {
     require_for(&["kafka"])

@@ -13,7 +13,7 @@ mod inbox;
 mod kill;
 mod member;
 mod output;
-mod queues;
+pub mod queues;
 mod record;
 mod relay;
 mod statistics;

@@ -36,6 +36,30 @@ pub async fn run(broker: &str, restarts: i32) -> Result<()> {
     }
 }
 
+/// Creates an ordered queue with the delivery limit that its broker has or suggests by default.
+pub async fn run_with_default_limits(broker: &str) -> Result<()> {
+    match broker {
+        "rabbitmq" => serve(RabbitQueue::create("quorum").await?).await,
+        #[cfg(feature = "sqs")]
+        "sqs" => {
+            use handstamp_brokers::sqs::{Emulator, SqsQueue};
+            let (queue, dead) =
+                (SqsQueue::fifo(Emulator::ElasticMq).await?, SqsQueue::fifo(Emulator::ElasticMq).await?);
+            queue.redrive_to(&dead, 10).await?;
+            serve(queue).await.and(dead.delete().await)
+        }
+        #[cfg(feature = "pubsub")]
+        "pubsub" => {
+            use handstamp_brokers::pubsub::PubSubQueue;
+            let dead = PubSubQueue::create().await?;
+            let policy = serde_json::json!({ "deadLetterTopic": dead.topic, "maxDeliveryAttempts": 5 });
+            let settings = serde_json::json!({ "enableMessageOrdering": true, "deadLetterPolicy": policy });
+            serve(PubSubQueue::with_settings(settings).await?).await.and(dead.delete().await)
+        }
+        _ => run(broker, 0).await,
+    }
+}
+
 async fn serve(queue: impl Queue) -> Result<()> {
     println!("{}", queue.name());
     let answered = answer(&queue).await;

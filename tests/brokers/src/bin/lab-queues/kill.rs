@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
-use handstamp::source::{Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
+use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp::{EventId, Json, Message, Source, Worker, idempotent};
 use serde_json::Value;
 use sqlx::{PgConnection, PgPool};
@@ -64,9 +64,9 @@ fn event_id(message: &Message) -> String {
 }
 
 /// Prints a source's deliveries and delays its acknowledgements.
-struct Observed<S> {
-    source: S,
-    ack_delay: Duration,
+pub struct Observed<S> {
+    pub source: S,
+    pub ack_delay: Duration,
 }
 
 #[async_trait]
@@ -98,6 +98,14 @@ impl<S: Source> Source for Observed<S> {
 
     async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         self.source.done_until().await
+    }
+
+    async fn backlog(&self) -> Result<Backlog, SourceError> {
+        self.source.backlog().await
+    }
+
+    async fn set_prefetch(&self, messages: usize) {
+        self.source.set_prefetch(messages).await;
     }
 
     async fn close(&self) {

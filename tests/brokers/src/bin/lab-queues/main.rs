@@ -1,8 +1,9 @@
-//! The processes of `lab kill --source` and `lab queues` that need a broker's client. The lab builds and starts them.
+//! The processes of `lab kill --source`, `lab soak --source` and `lab queues` that need a broker's client. The lab builds and starts them.
 
 mod fixture;
 mod handwritten;
 mod kill;
+mod soak;
 mod wallet;
 
 use std::time::Duration;
@@ -23,9 +24,10 @@ async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_env_filter("warn").with_writer(std::io::stderr).init();
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["fixture", broker, "soak"] => fixture::run_with_default_limits(broker).await,
         ["fixture", broker, restarts] => fixture::run(broker, restarts.parse()?).await,
         ["consume", broker, queue, variant] => consume(broker, queue, variant).await,
-        _ => bail!("usage: lab-queues fixture BROKER RESTARTS | consume BROKER QUEUE VARIANT"),
+        _ => bail!("usage: lab-queues fixture BROKER RESTARTS|soak | consume BROKER QUEUE VARIANT"),
     }
 }
 
@@ -57,6 +59,8 @@ async fn run(source: impl Source, pool: PgPool, variant: &str) -> Result<()> {
     match variant {
         "default" => Ok(Worker::builder(pool).consume_from::<wallet::credit>(source).run().await?),
         "order_key" => Ok(Worker::builder(pool).consume_from::<wallet::credit_by_key>(source).run().await?),
+        "soak" => soak::run(source, pool, false).await,
+        "soak_by_key" => soak::run(source, pool, true).await,
         "kill_inbox" => kill::with_inbox(source, pool).await,
         "kill_no_inbox" => kill::without_inbox(source, pool).await,
         _ => bail!("unknown variant `{variant}`"),

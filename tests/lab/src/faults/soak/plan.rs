@@ -21,6 +21,7 @@ const WAVES: usize = 3;
 /// Everything that a seed determines.
 #[derive(Clone, Debug, Serialize)]
 pub struct Plan {
+    #[serde(skip)]
     pub seed: u64,
     pub theme: Theme,
     pub handler: Handler,

@@ -16,30 +16,31 @@ const EXAMPLES: usize = 3;
 
 /// Violation counts. Records that a stuck worker never reached also count as lost.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-struct Violations {
+pub struct Violations {
     /// Events without their effect, and writes that a trigger dropped.
-    lost: u64,
-    twice: u64,
-    out_of_order: u64,
-    stuck: u64,
+    pub lost: u64,
+    pub twice: u64,
+    pub out_of_order: u64,
+    pub stuck: u64,
     /// Valid events that the workers did not recover from the dead letters in time.
-    left_parked: u64,
+    pub left_parked: u64,
     /// Partitions, per consumer, in which records waited for over a minute under a ready worker.
-    false_ready: u64,
+    pub false_ready: u64,
     /// The oracle's remaining checks, such as wrong dead letters and offsets committed early.
     #[serde(rename = "other_violations")]
-    other: u64,
+    pub other: u64,
 }
 
 /// The plan and the result of one seed.
 #[derive(Debug, Serialize)]
-pub struct SeedReport {
+pub struct SeedReport<P = Plan> {
+    seed: u64,
     #[serde(flatten)]
-    plan: Plan,
+    plan: P,
     #[serde(flatten)]
-    violations: Violations,
-    events: u64,
-    redeliveries: u64,
+    pub violations: Violations,
+    pub events: u64,
+    pub redeliveries: u64,
     pub faults_hit: usize,
     /// Stalls that the surviving workers logged before the faults ended. These are not violations.
     pub stalls_during_faults: usize,
@@ -52,19 +53,20 @@ pub struct SeedReport {
 
 /// Totals over all seeds.
 #[derive(Debug, Serialize)]
-pub struct SoakSummary {
+pub struct SoakSummary<P> {
     experiment: &'static str,
     #[serde(flatten)]
     violations: Violations,
     events: u64,
     seconds: u64,
     failed_seeds: Vec<u64>,
-    seeds: Vec<SeedReport>,
+    seeds: Vec<SeedReport<P>>,
 }
 
-impl SeedReport {
-    pub fn new(plan: Plan) -> Self {
+impl<P> SeedReport<P> {
+    pub fn new(seed: u64, plan: P) -> Self {
         Self {
+            seed,
             plan,
             violations: Violations::default(),
             events: 0,
@@ -123,9 +125,9 @@ impl SeedReport {
     }
 }
 
-impl SoakSummary {
-    pub fn new(seeds: Vec<SeedReport>, elapsed: Duration) -> Self {
-        let sum = |count: fn(&SeedReport) -> u64| seeds.iter().map(count).sum();
+impl<P> SoakSummary<P> {
+    pub fn new(seeds: Vec<SeedReport<P>>, elapsed: Duration) -> Self {
+        let sum = |count: fn(&SeedReport<P>) -> u64| seeds.iter().map(count).sum();
         Self {
             experiment: "soak",
             violations: Violations {
@@ -139,7 +141,7 @@ impl SoakSummary {
             },
             events: sum(|seed| seed.events),
             seconds: elapsed.as_secs(),
-            failed_seeds: seeds.iter().filter(|seed| seed.failed()).map(|seed| seed.plan.seed).collect(),
+            failed_seeds: seeds.iter().filter(|seed| seed.failed()).map(|seed| seed.seed).collect(),
             seeds,
         }
     }
@@ -160,16 +162,18 @@ impl fmt::Display for Violations {
     }
 }
 
-impl fmt::Display for SeedReport {
+impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { plan, violations, faults_hit, seconds, .. } = self;
-        let Plan { seed, theme, handler, protocol, workers, backlog, .. } = plan;
+        let Self { theme, handler, protocol, workers, backlog, .. } = self;
+        write!(f, "{theme:?}, {handler:?}, {protocol:?}, workers {workers}, backlog {backlog:?}")
+    }
+}
+
+impl<P: fmt::Display> fmt::Display for SeedReport<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { seed, plan, violations, faults_hit, seconds, .. } = self;
         let outcome = if self.failed() { "FAILED" } else { "ok" };
-        write!(
-            f,
-            "seed {seed} {outcome} in {seconds} s: {theme:?}, {handler:?}, {protocol:?}, workers {workers}, \
-             backlog {backlog:?}, faults {faults_hit}; {violations}"
-        )?;
+        write!(f, "seed {seed} {outcome} in {seconds} s: {plan}, faults {faults_hit}; {violations}")?;
         if let Some(failure) = self.failures.first().and_then(|failure| failure.lines().next()) {
             write!(f, "; {failure}")?;
         }
@@ -177,7 +181,7 @@ impl fmt::Display for SeedReport {
     }
 }
 
-impl fmt::Display for SoakSummary {
+impl<P> fmt::Display for SoakSummary<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { violations, events, seconds, failed_seeds, seeds, .. } = self;
         write!(

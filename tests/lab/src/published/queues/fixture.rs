@@ -27,8 +27,25 @@ pub struct QueueFixture {
 impl QueueFixture {
     /// Creates a queue whose delivery limit, if it has one, allows this many consumer restarts.
     pub async fn create(program: &Path, broker: &str, restarts: u64) -> Result<Self> {
+        Self::start(program, broker, &restarts.to_string(), &[]).await
+    }
+
+    /// Creates an ordered queue with the broker's default limits, on the server that these variables name.
+    pub async fn with_default_limits(
+        program: &Path,
+        broker: &str,
+        server: &[(&str, String)],
+    ) -> Result<Self> {
+        Self::start(program, broker, "soak", server).await
+    }
+
+    async fn start(program: &Path, broker: &str, limit: &str, server: &[(&str, String)]) -> Result<Self> {
         let mut command = Command::new(program);
-        command.args(["fixture", broker, &restarts.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .args(["fixture", broker, limit])
+            .envs(server.iter().cloned())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         // In its own group, it survives Ctrl-C long enough to delete the queue.
         let mut process = command
             .process_group(0)
@@ -41,13 +58,18 @@ impl QueueFixture {
 
     /// Publishes deposits, and returns their event ids once the broker has confirmed them.
     pub async fn publish(&mut self, count: u64) -> Result<Vec<String>> {
+        self.publish_padded(count, 0).await
+    }
+
+    /// The same, with this many spaces after each payload.
+    pub async fn publish_padded(&mut self, count: u64, padding: usize) -> Result<Vec<String>> {
         let mut messages = Vec::new();
         for number in self.published..self.published + count {
             let deposit = deposit(number, ACCOUNTS)?;
             messages.push([
                 Uuid::new_v4().to_string(),
                 deposit.account.to_string(),
-                serde_json::to_string(&deposit)?,
+                serde_json::to_string(&deposit)? + &" ".repeat(padding),
             ]);
         }
         self.request(&messages).await?;
@@ -72,7 +94,8 @@ impl QueueFixture {
         Ok(())
     }
 
-    async fn request(&mut self, messages: &[[String; 3]]) -> Result<u64> {
+    /// Publishes each event id, key and payload, and returns the backlog.
+    pub async fn request(&mut self, messages: &[[String; 3]]) -> Result<u64> {
         let input = self.process.stdin.as_mut().context("the fixture has no input")?;
         input.write_all((serde_json::to_string(messages)? + "\n").as_bytes()).await?;
         Ok(reply(&mut self.replies).await?.parse()?)

@@ -25,6 +25,8 @@ const TARGETS: [Target; 3] = [
     ("default", "handwritten_concurrent", 3.0),
 ];
 const PUBLISH_CHUNK: u64 = 20_000;
+const LARGE_MESSAGES: u64 = 600;
+const LARGE_BYTES: usize = 500_000;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("charts", |argument| argument.hide(true)))]
@@ -69,8 +71,31 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
             Comparison { experiment: "queues", source, variants: &VARIANTS, targets: &TARGETS, samples };
         arguments.output.print(&[report.json()], &report)?;
         queue.delete().await?;
+        let peak_mb = measure_large(QueueFixture::create(&program, source, 1).await?).await?;
+        let json = serde_json::json!({ "experiment": "queues_large_messages", "source": source, "peak_mb": peak_mb });
+        arguments.output.print(
+            &[json],
+            &format!("{source}: {peak_mb:.0} MB at most with messages of {LARGE_BYTES} bytes\n"),
+        )?;
     }
     Ok(Vec::new())
+}
+
+/// Returns the peak memory on large messages. Small ones come first, so that the prefetch has grown when they arrive.
+async fn measure_large(mut queue: QueueFixture) -> Result<f64> {
+    queue.publish(PUBLISH_CHUNK).await?;
+    for _ in 0..LARGE_MESSAGES / 20 {
+        queue.publish_padded(20, LARGE_BYTES).await?;
+    }
+    let (mut books, started) = (Books::open().await?, Instant::now());
+    let member = Member::from(ChildProcess::spawn(queue.consumer("default", &books.url())));
+    while books.credited().await? < PUBLISH_CHUNK + LARGE_MESSAGES {
+        ensure!(started.elapsed() < Duration::from_mins(5), "the worker did not finish the large messages");
+        sleep(Duration::from_millis(200)).await;
+    }
+    let peak_mb = member.peak_mb()?;
+    member.stop().await;
+    queue.delete().await.map(|()| peak_mb)
 }
 
 async fn measure(queue: &mut QueueFixture, variant: &'static str, duration: Duration) -> Result<Sample> {
