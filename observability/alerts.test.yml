@@ -668,6 +668,33 @@ tests:
                 the credentials.
               runbook: docs/runbook.md#handstampsourcefailing
 
+  - name: a reconnect ends one stall of a queue, but not the next
+    interval: 1m
+    input_series:
+      - series: 'handstamp_source_stalled{consumer="x", source="q", instance="a"}'
+        values: '0 1 1 0x6 1x9 0x5'
+      - series: 'handstamp_source_stalled{consumer="x", source="q", instance="b"}'
+        values: '0x25'
+      - series: 'handstamp_source_stalled{consumer="x", source="healthy", instance="a"}'
+        values: '0x25'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: HandstampSourceStalled
+        exp_alerts: []
+      - eval_time: 13m
+        alertname: HandstampSourceStalled
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x, source: q }
+            exp_annotations:
+              summary: "x receives nothing from q"
+              description: >-
+                Messages wait in the broker, or the worker cannot probe the queue, and reconnecting has not helped. Find
+                the reason in /readyz or the log, then check the broker and the queue's other clients.
+              runbook: docs/runbook.md#handstampsourcestalled
+      - eval_time: 22m
+        alertname: HandstampSourceStalled
+        exp_alerts: []
+
   - name: a worker restarts, and later disappears
     interval: 1m
     input_series:

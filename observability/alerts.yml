@@ -360,6 +360,18 @@ groups:
             credentials.
           runbook: docs/runbook.md#handstampsourcefailing
 
+      - alert: HandstampSourceStalled
+        expr: max by (consumer, source) (handstamp_source_stalled) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.consumer }} receives nothing from {{ $labels.source }}"
+          description: >-
+            Messages wait in the broker, or the worker cannot probe the queue, and reconnecting has not helped. Find the
+            reason in /readyz or the log, then check the broker and the queue's other clients.
+          runbook: docs/runbook.md#handstampsourcestalled
+
       # The range outlives a dead process's series. Any one worker of the consumer keeps this silent.
       - alert: HandstampNoWorker
         expr: time() - max by (consumer) (max_over_time(handstamp_heartbeat_timestamp_seconds[1d])) > 300
