@@ -671,11 +671,9 @@ tests:
   - name: a reconnect ends one stall of a queue, but not the next
     interval: 1m
     input_series:
-      - series: 'handstamp_source_stalled{consumer="x", source="q", instance="a"}'
+      - series: 'handstamp_source_stalled{consumer="x", source="q"}'
         values: '0 1 1 0x6 1x9 0x5'
-      - series: 'handstamp_source_stalled{consumer="x", source="q", instance="b"}'
-        values: '0x25'
-      - series: 'handstamp_source_stalled{consumer="x", source="healthy", instance="a"}'
+      - series: 'handstamp_source_stalled{consumer="x", source="healthy"}'
         values: '0x25'
     alert_rule_test:
       - eval_time: 2m
