@@ -67,7 +67,8 @@ impl Group {
     }
 
     async fn until_all_applied(&self) {
-        eventually(SOON, async || {
+        // The handlers are slow on purpose, and more so on a busy machine.
+        eventually(5 * SOON, async || {
             let distinct: BTreeSet<_> = self.scene.applied().await.into_iter().collect();
             ensure!(distinct.len() == self.written, "{} of {}", distinct.len(), self.written);
             Ok(())

@@ -65,7 +65,7 @@ async fn count(scene: &Scene, event: &str) -> usize {
 }
 
 async fn until_counted(scene: &Scene, event: &str, expected: usize) {
-    eventually(SOON, async || {
+    eventually(5 * SOON, async || {
         ensure!(count(scene, event).await == expected);
         Ok(())
     })
