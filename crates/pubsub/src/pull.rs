@@ -70,14 +70,15 @@ impl Pull {
     /// Opens further streams on this connection. The old ones stay open for as long as they hold messages.
     pub async fn move_to(&self, subscriber: Subscriber) {
         (*self.subscriber.lock().await, *self.heard.lock().await) = (subscriber, Instant::now());
-        self.streams.lock().await.retain_mut(|stream| {
-            let (is_used, shutdown) = (Arc::strong_count(&stream.usage) > 1, stream.shutdown.clone());
-            if !is_used {
-                tokio::spawn(async move { timeout(CLOSE_TIMEOUT, shutdown.shutdown()).await });
-            }
-            stream.limit = 0;
-            is_used
-        });
+        self.streams.lock().await.iter_mut().for_each(|stream| stream.limit = 0);
+    }
+
+    /// Closes the replaced streams that hold no message. They would otherwise keep pulling beyond the prefetch.
+    pub async fn close_replaced(&self) {
+        let is_unused = |stream: &mut Stream| stream.limit == 0 && Arc::strong_count(&stream.usage) == 1;
+        for Stream { shutdown, .. } in self.streams.lock().await.extract_if(.., is_unused) {
+            tokio::spawn(async move { timeout(CLOSE_TIMEOUT, shutdown.shutdown()).await });
+        }
     }
 
     /// Adds a stream if the others allow fewer messages. A stream's limit is fixed, and closing it returns its messages.

@@ -172,9 +172,12 @@ impl Source for PubSub {
     ) -> Result<Vec<Delivery<Self::Receipt>>, SourceError> {
         let session = self.session().await?;
         let (pull, prefetch) = (&session.pull, session.prefetch.load(Ordering::Relaxed));
-        if pull.silence(prefetch).await >= Some(MAX_SILENCE) {
-            pull.move_to(self.clients().await?.0).await;
+        if pull.silence(prefetch).await >= Some(MAX_SILENCE)
+            && let Ok((subscriber, _)) = self.clients().await
+        {
+            pull.move_to(subscriber).await;
         }
+        pull.close_replaced().await;
         pull.allow(prefetch).await;
         let received = pull.receive(room, wait).await?;
         if !received.is_empty() {
