@@ -12,6 +12,7 @@ use tracing::{Instrument as _, error, info, warn};
 
 use super::erased::{AnyReceipt, AnySource};
 use super::feed::{Binding, Feed, Item, Items, JobEnd, lock};
+use super::start_gate::StartGate;
 use super::terms;
 use crate::context::{WorkerContext, stopped};
 use crate::error::WorkerError;
@@ -20,13 +21,13 @@ use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp_flow::queue::{
-    Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch, start_delay,
+    Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch,
 };
 use handstamp_flow::{BatchMode, Cause, Disposition, Order, OrderKey};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::queues::{QueueReport, Starts};
+use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::{Store, pending, queues, readers};
 use handstamp_ops::batching::BatchModeReporter;
 use handstamp_ops::health::QueueHealth;
@@ -65,8 +66,7 @@ pub(crate) struct BrokerFeed<DB: Store> {
     unrestored: Mutex<Vec<(Vec<i64>, u32)>>,
     /// Set once the first receive may begin.
     may_receive: OnceCell<()>,
-    /// Holds back handlers until the first messages are safe. In a crash loop, those are the ones that need a rescue.
-    starting: Mutex<Option<watch::Receiver<()>>>,
+    start_gate: StartGate,
     hasher: RandomState,
     jobs: JobMetrics,
     pub(super) metrics: QueueMetrics,
@@ -97,7 +97,7 @@ impl<DB: Store> BrokerFeed<DB> {
             reconnect: Notify::new(),
             unrestored: Mutex::default(),
             may_receive: OnceCell::new(),
-            starting: Mutex::default(),
+            start_gate: StartGate::default(),
             hasher: RandomState::new(),
             jobs: JobMetrics::new(consumer, &name),
             metrics: QueueMetrics::new(consumer, &name),
@@ -112,7 +112,9 @@ impl<DB: Store> BrokerFeed<DB> {
                 WorkerError::Source(text)
             }
         })?;
-        *lock(&this.starting) = this.limits().deliveries.map(|_| context.rescues.subscribe());
+        if this.has_limit() {
+            this.start_gate.hold_handlers(&this.binding);
+        }
         Ok(Arc::new(this))
     }
 
@@ -234,33 +236,14 @@ impl<DB: Store> BrokerFeed<DB> {
                 }
                 Err(failure) => failure.to_string(),
             };
-            lock(&self.starting).take();
+            self.start_gate.release_handlers();
             self.disconnected(&SourceError::Misconfigured(reason));
             tokio::time::sleep(context.intervals.replay_poll).await;
         }
     }
 
-    /// Waits if the last workers died too soon to save their messages, and counts this one among them until it has.
-    async fn outlast_restart_loop(&self) -> Result<(), Failure> {
-        let Binding { context, consumer, id, name, .. } = &self.binding;
-        if self.limits().deliveries.is_none() {
-            return Ok(());
-        }
-        let starts = queues::starts(&context.pool, (*id, name), Starts::Read).await?;
-        let delay = Duration::from(start_delay(starts));
-        if !delay.is_zero() {
-            let (consumer, source) = (consumer.name(), &**name);
-            warn!(
-                consumer,
-                source,
-                starts,
-                "workers died just after they began to receive; waiting {delay:?} to save deliveries"
-            );
-            lock(&self.starting).take();
-            tokio::time::sleep(delay).await;
-        }
-        *lock(&self.starting) = Some(context.rescues.subscribe());
-        queues::starts(&context.pool, (*id, name), Starts::Increment).await.map(drop)
+    fn has_limit(&self) -> bool {
+        self.limits().deliveries.is_some()
     }
 
     fn keeps_order(&self) -> bool {
@@ -390,7 +373,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             let wait = if self.may_receive.initialized() { LONG_POLL } else { FIRST_POLL };
             let prepare = async || {
                 self.wait_for_stored().await;
-                self.outlast_restart_loop().await.map_err(SourceError::unavailable)
+                self.start_gate.before_first_poll(&self.binding, self.has_limit()).await.map_err(SourceError::unavailable)
             };
             self.may_receive.get_or_try_init(prepare).await?;
             limited(self.source.receive(room, wait)).await
@@ -409,6 +392,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         }
         let deliveries = received.inspect_err(|error| self.disconnected(error)).ok()?;
         self.reveal_limit(&deliveries);
+        self.start_gate.after_poll(&self.binding, deliveries.is_empty(), self.has_limit()).await;
         self.has_received.fetch_or(!deliveries.is_empty(), Ordering::Relaxed);
         self.update_health(|queue| {
             queue.stalled.take_if(|_| !deliveries.is_empty());
@@ -455,18 +439,12 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
 
     async fn close(&self) {
         self.is_open.send_replace(false);
-        lock(&self.starting).take();
+        self.start_gate.release_handlers();
         let _unanswered = timeout(CLOSE_TIMEOUT, self.source.close()).await;
     }
 
     async fn first_messages_are_safe(&self) {
-        let Binding { context, id, name, .. } = &self.binding;
-        if self.may_receive.initialized()
-            && let Err(error) = queues::starts(&context.pool, (*id, name), Starts::Clear).await
-        {
-            tracing::debug!(%error, "failed to record a safe start; the next worker waits briefly");
-        }
-        lock(&self.starting).take();
+        self.start_gate.open(&self.binding).await;
     }
 
     async fn probe(&self) -> bool {

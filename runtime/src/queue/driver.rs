@@ -48,8 +48,8 @@ struct QueueDriver<F: Feed> {
     identities: HashMap<String, Ticket>,
     /// The latest failure of each message, kept for its dead letter.
     causes: HashMap<Ticket, (Reason, String)>,
-    /// The start and size of each running job, and its hold on the worker's handlers if it stores messages.
-    running: BTreeMap<JobId, (Instant, usize, Option<watch::Receiver<()>>)>,
+    /// The start and size of each running job.
+    running: BTreeMap<JobId, (Instant, usize)>,
     next_ticket: u64,
     cancel_receive: StopSignal,
     cancel_jobs: StopSignal,
@@ -67,7 +67,9 @@ pub(crate) async fn run<F: Feed>(
     inspect.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut paused, consumer) = (feed.binding().context.pauses.subscribe(), feed.binding().consumer.name());
     let (mut driver, mut is_stopping) = (QueueDriver::new(feed), false);
-    let (mut is_starting, mut arrived_by) = (driver.feed.limits().deliveries.is_some(), None);
+    let (mut is_starting, mut arrived_by) = (true, None);
+    // Holds back the worker's handlers.
+    let mut rescue: Option<watch::Receiver<()>> = None;
     let mut now = Instant::now();
     while !driver.scheduler.is_finished() {
         let wakeup = driver.scheduler.next_wakeup().map(|at| driver.zero + Duration::from(at));
@@ -87,19 +89,23 @@ pub(crate) async fn run<F: Feed>(
             () = sleep_until(arrived_by.filter(|at| *at > now)) => QueueEvent::Tick,
         };
         now = Instant::now();
-        if let QueueEvent::Received(arrivals) = &event {
-            arrived_by.get_or_insert(now + if arrivals.is_empty() { Duration::ZERO } else { ARRIVAL_TIME });
+        if matches!(&event, QueueEvent::Received(arrivals) if !arrivals.is_empty()) {
+            arrived_by.get_or_insert(now + ARRIVAL_TIME);
         }
-        for action in driver.scheduler.step(driver.zero.elapsed().into(), event) {
+        let actions = driver.scheduler.step(driver.zero.elapsed().into(), event);
+        let rescues = &driver.feed.binding().context.rescues;
+        rescue = driver.scheduler.is_rescuing().then(|| rescue.take().unwrap_or_else(|| rescues.subscribe()));
+        for action in actions {
             driver.act(action);
         }
-        let has_arrived = arrived_by.is_some_and(|at| at <= now || driver.scheduler.is_finished());
-        if is_starting && has_arrived && driver.running.values().all(|(.., rescue)| rescue.is_none()) {
+        let is_safe = arrived_by.is_some_and(|at| at <= now) && rescue.is_none();
+        if is_starting && (is_safe || driver.scheduler.is_finished()) {
             let feed = Arc::clone(&driver.feed);
             is_starting = false;
             driver.writes.spawn(async move { feed.first_messages_are_safe().await });
         }
     }
+    drop(rescue);
     driver.inspect();
     driver.feed.binding().connections.release();
     let _abandoned = tokio::time::timeout(SHUTDOWN_TIMEOUT, driver.writes.join_all()).await;
@@ -293,8 +299,7 @@ impl<F: Feed> QueueDriver<F> {
             }
         };
         let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
-        let rescue = job.store.map(|_| feed.binding().context.rescues.subscribe());
-        self.running.insert(job.id, (Instant::now(), items.len(), rescue));
+        self.running.insert(job.id, (Instant::now(), items.len()));
         // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.
         let running = tokio::spawn(async move {
             let result = job::run(&*feed, &job, &items, task, cancel).await;
@@ -327,7 +332,7 @@ impl<F: Feed> QueueDriver<F> {
         if let Some(error) = &stuck {
             lock(log).stuck(consumer.name(), name, error);
         }
-        for (started, messages, _) in self.running.values() {
+        for (started, messages) in self.running.values() {
             lock(log).check_running(consumer.name(), &consumer.options(), name, *messages, started.elapsed());
         }
         let overdue = snapshot

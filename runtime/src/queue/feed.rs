@@ -138,7 +138,7 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     async fn close(&self) {}
 
-    /// Called once if there is a delivery limit, when the first messages have arrived and none is left to rescue.
+    /// Called once: when the first messages have arrived and none is left to rescue, or else at the end.
     async fn first_messages_are_safe(&self) {}
 
     /// Returns whether it is worth receiving and running messages, as far as the database is concerned.

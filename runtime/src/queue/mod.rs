@@ -7,6 +7,7 @@ mod feed;
 mod held;
 mod job;
 mod monitor;
+mod start_gate;
 mod terms;
 
 pub(crate) use broker::BrokerFeed;

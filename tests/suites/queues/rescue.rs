@@ -169,3 +169,24 @@ async fn a_worker_waits_after_others_died_too_soon_to_save_their_messages() {
     last.stop().await.unwrap();
     assert_eq!(starts().await, Some(0));
 }
+
+#[tokio::test]
+async fn only_received_messages_end_a_restart_loop() {
+    let scene = limited(10).await;
+    let start = || Running::start(scene.worker().consume_from::<patient>(scene.queue.source()));
+    let starts = async || {
+        sqlx::query_scalar::<_, i32>("SELECT starts FROM handstamp.queues").fetch_one(scene.pool()).await.ok()
+    };
+    let first = start();
+    until(async || starts().await.is_some()).await;
+    first.stop().await.unwrap();
+    scene.execute("UPDATE handstamp.queues SET starts = 1").await;
+    let idle = start();
+    until(async || starts().await == Some(2)).await;
+    until(async || starts().await < Some(2)).await;
+    assert_eq!(starts().await, Some(1));
+    scene.publish("late", "a");
+    assert_eq!(scene.effects(1).await, ["late"]);
+    until(async || starts().await == Some(0)).await;
+    idle.stop().await.unwrap();
+}

@@ -255,6 +255,9 @@ impl QueueScheduler {
             entry.retry.failed(policy, outcome, report, self.config.seed, job.id)
         };
         entry.max_batch = 1;
+        if job.crashes.is_some() {
+            entry.crashes = entry.crashes.map(|_| job.crashes_after(outcome, report));
+        }
         // Stored predecessors report their own failures.
         if !report.is_behind_stored {
             entry.retrying_since.get_or_insert(self.now);

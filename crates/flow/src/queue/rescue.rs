@@ -22,6 +22,16 @@ pub fn start_delay(unsafe_starts: u32) -> Millis {
 }
 
 impl QueueScheduler {
+    /// Returns whether messages are on their way to the database, and not merely waiting for a handler to return.
+    #[must_use]
+    pub fn is_rescuing(&self) -> bool {
+        let is_rescued = |ticket| self.backlog.entries.get(ticket).is_some_and(|entry| entry.is_rescued);
+        let jobs = || self.jobs.values().map(|(job, _)| job);
+        self.backlog.rescued > 0
+            && (jobs().any(|job| job.store.is_some())
+                || !jobs().any(|job| job.park.is_none() && job.tickets.iter().any(is_rescued)))
+    }
+
     /// A stored message that keeps failing is parked, which the other policies forbid.
     pub(super) fn may_rescue(&self) -> bool {
         self.config.retry.on_failure == OnFailure::Park

@@ -161,3 +161,31 @@ fn the_prefetch_shrinks_for_large_messages_and_without_order_for_a_slow_handler(
     assert_eq!(prefetch(Order::Partition, 1 << 16), Some(8));
     assert_eq!(prefetch(Order::None, 100), Some(16));
 }
+
+#[test]
+fn a_rescue_lasts_until_its_store_succeeds() {
+    let mut scheduler = scheduler(HoldLimits { deliveries: Some(5), ..HoldLimits::default() });
+    let arrival = Arrival { redelivered: true, deliveries: Some(4), ..Arrival::default() };
+    let job = started(scheduler.step(Millis(0), received(0..1, arrival)))[0].id;
+    let finished = |job, outcome| QueueEvent::Finished { job, outcome, report: JobReport::default() };
+    assert_eq!(started(scheduler.step(Millis(0), finished(job, Outcome::Environment))), []);
+    assert!(scheduler.is_rescuing());
+    let mut retry = started(scheduler.step(Millis(5_000), QueueEvent::Tick));
+    retry.extend(started(scheduler.step(Millis(5_000), QueueEvent::Probed(true))));
+    scheduler.step(Millis(5_000), finished(retry[0].id, Outcome::Done));
+    assert!(!scheduler.is_rescuing());
+}
+
+#[test]
+fn a_suspect_waits_for_its_last_try_and_is_cleared_by_an_ordinary_failure() {
+    let mut scheduler = scheduler(HoldLimits::default());
+    let mut step = |now, event| started(scheduler.step(Millis(now), event));
+    let job = step(0, received(0..1, Arrival { redelivered: true, ..Arrival::default() }))[0].id;
+    assert_eq!(step(0, QueueEvent::Suspected { job, crashes: vec![2] }), []);
+    let last = step(3_000, QueueEvent::Tick).remove(0);
+    assert!(last.isolated);
+    let report = JobReport { in_handler: true, ..JobReport::default() };
+    step(3_000, QueueEvent::Finished { job: last.id, outcome: Outcome::Failed, report });
+    let retry = step(60_000, QueueEvent::Tick).remove(0);
+    assert_eq!((retry.isolated, retry.crashes), (false, Some(0)));
+}

@@ -184,6 +184,7 @@ pub async fn set_prefetch<DB: Store>(
 pub enum Starts {
     Read,
     Increment,
+    Decrement,
     Clear,
 }
 
@@ -196,6 +197,7 @@ pub async fn starts<DB: Store>(
     let added = match change {
         Starts::Read => Some(0),
         Starts::Increment => Some(1),
+        Starts::Decrement => Some(-1),
         Starts::Clear => None,
     };
     let count =

@@ -53,7 +53,7 @@ impl QueueStore for Sqlite {
         added: Option<i32>,
     ) -> sqlx::Result<Option<i32>> {
         let update = sqlx::query_scalar(
-            "UPDATE handstamp_queues SET starts = coalesce(starts + ?3, 0) WHERE consumer = ?1 AND source = ?2 RETURNING starts",
+            "UPDATE handstamp_queues SET starts = max(coalesce(starts + ?3, 0), 0) WHERE consumer = ?1 AND source = ?2 RETURNING starts",
         );
         update.bind(consumer.0).bind(source).bind(added).fetch_optional(connection).await
     }
