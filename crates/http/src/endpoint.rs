@@ -21,7 +21,7 @@ use crate::{Signature, Verifier as _, VerifyError};
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::Message;
 use handstamp_inbox::apply::Disposition;
-use handstamp_inbox::failure::{Failure, FailureKind, report};
+use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_ops::limiter::Limiter;
 use handstamp_ops::metrics::{Verification, WebhookMetrics};
 use handstamp_ops::spans;
@@ -137,7 +137,7 @@ impl Endpoint {
     /// Counts an event's result and logs a failure. Returns only what the sender may learn.
     fn record(&self, result: Result<Disposition, Failure>) -> Result<&'static str, FailureKind> {
         let result = result.map(Disposition::as_str).map_err(|failure| {
-            let error = Escaped(report(&failure));
+            let error = Escaped(&failure);
             warn!(
                 consumer = self.consumer,
                 "failed to apply a webhook event; the sender must retry: {error}"

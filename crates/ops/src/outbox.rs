@@ -9,7 +9,7 @@ use tracing::{info, warn};
 use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, Relayed};
 use crate::tasks::MaintenanceTask;
-use handstamp_core::error::BoxError;
+use handstamp_core::error::{BoxError, report};
 use handstamp_core::escape::Escaped;
 use handstamp_core::sink::{KAFKA, NewEvent, RefusalScope, Sent, Sink};
 use handstamp_flow::Millis;
@@ -159,7 +159,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             Ok(Ok(results)) => {
                 format!("the sink returned {} result(s) for {} event(s)", results.len(), events.len())
             }
-            Ok(Err(error)) => error.to_string(),
+            Ok(Err(error)) => report(&*error),
             Err(_) => "the broker did not respond in time".to_owned(),
         };
         events.iter().map(|_| Sent::Unknown(error.clone())).collect()

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::HandlerSpec;
 use super::instance::HandlerInstance;
 use super::spec::{Input, Target};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{BoxError, Failure, FailureKind, report};
 use crate::store::{Inbox, Store};
 
 /// Completes when the job is cancelled.
@@ -78,9 +78,9 @@ async fn classified<DB: Store>(result: Result<(), Failure>, inbox: &mut Inbox<DB
 }
 
 /// Runs user code that reads a message, converting an error or panic into text.
-pub(super) fn caught<T, E: ToString>(read: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
+pub(super) fn caught<T, E: Into<BoxError>>(read: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
     match catch_unwind(AssertUnwindSafe(read)) {
-        Ok(result) => result.map_err(|error| error.to_string()),
+        Ok(result) => result.map_err(|error| report(&*error.into())),
         Err(panic) => Err(format!("panicked: {}", panic_text(&*panic))),
     }
 }

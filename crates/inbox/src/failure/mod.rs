@@ -176,16 +176,17 @@ impl Failure {
     }
 }
 
+/// Prints the whole chain of causes.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if f.alternate() { f.write_str(&report(&*self.error)) } else { f.pad(&describe(&*self.error)) }
+        f.pad(&report(&*self.error))
     }
 }
 
 /// Prints the message, because a `main` that returns an error shows its `Debug` form.
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", Escaped(&report(self)))
+        write!(f, "{}", Escaped(self))
     }
 }
 

@@ -15,6 +15,7 @@ use tracing::{info, warn};
 use crate::limiter::Limiter;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
+use handstamp_inbox::failure::report;
 use handstamp_inbox::handler::Options;
 use handstamp_inbox::store::consumers::ConsumerId;
 
@@ -68,7 +69,7 @@ pub async fn run<T: MaintenanceTask>(mut task: T, mut stopping: watch::Receiver<
             Ok(_) => {}
             Err(error) => {
                 if let Some(repeats) = log.should_log(T::ACTIVITY, Instant::now()) {
-                    warn!(repeats, "{} failed; retrying: {}", T::ACTIVITY, Escaped(error));
+                    warn!(repeats, "{} failed; retrying: {}", T::ACTIVITY, Escaped(report(&**error)));
                 }
             }
         }
