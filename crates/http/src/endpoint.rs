@@ -140,6 +140,7 @@ impl Endpoint {
             let error = Escaped(&failure);
             warn!(
                 consumer = self.consumer,
+                key = failure.key(),
                 "failed to apply a webhook event; the sender must retry: {error}"
             );
             failure.kind()

@@ -11,9 +11,10 @@ use crate::health::Health;
 use crate::limiter::Limiter;
 use crate::metrics::JobMetrics;
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::apply::{Disposition, JobDone, JobFailure, UnusableValue};
+use handstamp_core::message::Message;
+use handstamp_inbox::apply::{Consumer, Disposition, JobDone, JobFailure, ParkedMessage, UnusableValue};
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::handler::Options;
+use handstamp_inbox::store::Store;
 
 /// How many messages a consumer may filter out before its first match without a warning.
 const MAX_UNMATCHED: u64 = 20;
@@ -81,13 +82,14 @@ impl JobLog {
                  `unquoted(…)`"
             );
         }
+        let key = |index: usize| done.keys[index].as_ref().map(|key| Escaped(key).to_string());
         let parked =
             (0..).zip(&done.dispositions).filter(|(_, disposition)| **disposition == Disposition::Parked);
-        for ((index, _), (reason, error)) in parked.zip(&done.parked) {
+        for ((index, _), ParkedMessage { reason, error, letter }) in parked.zip(&done.parked) {
             let (reason, error) = (reason.as_str(), Escaped(error));
             if let Some(repeats) = self.should_log(consumer, reason) {
                 warn!(
-                    group, consumer, position = %(job.position)(index), reason, repeats,
+                    group, consumer, position = %(job.position)(index), key = key(index), letter, reason, repeats,
                     "a message was parked: {error}; `handstamp dlq list {consumer}` shows all of them"
                 );
             }
@@ -96,7 +98,7 @@ impl JobLog {
             if let Some(text) = self.skip_warning(consumer, *disposition)
                 && let Some(repeats) = self.should_log(consumer, text)
             {
-                warn!(group, consumer, position = %(job.position)(index), repeats, "{text}");
+                warn!(group, consumer, position = %(job.position)(index), key = key(index), repeats, "{text}");
             }
         }
     }
@@ -132,7 +134,7 @@ impl JobLog {
         {
             metrics.split();
             debug!(
-                group = self.group.as_deref(), consumer, %position, messages,
+                group = self.group.as_deref(), consumer, %position, key = failure.key(), messages,
                 "a batch was rolled back; retrying it in smaller parts: {}", Escaped(failure)
             );
             return false;
@@ -141,7 +143,7 @@ impl JobLog {
         if matches!(kind, FailureKind::Environment | FailureKind::CommitUnknown) {
             self.health.database_failed(failure);
         }
-        self.attempt_failed(consumer, &position, job.attempt, failure);
+        self.attempt_failed(consumer, &position, None, job.attempt, failure);
         true
     }
 
@@ -149,6 +151,7 @@ impl JobLog {
         &mut self,
         consumer: &str,
         position: &dyn Display,
+        letter: Option<i64>,
         attempt: u32,
         failure: &Failure,
     ) {
@@ -164,22 +167,22 @@ impl JobLog {
             kind => self.should_log(consumer, &format!("{kind:?}")),
         };
         let Some(repeats) = repeats else { return };
-        let (group, kind, failure) = (self.group.as_deref(), failure.kind(), Escaped(failure));
+        let (group, kind, key, failure) = (self.group.as_deref(), failure.kind(), failure.key(), Escaped(failure));
         match kind {
             FailureKind::Environment => {
-                warn!(group, consumer, %position, repeats, "waiting to retry: {failure}");
+                warn!(group, consumer, %position, key, letter, repeats, "waiting to retry: {failure}");
             }
             FailureKind::TransactionEnded | FailureKind::Configuration => {
-                error!(group, consumer, %position, "stopping: {failure}");
+                error!(group, consumer, %position, key, letter, "stopping: {failure}");
             }
-            _ => warn!(group, consumer, %position, attempt, repeats, "a message failed: {failure}"),
+            _ => warn!(group, consumer, %position, key, letter, attempt, repeats, "a message failed: {failure}"),
         }
     }
 
-    pub fn stuck(&mut self, consumer: &str, position: &dyn Display, cause: &str) {
+    pub fn stuck(&mut self, consumer: &str, position: &dyn Display, key: Option<&str>, cause: &str) {
         if let Some(repeats) = self.should_log(consumer, "is stuck") {
             error!(
-                group = self.group.as_deref(), consumer, %position, repeats,
+                group = self.group.as_deref(), consumer, %position, key, repeats,
                 "this message keeps hitting a database error and blocks later ones; look for a lock that its handler \
                  needs, or set `on_stuck = park`: {}", Escaped(cause)
             );
@@ -189,17 +192,18 @@ impl JobLog {
     /// Logs a job that has outlived its handler's `timeout`, which cannot interrupt a handler that blocks its thread.
     pub fn check_running(
         &mut self,
-        consumer: &str,
-        options: &Options,
+        handler: &Consumer<impl Store>,
         position: &dyn Display,
+        first: &Message,
         messages: usize,
         elapsed: Duration,
     ) {
+        let (consumer, options) = (handler.name(), handler.options());
         // After an external call, the executor waits for the database indefinitely.
         let is_overdue = options.lease.is_none() && elapsed > options.timeout * 2 + OVERDUE;
         if is_overdue && let Some(repeats) = self.should_log(consumer, "overdue") {
             error!(
-                group = self.group.as_deref(), consumer, %position, messages, repeats,
+                group = self.group.as_deref(), consumer, %position, key = handler.logged_key(first), messages, repeats,
                 "the handler has been running for {} s despite its `timeout`, so it probably blocks its thread; move \
                  blocking code to `tokio::task::spawn_blocking`", elapsed.as_secs()
             );

@@ -111,8 +111,8 @@ impl JobMetrics {
         for value in &done.unusable {
             self.unusable.add(value.option, 1);
         }
-        for (reason, _) in &done.parked {
-            self.parked.add(*reason, 1);
+        for parked in &done.parked {
+            self.parked.add(parked.reason, 1);
         }
         let times = [
             (&self.claims, done.times.claim),

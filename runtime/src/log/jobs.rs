@@ -25,23 +25,42 @@ pub(super) const UNRECORDED: &str = "the cause was not recorded";
 
 /// The latest failure of each sub-lane's first message, kept for its dead letter.
 #[derive(Debug, Default)]
-pub(super) struct Failures(BTreeMap<(LaneId, u16), (Offset, Reason, String)>);
+pub(super) struct Failures(BTreeMap<(LaneId, u16), NotedFailure>);
+
+#[derive(Debug)]
+struct NotedFailure {
+    offset: Offset,
+    reason: Reason,
+    error: String,
+    key: Option<String>,
+}
 
 impl Failures {
     pub(super) fn note(&mut self, sub_lane: (LaneId, u16), offset: Offset, failed: &JobFailure) {
         let Some(reason) = failed.park_reason() else { return };
-        self.0.insert(sub_lane, (offset, reason, failed.failure.to_string()));
+        let (error, key) = (failed.failure.to_string(), failed.failure.key().map(str::to_owned));
+        self.0.insert(sub_lane, NotedFailure { offset, reason, error, key });
+    }
+
+    fn find(&self, lane: LaneId, offset: Offset) -> Option<&NotedFailure> {
+        self.0
+            .range((lane, 0)..=(lane, u16::MAX))
+            .map(|(_, noted)| noted)
+            .find(|noted| noted.offset == offset)
     }
 
     /// Returns the recorded error for a record.
     pub(super) fn of(&self, lane: LaneId, offset: Offset) -> Option<&str> {
-        let mut noted = self.0.range((lane, 0)..=(lane, u16::MAX));
-        noted.find_map(|(_, (at, _, error))| (*at == offset).then_some(&**error))
+        Some(&self.find(lane, offset)?.error)
+    }
+
+    pub(super) fn key(&self, lane: LaneId, offset: Offset) -> Option<&str> {
+        self.find(lane, offset)?.key.as_deref()
     }
 
     pub(super) fn park(&self, sub_lane: (LaneId, u16), offset: Option<Offset>, attempts: u32) -> apply::Task {
         let (reason, error) = match self.0.get(&sub_lane) {
-            Some((at, reason, error)) if Some(*at) == offset => (*reason, error.clone()),
+            Some(noted) if Some(noted.offset) == offset => (noted.reason, noted.error.clone()),
             _ => (Reason::Failed, UNRECORDED.to_owned()),
         };
         apply::Task::Park { reason, error, attempts }
@@ -57,11 +76,14 @@ struct Report {
 
 impl Drop for Report {
     fn drop(&mut self) {
-        let ended = self.ended.take().unwrap_or_else(|| {
-            let failure =
-                Failure::new(FailureKind::CommitUnknown, "the message's task ended without a result");
-            Err(JobFailure::elsewhere(failure))
-        });
+        let ended = if let Some(ended) = self.ended.take() {
+            ended
+        } else {
+            Err(JobFailure::elsewhere(Failure::new(
+                FailureKind::CommitUnknown,
+                "the message's task ended without a result",
+            )))
+        };
         let _gone = self.answer.send(Completion::Job(self.job, ended));
     }
 }

@@ -451,7 +451,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         let Binding { consumer, name, log, .. } = &self.binding;
         self.record(None, None, false)
             .await
-            .inspect_err(|failure| lock(log).attempt_failed(consumer.name(), name, 0, failure))
+            .inspect_err(|failure| lock(log).attempt_failed(consumer.name(), name, None, 0, failure))
             .is_ok()
     }
 

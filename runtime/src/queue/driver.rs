@@ -48,8 +48,8 @@ struct QueueDriver<F: Feed> {
     identities: HashMap<String, Ticket>,
     /// The latest failure of each message, kept for its dead letter.
     causes: HashMap<Ticket, (Reason, String)>,
-    /// The start and size of each running job.
-    running: BTreeMap<JobId, (Instant, usize)>,
+    /// The start, size and first message of each running job.
+    running: BTreeMap<JobId, RunningJob<F::Receipt>>,
     next_ticket: u64,
     cancel_receive: StopSignal,
     cancel_jobs: StopSignal,
@@ -57,6 +57,8 @@ struct QueueDriver<F: Feed> {
     retries: RetryReporter,
     error: Option<WorkerError>,
 }
+
+type RunningJob<R> = (Instant, usize, Arc<Item<R>>);
 
 /// Runs an open feed until shutdown or a fatal error.
 pub(crate) async fn run<F: Feed>(
@@ -299,7 +301,7 @@ impl<F: Feed> QueueDriver<F> {
             }
         };
         let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
-        self.running.insert(job.id, (Instant::now(), items.len()));
+        self.running.insert(job.id, (Instant::now(), items.len(), Arc::clone(&items[0])));
         // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.
         let running = tokio::spawn(async move {
             let result = job::run(&*feed, &job, &items, task, cancel).await;
@@ -329,11 +331,13 @@ impl<F: Feed> QueueDriver<F> {
         let Binding { context, consumer, name, connections, log, .. } = self.feed.binding();
         let snapshot = self.scheduler.snapshot();
         let stuck = snapshot.stuck.map(|ticket| self.cause(ticket).1);
-        if let Some(error) = &stuck {
-            lock(log).stuck(consumer.name(), name, error);
+        if let Some((ticket, error)) = snapshot.stuck.zip(stuck.as_ref()) {
+            let item = &self.items[&ticket];
+            let key = consumer.logged_key(&item.message);
+            lock(log).stuck(consumer.name(), &self.feed.describe(item), key.as_deref(), error);
         }
-        for (started, messages) in self.running.values() {
-            lock(log).check_running(consumer.name(), &consumer.options(), name, *messages, started.elapsed());
+        for (started, messages, first) in self.running.values() {
+            lock(log).check_running(consumer, name, &first.message, *messages, started.elapsed());
         }
         let overdue = snapshot
             .retrying

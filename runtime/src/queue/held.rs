@@ -140,7 +140,7 @@ impl<DB: Store> HeldFeed<DB> {
                 Ok(letters) if letters.is_empty() => {}
                 Ok(letters) => return letters,
                 Err(failure) => {
-                    lock(log).attempt_failed(consumer.name(), name, 0, &failure);
+                    lock(log).attempt_failed(consumer.name(), name, None, 0, &failure);
                     not_before = Instant::now() + RETRY_DELAY;
                 }
             }
@@ -200,7 +200,7 @@ impl<DB: Store> HeldFeed<DB> {
             (Err(_), Outcome::Failed) if letter.state == HeldState::Dead => Outcome::Rejected,
             (Err(_), Outcome::TransactionEnded | Outcome::Rejected) => Outcome::Rejected,
             (Err(failed), outcome) => {
-                lock(log).attempt_failed(consumer.name(), &letter.id, job.attempt, &failed.failure);
+                lock(log).attempt_failed(consumer.name(), &letter.id, Some(letter.id), job.attempt, &failed.failure);
                 outcome
             }
         };
@@ -232,13 +232,14 @@ impl<DB: Store> HeldFeed<DB> {
     /// Records a failure, and leaves the row open for a scheduled retry or an operator.
     async fn park(
         &self,
-        lease: &Lease,
+        Item { receipt: lease, message, .. }: &Item<Lease>,
         reason: Reason,
         error: String,
         attempts: u32,
     ) -> Result<JobEnd, Failure> {
         let (letter, pool, consumer) =
             (&lease.letter, &self.binding.context.pool, self.binding.consumer.name());
+        let key = self.binding.consumer.logged_key(message);
         let is_new = letter.state == HeldState::Queued;
         let retry_in = self.next_retry(lease).filter(|_| reason == Reason::Failed);
         if is_new {
@@ -247,20 +248,20 @@ impl<DB: Store> HeldFeed<DB> {
                 letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some());
             let blocks = is_by_key && reason != Reason::Filter;
             replays::mark_dead(pool, letter.id, reason, &error, attempts, retry_in, blocks).await?;
-            warn!(consumer, letter = letter.id, "a stored message was parked: {}", Escaped(&error));
+            warn!(consumer, key, letter = letter.id, "a stored message was parked: {}", Escaped(&error));
         } else {
             replays::failed(pool, letter.id, reason, &error, retry_in).await?;
             if retry_in.is_none() {
                 warn!(
                     consumer,
-                    letter = letter.id,
+                    key, letter = letter.id,
                     "a replay failed; the dead letter stays open: {}",
                     Escaped(&error)
                 );
             } else if let Some(repeats) = lock(&self.binding.log).should_log(consumer, "retry") {
                 warn!(
                     consumer,
-                    letter = letter.id,
+                    key, letter = letter.id,
                     repeats,
                     "a dead letter failed again and will be retried: {}",
                     Escaped(&error)
@@ -398,7 +399,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     ) -> JobEnd {
         let lease = &items[0].receipt;
         if let Task::Park { reason, error, attempts } = task {
-            return until_abandoned(&cancel, self.park(lease, reason, error, attempts))
+            return until_abandoned(&cancel, self.park(&items[0], reason, error, attempts))
                 .await
                 .unwrap_or_else(JobEnd::failed);
         }

@@ -50,7 +50,13 @@ pub(super) async fn run<F: Feed>(
     };
     ended.unwrap_or_else(|failure| {
         let binding = feed.binding();
-        lock(&binding.log).attempt_failed(binding.consumer.name(), &binding.name, job.attempt, &failure);
+        lock(&binding.log).attempt_failed(
+            binding.consumer.name(),
+            &binding.name,
+            None,
+            job.attempt,
+            &failure,
+        );
         JobResult::Ended(JobEnd::failed(failure))
     })
 }

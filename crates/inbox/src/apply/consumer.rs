@@ -3,12 +3,13 @@ use std::pin::pin;
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
 
+use super::call::caught;
 use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::Bound;
 use super::{
-    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, UnusableValue, execute,
+    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, ParkedMessage, Task, UnusableValue, execute,
     format, leased,
 };
 use crate::failure::{Failure, FailureKind, Reason};
@@ -132,6 +133,12 @@ impl<DB: Store> Consumer<DB> {
         DecodedMessage::of(self.spec(), message, &Job::direct()).stored
     }
 
+    /// Returns a message's key, escaped for the log.
+    pub fn logged_key(&self, message: &Message) -> Option<String> {
+        let message = &format::decode_offline(self.spec().format, message)?;
+        caught(|| self.spec().key.read(message)).ok().map(|key| Escaped(key).to_string())
+    }
+
     /// Runs a message or a batch in one transaction. Returns the outcomes in message order. If the job fails, the whole
     /// batch is rolled back.
     ///
@@ -203,8 +210,13 @@ impl<DB: Store> Consumer<DB> {
         let never = Box::pin(std::future::pending());
         let ended = self.execute(&Connections::of(pool), &[message], &Job::direct(), never).await;
         let Some(done) = ended.map_err(|failed| failed.failure)? else { return Ok(None) };
+        let (consumer, key) = (self.name(), || self.logged_key(message));
         for UnusableValue { option, problem } in done.unusable {
-            tracing::warn!(consumer = self.name(), option, "{}", Escaped(problem));
+            tracing::warn!(consumer, key = key(), option, "{}", Escaped(problem));
+        }
+        for ParkedMessage { reason, error, letter } in done.parked {
+            let reason = reason.as_str();
+            tracing::warn!(consumer, key = key(), letter, reason, "a message was parked: {}", Escaped(error));
         }
         Ok(done.dispositions.into_iter().next())
     }

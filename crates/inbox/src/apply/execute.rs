@@ -11,7 +11,7 @@ use super::learned::{CHANGES_ROLE, UNOBSERVED};
 use super::read::{DecodedMessage, OrderKey};
 use super::sharing::BatchMonitor;
 use super::spec::Input;
-use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, Times};
+use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, ParkedMessage, Times};
 use super::{park, rescued};
 use crate::failure::{Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
@@ -185,8 +185,8 @@ struct Executor<'a, DB: Store> {
     at: usize,
     /// Whether the last step that failed was a handler's.
     in_handler: bool,
-    /// The reason and error of each message parked in the current transaction.
-    parked: Vec<(Reason, String)>,
+    /// The messages parked in the current transaction.
+    parked: Vec<ParkedMessage>,
     /// Whether too many early messages are waiting. Queried at most once per transaction.
     crowded: Option<bool>,
     /// The age of each message's key, if it was already in the inbox.
@@ -213,7 +213,8 @@ impl<DB: Store> Executor<'_, DB> {
                 Step::End(Ok(())) => return Ok(Some(self.into_done(&machine))),
                 Step::End(Err(AbortReason::Unregistered)) => return Ok(None),
                 Step::End(Err(_)) => {
-                    let failure = self.failure.take().unwrap_or_else(unexplained);
+                    let key = self.batch.get(self.at).and_then(|decoded| decoded.key.as_ref());
+                    let failure = self.failure.take().unwrap_or_else(unexplained).with_key(key);
                     return Err(JobFailure {
                         at: self.at,
                         sharing: self.monitor.failed(&failure),
@@ -243,7 +244,7 @@ impl<DB: Store> Executor<'_, DB> {
         let has_schedule = handler.spec.options.retry_schedule().is_some();
         JobDone {
             dispositions,
-            scheduled: parked.iter().filter(|(reason, _)| has_schedule && *reason == Reason::Failed).count(),
+            scheduled: parked.iter().filter(|parked| has_schedule && parked.reason == Reason::Failed).count(),
             parked,
             given_up: machine.count_given_up(crowded == Some(true)),
             blocked: machine.count_blocked(),
@@ -252,6 +253,7 @@ impl<DB: Store> Executor<'_, DB> {
             unusable: unusable.collect(),
             times,
             sharing: monitor.report,
+            keys: batch.into_iter().map(|decoded| decoded.key).collect(),
         }
     }
 
@@ -532,7 +534,6 @@ impl<DB: Store> Executor<'_, DB> {
             return self.answer(stored);
         }
         let park_cause = self.park_cause(machine, member);
-        self.parked.push((park_cause.reason, park_cause.error.clone()));
         let Some(decoded) = self.batch.get(member) else { return self.failed(unexplained()) };
         let order_key = decoded.order_key.as_ref().map(<[u8; 16]>::as_slice);
         // An early message must not block later ones, which may include the versions that it is waiting for.
@@ -545,6 +546,8 @@ impl<DB: Store> Executor<'_, DB> {
             Ok(()) => park::write(inbox.transaction(), &letter).await,
             Err(failure) => Err(failure),
         };
+        let ParkCause { reason, error, .. } = park_cause;
+        let written = written.map(|letter| self.parked.push(ParkedMessage { reason, error, letter }));
         if written.is_ok() && machine.is_early(member) && self.crowded.is_none() {
             match versions::is_crowded::<DB>(inbox.transaction().connection(), consumer).await {
                 Ok(crowded) => self.crowded = Some(crowded),

@@ -8,6 +8,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::store::dead_letters::DeadLetter;
 use crate::store::dead_letters::Reason;
 use crate::store::progress::Tracking;
+use handstamp_core::key::Key;
 use handstamp_flow::{AbortReason, Cause, Coordination, Disposition, JobReport, Millis, Outcome};
 
 /// One attempt to process a message, or a batch from one partition, in a single transaction.
@@ -130,8 +131,10 @@ impl Job {
 pub struct JobDone {
     /// The outcome of each message, in order. It lacks the last ones if the job postponed them.
     pub dispositions: Vec<Disposition>,
-    /// The reason and error of each parked message, in order.
-    pub parked: Vec<(Reason, String)>,
+    /// The key of each message, in order.
+    pub keys: Vec<Option<Key>>,
+    /// The parked messages, in order.
+    pub parked: Vec<ParkedMessage>,
     /// How many parked messages failed permanently. Early messages in a sequence count only if too many are waiting.
     pub given_up: usize,
     /// How many of those will be retried on a schedule.
@@ -148,6 +151,15 @@ pub struct JobDone {
     pub times: Times,
     /// What it learned about sharing transactions and locks.
     pub sharing: SharingReport,
+}
+
+/// A message that a job parked.
+#[derive(Debug)]
+pub struct ParkedMessage {
+    pub reason: Reason,
+    pub error: String,
+    /// The id of its dead letter. `None` if it already had one.
+    pub letter: Option<i64>,
 }
 
 /// A value in a message that one of the handler's options could not use as intended.

@@ -76,7 +76,7 @@ pub(super) async fn run<DB: Store>(
                 Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
                     return park(handler, connections, message, job, &failure).await;
                 }
-                Err(failure) => return Err(JobFailure::elsewhere(failure)),
+                Err(failure) => return Err(JobFailure::elsewhere(failure.with_key(Some(&key)))),
             }
         }
         (CallDecision::Park, _) => {

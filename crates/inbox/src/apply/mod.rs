@@ -25,7 +25,7 @@ use sqlx::Pool;
 
 pub use consumer::Consumer;
 pub use job::{
-    Duplicate, Job, JobDone, JobFailure, Origin, QueueOrigin, SharingReport, Task, Times, UnusableValue,
+    Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times, UnusableValue,
     summarise,
 };
 pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};

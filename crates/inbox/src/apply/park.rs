@@ -110,18 +110,18 @@ pub(super) async fn close<DB: Store>(
     ))
 }
 
-/// Writes a dead letter in the open transaction.
+/// Writes a dead letter in the open transaction. Returns its id, unless the message already has one.
 pub(super) async fn write<DB: Store>(
     transaction: &mut Transaction<DB>,
     letter: &NewDeadLetter<'_>,
-) -> Result<(), Failure> {
+) -> Result<Option<i64>, Failure> {
     let failed = |error| Failure::environment("writing a dead letter", error);
     let error = storable(letter.error);
     let letter = NewDeadLetter { error: &error, ..*letter };
     let parked = dead_letters::park::<DB>(transaction.connection(), &letter);
-    within(DB::STATEMENT_TIMEOUT, parked).await.map_err(failed)?;
+    let id = within(DB::STATEMENT_TIMEOUT, parked).await.map_err(failed)?;
     failpoint::reached(Point::InDeadLetter);
-    Ok(())
+    Ok(id)
 }
 
 /// Writes stored messages in the open transaction.

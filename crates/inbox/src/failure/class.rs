@@ -215,6 +215,7 @@ impl Failure {
             retry_after,
             may_have_acted,
             reason: None,
+            key: None,
         }
     }
 }

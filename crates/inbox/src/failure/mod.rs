@@ -10,6 +10,7 @@ use std::fmt;
 use std::time::Duration;
 
 use handstamp_core::escape::Escaped;
+use handstamp_core::key::Key;
 use handstamp_flow::Interruption;
 
 pub(crate) use class::{Class, outcome_is_open, sqlstate};
@@ -28,6 +29,8 @@ pub struct Failure {
     may_have_acted: bool,
     /// The reason for a dead letter, where the kind does not imply it.
     reason: Option<Reason>,
+    /// The key of the message that was being processed, for the log.
+    key: Option<Box<str>>,
 }
 
 /// The kind of a [`Failure`], which decides what happens next.
@@ -100,6 +103,7 @@ impl Failure {
             retry_after: None,
             may_have_acted: false,
             reason: None,
+            key: None,
         }
     }
 
@@ -121,11 +125,22 @@ impl Failure {
             retry_after: None,
             may_have_acted: false,
             reason: None,
+            key: None,
         }
     }
 
     pub(crate) fn with_reason(self, reason: Reason) -> Self {
         Self { reason: Some(reason), ..self }
+    }
+
+    pub(crate) fn with_key(self, key: Option<&Key>) -> Self {
+        Self { key: key.map(|key| Escaped(key).to_string().into()), ..self }
+    }
+
+    /// Returns the key of the message that failed, escaped for the log.
+    #[doc(hidden)]
+    pub fn key(&self) -> Option<&str> {
+        self.key.as_deref()
     }
 
     /// Returns the reason that a message is parked with after this failure. `None` if the message is not at fault.

@@ -238,26 +238,25 @@ pub struct Selection {
 }
 
 /// Writes a dead letter, unless the message already has an open one. Replaces a closed one, because the message was
-/// redelivered and parked again.
+/// redelivered and parked again. Returns the id of a new row.
 ///
 /// # Errors
 /// Any database error.
 pub async fn park<DB: Store>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
-) -> sqlx::Result<()> {
-    if DB::park(connection, letter).await? {
-        return Ok(());
+) -> sqlx::Result<Option<i64>> {
+    if let Some(id) = DB::park(connection, letter).await? {
+        return Ok(Some(id));
     }
     if DB::remove_closed(connection, letter).await? {
-        DB::park(connection, letter).await?;
-        return Ok(());
+        return DB::park(connection, letter).await;
     }
     if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
         // The existing row has neither if its handler ended the transaction, because that message was to be run again.
         DB::place_letter(connection, letter).await?;
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Lists the newest dead letters, optionally of one consumer. Includes closed ones only if `closed` is set.
@@ -358,11 +357,11 @@ fn unread(error: sqlx::Error) -> Failure {
 
 /// The SQL for dead letters.
 pub trait DeadLetterStore: Database {
-    /// Inserts a dead letter unless the message already has one. Returns whether it was inserted.
+    /// Inserts a dead letter unless the message already has one. Returns the id of a new row.
     fn park(
         connection: &mut Self::Connection,
         letter: &NewDeadLetter<'_>,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
 
     /// Inserts stored messages of one consumer and source, in order. Inserts none and returns `false` if one of them
     /// already has a row, or the database has no faster way than `park`.

@@ -118,6 +118,7 @@ impl<DB: Store> Driver<DB> {
             lane: job.lane,
             sub_lane: job.sub_lane,
             offsets,
+            first: Arc::clone(&job.records[0].handle),
             attempt: job.attempt,
             started: Instant::now(),
             cancel: Some(cancel),

@@ -122,6 +122,7 @@ struct Running {
     lane: LaneId,
     sub_lane: u16,
     offsets: Vec<Offset>,
+    first: Arc<Message>,
     attempt: u32,
     started: Instant,
     cancel: Option<oneshot::Sender<()>>,

@@ -155,15 +155,9 @@ impl<DB: Store> Driver<DB> {
     }
 
     fn report_overdue(&mut self) {
-        for Running { lane, offsets, started, .. } in self.running.values() {
+        for Running { lane, offsets, first, started, .. } in self.running.values() {
             let (consumer, position) = (self.consumer(*lane), self.position(lane.tp, offsets[0].0));
-            self.job_log.check_running(
-                consumer.name(),
-                &consumer.options(),
-                &position,
-                offsets.len(),
-                started.elapsed(),
-            );
+            self.job_log.check_running(&consumer, &position, first, offsets.len(), started.elapsed());
         }
     }
 
@@ -178,7 +172,7 @@ impl<DB: Store> Driver<DB> {
                     let (consumer, position) =
                         (self.consumer(lane_id).name(), self.position(partition.tp, offset.0));
                     let error = self.failures.of(lane_id, offset).unwrap_or(UNRECORDED).to_owned();
-                    self.job_log.stuck(consumer, &position, &error);
+                    self.job_log.stuck(consumer, &position, self.failures.key(lane_id, offset), &error);
                     let Position { topic, partition, offset, .. } = position;
                     warnings.push(Warning::Stuck { consumer, topic, partition, offset, error });
                 }

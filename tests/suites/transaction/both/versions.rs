@@ -141,7 +141,7 @@ async fn what_waits_for_its_turn_counts_as_given_up_once_ten_thousand_do() {
     let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
     let done = assigned.run_whole(&counted, [event_at("3", 3, 0)], 1).await.unwrap();
-    let reasons: Vec<_> = done.parked.iter().map(|(reason, _)| *reason).collect();
+    let reasons: Vec<_> = done.parked.iter().map(|parked| parked.reason).collect();
     assert_eq!((reasons.as_slice(), done.given_up), (&[Reason::Early][..], 0));
     let others = "WITH RECURSIVE series (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM series WHERE n < 10000)
                   INSERT INTO {dead_letters} (consumer, reason, error, attempts, headers)

@@ -276,7 +276,7 @@ async fn a_rejected_message_is_parked_within_its_batch_and_leaves_no_statement_o
     let done =
         Assigned::new(&database.pool, &consumer).await.run_whole(&consumer, messages, 3).await.unwrap();
     assert_eq!(done.dispositions, [Applied, Parked, Applied]);
-    assert!(done.parked[0].1.contains("no such account"), "{done:?}");
+    assert!(done.parked[0].error.contains("no such account"), "{done:?}");
     assert_eq!(effects(&database).await, ["a", "b"]);
     assert_eq!(keys(&database).await, 2);
 }

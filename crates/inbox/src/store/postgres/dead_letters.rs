@@ -11,18 +11,18 @@ use crate::store::schema::{query, query_scalar};
 use handstamp_core::message::Headers;
 
 impl DeadLetterStore for Postgres {
-    async fn park(connection: &mut PgConnection, letter: &NewDeadLetter<'_>) -> sqlx::Result<bool> {
+    async fn park(connection: &mut PgConnection, letter: &NewDeadLetter<'_>) -> sqlx::Result<Option<i64>> {
         let (partition, offset) = letter.position.unzip();
         let (entity, version) = letter.sequence.unzip();
         let direct = partition.is_none().then(|| letter.digest());
-        let written = query(
+        let written = query_scalar(
             r#"INSERT INTO handstamp.dead_letters
                    (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
                     payload_digest, event_key, message_key, payload, headers, timestamp_ms,
                     order_key, entity, version, replay_at, message_id, retrying_since)
                VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19,
                        now() + make_interval(secs => $20::int4), $21, CASE WHEN $22 THEN now() END)
-               ON CONFLICT DO NOTHING"#,
+               ON CONFLICT DO NOTHING RETURNING id"#,
         )
         .bind(letter.consumer.0)
         .bind(letter.reason.as_str())
@@ -46,9 +46,9 @@ impl DeadLetterStore for Postgres {
         .bind(letter.due_in())
         .bind(letter.message.id().map(str::as_bytes))
         .bind(letter.is_retrying())
-        .execute(connection)
+        .fetch_all(connection)
         .await?;
-        Ok(written.rows_affected() == 1)
+        Ok(written.first().copied())
     }
 
     async fn store_all(connection: &mut PgConnection, letters: &[NewDeadLetter<'_>]) -> sqlx::Result<bool> {

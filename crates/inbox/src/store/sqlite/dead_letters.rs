@@ -10,17 +10,20 @@ use crate::store::replays::STOPPED;
 use handstamp_core::message::Headers;
 
 impl DeadLetterStore for Sqlite {
-    async fn park(connection: &mut SqliteConnection, letter: &NewDeadLetter<'_>) -> sqlx::Result<bool> {
+    async fn park(
+        connection: &mut SqliteConnection,
+        letter: &NewDeadLetter<'_>,
+    ) -> sqlx::Result<Option<i64>> {
         let (partition, offset) = letter.position.unzip();
         let (entity, version) = letter.sequence.unzip();
         let direct = partition.is_none().then(|| letter.digest());
-        let written = sqlx::query(
+        let written = sqlx::query_scalar(
             r#"INSERT INTO handstamp_dead_letters
                    (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
                     payload_digest, event_key, message_key, payload, headers, timestamp_ms,
                     order_key, entity, version, replay_at, message_id, retrying_since)
                VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, unixepoch() + ?, ?, iif(?, unixepoch(), NULL))
-               ON CONFLICT DO NOTHING"#,
+               ON CONFLICT DO NOTHING RETURNING id"#,
         )
         .bind(letter.consumer.0)
         .bind(letter.reason.as_str())
@@ -44,9 +47,9 @@ impl DeadLetterStore for Sqlite {
         .bind(letter.due_in())
         .bind(letter.message.id().map(str::as_bytes))
         .bind(letter.is_retrying())
-        .execute(connection)
+        .fetch_all(connection)
         .await?;
-        Ok(written.rows_affected() == 1)
+        Ok(written.first().copied())
     }
 
     async fn remove_closed(
