@@ -68,7 +68,7 @@
 //! |---|---|
 //! | Create the tables | [`migrate()`], [`migration_sql`] |
 //! | Identify and decode events | [`docs::keys`], [`docs::formats`] |
-//! | Publish events | [`Inbox::publish`] in a handler, [`Publisher`] elsewhere |
+//! | Publish events | [`Inbox::publish`] in a handler, [`Outbox`] in your own transactions |
 //! | Increase throughput | [`docs::batching`], [`docs::scaling`] |
 //! | Test a handler | [`docs::testing`] |
 //! | Deploy | [`docs::operations`], [`docs::retention`], [`docs::upgrading`] |
@@ -107,6 +107,7 @@ mod isolation;
 #[cfg(feature = "kafka")]
 mod log;
 mod notice;
+mod outbox;
 mod queue;
 mod startup;
 #[cfg(feature = "testing")]
@@ -162,6 +163,8 @@ pub use handstamp_inbox::store::effects::Call;
 #[doc(inline)]
 pub use handstamp_inbox::store::leases::confirm_call;
 #[doc(inline)]
+pub use handstamp_inbox::store::outgoing::AsConnection;
+#[doc(inline)]
 pub use handstamp_inbox::store::{Access, Inbox, Store};
 #[cfg(feature = "postgres")]
 #[doc(inline)]
@@ -195,6 +198,7 @@ pub use handstamp_sqs::{Sqs, SqsSink};
 #[doc(no_inline)]
 pub use handstamp_sqs::{aws_config, aws_sdk_sqs};
 pub use notice::Notice;
+pub use outbox::Outbox;
 #[doc(hidden)]
 pub use worker::Serves;
 #[cfg(feature = "kafka")]

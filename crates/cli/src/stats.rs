@@ -156,6 +156,11 @@ impl database::Command for Stats {
             if reports.iter().any(|report| !report.counted) {
                 output::text("a key count marked ~ is an estimate from a sample of the table")?;
             }
+            if let Some(OutboxCounts { pending, refused, .. }) = outbox.get(outbox_admin::APPLICATION) {
+                output::text(format!(
+                    "application code has {pending} event(s) in the outbox, {refused} refused"
+                ))?;
+            }
             crate::queues::print(
                 reports.iter().flat_map(|one| one.queues.iter().map(|queue| (&one.consumer, queue))),
             )?;

@@ -99,7 +99,9 @@ impl Record {
         let reason = match self.destination() {
             KAFKA => return Ok(self),
             other => {
-                format!("`Publisher` sends only to Kafka; remove `via({other:?})`, or publish from a handler")
+                format!(
+                    "`Publisher` sends only to Kafka; remove `via({other:?})`, or publish through the outbox"
+                )
             }
         };
         Err(PublishError::Invalid { topic: self.topic, reason })

@@ -169,7 +169,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
 /// Says what to check when events for `destination` are not being sent.
 pub fn relay_advice(destination: &str) -> String {
     match destination {
-        KAFKA => "Check that a worker with `.kafka(…)` or `handstamp relay` is running and can reach Kafka, or select \
+        KAFKA => "Check that a publishing worker with `.kafka(…)` or `handstamp relay` is running and can reach Kafka, or select \
                   another broker with `Record::via`".to_owned(),
         sink => format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker"),
     }

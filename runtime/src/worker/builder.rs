@@ -11,6 +11,7 @@ use super::shutdown::Signal;
 use super::sink::AnySink;
 use crate::error::WorkerError;
 use crate::notice::Notice;
+use crate::outbox::Outbox;
 use handstamp_core::message::{Arguments, Provides};
 use handstamp_core::sink::Sink;
 use handstamp_core::source::Source;
@@ -61,6 +62,7 @@ impl Worker {
                 queues: Vec::new(),
                 sinks: Vec::new(),
                 enqueued: Vec::new(),
+                has_outbox: false,
                 intervals: Intervals::default(),
                 sweep_every: None,
                 archive: None,
@@ -138,6 +140,13 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     pub fn publish_to(mut self, destination: impl Into<String>, sink: impl Sink + 'static) -> Self {
         self.config.sinks.push((destination.into(), AnySink::new(sink)));
         self
+    }
+
+    /// Returns an [`Outbox`] for application code, and makes this worker send its events: to Kafka if it has
+    /// `.kafka(…)`, and to its sinks. Such a worker needs no handler.
+    pub fn outbox(&mut self) -> Outbox {
+        self.config.has_outbox = true;
+        Outbox::without_relay()
     }
 
     /// Overrides the one-hour interval between sweeps of expired keys. For tests.

@@ -29,6 +29,8 @@ pub(super) struct WorkerConfig<DB: Store> {
     pub(super) sinks: Vec<(String, AnySink)>,
     /// The consumers added with `consume_enqueued`.
     pub(super) enqueued: Vec<&'static str>,
+    /// Whether application code publishes through this worker.
+    pub(super) has_outbox: bool,
     pub(super) intervals: Intervals,
     /// Overrides the sweep interval derived from the retention window.
     pub(super) sweep_every: Option<Duration>,
@@ -53,7 +55,7 @@ impl<DB: Store> WorkerConfig<DB> {
     /// many replays in total.
     pub(super) fn check(&self) -> Result<(usize, usize), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
-        if self.consumers.is_empty() {
+        if self.consumers.is_empty() && !self.has_outbox {
             return refuse(
                 "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`".to_owned(),
             );

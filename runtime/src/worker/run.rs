@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -10,7 +11,7 @@ use tracing::{error, info};
 
 use super::config::WorkerConfig;
 use super::shutdown::{self, Signal};
-use crate::context::{StopSignal, WorkerContext};
+use crate::context::{StopSignal, WorkerContext, stopped};
 use crate::error::WorkerError;
 use crate::notice::{Notice, Observers};
 use crate::queue::{self, AnySource, BrokerFeed, Feed as _, HeldFeed, QueueMonitor};
@@ -79,7 +80,7 @@ impl<DB: Store> Supervisor<DB> {
             rescues: watch::Sender::default(),
         });
 
-        let publishes = consumers.iter().any(|(consumer, _)| consumer.publishes());
+        let publishes = config.has_outbox || consumers.iter().any(|(consumer, _)| consumer.publishes());
         if publishes || !config.sinks.is_empty() {
             this.maintain(OutboxMonitor::new(&pool, &health, intervals.inspect));
         }
@@ -220,6 +221,8 @@ impl<DB: Store> Supervisor<DB> {
 
     async fn run(self, signal: Option<Signal>) -> Result<(), WorkerError> {
         let mut drivers: JoinSet<_> = self.drivers.into_iter().collect();
+        // A worker that only relays has no other driver.
+        drivers.spawn(stopped(self.stop_drivers.subscribe()).map(Ok));
         let maintenance: Vec<_> = self.maintenance.into_iter().map(tokio::spawn).collect();
         let mut signal = pin!(shutdown::wait(signal));
         let mut result = Ok(());

@@ -56,8 +56,8 @@ impl Render for Alert {
 }
 
 /// Returns all alerts, errors first.
-pub(super) fn collect(snapshots: &[ConsumerSnapshot], lag_error: Option<&str>, now: i64) -> Vec<Alert> {
-    let mut alerts = Vec::new();
+pub(super) fn collect(snapshots: &[ConsumerSnapshot], application: &[Backlog], lag_error: Option<&str>, now: i64) -> Vec<Alert> {
+    let mut alerts: Vec<_> = application.iter().filter_map(|backlog| outbox(backlog, now)).collect();
     if let Some(error) = lag_error {
         let advice = format!("{error}. Check the connection with `handstamp doctor`.");
         alerts.push(Alert::warning("Lag is unavailable".to_owned(), prose(&advice)));

@@ -16,6 +16,7 @@ use crate::utc::utc;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
+use handstamp_inbox::store::outbox_admin::APPLICATION;
 
 /// How many of the newest dead letters are searched.
 const MAX_LETTERS: u16 = 1_000;
@@ -117,6 +118,7 @@ pub(super) fn consumer_select(consumers: &[Consumer], selected: &str) -> Markup 
             select name="consumer" {
                 option value="" { "All" }
                 @for consumer in consumers { option selected[consumer.name == selected] { (consumer.name) } }
+                @if selected == APPLICATION { option selected { (APPLICATION) } }
             }
         }
     }

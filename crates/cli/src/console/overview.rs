@@ -30,11 +30,11 @@ pub(super) async fn show<DB: Store>(
 ) -> Page {
     let permission = context.permission(&headers);
     let (range, refresh, now) = (TimeRange::parse(&query.range), query.refresh, now());
-    let snapshots = match snapshot::load(&context, range, now).await {
-        Ok(snapshots) => snapshots,
+    let (snapshots, outbox) = match snapshot::load(&context, range, now).await {
+        Ok(loaded) => loaded,
         Err(failure) => return Page::from(failure).with_refresh(refresh),
     };
-    let alerts = alerts::collect(&snapshots, context.lag().error.as_deref(), now);
+    let alerts = alerts::collect(&snapshots, &outbox, context.lag().error.as_deref(), now);
     let headline = match alerts.len() {
         0 if snapshots.is_empty() => "No consumers yet".to_owned(),
         0 => "No problems found".to_owned(),

@@ -50,12 +50,12 @@ impl ConsumerSnapshot {
     }
 }
 
-/// Loads all consumers, the unhealthy ones first.
+/// Loads all consumers, the unhealthy ones first. Also returns the outbox backlogs of application code.
 pub(super) async fn load<DB: Store>(
     context: &ConsoleContext<DB>,
     range: TimeRange,
     now: i64,
-) -> Result<Vec<ConsumerSnapshot>, Failure> {
+) -> Result<(Vec<ConsumerSnapshot>, Vec<Backlog>), Failure> {
     let pool = &context.pool;
     let (reports, _) = stats::collect(pool, None, None).await?;
     let consumers = consumers::list(pool).await?;
@@ -89,5 +89,5 @@ pub(super) async fn load<DB: Store>(
         });
     }
     snapshots.sort_by_key(|snapshot| snapshot.state);
-    Ok(snapshots)
+    Ok((snapshots, outbox))
 }

@@ -36,7 +36,7 @@ pub(crate) struct ListEvents {
 impl database::Command for ListEvents {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { consumer, via, topic, refused, limit, json } = self;
-        if let Some(consumer) = &consumer {
+        if let Some(consumer) = consumer.as_ref().filter(|name| *name != outbox_admin::APPLICATION) {
             consumers::get(pool, consumer).await?;
         }
         let filter =

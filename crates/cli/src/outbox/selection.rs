@@ -28,7 +28,7 @@ impl EventSelection {
     /// Returns the selected IDs in order. Filters match only refused events unless `all` is set.
     pub(super) async fn resolve<DB: Store>(self, pool: &Pool<DB>, all: bool) -> Result<Vec<i64>, CliError> {
         let Self { ids, consumer, via, topic } = self;
-        if let Some(consumer) = &consumer {
+        if let Some(consumer) = consumer.as_ref().filter(|name| *name != outbox_admin::APPLICATION) {
             consumers::get(pool, consumer).await?;
         }
         let filter =

@@ -128,6 +128,10 @@ pub async fn find<DB: Store>(connection: &mut DB::Connection, name: &str) -> Res
     let consumers = within(DB::STATEMENT_TIMEOUT, DB::consumers(connection))
         .await
         .map_err(|error| Failure::environment("reading the consumers", error))?;
+    named(consumers, name)
+}
+
+pub(super) fn named(consumers: Vec<Consumer>, name: &str) -> Result<Consumer, Failure> {
     let names: Vec<_> = consumers.iter().map(|consumer| consumer.name.clone()).collect();
     consumers.into_iter().find(|consumer| consumer.name == name).ok_or_else(|| {
         let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };

@@ -27,6 +27,7 @@ pub(crate) mod migrations;
 mod open;
 pub mod outbox;
 pub mod outbox_admin;
+pub mod outgoing;
 pub mod pauses;
 pub mod pending;
 pub mod progress;

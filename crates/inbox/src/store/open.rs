@@ -6,23 +6,19 @@ use tokio::time::Instant;
 
 use super::checkout::CheckedOutConnection;
 use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
-use super::consumers;
 use super::consumers::ConsumerId;
-use super::dead_letters::{self, NewDeadLetter, Reason};
 #[cfg(feature = "postgres")]
 use super::effects::Call;
 use super::effects::PendingOutput;
 use super::leases::Lease;
-use super::outbox;
 use super::role::Role;
 use super::transaction::{Transaction, within};
 use super::versions::{self, Reached};
-use super::{Connections, Store};
+use super::{Connections, Store, outbox, outgoing};
 use crate::failure::{Class, Failure, FailureKind, LockConflict, describe, sqlstate};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
-use handstamp_core::message::Message;
-use handstamp_core::record::{EVENT_ID, Record};
+use handstamp_core::record::Record;
 use handstamp_flow::{AbortReason, ClaimedRow, Interruption, NextOffset, Versions};
 
 /// The timeout for checking whether a failed handler ended its transaction. The rollback that follows has its own
@@ -107,15 +103,12 @@ impl<DB: Store> Inbox<DB> {
     /// # Errors
     /// Fails if the record is invalid or the database fails.
     pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
-        let destination = record.destination().to_owned();
-        let event =
-            record.into_event(|| self.next_id()).map_err(|error| sqlx::Error::Encode(error.into()))?;
-        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
+        let (consumer, id) = (self.claimed.ok_or(sqlx::Error::RowNotFound)?, self.next_id());
         self.switch_role(Role::Worker).await?;
-        let written = DB::write_event(self.transaction.connection(), consumer, &destination, &event).await;
-        self.return_to_handler(written).await?;
+        let written = outgoing::publish::<DB>(self.transaction.connection(), consumer, record, id).await;
+        let id = self.return_to_handler(written).await?;
         self.published = self.published.saturating_add(1);
-        Ok(event.event_id)
+        Ok(id)
     }
 
     /// Enqueues a payload for another consumer's handler if and only if the transaction commits. Returns the new
@@ -148,34 +141,10 @@ impl<DB: Store> Inbox<DB> {
     /// # Errors
     /// Fails if no worker has registered the consumer, the payload cannot be serialized as JSON, or the database fails.
     pub async fn enqueue(&mut self, consumer: &str, payload: &impl serde::Serialize) -> sqlx::Result<String> {
-        let payload = serde_json::to_vec(payload).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let (payload, id) = (outgoing::to_json(payload)?, self.next_id());
         self.switch_role(Role::Worker).await?;
-        let id = self.write_enqueued(consumer, payload).await;
-        self.return_to_handler(id).await
-    }
-
-    async fn write_enqueued(&mut self, consumer: &str, payload: Vec<u8>) -> sqlx::Result<String> {
-        let id = self.next_id();
-        let key = Key::text(&id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
-        let connection = self.transaction.connection();
-        let callee = consumers::find::<DB>(connection, consumer)
-            .await
-            .map_err(|failure| sqlx::Error::Configuration(failure.into()))?;
-        let message = Message::builder().header(EVENT_ID, &id).payload(payload).build();
-        let letter = NewDeadLetter {
-            consumer: callee.id,
-            reason: Reason::Stored,
-            error: "",
-            attempts: 0,
-            message: &message,
-            key: Some(&key),
-            order_key: None,
-            sequence: None,
-            position: None,
-            source: dead_letters::DIRECT_SOURCE,
-            retry_in: None,
-        };
-        dead_letters::park::<DB>(connection, &letter).await?;
+        let written = outgoing::enqueue::<DB>(self.transaction.connection(), consumer, payload, &id).await;
+        self.return_to_handler(written).await?;
         self.published = self.published.saturating_add(1);
         Ok(id)
     }

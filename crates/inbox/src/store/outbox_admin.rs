@@ -12,6 +12,9 @@ use super::{Store, audit};
 use crate::failure::Failure;
 use handstamp_core::message::Headers;
 
+/// Stands for the consumer of the events that application code publishes. No consumer can have this name.
+pub const APPLICATION: &str = "(application)";
+
 /// How often a change checks whether a relay has released its lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

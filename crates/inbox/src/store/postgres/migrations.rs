@@ -136,6 +136,11 @@ impl MigrationStore for Postgres {
             name: "readers",
             sql: include_str!("../../../migrations/postgres/0025_readers.sql"),
         },
+        Migration {
+            version: 26,
+            name: "application",
+            sql: include_str!("../../../migrations/postgres/0026_application.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN";

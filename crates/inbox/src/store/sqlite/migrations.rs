@@ -129,6 +129,11 @@ impl MigrationStore for Sqlite {
             name: "readers",
             sql: include_str!("../../../migrations/sqlite/0025_readers.sql"),
         },
+        Migration {
+            version: 26,
+            name: "application",
+            sql: include_str!("../../../migrations/sqlite/0026_application.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN IMMEDIATE";

@@ -24,7 +24,7 @@ macro_rules! from_events {
         concat!(
             " FROM ",
             all_events!(),
-            " o JOIN handstamp_consumers c ON c.id = o.consumer
+            " o JOIN (SELECT id, name FROM handstamp_consumers UNION ALL SELECT 0, '(application)') c ON c.id = o.consumer
               LEFT JOIN (SELECT destination, topic, message_key, min(id) AS id FROM ",
             all_events!(),
             " e WHERE retry_at IS NOT NULL GROUP BY destination, topic, message_key) AS blocker
