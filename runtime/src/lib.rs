@@ -149,7 +149,7 @@ pub use handstamp_http::{
     InvalidSecret, Signature, Verifier, VerifyError, Webhook, webhook, webhook_with_state,
 };
 #[doc(inline)]
-pub use handstamp_inbox::apply::{Disposition, apply, apply_with_state, stored_result};
+pub use handstamp_inbox::apply::{Disposition, apply, apply_in, apply_in_with_state, apply_with_state, stored_result};
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
     BoxError, Failure, FailureKind, MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after,

@@ -1,7 +1,7 @@
 use std::pin::pin;
 
 use futures_util::future::BoxFuture;
-use sqlx::Pool;
+use sqlx::{Pool, Transaction};
 
 use super::call::caught;
 use super::context::CallPhase;
@@ -15,6 +15,7 @@ use super::{
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::handler::{BULK, Handler, Options};
 use crate::precompiled;
+use crate::retention::{self, Window};
 use crate::store::consumers::{self, Registration};
 use crate::store::footprint::FootprintRecorder;
 use crate::store::sequences::Early;
@@ -35,7 +36,7 @@ type Applying<'a> = BoxFuture<'a, Result<Disposition, Failure>>;
 
 struct EntryPoints<DB: Store> {
     run: Run<DB>,
-    apply: for<'a> fn(&'a Consumer<DB>, &'a Pool<DB>, &'a Message) -> Applying<'a>,
+    apply: for<'a> fn(&'a Consumer<DB>, Connections<DB>, &'a Message) -> Applying<'a>,
 }
 
 impl<DB: Store> EntryPoints<DB> {
@@ -43,7 +44,7 @@ impl<DB: Store> EntryPoints<DB> {
         run: |consumer, connections, messages, job, cancel| {
             Box::pin(consumer.run_job(connections, messages, job, cancel))
         },
-        apply: |consumer, pool, message| Box::pin(consumer.register_and_apply(pool, message)),
+        apply: |consumer, connections, message| Box::pin(consumer.register_and_apply(connections, message)),
     };
 }
 
@@ -157,7 +158,26 @@ impl<DB: Store> Consumer<DB> {
 
     /// Applies a message without a worker. Registers the consumer on first use.
     pub fn apply<'a>(&'a self, pool: &'a Pool<DB>, message: &'a Message) -> Applying<'a> {
-        (precompiled!(EntryPoints<DB>).apply)(self, pool, message)
+        (precompiled!(EntryPoints<DB>).apply)(self, Connections::of(pool), message)
+    }
+
+    /// Applies a message inside the application's transaction, and returns that unless it fails.
+    pub(super) async fn apply_in(
+        &self,
+        pool: &Pool<DB>,
+        transaction: Transaction<'static, DB>,
+        message: &Message,
+    ) -> Result<(Transaction<'static, DB>, Disposition), Failure> {
+        if self.spec().options.lease.is_some() {
+            let text = format!(
+                "consumer `{}` has `effect = lease(…)`, whose call cannot run inside a transaction; use `Outbox::enqueue`",
+                self.name()
+            );
+            return Err(Failure::new(FailureKind::Configuration, text));
+        }
+        let connections = Connections::joining(pool, transaction);
+        let disposition = (precompiled!(EntryPoints<DB>).apply)(self, connections.clone(), message).await?;
+        Ok((connections.leave()?, disposition))
     }
 
     async fn run_job(
@@ -195,20 +215,28 @@ impl<DB: Store> Consumer<DB> {
         ended?.ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
     }
 
-    async fn register_and_apply(&self, pool: &Pool<DB>, message: &Message) -> Result<Disposition, Failure> {
+    async fn register_and_apply(&self, connections: Connections<DB>, message: &Message) -> Result<Disposition, Failure> {
         let message = &format::decode(self.spec().format, message).await?;
-        if let Some(disposition) = self.direct(pool, message).await? {
+        if let Some(disposition) = self.direct(&connections, message).await? {
             return Ok(disposition);
         }
-        let id = consumers::register(pool, &self.registration(None, &[])).await?;
-        crate::retention::declare_option(pool, id, self.spec().options.retention).await?;
-        self.direct(pool, message).await?.ok_or_else(|| self.unregistered())
+        let (pool, registration, options) = (connections.pool(), self.registration(None, &[]), self.spec().options);
+        // The application may hold the pool's last connection, or SQLite's write lock. But daily tables are created
+        // outside its transaction, for a consumer that is visible there.
+        if connections.is_joined() && !options.by_day {
+            let window = options.retention.map(Window::new).transpose()?.map(Window::seconds);
+            consumers::register_joined(&connections, &registration, window).await?;
+        } else {
+            let id = consumers::register(pool, &registration).await?;
+            retention::declare_option(pool, id, options.retention).await?;
+        }
+        self.direct(&connections, message).await?.ok_or_else(|| self.unregistered())
     }
 
     /// Runs one message without progress tracking. Returns `None` if the consumer is not registered.
-    async fn direct(&self, pool: &Pool<DB>, message: &Message) -> Result<Option<Disposition>, Failure> {
+    async fn direct(&self, connections: &Connections<DB>, message: &Message) -> Result<Option<Disposition>, Failure> {
         let never = Box::pin(std::future::pending());
-        let ended = self.execute(&Connections::of(pool), &[message], &Job::direct(), never).await;
+        let ended = self.execute(connections, &[message], &Job::direct(), never).await;
         let Some(done) = ended.map_err(|failed| failed.failure)? else { return Ok(None) };
         let (consumer, key) = (self.name(), || self.logged_key(message));
         for UnusableValue { option, problem } in done.unusable {

@@ -47,6 +47,8 @@ pub(super) async fn execute<DB: Store>(
             Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
                 UNOBSERVED.insert(handler.spec.type_id);
             }
+            // The application's transaction keeps its snapshot, so only the application can retry.
+            Err(failed) if failed.failure.is_serialization_failure() && connections.is_joined() => return Err(failed),
             Err(failed) if messages.len() == 1 && failed.failure.is_serialization_failure() => {
                 conflicts += 1;
                 let seed = uuid::Uuid::now_v7().as_u64_pair().1;
@@ -321,9 +323,9 @@ impl<DB: Store> Executor<'_, DB> {
             flow::Task::Apply => tokio::select! {
                 biased;
                 () = &mut self.cancel => return Err(cancelled()),
-                connection = connections.acquire() => (connection?, for_handler),
+                connection = connections.link() => (connection?, for_handler),
             },
-            flow::Task::Park => (connections.acquire().await?, HOUSEKEEPING.into()),
+            flow::Task::Park => (connections.link().await?, HOUSEKEEPING.into()),
         };
         Inbox::begin(connection, connections, consumer, job.attempt, options).await
     }

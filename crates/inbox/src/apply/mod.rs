@@ -21,7 +21,7 @@ mod sharing;
 mod spec;
 
 use serde::de::DeserializeOwned;
-use sqlx::Pool;
+use sqlx::{Pool, Transaction};
 
 pub use consumer::Consumer;
 pub use job::{
@@ -79,6 +79,54 @@ pub async fn apply_with_state<H: Handler<Arguments: Arguments>>(
     message: &Message,
 ) -> Result<Disposition, Failure> {
     Consumer::of::<H>(state).apply(pool, message).await
+}
+
+/// As [`apply`], but inside your own transaction, so that the message and your other writes commit together.
+///
+/// It takes the transaction and returns it. On an error, or if the future is dropped, the whole transaction rolls back. A
+/// duplicate or a parked message is no error: check the disposition before you write anything that depends on it.
+///
+/// ```no_run
+/// # use handstamp::{BoxError, Disposition, Handler, Message};
+/// # async fn receive<credit>(pool: &sqlx::PgPool, message: &Message) -> Result<(), BoxError>
+/// # where credit: Handler<Arguments = (), Access = sqlx::PgConnection> {
+/// let (mut tx, disposition) = handstamp::apply_in::<credit>(pool, pool.begin().await?, message).await?;
+/// if disposition == Disposition::Applied {
+///     sqlx::query("UPDATE imports SET rows = rows + 1").execute(&mut *tx).await?;
+/// }
+/// tx.commit().await?;
+/// # Ok(()) }
+/// ```
+///
+/// The handler runs in a savepoint. Your transaction's lock timeout and durability apply, and settings that the handler
+/// changes stay until it ends. If the handler has `isolation`, your transaction must be at that level or have run no
+/// query yet. `pool` must be the transaction's pool; only `inbox = by_day` routinely takes a second connection from it.
+///
+/// # Errors
+/// As [`apply`]. Retry the whole transaction. Fails with `Configuration` if the handler has `effect = lease(…)`.
+pub async fn apply_in<H>(
+    pool: &Pool<DatabaseOf<H>>,
+    transaction: Transaction<'static, DatabaseOf<H>>,
+    message: &Message,
+) -> Result<(Transaction<'static, DatabaseOf<H>>, Disposition), Failure>
+where
+    H: Handler<Arguments: Arguments>,
+    (): Provides<NeedsOf<H>>,
+{
+    apply_in_with_state::<H>(pool, transaction, &(), message).await
+}
+
+/// As [`apply_in`], for handlers that take `State`.
+///
+/// # Errors
+/// As [`apply_in`].
+pub async fn apply_in_with_state<H: Handler<Arguments: Arguments>>(
+    pool: &Pool<DatabaseOf<H>>,
+    transaction: Transaction<'static, DatabaseOf<H>>,
+    state: &impl Provides<NeedsOf<H>>,
+    message: &Message,
+) -> Result<(Transaction<'static, DatabaseOf<H>>, Disposition), Failure> {
+    Consumer::of::<H>(state).apply_in(pool, transaction, message).await
 }
 
 /// Returns the result that the handler `H` saved with `store_result` when it applied this message.

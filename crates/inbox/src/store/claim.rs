@@ -212,6 +212,20 @@ pub trait ClaimStore: Database {
         options: Begin,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
+    /// Opens the savepoint `handstamp` in the application's transaction, whose settings and timeouts stay in force.
+    /// sqlx does not count it, so that dropping that transaction still rolls back all of it.
+    fn join(
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+        options: Begin,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Runs statements that are the same on every database.
+    fn run_script(
+        connection: &mut Self::Connection,
+        script: &'static str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
     /// Claims the keys, waiting for any transaction that holds one. A consistent lock order prevents deadlocks.
     fn claim(
         connection: &mut Self::Connection,

@@ -5,9 +5,11 @@ use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 use tokio::time::{Instant, timeout};
 
-use super::Store;
 use super::checkout::{CheckedOutConnection, acquire};
-use crate::failure::Failure;
+use super::link::{JoinedTransaction, Link};
+use super::transaction::HOUSEKEEPING;
+use super::{Begin, Store};
+use crate::failure::{Failure, FailureKind};
 
 /// How long after its last use a connection can be reused without a ping.
 const FRESH: Duration = Duration::from_secs(1);
@@ -24,6 +26,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Connections<DB: Store> {
     pool: Pool<DB>,
     kept: Option<IdleConnections<DB>>,
+    /// The application's transaction, if inbox transactions run inside it. Empty while one does, or once it is lost.
+    joined: Option<Arc<Mutex<Option<JoinedTransaction<DB>>>>>,
 }
 
 /// The cached connections, least recently used first.
@@ -31,7 +35,7 @@ type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
 
 impl<DB: Store> Clone for Connections<DB> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), kept: self.kept.clone() }
+        Self { pool: self.pool.clone(), kept: self.kept.clone(), joined: self.joined.clone() }
     }
 }
 
@@ -39,14 +43,65 @@ impl<DB: Store> Connections<DB> {
     /// Wraps a pool without caching connections.
     #[must_use]
     pub fn of(pool: &Pool<DB>) -> Self {
-        Self { pool: pool.clone(), kept: None }
+        Self { pool: pool.clone(), kept: None, joined: None }
     }
 
     /// Wraps a pool and caches as many connections as were in use at once. Each stays until [`Self::release_idle`]
     /// finds it idle or it has been out of the pool for too long.
     #[must_use]
     pub fn keeping(pool: &Pool<DB>) -> Self {
-        Self { pool: pool.clone(), kept: Some(Arc::default()) }
+        Self { kept: Some(Arc::default()), ..Self::of(pool) }
+    }
+
+    /// Runs inbox transactions as savepoints in `transaction`.
+    pub(crate) fn joining(pool: &Pool<DB>, transaction: sqlx::Transaction<'static, DB>) -> Self {
+        Self {
+            joined: Some(Arc::new(Mutex::new(Some(JoinedTransaction::new(transaction))))),
+            ..Self::of(pool)
+        }
+    }
+
+    pub(crate) fn is_joined(&self) -> bool {
+        self.joined.is_some()
+    }
+
+    /// Returns the options of a transaction without a handler. A savepoint cannot choose its isolation level.
+    pub(crate) fn housekeeping(&self) -> Begin {
+        let own = Begin::from(HOUSEKEEPING);
+        Begin { isolation: own.isolation.filter(|_| !self.is_joined()), ..own }
+    }
+
+    /// Returns the transaction that was passed to [`Self::joining`].
+    pub(crate) fn leave(self) -> Result<sqlx::Transaction<'static, DB>, Failure> {
+        self.take_joined().map(JoinedTransaction::into_inner)
+    }
+
+    fn take_joined(&self) -> Result<JoinedTransaction<DB>, Failure> {
+        let joined =
+            self.joined.as_ref().and_then(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
+        joined.ok_or_else(|| {
+            Failure::new(FailureKind::Environment, "the application's transaction was rolled back")
+        })
+    }
+
+    /// Returns what the next inbox transaction runs on.
+    pub(crate) async fn link(&self) -> Result<Link<DB>, Failure> {
+        if self.is_joined() {
+            self.take_joined().map(Link::Joined)
+        } else {
+            self.acquire().await.map(Link::Pooled)
+        }
+    }
+
+    /// Takes back a link whose inbox transaction has ended cleanly.
+    pub(super) fn unlink(&self, link: Link<DB>) {
+        match (link, &self.joined) {
+            (Link::Pooled(checkout), _) => self.give_back(checkout),
+            (Link::Joined(joined), Some(slot)) => {
+                *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(joined);
+            }
+            (Link::Joined(_), None) => {}
+        }
     }
 
     pub fn pool(&self) -> &Pool<DB> {

@@ -6,7 +6,7 @@ pub use super::consumer::{Consumer, ConsumerId};
 pub use super::registration::{Registration, in_shell};
 use super::registration::{RegistrationStatus, next_id};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use super::{Store, layout};
+use super::{Connections, Store, layout};
 use crate::failure::{Failure, FailureKind};
 
 /// An operator's change to a consumer.
@@ -29,21 +29,51 @@ pub async fn register<DB: Store>(
     pool: &Pool<DB>,
     registration: &Registration<'_>,
 ) -> Result<ConsumerId, Failure> {
+    check_layout::<DB>(registration)?;
+    if let RegistrationStatus::Known(id) = registration.evaluate(&list(pool).await?)? {
+        return Ok(id);
+    }
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let id = write::<DB>(transaction.connection(), registration).await?;
+    transaction.commit().await.map(|()| id)
+}
+
+/// Registers a consumer and its retention window inside the application's transaction.
+pub(crate) async fn register_joined<DB: Store>(
+    connections: &Connections<DB>,
+    registration: &Registration<'_>,
+    window_seconds: Option<i64>,
+) -> Result<(), Failure> {
+    let mut transaction =
+        Transaction::begin_on(connections.link().await?, connections, connections.housekeeping()).await?;
+    let connection = transaction.connection();
+    let id = write::<DB>(connection, registration).await?;
+    if window_seconds.is_some() {
+        within(DB::STATEMENT_TIMEOUT, DB::declare_window(connection, id, window_seconds))
+            .await
+            .map_err(|error| Failure::environment("recording the retention window", error))?;
+    }
+    transaction.commit().await
+}
+
+fn check_layout<DB: Store>(registration: &Registration<'_>) -> Result<(), Failure> {
     if layout::split(registration.key_definition).1 == layout::InboxLayout::ByDay && !DB::BY_DAY {
         let name = registration.name;
         let text =
             format!("consumer `{name}` sets `inbox = by_day`, which needs PostgreSQL: remove the option");
         return Err(Failure::new(FailureKind::Configuration, text));
     }
-    if let RegistrationStatus::Known(id) = registration.evaluate(&list(pool).await?)? {
-        return Ok(id);
-    }
+    Ok(())
+}
+
+async fn write<DB: Store>(
+    connection: &mut DB::Connection,
+    registration: &Registration<'_>,
+) -> Result<ConsumerId, Failure> {
     let failed = |error| Failure::environment("registering the consumer", error);
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
     within(DB::STATEMENT_TIMEOUT, DB::lock_consumers(connection)).await.map_err(failed)?;
     let consumers = within(DB::STATEMENT_TIMEOUT, DB::consumers(connection)).await.map_err(failed)?;
-    let id = match registration.evaluate(&consumers)? {
+    Ok(match registration.evaluate(&consumers)? {
         RegistrationStatus::Known(id) => id,
         RegistrationStatus::Changed(id) => {
             let update = DB::update_consumer(connection, id, registration);
@@ -56,9 +86,7 @@ pub async fn register<DB: Store>(
             within(DB::STATEMENT_TIMEOUT, insert).await.map_err(failed)?;
             id
         }
-    };
-    transaction.commit().await?;
-    Ok(id)
+    })
 }
 
 /// Returns all consumers, ordered by name.

@@ -22,6 +22,7 @@ pub mod inbox_stats;
 pub mod keys;
 mod layout;
 pub mod leases;
+mod link;
 mod locks;
 pub(crate) mod migrations;
 mod open;

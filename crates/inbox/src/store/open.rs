@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checkout::CheckedOutConnection;
 use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
 use super::consumers::ConsumerId;
 #[cfg(feature = "postgres")]
 use super::effects::Call;
 use super::effects::PendingOutput;
 use super::leases::Lease;
+use super::link::Link;
 use super::role::Role;
 use super::transaction::{Transaction, within};
 use super::versions::{self, Reached};
@@ -212,7 +212,7 @@ impl<DB: Store> Inbox<DB> {
     }
 
     pub(crate) async fn begin(
-        connection: CheckedOutConnection<DB>,
+        connection: Link<DB>,
         home: &Connections<DB>,
         consumer: &'static str,
         attempt: u32,

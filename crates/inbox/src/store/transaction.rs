@@ -5,9 +5,9 @@ use sqlx::{Connection, Pool};
 use sqlx_core::transaction::TransactionManager;
 use tokio::time::timeout;
 
-use super::checkout::CheckedOutConnection;
 pub use super::checkout::acquire;
 use super::claim::{Begin, Guard, Guarded};
+use super::link::Link;
 use super::locks::LockWatcher;
 use super::{Connections, Store};
 use crate::failure::{Class, Failure, FailureKind, LockConflict, outcome_is_open};
@@ -17,6 +17,9 @@ use handstamp_flow::Interruption;
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
+const RELEASE: &str = "RELEASE SAVEPOINT handstamp";
+const ROLL_BACK: &str = "ROLLBACK TO SAVEPOINT handstamp; RELEASE SAVEPOINT handstamp";
+
 /// The statement timeout in a transaction without a handler.
 pub const HOUSEKEEPING: Duration = Duration::from_secs(30);
 
@@ -25,7 +28,7 @@ pub const HOUSEKEEPING: Duration = Duration::from_secs(30);
 /// It closes the connection whenever its state is uncertain: on a drop while open, a timeout or a failed COMMIT.
 #[derive(Debug)]
 pub struct Transaction<DB: Store> {
-    connection: CheckedOutConnection<DB>,
+    connection: Link<DB>,
     mark: DB::Mark,
     home: Connections<DB>,
     /// The result of a COMMIT that was sent with the guard.
@@ -44,24 +47,30 @@ impl<DB: Store> Transaction<DB> {
     /// Begins a transaction, and closes the connection on a timeout. Only cancelling BEGIN would leave the connection
     /// in an untracked transaction.
     pub(crate) async fn begin_on(
-        mut connection: CheckedOutConnection<DB>,
+        connection: impl Into<Link<DB>>,
         home: &Connections<DB>,
         options: impl Into<Begin>,
     ) -> Result<Self, Failure> {
         failpoint::reached(Point::BeforeBegin);
-        // From here on, a drop closes the connection. Only a commit or rollback returns it for reuse.
-        connection.close_on_drop();
         let mut this = Self {
-            connection,
+            connection: connection.into(),
             mark: DB::Mark::default(),
             home: home.clone(),
             committed: None,
             was_cancelled: false,
         };
-        let (raw, session) = this.connection.parts();
-        within(DB::BEGIN_TIMEOUT, DB::begin(raw, session, &mut this.mark, options.into()))
-            .await
-            .map_err(|error| Failure::environment("opening a transaction", error))?;
+        let begun = match &mut this.connection {
+            Link::Pooled(connection) => {
+                // From here on, a drop closes the connection. Only a commit or rollback returns it for reuse.
+                connection.close_on_drop();
+                let (raw, session) = connection.parts();
+                within(DB::BEGIN_TIMEOUT, DB::begin(raw, session, &mut this.mark, options.into())).await
+            }
+            joined @ Link::Joined(_) => {
+                within(DB::BEGIN_TIMEOUT, Box::pin(DB::join(joined, &mut this.mark, options.into()))).await
+            }
+        };
+        begun.map_err(|error| Failure::environment("opening a transaction", error))?;
         failpoint::reached(Point::AfterBegin);
         Ok(this)
     }
@@ -128,6 +137,12 @@ impl<DB: Store> Transaction<DB> {
 
     /// Commits. Fails with `CommitUnknown` if the outcome is uncertain.
     pub async fn commit(mut self) -> Result<(), Failure> {
+        if let Link::Joined(_) = self.connection {
+            return self
+                .leave(RELEASE)
+                .await
+                .map_err(|error| Failure::environment("releasing a savepoint", error));
+        }
         let (committed, was_cancelled) = if let Some(committed) = self.committed.take() {
             (committed, self.was_cancelled)
         } else {
@@ -145,7 +160,7 @@ impl<DB: Store> Transaction<DB> {
         }
         let Err(error) = committed else {
             failpoint::reached(Point::AfterCommit);
-            self.home.give_back(self.connection);
+            self.home.unlink(self.connection);
             return Ok(());
         };
         let kind = match Class::of_sqlx(&error) {
@@ -155,7 +170,7 @@ impl<DB: Store> Transaction<DB> {
         let failure = Failure::at(kind, "committing", error);
         // The server has rolled back, and serialization failures are too frequent to cost a connection each.
         if failure.is_serialization_failure() {
-            self.home.give_back(self.connection);
+            self.home.unlink(self.connection);
         }
         Err(failure)
     }
@@ -165,13 +180,23 @@ impl<DB: Store> Transaction<DB> {
     /// # Errors
     /// The ROLLBACK's error, which shows that the connection was already lost.
     pub(crate) async fn rollback(mut self) -> sqlx::Result<()> {
+        if let Link::Joined(_) = self.connection {
+            return self.leave(ROLL_BACK).await;
+        }
         if DB::TransactionManager::get_transaction_depth(&self.connection) == 0 {
             // sqlx has rolled back already.
             within(ROLLBACK_TIMEOUT, self.connection.ping()).await?;
         } else {
             within(ROLLBACK_TIMEOUT, DB::TransactionManager::rollback(&mut self.connection)).await?;
         }
-        self.home.give_back(self.connection);
+        self.home.unlink(self.connection);
+        Ok(())
+    }
+
+    /// Ends the savepoint in the application's transaction.
+    async fn leave(mut self, script: &'static str) -> sqlx::Result<()> {
+        within(DB::STATEMENT_TIMEOUT, Box::pin(DB::run_script(&mut self.connection, script))).await?;
+        self.home.unlink(self.connection);
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, SqlSafeStr};
+use sqlx::{AssertSqlSafe, Executor as _, SqlSafeStr};
 use sqlx::{Sqlite, SqliteConnection};
 use sqlx_core::transaction::TransactionManager;
 use uuid::Uuid;
@@ -63,6 +63,16 @@ impl ClaimStore for Sqlite {
     ) -> sqlx::Result<()> {
         let begin = AssertSqlSafe(format!("BEGIN IMMEDIATE; SAVEPOINT {}", mark.0)).into_sql_str();
         <Sqlite as sqlx::Database>::TransactionManager::begin(connection, Some(begin)).await
+    }
+
+    async fn join(connection: &mut SqliteConnection, mark: &mut Savepoint, _: Begin) -> sqlx::Result<()> {
+        Self::reserve(connection).await?;
+        let savepoints = AssertSqlSafe(format!("SAVEPOINT handstamp; SAVEPOINT {}", mark.0));
+        connection.execute(savepoints).await.map(drop)
+    }
+
+    async fn run_script(connection: &mut SqliteConnection, script: &'static str) -> sqlx::Result<()> {
+        connection.execute(script).await.map(drop)
     }
 
     async fn claim(

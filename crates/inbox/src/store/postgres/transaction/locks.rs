@@ -17,6 +17,9 @@ impl LockStore for Postgres {
         connection: &mut PgConnection,
         state: &mut TransactionState,
     ) -> sqlx::Result<()> {
+        if state.is_joined {
+            return Ok(());
+        }
         raw_sql("SET LOCAL lock_timeout = 0").execute(connection).await?;
         state.locks = LockLimits { timeout: None, patience: state.lock_timeout, ..state.locks };
         Ok(())

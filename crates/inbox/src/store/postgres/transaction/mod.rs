@@ -25,6 +25,7 @@ use handstamp_flow::{ClaimStatus, LockLimits, Millis};
 
 /// The state of one inbox transaction.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct TransactionState {
     /// Its id, as text. `None` until it has claimed.
     xid: Option<String>,
@@ -42,6 +43,8 @@ pub struct TransactionState {
     locks: LockLimits,
     /// The settings before a batch's first handler call. `None` for a single message.
     batch_settings: Option<Vec<String>>,
+    /// Whether it is a savepoint in the application's transaction, which handles its own lock waits.
+    is_joined: bool,
 }
 
 type Manager = <Postgres as sqlx::Database>::TransactionManager;
@@ -70,11 +73,7 @@ impl ClaimStore for Postgres {
         options: Begin,
     ) -> sqlx::Result<()> {
         let is_reused = !matches!(session, SessionCache::None);
-        let level = options.isolation.map_or("", |level| match level {
-            Isolation::ReadCommitted => "ISOLATION LEVEL READ COMMITTED ",
-            Isolation::RepeatableRead => "ISOLATION LEVEL REPEATABLE READ ",
-            Isolation::Serializable => "ISOLATION LEVEL SERIALIZABLE ",
-        });
+        let level = options.isolation.map_or("", isolation_clause);
         let mut script =
             vec![format!("BEGIN {level}READ WRITE"), session.settings(connection, options.limit).await?];
         // Under SERIALIZABLE, a sequential scan of the small progress table would make all partitions conflict.
@@ -88,6 +87,21 @@ impl ClaimStore for Postgres {
             return connection.execute(begin).await.map(drop);
         }
         Manager::begin(connection, Some(begin)).await
+    }
+
+    async fn join(
+        connection: &mut PgConnection,
+        mark: &mut TransactionState,
+        options: Begin,
+    ) -> sqlx::Result<()> {
+        mark.is_joined = true;
+        // The server refuses this if the transaction has already run a query at another level.
+        let level = options.isolation.map(|level| format!("SET TRANSACTION {}; ", isolation_clause(level)));
+        connection.execute(AssertSqlSafe(level.unwrap_or_default() + "SAVEPOINT handstamp")).await.map(drop)
+    }
+
+    async fn run_script(connection: &mut PgConnection, script: &'static str) -> sqlx::Result<()> {
+        connection.execute(script).await.map(drop)
     }
 
     async fn release(connection: &mut PgConnection) -> sqlx::Result<()> {
@@ -108,12 +122,14 @@ impl ClaimStore for Postgres {
         let (Claimed { xid, timeouts: [lock_timeout, deadlock_timeout] }, claim) =
             claim::claim(connection, request).await?;
         mark.xid = Some(xid);
-        mark.lock_timeout = settings::milliseconds(&lock_timeout);
-        mark.locks = LockLimits {
-            timeout: mark.lock_timeout,
-            patience: None,
-            deadlock: settings::milliseconds(&deadlock_timeout),
-        };
+        if !mark.is_joined {
+            mark.lock_timeout = settings::milliseconds(&lock_timeout);
+            mark.locks = LockLimits {
+                timeout: mark.lock_timeout,
+                patience: None,
+                deadlock: settings::milliseconds(&deadlock_timeout),
+            };
+        }
         // A sweep may have pruned a key since the snapshot, which then lacks the new cutoff. The lock fails in that
         // case.
         if claim.uses_snapshot && request.messages.iter().any(|message| message.event_time.is_some()) {
@@ -155,6 +171,9 @@ impl ClaimStore for Postgres {
             // The current transaction is aborted, or a statement that was still running has failed. Roll back, then ask
             // the server for the status of the transaction that claimed.
             Err(sqlx::Error::Database(_)) => {
+                if mark.is_joined && connection.execute("ROLLBACK TO SAVEPOINT handstamp").await.is_ok() {
+                    return Ok(false);
+                }
                 // Begin again because the caller also rolls back, and the server warns if no transaction is open.
                 raw_sql("ROLLBACK; BEGIN").execute(&mut *connection).await?;
                 Ok(was_committed(connection, mark).await? == Some(true))
@@ -201,6 +220,9 @@ impl ClaimStore for Postgres {
         if let Some(tracking) = guard.tracking {
             return guard::commit(connection, mark, guard, tracking).await;
         }
+        if mark.is_joined {
+            return Ok(if is_open(connection, mark).await? { Guarded::Held } else { Guarded::Broken });
+        }
         // See `guard::commit` for why COMMIT has no lock timeout.
         let (current, _): (Option<String>, String) =
             query_as("SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true)")
@@ -241,6 +263,14 @@ impl ClaimStore for Postgres {
             Some((stored, false)) => GuardFailure::Forgot { stored },
             Some((_, true)) => GuardFailure::Overtaken,
         })
+    }
+}
+
+fn isolation_clause(level: Isolation) -> &'static str {
+    match level {
+        Isolation::ReadCommitted => "ISOLATION LEVEL READ COMMITTED ",
+        Isolation::RepeatableRead => "ISOLATION LEVEL REPEATABLE READ ",
+        Isolation::Serializable => "ISOLATION LEVEL SERIALIZABLE ",
     }
 }
 
