@@ -11,7 +11,7 @@ use crate::spelling::{nearest, suggest};
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 30] = [
+const OPTIONS: [&str; 31] = [
     "consumer",
     "key",
     "format",
@@ -27,6 +27,7 @@ const OPTIONS: [&str; 30] = [
     "effect",
     "on_unknown",
     "check",
+    "around",
     "mode",
     "workers",
     "batch",

@@ -112,6 +112,10 @@ fn implementation(model: &Model) -> TokenStream {
         Setting::Check(path) => Some(check(root, handler, path)),
         _ => None,
     });
+    let around = model.settings.iter().find_map(|setting| match setting {
+        Setting::Around(path) => Some(around(root, path)),
+        _ => None,
+    });
     let implement = implement(name);
     quote! {
         #takes
@@ -127,6 +131,7 @@ fn implementation(model: &Model) -> TokenStream {
             #event_time
             #version
             #options
+            #around
             type Arguments = #arguments;
             type Access = #access;
             type Output = #output;
@@ -214,6 +219,15 @@ fn check(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
         async fn check(#pattern: Self::Arguments, #access: &mut Self::Access) -> #root::__private::Checked {
             #called
         }
+    }
+}
+
+/// Generates `Handler::AROUND`, spanned so that a wrong signature is reported at the hook's path.
+fn around(root: &Path, path: &Path) -> TokenStream {
+    let hook = located(quote!(|__message, __next| #root::__private::hooked(#path(__message, __next))), path.span());
+    quote! {
+        const AROUND: ::core::option::Option<#root::__private::Hook<<Self::Access as #root::Access>::Database>> =
+            ::core::option::Option::Some(#hook);
     }
 }
 

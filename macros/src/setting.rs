@@ -39,6 +39,8 @@ pub enum Setting {
     OnUnknown(Choice),
     /// The function that determines an external call's outcome.
     Check(Path),
+    /// The hook that wraps each handler call.
+    Around(Path),
     /// The number of stored messages to process concurrently.
     Stored(u16),
     /// The user's explanation of why the handler is safe to repeat.
@@ -122,7 +124,8 @@ impl Setting {
             args.read("inbox", by_day, errors).map(|()| Self::ByDay),
             args.read("effect", lease, errors).map(Self::LeaseMs),
             args.read("on_unknown", on_unknown, errors).map(Self::OnUnknown),
-            args.read("check", check, errors).map(Self::Check),
+            args.read("check", |input| function(input, "check", "was_charged"), errors).map(Self::Check),
+            args.read("around", |input| function(input, "around", "as_tenant"), errors).map(Self::Around),
             mode,
         ]
         .into_iter()
@@ -254,10 +257,11 @@ fn lease(input: ParseStream) -> Result<u64> {
     }
 }
 
-fn check(input: ParseStream) -> Result<Path> {
+fn function(input: ParseStream, option: &str, example: &str) -> Result<Path> {
     let tokens: TokenStream = input.parse()?;
     Path::parse_mod_style.parse2(tokens.clone()).map_err(|_| {
-        let message = "`check` must be the unquoted path of a function, such as `check = was_charged`";
+        let message =
+            format!("`{option}` must be the unquoted path of a function, such as `{option} = {example}`");
         Error::new_spanned(tokens, message)
     })
 }
@@ -320,6 +324,7 @@ impl Setting {
             Self::LeaseMs(milliseconds) => quote!(.lease_ms(#milliseconds)),
             Self::OnUnknown(choice) => quote!(.on_unknown(#root::handler::OnUnknown::#choice)),
             Self::Check(_) => quote!(.on_unknown(#root::handler::OnUnknown::Check)),
+            Self::Around(_) => TokenStream::new(),
             Self::Stored(workers) => quote!(.stored(#workers)),
             Self::Upsert(_) => quote!(.upsert()),
         }
@@ -361,6 +366,9 @@ impl fmt::Display for Setting {
             Self::OnUnknown(choice) => write!(f, "on_unknown = {}", choice.word),
             Self::Check(path) => {
                 write!(f, "check = {}", path.to_token_stream().to_string().replace(' ', ""))
+            }
+            Self::Around(path) => {
+                write!(f, "around = {}", path.to_token_stream().to_string().replace(' ', ""))
             }
             Self::Stored(workers) => write!(f, "mode = stored, workers = {workers}"),
             Self::Upsert(reason) => write!(f, "mode = upsert({:?})", reason.value()),

@@ -149,7 +149,7 @@ pub use handstamp_http::{
     InvalidSecret, Signature, Verifier, VerifyError, Webhook, webhook, webhook_with_state,
 };
 #[doc(inline)]
-pub use handstamp_inbox::apply::{Disposition, apply, apply_in, apply_in_with_state, apply_with_state, stored_result};
+pub use handstamp_inbox::apply::{Disposition, Next, apply, apply_in, apply_in_with_state, apply_with_state, stored_result};
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
     BoxError, Failure, FailureKind, MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after,
@@ -223,6 +223,7 @@ pub mod __private {
     #[cfg(feature = "kafka")]
     pub use crate::worker::List;
     pub use handstamp_inbox::handler::generated::{
-        Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, key, matches,
+        Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
     };
+    pub use handstamp_inbox::apply::Hook;
 }

@@ -20,7 +20,7 @@ pub async fn check_row_security<DB: Store>(pool: &Pool<DB>, consumers: &[&str]) 
         Ok(settings) => warn!(
             consumers = consumers.join(", "),
             "row-security policies read {}, and a message inherits such settings from the previous message of its \
-             batch. Set them at the start of every handler call, or set `batch = 1`",
+             batch. Set them at the start of every handler call, as an `around` hook does, or set `batch = 1`",
             settings.join(", ")
         ),
         Err(error) => warn!("failed to check row-security policies for custom settings: {error}"),

@@ -5,46 +5,78 @@ use std::pin::Pin;
 use futures_util::FutureExt;
 use tokio::time::sleep;
 
-use super::HandlerSpec;
 use super::instance::HandlerInstance;
 use super::spec::{Input, Target};
+use super::{HandlerSpec, hook};
 use crate::failure::{BoxError, Failure, FailureKind, report};
 use crate::store::{Inbox, Store};
+use handstamp_core::message::Message;
 
 /// Completes when the job is cancelled.
 pub(super) type Cancel<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
-/// Calls the handler. A timeout or `cancel` drops only the handler's future; the caller still owns the transaction.
-pub(super) async fn call<DB: Store>(
-    HandlerInstance { spec, code, .. }: &HandlerInstance<DB>,
-    input: Input,
-    inbox: &mut Inbox<DB>,
-    cancel: Cancel<'_>,
-) -> Result<(), Failure> {
-    let watcher = inbox.transaction().watch_locks();
-    let handler = async {
-        code.call(input, Target::Transaction(inbox)).await?;
-        if inbox.transaction().has_dropped_begin() {
-            let text = "the handler cancelled a pending `begin()`, which rolls back its whole transaction";
-            return Err(Failure::new(FailureKind::Handler, text));
-        }
-        inbox.write_output().await
-    };
-    let called = watcher.run(limited(spec, handler, cancel)).await;
-    classified(called, inbox).await
+/// The part of a transaction that belongs to the handler.
+pub(super) struct Work<'a, DB: Store> {
+    pub(super) handler: &'a HandlerInstance<DB>,
+    pub(super) step: HandlerStep<'a, DB>,
 }
 
-/// Writes the effects that the handler recorded, either in this transaction or `before` it. The handler's
-/// timeout applies.
-pub(super) async fn write<DB: Store>(
-    spec: &HandlerSpec,
-    inbox: &mut Inbox<DB>,
-    before: Option<&DB::Effects>,
-    cancel: Cancel<'_>,
-) -> Result<(), Failure> {
-    let watcher = inbox.transaction().watch_locks();
-    let written = watcher.run(limited(spec, inbox.write(before), cancel)).await;
-    classified(written, inbox).await
+pub(super) enum HandlerStep<'a, DB: Store> {
+    Call(Input),
+    /// Writes the effects that the handler recorded in this transaction, or the given ones from before it.
+    Write(Option<&'a DB::Effects>),
+}
+
+impl<DB: Store> Work<'_, DB> {
+    /// Runs the step, inside the handler's hook if it concerns one `message`. A timeout or `cancel` drops only the
+    /// handler's future; the caller still owns the transaction.
+    pub(super) async fn run(
+        self,
+        message: Option<&Message>,
+        inbox: &mut Inbox<DB>,
+        cancel: Cancel<'_>,
+    ) -> Result<(), Failure> {
+        let (handler, watcher) = (self.handler, inbox.transaction().watch_locks());
+        let work = async {
+            match handler.code.hook().zip(message) {
+                Some((hook, message)) => {
+                    hook::run(hook, message, self, inbox).await.and_then(|()| is_intact(inbox))
+                }
+                None => self.run_bare(inbox).await,
+            }
+        };
+        let ended = watcher.run(limited(&handler.spec, work, cancel)).await;
+        classified(ended, inbox).await
+    }
+
+    /// Runs the step for a hook, which sees a panic as an error.
+    pub(super) async fn run_caught(self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+        let spec = &self.handler.spec;
+        let ended = AssertUnwindSafe(self.run_bare(inbox)).catch_unwind().await;
+        ended.unwrap_or_else(|panic| Err(panicked(spec, &*panic)))
+    }
+
+    async fn run_bare(self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+        is_intact(inbox)?;
+        match self.step {
+            HandlerStep::Write(before) => inbox.write(before).await,
+            HandlerStep::Call(input) => {
+                self.handler.code.call(input, Target::Transaction(inbox)).await?;
+                is_intact(inbox)?;
+                inbox.write_output().await?;
+                // Recorded statements must run under the settings that the hook made for their message.
+                if self.handler.spec.has_hook { Box::pin(inbox.write(None)).await } else { Ok(()) }
+            }
+        }
+    }
+}
+
+fn is_intact<DB: Store>(inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+    if inbox.transaction().has_dropped_begin() {
+        let text = "the handler cancelled a pending `begin()`, which rolls back its whole transaction";
+        return Err(Failure::new(FailureKind::Handler, text));
+    }
+    Ok(())
 }
 
 /// Runs `work`, converting a timeout, panic or cancellation into a `Failure`.

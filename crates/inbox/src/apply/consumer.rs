@@ -9,8 +9,8 @@ use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::Bound;
 use super::{
-    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, ParkedMessage, Task, UnusableValue, execute,
-    format, leased,
+    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, ParkedMessage, Task, UnusableValue,
+    execute, format, leased,
 };
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::handler::{BULK, Handler, Options};
@@ -72,6 +72,8 @@ impl<DB: Store> Consumer<DB> {
         match options.lease {
             // Each external call has its own lease, so calls cannot be batched.
             Some(_) if options.workers.is_none() => options.batch(1),
+            // A hook sees one message.
+            None if spec.span == Span::Many && spec.has_hook => options.batch(1),
             None if spec.span == Span::Many || spec.records => options.or_batch(BULK),
             _ => options,
         }
@@ -215,12 +217,17 @@ impl<DB: Store> Consumer<DB> {
         ended?.ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
     }
 
-    async fn register_and_apply(&self, connections: Connections<DB>, message: &Message) -> Result<Disposition, Failure> {
+    async fn register_and_apply(
+        &self,
+        connections: Connections<DB>,
+        message: &Message,
+    ) -> Result<Disposition, Failure> {
         let message = &format::decode(self.spec().format, message).await?;
         if let Some(disposition) = self.direct(&connections, message).await? {
             return Ok(disposition);
         }
-        let (pool, registration, options) = (connections.pool(), self.registration(None, &[]), self.spec().options);
+        let (pool, registration, options) =
+            (connections.pool(), self.registration(None, &[]), self.spec().options);
         // The application may hold the pool's last connection, or SQLite's write lock. But daily tables are created
         // outside its transaction, for a consumer that is visible there.
         if connections.is_joined() && !options.by_day {
@@ -234,7 +241,11 @@ impl<DB: Store> Consumer<DB> {
     }
 
     /// Runs one message without progress tracking. Returns `None` if the consumer is not registered.
-    async fn direct(&self, connections: &Connections<DB>, message: &Message) -> Result<Option<Disposition>, Failure> {
+    async fn direct(
+        &self,
+        connections: &Connections<DB>,
+        message: &Message,
+    ) -> Result<Option<Disposition>, Failure> {
         let never = Box::pin(std::future::pending());
         let ended = self.execute(connections, &[message], &Job::direct(), never).await;
         let Some(done) = ended.map_err(|failed| failed.failure)? else { return Ok(None) };

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::call::{Cancel, call, cancelled, write};
+use super::call::{Cancel, HandlerStep, Work, cancelled};
 use super::cause::{Gap, ParkCause, blocked, collision, late, version_conflict};
 use super::context::{BatchContext, CallPhase};
 use super::instance::HandlerInstance;
@@ -20,7 +20,6 @@ use crate::store::dead_letters::Reason;
 use crate::store::footprint::Footprint;
 use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE};
 use crate::store::role::{INSUFFICIENT_PRIVILEGE, Role};
-use crate::store::transaction::HOUSEKEEPING;
 use crate::store::versions::{self, Reached};
 use crate::store::{Begin, Connections, Guard, Inbox, Store};
 use handstamp_core::key::{EventTime, Key};
@@ -48,7 +47,9 @@ pub(super) async fn execute<DB: Store>(
                 UNOBSERVED.insert(handler.spec.type_id);
             }
             // The application's transaction keeps its snapshot, so only the application can retry.
-            Err(failed) if failed.failure.is_serialization_failure() && connections.is_joined() => return Err(failed),
+            Err(failed) if failed.failure.is_serialization_failure() && connections.is_joined() => {
+                return Err(failed);
+            }
             Err(failed) if messages.len() == 1 && failed.failure.is_serialization_failure() => {
                 conflicts += 1;
                 let seed = uuid::Uuid::now_v7().as_u64_pair().1;
@@ -325,7 +326,7 @@ impl<DB: Store> Executor<'_, DB> {
                 () = &mut self.cancel => return Err(cancelled()),
                 connection = connections.link() => (connection?, for_handler),
             },
-            flow::Task::Park => (connections.link().await?, HOUSEKEEPING.into()),
+            flow::Task::Park => (connections.link().await?, connections.housekeeping()),
         };
         Inbox::begin(connection, connections, consumer, job.attempt, options).await
     }
@@ -452,12 +453,12 @@ impl<DB: Store> Executor<'_, DB> {
             Step::Call(member) => self.call(member, inbox).await,
             Step::CallTogether => self.call_together(machine, inbox).await,
             _ => {
-                let written = match self.phase {
-                    CallPhase::Made { effects, .. } => {
-                        write(&self.handler.spec, inbox, Some(effects), self.cancel.as_mut()).await
-                    }
-                    _ => write(&self.handler.spec, inbox, None, self.cancel.as_mut()).await,
+                let (before, message) = match &*self.phase {
+                    CallPhase::Made { effects, .. } => (Some(effects), Some(self.batch[self.at].message)),
+                    _ => (None, None),
                 };
+                let work = Work { handler: self.handler, step: HandlerStep::Write(before) };
+                let written = work.run(message, inbox, self.cancel.as_mut()).await;
                 self.answer(written)
             }
         };
@@ -495,7 +496,7 @@ impl<DB: Store> Executor<'_, DB> {
         });
         let Some((key, arguments)) = arguments else { return self.failed(unexplained()) };
         inbox.turn_to(key);
-        let called = call(self.handler, arguments, inbox, self.cancel.as_mut()).await;
+        let called = self.call_handler(arguments, inbox).await;
         if let Err(failure) = &called {
             inbox.discard_call();
             self.note_rejection(failure);
@@ -518,8 +519,13 @@ impl<DB: Store> Executor<'_, DB> {
         };
         self.at = at;
         inbox.turn_to_all(key);
-        let called = call(self.handler, arguments, inbox, self.cancel.as_mut()).await;
+        let called = self.call_handler(arguments, inbox).await;
         self.answer(called)
+    }
+
+    async fn call_handler(&mut self, arguments: Input, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+        let work = Work { handler: self.handler, step: HandlerStep::Call(arguments) };
+        work.run(Some(self.batch[self.at].message), inbox, self.cancel.as_mut()).await
     }
 
     async fn park(

@@ -9,6 +9,7 @@ mod consumer;
 mod context;
 mod execute;
 mod format;
+mod hook;
 mod ingest;
 mod instance;
 mod job;
@@ -24,6 +25,7 @@ use serde::de::DeserializeOwned;
 use sqlx::{Pool, Transaction};
 
 pub use consumer::Consumer;
+pub use hook::{Hook, Next};
 pub use job::{
     Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times, UnusableValue,
     summarise,

@@ -4,6 +4,7 @@ use std::any::{Any, TypeId};
 
 use futures_util::future::BoxFuture;
 
+use super::Hook;
 use crate::failure::{BoxError, Failure, FailureKind};
 use crate::handler::{Filter, Format, Handler, KeySource, Options, Outcome, VersionGuard};
 use crate::store::effects::EffectStore;
@@ -31,7 +32,9 @@ pub struct HandlerSpec {
     pub(super) span: Span,
     pub(super) needs_payload: bool,
     pub needs_position: bool,
+    /// Whether its statements are written after all calls of a transaction.
     pub(super) records: bool,
+    pub has_hook: bool,
     pub(super) publishes: bool,
     /// Extracts the handler's arguments from one message.
     pub(super) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,
@@ -52,7 +55,8 @@ impl HandlerSpec {
             span: H::Arguments::SPAN,
             needs_payload: H::Arguments::NEEDS_PAYLOAD,
             needs_position: H::Arguments::NEEDS_POSITION,
-            records: H::Access::RECORDS,
+            records: H::Access::RECORDS && (H::AROUND.is_none() || H::OPTIONS.lease.is_some()),
+            has_hook: H::AROUND.is_some(),
             publishes: H::Access::PUBLISHES,
             extract: |message, key| Ok(Box::new(H::Arguments::read(message, key)?)),
         }
@@ -78,6 +82,8 @@ pub(super) enum Target<'a, DB: Store> {
 /// A handler's code, with its types erased.
 pub(super) trait Invoke<DB: Store>: Send + Sync {
     fn call<'a>(&'a self, input: Input, target: Target<'a, DB>) -> BoxFuture<'a, Result<(), Failure>>;
+
+    fn hook(&self) -> Option<Hook<DB>>;
 
     /// Calls the handler's `check`. Returns `None` if it has none.
     fn check<'a>(
@@ -116,6 +122,10 @@ impl<H: Handler<Arguments: Arguments>> Invoke<DatabaseOf<H>> for Bound<H> {
             let (arguments, access) = self.arguments(input).zip(access).ok_or_else(mismatch)?;
             H::call(arguments, access).await.into_result()
         })
+    }
+
+    fn hook(&self) -> Option<Hook<DatabaseOf<H>>> {
+        H::AROUND
     }
 
     fn check<'a>(

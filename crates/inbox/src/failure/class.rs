@@ -209,7 +209,7 @@ impl Failure {
         let Class { kind, breaks_connection, retry_after, may_have_acted } = class.unwrap_or(Class::HANDLER);
         Self {
             kind,
-            error,
+            error: error.into(),
             breaks_connection,
             uncertain: class.is_none(),
             retry_after,

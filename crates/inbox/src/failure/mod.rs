@@ -7,6 +7,7 @@ mod text;
 
 use std::error::Error;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use handstamp_core::escape::Escaped;
@@ -20,9 +21,10 @@ pub use reason::Reason;
 pub use text::{describe, report};
 
 /// An error processing a message. Nothing was committed, unless the kind is `CommitUnknown` or `TransactionEnded`.
+#[derive(Clone)]
 pub struct Failure {
     kind: FailureKind,
-    error: BoxError,
+    error: Arc<dyn Error + Send + Sync>,
     breaks_connection: bool,
     uncertain: bool,
     retry_after: Option<Duration>,
@@ -97,7 +99,7 @@ impl Failure {
     pub fn new(kind: FailureKind, error: impl Into<BoxError>) -> Self {
         Self {
             kind,
-            error: error.into(),
+            error: error.into().into(),
             breaks_connection: false,
             uncertain: false,
             retry_after: None,
@@ -119,7 +121,7 @@ impl Failure {
         let uncertain = false;
         Self {
             kind,
-            error: Box::new(AtStep { step, source }),
+            error: Arc::new(AtStep { step, source }),
             breaks_connection,
             uncertain,
             retry_after: None,
@@ -175,6 +177,12 @@ impl Failure {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.retry_after
+    }
+
+    /// Returns the underlying error. After a handler has failed, that is the error it returned.
+    #[must_use]
+    pub fn get_ref(&self) -> &(dyn Error + Send + Sync + 'static) {
+        &*self.error
     }
 
     /// Returns the kind of failure.

@@ -1,5 +1,7 @@
 //! Support code for macro expansions.
 
+use futures_util::future::BoxFuture;
+
 use crate::failure::{BoxError, Failure};
 use handstamp_core::key::{Key, KeyError};
 use handstamp_core::message::Argument;
@@ -105,4 +107,27 @@ const fn is_same(a: &str, b: &str) -> bool {
         index += 1;
     }
     a.len() == b.len() && index == a.len()
+}
+
+/// The return type of an `around = path` function.
+#[doc(hidden)]
+#[diagnostic::on_unimplemented(
+    message = "an `around` hook cannot return `{Self}`",
+    label = "expected an `async fn(&Message, Next<'_, DB>) -> Result<(), E>`"
+)]
+pub trait HookOutcome {
+    fn into_result(self) -> Result<(), Failure>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Into<BoxError>> HookOutcome for Result<(), E> {
+    fn into_result(self) -> Result<(), Failure> {
+        self.map_err(Failure::from_handler)
+    }
+}
+
+/// Erases the type of a hook's future.
+#[doc(hidden)]
+pub fn hooked<'a>(hook: impl Future<Output: HookOutcome> + Send + 'a) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async { hook.await.into_result() })
 }

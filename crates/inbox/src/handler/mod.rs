@@ -9,6 +9,7 @@ mod options;
 use self::generated::Checked;
 pub(crate) use self::options::BULK;
 pub use self::options::{OnCollision, OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
+use crate::apply::Hook;
 use crate::failure::{BoxError, Failure};
 use crate::store::Access;
 pub use crate::store::Isolation;
@@ -38,6 +39,9 @@ pub trait Handler: Send + Sync + 'static {
     const VERSIONS: Option<VersionGuard> = None;
     /// The other options of the attribute.
     const OPTIONS: Options = Options::new();
+    /// The `around` hook, if any.
+    #[doc(hidden)]
+    const AROUND: Option<Hook<<Self::Access as Access>::Database>> = None;
     /// The by-value arguments, as a list `(A, (B, ()))`. It has no `Arguments` bound, so that the compiler reports an
     /// error at the offending argument.
     type Arguments: Send;

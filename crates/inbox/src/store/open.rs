@@ -36,7 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Inbox<DB: Store> {
     transaction: Transaction<DB>,
-    pub(super) consumer: &'static str,
+    pub(crate) consumer: &'static str,
     /// The current message's key. `None` for a batch handler.
     key: Option<Key>,
     /// One key of a batch handler's messages, used to detect that the handler committed.

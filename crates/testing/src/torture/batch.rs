@@ -27,7 +27,10 @@ pub(super) async fn rehearse<H: Handler<Arguments: Arguments>>(
     messages: &[Message],
 ) -> Result<Option<[Footprint; 2]>, Failure> {
     // With `upsert` every redelivery calls the handler, so the single transactions are no fair comparison.
-    if messages.len() < 2 || H::OPTIONS.upsert || H::OPTIONS.batch == Some(1) || H::OPTIONS.workers.is_some()
+    if messages.len() < 2
+        || H::OPTIONS.upsert
+        || handler.options().batch == Some(1)
+        || H::OPTIONS.workers.is_some()
     {
         return Ok(None);
     }
