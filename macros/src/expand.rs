@@ -11,6 +11,7 @@ use crate::function::Function;
 use crate::handler::{Argument, Handler, Manner};
 use crate::model::Model;
 use crate::setting::Setting;
+use crate::types::{Meant, meant, with_static_lifetime};
 
 /// Emits the function unchanged, followed by its handler implementation or by compile errors.
 pub fn idempotent(attribute: TokenStream, item: &TokenStream) -> TokenStream {
@@ -86,7 +87,7 @@ fn declaration(vis: &Visibility, model: &Model) -> TokenStream {
 /// ```
 fn implementation(model: &Model) -> TokenStream {
     let Model { root, consumer, handler, .. } = model;
-    let Handler { name, access, output, allowed, .. } = handler;
+    let Handler { name, allowed, .. } = handler;
     let key = model.key.expand(root);
     let format = model.format.as_ref().map(|format| format.expand(root));
     let format = format.map(|format| {
@@ -107,7 +108,12 @@ fn implementation(model: &Model) -> TokenStream {
     let options = (!is_plain).then(
         || quote!(const OPTIONS: #root::handler::Options = #root::handler::Options::new() #(#settings)*;),
     );
-    let (takes, arguments, call) = (takes(model), arguments(model), call(handler));
+    let (takes, arguments) = (takes(model), arguments(model));
+    let call = if meant(&handler.access) == Some(Meant::Adapter) {
+        adapted_call(root, handler)
+    } else {
+        call(handler)
+    };
     let check = model.settings.iter().find_map(|setting| match setting {
         Setting::Check(path) => Some(check(root, handler, path)),
         _ => None,
@@ -133,8 +139,6 @@ fn implementation(model: &Model) -> TokenStream {
             #options
             #around
             type Arguments = #arguments;
-            type Access = #access;
-            type Output = #output;
             #call
             #check
         }
@@ -191,7 +195,7 @@ fn arguments(Model { root, handler, .. }: &Model) -> TokenStream {
         .fold(quote!(()), |rest, index| quote!((<Self as #root::__private::Takes<#index>>::Argument, #rest)))
 }
 
-/// Generates `Handler::call`, spanned so that a non-`Send` future is reported at the function's `async`. The trait
+/// Generates `Handler::call` and its types, spanned so that a non-`Send` future is reported at the function's `async`. The trait
 /// already requires `Send`; repeating the bound here would duplicate the error.
 fn call(handler: &Handler) -> TokenStream {
     let (pattern, access, called) = called(handler, &handler.name);
@@ -199,13 +203,36 @@ fn call(handler: &Handler) -> TokenStream {
         Manner::Awaited(span) => (span, called),
         Manner::Plain(span) => (span, quote!(::core::future::ready(#called))),
     };
-    quote_spanned! {span=>
+    let call = quote_spanned! {span=>
         fn call(
             #pattern: Self::Arguments,
             #access: &mut Self::Access,
         ) -> impl ::core::future::Future<Output = Self::Output> {
             #called
         }
+    };
+    let Handler { access, output, .. } = handler;
+    quote!(type Access = #access; type Output = #output; #call)
+}
+
+/// As [`call`], for a handler whose connection argument is opened before the call and closed after it.
+fn adapted_call(root: &Path, handler: &Handler) -> TokenStream {
+    let (pattern, access, called) = called(handler, &handler.name);
+    let (Manner::Awaited(span) | Manner::Plain(span)) = handler.manner;
+    let (borrowed, named) = (&handler.access, with_static_lifetime(&handler.access));
+    let (private, adapter) = (quote!(#root::__private), format_ident!("__adapter"));
+    let call = quote_spanned! {span=>
+        async fn call(#pattern: Self::Arguments, #access: &mut Self::Access) -> Self::Output {
+            let mut #adapter = <#borrowed as #private::Adapter<'_>>::open(#access).await?;
+            let #access = &mut #adapter;
+            #private::boxed(#called.await)?;
+            #private::boxed(#private::Adapter::close(#adapter).await)
+        }
+    };
+    quote! {
+        type Access = <#named as #private::Adapter<'static>>::Access;
+        type Output = ::core::result::Result<(), #root::BoxError>;
+        #call
     }
 }
 
@@ -224,7 +251,8 @@ fn check(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
 
 /// Generates `Handler::AROUND`, spanned so that a wrong signature is reported at the hook's path.
 fn around(root: &Path, path: &Path) -> TokenStream {
-    let hook = located(quote!(|__message, __next| #root::__private::hooked(#path(__message, __next))), path.span());
+    let hook =
+        located(quote!(|__message, __next| #root::__private::hooked(#path(__message, __next))), path.span());
     quote! {
         const AROUND: ::core::option::Option<#root::__private::Hook<<Self::Access as #root::Access>::Database>> =
             ::core::option::Option::Some(#hook);

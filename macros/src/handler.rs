@@ -7,7 +7,9 @@ use syn::{Attribute, FnArg, Ident, PatType, ReturnType, Safety, Type};
 
 use crate::errors::Errors;
 use crate::function::Function;
-use crate::types::{Meant, Messages, check_concrete, meant, messages, peeled};
+use crate::types::{
+    Meant, Messages, check_borrowed, check_concrete, is_shared_adapter, meant, messages, peeled,
+};
 
 const CONNECTION: &str = "`conn: &mut PgConnection` (or `&mut SqliteConnection`, `&mut Inbox<…>`)";
 
@@ -150,7 +152,9 @@ fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, 
             }
         };
         match peeled(&argument.ty) {
-            Type::Reference(reference) if reference.mutability.is_some() => {
+            Type::Reference(reference)
+                if reference.mutability.is_some() || is_shared_adapter(&reference.elem) =>
+            {
                 check_access(argument, &reference.elem, access.is_some(), errors);
                 access.get_or_insert_with(|| (*reference.elem).clone());
                 arguments.push(Argument::Access);
@@ -184,8 +188,8 @@ fn check_access(argument: &PatType, ty: &Type, taken: bool, errors: &mut Errors)
             &argument.ty,
             "a handler takes only one `&mut` argument, its connection; remove this one",
         );
-    } else if meant(ty) == Some(Meant::Transaction) {
-        check_mistaken(&argument.ty, errors);
+    } else if meant(ty) == Some(Meant::Adapter) {
+        check_borrowed(ty, errors);
     } else {
         check_concrete(ty, errors);
     }
@@ -220,17 +224,13 @@ fn check_read(ty: &Type, errors: &mut Errors) {
 /// Reports a type that the user wrote in place of a connection.
 fn check_mistaken(ty: &Type, errors: &mut Errors) {
     let message = match meant(ty) {
-        Some(Meant::Connection) => {
+        Some(Meant::Connection | Meant::Adapter) => {
             "the connection must be a mutable reference; write `&mut` before the type".into()
         }
         Some(Meant::Pool) => {
             format!("queries on a pool would run outside the inbox transaction; take {CONNECTION}")
         }
         Some(Meant::Effects) => "`Effects` must be a mutable reference; write `&mut Effects`".into(),
-        Some(Meant::Transaction) => format!(
-            "a handler already runs in the inbox transaction; take {CONNECTION}, and call `conn.begin()` for a \
-             savepoint"
-        ),
         None => return,
     };
     errors.report(ty, message);

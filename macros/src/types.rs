@@ -2,7 +2,7 @@
 
 use proc_macro2::{TokenStream, TokenTree};
 use quote::{ToTokens, quote};
-use syn::Type;
+use syn::{GenericArgument, Lifetime, PathArguments, Type};
 
 use crate::errors::Errors;
 
@@ -11,7 +11,8 @@ use crate::errors::Errors;
 pub enum Meant {
     Connection,
     Pool,
-    Transaction,
+    /// A type that borrows the inbox transaction for one call: an sqlx transaction, or the connection for SeaORM.
+    Adapter,
     /// The buffer in which a handler records its writes.
     Effects,
 }
@@ -36,8 +37,33 @@ pub fn meant(ty: &Type) -> Option<Meant> {
         "PgConnection" | "SqliteConnection" | "Inbox" => Some(Meant::Connection),
         "PgPool" | "SqlitePool" | "Pool" => Some(Meant::Pool),
         "Effects" => Some(Meant::Effects),
-        "PgTransaction" | "SqliteTransaction" | "Transaction" => Some(Meant::Transaction),
+        "PgTransaction" | "SqliteTransaction" | "Transaction" | "SeaOrmConnection" => Some(Meant::Adapter),
         _ => None,
+    }
+}
+
+/// Returns whether a handler may take this type by shared reference, as SeaORM's methods do.
+pub fn is_shared_adapter(ty: &Type) -> bool {
+    matches!(peeled(ty), Type::Path(path) if path.path.segments.last().is_some_and(|last| last.ident == "SeaOrmConnection"))
+}
+
+/// Replaces `'_` with `'static`, so that an associated type can name an adapter.
+pub fn with_static_lifetime(ty: &Type) -> Type {
+    let mut ty = peeled(ty).clone();
+    if let Type::Path(path) = &mut ty
+        && let Some(PathArguments::AngleBracketed(generics)) =
+            path.path.segments.last_mut().map(|last| &mut last.arguments)
+        && let Some(GenericArgument::Lifetime(lifetime)) = generics.args.first_mut()
+    {
+        *lifetime = Lifetime::new("'static", lifetime.span());
+    }
+    ty
+}
+
+/// Reports an adapter that claims to outlive the handler call.
+pub fn check_borrowed(ty: &Type, errors: &mut Errors) {
+    if flat(ty.to_token_stream()).iter().any(|token| is(token, "static")) {
+        errors.report(ty, "a handler only borrows its transaction; write `'_` instead of `'static`, here and in your repository");
     }
 }
 

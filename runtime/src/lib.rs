@@ -226,4 +226,5 @@ pub mod __private {
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
     };
     pub use handstamp_inbox::apply::Hook;
+    pub use handstamp_inbox::handler::adapter::{Adapter, boxed};
 }

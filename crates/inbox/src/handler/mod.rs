@@ -3,6 +3,8 @@
 //! Applications do not need to name these items. See the attribute's documentation instead.
 
 #[doc(hidden)]
+pub mod adapter;
+#[doc(hidden)]
 pub mod generated;
 mod options;
 

@@ -1,7 +1,7 @@
 use handstamp::{Json, idempotent};
 
 #[idempotent(consumer = "credits", key = message_key)]
-async fn credit(Json(_): Json<u32>, _: &mut sqlx::Transaction<'_, sqlx::Postgres>) -> sqlx::Result<()> {
+async fn credit(Json(_): Json<u32>, _: &mut sqlx::Transaction<'static, sqlx::Postgres>) -> sqlx::Result<()> {
     Ok(())
 }
 

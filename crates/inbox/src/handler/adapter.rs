@@ -1,0 +1,41 @@
+//! Connection arguments that borrow the inbox transaction, and so exist only during one handler call.
+
+use futures_util::future::BoxFuture;
+use sqlx::{Connection as _, Database, Transaction};
+
+use crate::failure::BoxError;
+use crate::store::Access;
+
+/// The attribute recognises these types by name, and wraps the handler call in `open` and `close`.
+#[doc(hidden)]
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a transaction that an idempotent handler can write through",
+    label = "expected `sqlx::Transaction<'_, DB>` or `handstamp::SeaOrmConnection<'_, DB>`"
+)]
+pub trait Adapter<'c>: Sized + Send {
+    type Access: Access;
+
+    fn open(access: &'c mut Self::Access) -> BoxFuture<'c, sqlx::Result<Self>>;
+
+    /// Runs after the handler has succeeded.
+    fn close(self) -> BoxFuture<'c, sqlx::Result<()>>;
+}
+
+/// sqlx can express an open transaction only as a savepoint.
+impl<'c, DB: Database<Connection: Access>> Adapter<'c> for Transaction<'c, DB> {
+    type Access = DB::Connection;
+
+    fn open(connection: &'c mut DB::Connection) -> BoxFuture<'c, sqlx::Result<Self>> {
+        Box::pin(connection.begin())
+    }
+
+    fn close(self) -> BoxFuture<'c, sqlx::Result<()>> {
+        Box::pin(self.commit())
+    }
+}
+
+/// Converts the result of a handler that takes an adapter.
+#[doc(hidden)]
+pub fn boxed(result: Result<(), impl Into<BoxError>>) -> Result<(), BoxError> {
+    result.map_err(Into::into)
+}
