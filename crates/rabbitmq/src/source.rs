@@ -133,7 +133,7 @@ impl Source for RabbitMq {
             ));
         }
         let queue = short("queue name", &self.queue).map_err(SourceError::Misconfigured)?;
-        let wire = Wire::new(demand.max_bytes / 2);
+        let wire = Wire::new(demand.max_bytes / 8);
         let connection = self.endpoint.connect(&demand.consumer, Some(&wire)).await?;
         let channel = call(connection.create_channel()).await?;
         let mut consumer = Consumer::new(
