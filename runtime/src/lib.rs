@@ -82,6 +82,7 @@
 //! | `postgres` (default) | PostgreSQL 15 or newer |
 //! | `sqlite` | SQLite, for tests and small tools |
 //! | `rabbitmq`, `sqs`, `redis`, `pubsub` | That broker's [source](docs::sources), and a sink for RabbitMQ and SQS |
+//! | `sea-orm` | `SeaOrmConnection`, for handlers that use SeaORM 2 |
 //! | `tls` | TLS for Kafka and PostgreSQL |
 //! | `avro` | `format = avro` and `SchemaRegistry`; needs OpenSSL |
 //! | `protobuf` | The `Protobuf` extractor |
@@ -158,6 +159,9 @@ pub use handstamp_inbox::failure::{
 pub use handstamp_inbox::handler::{self, Handler};
 #[doc(inline)]
 pub use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
+#[cfg(feature = "sea-orm")]
+#[doc(inline)]
+pub use handstamp_inbox::orm::SeaOrmConnection;
 #[doc(inline)]
 pub use handstamp_inbox::store::effects::Call;
 #[doc(inline)]

@@ -16,6 +16,8 @@ pub mod apply;
 pub mod failure;
 pub mod handler;
 pub mod migrate;
+#[cfg(feature = "sea-orm")]
+pub mod orm;
 pub mod precompiled;
 pub mod retention;
 pub mod store;

@@ -2,12 +2,13 @@
 
 use std::borrow::Cow;
 use std::error::Error;
+use std::io;
 use std::time::Duration;
-use std::{io, iter};
 
 use sqlx::error::DatabaseError;
 
 use super::marker::{Instruction, Marker};
+use super::text::chain;
 use super::{BoxError, Failure, FailureKind, LockConflict, UnexpectedRows};
 use handstamp_flow::Interruption;
 
@@ -36,8 +37,7 @@ impl Class {
     /// Classifies a chain of errors. The outermost recognised link decides the kind, and any link can add a delay or
     /// `may_have_acted`.
     fn of(error: &(dyn Error + 'static)) -> Option<Self> {
-        let chain = iter::successors(Some(error), |&error| error.source());
-        chain.filter_map(Self::of_link).reduce(|outer, inner| Self {
+        chain(error).filter_map(Self::of_link).reduce(|outer, inner| Self {
             retry_after: outer.retry_after.or(inner.retry_after),
             may_have_acted: outer.may_have_acted || inner.may_have_acted,
             ..outer
@@ -157,7 +157,7 @@ pub(crate) fn outcome_is_open(error: &sqlx::Error) -> bool {
 
 /// Returns the code of the first database error in a chain.
 pub(crate) fn sqlstate<'a>(error: &'a (dyn Error + 'static)) -> Option<Cow<'a, str>> {
-    iter::successors(Some(error), |&error| error.source()).find_map(|error| {
+    chain(error).find_map(|error| {
         #[cfg(feature = "postgres")]
         if let Some(error) = error.downcast_ref::<sqlx::postgres::PgDatabaseError>() {
             return Some(error.code().into());
@@ -185,7 +185,16 @@ impl Failure {
     /// Returns whether the error describes the message or the rows that it needs, and so says nothing about an outage.
     pub(crate) fn describes_data(&self) -> bool {
         let error: &(dyn Error + 'static) = &*self.error;
-        let is_missing_row = iter::successors(Some(error), |&error| error.source()).any(|error| {
+        let is_missing_row = chain(error).any(|error| {
+            #[cfg(feature = "sea-orm")]
+            if let Some(
+                sea_orm::DbErr::RecordNotFound(_)
+                | sea_orm::DbErr::RecordNotUpdated
+                | sea_orm::DbErr::RecordNotInserted,
+            ) = error.downcast_ref()
+            {
+                return true;
+            }
             matches!(error.downcast_ref(), Some(sqlx::Error::RowNotFound)) || error.is::<UnexpectedRows>()
         });
         is_missing_row

@@ -25,8 +25,23 @@ pub fn report(error: &(dyn Error + 'static)) -> String {
     storable(&chain(error).map(describe).reduce(join).unwrap_or_default())
 }
 
-fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    iter::successors(Some(error), |&error| error.source())
+pub(super) fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    iter::successors(Some(error), |&error| {
+        // SeaORM's errors hold the sqlx error without naming it as their source.
+        #[cfg(feature = "sea-orm")]
+        if let Some(sea_orm::RuntimeErr::SqlxError(cause)) = error.downcast_ref() {
+            return Some(&**cause as &dyn Error);
+        }
+        #[cfg(feature = "sea-orm")]
+        if let Some(
+            sea_orm::TransactionError::<sea_orm::DbErr>::Connection(cause)
+            | sea_orm::TransactionError::Transaction(cause),
+        ) = error.downcast_ref()
+        {
+            return Some(cause as &dyn Error);
+        }
+        error.source()
+    })
 }
 
 #[cfg(feature = "postgres")]

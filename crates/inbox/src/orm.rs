@@ -1,0 +1,205 @@
+//! Runs SeaORM's statements in the inbox transaction.
+
+use std::fmt::{Debug, Display};
+use std::pin::Pin;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
+use sea_orm::{
+    AccessMode, ConnectionTrait, DbBackend, DbErr, ExecResult, IsolationLevel, QueryResult, RuntimeErr,
+    Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait, Values,
+};
+use sea_query_sqlx::SqlxValues;
+use sqlx::query::Query;
+use sqlx::{AssertSqlSafe, Database, Executor, IntoArguments};
+use sqlx_core::transaction::TransactionManager;
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::handler::adapter::Adapter;
+use crate::store::{Inbox, Store};
+
+/// The inbox transaction as a SeaORM connection.
+///
+/// ```
+/// use handstamp::{EventId, SeaOrmConnection, idempotent};
+/// use sea_orm::{ConnectionTrait, DbErr, Statement};
+/// use sqlx::Postgres;
+///
+/// #[idempotent(consumer = "visits", key = header("event_id"))]
+/// async fn visit(EventId(id): EventId, db: &SeaOrmConnection<'_, Postgres>) -> Result<(), DbErr> {
+///     let sql = "INSERT INTO visits (id) VALUES ($1)";
+///     db.execute_raw(Statement::from_sql_and_values(db.get_database_backend(), sql, [id.into()])).await?;
+///     Ok(())
+/// }
+/// ```
+///
+/// Pass it to entities, and to repositories that take `&impl ConnectionTrait`. `begin` and `transaction` open
+/// savepoints. Code that names `DatabaseConnection` or `DatabaseTransaction` cannot use it, and it does not stream.
+#[derive(Debug)]
+pub struct SeaOrmConnection<'c, DB: Store> {
+    inbox: Arc<Mutex<&'c mut Inbox<DB>>>,
+    /// Whether it is a savepoint that has been neither released nor rolled back.
+    is_open: bool,
+}
+
+impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
+    /// Borrows the [`Inbox`], to publish or enqueue. SeaORM's statements wait until the guard is dropped.
+    pub async fn inbox(&self) -> MutexGuard<'_, &'c mut Inbox<DB>> {
+        self.inbox.lock().await
+    }
+}
+
+impl<'c, DB: Store> Adapter<'c> for SeaOrmConnection<'c, DB> {
+    type Access = Inbox<DB>;
+
+    fn open(inbox: &'c mut Inbox<DB>) -> BoxFuture<'c, sqlx::Result<Self>> {
+        Box::pin(async { Ok(Self { inbox: Arc::new(Mutex::new(inbox)), is_open: false }) })
+    }
+
+    fn close(self) -> BoxFuture<'c, sqlx::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+impl<DB: Store> Drop for SeaOrmConnection<'_, DB> {
+    /// If the connection is in use, the savepoint stays open and the inbox refuses to commit.
+    fn drop(&mut self) {
+        if self.is_open
+            && let Ok(mut inbox) = self.inbox.try_lock()
+        {
+            DB::TransactionManager::start_rollback(&mut inbox);
+        }
+    }
+}
+
+fn query<'q, DB: Database>(statement: Statement) -> Query<'q, DB, SqlxValues>
+where
+    SqlxValues: IntoArguments<DB>,
+{
+    sqlx::query_with(AssertSqlSafe(statement.sql), SqlxValues(statement.values.unwrap_or(Values(Vec::new()))))
+}
+
+fn exec_error(error: sqlx::Error) -> DbErr {
+    DbErr::Exec(RuntimeErr::SqlxError(error.into()))
+}
+
+fn query_error(error: sqlx::Error) -> DbErr {
+    DbErr::Query(RuntimeErr::SqlxError(error.into()))
+}
+
+macro_rules! connection_trait {
+    ($database:ty, $backend:expr) => {
+        #[async_trait]
+        impl ConnectionTrait for SeaOrmConnection<'_, $database> {
+            fn get_database_backend(&self) -> DbBackend {
+                $backend
+            }
+
+            async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
+                let mut inbox = self.inbox().await;
+                Executor::execute(&mut ***inbox, query(statement)).await.map(Into::into).map_err(exec_error)
+            }
+
+            async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
+                let mut inbox = self.inbox().await;
+                Executor::execute(&mut ***inbox, AssertSqlSafe(sql)).await.map(Into::into).map_err(exec_error)
+            }
+
+            async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
+                let mut inbox = self.inbox().await;
+                let row =
+                    Executor::fetch_optional(&mut ***inbox, query(statement)).await.map_err(query_error)?;
+                Ok(row.map(Into::into))
+            }
+
+            async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+                let mut inbox = self.inbox().await;
+                let rows = Executor::fetch_all(&mut ***inbox, query(statement)).await.map_err(query_error)?;
+                Ok(rows.into_iter().map(Into::into).collect())
+            }
+        }
+    };
+}
+
+#[cfg(feature = "postgres")]
+connection_trait!(sqlx::Postgres, DbBackend::Postgres);
+#[cfg(feature = "sqlite")]
+connection_trait!(sqlx::Sqlite, DbBackend::Sqlite);
+
+#[async_trait]
+impl<DB: Store> TransactionSession for SeaOrmConnection<'_, DB> {
+    async fn commit(mut self) -> Result<(), DbErr> {
+        DB::TransactionManager::commit(*self.inbox().await).await.map_err(query_error)?;
+        self.is_open = false;
+        Ok(())
+    }
+
+    async fn rollback(mut self) -> Result<(), DbErr> {
+        DB::TransactionManager::rollback(*self.inbox().await).await.map_err(query_error)?;
+        self.is_open = false;
+        Ok(())
+    }
+}
+
+type Callback<'c, T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'c>>;
+
+#[async_trait]
+impl<DB: Store> TransactionTrait for SeaOrmConnection<'_, DB>
+where
+    for<'any> SeaOrmConnection<'any, DB>: ConnectionTrait,
+{
+    type Transaction = Self;
+
+    async fn begin(&self) -> Result<Self, DbErr> {
+        DB::TransactionManager::begin(*self.inbox().await, None).await.map_err(query_error)?;
+        Ok(Self { inbox: Arc::clone(&self.inbox), is_open: true })
+    }
+
+    async fn begin_with_config(
+        &self,
+        isolation_level: Option<IsolationLevel>,
+        access_mode: Option<AccessMode>,
+    ) -> Result<Self, DbErr> {
+        self.begin_with_options(TransactionOptions {
+            isolation_level,
+            access_mode,
+            ..TransactionOptions::default()
+        })
+        .await
+    }
+
+    async fn begin_with_options(&self, options: TransactionOptions) -> Result<Self, DbErr> {
+        if options.isolation_level.is_some() || options.access_mode == Some(AccessMode::ReadOnly) {
+            let text = "a savepoint has no isolation level or access mode of its own; set `isolation` on the handler";
+            return Err(DbErr::Custom(text.to_owned()));
+        }
+        self.begin().await
+    }
+
+    async fn transaction<F, T, E>(&self, callback: F) -> Result<T, TransactionError<E>>
+    where
+        F: for<'c> FnOnce(&'c Self) -> Callback<'c, T, E> + Send,
+        T: Send,
+        E: Display + Debug + Send,
+    {
+        self.transaction_with_config(callback, None, None).await
+    }
+
+    async fn transaction_with_config<F, T, E>(
+        &self,
+        callback: F,
+        isolation_level: Option<IsolationLevel>,
+        access_mode: Option<AccessMode>,
+    ) -> Result<T, TransactionError<E>>
+    where
+        F: for<'c> FnOnce(&'c Self) -> Callback<'c, T, E> + Send,
+        T: Send,
+        E: Display + Debug + Send,
+    {
+        let savepoint = self.begin_with_config(isolation_level, access_mode).await?;
+        let value = callback(&savepoint).await.map_err(TransactionError::Transaction)?;
+        savepoint.commit().await?;
+        Ok(value)
+    }
+}
