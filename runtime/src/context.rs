@@ -4,6 +4,7 @@ use sqlx::Pool;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
+use crate::error::WorkerError;
 use crate::notice::Observers;
 use handstamp_flow::Millis;
 use handstamp_inbox::store::Store;
@@ -24,6 +25,21 @@ pub(crate) struct WorkerContext<DB: Store> {
     /// Has a receiver while messages near their delivery limit may be on their way to the database. Queue handlers wait
     /// for that, because a crash would cost those messages another delivery.
     pub(crate) rescues: watch::Sender<()>,
+    /// Whether startup outlasts an unreachable broker, because failing would stop a server too.
+    pub(crate) waits_for_brokers: bool,
+}
+
+impl<DB: Store> WorkerContext<DB> {
+    /// Returns a startup error, or waits until the failed step should be repeated.
+    pub(crate) async fn outlast(&self, error: WorkerError) -> Result<(), WorkerError> {
+        if !(self.waits_for_brokers && matches!(error, WorkerError::Kafka(_) | WorkerError::Source(_))) {
+            return Err(error);
+        }
+        tracing::warn!("the worker cannot start yet; retrying: {error}");
+        self.health.update(|health| health.awaits_broker(error.to_string()));
+        tokio::time::sleep(self.intervals.inspect).await;
+        Ok(())
+    }
 }
 
 /// Signals tasks to stop. Also signals on drop, in case the worker's future is dropped.

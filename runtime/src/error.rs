@@ -2,7 +2,7 @@ use std::fmt;
 
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::Position;
-use handstamp_inbox::failure::{BoxError, Failure, FailureKind};
+use handstamp_inbox::failure::{BoxError, Failure, FailureKind, report};
 
 /// Why a worker did not start, or stopped.
 #[derive(thiserror::Error)]
@@ -85,6 +85,9 @@ pub enum WorkerError {
         /// The cause.
         error: String,
     },
+    /// The server passed to `run_with` failed or panicked.
+    #[error("the server failed: {}", report(&**.0))]
+    Server(#[source] BoxError),
 }
 
 /// Prints the message, because a `main` that returns an error shows its `Debug` form.

@@ -69,6 +69,7 @@
 //! | Create the tables | [`migrate()`], [`migration_sql`] |
 //! | Identify and decode events | [`docs::keys`], [`docs::formats`] |
 //! | Publish events | [`Inbox::publish`] in a handler, [`Outbox`] in your own transactions |
+//! | Run beside an API | [`WorkerBuilder::run_with`], [`Health::is_serving`] |
 //! | Increase throughput | [`docs::batching`], [`docs::scaling`] |
 //! | Test a handler | [`docs::testing`] |
 //! | Deploy | [`docs::operations`], [`docs::retention`], [`docs::upgrading`] |
@@ -150,7 +151,9 @@ pub use handstamp_http::{
     InvalidSecret, Signature, Verifier, VerifyError, Webhook, webhook, webhook_with_state,
 };
 #[doc(inline)]
-pub use handstamp_inbox::apply::{Disposition, Next, apply, apply_in, apply_in_with_state, apply_with_state, stored_result};
+pub use handstamp_inbox::apply::{
+    Disposition, Next, apply, apply_in, apply_in_with_state, apply_with_state, stored_result,
+};
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
     BoxError, Failure, FailureKind, MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after,
@@ -207,7 +210,7 @@ pub use outbox::Outbox;
 pub use worker::Serves;
 #[cfg(feature = "kafka")]
 pub use worker::{ConsumerList, Listed};
-pub use worker::{Worker, WorkerBuilder};
+pub use worker::{Shutdown, Worker, WorkerBuilder};
 
 /// Runs the README's examples as doctests.
 #[cfg(doctest)]
@@ -226,9 +229,9 @@ pub mod __private {
 
     #[cfg(feature = "kafka")]
     pub use crate::worker::List;
+    pub use handstamp_inbox::apply::Hook;
+    pub use handstamp_inbox::handler::adapter::{Adapter, boxed};
     pub use handstamp_inbox::handler::generated::{
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
     };
-    pub use handstamp_inbox::apply::Hook;
-    pub use handstamp_inbox::handler::adapter::{Adapter, boxed};
 }

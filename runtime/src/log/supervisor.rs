@@ -89,7 +89,6 @@ impl<DB: Store> LogSupervisor<DB> {
     ) -> Result<Option<Self>, WorkerError> {
         let LogConfig { kafka, subscriptions, copies, .. } = config;
         let Some(kafka) = kafka.filter(|_| !subscriptions.is_empty()) else { return Ok(None) };
-        let matching = Patterns::new(&subscriptions)?.matching(&kafka).await?;
         let (context, scopes) = (Arc::clone(context), scopes.clone());
         let mut this = Self {
             context,
@@ -97,12 +96,19 @@ impl<DB: Store> LogSupervisor<DB> {
             subscriptions,
             copies,
             scopes,
-            matching,
+            matching: Matching::new(),
             reading: Vec::new(),
             excluded: Vec::new(),
         };
-        this.subscribe().await?;
+        while let Err(error) = this.subscribe_first().await {
+            this.context.outlast(error).await?;
+        }
         Ok(Some(this))
+    }
+
+    async fn subscribe_first(&mut self) -> Result<(), WorkerError> {
+        self.matching = Patterns::new(&self.subscriptions)?.matching(&self.kafka).await?;
+        self.subscribe().await
     }
 
     async fn subscribe(&mut self) -> Result<(), WorkerError> {

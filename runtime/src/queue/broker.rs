@@ -20,9 +20,7 @@ use crate::notice::Notice;
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
-use handstamp_flow::queue::{
-    Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch,
-};
+use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch};
 use handstamp_flow::{BatchMode, Cause, Disposition, Order, OrderKey};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
 use handstamp_inbox::failure::Failure;
@@ -104,14 +102,15 @@ impl<DB: Store> BrokerFeed<DB> {
             batch_mode: Mutex::new(BatchModeReporter::new(consumer, &name)),
         };
         let demand = this.resumed_demand().await.map_err(WorkerError::startup)?;
-        this.try_open(&demand).await.map_err(|error| {
+        while let Err(error) = this.try_open(&demand).await {
             let text = format!("consumer `{consumer}` cannot read {name}: {}", Escaped(&error));
-            if let SourceError::Misconfigured(_) = error {
-                WorkerError::Configuration(text)
+            let kind = if let SourceError::Misconfigured(_) = error {
+                WorkerError::Configuration
             } else {
-                WorkerError::Source(text)
-            }
-        })?;
+                WorkerError::Source
+            };
+            context.outlast(kind(text)).await?;
+        }
         if this.has_limit() {
             this.start_gate.hold_handlers(&this.binding);
         }
@@ -373,7 +372,10 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             let wait = if self.may_receive.initialized() { LONG_POLL } else { FIRST_POLL };
             let prepare = async || {
                 self.wait_for_stored().await;
-                self.start_gate.before_first_poll(&self.binding, self.has_limit()).await.map_err(SourceError::unavailable)
+                self.start_gate
+                    .before_first_poll(&self.binding, self.has_limit())
+                    .await
+                    .map_err(SourceError::unavailable)
             };
             self.may_receive.get_or_try_init(prepare).await?;
             limited(self.source.receive(room, wait)).await

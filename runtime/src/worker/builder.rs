@@ -7,11 +7,13 @@ use sqlx::Pool;
 
 use super::config::WorkerConfig;
 use super::run::Run;
+use super::server::{Server, Shutdown};
 use super::shutdown::Signal;
 use super::sink::AnySink;
 use crate::error::WorkerError;
 use crate::notice::Notice;
 use crate::outbox::Outbox;
+use handstamp_core::error::BoxError;
 use handstamp_core::message::{Arguments, Provides};
 use handstamp_core::sink::Sink;
 use handstamp_core::source::Source;
@@ -50,7 +52,7 @@ impl Worker {
     /// Starts building a worker that writes the inbox and the handlers' changes through `pool`.
     ///
     /// The pool needs one connection per concurrent transaction, two spare connections, and one for each of the
-    /// `workers` of stored handlers.
+    /// `workers` of stored handlers. If the application shares it, see [`WorkerBuilder::max_connections`].
     pub fn builder<DB: Store>(pool: Pool<DB>) -> WorkerBuilder<DB, ()> {
         WorkerBuilder {
             state: (),
@@ -63,6 +65,8 @@ impl Worker {
                 sinks: Vec::new(),
                 enqueued: Vec::new(),
                 has_outbox: false,
+                has_server: false,
+                max_connections: None,
                 intervals: Intervals::default(),
                 sweep_every: None,
                 archive: None,
@@ -149,6 +153,15 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         Outbox::without_relay()
     }
 
+    /// Makes the worker plan with this many of the pool's connections, and leave the rest to the application.
+    ///
+    /// Handlers never hold more. Maintenance shares two of them, and exceeds that only while its short statements overlap.
+    /// The default is the whole pool, or half of it with [`run_with`](Self::run_with).
+    pub fn max_connections(mut self, connections: u32) -> Self {
+        self.config.max_connections = Some(connections);
+        self
+    }
+
     /// Overrides the one-hour interval between sweeps of expired keys. For tests.
     #[doc(hidden)]
     pub fn sweep_every(mut self, interval: Duration) -> Self {
@@ -190,7 +203,8 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         self
     }
 
-    /// Reads and applies messages until shutdown.
+    /// Reads and applies messages until shutdown. It takes over SIGTERM and Ctrl-C, so use [`run_with`](Self::run_with) if
+    /// the process also has a server.
     ///
     /// On shutdown, the worker gives running handlers up to 10 seconds (at most a quarter of `max.poll.interval.ms`),
     /// commits offsets and leaves the group. Handlers that take longer are rolled back, and their messages are
@@ -201,7 +215,34 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// handler ends its own transaction, a message fails permanently with `on_failure = stop`, or `park_limit` is
     /// reached. After startup, the worker waits for outages to end.
     pub async fn run(self) -> Result<(), WorkerError> {
-        handstamp_inbox::precompiled!(Run<DB>).0(self.config, self.shutdown).await
+        handstamp_inbox::precompiled!(Run<DB>).0(self.config, self.shutdown, None).await
+    }
+
+    /// Runs the worker together with a server, and stops both on shutdown or when either ends.
+    ///
+    /// ```no_run
+    /// # use handstamp::{BoxError, WorkerBuilder};
+    /// # async fn f(worker: WorkerBuilder<sqlx::Postgres, ()>, api: axum::Router) -> Result<(), BoxError> {
+    /// let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
+    /// worker.run_with(|shutdown| axum::serve(listener, api).with_graceful_shutdown(shutdown)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The server starts at once, and gets 10 seconds to finish its requests. The outbox relay stops after it.
+    ///
+    /// So that the server stays available, the worker plans with half of the pool, and waits for a broker that is
+    /// unreachable at startup. No handler runs until every broker has answered.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run), or [`WorkerError::Server`].
+    pub async fn run_with<F, E>(mut self, server: impl FnOnce(Shutdown) -> F) -> Result<(), WorkerError>
+    where
+        F: IntoFuture<Output = Result<(), E>, IntoFuture: Send + 'static>,
+        E: Into<BoxError>,
+    {
+        self.config.has_server = true;
+        handstamp_inbox::precompiled!(Run<DB>).0(self.config, self.shutdown, Some(Server::spawn(server)))
+            .await
     }
 }
 

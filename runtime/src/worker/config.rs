@@ -31,6 +31,9 @@ pub(super) struct WorkerConfig<DB: Store> {
     pub(super) enqueued: Vec<&'static str>,
     /// Whether application code publishes through this worker.
     pub(super) has_outbox: bool,
+    /// Whether a server runs with the worker, and probably shares its pool.
+    pub(super) has_server: bool,
+    pub(super) max_connections: Option<u32>,
     pub(super) intervals: Intervals,
     /// Overrides the sweep interval derived from the retention window.
     pub(super) sweep_every: Option<Duration>,
@@ -103,15 +106,27 @@ impl<DB: Store> WorkerConfig<DB> {
                 ));
             }
         }
-        let connections = usize::try_from(self.pool.options().get_max_connections()).unwrap_or(usize::MAX);
+        self.concurrency(sources)
+    }
+
+    fn concurrency(&self, sources: usize) -> Result<(usize, usize), WorkerError> {
+        let pool = self.pool.options().get_max_connections();
+        let (limit, owner) = match self.max_connections {
+            Some(limit) if limit < pool => (limit, "the worker's limit is"),
+            _ => (pool, "the pool has"),
+        };
+        let mut connections = usize::try_from(limit).unwrap_or(usize::MAX);
         let spare =
             SPARE_CONNECTIONS + self.distinct_consumers().iter().map(|(_, workers)| workers).sum::<usize>();
         if connections < sources + spare {
-            return refuse(format!(
-                "the pool has {connections} connections, but the worker needs at least {}: one for each of its {sources} \
+            return Err(WorkerError::Configuration(format!(
+                "{owner} {connections} connections, but the worker needs at least {}: one for each of its {sources} \
                  group(s) or queue(s), and {spare} spare; raise `max_connections`",
                 sources + spare
-            ));
+            )));
+        }
+        if self.has_server && self.max_connections.is_none() {
+            connections = (connections / 2).max(sources + spare);
         }
         let max_running = ((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS);
         // Replays take one spare connection, and those that no source can use. Lease renewals need the other.

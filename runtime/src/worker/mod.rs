@@ -5,9 +5,11 @@ mod config;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod run;
+mod server;
 mod shutdown;
 mod sink;
 
 pub use builder::{Serves, Worker, WorkerBuilder};
 #[cfg(feature = "kafka")]
 pub use kafka::{ConsumerList, List, Listed};
+pub use server::Shutdown;

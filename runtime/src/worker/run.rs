@@ -1,6 +1,5 @@
 //! Starts a worker's drivers and maintenance tasks, and shuts them down in order.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
@@ -10,6 +9,7 @@ use tokio::task::JoinSet;
 use tracing::{error, info};
 
 use super::config::WorkerConfig;
+use super::server::Server;
 use super::shutdown::{self, Signal};
 use crate::context::{StopSignal, WorkerContext, stopped};
 use crate::error::WorkerError;
@@ -28,19 +28,52 @@ use handstamp_ops::tasks::{self, ConsumerScope, MaintenanceTask};
 use handstamp_ops::{batching, names};
 
 /// The worker's entry point, compiled once per database.
-pub(super) struct Run<DB: Store>(pub(super) fn(WorkerConfig<DB>, Option<Signal>) -> Running);
+pub(super) struct Run<DB: Store>(pub(super) fn(WorkerConfig<DB>, Option<Signal>, Option<Server>) -> Running);
 
 type Running = BoxFuture<'static, Result<(), WorkerError>>;
 
 impl<DB: Store> Run<DB> {
-    pub(super) const NEW: Self = Self(|config, signal| Box::pin(run(config, signal)));
+    pub(super) const NEW: Self = Self(|config, signal, server| Box::pin(run(config, signal, server)));
 }
 
-async fn run<DB: Store>(config: WorkerConfig<DB>, signal: Option<Signal>) -> Result<(), WorkerError> {
-    let run = config.health.runs();
-    let result = async { Supervisor::prepare(config).await?.run(signal).await }.await;
+async fn run<DB: Store>(
+    config: WorkerConfig<DB>,
+    signal: Option<Signal>,
+    server: Option<Server>,
+) -> Result<(), WorkerError> {
+    let (run, signal) = (config.health.runs(), Box::pin(shutdown::wait(signal)));
+    let result = match server {
+        Some(server) => run_with(config, signal, server).await,
+        None => async { Supervisor::prepare(config).await?.run(signal).await }.await,
+    };
     run.ended(result.as_ref().err().map(ToString::to_string));
     result
+}
+
+async fn run_with<DB: Store>(
+    config: WorkerConfig<DB>,
+    mut signal: Running,
+    mut server: Server,
+) -> Result<(), WorkerError> {
+    let (grace, health) = (config.intervals.drain, config.health.clone());
+    // Startup may wait for a broker indefinitely.
+    let prepared = tokio::select! {
+        prepared = Supervisor::prepare(config) => prepared.map(Some),
+        signalled = &mut signal => signalled.map(|()| None),
+        ended = server.ended() => return ended,
+    };
+    let Ok(Some(mut supervisor)) = prepared else {
+        health.update(|health| health.stopping(prepared.as_ref().err().map(ToString::to_string)));
+        return prepared.map(drop).and(server.stop(grace).await);
+    };
+    let stopping = stopped(supervisor.stop_drivers.subscribe());
+    supervisor.drivers.push(Box::pin(async move {
+        tokio::select! {
+            ended = server.ended() => ended,
+            () = stopping => server.stop(grace).await,
+        }
+    }));
+    supervisor.run(signal).await
 }
 
 /// A worker's parts. None of them runs before all have passed their startup checks.
@@ -78,6 +111,7 @@ impl<DB: Store> Supervisor<DB> {
             max_running,
             replay_slot: Semaphore::new(max_replays),
             rescues: watch::Sender::default(),
+            waits_for_brokers: config.has_server,
         });
 
         let publishes = config.has_outbox || consumers.iter().any(|(consumer, _)| consumer.publishes());
@@ -219,12 +253,11 @@ impl<DB: Store> Supervisor<DB> {
         Ok(())
     }
 
-    async fn run(self, signal: Option<Signal>) -> Result<(), WorkerError> {
+    async fn run(self, mut signal: Running) -> Result<(), WorkerError> {
         let mut drivers: JoinSet<_> = self.drivers.into_iter().collect();
         // A worker that only relays has no other driver.
         drivers.spawn(stopped(self.stop_drivers.subscribe()).map(Ok));
         let maintenance: Vec<_> = self.maintenance.into_iter().map(tokio::spawn).collect();
-        let mut signal = pin!(shutdown::wait(signal));
         let mut result = Ok(());
         while !drivers.is_empty() {
             result = result.and(tokio::select! {

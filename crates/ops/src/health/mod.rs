@@ -36,8 +36,8 @@ use state::State;
 /// A worker is *live* until `run` ends. It is *ready* if it is reading all its assigned partitions and its database is
 /// available. A standby worker, in a group with more members than partitions, is also ready.
 ///
-/// Restart the process only when it is not live. Use readiness for deployments and alerts: a restart does not fix
-/// problems such as a database outage, and the report says what to do instead.
+/// Restart the process only when it is not live: a restart does not fix problems such as a database outage. Send it
+/// requests while it is [*serving*](Self::is_serving), and alert when it is not ready.
 #[derive(Clone, Default)]
 pub struct Health(Arc<Shared>);
 
@@ -53,6 +53,15 @@ impl Health {
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.state().is_live()
+    }
+
+    /// Returns whether the process should receive requests: the worker has started and is not stopping.
+    ///
+    /// Outages, failing handlers and pauses do not change it. They affect every process alike, so they would take the
+    /// whole service down, and hold up the deployment of a fix.
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        self.report().serving
     }
 
     /// Returns whether the worker is reading all its assigned partitions and the database is available.

@@ -11,6 +11,8 @@ use handstamp_core::escape::Escaped;
 pub struct HealthReport {
     /// `true` until `run` ends.
     pub live: bool,
+    /// Whether the worker has started and is not stopping, whatever the state of its consumers.
+    pub serving: bool,
     /// Whether every assigned partition, matched topic and queue recently made progress or had no work.
     pub ready: bool,
     /// Why it is not ready; empty if it is.
@@ -227,6 +229,11 @@ pub enum Problem {
         /// Why it is paused.
         reason: String,
     },
+    /// A worker that runs with a server cannot start until a broker answers.
+    AwaitingBroker {
+        /// The most recent error.
+        error: String,
+    },
 }
 
 /// A condition that needs attention but does not affect readiness. It may worsen over time.
@@ -334,6 +341,7 @@ impl fmt::Display for Problem {
             Self::Starting => {
                 f.write_str("the worker is starting: connecting to the database and the brokers")
             }
+            Self::AwaitingBroker { error } => write!(f, "the worker is waiting to start: {error}"),
             Self::Stopping { error: None } => {
                 f.write_str("the worker is stopping: waiting for running handlers")
             }

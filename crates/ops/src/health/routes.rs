@@ -7,7 +7,7 @@ use axum::routing::get;
 use super::{Health, HealthReport};
 
 impl Health {
-    /// Returns the probe routes `/livez` and `/readyz`. Both respond with 200 or 503 and the
+    /// Returns the probe routes `/livez`, `/servingz` and `/readyz`. All respond with 200 or 503 and the
     /// [report](HealthReport) as JSON.
     ///
     /// ```no_run
@@ -19,9 +19,10 @@ impl Health {
     /// # }
     /// ```
     pub fn routes(&self) -> Router {
-        let (live, ready) = (self.clone(), self.clone());
+        let (live, serving, ready) = (self.clone(), self.clone(), self.clone());
         Router::new()
             .route("/livez", get(async move || answer(&live.report(), |report| report.live)))
+            .route("/servingz", get(async move || answer(&serving.report(), |report| report.serving)))
             .route("/readyz", get(async move || answer(&ready.report(), |report| report.ready)))
     }
 }

@@ -47,6 +47,8 @@ enum Phase {
     #[default]
     Built,
     Starting,
+    /// Starting, with this error from a broker.
+    AwaitingBroker(String),
     Running,
     Stopping(Option<String>),
     Ended(Option<String>),
@@ -84,6 +86,12 @@ struct Outage {
 impl State {
     pub(super) fn starting(&mut self) {
         self.phase = Phase::Starting;
+    }
+
+    /// Records that startup waits for a broker.
+    #[doc(hidden)]
+    pub fn awaits_broker(&mut self, error: String) {
+        self.phase = Phase::AwaitingBroker(error);
     }
 
     /// Records that the startup checks passed and the worker is joining these groups.
@@ -272,6 +280,7 @@ impl State {
         match &self.phase {
             Phase::Built => problems.push(Problem::NotStarted),
             Phase::Starting => problems.push(Problem::Starting),
+            Phase::AwaitingBroker(error) => problems.push(Problem::AwaitingBroker { error: error.clone() }),
             Phase::Running => {}
             Phase::Stopping(error) => problems.push(Problem::Stopping { error: error.clone() }),
             Phase::Ended(error) => problems.push(Problem::Ended { error: error.clone() }),
@@ -328,6 +337,7 @@ impl State {
             warnings.chain(self.groups.values().flat_map(|group| group.warnings.clone())).collect();
         HealthReport {
             live: self.is_live(),
+            serving: matches!(self.phase, Phase::AwaitingBroker(_) | Phase::Running),
             ready: problems.is_empty(),
             problems,
             warnings,
