@@ -4,9 +4,11 @@
 #![deny(missing_docs)]
 
 mod advance;
+mod inspect;
 mod memory;
 mod torture;
 
 pub use advance::advance;
+pub use inspect::{Parked, Published, enqueued, json_message, parked, published, register};
 pub use memory::{MemoryQueue, MemorySource};
 pub use torture::{Fault, Look, TortureError, Trial, torture, torture_with_state};

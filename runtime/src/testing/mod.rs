@@ -1,4 +1,7 @@
-//! Tools for testing handlers against cancellation, rollback and redelivery.
+//! Tools for testing handlers.
+//!
+//! Run any handler with [`apply`](crate::apply()) on a [`json_message`], then read what it left with [`published`],
+//! [`enqueued`] and [`parked`]. [`register`] prepares the database.
 //!
 //! [`torture`] cancels a handler at its await points and rolls it back after it has returned. It also delivers the
 //! messages twice concurrently, again afterwards, and in reverse order. Your closure reads the state to compare before
@@ -44,5 +47,6 @@ pub mod conformance;
 pub use handstamp_kafka::MockBroker;
 #[doc(inline)]
 pub use handstamp_testing::{
-    Fault, Look, MemoryQueue, MemorySource, TortureError, Trial, advance, torture, torture_with_state,
+    Fault, Look, MemoryQueue, MemorySource, Parked, Published, TortureError, Trial, advance, enqueued,
+    json_message, parked, published, register, torture, torture_with_state,
 };

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use super::ingest::IngestGate;
 use super::spec::Invoke;
 use super::{HandlerSpec, UnusableValue};
+use crate::handler::{Format, KeySource, Options};
 use crate::store::Store;
 use crate::store::days::{BY_DAY, KnownDays};
 use crate::store::footprint::FootprintRecorder;
@@ -31,14 +32,15 @@ pub(super) struct HandlerInstance<DB: Store> {
     pub(super) footprint: FootprintRecorder,
 }
 
+/// Returns a handler's registered key definition, which includes its inbox layout.
+pub fn key_definition(key: &KeySource, format: Option<Format>, options: &Options) -> String {
+    format!("{}{}", key.definition(format), if options.by_day { BY_DAY } else { "" })
+}
+
 impl<DB: Store> HandlerInstance<DB> {
     pub(super) fn new(spec: HandlerSpec, code: Box<dyn Invoke<DB>>) -> Self {
         Self {
-            key_definition: format!(
-                "{}{}",
-                spec.key.definition(spec.format),
-                if spec.options.by_day { BY_DAY } else { "" }
-            ),
+            key_definition: key_definition(&spec.key, spec.format, &spec.options),
             days: KnownDays::default(),
             versions_are_times: OnceLock::new(),
             forecast: Mutex::default(),

@@ -26,9 +26,10 @@ use sqlx::{Pool, Transaction};
 
 pub use consumer::Consumer;
 pub use hook::{Hook, Next};
+pub use instance::key_definition;
 pub use job::{
-    Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times, UnusableValue,
-    summarise,
+    Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times,
+    UnusableValue, summarise,
 };
 pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};
 

@@ -1,0 +1,126 @@
+//! Builds messages for a handler, and reads what it left in the database.
+
+use serde::Serialize;
+use sqlx::Pool;
+
+use handstamp_core::message::Message;
+use handstamp_core::record::EVENT_ID;
+use handstamp_inbox::apply::{DatabaseOf, key_definition};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::handler::Handler;
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::consumers::{self, Registration};
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
+use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
+use handstamp_inbox::{migrate, retention};
+
+/// An event in the outbox.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Published {
+    /// `kafka`, or the name given to `Record::via`.
+    pub destination: String,
+    /// The topic.
+    pub topic: String,
+    /// The event as a consumer receives it, with its `event_id` header. Pass it to `apply` to test the next handler.
+    pub message: Message,
+}
+
+/// A message that was parked as a dead letter.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Parked {
+    /// The consumer that parked it.
+    pub consumer: String,
+    /// The reason, such as `rejected` or `decode`.
+    pub reason: String,
+    /// The error, with its causes.
+    pub error: String,
+    /// The message.
+    pub message: Message,
+}
+
+/// Builds a message with an `event_id` header and a JSON payload.
+///
+/// # Panics
+/// Panics if `payload` cannot be serialized.
+#[must_use]
+pub fn json_message(event_id: &str, payload: &impl Serialize) -> Message {
+    let payload = serde_json::to_vec(payload).expect("the payload serializes as JSON");
+    Message::builder().header(EVENT_ID, event_id).payload(payload).build()
+}
+
+/// Creates the inbox tables if they are missing, and registers `H` as a worker does. Others can then enqueue for it.
+///
+/// # Errors
+/// Fails if the database does, or the consumer is registered with another key.
+pub async fn register<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<(), Failure> {
+    migrate::migrate(pool).await?;
+    let key_definition = &key_definition(&H::KEY, H::FORMAT, &H::OPTIONS);
+    let registration =
+        Registration { name: H::CONSUMER, key_definition, handler: H::path(), group: None, topics: &[] };
+    retention::declare_option(pool, consumers::register(pool, &registration).await?, H::OPTIONS.retention)
+        .await
+}
+
+/// Returns the events that were published and not yet sent. Those of one destination are in the order written.
+///
+/// # Errors
+/// Fails if the database does.
+pub async fn published<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Published>, Failure> {
+    let mut entries = outbox_admin::list(pool, &OutboxFilter::default(), u32::MAX).await?;
+    entries.sort_by_key(|entry| entry.id);
+    let mut events = Vec::new();
+    for entry in entries {
+        let Some((headers, payload)) = outbox_admin::content(pool, entry.id).await? else { continue };
+        let mut message = Message::builder().header(EVENT_ID, entry.event_id);
+        for (name, value) in &headers {
+            message = message.header(name, value.unwrap_or_default());
+        }
+        if let Some(key) = entry.key {
+            message = message.key(key);
+        }
+        if let Some(payload) = payload {
+            message = message.payload(payload);
+        }
+        events.push(Published {
+            destination: entry.destination,
+            topic: entry.topic,
+            message: message.build(),
+        });
+    }
+    Ok(events)
+}
+
+/// Returns the messages that wait for the handler `H`, oldest first. Pass them to `apply` to run them.
+///
+/// # Errors
+/// Fails if the database does.
+pub async fn enqueued<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<Vec<Message>, Failure> {
+    let (consumer, reason) = (Some(H::CONSUMER.to_owned()), Some(Reason::Stored.as_str().to_owned()));
+    let letters = open_letters(pool, &Selection { consumer, reason, ..Selection::default() }).await?;
+    Ok(letters.iter().map(DeadLetter::message).collect())
+}
+
+/// Returns the open dead letters, oldest first.
+///
+/// # Errors
+/// Fails if the database does.
+pub async fn parked<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Parked>, Failure> {
+    let parked = |letter: DeadLetter| Parked {
+        message: letter.message(),
+        consumer: letter.consumer,
+        reason: letter.reason,
+        error: letter.error,
+    };
+    Ok(open_letters(pool, &Selection::default()).await?.into_iter().map(parked).collect())
+}
+
+async fn open_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<DeadLetter>, Failure> {
+    let mut letters = Vec::new();
+    // A listing omits payloads.
+    for listed in dead_letters::select(pool, selection, u32::MAX).await?.iter().rev() {
+        letters.push(dead_letters::show(pool, listed.id).await?);
+    }
+    Ok(letters)
+}
