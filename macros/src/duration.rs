@@ -5,7 +5,7 @@ const UNITS: [(u64, &[&str]); 5] = [
     (1_000, &["s", "second", "seconds"]),
     (60_000, &["min", "minute", "minutes"]),
     (3_600_000, &["h", "hour", "hours"]),
-    (86_400_000, &["day", "days"]),
+    (86_400_000, &["d", "day", "days"]),
 ];
 
 /// Parses a whole number and a unit into milliseconds.
@@ -52,8 +52,8 @@ mod tests {
 
     #[test]
     fn every_unit_is_read_with_and_without_a_space() {
-        let read = ["250 ms", "30 seconds", "1 minute", "2hours", " 1 day "].map(milliseconds);
-        assert_eq!(read, [Ok(250), Ok(30_000), Ok(60_000), Ok(7_200_000), Ok(86_400_000)]);
+        let read = ["250 ms", "30 seconds", "1 minute", "2hours", " 1 day ", "14d"].map(milliseconds);
+        assert_eq!(read, [Ok(250), Ok(30_000), Ok(60_000), Ok(7_200_000), Ok(86_400_000), Ok(1_209_600_000)]);
     }
 
     #[test]
