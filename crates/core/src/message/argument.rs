@@ -9,7 +9,9 @@ use crate::key::Key;
     message = "`{Self}` cannot be read from a message",
     label = "not an extractor",
     note = "use `Json<T>` where `T: serde::Deserialize` (`Vec<Json<T>>` for a batch), or implement \
-            `handstamp::FromMessage`"
+            `handstamp::FromMessage`",
+    note = "`axum::Json` and `axum::extract::State` read HTTP requests: a handler takes `handstamp::Json` and \
+            `handstamp::State`"
 )]
 pub trait Argument: Sized + Send {
     /// The state that the argument requires: [`Nothing`] or [`Needs`].
@@ -246,7 +248,9 @@ impl Span {
 #[diagnostic::on_unimplemented(
     message = "the handler requires `State<{Self}>`, which the state `{S}` does not provide",
     label = "requires a state that provides `{Self}`",
-    note = "call `.state(…)` with a `{Self}` before `.consume(…)`, or implement `FromRef<{S}>` for `{Self}`"
+    note = "call `.state(…)` with a `{Self}` before `.consume(…)`, or implement `FromRef<{S}>` for `{Self}`",
+    note = "outside a worker, pass the state to `webhook_with_state`, `apply_with_state`, `apply_in_with_state` or \
+            `torture_with_state`"
 )]
 pub trait FromRef<S> {
     /// Returns the substate.

@@ -35,7 +35,9 @@ use crate::key::Key;
     message = "`{Self}` cannot be read from a message",
     label = "not an extractor",
     note = "use `Json<T>` where `T: serde::Deserialize` (`Vec<Json<T>>` for a batch), or implement \
-            `handstamp::FromMessage`"
+            `handstamp::FromMessage`",
+    note = "`axum::Json` and `axum::extract::State` read HTTP requests: a handler takes `handstamp::Json` and \
+            `handstamp::State`"
 )]
 pub trait FromMessage: Sized + Send {
     /// Whether the extractor requires a payload. If so, `on_tombstone` handles tombstones and the handler
