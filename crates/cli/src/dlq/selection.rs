@@ -8,9 +8,9 @@ use handstamp_inbox::store::{Store, consumers, dead_letters};
 /// Selects the open dead letters that a command acts on.
 #[derive(Debug, Args)]
 pub(super) struct Chosen {
-    /// Dead letter IDs, from `dlq list`
+    /// Dead letter IDs from `dlq list`, or a consumer's name
     #[arg(value_name = "ID")]
-    letters: Vec<i64>,
+    targets: Vec<String>,
     /// Select this consumer's open dead letters
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
@@ -25,18 +25,30 @@ pub(super) struct Chosen {
 impl Chosen {
     /// Validates the arguments and converts them to a selection.
     pub(super) async fn selection<DB: Store>(self, pool: &Pool<DB>) -> Result<Selection, CliError> {
-        if self.letters.is_empty() && self.consumer.is_none() {
+        let Self { targets, mut consumer, reason, topic } = self;
+        let mut letters = Vec::new();
+        for target in targets {
+            match (target.parse(), &consumer) {
+                (Ok(id), _) => letters.push(id),
+                (Err(_), Some(other)) if *other != target => {
+                    return Err(CliError::usage(format!(
+                        "`{target}` is not an ID, and the consumer is already `{other}`"
+                    )));
+                }
+                (Err(_), _) => consumer = Some(target),
+            }
+        }
+        if letters.is_empty() && consumer.is_none() {
             return Err(CliError::usage(
-                "specify dead letter IDs or --consumer; --reason and --topic only narrow the selection",
+                "specify dead letter IDs or a consumer (as NAME or --consumer NAME); --reason and --topic only narrow the selection",
             ));
         }
-        if let Some(consumer) = &self.consumer {
+        if let Some(consumer) = &consumer {
             consumers::get(pool, consumer).await?;
         }
-        for id in &self.letters {
+        for id in &letters {
             dead_letters::show(pool, *id).await?;
         }
-        let Self { letters, consumer, reason, topic } = self;
         Ok(Selection { letters, consumer, reason, topic, closed: false })
     }
 }
