@@ -11,13 +11,13 @@ use handstamp_inbox::store::Store;
 /// Create or upgrade the tables, or print the SQL to do so
 #[derive(Debug, Args)]
 pub(super) struct Migrate {
-    /// Print the migrations, one transaction each, and the GRANT statements without connecting to a database
+    /// Print the migrations, one transaction each, without connecting to a database
     #[arg(long, value_name = "DIALECT", conflicts_with = "json")]
     #[expect(clippy::option_option, reason = "the option can be given without its value")]
     print: Option<Option<Dialect>>,
-    /// Service role to name in the GRANT statements
-    #[arg(long, default_value = "app")]
-    role: String,
+    /// Also print the GRANT statements for this service role, if it will not own the tables
+    #[arg(long)]
+    role: Option<String>,
     /// Print only migrations above this version: `SELECT max(version) FROM handstamp.migrations`
     #[arg(long, value_name = "VERSION", default_value_t = 0, requires = "print")]
     above: i32,
@@ -40,9 +40,10 @@ impl Migrate {
             Some(Database::Sqlite(_)) => Dialect::Sqlite,
             Some(Database::Postgres(_)) | None => Dialect::Postgres,
         });
+        let role = self.role.unwrap_or_default();
         output::text(match dialect {
-            Dialect::Postgres => migration_sql::<Postgres>(&self.role, self.above),
-            Dialect::Sqlite => migration_sql::<Sqlite>(&self.role, self.above),
+            Dialect::Postgres => migration_sql::<Postgres>(&role, self.above),
+            Dialect::Sqlite => migration_sql::<Sqlite>(&role, self.above),
         })
     }
 }

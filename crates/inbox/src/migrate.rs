@@ -110,11 +110,12 @@ pub async fn require_migrated<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure>
 ///
 /// Use this when an administrator must apply schema changes. Pass 0 for all migrations, or the database's current
 /// version: `SELECT max(version) FROM handstamp.migrations`. Each migration has its own transaction, so do not wrap
-/// the script in another.
+/// the script in another. An empty `role` omits the grants. The script also works as an sqlx migration file.
 #[must_use]
 pub fn migration_sql<DB: Store>(role: &str, above: i32) -> String {
     let migrations = DB::MIGRATIONS.iter().filter(|migration| migration.version > above).map(DB::text);
-    let grants = Some(DB::grants(role).into()).filter(|grants: &Cow<'_, str>| !grants.is_empty());
+    let grants =
+        Some(DB::grants(role).into()).filter(|grants: &Cow<'_, str>| !role.is_empty() && !grants.is_empty());
     // sqlx reads the first line as a directive.
     let mut sql = String::from("-- no-transaction\n");
     for statements in migrations.chain(grants) {
@@ -138,7 +139,7 @@ fn unread(error: sqlx::Error) -> Failure {
     let error = describe(&error);
     let text = format!(
         "this role lacks privileges on the inbox tables; have their owner run the GRANTs at the end of \
-         `handstamp migrate --print`: {error}"
+         `handstamp migrate --print --role NAME`: {error}"
     );
     Failure::new(FailureKind::Configuration, text)
 }
@@ -187,7 +188,7 @@ async fn refused<DB: Store>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
     let error = describe(&error);
     let text = format!(
         "migrate needs {right}. Use a role with that privilege, or have an administrator run the output of \
-         `handstamp migrate --print`: {error}"
+         `handstamp migrate --print --role NAME`: {error}"
     );
     Failure::new(FailureKind::Configuration, text)
 }

@@ -18,7 +18,7 @@ async fn c20_without_the_right_to_create_the_right_and_the_role_are_named() {
     let run = role.tool().run(["migrate"]).await;
     let text = run.refused();
     assert!(text.contains("CREATE on database") && text.contains(&role.name), "{text}");
-    assert!(text.contains("`handstamp migrate --print`"), "{text}");
+    assert!(text.contains("`handstamp migrate --print --role NAME`"), "{text}");
     role.drop().await;
 }
 
@@ -62,4 +62,21 @@ async fn a_sqlite_file_is_made_where_there_is_none() {
     assert!(tool.run(["consumers", "list"]).await.done().contains("no consumer"));
     assert!(tool.run(["progress", "list"]).await.done().contains("no stored offsets"));
     assert!(tool.run(["dlq", "list"]).await.done().contains("no open dead letters"));
+}
+
+#[tokio::test]
+async fn the_printed_sql_is_an_sqlx_migration() {
+    let (database, folder) = (TestDatabase::new().await, tempfile::tempdir().expect("a folder"));
+    let migrator = async |dialect| {
+        let sql = Tool::bare().run(["migrate", "--print", dialect]).await;
+        std::fs::write(folder.path().join("0001_handstamp.sql"), sql.done()).expect("a file");
+        sqlx::migrate::Migrator::new(folder.path()).await.expect("a migration")
+    };
+    let sqlite = sqlx::SqlitePool::connect("sqlite::memory:").await.expect("a database");
+    for _ in 0..2 {
+        migrator("postgres").await.run(database.pool()).await.expect("it runs on PostgreSQL");
+        migrator("sqlite").await.run(&sqlite).await.expect("it runs on SQLite");
+    }
+    handstamp::require_migrated(database.pool()).await.expect("every migration");
+    handstamp::require_migrated(&sqlite).await.expect("every migration");
 }

@@ -159,7 +159,7 @@ pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result
         let error = describe(&error);
         let text = format!(
             "the database role may not create the daily tables for `inbox = by_day`; run the GRANTs from \
-             `handstamp migrate --print` ({error})"
+             `handstamp migrate --print --role NAME` ({error})"
         );
         Failure::new(FailureKind::Configuration, text)
     };

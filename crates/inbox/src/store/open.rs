@@ -599,7 +599,7 @@ fn claim_failed(error: sqlx::Error) -> Failure {
             "the inbox tables are missing or older than this program: run `handstamp migrate`"
         }
         Some("42501") => {
-            "the database role lacks a privilege on the inbox: `handstamp migrate --print` prints the \
+            "the database role lacks a privilege on the inbox: `handstamp migrate --print --role NAME` prints the \
              GRANTs it needs"
         }
         _ => "claiming",
