@@ -204,10 +204,14 @@ impl Observers {
     }
 
     pub(crate) fn notify(&self, notice: &Notice) {
-        if let Notice::Done { consumer, disposition, .. } | Notice::QueueDone { consumer, disposition, .. } =
-            notice
-        {
-            self.counters.count(consumer, *disposition);
+        match notice {
+            Notice::Done { consumer, disposition, .. } | Notice::QueueDone { consumer, disposition, .. } => {
+                self.counters.count(consumer, Ok(*disposition));
+            }
+            Notice::Failed { consumer, kind, .. } | Notice::QueueFailed { consumer, kind, .. } => {
+                self.counters.count(consumer, Err(*kind));
+            }
+            _ => {}
         }
         for observer in self.callbacks.iter() {
             observer(notice);

@@ -1,6 +1,7 @@
 //! Erases the handler's and the database's types, so that the rest of the crate compiles once.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
@@ -10,6 +11,7 @@ use handstamp_core::message::Message;
 use handstamp_inbox::apply::{Consumer, Disposition, HandlerSpec};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
+use handstamp_ops::counters::ActivityWriter;
 
 /// Returns whether a handler's arguments can be extracted from a message.
 pub(crate) type HasArguments = fn(&Message, &Key) -> bool;
@@ -26,21 +28,43 @@ pub(crate) trait Target: Send + Sync {
     fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>>;
 }
 
-impl<DB: Store> Target for (Consumer<DB>, Pool<DB>, HasArguments) {
+pub(crate) struct BoundTarget<DB: Store> {
+    consumer: Consumer<DB>,
+    pool: Pool<DB>,
+    has_arguments: HasArguments,
+    activity: Arc<ActivityWriter<DB>>,
+}
+
+impl<DB: Store> BoundTarget<DB> {
+    pub(crate) fn new(consumer: Consumer<DB>, pool: &Pool<DB>, has_arguments: HasArguments) -> Self {
+        Self {
+            activity: ActivityWriter::new(pool, consumer.name()),
+            consumer,
+            pool: pool.clone(),
+            has_arguments,
+        }
+    }
+}
+
+impl<DB: Store> Target for BoundTarget<DB> {
     fn spec(&self) -> &HandlerSpec {
-        self.0.spec()
+        self.consumer.spec()
     }
 
     fn unreadable(&self, message: &Message) -> Option<String> {
-        self.0.unreadable(message)
+        self.consumer.unreadable(message)
     }
 
     fn has_arguments(&self, message: &Message, key: &Key) -> bool {
-        (self.2)(message, key)
+        (self.has_arguments)(message, key)
     }
 
     fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>> {
-        self.0.apply(&self.1, message)
+        Box::pin(async {
+            let applied = self.consumer.apply(&self.pool, message).await;
+            self.activity.count(applied.as_ref().copied().map_err(Failure::kind));
+            applied
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use sqlx::Pool;
 
 use crate::Signature;
 use crate::endpoint::Endpoint;
-use crate::target::HasArguments;
+use crate::target::{BoundTarget, HasArguments};
 use handstamp_core::message::{Arguments, Provides};
 use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
 use handstamp_inbox::handler::Handler;
@@ -70,7 +70,7 @@ pub fn webhook_with_state<H: Handler<Arguments: Arguments>>(
 ) -> Webhook<H> {
     let has_arguments: HasArguments = |message, key| H::Arguments::read(message, key).is_ok();
     let endpoint =
-        Endpoint::new(Arc::new((Consumer::of::<H>(state), pool.clone(), has_arguments)), signature);
+        Endpoint::new(Arc::new(BoundTarget::new(Consumer::of::<H>(state), pool, has_arguments)), signature);
     Webhook { endpoint: Arc::new(endpoint), handler: PhantomData }
 }
 

@@ -1,39 +1,96 @@
-//! Counts a worker's messages for its heartbeats.
+//! Counts messages for the console.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
+use sqlx::Pool;
+
+use crate::tasks::heartbeat::PRUNE_INTERVAL;
 use handstamp_inbox::apply::Disposition;
-use handstamp_inbox::store::heartbeats::MessageCounts;
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::store::heartbeats::{self, MessageCounts};
+use handstamp_inbox::store::{Store, consumers};
 
-/// Totals per consumer since the worker started.
-pub struct MessageCounters(BTreeMap<&'static str, ConsumerCounters>);
+/// How long an [`ActivityWriter`] collects counts before it writes them.
+const WRITE_DELAY: Duration = Duration::from_secs(2);
 
-#[derive(Default)]
-struct ConsumerCounters {
-    applied: AtomicI64,
-    duplicates: AtomicI64,
+/// How an attempt ended.
+pub type Attempt = Result<Disposition, FailureKind>;
+
+fn count(counts: &mut MessageCounts, attempt: Attempt) {
+    match attempt {
+        Ok(Disposition::Applied) => counts.applied += 1,
+        Ok(Disposition::Duplicate | Disposition::LateDuplicate) => counts.duplicates += 1,
+        Ok(Disposition::Parked) => counts.parked += 1,
+        Ok(_) | Err(FailureKind::Cancelled | FailureKind::Superseded) => {}
+        Err(_) => counts.failed += 1,
+    }
 }
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Totals per consumer since the worker started, for its heartbeats.
+pub struct MessageCounters(BTreeMap<&'static str, Mutex<MessageCounts>>);
 
 impl MessageCounters {
     pub fn new(consumers: impl Iterator<Item = &'static str>) -> Self {
-        Self(consumers.map(|name| (name, ConsumerCounters::default())).collect())
+        Self(consumers.map(|name| (name, Mutex::default())).collect())
     }
 
-    pub fn count(&self, consumer: &str, disposition: Disposition) {
-        let Some(counters) = self.0.get(consumer) else { return };
-        let counter = match disposition {
-            Disposition::Applied => &counters.applied,
-            Disposition::Duplicate | Disposition::LateDuplicate => &counters.duplicates,
-            _ => return,
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
+    pub fn count(&self, consumer: &str, attempt: Attempt) {
+        if let Some(counts) = self.0.get(consumer) {
+            count(&mut lock(counts), attempt);
+        }
     }
 
     pub fn totals(&self, consumer: &str) -> MessageCounts {
-        self.0.get(consumer).map_or_else(MessageCounts::default, |counters| MessageCounts {
-            applied: counters.applied.load(Ordering::Relaxed),
-            duplicates: counters.duplicates.load(Ordering::Relaxed),
+        self.0.get(consumer).map(|counts| *lock(counts)).unwrap_or_default()
+    }
+}
+
+/// Writes the counts of a consumer that runs without a worker. It runs a task only while counts are unwritten.
+pub struct ActivityWriter<DB: Store> {
+    pool: Pool<DB>,
+    consumer: &'static str,
+    unwritten: Mutex<Option<MessageCounts>>,
+    prune_at: Mutex<Instant>,
+}
+
+impl<DB: Store> ActivityWriter<DB> {
+    pub fn new(pool: &Pool<DB>, consumer: &'static str) -> Arc<Self> {
+        Arc::new(Self {
+            pool: pool.clone(),
+            consumer,
+            unwritten: Mutex::default(),
+            prune_at: Mutex::new(Instant::now()),
         })
+    }
+
+    pub fn count(self: &Arc<Self>, attempt: Attempt) {
+        let mut unwritten = lock(&self.unwritten);
+        if unwritten.is_none() {
+            let this = Arc::clone(self);
+            tokio::spawn(async move {
+                tokio::time::sleep(WRITE_DELAY).await;
+                if let Err(error) = this.write().await {
+                    tracing::debug!(%error, "failed to write message counts; the console will lack them");
+                }
+            });
+        }
+        count(unwritten.get_or_insert_default(), attempt);
+    }
+
+    async fn write(&self) -> Result<(), Failure> {
+        let found = consumers::get(&self.pool, self.consumer).await;
+        let (counts, id) = (lock(&self.unwritten).take().unwrap_or_default(), found?.id);
+        heartbeats::add_activity(&self.pool, id, counts).await?;
+        if *lock(&self.prune_at) > Instant::now() {
+            return Ok(());
+        }
+        *lock(&self.prune_at) = Instant::now() + PRUNE_INTERVAL;
+        heartbeats::prune(&self.pool, id).await
     }
 }

@@ -154,6 +154,8 @@ impl<DB: Store> HeldFeed<DB> {
         let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, job.attempt);
         let ended =
             consumer.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
+        let attempt = ended.as_ref().map(|done| done.dispositions[0]).map_err(|failed| failed.failure.kind());
+        context.observers.counters.count(consumer.name(), attempt);
         let mut end = JobEnd::of(&ended, 1);
         // A message that was parked before says nothing about an outage.
         end.report.is_data_error |= self.only_replays && letter.state != HeldState::Queued;
@@ -174,7 +176,6 @@ impl<DB: Store> HeldFeed<DB> {
                 return unwanted(Reason::Tombstone, "the handler skips messages without a payload; drop it");
             }
             (Ok(disposition), outcome) => {
-                context.observers.counters.count(consumer.name(), disposition);
                 self.metrics.closed(consumer.name(), disposition == Disposition::Duplicate);
                 self.notify(letter, None);
                 if disposition == Disposition::Applied {
@@ -200,7 +201,13 @@ impl<DB: Store> HeldFeed<DB> {
             (Err(_), Outcome::Failed) if letter.state == HeldState::Dead => Outcome::Rejected,
             (Err(_), Outcome::TransactionEnded | Outcome::Rejected) => Outcome::Rejected,
             (Err(failed), outcome) => {
-                lock(log).attempt_failed(consumer.name(), &letter.id, Some(letter.id), job.attempt, &failed.failure);
+                lock(log).attempt_failed(
+                    consumer.name(),
+                    &letter.id,
+                    Some(letter.id),
+                    job.attempt,
+                    &failed.failure,
+                );
                 outcome
             }
         };
@@ -248,20 +255,23 @@ impl<DB: Store> HeldFeed<DB> {
                 letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some());
             let blocks = is_by_key && reason != Reason::Filter;
             replays::mark_dead(pool, letter.id, reason, &error, attempts, retry_in, blocks).await?;
+            self.binding.context.observers.counters.count(consumer, Ok(Disposition::Parked));
             warn!(consumer, key, letter = letter.id, "a stored message was parked: {}", Escaped(&error));
         } else {
             replays::failed(pool, letter.id, reason, &error, retry_in).await?;
             if retry_in.is_none() {
                 warn!(
                     consumer,
-                    key, letter = letter.id,
+                    key,
+                    letter = letter.id,
                     "a replay failed; the dead letter stays open: {}",
                     Escaped(&error)
                 );
             } else if let Some(repeats) = lock(&self.binding.log).should_log(consumer, "retry") {
                 warn!(
                     consumer,
-                    key, letter = letter.id,
+                    key,
+                    letter = letter.id,
                     repeats,
                     "a dead letter failed again and will be retried: {}",
                     Escaped(&error)

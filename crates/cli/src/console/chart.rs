@@ -35,25 +35,41 @@ impl TimeRange {
     }
 }
 
-/// Draws applied and duplicate messages as stacked bars.
+/// A series of bars: its CSS class, its name and its value.
+type Series = (&'static str, &'static str, fn(&MessageCounts) -> i64);
+
+/// Draws applied and duplicate messages.
 pub(super) fn messages(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
-    let top = axis_top(activity.iter().map(|counts| counts.applied + counts.duplicates).max().unwrap_or(0));
+    let series: [Series; 2] =
+        [("applied", "applied", |counts| counts.applied), ("duplicates", "duplicate", |counts| counts.duplicates)];
+    stacked("Messages", series, activity, totals, range)
+}
+
+/// Draws failed attempts and parked messages.
+pub(super) fn failures(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
+    let series: [Series; 2] = [("failed", "failed", |counts| counts.failed), ("parked", "parked", |counts| counts.parked)];
+    stacked("Failures", series, activity, totals, range)
+}
+
+fn stacked(title: &str, series: [Series; 2], activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
+    let [(lower_class, lower_name, lower), (upper_class, upper_name, upper)] = series;
+    let sum = |counts: &MessageCounts| lower(counts) + upper(counts);
+    let top = axis_top(activity.iter().map(sum).max().unwrap_or(0));
     let slot = SIZE / i64::from(range.intervals);
     let caption = html! {
-        span.legend.applied { (number(totals.applied)) " applied" }
-        span.legend.duplicates { (number(totals.duplicates)) " duplicate" }
+        @for (class, name, value) in series { span.legend.(class) { (number(value(&totals))) " " (name) } }
     };
     let bars = html! {
-        @for (index, counts) in (0..).zip(activity).filter(|(_, counts)| **counts != MessageCounts::default()) {
-            @let (middle, upper) = (y(counts.applied, top), y(counts.applied + counts.duplicates, top));
+        @for (index, counts) in (0..).zip(activity).filter(|(_, counts)| sum(counts) > 0) {
+            @let (middle, peak) = (y(lower(counts), top), y(sum(counts), top));
             g {
-                title { (number(counts.applied)) " applied, " (number(counts.duplicates)) " duplicate" }
-                rect.applied x=(index * slot) y=(middle) width=(slot * 4 / 5) height=(SIZE - middle) {}
-                rect.duplicates x=(index * slot) y=(upper) width=(slot * 4 / 5) height=(middle - upper) {}
+                title { (number(lower(counts))) " " (lower_name) ", " (number(upper(counts))) " " (upper_name) }
+                rect.(lower_class) x=(index * slot) y=(middle) width=(slot * 4 / 5) height=(SIZE - middle) {}
+                rect.(upper_class) x=(index * slot) y=(peak) width=(slot * 4 / 5) height=(middle - peak) {}
             }
         }
     };
-    figure(&format!("Messages per {}", range.step_label), &caption, top, range, &bars)
+    figure(&format!("{title} per {}", range.step_label), &caption, top, range, &bars)
 }
 
 /// Draws total lag as a line, with gaps where it was unknown.
@@ -114,7 +130,7 @@ mod tests {
 
     #[test]
     fn bars_match_the_axis() {
-        let counts = MessageCounts { applied: 20, duplicates: 15 };
+        let counts = MessageCounts { applied: 20, duplicates: 15, ..MessageCounts::default() };
         let chart = messages(&[counts], counts, TimeRange::parse("1h")).into_string();
         for part in [
             "per minute",

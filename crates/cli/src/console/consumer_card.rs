@@ -50,7 +50,10 @@ pub(super) fn render(
                 }
             }
             div.panels {
-                @if let Some(totals) = snapshot.totals() { (chart::messages(&snapshot.activity, totals, range)) }
+                @if let Some(totals) = snapshot.totals() {
+                    (chart::messages(&snapshot.activity, totals, range))
+                    @if totals.failed + totals.parked > 0 { (chart::failures(&snapshot.activity, totals, range)) }
+                }
                 @if !snapshot.lag.samples.is_empty() { (chart::lag(&snapshot.lag, range, now)) }
                 (partitions(snapshot))
                 (queues(&stats.queues, now))

@@ -1,5 +1,7 @@
 //! Loads the data of the overview.
 
+use std::ops::Add;
+
 use super::chart::TimeRange;
 use super::context::ConsoleContext;
 use super::lag::ConsumerLag;
@@ -41,12 +43,10 @@ impl ConsumerSnapshot {
         self.stats.share.letters.values().sum()
     }
 
-    /// Returns the counts of the whole time range, or `None` if no worker has ever reported.
+    /// Returns the counts of the whole time range, or `None` if no process has reported.
     pub(super) fn totals(&self) -> Option<MessageCounts> {
-        (!self.heartbeats.is_empty()).then(|| MessageCounts {
-            applied: self.activity.iter().map(|counts| counts.applied).sum(),
-            duplicates: self.activity.iter().map(|counts| counts.duplicates).sum(),
-        })
+        let total = self.activity.iter().copied().reduce(Add::add);
+        total.or_else(|| (!self.heartbeats.is_empty()).then(MessageCounts::default))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The status that workers report through the database. It is informational: processing never reads it.
 
 use std::collections::BTreeMap;
+use std::ops::Add;
 
 use serde::{Deserialize, Serialize};
 use sqlx::{Database, Pool};
@@ -57,7 +58,27 @@ pub struct MessageCounts {
     pub applied: i64,
     /// Messages skipped because they had been applied before.
     pub duplicates: i64,
+    /// Attempts that failed.
+    pub failed: i64,
+    /// Messages that were parked.
+    pub parked: i64,
 }
+
+impl Add for MessageCounts {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            applied: self.applied + other.applied,
+            duplicates: self.duplicates + other.duplicates,
+            failed: self.failed + other.failed,
+            parked: self.parked + other.parked,
+        }
+    }
+}
+
+/// A consumer and an interval's index, followed by the fields of [`MessageCounts`].
+pub type ActivityRow = (i16, i64, i64, i64, i64, i64);
 
 /// A worker's latest report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +135,22 @@ pub async fn write<DB: Store>(
     // Unlike a drop, this frees the pool slot of a connection that has gone silent.
     connections.give_back(connection);
     written.map_err(|error| Failure::environment("writing a heartbeat", error))
+}
+
+/// Adds counts to a consumer's activity, for a process that writes no heartbeats.
+///
+/// # Errors
+/// `Environment`.
+pub async fn add_activity<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    counts: MessageCounts,
+) -> Result<(), Failure> {
+    let connections = Connections::of(pool);
+    let mut connection = connections.acquire().await?;
+    let added = within(DB::STATEMENT_TIMEOUT, DB::add_activity(&mut connection, consumer, counts)).await;
+    connections.give_back(connection);
+    added.map_err(|error| Failure::environment("writing message counts", error))
 }
 
 /// Deletes a consumer's expired heartbeats and message counts.
@@ -205,14 +242,14 @@ pub async fn activity<DB: Store>(
     let rows =
         within(DB::STATEMENT_TIMEOUT, DB::activity(&mut connection, step.into(), intervals.into())).await;
     let mut activity = BTreeMap::new();
-    for (consumer, index, applied, duplicates) in
+    for (consumer, index, applied, duplicates, failed, parked) in
         rows.map_err(|error| Failure::environment("reading message counts", error))?
     {
         let series = activity
             .entry(ConsumerId(consumer))
             .or_insert_with(|| vec![MessageCounts::default(); intervals.into()]);
         if let Some(counts) = usize::try_from(index).ok().and_then(|index| series.get_mut(index)) {
-            *counts = MessageCounts { applied, duplicates };
+            *counts = MessageCounts { applied, duplicates, failed, parked };
         }
     }
     Ok(activity)
@@ -227,6 +264,13 @@ pub trait HeartbeatStore: Database {
         worker: Uuid,
         totals: MessageCounts,
         status: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Adds to the current activity bucket.
+    fn add_activity(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        counts: MessageCounts,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Deletes heartbeats and activity buckets older than the given ages.
@@ -248,10 +292,10 @@ pub trait HeartbeatStore: Database {
         connection: &mut Self::Connection,
     ) -> impl Future<Output = sqlx::Result<Vec<(i16, String, i32)>>> + Send;
 
-    /// Returns `(consumer, interval index, applied, duplicates)` for [`activity`].
+    /// Returns the rows for [`activity`].
     fn activity(
         connection: &mut Self::Connection,
         step: i64,
         intervals: i64,
-    ) -> impl Future<Output = sqlx::Result<Vec<(i16, i64, i64, i64)>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<ActivityRow>>> + Send;
 }

@@ -21,7 +21,7 @@ use handstamp_inbox::store::{Store, audit};
 
 /// How long a shutdown waits for the last heartbeat.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
+pub(crate) const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 /// The most characters stored of one error.
 const MAX_TEXT: usize = 2_000;
 

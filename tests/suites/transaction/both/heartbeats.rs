@@ -14,7 +14,7 @@ async fn counts_add_up_across_workers_and_repeated_writes_until_they_expire() {
     let pool = &database.pool;
     let id = Assigned::new(pool, &Consumer::of::<Credits>(&())).await.id;
     for (worker, applied, duplicates) in [(1, 5, 1), (1, 5, 1), (2, 10, 0), (1, 7, 3)] {
-        let totals = MessageCounts { applied, duplicates };
+        let totals = MessageCounts { applied, duplicates, ..MessageCounts::default() };
         heartbeats::write(pool, id, Uuid::from_u128(worker), totals, &WorkerStatus::default()).await.unwrap();
     }
     let totals = async |hours| {

@@ -137,12 +137,12 @@ async fn an_existing_role_can_use_the_heartbeat_tables_without_a_new_grant() {
     sqlx::raw_sql(AssertSqlSafe(migration_sql::<Postgres>(&service.role, 0))).execute(owner).await.unwrap();
     execute(
         service.database(),
-        "DROP TABLE {heartbeats}, {activity}; DELETE FROM {migrations} WHERE version = 18",
+        "DROP TABLE {heartbeats}, {activity}; DELETE FROM {migrations} WHERE version IN (18, 27)",
     )
     .await;
     migrate(owner).await.unwrap();
 
-    let (id, totals) = (consumers::ConsumerId(1), MessageCounts { applied: 1, duplicates: 0 });
+    let (id, totals) = (consumers::ConsumerId(1), MessageCounts { applied: 1, ..MessageCounts::default() });
     heartbeats::write(&service.pool, id, Uuid::nil(), totals, &WorkerStatus::default()).await.unwrap();
     heartbeats::prune(&service.pool, id).await.unwrap();
 }

@@ -5,8 +5,21 @@ use sqlx::{PgConnection, Postgres};
 use uuid::Uuid;
 
 use crate::store::consumers::ConsumerId;
-use crate::store::heartbeats::{HeartbeatStore, MessageCounts};
+use crate::store::heartbeats::{ActivityRow, HeartbeatStore, MessageCounts};
 use crate::store::schema::{query, query_as};
+
+/// Adds rows of counts to their activity buckets.
+macro_rules! add_activity {
+    ($rows:literal) => {
+        concat!(
+            "INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked) ",
+            $rows,
+            " ON CONFLICT (consumer, at) DO UPDATE
+              SET applied = a.applied + excluded.applied, duplicates = a.duplicates + excluded.duplicates,
+                  failed = a.failed + excluded.failed, parked = a.parked + excluded.parked"
+        )
+    };
+}
 
 impl HeartbeatStore for Postgres {
     async fn write_heartbeat(
@@ -18,26 +31,46 @@ impl HeartbeatStore for Postgres {
     ) -> sqlx::Result<()> {
         // All parts of a statement share one snapshot, so `previous` is the row before the upsert.
         query(
-            "WITH heartbeat AS (
-                 INSERT INTO handstamp.heartbeats (consumer, worker, seen_at, applied, duplicates, status)
-                 VALUES ($1, $2, floor(extract(epoch FROM now())), $3, $4, $5)
-                 ON CONFLICT (consumer, worker) DO UPDATE
-                 SET seen_at = excluded.seen_at, applied = $3, duplicates = $4, status = $5
-                 RETURNING seen_at
-             ), bucket AS (
-                 INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates)
-                 SELECT $1, heartbeat.seen_at / 10 * 10,
-                        $3 - coalesce(previous.applied, 0), $4 - coalesce(previous.duplicates, 0)
-                 FROM heartbeat LEFT JOIN handstamp.heartbeats previous ON previous.consumer = $1 AND previous.worker = $2
-                 WHERE $3 + $4 > coalesce(previous.applied + previous.duplicates, 0)
-                 ON CONFLICT (consumer, at) DO UPDATE
-                 SET applied = a.applied + excluded.applied, duplicates = a.duplicates + excluded.duplicates
-             )
-             SELECT set_config('synchronous_commit', 'off', true)",
+            concat!(
+                "WITH heartbeat AS (
+                     INSERT INTO handstamp.heartbeats (consumer, worker, seen_at, applied, duplicates, failed, parked, status)
+                     VALUES ($1, $2, floor(extract(epoch FROM now())), $3, $4, $5, $6, $7)
+                     ON CONFLICT (consumer, worker) DO UPDATE
+                     SET seen_at = excluded.seen_at, applied = $3, duplicates = $4, failed = $5, parked = $6, status = $7
+                     RETURNING seen_at
+                 ), bucket AS (",
+                add_activity!(
+                    "SELECT $1, heartbeat.seen_at / 10 * 10, $3 - coalesce(previous.applied, 0), $4 - coalesce(previous.duplicates, 0),
+                            $5 - coalesce(previous.failed, 0), $6 - coalesce(previous.parked, 0)
+                     FROM heartbeat LEFT JOIN handstamp.heartbeats previous ON previous.consumer = $1 AND previous.worker = $2
+                     WHERE $3 + $4 + $5 + $6 > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)"
+                ),
+                ") SELECT set_config('synchronous_commit', 'off', true)"
+            ),
         )
-        .bind(consumer.0).bind(worker).bind(totals.applied).bind(totals.duplicates).bind(status)
+        .bind(consumer.0).bind(worker).bind(totals.applied).bind(totals.duplicates).bind(totals.failed).bind(totals.parked).bind(status)
         .execute(connection).await?;
         Ok(())
+    }
+
+    async fn add_activity(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        counts: MessageCounts,
+    ) -> sqlx::Result<()> {
+        let add = query(concat!(
+            add_activity!("VALUES ($1, floor(extract(epoch FROM now()))::int8 / 10 * 10, $2, $3, $4, $5)"),
+            " RETURNING set_config('synchronous_commit', 'off', true)"
+        ));
+        let MessageCounts { applied, duplicates, failed, parked } = counts;
+        add.bind(consumer.0)
+            .bind(applied)
+            .bind(duplicates)
+            .bind(failed)
+            .bind(parked)
+            .execute(connection)
+            .await
+            .map(drop)
     }
 
     async fn prune_heartbeats(
@@ -84,9 +117,9 @@ impl HeartbeatStore for Postgres {
         connection: &mut PgConnection,
         step: i64,
         intervals: i64,
-    ) -> sqlx::Result<Vec<(i16, i64, i64, i64)>> {
+    ) -> sqlx::Result<Vec<ActivityRow>> {
         query_as(
-            "SELECT consumer, (at - since) / $1, sum(applied)::int8, sum(duplicates)::int8
+            "SELECT consumer, (at - since) / $1, sum(applied)::int8, sum(duplicates)::int8, sum(failed)::int8, sum(parked)::int8
              FROM handstamp.activity, (SELECT (floor(extract(epoch FROM now()))::int8 / $1 + 1 - $2) * $1 AS since) AS bounds
              WHERE at >= since GROUP BY 1, 2",
         )

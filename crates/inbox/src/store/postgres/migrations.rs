@@ -141,6 +141,11 @@ impl MigrationStore for Postgres {
             name: "application",
             sql: include_str!("../../../migrations/postgres/0026_application.sql"),
         },
+        Migration {
+            version: 27,
+            name: "failures",
+            sql: include_str!("../../../migrations/postgres/0027_failures.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN";

@@ -2,7 +2,7 @@ use sqlx::{Connection, Sqlite, SqliteConnection, query, query_as};
 use uuid::Uuid;
 
 use crate::store::consumers::ConsumerId;
-use crate::store::heartbeats::{HeartbeatStore, MessageCounts};
+use crate::store::heartbeats::{ActivityRow, HeartbeatStore, MessageCounts};
 
 impl HeartbeatStore for Sqlite {
     async fn write_heartbeat(
@@ -13,20 +13,43 @@ impl HeartbeatStore for Sqlite {
         status: &str,
     ) -> sqlx::Result<()> {
         let mut transaction = connection.begin_with("BEGIN IMMEDIATE").await?;
-        query(
-            "INSERT INTO handstamp_activity (consumer, at, applied, duplicates)
-             SELECT ?1, unixepoch() / 10 * 10, ?3 - coalesce(previous.applied, 0), ?4 - coalesce(previous.duplicates, 0)
-             FROM (SELECT 1) LEFT JOIN handstamp_heartbeats previous ON previous.consumer = ?1 AND previous.worker = ?2
-             WHERE ?3 + ?4 > coalesce(previous.applied + previous.duplicates, 0)
-             ON CONFLICT (consumer, at) DO UPDATE
-             SET applied = applied + excluded.applied, duplicates = duplicates + excluded.duplicates;
-
-             INSERT OR REPLACE INTO handstamp_heartbeats (consumer, worker, seen_at, applied, duplicates, status)
-             VALUES (?1, ?2, unixepoch(), ?3, ?4, ?5)",
+        let previous: Option<(i64, i64, i64, i64)> = query_as(
+            "SELECT -applied, -duplicates, -failed, -parked FROM handstamp_heartbeats WHERE consumer = ?1 AND worker = ?2",
         )
-        .bind(consumer.0).bind(worker).bind(totals.applied).bind(totals.duplicates).bind(status)
+        .bind(consumer.0).bind(worker).fetch_optional(&mut *transaction).await?;
+        let (applied, duplicates, failed, parked) = previous.unwrap_or_default();
+        let growth = totals + MessageCounts { applied, duplicates, failed, parked };
+        if growth.applied + growth.duplicates + growth.failed + growth.parked > 0 {
+            Self::add_activity(&mut transaction, consumer, growth).await?;
+        }
+        query(
+            "INSERT OR REPLACE INTO handstamp_heartbeats (consumer, worker, seen_at, applied, duplicates, failed, parked, status)
+             VALUES (?1, ?2, unixepoch(), ?3, ?4, ?5, ?6, ?7)",
+        )
+        .bind(consumer.0).bind(worker).bind(totals.applied).bind(totals.duplicates).bind(totals.failed).bind(totals.parked).bind(status)
         .execute(&mut *transaction).await?;
         transaction.commit().await
+    }
+
+    async fn add_activity(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        counts: MessageCounts,
+    ) -> sqlx::Result<()> {
+        let add = query(
+            "INSERT INTO handstamp_activity (consumer, at, applied, duplicates, failed, parked)
+             VALUES (?1, unixepoch() / 10 * 10, ?2, ?3, ?4, ?5) ON CONFLICT (consumer, at) DO UPDATE
+             SET applied = applied + ?2, duplicates = duplicates + ?3, failed = failed + ?4, parked = parked + ?5",
+        );
+        let MessageCounts { applied, duplicates, failed, parked } = counts;
+        add.bind(consumer.0)
+            .bind(applied)
+            .bind(duplicates)
+            .bind(failed)
+            .bind(parked)
+            .execute(connection)
+            .await
+            .map(drop)
     }
 
     async fn prune_heartbeats(
@@ -75,9 +98,9 @@ impl HeartbeatStore for Sqlite {
         connection: &mut SqliteConnection,
         step: i64,
         intervals: i64,
-    ) -> sqlx::Result<Vec<(i16, i64, i64, i64)>> {
+    ) -> sqlx::Result<Vec<ActivityRow>> {
         query_as(
-            "SELECT consumer, (at - since) / ?1, sum(applied), sum(duplicates)
+            "SELECT consumer, (at - since) / ?1, sum(applied), sum(duplicates), sum(failed), sum(parked)
              FROM handstamp_activity, (SELECT (unixepoch() / ?1 + 1 - ?2) * ?1 AS since)
              WHERE at >= since GROUP BY 1, 2",
         )

@@ -134,6 +134,11 @@ impl MigrationStore for Sqlite {
             name: "application",
             sql: include_str!("../../../migrations/sqlite/0026_application.sql"),
         },
+        Migration {
+            version: 27,
+            name: "failures",
+            sql: include_str!("../../../migrations/sqlite/0027_failures.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN IMMEDIATE";
