@@ -149,12 +149,16 @@ impl JobLog {
 
     pub fn attempt_failed(
         &mut self,
-        consumer: &str,
+        consumer: &'static str,
         position: &dyn Display,
         letter: Option<i64>,
         attempt: u32,
         failure: &Failure,
     ) {
+        if failure.kind() == FailureKind::Handler {
+            let error = failure.to_string();
+            self.health.update(|health| drop(health.handler_errors.insert(consumer, error)));
+        }
         if failure.is_registry_outage() {
             self.health
                 .update(|health| health.registry_failure = Some((Instant::now(), failure.to_string())));
@@ -167,7 +171,8 @@ impl JobLog {
             kind => self.should_log(consumer, &format!("{kind:?}")),
         };
         let Some(repeats) = repeats else { return };
-        let (group, kind, key, failure) = (self.group.as_deref(), failure.kind(), failure.key(), Escaped(failure));
+        let (group, kind, key, failure) =
+            (self.group.as_deref(), failure.kind(), failure.key(), Escaped(failure));
         match kind {
             FailureKind::Environment => {
                 warn!(group, consumer, %position, key, letter, repeats, "waiting to retry: {failure}");
@@ -175,7 +180,9 @@ impl JobLog {
             FailureKind::TransactionEnded | FailureKind::Configuration => {
                 error!(group, consumer, %position, key, letter, "stopping: {failure}");
             }
-            _ => warn!(group, consumer, %position, key, letter, attempt, repeats, "a message failed: {failure}"),
+            _ => {
+                warn!(group, consumer, %position, key, letter, attempt, repeats, "a message failed: {failure}");
+            }
         }
     }
 

@@ -303,6 +303,13 @@ pub enum Warning {
         /// The latest error.
         error: String,
     },
+    /// The error behind a [`Problem::CircuitOpen`].
+    Failing {
+        /// The consumer.
+        consumer: &'static str,
+        /// Its handler's most recent error.
+        error: String,
+    },
 }
 
 /// The health of one assigned partition.
@@ -395,10 +402,7 @@ impl fmt::Display for Problem {
                 write!(f, "consumer {consumer} cannot receive from {source}: {}", Escaped(error))
             }
             Self::CircuitOpen { consumer } => {
-                write!(
-                    f,
-                    "consumer {consumer} is paused because most of its messages fail; the log has the error"
-                )
+                write!(f, "consumer {consumer} is paused because most of its messages fail")
             }
             Self::Database { seconds, error } => {
                 let error = Escaped(error);
@@ -411,6 +415,9 @@ impl fmt::Display for Problem {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Failing { consumer, error } => {
+                write!(f, "consumer {consumer} last failed with: {}", Escaped(error))
+            }
             Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {
                 write!(f, "{topic}[{partition}] waits for the open Kafka transaction at offset {offset}")

@@ -23,6 +23,8 @@ pub struct State {
     outage: Option<Outage>,
     /// Consumers whose circuit breaker is open.
     open_circuits: BTreeMap<&'static str, usize>,
+    /// The latest error of each consumer's handler.
+    pub(crate) handler_errors: BTreeMap<&'static str, String>,
     /// Paused consumers, each with the reason.
     pauses: BTreeMap<&'static str, String>,
     /// The [`Problem::NoProgress`] of each consumer and source.
@@ -328,6 +330,10 @@ impl State {
         });
         let refused = self.outbox.map(|outbox| outbox.refused).filter(|events| *events > 0);
         let warnings = warnings.chain(refused.map(|events| Warning::OutboxRefused { events }));
+        let failing =
+            self.handler_errors.iter().filter(|(consumer, _)| self.open_circuits.contains_key(*consumer));
+        let warnings = warnings
+            .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
         let warnings = warnings.chain(self.outbox_delays.iter().cloned());
         let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING);
         let warnings =

@@ -114,20 +114,35 @@ impl ConsumerScope {
                 Problem::Refused { group, topic, partition, reason } => {
                     halted.insert((group, topic, partition), bounded(reason));
                 }
-                // The first two are normal during startup and shutdown. Readers take a pause from the consumer's row.
-                Problem::Opening { .. } | Problem::Stopping { error: None } | Problem::Paused { .. } => {}
+                // These are normal during startup and shutdown. Readers take a pause from the consumer's row.
+                Problem::Starting
+                | Problem::Opening { .. }
+                | Problem::Stopping { error: None }
+                | Problem::Paused { .. } => {}
                 // The topic was left out, so it is not in `self.topics`.
                 Problem::TopicRefused { group, .. } if self.group.as_ref() == Some(group) => {
                     status.problems.push(bounded(problem));
                 }
                 _ if !self.includes(problem) => {}
+                Problem::CircuitOpen { .. } => {
+                    let error = report.warnings.iter().find_map(|warning| match warning {
+                        Warning::Failing { consumer, error } if *consumer == self.name => {
+                            Some(format!(": {error}"))
+                        }
+                        _ => None,
+                    });
+                    status.problems.push(bounded(&format!("{problem}{}", error.unwrap_or_default())));
+                }
                 Problem::NoAssignment { .. } => status.warnings.push(bounded(problem)),
                 _ => status.problems.push(bounded(problem)),
             }
         }
         // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself.
         let warnings = report.warnings.iter().filter(|warning| {
-            !matches!(warning, Warning::OutboxRefused { .. } | Warning::OutboxDelayed { .. })
+            !matches!(
+                warning,
+                Warning::OutboxRefused { .. } | Warning::OutboxDelayed { .. } | Warning::Failing { .. }
+            )
         });
         status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(bounded));
         for PartitionHealth { group, topic, partition, .. } in &report.partitions {
