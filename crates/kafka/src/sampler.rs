@@ -1,4 +1,4 @@
-//! Reads single records, to check that a log still has what was read from it.
+//! Reads single records, to check that a log still has what was read from it, or how old a backlog is.
 
 use std::time::Instant;
 
@@ -21,6 +21,9 @@ use handstamp_flow::truncation::RecordId;
 const SHORT_WAIT: &str = "1";
 /// The wait of a second try. Before Kafka 3.8 it also limits a read from tiered storage (KAFKA-15776).
 const LONG_WAIT: &str = "4000";
+
+/// A record and its timestamp.
+type Sample = (RecordId, Option<i64>);
 
 /// A client that never joins its group. It connects on first use. Reading from it and dropping it both block.
 pub struct Sampler {
@@ -45,6 +48,15 @@ impl Sampler {
 
     /// Returns the first record at or after an offset, or `None` if there is none.
     pub fn first_from(&mut self, tp: TopicPartition, offset: i64) -> KafkaResult<Option<RecordId>> {
+        Ok(self.sample(tp, offset)?.map(|(id, _)| id))
+    }
+
+    /// Returns that record's timestamp in Unix milliseconds.
+    pub fn timestamp_from(&mut self, tp: TopicPartition, offset: i64) -> KafkaResult<Option<i64>> {
+        Ok(self.sample(tp, offset)?.and_then(|(_, timestamp)| timestamp))
+    }
+
+    fn sample(&mut self, tp: TopicPartition, offset: i64) -> KafkaResult<Option<Sample>> {
         let client = self.client.take().map_or_else(|| self.connect(SHORT_WAIT), Ok)?;
         let record = self.read(&client, tp, offset);
         self.client = Some(client);
@@ -56,7 +68,7 @@ impl Sampler {
             .map_err(|error| KafkaError::ClientCreation(error.to_string()))
     }
 
-    fn read(&self, client: &LookupClient, tp: TopicPartition, offset: i64) -> KafkaResult<Option<RecordId>> {
+    fn read(&self, client: &LookupClient, tp: TopicPartition, offset: i64) -> KafkaResult<Option<Sample>> {
         let topic = self.topics.name(tp);
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(topic, tp.partition, Offset::Offset(offset))?;
@@ -70,7 +82,10 @@ impl Sampler {
             match client.poll(left) {
                 Some(Ok(record)) => {
                     let message = convert::message(&record, topic, Uuid::nil());
-                    return Ok(Some(record_id(&message, record.offset(), ffi::leader_epoch(&record))));
+                    return Ok(Some((
+                        record_id(&message, record.offset(), ffi::leader_epoch(&record)),
+                        message.timestamp(),
+                    )));
                 }
                 Some(Err(KafkaError::PartitionEOF(_))) => return Ok(None),
                 // Errors about other brokers arrive here too.

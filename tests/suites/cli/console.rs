@@ -60,7 +60,10 @@ async fn the_overview_follows_a_worker_that_runs_stops_halts_and_recovers() {
     topic.produce_all(["c", "d", "e", "f"].map(event)).await;
     // The summary row, the chart and the partition table all show a lag of 4.
     console
-        .wait_for("/", &["is stopped", "shut down", "ago 4 2 1 0 0", "4 now", "[0] – 3 4", "[1] – 0 0"])
+        .wait_for(
+            "/",
+            &["is stopped", "shut down", " s 4 2 1 0 0", "4 now, oldest", "[0] – 3 4", "[1] – 0 0"],
+        )
         .await;
 
     topic.delete_records_before(0, 5).await;

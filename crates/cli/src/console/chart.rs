@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::format::number;
+use super::format::{duration, number};
 use super::lag::ConsumerLag;
 use handstamp_inbox::store::heartbeats::MessageCounts;
 
@@ -40,18 +40,27 @@ type Series = (&'static str, &'static str, fn(&MessageCounts) -> i64);
 
 /// Draws applied and duplicate messages.
 pub(super) fn messages(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
-    let series: [Series; 2] =
-        [("applied", "applied", |counts| counts.applied), ("duplicates", "duplicate", |counts| counts.duplicates)];
+    let series: [Series; 2] = [
+        ("applied", "applied", |counts| counts.applied),
+        ("duplicates", "duplicate", |counts| counts.duplicates),
+    ];
     stacked("Messages", series, activity, totals, range)
 }
 
 /// Draws failed attempts and parked messages.
 pub(super) fn failures(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
-    let series: [Series; 2] = [("failed", "failed", |counts| counts.failed), ("parked", "parked", |counts| counts.parked)];
+    let series: [Series; 2] =
+        [("failed", "failed", |counts| counts.failed), ("parked", "parked", |counts| counts.parked)];
     stacked("Failures", series, activity, totals, range)
 }
 
-fn stacked(title: &str, series: [Series; 2], activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
+fn stacked(
+    title: &str,
+    series: [Series; 2],
+    activity: &[MessageCounts],
+    totals: MessageCounts,
+    range: TimeRange,
+) -> Markup {
     let [(lower_class, lower_name, lower), (upper_class, upper_name, upper)] = series;
     let sum = |counts: &MessageCounts| lower(counts) + upper(counts);
     let top = axis_top(activity.iter().map(sum).max().unwrap_or(0));
@@ -87,6 +96,7 @@ pub(super) fn lag(lag: &ConsumerLag, range: TimeRange, now: i64) -> Markup {
     let caption = html! {
         span {
             @if let Some(total) = lag.total() { (number(total)) " now" } @else { "unknown" }
+            @if let Some(age) = lag.age { ", oldest " (duration(age)) }
             @if let Some(peak) = peak { ", peak " (number(peak)) }
         }
     };
@@ -145,6 +155,7 @@ mod tests {
     #[test]
     fn the_lag_line_has_gaps_and_ends_on_the_current_value() {
         let history = ConsumerLag {
+            age: None,
             partitions: [(("topic".to_owned(), 0), Some(50))].into(),
             samples: [(-1, Some(999)), (0, Some(0)), (150, None), (300, Some(100)), (300, Some(50))].into(),
         };

@@ -11,7 +11,7 @@ use super::format::now;
 use crate::stats;
 use handstamp_inbox::store::{Store, consumers};
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How many seconds of samples are kept.
 const RETENTION: i64 = 86_400;
 /// The age in seconds at which a sample is no longer shown as current.
@@ -27,6 +27,17 @@ pub(super) struct LagHistory {
     consumers: BTreeMap<String, ConsumerLag>,
     /// Why the last sample failed.
     pub(super) error: Option<String>,
+    /// The lagging partitions of each consumer, until their age is read.
+    pub(super) waiting: BTreeMap<String, Vec<WaitingPartition>>,
+}
+
+pub(super) struct WaitingPartition {
+    pub(super) topic: Arc<str>,
+    pub(super) partition: i32,
+    /// The first unprocessed offset that is still in the log.
+    pub(super) next: i64,
+    pub(super) lag: i64,
+    pub(super) updated_at: i64,
 }
 
 #[derive(Clone, Default)]
@@ -35,6 +46,8 @@ pub(super) struct ConsumerLag {
     pub(super) partitions: PartitionLags,
     /// Unix time and total lag, oldest first.
     pub(super) samples: VecDeque<(i64, Option<i64>)>,
+    /// The age of the oldest waiting record in seconds, by its timestamp.
+    pub(super) age: Option<i64>,
 }
 
 impl ConsumerLag {
@@ -58,7 +71,13 @@ impl LagHistory {
         if lag.samples.back().is_some_and(|(at, _)| now - at > MAX_AGE) {
             lag.partitions.clear();
         }
-        lag
+        ConsumerLag { age: lag.age.filter(|_| lag.total() > Some(0)), ..lag }
+    }
+
+    pub(super) fn set_age(&mut self, consumer: &str, age: Option<i64>) {
+        if let Some(lag) = self.consumers.get_mut(consumer) {
+            lag.age = age;
+        }
     }
 
     fn record(&mut self, now: i64, sample: Result<BTreeMap<String, PartitionLags>, String>) {
@@ -68,6 +87,7 @@ impl LagHistory {
             self.consumers.entry(consumer).or_default().partitions = partitions;
         }
         for lag in self.consumers.values_mut() {
+            lag.age = lag.age.filter(|_| lag.total() > Some(0));
             lag.samples.push_back((now, lag.total()));
             lag.samples.retain(|(at, _)| now - at <= RETENTION);
         }
@@ -88,16 +108,23 @@ async fn measure<DB: Store>(context: &ConsoleContext<DB>) -> Result<BTreeMap<Str
     let (stats, error) = stats::progress(&context.pool, context.kafka.clone(), None)
         .await
         .map_err(|error| error.to_string())?;
-    let mut sample = BTreeMap::<_, PartitionLags>::new();
+    let (mut sample, mut waiting) = (BTreeMap::<_, PartitionLags>::new(), BTreeMap::<_, Vec<_>>::new());
     for (row, log) in stats.into_iter().flat_map(|stats| stats.progress) {
         let (topic, partition) = (row.progress.partition.topic.to_string(), row.progress.partition.partition);
         // Progress rows outlive subscriptions.
         if consumers.iter().any(|consumer| consumer.name == row.consumer && consumer.topics.contains(&topic))
         {
-            let lag = log.and_then(|log| log.lag(&row));
+            let lag = log.as_ref().and_then(|log| log.lag(&row));
+            if let Some((lag, log)) = lag.filter(|lag| *lag > 0).zip(log.and_then(|seen| seen.log)) {
+                let (next, updated_at) = (row.progress.next.max(log.low), row.updated_at);
+                let lagging =
+                    WaitingPartition { topic: topic.as_str().into(), partition, next, lag, updated_at };
+                waiting.entry(row.consumer.clone()).or_default().push(lagging);
+            }
             sample.entry(row.consumer).or_default().insert((topic, partition), lag);
         }
     }
+    context.lag().waiting = waiting;
     error.map_or(Ok(sample), Err)
 }
 

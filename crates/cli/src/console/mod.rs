@@ -10,6 +10,7 @@ mod format;
 mod grouping;
 mod keys;
 mod lag;
+mod lag_age;
 mod layout;
 mod letter;
 mod letters;
@@ -28,6 +29,7 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Router, serve};
 use clap::Args;
+use futures_util::future::join;
 use sqlx::Pool;
 use tokio::net::TcpListener;
 
@@ -64,7 +66,7 @@ impl database::Command for Console {
         let mode = if token.is_some() { "changes require the token" } else { "read-only" };
         let (pool, kafka) = (pool.clone(), brokers.kafka()?);
         let context = Arc::new(ConsoleContext::new(pool, kafka, token));
-        let sampler = tokio::spawn(lag::sample(Arc::clone(&context)));
+        let sampler = tokio::spawn(join(lag::sample(Arc::clone(&context)), lag_age::sample(Arc::clone(&context))));
         output::text(format_args!("http://{address} ({mode}); press Ctrl-C to stop"))?;
         let stopped = async {
             // Without a handler, the signal terminates the process.

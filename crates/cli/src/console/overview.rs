@@ -9,7 +9,7 @@ use super::access::Permission;
 use super::actions::unlock_form;
 use super::chart::TimeRange;
 use super::context::SharedContext;
-use super::format::{count, now, number, url};
+use super::format::{count, duration, now, number, url};
 use super::layout::Page;
 use super::snapshot::{self, ConsumerSnapshot};
 use super::{alerts, consumer_card};
@@ -75,7 +75,7 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
     html! {
         div.card.scroll { table {
             thead { tr {
-                th { "Consumer" } th { "State" } th.number { "Lag" }
+                th { "Consumer" } th { "State" } th.number { "Lag age" } th.number { "Lag" }
                 th.number { "Applied, " (range.label) } th.number { "Duplicates, " (range.label) }
                 th.number { "Dead letters" } th.number { "Outbox" }
             } }
@@ -83,6 +83,7 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
                 @let name = &snapshot.consumer.name;
                 td { a href={ "#consumer-" (snapshot.consumer.id.0) } { (name) } }
                 td { (snapshot.state) " " span.muted { (snapshot.reason) } }
+                td.number { @if let Some(age) = snapshot.lag.age { (duration(age)) } @else { "–" } }
                 (cell(snapshot.lag.total()))
                 (cell(snapshot.totals().map(|totals| totals.applied)))
                 (cell(snapshot.totals().map(|totals| totals.duplicates)))
