@@ -2,10 +2,12 @@
 //!
 //! It exits with 0 on success, 1 on failure and 2 on a usage error. Errors go to standard error.
 
+mod amounts;
 mod brokers;
 mod checks;
 mod completions;
 mod console;
+mod consumer_state;
 mod consumers;
 mod database;
 mod details;

@@ -1,5 +1,6 @@
 //! The checks of `handstamp doctor`. They turn facts about the database and Kafka into findings, and do no I/O.
 
+pub(crate) mod consumers;
 mod finding;
 pub(crate) mod halted;
 pub(crate) mod kafka;

@@ -6,8 +6,8 @@ use maud::{Markup, Render, html};
 
 use super::format::{count, duration, prose, url};
 use super::snapshot::ConsumerSnapshot;
-use super::state::ConsumerState;
 use crate::checks;
+use crate::consumer_state::ConsumerState;
 use crate::printable::one_line;
 use crate::queues::TEXT_WIDTH;
 use crate::utc::utc;
@@ -56,7 +56,12 @@ impl Render for Alert {
 }
 
 /// Returns all alerts, errors first.
-pub(super) fn collect(snapshots: &[ConsumerSnapshot], application: &[Backlog], lag_error: Option<&str>, now: i64) -> Vec<Alert> {
+pub(super) fn collect(
+    snapshots: &[ConsumerSnapshot],
+    application: &[Backlog],
+    lag_error: Option<&str>,
+    now: i64,
+) -> Vec<Alert> {
     let mut alerts: Vec<_> = application.iter().filter_map(|backlog| outbox(backlog, now)).collect();
     if let Some(error) = lag_error {
         let advice = format!("{error}. Check the connection with `handstamp doctor`.");

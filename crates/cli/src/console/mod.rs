@@ -17,7 +17,6 @@ mod letters;
 mod outbox;
 mod overview;
 mod snapshot;
-mod state;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,7 +65,8 @@ impl database::Command for Console {
         let mode = if token.is_some() { "changes require the token" } else { "read-only" };
         let (pool, kafka) = (pool.clone(), brokers.kafka()?);
         let context = Arc::new(ConsoleContext::new(pool, kafka, token));
-        let sampler = tokio::spawn(join(lag::sample(Arc::clone(&context)), lag_age::sample(Arc::clone(&context))));
+        let sampler =
+            tokio::spawn(join(lag::sample(Arc::clone(&context)), lag_age::sample(Arc::clone(&context))));
         output::text(format_args!("http://{address} ({mode}); press Ctrl-C to stop"))?;
         let stopped = async {
             // Without a handler, the signal terminates the process.

@@ -5,7 +5,7 @@ use std::ops::Add;
 use super::chart::TimeRange;
 use super::context::ConsoleContext;
 use super::lag::ConsumerLag;
-use super::state::ConsumerState;
+use crate::consumer_state::ConsumerState;
 use crate::stats::{self, StatsReport};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::{self, Consumer};

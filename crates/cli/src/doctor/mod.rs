@@ -11,11 +11,12 @@ use super::error::CliError;
 use super::{database, output, stats};
 use crate::checks::{self, Finding, Severity};
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::store::heartbeats::halted_partitions;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::heartbeats::{self, halted_partitions};
 use handstamp_inbox::store::server_info::server_info;
-use handstamp_inbox::store::{Store, outbox_admin};
+use handstamp_inbox::store::{Store, consumers, outbox_admin, pauses};
 
-/// Check the database, and Kafka with --brokers, for unsafe settings and operational problems
+/// Check the database, and Kafka with --brokers, for unsafe settings and current incidents
 ///
 /// Connect as your service's role, because privileges, policies and settings are checked for the current
 /// role. Exits with 1 if a check reports `danger` or the database is unreachable, and with 0 otherwise.
@@ -40,8 +41,13 @@ impl database::Command for Doctor {
 
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let mut findings = checks::database(&server_info(pool).await?);
-        let has_tables =
-            !findings.iter().any(|finding| finding.check == "schema" && finding.severity != Severity::Ok);
+        // A pooler that mixes up prepared statements answers with another query's rows.
+        let has_tables = !findings.iter().any(|finding| {
+            matches!(
+                (finding.check, finding.severity),
+                ("schema", Severity::Warning) | ("schema" | "pooler", Severity::Danger)
+            )
+        });
         let mut topics = self.topic.clone();
         if has_tables {
             findings.extend(check_queues(pool, &mut topics).await);
@@ -57,6 +63,15 @@ impl database::Command for Doctor {
         if has_tables {
             findings.extend(checks::outbox::evaluate(outbox_admin::backlogs(pool).await, SystemTime::now()));
             findings.extend(checks::halted::evaluate(halted_partitions(pool).await, &self.topic));
+            findings.extend(check_consumers(pool, &self.topic).await.unwrap_or_else(|failure| {
+                let remedy = "Check the role's privileges and run `handstamp doctor` again";
+                vec![Finding::warning(
+                    "consumer",
+                    "the consumers could not be checked",
+                    failure.to_string(),
+                    remedy,
+                )]
+            }));
         }
         // Sort by descending severity, keeping the order of the checks within each level.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -73,6 +88,24 @@ impl database::Command for Doctor {
             }
         }
     }
+}
+
+/// Checks the consumers that read one of these topics or queues, or all consumers if there are none.
+async fn check_consumers<DB: Store>(pool: &Pool<DB>, only: &[String]) -> Result<Vec<Finding>, Failure> {
+    let (reports, _) = stats::collect(pool, None, None).await?;
+    let (mut heartbeats, paused) = (heartbeats::latest(pool).await?, pauses::list(pool).await?);
+    let (now, mut findings) = (UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed(), Vec::new());
+    for consumer in consumers::list(pool).await? {
+        let Some(report) = reports.iter().find(|report| report.consumer == consumer.name) else { continue };
+        let mut sources = consumer.topics.iter().chain(report.queues.iter().map(|queue| &queue.source));
+        if only.is_empty() || sources.any(|source| only.contains(source)) {
+            let own: Vec<_> =
+                heartbeats.extract_if(.., |heartbeat| heartbeat.consumer == consumer.id).collect();
+            let paused = paused.get(&consumer.id).map(String::as_str);
+            findings.extend(checks::consumers::evaluate(&consumer, report, &own, paused, now));
+        }
+    }
+    Ok(findings)
 }
 
 /// Checks the selected queues, and removes their names from `only` so that they are not looked up in Kafka.

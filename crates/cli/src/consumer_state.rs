@@ -2,12 +2,12 @@
 
 use maud::{Markup, Render, html};
 
-use super::format::{count, duration};
+use crate::amounts::{count, duration};
 use handstamp_inbox::store::consumers::Consumer;
 use handstamp_inbox::store::heartbeats::{HEARTBEAT_TIMEOUT, Heartbeat};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ConsumerState {
+pub(crate) enum ConsumerState {
     Halted,
     Stopped,
     /// An operator or the park limit has paused it.
@@ -24,7 +24,7 @@ pub(super) enum ConsumerState {
 impl ConsumerState {
     /// Returns the state and its reason. `heartbeats` are newest first; `progress_age` is the time since progress last
     /// changed.
-    pub(super) fn evaluate(
+    pub(crate) fn evaluate(
         consumer: &Consumer,
         heartbeats: &[Heartbeat],
         halted: usize,
