@@ -4,6 +4,7 @@
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub(crate) partition: Option<i32>,
+    pub(crate) timestamp: Option<i64>,
     /// Its message key.
     pub key: Option<Vec<u8>>,
     /// The payload, or `None` for a tombstone.
@@ -29,6 +30,13 @@ impl Record {
     #[must_use]
     pub fn partition(mut self, partition: i32) -> Self {
         self.partition = Some(partition);
+        self
+    }
+
+    /// Sets the time in Unix milliseconds.
+    #[must_use]
+    pub fn timestamp(mut self, milliseconds: i64) -> Self {
+        self.timestamp = Some(milliseconds);
         self
     }
 

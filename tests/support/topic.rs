@@ -272,7 +272,7 @@ impl TestTopic {
             partition: record.partition,
             payload: record.payload.as_ref(),
             key: record.key.as_ref(),
-            timestamp: None,
+            timestamp: record.timestamp,
             headers: Some(headers),
         };
         self.producer.send_result(message).unwrap_or_else(|(error, _)| panic!("not sent: {error}"))
@@ -353,6 +353,7 @@ fn read(consumer: &BaseConsumer, list: &TopicPartitionList, end: i64) -> Vec<Rec
             Err(error) => panic!("the log cannot be read: {error}"),
         };
         records.push(Record {
+            timestamp: None,
             partition: Some(message.partition()),
             key: message.key().map(<[u8]>::to_vec),
             payload: message.payload().map(<[u8]>::to_vec),

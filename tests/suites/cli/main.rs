@@ -11,6 +11,7 @@ mod days;
 mod dlq;
 mod doctor;
 mod failing_topics;
+mod incidents;
 mod keys;
 mod migrate;
 mod named;

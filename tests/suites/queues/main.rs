@@ -1,6 +1,7 @@
 //! The queue driver on the in-memory source, and workers without a broker. `tests/brokers` has the real brokers.
 
 mod contention;
+mod embedding;
 mod no_broker;
 mod options;
 mod readers;

@@ -3,9 +3,11 @@
 use anyhow::Context as _;
 use handstamp::{EventId, KafkaConfigError, Message, WorkerError, apply, idempotent};
 use handstamp_inbox::failure::Failure;
+use handstamp_tests::{Record, Running};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
+use crate::logs::Logs;
 use crate::scene::Scene;
 
 #[test]
@@ -51,4 +53,33 @@ async fn a_dead_letter_shows_the_parts_of_a_key_unescaped() {
     }
     let error = scene.dead_letters().await.remove(0).error;
     assert!(error.starts_with(r#"key ("/orders/eu", "a1") was already applied"#), "{error}");
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("database error")]
+struct Wrapped(#[from] sqlx::Error);
+
+#[idempotent(consumer = "misspelt", key = header("event_id"), attempts = 1)]
+async fn misspelt(connection: &mut PgConnection) -> Result<(), Wrapped> {
+    Ok(sqlx::query("SELECT blance").execute(connection).await.map(drop)?)
+}
+
+#[tokio::test]
+async fn a_wrapped_error_keeps_its_cause_and_the_log_names_the_message() {
+    const CHAIN: &str =
+        r#"database error: error returned from database: column "blance" does not exist (SQLSTATE 42703)"#;
+    let (logs, scene) = (Logs::capture(), Scene::new(1).await);
+    scene.topic.produce(Record::new("{}").header("event_id", "evt-7")).await;
+    let mut worker = Running::start(scene.worker().consume::<misspelt>(scene.topic.name()));
+    worker.until_done(1).await;
+    let letter = scene.dead_letters().await.remove(0);
+    assert_eq!(letter.error, CHAIN);
+    let (failed, parked) =
+        (logs.with("a message failed").remove(0), logs.with("a message was parked").remove(0));
+    assert!(
+        [&failed, &parked].iter().all(|line| line.contains(CHAIN) && line.contains(r#"key="evt-7""#)),
+        "{failed}\n{parked}"
+    );
+    assert!(parked.contains(&format!("letter={}", letter.id)), "{parked}");
+    worker.stop().await.unwrap();
 }

@@ -6,6 +6,8 @@ use crate::database::Database;
 use crate::messages::event_header;
 
 mod ahead;
+#[path = "../both/application.rs"]
+mod application;
 #[path = "../both/batches.rs"]
 mod batches;
 #[path = "../both/blocked.rs"]
@@ -25,6 +27,7 @@ mod dropped_begin;
 mod duplicates;
 mod effects;
 mod effects_differential;
+mod embedding;
 mod faults;
 mod fitness;
 #[path = "../both/handlers.rs"]
@@ -33,6 +36,8 @@ mod handlers;
 mod heartbeats;
 mod held_scan;
 mod hidden_errors;
+#[path = "../both/hooks.rs"]
+mod hooks;
 mod kept_connections;
 #[path = "../both/late.rs"]
 mod late;
@@ -56,6 +61,8 @@ mod replay_locks;
 #[path = "../both/replays.rs"]
 mod replays;
 mod replication;
+#[path = "../both/repositories.rs"]
+mod repositories;
 #[path = "../both/results.rs"]
 mod results;
 #[path = "../both/retention.rs"]
@@ -64,6 +71,8 @@ mod round_trips;
 mod samples;
 #[path = "../both/schema.rs"]
 mod schema;
+#[path = "../both/sea_orm.rs"]
+mod sea_orm;
 #[path = "../both/sequence_model.rs"]
 mod sequence_model;
 mod settings;

@@ -5,6 +5,8 @@ use sqlx::AssertSqlSafe;
 use crate::database::Database;
 use crate::messages::event_header;
 
+#[path = "../both/application.rs"]
+mod application;
 #[path = "../both/batches.rs"]
 mod batches;
 #[path = "../both/blocked.rs"]
@@ -24,6 +26,8 @@ mod duplicates;
 mod handlers;
 #[path = "../both/heartbeats.rs"]
 mod heartbeats;
+#[path = "../both/hooks.rs"]
+mod hooks;
 mod journal;
 #[path = "../both/late.rs"]
 mod late;
@@ -40,12 +44,16 @@ mod progress;
 mod registry;
 #[path = "../both/replays.rs"]
 mod replays;
+#[path = "../both/repositories.rs"]
+mod repositories;
 #[path = "../both/results.rs"]
 mod results;
 #[path = "../both/retention.rs"]
 mod retention;
 #[path = "../both/schema.rs"]
 mod schema;
+#[path = "../both/sea_orm.rs"]
+mod sea_orm;
 #[path = "../both/sequence_model.rs"]
 mod sequence_model;
 #[path = "../both/stats.rs"]
