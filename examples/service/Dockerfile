@@ -4,11 +4,11 @@ RUN apt-get update && apt-get install --yes --no-install-recommends g++ libssl-d
 WORKDIR /build
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/build/target \
-    cargo build --locked --release --package deposits && cp target/release/deposits /usr/local/bin/
+    cargo build --locked --release --package orders && cp target/release/orders /usr/local/bin/
 
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates libssl3 && rm -rf /var/lib/apt/lists/*
-COPY --from=build /usr/local/bin/deposits /usr/local/bin/
+COPY --from=build /usr/local/bin/orders /usr/local/bin/
 USER nobody
 EXPOSE 8080 9000
-CMD ["deposits"]
+CMD ["orders"]

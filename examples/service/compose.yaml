@@ -1,11 +1,11 @@
-# Two workers with Kafka, PostgreSQL, Prometheus and Grafana:
+# Two instances with Kafka, PostgreSQL, Prometheus and Grafana:
 #
 #   docker compose --file examples/service/compose.yaml up --build
 #
-# Grafana is at http://127.0.0.1:3000, Prometheus at http://127.0.0.1:9090. To publish a deposit:
+# Grafana is at http://127.0.0.1:3000, Prometheus at http://127.0.0.1:9090. To place an order:
 #
-#   docker compose --file examples/service/compose.yaml run --rm deposit evt-1 '{"account_id": 7, "amount": 5}'
-name: deposits
+#   curl http://127.0.0.1:8080/orders --json '{"id": "o-1", "sku": "tea", "quantity": 2}'
+name: orders
 
 services:
   worker:
@@ -14,6 +14,8 @@ services:
     environment:
       DATABASE_URL: postgres://postgres@postgres/postgres
       KAFKA_BROKERS: kafka:9092
+      STRIPE_WEBHOOK_SECRET: whsec_example
+    ports: ["127.0.0.1:8080-8081:8080"]
     depends_on:
       postgres: { condition: service_healthy }
       topic: { condition: service_completed_successfully }
@@ -56,18 +58,7 @@ services:
       kafka: { condition: service_healthy }
     command: >
       /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:9092 --create --if-not-exists
-      --topic wallet.deposits --partitions 6
-
-  # Publishes one deposit: its id and its payload.
-  deposit:
-    image: apache/kafka:4.3.1
-    profiles: [tools]
-    entrypoint:
-      - bash
-      - -c
-      - >-
-        printf 'event_id:%s\t%s\n' "$$0" "$$1" | /opt/kafka/bin/kafka-console-producer.sh
-        --bootstrap-server kafka:9092 --topic wallet.deposits --reader-property parse.headers=true
+      --topic orders --partitions 6
 
   prometheus:
     image: prom/prometheus:v3.5.0

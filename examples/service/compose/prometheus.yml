@@ -4,7 +4,7 @@ global:
 rule_files: [alerts.yml]
 
 scrape_configs:
-  - job_name: deposits
+  - job_name: orders
     # An address for each worker.
     dns_sd_configs:
       - names: [worker]
