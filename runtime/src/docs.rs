@@ -34,6 +34,7 @@ macro_rules! page {
         #[doc = "[runbook]: crate::docs::runbook"]
         #[doc = "[scaling]: crate::docs::scaling"]
         #[doc = "[security]: crate::docs::security"]
+        #[doc = "[services]: crate::docs::services"]
         #[doc = "[sources]: crate::docs::sources"]
         #[doc = "[sqs]: crate::docs::sqs"]
         #[doc = "[testing]: crate::docs::testing"]
@@ -72,6 +73,7 @@ page!(retention, "retention.md");
 page!(runbook, "runbook.md");
 page!(scaling, "scaling.md");
 page!(security, "security.md");
+page!(services, "services.md");
 page!(sources, "sources.md");
 page!(testing, "testing.md");
 page!(upgrading, "upgrading.md");
