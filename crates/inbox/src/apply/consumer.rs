@@ -228,9 +228,8 @@ impl<DB: Store> Consumer<DB> {
         }
         let (pool, registration, options) =
             (connections.pool(), self.registration(None, &[]), self.spec().options);
-        // The application may hold the pool's last connection, or SQLite's write lock. But daily tables are created
-        // outside its transaction, for a consumer that is visible there.
-        if connections.is_joined() && !options.by_day {
+        // The application may hold the pool's last connection, or SQLite's write lock.
+        if connections.is_joined() {
             let window = options.retention.map(Window::new).transpose()?.map(Window::seconds);
             consumers::register_joined(&connections, &registration, window).await?;
         } else {

@@ -103,7 +103,7 @@ pub async fn apply_with_state<H: Handler<Arguments: Arguments>>(
 ///
 /// The handler runs in a savepoint. Your transaction's lock timeout and durability apply, and settings that the handler
 /// changes stay until it ends. If the handler has `isolation`, your transaction must be at that level or have run no
-/// query yet. `pool` must be the transaction's pool; only `inbox = by_day` routinely takes a second connection from it.
+/// query yet. `pool` must be the transaction's pool, and is used only to diagnose a failure.
 ///
 /// # Errors
 /// As [`apply`]. Retry the whole transaction. Fails with `Configuration` if the handler has `effect = lease(…)`.

@@ -44,6 +44,7 @@ pub(crate) async fn register_joined<DB: Store>(
     registration: &Registration<'_>,
     window_seconds: Option<i64>,
 ) -> Result<(), Failure> {
+    check_layout::<DB>(registration)?;
     let mut transaction =
         Transaction::begin_on(connections.link().await?, connections, connections.housekeeping()).await?;
     let connection = transaction.connection();

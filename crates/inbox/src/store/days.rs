@@ -109,18 +109,16 @@ impl KnownDays {
         if missing.is_empty() {
             return Ok(());
         }
-        let consumers = {
-            let mut connection = connections.acquire().await?;
-            within(DB::STATEMENT_TIMEOUT, DB::consumers(&mut connection))
-                .await
-                .map_err(|error| Failure::environment("reading the consumers", error))?
-        };
-        let Some(consumer) = consumers.into_iter().find(|known| known.name == consumer) else {
-            return Ok(());
-        };
         for day in &missing {
-            let connection = connections.acquire().await?;
-            let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
+            let mut transaction =
+                Transaction::begin_on(connections.link().await?, connections, connections.housekeeping())
+                    .await?;
+            let consumers = within(DB::STATEMENT_TIMEOUT, DB::consumers(transaction.connection()))
+                .await
+                .map_err(|error| Failure::environment("reading the consumers", error))?;
+            let Some(consumer) = consumers.into_iter().find(|known| known.name == consumer) else {
+                return transaction.commit().await;
+            };
             make::<DB>(transaction.connection(), consumer.id, *day).await?;
             transaction.commit().await?;
         }

@@ -104,12 +104,17 @@ async fn daily(connection: &mut PgConnection) -> sqlx::Result<()> {
 }
 
 #[tokio::test]
-async fn daily_tables_are_created_beside_the_applications_transaction() {
+async fn daily_tables_need_no_second_connection() {
     let (database, event) = (new_database().await, message(&uuid::Uuid::now_v7().to_string()));
+    let pool = database
+        .pool
+        .options()
+        .clone()
+        .max_connections(1)
+        .connect_lazy_with((*database.pool.connect_options()).clone());
     for expected in [Disposition::Applied, Disposition::Duplicate] {
-        let transaction = database.pool.begin().await.unwrap();
         let (transaction, disposition) =
-            apply_in::<daily>(&database.pool, transaction, &event).await.unwrap();
+            apply_in::<daily>(&pool, pool.begin().await.unwrap(), &event).await.unwrap();
         transaction.commit().await.unwrap();
         assert_eq!(disposition, expected);
     }

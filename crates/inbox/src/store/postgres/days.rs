@@ -29,11 +29,15 @@ impl DayStore for Postgres {
     }
 
     async fn make_day(connection: &mut PgConnection, consumer: ConsumerId, day: Day) -> sqlx::Result<()> {
-        query("SELECT handstamp.make_day($1, date '1970-01-01' + $2)")
-            .bind(consumer.0)
-            .bind(day.0)
-            .execute(connection)
-            .await?;
+        // The function locks the consumer's row, which an application's transaction would keep.
+        query(
+            "SELECT handstamp.make_day($1, date '1970-01-01' + $2)
+             WHERE to_regclass('handstamp.' || handstamp.day_table($1, date '1970-01-01' + $2)) IS NULL",
+        )
+        .bind(consumer.0)
+        .bind(day.0)
+        .execute(connection)
+        .await?;
         Ok(())
     }
 
