@@ -171,6 +171,11 @@ fn outside(args: &Args, errors: &mut Errors) {
             "`check` applies only to external calls; add `effect = lease(\"60 seconds\")` or remove `check`";
         errors.report(check, message);
     }
+    if let (true, Some(around)) = (args.has("effect"), args.value("around")) {
+        let message = "`around` runs inside the handler's transaction, and an external call has none; remove `around`, and \
+                       record its statements in the handler's `Effects`";
+        errors.report(around, message);
+    }
     if let (true, Some(batch)) = (args.has("effect"), args.value("batch")) {
         let message = "`effect = lease(…)` runs one transaction per message; remove `batch`";
         errors.report(batch, message);

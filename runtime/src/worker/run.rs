@@ -95,7 +95,7 @@ impl<DB: Store> Supervisor<DB> {
         startup::check_database(&pool).await?;
         let batched: Vec<_> = consumers
             .iter()
-            .filter(|(one, workers)| one.options().batch_size() > 1 && *workers == 0 && !one.spec().has_hook)
+            .filter(|(one, workers)| one.options().batch_size() > 1 && *workers == 0)
             .map(|(one, _)| one.name())
             .collect();
         batching::check_row_security(&pool, &batched).await;

@@ -453,12 +453,10 @@ impl<DB: Store> Executor<'_, DB> {
             Step::Call(member) => self.call(member, inbox).await,
             Step::CallTogether => self.call_together(machine, inbox).await,
             _ => {
-                let (before, message) = match &*self.phase {
-                    CallPhase::Made { effects, .. } => (Some(effects), Some(self.batch[self.at].message)),
-                    _ => (None, None),
-                };
+                let before =
+                    if let CallPhase::Made { effects, .. } = &*self.phase { Some(effects) } else { None };
                 let work = Work { handler: self.handler, step: HandlerStep::Write(before) };
-                let written = work.run(message, inbox, self.cancel.as_mut()).await;
+                let written = work.run(None, inbox, self.cancel.as_mut()).await;
                 self.answer(written)
             }
         };

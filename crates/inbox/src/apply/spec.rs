@@ -34,7 +34,7 @@ pub struct HandlerSpec {
     pub needs_position: bool,
     /// Whether its statements are written after all calls of a transaction.
     pub(super) records: bool,
-    pub has_hook: bool,
+    pub(super) has_hook: bool,
     pub(super) publishes: bool,
     /// Extracts the handler's arguments from one message.
     pub(super) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,
@@ -55,7 +55,7 @@ impl HandlerSpec {
             span: H::Arguments::SPAN,
             needs_payload: H::Arguments::NEEDS_PAYLOAD,
             needs_position: H::Arguments::NEEDS_POSITION,
-            records: H::Access::RECORDS && (H::AROUND.is_none() || H::OPTIONS.lease.is_some()),
+            records: H::Access::RECORDS && H::AROUND.is_none(),
             has_hook: H::AROUND.is_some(),
             publishes: H::Access::PUBLISHES,
             extract: |message, key| Ok(Box::new(H::Arguments::read(message, key)?)),

@@ -25,7 +25,7 @@ fn records(fx: &mut Effects) -> Result<(), BoxError> {
     Ok(())
 }
 
-#[idempotent(consumer = "calls", key = header("event_id"), around = as_tenant, effect = lease("60 seconds"), on_unknown = retry)]
+#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry)]
 async fn calls(fx: &mut Effects) -> Result<(), BoxError> {
     tokio::task::yield_now().await;
     fx.execute(INSERT, ());
@@ -37,8 +37,7 @@ async fn recorded_statements_run_under_their_own_messages_hook() {
     let (database, consumer) = (new_database().await, Consumer::of::<records>(&()));
     let assigned = Assigned::new(&database.pool, &consumer).await;
     assigned.run_batch(&consumer, [message_at("a", 0), message_at("b", 1)], 2).await.unwrap();
-    apply::<calls>(&database.pool, &message("c")).await.unwrap();
-    assert_eq!(effects(&database).await, ["a", "b", "c"]);
+    assert_eq!(effects(&database).await, ["a", "b"]);
 }
 
 #[idempotent(consumer = "raises", key = header("event_id"))]
