@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use sqlx::{Connection as _, Database, Transaction};
+use sqlx_core::transaction::TransactionManager as _;
 
 use crate::failure::BoxError;
 use crate::store::Access;
@@ -30,7 +31,14 @@ impl<'c, DB: Database<Connection: Access>> Adapter<'c> for Transaction<'c, DB> {
     }
 
     fn close(self) -> BoxFuture<'c, sqlx::Result<()>> {
-        Box::pin(self.commit())
+        Box::pin(async {
+            // Dropping a pending `begin()` rolls back this savepoint too, and `commit` would end the inbox transaction.
+            if DB::TransactionManager::get_transaction_depth(&self) < 2 {
+                let text = "the handler cancelled a pending `begin()`, which rolled back its earlier writes";
+                return Err(sqlx::Error::InvalidArgument(text.to_owned()));
+            }
+            self.commit().await
+        })
     }
 }
 

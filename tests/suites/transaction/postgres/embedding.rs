@@ -118,3 +118,18 @@ async fn daily_tables_need_no_second_connection() {
         assert_eq!(disposition, expected);
     }
 }
+
+#[idempotent(consumer = "impatient", key = header("event_id"))]
+async fn impatient(transaction: &mut sqlx::PgTransaction<'_>) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO effect VALUES ('first')").execute(&mut **transaction).await?;
+    let begun = futures_util::FutureExt::now_or_never(sqlx::Connection::begin(&mut **transaction));
+    assert!(begun.is_none());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_cancelled_begin_does_not_commit_the_key_without_the_writes() {
+    let database = new_database().await;
+    assert_eq!(kind(apply::<impatient>(&database.pool, &message("a")).await), FailureKind::Handler);
+    assert_eq!((effects(&database).await.len(), super::keys(&database).await), (0, 0));
+}
