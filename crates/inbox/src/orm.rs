@@ -3,6 +3,7 @@
 use std::fmt::{Debug, Display};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
@@ -35,10 +36,13 @@ use crate::store::{Inbox, Store};
 /// ```
 ///
 /// Pass it to entities, and to repositories that take `&impl ConnectionTrait`. `begin` and `transaction` open
-/// savepoints. Code that names `DatabaseConnection` or `DatabaseTransaction` cannot use it, and it does not stream.
+/// savepoints, and the outer handle fails while one is open. Code that names `DatabaseConnection` or `DatabaseTransaction` cannot use it, and it does not stream.
 #[derive(Debug)]
 pub struct SeaOrmConnection<'c, DB: Store> {
     inbox: Arc<Mutex<&'c mut Inbox<DB>>>,
+    /// How many savepoints are open, and how many of them enclose this handle's statements.
+    open: Arc<AtomicUsize>,
+    depth: usize,
     /// Whether it is a savepoint that has been neither released nor rolled back.
     is_open: bool,
 }
@@ -48,13 +52,30 @@ impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
     pub async fn inbox(&self) -> MutexGuard<'_, &'c mut Inbox<DB>> {
         self.inbox.lock().await
     }
+
+    /// Refuses while an inner savepoint is open, because its rollback would also undo this handle's statement.
+    async fn lock(&self) -> Result<MutexGuard<'_, &'c mut Inbox<DB>>, DbErr> {
+        let inbox = self.inbox.lock().await;
+        if self.open.load(Ordering::Relaxed) != self.depth {
+            let text = "a handler has one connection: while a nested transaction is open, run statements only through it";
+            return Err(DbErr::Custom(text.to_owned()));
+        }
+        Ok(inbox)
+    }
+
+    fn ended(&mut self) {
+        self.is_open = false;
+        self.open.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl<'c, DB: Store> Adapter<'c> for SeaOrmConnection<'c, DB> {
     type Access = Inbox<DB>;
 
     fn open(inbox: &'c mut Inbox<DB>) -> BoxFuture<'c, sqlx::Result<Self>> {
-        Box::pin(async { Ok(Self { inbox: Arc::new(Mutex::new(inbox)), is_open: false }) })
+        Box::pin(async {
+            Ok(Self { inbox: Arc::new(Mutex::new(inbox)), open: Arc::default(), depth: 0, is_open: false })
+        })
     }
 
     fn close(self) -> BoxFuture<'c, sqlx::Result<()>> {
@@ -69,6 +90,7 @@ impl<DB: Store> Drop for SeaOrmConnection<'_, DB> {
             && let Ok(mut inbox) = self.inbox.try_lock()
         {
             DB::TransactionManager::start_rollback(&mut inbox);
+            self.open.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -97,24 +119,24 @@ macro_rules! connection_trait {
             }
 
             async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-                let mut inbox = self.inbox().await;
+                let mut inbox = self.lock().await?;
                 Executor::execute(&mut ***inbox, query(statement)).await.map(Into::into).map_err(exec_error)
             }
 
             async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
-                let mut inbox = self.inbox().await;
+                let mut inbox = self.lock().await?;
                 Executor::execute(&mut ***inbox, AssertSqlSafe(sql)).await.map(Into::into).map_err(exec_error)
             }
 
             async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-                let mut inbox = self.inbox().await;
+                let mut inbox = self.lock().await?;
                 let row =
                     Executor::fetch_optional(&mut ***inbox, query(statement)).await.map_err(query_error)?;
                 Ok(row.map(Into::into))
             }
 
             async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-                let mut inbox = self.inbox().await;
+                let mut inbox = self.lock().await?;
                 let rows = Executor::fetch_all(&mut ***inbox, query(statement)).await.map_err(query_error)?;
                 Ok(rows.into_iter().map(Into::into).collect())
             }
@@ -130,14 +152,14 @@ connection_trait!(sqlx::Sqlite, DbBackend::Sqlite);
 #[async_trait]
 impl<DB: Store> TransactionSession for SeaOrmConnection<'_, DB> {
     async fn commit(mut self) -> Result<(), DbErr> {
-        DB::TransactionManager::commit(*self.inbox().await).await.map_err(query_error)?;
-        self.is_open = false;
+        DB::TransactionManager::commit(*self.lock().await?).await.map_err(query_error)?;
+        self.ended();
         Ok(())
     }
 
     async fn rollback(mut self) -> Result<(), DbErr> {
-        DB::TransactionManager::rollback(*self.inbox().await).await.map_err(query_error)?;
-        self.is_open = false;
+        DB::TransactionManager::rollback(*self.lock().await?).await.map_err(query_error)?;
+        self.ended();
         Ok(())
     }
 }
@@ -152,8 +174,10 @@ where
     type Transaction = Self;
 
     async fn begin(&self) -> Result<Self, DbErr> {
-        DB::TransactionManager::begin(*self.inbox().await, None).await.map_err(query_error)?;
-        Ok(Self { inbox: Arc::clone(&self.inbox), is_open: true })
+        let mut inbox = self.lock().await?;
+        DB::TransactionManager::begin(&mut inbox, None).await.map_err(query_error)?;
+        let depth = self.open.fetch_add(1, Ordering::Relaxed) + 1;
+        Ok(Self { inbox: Arc::clone(&self.inbox), open: Arc::clone(&self.open), depth, is_open: true })
     }
 
     async fn begin_with_config(

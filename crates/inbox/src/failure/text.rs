@@ -40,6 +40,12 @@ pub(super) fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item 
         {
             return Some(cause as &dyn Error);
         }
+        #[cfg(feature = "sea-orm")]
+        match error.downcast_ref::<sea_orm::TransactionError<super::BoxError>>() {
+            Some(sea_orm::TransactionError::Connection(cause)) => return Some(cause as &dyn Error),
+            Some(sea_orm::TransactionError::Transaction(cause)) => return Some(&**cause as &dyn Error),
+            None => {}
+        }
         error.source()
     })
 }

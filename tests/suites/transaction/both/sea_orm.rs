@@ -37,6 +37,7 @@ async fn entities(EventId(id): EventId, db: &SeaOrmConnection<'_, Store>) -> Res
     insert(&db.begin().await?, "dropped").await?;
     let savepoint = db.begin().await?;
     insert(&savepoint, "rolled back").await?;
+    assert!(insert(db, "outside").await.is_err());
     savepoint.rollback().await?;
     db.transaction(|db| Box::pin(insert(db, "released"))).await?;
     db.inbox().await.publish(Record::to("events")).await?;
