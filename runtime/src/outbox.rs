@@ -42,7 +42,7 @@ impl Outbox {
     /// Of two events with the same topic and key, the first is sent first if it was published earlier in the same
     /// transaction, or its transaction had committed when the second was published. So publish *after* the statement that
     /// locks the entity's row, and its events follow the order of its changes. Otherwise, concurrent transactions have no
-    /// order.
+    /// order. If the broker refuses an event, later ones that were already in flight can also pass it.
     ///
     /// # Errors
     /// Fails if the record is invalid or the database fails.
@@ -56,7 +56,8 @@ impl Outbox {
     }
 
     /// Enqueues a payload for a consumer's handler if and only if `transaction` commits, as
-    /// [`Inbox::enqueue`](crate::Inbox::enqueue) does. Returns the message's id, a version 7 UUID.
+    /// [`Inbox::enqueue`](crate::Inbox::enqueue) does. Returns the message's id, a version 7 UUID. Enqueued messages have no
+    /// guaranteed order.
     ///
     /// # Errors
     /// Fails if no worker has registered the consumer, the payload cannot be serialized as JSON, or the database fails.

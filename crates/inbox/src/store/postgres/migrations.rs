@@ -228,11 +228,11 @@ impl MigrationStore for Postgres {
     }
 }
 
-/// Returns the existing tables that a migration alters or indexes.
+/// Returns the existing tables that a migration alters, indexes or locks.
 fn changed_tables(sql: &str) -> Vec<&str> {
-    let changes = sql
-        .lines()
-        .filter(|line| ["ALTER TABLE ", "CREATE INDEX "].iter().any(|verb| line.starts_with(verb)));
+    let changes = sql.lines().filter(|line| {
+        ["ALTER TABLE ", "CREATE INDEX ", "LOCK TABLE "].iter().any(|verb| line.starts_with(verb))
+    });
     let tables = changes.filter_map(|line| line.split(' ').find(|word| word.starts_with("handstamp.")));
     let existing = tables.filter(|table| !sql.contains(&format!("CREATE TABLE {table} ")));
     existing.collect::<BTreeSet<_>>().into_iter().collect()
