@@ -51,6 +51,9 @@ async fn an_open_breaker_and_then_a_dead_worker_are_reported() {
 
     worker.stop().await.unwrap();
     assert!(tool.run(["doctor"]).await.done().contains("shut down"));
+    execute(database.pool(), "UPDATE handstamp.heartbeats SET seen_at = seen_at - 600").await;
+    execute(database.pool(), "UPDATE handstamp.progress SET updated_at = now() - interval '1 hour'").await;
+    doctor_fails_with(&tool, &["shut down 10 min ago"]).await;
     execute(database.pool(), "UPDATE handstamp.heartbeats SET status = '{}', seen_at = seen_at - 40").await;
     doctor_fails_with(&tool, &["`orders` has no running worker", "went silent", "2 dead letters"]).await;
     assert!(tool.run(["dlq", "replay", "orders", "--dry-run"]).await.done().contains("would replay 2"));

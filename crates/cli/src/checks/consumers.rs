@@ -10,6 +10,8 @@ use handstamp_inbox::store::consumers::Consumer;
 use handstamp_inbox::store::heartbeats::Heartbeat;
 
 const CHECK: &str = "consumer";
+/// For this long, an orderly shutdown counts as part of a deployment.
+const DEPLOYMENT_SECONDS: i64 = 300;
 
 /// `heartbeats` are the consumer's, newest first. `paused` is the reason for a pause.
 pub(crate) fn evaluate(
@@ -50,11 +52,10 @@ fn workers(consumer: &Consumer, heartbeats: &[Heartbeat], progress_age: Option<i
             ))
         }
         ConsumerState::Stopped => {
-            let last = &heartbeats.first()?.status;
+            let Heartbeat { status: last, age, .. } = heartbeats.first()?;
             let error = last.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-            // An orderly shutdown is usually part of a deployment.
-            let finding =
-                if last.exited && last.error.is_none() { Finding::warning } else { Finding::danger };
+            let is_deploying = last.exited && last.error.is_none() && *age < DEPLOYMENT_SECONDS;
+            let finding = if is_deploying { Finding::warning } else { Finding::danger };
             Some(finding(
                 CHECK,
                 format!("consumer `{name}` has no running worker"),
@@ -62,6 +63,12 @@ fn workers(consumer: &Consumer, heartbeats: &[Heartbeat], progress_age: Option<i
                 format!("Start a worker, or retire the consumer with `handstamp consumers release {name}`"),
             ))
         }
+        ConsumerState::Unknown => Some(Finding::warning(
+            CHECK,
+            format!("consumer `{name}` sends no heartbeats"),
+            "either no worker is running, or its workers use an older release",
+            "Start or upgrade its workers",
+        )),
         _ => None,
     }
 }
