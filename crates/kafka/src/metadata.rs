@@ -43,6 +43,16 @@ pub fn check(kafka: &Kafka, topics: &[Arc<str>]) -> Result<(), NotReady> {
     Ok(())
 }
 
+/// Returns whether the brokers answer, but refuse the login or one of these topics.
+pub fn is_denied(kafka: &Kafka, topics: &[Arc<str>]) -> bool {
+    let Ok(client) = lookup_client(kafka, None) else { return true };
+    match attempt(&client, None, REJECTION_TIMEOUT) {
+        Err(_) => true,
+        Ok(Err(_)) => false,
+        Ok(Ok(_)) => topics.iter().any(|topic| partitions(kafka, &client, topic) == Err(unauthorized(topic))),
+    }
+}
+
 /// Fails if the configuration is invalid or the brokers reject it. Unreachable brokers are not an error.
 pub fn check_login(kafka: &Kafka) -> Result<(), String> {
     let client = lookup_client(kafka, None)?;

@@ -101,9 +101,18 @@ impl<DB: Store> LogSupervisor<DB> {
             excluded: Vec::new(),
         };
         while let Err(error) = this.subscribe_first().await {
+            // A deployment with wrong credentials must fail, and not replace the processes that work.
+            if this.context.waits_for_brokers && this.is_denied().await {
+                return Err(error);
+            }
             this.context.outlast(error).await?;
         }
         Ok(Some(this))
+    }
+
+    async fn is_denied(&self) -> bool {
+        let (kafka, topics) = (self.kafka.clone(), Vec::from_iter(topics(&self.reading)));
+        tokio::task::spawn_blocking(move || kafka::is_denied(&kafka, &topics)).await.unwrap_or(true)
     }
 
     async fn subscribe_first(&mut self) -> Result<(), WorkerError> {

@@ -231,7 +231,8 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// The server starts at once, and gets 10 seconds to finish its requests. The outbox relay stops after it.
     ///
     /// So that the server stays available, the worker plans with half of the pool, and waits for a broker that is
-    /// unreachable at startup. No handler runs until every broker has answered.
+    /// unreachable at startup. No handler runs until every broker has answered, but the outbox is relayed. A wrong
+    /// address looks like an outage, so check `/readyz` after a deployment. Refused credentials still fail.
     ///
     /// # Errors
     /// As [`run`](Self::run), or [`WorkerError::Server`].

@@ -76,7 +76,7 @@ async fn run_with<DB: Store>(
     supervisor.run(signal).await
 }
 
-/// A worker's parts. None of them runs before all have passed their startup checks.
+/// A worker's parts. No handler runs before all have passed their startup checks.
 struct Supervisor<DB: Store> {
     context: Arc<WorkerContext<DB>>,
     scopes: watch::Sender<Vec<ConsumerScope>>,
@@ -116,16 +116,23 @@ impl<DB: Store> Supervisor<DB> {
 
         let publishes = config.has_outbox || consumers.iter().any(|(consumer, _)| consumer.publishes());
         if publishes || !config.sinks.is_empty() {
-            this.maintain(OutboxMonitor::new(&pool, &health, intervals.inspect));
+            this.maintain_outbox(OutboxMonitor::new(&pool, &health, intervals.inspect));
         }
         for (destination, sink) in config.sinks {
-            this.maintain(OutboxRelay::new(&pool, &destination, sink));
+            this.maintain_outbox(OutboxRelay::new(&pool, &destination, sink));
         }
+        let (enqueued, others): (Vec<_>, Vec<_>) =
+            consumers.iter().partition(|(consumer, _)| config.enqueued.contains(&consumer.name()));
+        // A server can enqueue for these while startup waits for a broker.
+        for (consumer, workers) in enqueued {
+            this.add_consumer(consumer, *workers, Vec::new(), &mut Vec::new()).await?;
+        }
+        let drivers = this.drivers.len();
         #[cfg(feature = "kafka")]
         let ends = this.add_kafka(config.log, publishes).await?;
         #[cfg(not(feature = "kafka"))]
         let ends: Option<FetchEnds> = None;
-        let reads_kafka = !this.drivers.is_empty();
+        let reads_kafka = this.drivers.len() > drivers;
         let mut heartbeat = Heartbeat::new(
             &pool,
             this.scopes.subscribe(),
@@ -137,7 +144,7 @@ impl<DB: Store> Supervisor<DB> {
         let mut opened = Vec::new();
         let readers: Vec<_> = queues.iter().map(|(reader, _)| reader.name()).collect();
         let added = async {
-            for (consumer, workers) in &consumers {
+            for (consumer, workers) in others {
                 let own = queues.extract_if(.., |(reader, _)| reader.name() == consumer.name()).collect();
                 this.add_consumer(consumer, *workers, own, &mut opened).await?;
             }
@@ -181,6 +188,15 @@ impl<DB: Store> Supervisor<DB> {
         self.maintenance.push(Box::pin(tasks::run(task, self.stop_maintenance.subscribe())));
     }
 
+    /// A server publishes while startup waits for a broker, so its events must already reach the others.
+    fn maintain_outbox(&mut self, task: impl MaintenanceTask + 'static) {
+        if !self.context.waits_for_brokers {
+            return self.maintain(task);
+        }
+        let running = tokio::spawn(tasks::run(task, self.stop_maintenance.subscribe()));
+        self.maintenance.push(Box::pin(running.map(|ended| ended.expect("the outbox task ran to its end"))));
+    }
+
     /// Reads the pauses before any driver runs, so that a restart processes no message of a paused consumer.
     async fn watch_pauses(&mut self) -> Result<(), WorkerError> {
         let WorkerContext { pool, pauses, health, intervals, .. } = &*self.context;
@@ -199,12 +215,12 @@ impl<DB: Store> Supervisor<DB> {
         publishes: bool,
     ) -> Result<Option<FetchEnds>, WorkerError> {
         let Some(kafka) = config.kafka.clone() else { return Ok(None) };
-        if let Some(log) = crate::log::LogSupervisor::prepare(&self.context, config, &self.scopes).await? {
-            self.drivers.push(Box::pin(log.run(self.stop_drivers.subscribe())));
-        }
         if publishes {
             let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(&kafka));
-            self.maintain(OutboxRelay::new(&self.context.pool, handstamp_core::sink::KAFKA, sink));
+            self.maintain_outbox(OutboxRelay::new(&self.context.pool, handstamp_core::sink::KAFKA, sink));
+        }
+        if let Some(log) = crate::log::LogSupervisor::prepare(&self.context, config, &self.scopes).await? {
+            self.drivers.push(Box::pin(log.run(self.stop_drivers.subscribe())));
         }
         Ok(Some(Arc::new(move |partitions, topics| handstamp_kafka::ends(&kafka, partitions, topics))))
     }

@@ -136,3 +136,25 @@ async fn a_replay_runs_the_hook() {
     assert_eq!(scene.effects(2).await, ["hook", "bad"]);
     worker.stop().await.unwrap();
 }
+
+#[tokio::test]
+async fn the_outbox_works_while_startup_waits_for_another_broker() {
+    let (scene, (sent, mut topics)) = (Scene::new().await, mpsc::unbounded_channel());
+    let worker = scene.worker().kafka(handstamp::Kafka::new("127.0.0.1:1")).consume::<plain>("events");
+    let mut worker =
+        worker.state(Concurrency::default()).consume_enqueued::<slow>().publish_to("sink", Topics(sent));
+    let (outbox, health) = (worker.outbox(), worker.health());
+    let request = async {
+        until(async || health.is_serving()).await;
+        let mut transaction = scene.pool().begin().await.unwrap();
+        outbox.enqueue(&mut transaction, "slow", &0).await.unwrap();
+        outbox.publish(&mut transaction, Record::to("mail").via("sink")).await.unwrap();
+        transaction.commit().await.unwrap();
+        tokio::time::timeout(crate::scene::SOON, topics.recv()).await
+    };
+    tokio::select! {
+        ended = worker.run_with(|_| std::future::pending::<Result<(), BoxError>>()) => panic!("{ended:?}"),
+        topic = request => assert_eq!(topic.unwrap().unwrap(), "mail"),
+    }
+    assert!(!health.is_ready());
+}
