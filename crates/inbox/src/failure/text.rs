@@ -22,7 +22,7 @@ pub fn report(error: &(dyn Error + 'static)) -> String {
     // Many errors print their source themselves.
     let join =
         |text: String, next: String| if text.contains(&next) { text } else { format!("{text}: {next}") };
-    storable(&chain(error).map(describe).reduce(join).unwrap_or_default())
+    storable(&chain(error).map(|error| storable(&describe(error))).reduce(join).unwrap_or_default())
 }
 
 pub(super) fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
