@@ -56,6 +56,7 @@ mod tests {
         let documents = concat!(
             include_str!("../../../docs/benchmarks.md"),
             include_str!("../../../docs/verification.md"),
+            include_str!("../README.md"),
             include_str!("../../../README.md"),
             include_str!("../../../CONTRIBUTING.md")
         );
