@@ -1,5 +1,5 @@
 use crate::queue::{
-    Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, QueueScheduler, Ticket,
+    Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket,
 };
 use crate::{JobReport, Millis, OnFailure, Order, OrderKey, Outcome, RetryPolicy};
 
@@ -188,4 +188,46 @@ fn a_suspect_waits_for_its_last_try_and_is_cleared_by_an_ordinary_failure() {
     step(3_000, QueueEvent::Finished { job: last.id, outcome: Outcome::Failed, report });
     let retry = step(60_000, QueueEvent::Tick).remove(0);
     assert_eq!((retry.isolated, retry.crashes), (false, Some(0)));
+}
+
+/// Commits `running` and every job that follows, and returns their tickets.
+fn commit_all(scheduler: &mut QueueScheduler, mut running: Vec<QueueJob>) -> Vec<Ticket> {
+    let mut committed = Vec::new();
+    while let Some(job) = running.pop() {
+        let done = QueueEvent::Finished { job: job.id, outcome: Outcome::Done, report: JobReport::default() };
+        running.extend(started(scheduler.step(Millis(0), done)));
+        committed.extend(job.tickets);
+    }
+    committed
+}
+
+#[test]
+fn an_unordered_message_that_expired_while_waiting_is_not_started() {
+    let mut scheduler = scheduler(HoldLimits { hold: Some(Millis(30_000)), ..HoldLimits::default() });
+    let arrivals = (0..100).map(|n| (Ticket(n), Arrival::default())).collect();
+    let running = started(scheduler.step(Millis(0), QueueEvent::Received(arrivals)));
+    let actions = scheduler.step(Millis(0), QueueEvent::Extended(vec![(Ticket(99), Settlement::Expired)]));
+    assert!(actions.contains(&QueueAction::Forget(Ticket(99))));
+    let mut committed = commit_all(&mut scheduler, running);
+    committed.sort();
+    assert_eq!(committed, (0..99).map(Ticket).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_batch_that_fails_after_the_source_closed_does_not_form_again() {
+    let mut scheduler = scheduler(HoldLimits::default());
+    let running = started(scheduler.step(Millis(0), received(0..100, Arrival::default())));
+    let acked = commit_all(&mut scheduler, running).into_iter().map(|ticket| (ticket, Settlement::Done));
+    scheduler.step(Millis(0), QueueEvent::Acked(acked.collect()));
+    let batch = started(scheduler.step(Millis(0), received(100..120, Arrival::default()))).remove(0);
+    assert_eq!(batch.tickets.len(), 20);
+    let mut step = |now, event| scheduler.step(Millis(now), event);
+    step(0, QueueEvent::ReceiveFailed);
+    assert!(step(2_000, QueueEvent::Tick).iter().any(|action| matches!(action, QueueAction::Close(_))));
+    step(2_000, QueueEvent::Closed);
+    step(3_000, failed(&batch, 0));
+    step(60_000, QueueEvent::Probed(true));
+    step(60_000, QueueEvent::Opened(Some(HoldLimits::default())));
+    let again = received(120..140, Arrival { redelivered: true, ..Arrival::default() });
+    assert_eq!(started(step(60_000, again))[0].tickets, [Ticket(120)]);
 }
