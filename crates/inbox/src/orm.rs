@@ -1,5 +1,10 @@
 //! Runs SeaORM's statements in the inbox transaction.
 
+#![cfg_attr(
+    not(any(feature = "postgres", feature = "sqlite")),
+    allow(unused_imports, unused_macros, reason = "no database is enabled")
+)]
+
 use std::fmt::{Debug, Display};
 use std::pin::Pin;
 use std::sync::Arc;
