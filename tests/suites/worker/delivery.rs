@@ -57,7 +57,7 @@ async fn a_kill_between_the_database_commit_and_the_offset_commit_is_a_duplicate
 }
 
 #[tokio::test]
-async fn of_two_consumers_racing_on_one_message_the_second_waits_and_then_skips() {
+async fn of_two_consumers_racing_on_one_message_one_waits_and_then_skips() {
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;
     scene.topic.produce(gated("evt-1")).await;
@@ -71,7 +71,8 @@ async fn of_two_consumers_racing_on_one_message_the_second_waits_and_then_skips(
     let done = [one.until_done(1).await.remove(0).1, two.until_done(1).await.remove(0).1];
     one.stop().await.expect("a good end");
     two.stop().await.expect("a good end");
-    assert_eq!(done, [Applied, Duplicate]);
+    // The first is rolled back if its wait at the gate ends near the server's deadlock check.
+    assert!(matches!(done, [Applied, Duplicate] | [Duplicate, Applied]), "{done:?}");
     assert_eq!(scene.effects().await, ["evt-1"]);
 }
 
