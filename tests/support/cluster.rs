@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::RDKafkaErrorCode;
@@ -173,7 +172,7 @@ impl KafkaCluster {
     }
 
     fn admin(&self) -> AdminClient<DefaultClientContext> {
-        ClientConfig::new()
+        crate::topic::client_config()
             .set("bootstrap.servers", self.brokers())
             .create()
             .expect("the configuration is valid")

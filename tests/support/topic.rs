@@ -59,7 +59,7 @@ impl TestTopic {
     /// Refers to a topic without creating it.
     #[must_use]
     pub fn named(brokers: &str, name: &str) -> Self {
-        let mut config = ClientConfig::new();
+        let mut config = client_config();
         config
             .set("bootstrap.servers", brokers)
             // The default of 10 s would add to every wait for a restarted broker.
@@ -365,6 +365,13 @@ fn read(consumer: &BaseConsumer, list: &TopicPartitionList, end: i64) -> Vec<Rec
             }),
         });
     }
+}
+
+/// Returns an empty configuration for a process's first client. If librdkafka initialises OpenSSL, an exit handler
+/// frees it while client threads still run.
+pub(crate) fn client_config() -> ClientConfig {
+    openssl_sys::init();
+    ClientConfig::new()
 }
 
 #[cfg(test)]
