@@ -100,7 +100,9 @@ kafka_start() {
     else
         sharing=("-XX:ArchiveClassesAtExit=$KAFKA_DIR/classes.jsa")
     fi
-    setsid java "${KAFKA_JVM[@]}" "${sharing[@]}" \
+    local flags
+    read -ra flags <<<"${KAFKA_JVM_FLAGS:-}"
+    setsid java "${KAFKA_JVM[@]}" "${flags[@]}" "${sharing[@]}" \
         "-Dlog4j2.configurationFile=file:$KAFKA_FILES/log4j2.properties" -Dlog4j2.disableJmx=true \
         -cp "$KAFKA_JARS/*" kafka.Kafka "$KAFKA_DIR/server.properties" \
         </dev/null >"$KAFKA_DIR/broker.log" 2>&1 8>&- &

@@ -15,6 +15,7 @@ pub const AMOUNT: i64 = 5;
 pub struct Feed {
     topic: TestTopic,
     accounts: i64,
+    partitions: i32,
     ledger: Vec<String>,
     produced: u64,
 }
@@ -25,8 +26,8 @@ pub fn deposit(number: u64, accounts: i64) -> Result<Deposit> {
 }
 
 /// Returns a deposit's partition.
-pub fn partition(deposit: &Deposit) -> Result<i32> {
-    Ok(i32::try_from(deposit.account % i64::from(PARTITIONS))?)
+pub fn partition(deposit: &Deposit, partitions: i32) -> Result<i32> {
+    Ok(i32::try_from(deposit.account % i64::from(partitions))?)
 }
 
 impl Feed {
@@ -36,7 +37,17 @@ impl Feed {
 
     /// Creates a feed for this many accounts, which must be a multiple of [`PARTITIONS`].
     pub async fn over(accounts: i64) -> Self {
-        Self { topic: TestTopic::create(PARTITIONS).await, accounts, ledger: Vec::new(), produced: 0 }
+        Self::with_partitions(accounts, PARTITIONS).await
+    }
+
+    pub async fn with_partitions(accounts: i64, partitions: i32) -> Self {
+        Self {
+            topic: TestTopic::create(partitions).await,
+            accounts,
+            partitions,
+            ledger: Vec::new(),
+            produced: 0,
+        }
     }
 
     /// Produces this many deposits, round-robin over the partitions.
@@ -49,7 +60,7 @@ impl Feed {
                 Record::new(serde_json::to_vec(&deposit)?)
                     .key(deposit.account.to_string())
                     .header("event_id", &*event)
-                    .partition(partition(&deposit)?),
+                    .partition(partition(&deposit, self.partitions)?),
             );
             self.ledger.push(event);
         }

@@ -18,7 +18,7 @@ use super::books::Books;
 use super::consumers::Consumer;
 use super::output::{Output, Progress, Table};
 use super::statistics::median;
-use super::throughput::{Latency, measure_in};
+use super::throughput::{Latency, Load, measure};
 use crate::services;
 
 #[derive(Debug, Args)]
@@ -66,10 +66,10 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     let (mut alone, mut beside, mut swept) = (Vec::new(), Vec::new(), Vec::new());
     let (mut pass, mut known) = (begin(&pool).await?, keys);
     for _ in 0..rounds {
-        alone.push(measure_in(&mut books, Consumer::C, rate, seconds).await?);
+        alone.push(measure(&mut books, Consumer::C, Load::steady("sweep", rate), seconds).await?);
         let (stop, stopped) = watch::channel(false);
         let sweep = tokio::spawn(forget(pass, stopped));
-        beside.push(measure_in(&mut books, Consumer::C, rate, seconds).await?);
+        beside.push(measure(&mut books, Consumer::C, Load::steady("sweep", rate), seconds).await?);
         stop.send_replace(true);
         let mut forgotten;
         (pass, forgotten) = sweep.await??;

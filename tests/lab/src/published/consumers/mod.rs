@@ -25,7 +25,7 @@ pub use self::loops::Loop;
 use self::meter::Meter;
 pub use self::reading::Reading;
 use self::tally::Tally;
-pub use self::tally::{Done, EVICTED, FINISHED, WORKING, now};
+pub use self::tally::{Done, EVICTED, FINISHED, WORKING};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Consumer {

@@ -84,7 +84,7 @@ impl Tally {
 }
 
 /// Microseconds since 1970.
-pub fn now() -> u64 {
+fn now() -> u64 {
     let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }

@@ -1,6 +1,7 @@
 //! Throughput and latency on Kafka, against hand-written consumers.
 
 mod contents;
+mod delay;
 mod latency;
 mod old_snapshot;
 mod ratios;
@@ -12,24 +13,20 @@ mod workloads;
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use self::contents::Contents;
-use self::latency::{Idle, Load};
-pub use self::latency::{Latency, measure_in};
+use self::latency::{Comparison, LOADS};
+pub use self::latency::{Latency, Load, measure};
 use self::report::Report;
 use self::summary::Summary;
 use self::variant::{VARIANTS, Variant};
 use self::workloads::{WORKLOADS, Workloads};
-use super::consumers::Consumer;
 use super::output::{Output, Progress};
 use super::record::Record;
 use crate::services;
-
-/// The loads, in percent of the maximum throughput.
-const LOADS: [u64; 3] = [20, 50, 80];
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -39,14 +36,14 @@ pub struct Arguments {
     /// The number of interleaved rounds.
     #[arg(long, default_value_t = 3)]
     rounds: u64,
-    /// Run only these variants and workloads.
+    /// Run only these variants, workloads and loads.
     #[arg(long, value_delimiter = ',', value_parser = names())]
     only: Vec<String>,
     /// How long each handler runs on each workload, unless it finishes the backlog sooner.
     #[arg(long, default_value_t = 10)]
     workload_seconds: u64,
     /// How long to measure latency at each load; 0 skips it.
-    #[arg(long, default_value_t = 6)]
+    #[arg(long, default_value_t = 15)]
     latency_seconds: u64,
     /// Measure only handstamp, for this many minutes, while another session holds a snapshot open.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["messages", "rounds", "only", "record"])]
@@ -65,7 +62,8 @@ impl Arguments {
 }
 
 fn names() -> PossibleValuesParser {
-    VARIANTS.iter().map(|variant| variant.name).chain(WORKLOADS.map(|workload| workload.name)).into()
+    let variants = VARIANTS.iter().map(|variant| variant.name);
+    variants.chain(WORKLOADS.map(|workload| workload.name)).chain(LOADS.map(|load| load.name)).into()
 }
 
 /// Runs the variants in interleaved rounds, so that a slow period of the machine affects all of them.
@@ -77,11 +75,11 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     let Arguments { messages, rounds, .. } = *arguments;
     let (summaries, mut failings) = all_variants(arguments).await?;
     let workloads = Workloads::run(arguments).await?;
-    let mut report = Report { messages, rounds, summaries, workloads, loads: Vec::new(), idle: None };
-    if arguments.latency_seconds > 0 {
-        let measured = latencies(arguments, &mut report).await;
-        failings.extend(measured.err().map(|error| format!("latency: {error:#}")));
-    }
+    let latency = Comparison::run(arguments).await.unwrap_or_else(|error| {
+        failings.push(format!("latency: {error:#}"));
+        Comparison::default()
+    });
+    let report = Report { messages, rounds, summaries, workloads, latency };
     if failings.is_empty() {
         for (name, chart) in report.charts() {
             arguments.output.draw(name, &chart)?;
@@ -117,24 +115,4 @@ async fn all_variants(arguments: &Arguments) -> Result<(Vec<Summary>, Vec<String
     line.finish_and_clear();
     contents.close().await;
     Ok((summaries, failings))
-}
-
-async fn latencies(arguments: &Arguments, report: &mut Report) -> Result<()> {
-    let seconds = arguments.latency_seconds;
-    if let Some(adaptive) = report.summaries.iter().find(|summary| summary.variant.consumer == Consumer::C) {
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate above 0")]
-        let alone = adaptive.messages_per_second() as u64;
-        let limit = latency::limit(Consumer::C, alone, seconds).await.context("at the limit")?;
-        for percent in LOADS {
-            let rate = (limit * percent / 100).max(1);
-            let latency = latency::measure(Consumer::C, rate, seconds).await;
-            let latency = latency.with_context(|| format!("at {percent} % of the limit"))?;
-            report.loads.push(Load { percent, latency });
-        }
-    }
-    let idle = report.idle.insert(Idle::default());
-    for _ in 0..arguments.rounds {
-        idle.round(seconds).await?;
-    }
-    Ok(())
 }

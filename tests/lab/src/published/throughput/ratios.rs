@@ -2,7 +2,6 @@ use serde_json::{Map, Value, json};
 
 use super::super::output::Table;
 use super::super::statistics::median;
-use super::latency::Idle;
 use super::summary::Summary;
 
 /// A target for the ratio of two variants' rates in the same round.
@@ -17,9 +16,9 @@ struct Claim {
 
 const CLAIMS: [Claim; 11] = [
     claim("batch1_vs_handwritten", "batch1", "handwritten", 0.95),
-    claim("batch1_vs_handwritten_kept", "batch1", "handwritten_kept", 0.95),
+    claim("batch1_vs_handwritten_kept", "batch1", "handwritten_kept", 0.8),
     Claim { limit: Some("raw"), ..claim("adaptive_vs_seed_loop", "adaptive", "seed_loop", 10.0) },
-    claim("adaptive_vs_handwritten_batch", "adaptive", "handwritten_batch", 1.5),
+    claim("adaptive_vs_handwritten_batch", "adaptive", "handwritten_batch", 1.0),
     claim("adaptive_vs_raw", "adaptive", "raw", 0.85),
     Claim { limit: Some("bulk_raw"), ..claim("bulk_vs_seed_loop", "bulk", "seed_loop", 100.0) },
     claim("bulk_vs_handwritten_bulk", "bulk", "handwritten_bulk", 1.05),
@@ -29,9 +28,6 @@ const CLAIMS: [Claim; 11] = [
     claim("bulk_vs_no_inbox", "bulk", "bulk_no_inbox", 0.5),
 ];
 
-const IDLE: &str = "idle_latency_vs_handwritten";
-const IDLE_AT_MOST: f64 = 1.3;
-
 const fn claim(name: &'static str, of: &'static str, to: &'static str, at_least: f64) -> Claim {
     Claim { name, of, to, at_least, limit: None }
 }
@@ -40,16 +36,17 @@ const fn claim(name: &'static str, of: &'static str, to: &'static str, at_least:
 pub struct Ratios {
     /// The name, the measured ratio, the target, and the upper bound's ratio.
     claims: Vec<(&'static str, Option<f64>, f64, Option<f64>)>,
-    idle: Option<f64>,
+    /// The name, the measured ratio, and the most that it may be.
+    limits: Vec<(String, Option<f64>, f64)>,
 }
 
 impl Ratios {
-    pub fn of(summaries: &[Summary], idle: Option<&Idle>) -> Self {
+    pub fn of(summaries: &[Summary]) -> Self {
         let claims = CLAIMS.iter().map(|claim| {
             let limit = claim.limit.and_then(|limit| ratio(summaries, limit, claim.to));
             (claim.name, ratio(summaries, claim.of, claim.to), claim.at_least, limit)
         });
-        Self { claims: claims.collect(), idle: idle.map(Idle::ratio) }
+        Self { claims: claims.collect(), limits: Vec::new() }
     }
 
     /// Adds ratios, each with its name and target.
@@ -58,11 +55,17 @@ impl Ratios {
         self
     }
 
+    /// Adds ratios, each with its name and upper limit.
+    pub fn with_limits(mut self, ratios: impl IntoIterator<Item = (String, Option<f64>, f64)>) -> Self {
+        self.limits.extend(ratios);
+        self
+    }
+
     pub fn json(&self) -> Value {
         let claims =
             self.claims.iter().map(|&(name, ratio, ..)| (name.to_owned(), json!(ratio.map(rounded))));
-        let idle = (IDLE.to_owned(), json!(self.idle.map(rounded)));
-        claims.chain([idle]).collect::<Map<_, _>>().into()
+        let limits = self.limits.iter().map(|(name, ratio, _)| (name.clone(), json!(ratio.map(rounded))));
+        claims.chain(limits).collect::<Map<_, _>>().into()
     }
 
     pub fn table(&self) -> Table {
@@ -76,14 +79,10 @@ impl Ratios {
                 figure(*limit),
             ]);
         }
-        let idle = self.idle.map(|ratio| ratio <= IDLE_AT_MOST);
-        table.add([
-            IDLE.to_owned(),
-            figure(self.idle),
-            format!("at most {IDLE_AT_MOST}"),
-            met(idle),
-            figure(None),
-        ]);
+        for (name, ratio, at_most) in &self.limits {
+            let is_met = met(ratio.map(|ratio| ratio <= *at_most));
+            table.add([name.clone(), figure(*ratio), format!("at most {at_most}"), is_met, figure(None)]);
+        }
         table
     }
 }

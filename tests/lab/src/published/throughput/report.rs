@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::super::chart::{Chart, Group, Panel, median_of, number};
 use super::super::output::Table;
-use super::latency::{Idle, Latency, Load};
+use super::latency::Comparison;
 use super::ratios::{Ratios, ratio};
 use super::summary::Summary;
 use super::variant::Kind;
@@ -16,8 +16,7 @@ pub struct Report {
     pub rounds: u64,
     pub summaries: Vec<Summary>,
     pub workloads: Workloads,
-    pub loads: Vec<Load>,
-    pub idle: Option<Idle>,
+    pub latency: Comparison,
 }
 
 impl Report {
@@ -28,14 +27,13 @@ impl Report {
             "rounds": self.rounds,
             "variants": self.summaries.iter().map(Summary::json).collect::<Vec<_>>(),
             "workloads": self.workloads,
-            "latency": self.loads,
-            "idle_latency": self.idle,
+            "latency": self.latency,
             "ratios": self.ratios().json(),
         })
     }
 
     fn ratios(&self) -> Ratios {
-        Ratios::of(&self.summaries, self.idle.as_ref()).with(self.workloads.ratios())
+        Ratios::of(&self.summaries).with(self.workloads.ratios()).with_limits(self.latency.ratios())
     }
 
     fn variants(&self) -> Table {
@@ -71,35 +69,18 @@ impl Report {
         table
     }
 
-    fn latency(&self) -> Table {
-        let mut table =
-            Table::with_head(["latency, publish to commit", "messages/s", "p50 ms", "p99 ms", "p99.9 ms"]);
-        let mut add = |what: String, latency: &Latency| {
-            table.add([
-                what,
-                latency.messages_per_second.to_string(),
-                format!("{:.1}", latency.p50_ms),
-                format!("{:.1}", latency.p99_ms),
-                format!("{:.1}", latency.p999_ms),
-            ]);
-        };
-        for Load { percent, latency } in &self.loads {
-            add(format!("adaptive at {percent} % of its limit"), latency);
-        }
-        for (name, of) in self.idle.iter().flat_map(Idle::medians) {
-            add(format!("{name}, idle"), &of);
-        }
-        table
-    }
-
     /// Returns each chart with its file name.
-    pub fn charts(&self) -> [(&'static str, Chart); 2] {
+    pub fn charts(&self) -> [(&'static str, Chart); 3] {
         let each = [("messages per second, one transaction per message", Kind::Each)];
         let many = [
             ("messages per second, batched", Kind::Batch),
             ("messages per second, set-based SQL", Kind::Bulk),
         ];
-        [("throughput", self.chart(&each)), ("throughput-batches", self.chart(&many))]
+        [
+            ("throughput", self.chart(&each)),
+            ("throughput-batches", self.chart(&many)),
+            ("latency", self.latency.chart()),
+        ]
     }
 
     fn chart(&self, panels: &[(&str, Kind)]) -> Chart {
@@ -131,7 +112,7 @@ impl Display for Report {
             "{}\n{}\n{}\n{}",
             self.variants(),
             self.workloads.table(),
-            self.latency(),
+            self.latency.table(),
             self.ratios().table()
         )
     }

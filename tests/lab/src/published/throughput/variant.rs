@@ -29,7 +29,7 @@ pub const VARIANTS: [Variant; 18] = [
     published("a1", Consumer::A1, 445.1, "one lane, no inbox, automatic offset commits"),
     published("a2", Consumer::A2, 447.5, "the same, 100 messages at a time"),
     published("b", Consumer::B, 347.8, "one lane, no inbox, an offset commit for each message"),
-    published("seed_loop", Consumer::SeedLoop, 323.0, "one lane, inbox, an offset commit for each message"),
+    variant("seed_loop", Consumer::SeedLoop, Kind::Each, 100, "inbox, an offset commit for each message"),
     variant(
         "handwritten",
         Consumer::Handwritten,
@@ -46,7 +46,13 @@ pub const VARIANTS: [Variant; 18] = [
     ),
     variant("batch1", Consumer::Batch1, Kind::Each, 40, "handstamp with batch = 1"),
     variant("raw_each", Consumer::RawEach, Kind::Each, 40, "statements only, from memory"),
-    variant("handwritten_batch", Consumer::HandwrittenBatch, Kind::Batch, 8, "one lane, 500 per transaction"),
+    variant(
+        "handwritten_batch",
+        Consumer::HandwrittenBatch,
+        Kind::Batch,
+        4,
+        "inbox, up to 500 waiting messages per transaction",
+    ),
     variant("pipelined", Consumer::Pipelined, Kind::Batch, 4, "500 per transaction, statements pipelined"),
     variant("no_inbox", Consumer::NoInbox, Kind::Batch, 4, "500 per transaction, no inbox"),
     variant("adaptive", Consumer::C, Kind::Batch, 4, "handstamp with default options"),

@@ -1,3 +1,4 @@
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
@@ -6,14 +7,17 @@ use futures_util::FutureExt;
 use rdkafka::Message;
 use rdkafka::consumer::stream_consumer::StreamPartitionQueue;
 use rdkafka::consumer::{DefaultConsumerContext, StreamConsumer};
-use rdkafka::error::KafkaResult;
 use rdkafka::message::BorrowedMessage;
 use shipped::Deposit;
+use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::super::super::feed::{self, ACCOUNTS, PARTITIONS};
 use super::super::Task;
 use super::super::plain::{self, Offsets};
+
+/// How many messages a channel holds. It exceeds a fetch of one partition, which would otherwise block the others.
+const CAPACITY: usize = 20_000;
 
 /// A decoded message.
 #[derive(Clone, Debug, Default)]
@@ -26,14 +30,31 @@ pub struct Credit {
 
 /// Where the messages of a lane come from.
 pub enum Inlet {
-    Stream(Arc<StreamConsumer>),
+    Channel(Arc<StreamConsumer>, mpsc::Receiver<Credit>),
     Queue(Arc<StreamConsumer>, StreamPartitionQueue<DefaultConsumerContext>),
     Memory(IntoIter<Credit>),
 }
 
-/// Creates one inlet for all partitions.
-pub fn stream(task: &Task, offsets: Offsets) -> Result<Vec<Inlet>> {
-    Ok(vec![Inlet::Stream(Arc::new(plain::join(task, offsets)?))])
+/// Creates six inlets for any number of partitions. Partition modulo 6 picks the inlet.
+pub fn channels(task: &Task, offsets: Offsets) -> Result<Vec<Inlet>> {
+    let consumer = Arc::new(plain::join(task, offsets)?);
+    let (senders, receivers): (Vec<_>, Vec<_>) = (0..PARTITIONS).map(|_| mpsc::channel(CAPACITY)).unzip();
+    let inlets =
+        receivers.into_iter().map(|receiver| Inlet::Channel(Arc::clone(&consumer), receiver)).collect();
+    tokio::spawn(async move {
+        let Err(error) = distribute(&consumer, &senders).await;
+        eprintln!("stopped reading: {error}");
+    });
+    Ok(inlets)
+}
+
+async fn distribute(consumer: &StreamConsumer, senders: &[mpsc::Sender<Credit>]) -> Result<Infallible> {
+    loop {
+        let Ok(message) = consumer.recv().await.inspect_err(plain::report) else { continue };
+        let credit = Credit::read(&message)?;
+        drop(message);
+        senders[usize::try_from(credit.partition)? % senders.len()].send(credit).await?;
+    }
 }
 
 /// Creates one inlet per partition.
@@ -60,7 +81,7 @@ pub fn memory(messages: u64) -> Result<Vec<Inlet>> {
     let mut partitions = vec![Vec::new(); usize::try_from(PARTITIONS)?];
     for number in 0..messages {
         let deposit = feed::deposit(number, ACCOUNTS)?;
-        let partition = feed::partition(&deposit)?;
+        let partition = feed::partition(&deposit, PARTITIONS)?;
         let credits = &mut partitions[usize::try_from(partition)?];
         let offset = i64::try_from(credits.len())?;
         credits.push(Credit { event: Uuid::new_v4().to_string(), deposit, partition, offset });
@@ -72,13 +93,16 @@ impl Inlet {
     /// Waits for a message, and also takes those already available. Takes none at the end of the input.
     pub async fn take(&mut self, most: usize) -> Result<Vec<Credit>> {
         let mut taken = Vec::new();
-        if let Self::Memory(credits) = self {
-            taken.extend(credits.take(most));
-            return Ok(taken);
-        }
+        let queue = match self {
+            Self::Queue(_, queue) => queue,
+            Self::Memory(credits) => return Ok(credits.take(most).collect()),
+            Self::Channel(_, receiver) => {
+                receiver.recv_many(&mut taken, most).await;
+                return Ok(taken);
+            }
+        };
         while taken.len() < most {
-            let next =
-                if taken.is_empty() { Some(self.receive().await) } else { self.receive().now_or_never() };
+            let next = if taken.is_empty() { Some(queue.recv().await) } else { queue.recv().now_or_never() };
             match next {
                 Some(Ok(message)) => taken.push(Credit::read(&message)?),
                 Some(Err(error)) => plain::report(&error),
@@ -91,16 +115,8 @@ impl Inlet {
     /// Returns the consumer that commits these offsets.
     pub fn consumer(&self) -> Option<&StreamConsumer> {
         match self {
-            Self::Stream(consumer) | Self::Queue(consumer, _) => Some(consumer),
+            Self::Channel(consumer, _) | Self::Queue(consumer, _) => Some(consumer),
             Self::Memory(_) => None,
-        }
-    }
-
-    async fn receive(&self) -> KafkaResult<BorrowedMessage<'_>> {
-        match self {
-            Self::Stream(consumer) => consumer.recv().await,
-            Self::Queue(_, queue) => queue.recv().await,
-            Self::Memory(_) => std::future::pending().await,
         }
     }
 }

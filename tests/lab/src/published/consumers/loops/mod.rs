@@ -40,8 +40,8 @@ pub struct Loop {
 /// Where messages come from.
 #[derive(Clone, Copy, Debug)]
 enum Feeding {
-    /// All partitions in one lane.
-    Stream,
+    /// Six lanes that share the partitions.
+    Channels,
     /// A lane for each partition.
     Queues,
     /// The same number of lanes, fed from memory.
@@ -61,7 +61,7 @@ enum Statements {
 
 impl Loop {
     /// Processes one message at a time: its effects and inbox row, then its offset.
-    pub const SEED: Self = Self { offsets: Offsets::Committed, feeding: Feeding::Stream, ..Self::EACH };
+    pub const SEED: Self = Self { offsets: Offsets::Committed, ..Self::EACH };
     pub const EACH: Self = Self {
         feeding: Feeding::Queues,
         most: 1,
@@ -72,7 +72,7 @@ impl Loop {
     };
     /// As most people write it: `pool.begin()`.
     pub const POOLED: Self = Self { pooled: true, ..Self::EACH };
-    pub const BATCH: Self = Self { feeding: Feeding::Stream, most: BATCH, ..Self::EACH };
+    pub const BATCH: Self = Self { feeding: Feeding::Channels, most: BATCH, ..Self::EACH };
     pub const PIPELINED: Self = Self { most: BATCH, statements: Statements::Pipelined, ..Self::EACH };
     pub const NO_INBOX: Self = Self { most: BATCH, claims: Claims::None, ..Self::EACH };
     pub const BULK: Self = Self { most: BULK, statements: Statements::Together, ..Self::EACH };
@@ -96,7 +96,7 @@ impl Loop {
     pub(super) async fn run(self, task: Task) -> Result<()> {
         let task = Arc::new(task);
         let inlets = match self.feeding {
-            Feeding::Stream => inlet::stream(&task, self.offsets)?,
+            Feeding::Channels => inlet::channels(&task, self.offsets)?,
             Feeding::Queues => inlet::queues(&task, self.offsets)?,
             Feeding::Memory => {
                 inlet::memory(task.tally.until().context("memory holds a number of messages")?)?

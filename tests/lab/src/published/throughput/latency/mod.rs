@@ -1,31 +1,37 @@
 //! How long messages take from their producer to the commit of their effects.
 
-mod idle;
+mod comparison;
+mod load;
 mod publisher;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use serde::Serialize;
+use sqlx::ConnectOptions as _;
 
-pub use self::idle::Idle;
-use self::publisher::Publisher;
-use super::super::books::Books;
-use super::super::consumers::{Consumer, Done};
-use super::super::feed::Feed;
-use super::super::member::Launch;
-use super::super::statistics::per_mille;
+pub use self::comparison::Comparison;
+pub use self::load::{LOADS, Load};
+use super::delay::through_proxy;
 use super::trial::options;
+use crate::published::books::Books;
+use crate::published::consumers::{Consumer, Done};
+use crate::published::feed::{ACCOUNTS, Feed};
+use crate::published::member::Launch;
+use crate::published::statistics::per_mille;
 
 /// Messages published before the clock starts, to open connections and prepare statements.
 const WARM_UP: u64 = 120;
-/// The seconds excluded at the start, while the batch size adapts.
-const SETTLING: f64 = 1.0;
+/// The seconds before the measurement, while the producer warms up and the batch size adapts.
+const SETTLING: u64 = 2;
 /// How long the last message may take.
 const PATIENCE: Duration = Duration::from_mins(2);
 
-/// The latency at one rate.
+/// When each message was sent, in Unix microseconds, by partition and offset.
+type SendTimes = BTreeMap<(i32, i64), u64>;
+
+/// The result of one run.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Latency {
     pub messages_per_second: u64,
@@ -33,90 +39,71 @@ pub struct Latency {
     pub p50_ms: f64,
     pub p99_ms: f64,
     pub p999_ms: f64,
+    pub messages_per_transaction: f64,
+    /// PostgreSQL's CPU time per message, if it is visible.
+    pub database_cpu_us: Option<f64>,
 }
 
-/// The latency at a fraction of the consumer's maximum throughput.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct Load {
-    pub percent: u64,
-    #[serde(flatten)]
-    pub latency: Latency,
-}
-
-/// Measures a consumer's maximum throughput while the producer and the broker share its CPUs.
-pub async fn limit(consumer: Consumer, rate: u64, seconds: u64) -> Result<u64> {
-    let (sent, done) = run(&mut Books::open().await?, consumer, rate, seconds).await?;
-    let published = |done: &&Done| sent.contains_key(&(done.partition, done.offset));
-    let first = sent.values().min().context("nothing was published")?;
-    let last = done.iter().filter(published).map(|done| done.micros).max().context("nothing was applied")?;
-    Ok(sent.len() as u64 * 1_000_000 / last.saturating_sub(*first).max(1))
-}
-
-/// Publishes at a fixed rate for this many seconds to an otherwise idle consumer.
-pub async fn measure(consumer: Consumer, rate: u64, seconds: u64) -> Result<Latency> {
-    measure_in(&mut Books::open().await?, consumer, rate, seconds).await
-}
-
-/// Like `measure`, with an existing database.
-pub async fn measure_in(books: &mut Books, consumer: Consumer, rate: u64, seconds: u64) -> Result<Latency> {
-    let (sent, done) = run(books, consumer, rate, seconds).await?;
-    Latency::of(rate, &sent, &done)
-}
-
-/// When each message was sent, and when it was finished.
-async fn run(
-    books: &mut Books,
-    consumer: Consumer,
-    rate: u64,
-    seconds: u64,
-) -> Result<(BTreeMap<(i32, i64), u64>, Vec<Done>)> {
-    let mut feed = Feed::open().await;
+/// Publishes a load for this many seconds to an otherwise idle consumer.
+pub async fn measure(books: &mut Books, consumer: Consumer, load: Load, seconds: u64) -> Result<Latency> {
+    let mut feed = Feed::with_partitions(ACCOUNTS, load.partitions).await;
     books.checkpoint().await?;
+    let (effects, transactions) = (books.effects().await?, books.transactions().await?);
     feed.produce(WARM_UP).await?;
-    let messages = rate * seconds;
+    let published = load.messages_per_second * (SETTLING + seconds);
+    let messages = WARM_UP + published;
     let folder = tempfile::tempdir()?;
     let times = folder.path().join("times.json");
-    let mut options = options(consumer, WARM_UP + messages);
+    let mut options = options(consumer, messages);
     options.push(format!("--times={}", times.display()));
+    let server = if load.is_remote {
+        through_proxy(books.options(), Duration::from_millis(1))?
+    } else {
+        books.options()
+    };
     let launch = Launch {
         consumer,
         topic: feed.topic().to_owned(),
         group: handstamp_tests::unique("group"),
-        database: books.url(),
+        database: server.to_url_lossy().to_string(),
         options,
     };
     let member = launch.start()?;
     member.working(PATIENCE).await?;
-    let sent = Publisher::to(feed.topic(), rate)?.publish(WARM_UP, messages, rate).await?;
-    member.finished(PATIENCE).await?;
+    let sent = publisher::publish(feed.topic(), load, WARM_UP..messages).await?;
+    let reading = member.finished(PATIENCE).await?;
     member.stop().await;
-    let done: Vec<Done> = serde_json::from_slice(&std::fs::read(times)?)?;
     feed.close().await;
-    Ok((sent, done))
-}
-
-impl Latency {
-    fn of(rate: u64, sent: &BTreeMap<(i32, i64), u64>, done: &[Done]) -> Result<Self> {
-        let settled = sent.values().min().context("nothing was published")? + micros(SETTLING);
-        let mut took: Vec<u64> = done
-            .iter()
-            .filter_map(|done| {
-                let sent = *sent.get(&(done.partition, done.offset))?;
-                (sent >= settled).then(|| done.micros.saturating_sub(sent))
-            })
-            .collect();
-        let messages = took.len() as u64;
-        let mut at = |rank| milliseconds(per_mille(&mut took, rank));
-        Ok(Self { messages_per_second: rate, messages, p50_ms: at(500), p99_ms: at(990), p999_ms: at(999) })
+    let applied = books.effects().await? - effects;
+    if applied != messages {
+        bail!("{messages} messages had {applied} effects");
     }
+    let mut took = durations(&sent, &serde_json::from_slice::<Vec<Done>>(&std::fs::read(times)?)?)?;
+    let [p50_ms, p99_ms, p999_ms] = [500, 990, 999].map(|rank| quotient(per_mille(&mut took, rank), 1_000));
+    Ok(Latency {
+        messages_per_second: load.messages_per_second,
+        messages: took.len() as u64,
+        p50_ms,
+        p99_ms,
+        p999_ms,
+        messages_per_transaction: quotient(messages, books.transactions().await? - transactions),
+        database_cpu_us: reading.database_cpu_ms.map(|spent| quotient(spent * 1_000, messages)),
+    })
 }
 
-fn micros(seconds: f64) -> u64 {
-    u64::try_from(Duration::from_secs_f64(seconds).as_micros()).unwrap_or(u64::MAX)
+/// Returns the microseconds that each message took, except while the run settled.
+fn durations(sent: &SendTimes, done: &[Done]) -> Result<Vec<u64>> {
+    let settled = sent.values().min().context("nothing was published")? + SETTLING * 1_000_000;
+    let durations = done.iter().filter_map(|done| {
+        let sent = *sent.get(&(done.partition, done.offset))?;
+        (sent >= settled).then(|| done.micros.saturating_sub(sent))
+    });
+    Ok(durations.collect())
 }
 
-fn milliseconds(micros: u64) -> f64 {
-    Duration::from_micros(micros).as_secs_f64() * 1_000.0
+#[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
+fn quotient(dividend: u64, divisor: u64) -> f64 {
+    dividend as f64 / divisor as f64
 }
 
 #[cfg(test)]
@@ -124,11 +111,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_the_first_second_are_not_counted() {
-        let sent = BTreeMap::from([((0, 0), 0), ((0, 1), 1_000_000), ((1, 0), 1_500_000)]);
+    fn messages_are_not_counted_while_the_run_settles() {
+        let sent = BTreeMap::from([((0, 0), 0), ((0, 1), 2_000_000), ((1, 0), 2_500_000)]);
         let done = |partition, offset, micros| Done { partition, offset, micros };
-        let all = [done(0, 0, 900_000), done(0, 1, 1_002_000), done(1, 0, 1_504_000), done(1, 7, 9)];
-        let latency = Latency::of(2, &sent, &all).unwrap();
-        assert_eq!((latency.messages, latency.p50_ms.round(), latency.p99_ms.round()), (2, 2.0, 4.0));
+        let all = [done(0, 0, 900_000), done(0, 1, 2_002_000), done(1, 0, 2_504_000), done(1, 7, 9)];
+        assert_eq!(durations(&sent, &all).unwrap(), [2_000, 4_000]);
     }
 }

@@ -1,69 +1,37 @@
-use std::collections::BTreeMap;
-use std::time::Duration;
+//! Publishes at a fixed rate, regardless of the consumer's progress.
+//!
+//! It uses Java's producer. librdkafka sends one request per partition, which saturates a broker that shares its CPUs
+//! with the consumer.
 
-use anyhow::Result;
-use rdkafka::ClientConfig;
-use rdkafka::message::{Header, OwnedHeaders};
-use rdkafka::producer::{FutureProducer, FutureRecord};
-use tokio::time::{Instant, MissedTickBehavior, interval};
-use uuid::Uuid;
+use std::ops::Range;
+use std::path::Path;
 
-use super::super::super::consumers::now;
-use super::super::super::feed::{self, ACCOUNTS};
+use anyhow::{Context, Result, ensure};
+use tokio::process::Command;
 
-/// Messages due within one tick are sent together, because a timer per message would cost more than the message.
-const TICK: Duration = Duration::from_millis(5);
+use super::{Load, SendTimes};
+use crate::published::feed::{ACCOUNTS, AMOUNT};
 
-/// The rate above which the producer batches messages.
-const MANY: u64 = 1_000;
-
-/// Publishes at a fixed rate, regardless of the consumer's progress.
-pub struct Publisher<'a> {
-    topic: &'a str,
-    producer: FutureProducer,
-}
-
-impl<'a> Publisher<'a> {
-    pub fn to(topic: &'a str, rate: u64) -> Result<Self> {
-        let producer = ClientConfig::new()
-            .set("bootstrap.servers", handstamp_tests::kafka_brokers())
-            // Unbatched messages would keep the broker busy, and it shares its CPUs with the consumer under test.
-            .set("linger.ms", if rate > MANY { "10" } else { "0" })
-            .create()?;
-        Ok(Self { topic, producer })
-    }
-
-    /// Returns when each was sent, by partition and offset.
-    pub async fn publish(&self, first: u64, messages: u64, rate: u64) -> Result<BTreeMap<(i32, i64), u64>> {
-        let mut ticks = interval(TICK.max(Duration::from_secs(1) / u32::try_from(rate)?));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (started, mut sent, mut deliveries) = (Instant::now(), Vec::new(), Vec::new());
-        while (sent.len() as u64) < messages {
-            ticks.tick().await;
-            let due = started.elapsed().as_micros() * u128::from(rate) / 1_000_000 + 1;
-            let due = u64::try_from(due)?.min(messages);
-            for number in first + sent.len() as u64..first + due {
-                sent.push(now());
-                deliveries.push(self.send(number)?);
-            }
-        }
-        let mut by_place = BTreeMap::new();
-        for (delivery, sent) in deliveries.into_iter().zip(sent) {
-            let delivered = delivery.await?.map_err(|(error, _)| error)?;
-            by_place.insert((delivered.partition, delivered.offset), sent);
-        }
-        Ok(by_place)
-    }
-
-    fn send(&self, number: u64) -> Result<rdkafka::producer::DeliveryFuture> {
-        let deposit = feed::deposit(number, ACCOUNTS)?;
-        let (payload, event) = (serde_json::to_vec(&deposit)?, Uuid::new_v4().to_string());
-        let header = Header { key: "event_id", value: Some(&event) };
-        let record = FutureRecord::to(self.topic)
-            .partition(feed::partition(&deposit)?)
-            .key("")
-            .payload(&payload)
-            .headers(OwnedHeaders::new().insert(header));
-        Ok(self.producer.send_result(record).map_err(|(error, _)| error)?)
-    }
+/// Publishes the deposits with these numbers.
+pub(super) async fn publish(topic: &str, load: Load, numbers: Range<u64>) -> Result<SendTimes> {
+    let lab = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let output = Command::new(lab.join("../services"))
+        .arg("java")
+        .arg(lab.join("Publisher.java"))
+        .args([&*handstamp_tests::kafka_brokers(), topic])
+        .args([load.messages_per_second, numbers.start, numbers.end].map(|number| number.to_string()))
+        .args([ACCOUNTS, AMOUNT].map(|number| number.to_string()))
+        .kill_on_drop(true)
+        .output()
+        .await?;
+    ensure!(output.status.success(), "Java's producer failed: {}", String::from_utf8_lossy(&output.stderr));
+    let parse = |line: &str| {
+        let mut words = line.split(' ');
+        Some(((words.next()?.parse().ok()?, words.next()?.parse().ok()?), words.next()?.parse().ok()?))
+    };
+    let output = String::from_utf8(output.stdout)?;
+    output
+        .lines()
+        .map(|line| parse(line).with_context(|| format!("Java's producer printed `{line}`")))
+        .collect()
 }

@@ -1,6 +1,5 @@
 //! Compares the default handler and `Effects` with `batch = 1`, on workloads that are not batching's best case.
 
-mod delay;
 mod trial;
 mod workload;
 

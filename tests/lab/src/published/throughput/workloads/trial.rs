@@ -10,11 +10,11 @@ use sqlx::ConnectOptions as _;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::delay::through_proxy;
 use super::workload::{Workload, draw};
 use crate::published::books::Books;
 use crate::published::consumers::Consumer;
 use crate::published::member::{Launch, Member};
+use crate::published::throughput::delay::through_proxy;
 
 /// Handler connections, over all processes.
 const CONNECTIONS: usize = 6;
