@@ -138,7 +138,7 @@ fn scheduler(messages: Vec<Message>, batch: usize) {
 
 fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp_flow::JobId, usize)> {
     actions.drain(..).find_map(|action| match action {
-        Action::Start(job) => Some((job.id, job.records.len())),
+        Action::Start(job) => Some((job.id, job.records().count())),
         _ => None,
     })
 }
@@ -149,7 +149,7 @@ fn machine(messages: Vec<Message>, batch: usize) {
     for messages in messages.chunks(batch) {
         let entries = (0..messages.len()).map(|index| {
             offset += 1;
-            let place = Place { offset: Offset(offset), acknowledged: NextOffset(0) };
+            let place = Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(0) };
             BatchEntry {
                 intent: Intent::Apply,
                 place: Some(place),
@@ -172,7 +172,7 @@ fn machine(messages: Vec<Message>, batch: usize) {
                         fingerprint: None,
                         version: None,
                     };
-                    StepResult::Claimed { found: vec![found; messages.len()], row: None }
+                    StepResult::Claimed { found: vec![found; messages.len()], rows: Vec::new() }
                 }
                 Step::End(_) => break,
                 _ => StepResult::Done,

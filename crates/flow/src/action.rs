@@ -74,11 +74,26 @@ pub enum Action<R> {
     Finished,
 }
 
-/// One attempt to process the first records of a sub-lane in a single transaction.
+/// One attempt to process records of one handler and topic in a single transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job<R> {
     /// The job's id.
     pub id: JobId,
+    /// One part per partition, never empty. The job runs their records in this order.
+    pub parts: Vec<JobPart<R>>,
+    /// The attempt number, starting at 1. For [`Task::Park`], the number of attempts already made.
+    pub attempt: u32,
+    /// What to do with the records.
+    pub task: Task,
+    /// Set if the job's only record is suspected of crashing the process.
+    pub crash_marker: Option<CrashMarker>,
+    /// How it coordinates with the handler's other jobs.
+    pub coordination: Coordination,
+}
+
+/// The first records of one sub-lane, and the progress that their job writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobPart<R> {
     /// The lane it runs in.
     pub lane: LaneId,
     /// The sub-lane's index within the lane.
@@ -87,28 +102,26 @@ pub struct Job<R> {
     pub epoch: Epoch,
     /// One or more records, in offset order. A record that has failed runs alone.
     pub records: Vec<JobRecord<R>>,
-    /// The attempt number, starting at 1. For [`Task::Park`], the number of attempts already made.
-    pub attempt: u32,
-    /// What to do with the records.
-    pub task: Task,
     /// The offset to which the job's transaction advances the progress row's `next`.
     pub watermark: NextOffset,
     /// The progress row's last acknowledged `next`. A lower stored value means that the database lost commits.
     pub acknowledged: NextOffset,
     /// The offsets processed out of order.
     pub ahead: OutOfOrderOffsets,
-    /// Set if the job's only record is suspected of crashing the process.
-    pub crash_marker: Option<CrashMarker>,
-    /// How it coordinates with the handler's other jobs.
-    pub coordination: Coordination,
 }
 
 impl<R> Job<R> {
+    /// Returns the records in the order in which they run, each with the index of its part.
+    pub fn records(&self) -> impl Iterator<Item = (usize, &JobRecord<R>)> {
+        let parts = self.parts.iter().enumerate();
+        parts.flat_map(|(index, part)| part.records.iter().map(move |record| (index, record)))
+    }
+
     /// Returns how often the job's record crashed a process, if the job parks it for that reason.
     #[must_use]
     pub fn crashes(&self) -> Option<u32> {
         let crashed = self.crash_marker?.after.crashed?;
-        let is_first = self.records.first().is_some_and(|record| record.offset == crashed.offset);
+        let is_first = self.records().next().is_some_and(|(_, record)| record.offset == crashed.offset);
         (self.task == Task::Park && is_first && crashed.times >= MAX_CRASHES).then_some(crashed.times)
     }
 }

@@ -2,6 +2,7 @@
 
 use super::contention::Sample;
 use super::pending::Admission;
+use super::running::Running;
 use super::scheduler::LogScheduler;
 use super::{Action, BatchMode, Coordination, LaneId, Millis, SubLaneId};
 
@@ -19,7 +20,8 @@ impl<R: Clone> LogScheduler<R> {
         let admission = self.admissions.entry(handler).or_default();
         let mode = admission.mode();
         if admission.is_paused
-            || (admission.uses_snapshot && self.jobs.values().any(|job| job.sub_lane.lane == sub_lane.lane))
+            || (admission.uses_snapshot
+                && self.jobs.values().flat_map(Running::lanes).any(|lane| lane == sub_lane.lane))
         {
             admission.deferred.push(sub_lane);
             return None;
@@ -28,7 +30,8 @@ impl<R: Clone> LogScheduler<R> {
             return Some((mode, Coordination::Independent));
         }
         if mode == BatchMode::Turns {
-            let running = self.jobs.values().filter(|job| job.sub_lane.lane.handler_id() == handler);
+            let running =
+                self.jobs.values().filter(|job| job.lanes().any(|lane| lane.handler_id() == handler));
             if let Some(started) = running.map(|job| job.started).min() {
                 admission.turn_deadline = Some(started + TURN_TIMEOUT);
                 admission.deferred.push(sub_lane);

@@ -1,7 +1,7 @@
 use super::{AbortReason, Fingerprint, NextOffset, Offset, Outcome, Task};
 
 /// The database's result for one message's claim.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct ClaimStatus {
     /// Whether this transaction inserted the key. Messages that share a key all report the same value.
@@ -47,6 +47,8 @@ pub struct ClaimedRow {
 /// The position of a message whose progress is tracked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
+    /// The index of its partition among those of the job.
+    pub part: usize,
     /// Its offset.
     pub offset: Offset,
     /// The progress row's last acknowledged `next`. A lower stored value means that the database lost commits.

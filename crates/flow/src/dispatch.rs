@@ -1,5 +1,7 @@
 use super::partition::Partition;
-use super::scheduler::{LogScheduler, Running};
+use super::running::Running;
+use super::scheduler::LogScheduler;
+use super::sharing::SHARED_TIMEOUT;
 use super::sub_lane::Bounds;
 use super::{Action, BatchMode, JobId, LaneId, SubLaneId, TopicPartition};
 
@@ -79,23 +81,27 @@ impl<R: Clone> LogScheduler<R> {
                 continue;
             }
             let Some((mode, coordination)) = self.admit(sub_lane) else { continue };
-            let bounds = Bounds {
+            let batches = matches!(mode, BatchMode::Parallel | BatchMode::Turns) && !alone;
+            let mut bounds = Bounds {
+                records: if batches { usize::MAX } else { 1 },
                 bytes: self.config.batch_bytes,
-                batches: matches!(mode, BatchMode::Parallel | BatchMode::Turns),
                 alone,
             };
+            let shared_limit = self.shared_limit(sub_lane).filter(|_| batches && mode == BatchMode::Parallel);
             let id = JobId(self.next_job);
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            let Some(job) = partition.start(sub_lane, id, bounds, coordination) else {
+            let Some(mut job) = partition.start(sub_lane, id, &mut bounds, coordination) else {
                 // No job will write the progress row, so schedule a save.
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };
+            if let Some(limit) = shared_limit {
+                self.add_parts(&mut job, limit, bounds, most - self.jobs.len());
+            }
             self.next_job += 1;
-            self.busy.insert(sub_lane);
-            let offsets = job.records.iter().map(|record| record.offset).collect();
-            let (epoch, watermark, started) = (job.epoch, job.watermark, self.now);
-            let running = Running { sub_lane, epoch, offsets, watermark, started, attempt: job.attempt };
+            let running =
+                Running::new(&job, self.now, (job.parts.len() > 1).then_some(self.now + SHARED_TIMEOUT));
+            self.busy.extend(running.parts.iter().map(|part| part.sub_lane));
             self.jobs.insert(id, running);
             actions.push(Action::Start(job));
         }

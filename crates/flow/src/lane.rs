@@ -1,8 +1,8 @@
 use std::collections::BTreeSet;
 
 use super::retry::Next;
-use super::sizer::JobTimes;
-use super::sub_lane::{Bounds, NextBatch, SubLane};
+use super::sharing::SharedLimit;
+use super::sub_lane::{Bounds, Committed, NextBatch, SubLane};
 use super::watermark::Watermark;
 use super::{
     Epoch, JobId, JobReport, LaneId, LaneSnapshot, LaneStart, Millis, NextOffset, Offset, Offsets, Order,
@@ -127,6 +127,17 @@ impl Lane {
         }
     }
 
+    /// See [`SubLane::shared_limit`]. A lane with a suspect record does not share.
+    pub(crate) fn shared_limit(&self, sub_lane: u16) -> Option<SharedLimit> {
+        self.sub_lanes.get(usize::from(sub_lane)).filter(|_| !self.needs_isolation())?.shared_limit()
+    }
+
+    /// Returns the record that a sub-lane runs next.
+    pub(crate) fn head(&self, sub_lane: u16) -> Option<Offset> {
+        let own = self.sub_lanes.get(usize::from(sub_lane))?.queue.first();
+        own.into_iter().chain(self.free.first()).min().copied()
+    }
+
     /// Starts the next job of a ready sub-lane.
     pub(crate) fn start(
         &mut self,
@@ -162,8 +173,7 @@ impl Lane {
         &mut self,
         sub_lane: u16,
         offsets: &[Offset],
-        took: JobTimes,
-        ending: JobReport,
+        committed: Committed,
         acknowledged: Option<NextOffset>,
     ) {
         for &offset in offsets {
@@ -179,7 +189,7 @@ impl Lane {
             acknowledged.is_some() && offsets.last().map(|last| last.next()) > Some(self.acknowledged);
         self.suspects = self.suspects.saturating_sub(usize::from(is_new));
         if let Some(sub_lane) = self.sub_lane(sub_lane) {
-            sub_lane.finished(offsets, took, ending);
+            sub_lane.finished(offsets, committed);
         }
         if let Some(next) = acknowledged {
             self.acknowledge(next);
@@ -212,6 +222,12 @@ impl Lane {
     ) -> Next {
         let after = Next::After(Millis(0));
         self.sub_lane(sub_lane).map_or(after, |sub_lane| sub_lane.failed(offsets, outcome, ending, seed, job))
+    }
+
+    pub(crate) fn shared_job_failed(&mut self, sub_lane: u16, outcome: Outcome, records: usize) {
+        if let Some(sub_lane) = self.sub_lane(sub_lane) {
+            sub_lane.shared_job_failed(outcome, records);
+        }
     }
 
     pub(crate) fn wait_until(&mut self, sub_lane: u16, now: Millis, at: Millis) {

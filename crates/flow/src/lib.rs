@@ -5,8 +5,8 @@
 //!
 //! One scheduler serves one Kafka client. Each partition has one lane ([`LaneId`]) per handler. Depending on its
 //! [`Order`], a lane has one sub-lane or several concurrent ones. A sub-lane runs one job at a time, in offset order,
-//! and each job takes an adaptively sized batch from the front of the backlog. A record is complete once all its
-//! handlers have processed it.
+//! and each job takes an adaptively sized batch from the front of the backlog. One job
+//! can serve sub-lanes of several partitions. A record is complete once all its handlers have processed it.
 //!
 //! Each lane has one progress row, which never advances past an unfinished record of any sub-lane. Partition state is
 //! keyed by [`Epoch`], so results from an earlier assignment cannot move the offsets of a later one.
@@ -31,6 +31,7 @@ mod drain;
 mod entry;
 mod event;
 mod fingerprint;
+mod finish;
 mod forecast;
 mod ids;
 mod ingest;
@@ -51,8 +52,10 @@ mod ready_queue;
 pub mod relay;
 mod retry;
 mod retry_schedule;
+mod running;
 mod save;
 mod scheduler;
+mod sharing;
 mod sizer;
 mod snapshot;
 mod stall;
@@ -68,7 +71,9 @@ mod versions;
 mod watermark;
 
 pub use self::abort_reason::AbortReason;
-pub use self::action::{Action, Job, JobRecord, OutOfOrderOffsets, ReassignReason, Save, StopReason, Task};
+pub use self::action::{
+    Action, Job, JobPart, JobRecord, OutOfOrderOffsets, ReassignReason, Save, StopReason, Task,
+};
 pub use self::assignment::{AssignmentComparison, AssignmentStatus};
 pub use self::calls::{CallDecision, CallHistory, OnUnknown};
 pub use self::circuit::CircuitBreaker;

@@ -2,7 +2,7 @@ use std::ops::Range;
 
 use super::{
     AbortReason, BatchEntry, Cause, Claim, ClaimDecision, ClaimStatus, ClaimedRow, Disposition, Intent,
-    NextOffset, Offset, OutOfOrderOffsets, Step, StepResult, Task, Version, Versions,
+    NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Step, StepResult, Task, Version, Versions,
 };
 
 /// The most rejections per transaction. `park_limit` is checked only between transactions.
@@ -46,18 +46,18 @@ pub struct TransactionMachine {
     /// The message to continue with after claims are released in the middle of the batch.
     resume_at: Option<usize>,
     culprit: Option<usize>,
-    /// The offset of the first message that is left for the next job.
-    postponed_from: Option<Offset>,
+    /// The messages that are left for the next job.
+    postponed: Vec<Place>,
 }
 
 impl TransactionMachine {
-    /// Creates a machine that calls the handler once per message. `entries` must be in offset order.
+    /// Creates a machine that calls the handler once per message. A partition's `entries` must be in offset order.
     #[must_use]
     pub fn new(entries: Vec<BatchEntry>) -> Self {
         Self::of(entries, false)
     }
 
-    /// Creates a machine that calls the handler once for the whole batch. `entries` must be in offset order.
+    /// Creates a machine that calls the handler once for the whole batch. A partition's `entries` must be in offset order.
     #[must_use]
     pub fn together(entries: Vec<BatchEntry>) -> Self {
         Self::of(entries, true)
@@ -136,7 +136,7 @@ impl TransactionMachine {
             released: Vec::new(),
             resume_at: None,
             culprit: None,
-            postponed_from: None,
+            postponed: Vec::new(),
         }
     }
 
@@ -152,9 +152,32 @@ impl TransactionMachine {
         self.culprit
     }
 
-    /// Lowers the progress that the job was to write, so that it covers no postponed message.
-    pub fn exclude_postponed(&self, watermark: &mut i64, ahead: &mut OutOfOrderOffsets) {
-        if let Some(Offset(first)) = self.postponed_from {
+    /// Returns the lowest offset that this transaction handles or parks in a partition. No other worker may have passed
+    /// it.
+    #[must_use]
+    pub fn ceiling(&self, part: usize) -> Option<Offset> {
+        let fresh = (0..self.entries.len()).filter(|&member| self.is_dealt_with(member));
+        let mut places = fresh.filter_map(|member| self.entries[member].place);
+        places.find(|place| place.part == part).map(|place| place.offset)
+    }
+
+    /// Returns the offsets that this transaction applies in a partition.
+    #[must_use]
+    pub fn applied(&self, part: usize) -> Offsets {
+        let mut applied = Offsets::default();
+        for (member, entry) in self.entries.iter().enumerate() {
+            if let Some(place) = entry.place.filter(|place| place.part == part && self.is_handled(member)) {
+                applied.insert(place.offset, place.offset.next());
+            }
+        }
+        applied
+    }
+
+    /// Lowers the progress that the job was to write for a partition, so that it covers no postponed message.
+    pub fn exclude_postponed(&self, part: usize, watermark: &mut i64, ahead: &mut OutOfOrderOffsets) {
+        if let Some(&Place { offset: Offset(first), .. }) =
+            self.postponed.iter().find(|place| place.part == part)
+        {
             *watermark = first.min(*watermark);
             ahead.added.remove_from(NextOffset(first));
         }
@@ -291,7 +314,7 @@ impl TransactionMachine {
     /// Advances the machine with the result of the current step.
     pub fn answer(&mut self, answer: StepResult) {
         self.step = match (self.step, answer) {
-            (Step::Claim, StepResult::Claimed { found, row }) => self.claimed(&found, row),
+            (Step::Claim, StepResult::Claimed { found, rows }) => self.claimed(&found, &rows),
             (Step::Call(member), StepResult::Overdue) => self.postpone_from(member + 1),
             // The result does not match the step, so nothing may be committed.
             (Step::Claim, StepResult::Done) | (_, StepResult::Claimed { .. } | StepResult::Overdue) => {
@@ -308,8 +331,8 @@ impl TransactionMachine {
             Step::ReleaseClaims => self.resume_at.map_or_else(|| self.first(), |member| self.next(member)),
             Step::CallTogether => self.next(0),
             Step::Call(member) | Step::Park(member) => self.next(member + 1),
-            Step::Write => self.guard(),
-            Step::Guard { .. } => Step::Commit,
+            Step::Write => Step::Guard,
+            Step::Guard => Step::Commit,
             Step::Commit => Step::End(Ok(())),
             Step::RollBack(abort_reason) => self.rolled_back(abort_reason),
             Step::ParkInDoubt => Step::End(Err(AbortReason::TransactionEnded)),
@@ -317,7 +340,7 @@ impl TransactionMachine {
         }
     }
 
-    fn claimed(&mut self, found: &[ClaimStatus], row: Option<ClaimedRow>) -> Step {
+    fn claimed(&mut self, found: &[ClaimStatus], rows: &[Option<ClaimedRow>]) -> Step {
         if found.len() != self.entries.len() {
             return Step::RollBack(AbortReason::Environment);
         }
@@ -339,7 +362,7 @@ impl TransactionMachine {
                     expired: found.expired && matches!(member.intent, Intent::Apply | Intent::Store),
                     ..*found
                 },
-                row,
+                row: member.place.and_then(|place| *rows.get(place.part)?),
                 collides: known
                     .zip(member.fingerprint)
                     .is_some_and(|(known, mine)| known.collides_with(mine)),
@@ -411,16 +434,10 @@ impl TransactionMachine {
             Some(member) if self.is_parked(member) => Step::Park(member),
             Some(member) => Step::Call(member),
             None if self.recorded && self.any_handled() => Step::Write,
-            None => self.guard(),
+            // Even a batch of duplicates commits: its commit waits for the write-ahead log, which ensures that the
+            // transaction that wrote the keys is durable.
+            None => Step::Guard,
         }
-    }
-
-    /// Returns the guard step. Even a batch of duplicates commits: its commit waits for the write-ahead log, which
-    /// ensures that the transaction that wrote the keys is durable.
-    fn guard(&self) -> Step {
-        let fresh = (0..self.entries.len()).filter(|&member| self.is_dealt_with(member));
-        let places = fresh.filter_map(|member| self.entries[member].place);
-        Step::Guard { fresh: places.map(|place| place.offset).min() }
     }
 
     /// Returns whether this transaction handles or parks a message.
@@ -457,7 +474,7 @@ impl TransactionMachine {
         match self.step {
             // Never park after a failed COMMIT, because the message may have been applied.
             Step::Begin(_) | Step::Commit => Step::End(Err(abort_reason)),
-            Step::Call(_) | Step::CallTogether | Step::Write | Step::Guard { .. }
+            Step::Call(_) | Step::CallTogether | Step::Write | Step::Guard
                 if abort_reason == AbortReason::TransactionEnded && self.calls_the_handler() =>
             {
                 Step::ParkInDoubt
@@ -468,7 +485,7 @@ impl TransactionMachine {
             | Step::CallTogether
             | Step::Write
             | Step::Park(_)
-            | Step::Guard { .. } => Step::RollBack(abort_reason),
+            | Step::Guard => Step::RollBack(abort_reason),
             Step::RollBack(_) => self.rolled_back(abort_reason),
             Step::ParkInDoubt => Step::End(Err(AbortReason::TransactionEnded)),
             Step::End(end) => Step::End(end),
@@ -491,12 +508,11 @@ impl TransactionMachine {
 
     /// Ends the batch before this message, so that the earlier ones commit now.
     fn postpone_from(&mut self, first: usize) -> Step {
-        let Some(place) = self.entries.get(first).map(|member| member.place) else {
+        if first >= self.entries.len() {
             return self.next(first);
-        };
+        }
         let step = self.release_keys(first..self.entries.len());
-        self.postponed_from = place.map(|place| place.offset);
-        self.entries.truncate(first);
+        self.postponed.splice(..0, self.entries.drain(first..).filter_map(|member| member.place));
         self.decisions.truncate(first);
         step
     }

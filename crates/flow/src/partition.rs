@@ -1,10 +1,9 @@
 use std::collections::BTreeMap;
 
 use super::lane::{Lane, LaneJob};
-use super::sizer::JobTimes;
-use super::sub_lane::Bounds;
+use super::sub_lane::{Bounds, Committed};
 use super::{
-    Action, Config, Coordination, Epoch, Job, JobId, JobRecord, JobReport, LaneId, LaneStart, NextOffset,
+    Action, Config, Coordination, Epoch, Job, JobId, JobPart, JobRecord, LaneId, LaneStart, NextOffset,
     Offset, OrderKey, PartitionSnapshot, SubLaneId, TopicPartition,
 };
 
@@ -108,12 +107,18 @@ impl<R> Partition<R> {
         self.lanes().filter(|(_, lane)| self.is_open() && lane.needs_isolation()).map(|(id, _)| id)
     }
 
-    /// Starts the next job of a ready sub-lane.
+    /// Returns whether the record that a sub-lane runs next is no larger than this.
+    pub(crate) fn fits(&self, SubLaneId { lane, number }: SubLaneId, bytes: usize) -> bool {
+        let head = self.lane_ref(lane).and_then(|lane| self.held.get(&lane.head(number)?));
+        head.is_some_and(|held| held.bytes <= bytes)
+    }
+
+    /// Starts the next job of a ready sub-lane, and subtracts its bytes from `bounds`.
     pub(crate) fn start(
         &mut self,
         sub_lane: SubLaneId,
         id: JobId,
-        bounds: Bounds,
+        bounds: &mut Bounds,
         coordination: Coordination,
     ) -> Option<Job<R>>
     where
@@ -124,22 +129,27 @@ impl<R> Partition<R> {
         let state = self.lanes.get_mut(usize::from(lane.handler))?;
         let held = &self.held;
         let bytes = |offset| held.get(&offset).map_or(usize::MAX, |held| held.bytes);
-        let LaneJob { turn, watermark, acknowledged, ahead } = state.start(number, id, bytes, bounds)?;
+        let LaneJob { turn, watermark, acknowledged, ahead } = state.start(number, id, bytes, *bounds)?;
+        bounds.bytes =
+            turn.offsets.iter().fold(bounds.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
         let records = turn.offsets.iter().filter_map(|&offset| {
             let handle = held.get(&offset)?.handle.clone();
             Some(JobRecord { offset, handle })
         });
-        Some(Job {
-            id,
+        let part = JobPart {
             lane,
             sub_lane: number,
             epoch,
             records: records.collect(),
-            attempt: turn.attempt,
-            task: turn.task,
             watermark,
             acknowledged,
             ahead,
+        };
+        Some(Job {
+            id,
+            parts: vec![part],
+            attempt: turn.attempt,
+            task: turn.task,
             crash_marker: turn.crash_marker,
             coordination,
         })
@@ -150,12 +160,11 @@ impl<R> Partition<R> {
         &mut self,
         SubLaneId { lane, number }: SubLaneId,
         offsets: &[Offset],
-        took: JobTimes,
-        ending: JobReport,
+        committed: Committed,
         acknowledged: Option<NextOffset>,
     ) -> usize {
         if let Some(state) = self.lane(lane) {
-            state.finished(number, offsets, took, ending, acknowledged);
+            state.finished(number, offsets, committed, acknowledged);
             if state.is_detached {
                 return 0;
             }

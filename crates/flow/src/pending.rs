@@ -20,6 +20,8 @@ pub(crate) struct Admission {
     /// Whether its transactions read from one snapshot. Of those that update one progress row concurrently, only one
     /// could commit, so a lane then runs one job at a time.
     pub(crate) uses_snapshot: bool,
+    /// When its jobs may serve several partitions again, after a slow one.
+    pub(crate) shares_from: Millis,
     pub(crate) reported: BatchMode,
 }
 

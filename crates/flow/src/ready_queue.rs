@@ -19,13 +19,30 @@ impl ReadyQueue {
         sub_lanes.push_back(number);
     }
 
+    /// Returns how many lanes are queued.
+    pub(crate) fn len(&self) -> usize {
+        self.lanes.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.lanes.is_empty()
     }
 
+    /// Returns the longest-waiting sub-lane of each lane, in the order in which they are served.
+    pub(crate) fn heads(&self) -> impl Iterator<Item = SubLaneId> {
+        self.lanes
+            .iter()
+            .filter_map(|&lane| Some(SubLaneId { lane, number: *self.sub_lanes.get(&lane)?.front()? }))
+    }
+
     /// Removes the longest-waiting sub-lane of the next lane.
     pub(crate) fn pop(&mut self) -> Option<SubLaneId> {
-        let lane = self.lanes.pop_front()?;
+        self.remove_head(*self.lanes.front()?)
+    }
+
+    /// Removes a lane's longest-waiting sub-lane.
+    pub(crate) fn remove_head(&mut self, lane: LaneId) -> Option<SubLaneId> {
+        self.lanes.remove(self.lanes.iter().position(|queued| *queued == lane)?);
         let sub_lanes = self.sub_lanes.get_mut(&lane)?;
         let number = sub_lanes.pop_front()?;
         if sub_lanes.is_empty() {

@@ -1,15 +1,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::contention::Sample;
 use super::crash::MAX_ISOLATION;
 use super::partition::Partition;
 use super::pending::{Admission, Circuit, Commits, Saves};
 use super::ready_queue::ReadyQueue;
-use super::retry::Next;
-use super::sizer::JobTimes;
+use super::running::Running;
 use super::{
-    Action, Config, Epoch, Event, JobId, JobReport, LaneStart, Millis, NextOffset, Offset, OrderKey, Outcome,
-    ParkLimiter, ReassignReason, Snapshot, StopReason, SubLaneId, TopicPartition,
+    Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, ParkLimiter,
+    Snapshot, SubLaneId, TopicPartition,
 };
 
 /// Schedules the jobs and offset commits of one Kafka client. `R` is the driver's handle to a record.
@@ -34,7 +32,7 @@ pub struct LogScheduler<R> {
     pub(crate) waiting: BTreeSet<(Millis, SubLaneId)>,
     pub(crate) next_job: u64,
     /// The park limiters, keyed by topic and handler index and shared across partitions.
-    breakers: BTreeMap<(u16, u16), ParkLimiter>,
+    pub(crate) park_limiters: BTreeMap<(u16, u16), ParkLimiter>,
     /// The circuit breakers, created on a handler's first failure.
     pub(crate) circuits: BTreeMap<(u16, u16), Circuit>,
     /// The batching state of each handler that has run.
@@ -51,16 +49,6 @@ pub(crate) enum Lifecycle {
     Running,
     Stopping,
     Finished,
-}
-
-#[derive(Debug)]
-pub(crate) struct Running {
-    pub(crate) sub_lane: SubLaneId,
-    pub(crate) epoch: Epoch,
-    pub(crate) offsets: Vec<Offset>,
-    pub(crate) watermark: NextOffset,
-    pub(crate) started: Millis,
-    pub(crate) attempt: u32,
 }
 
 impl<R: Clone> LogScheduler<R> {
@@ -82,7 +70,7 @@ impl<R: Clone> LogScheduler<R> {
             ready: ReadyQueue::default(),
             waiting: BTreeSet::new(),
             next_job: 0,
-            breakers: BTreeMap::new(),
+            park_limiters: BTreeMap::new(),
             circuits: BTreeMap::new(),
             admissions: BTreeMap::new(),
             bytes: 0,
@@ -93,7 +81,33 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Processes an event and appends the resulting actions. `now` is clamped so that time never goes backwards.
     pub fn step(&mut self, now: Millis, event: Event<R>, actions: &mut Vec<Action<R>>) {
+        self.step_all(now, [event], actions);
+    }
+
+    /// Processes events that arrived together, and only then starts jobs, so that the records of a fetch form batches.
+    pub fn step_all(
+        &mut self,
+        now: Millis,
+        events: impl IntoIterator<Item = Event<R>>,
+        actions: &mut Vec<Action<R>>,
+    ) {
         self.now = self.now.max(now);
+        for event in events {
+            self.apply(event, actions);
+        }
+        self.reopen_resumed(actions);
+        self.detach_paused(actions);
+        self.update_modes(actions);
+        self.cancel_slow_shared(actions);
+        self.admit_held();
+        self.wake();
+        self.dispatch(actions);
+        self.save(actions);
+        self.commit(actions);
+        self.release(actions);
+    }
+
+    fn apply(&mut self, event: Event<R>, actions: &mut Vec<Action<R>>) {
         match event {
             Event::Assigned { tp, epoch, start, lanes } => self.assigned(tp, epoch, start, &lanes, actions),
             Event::Record { tp, epoch, offset, key, bytes, handle } => {
@@ -113,15 +127,6 @@ impl<R: Clone> LogScheduler<R> {
             Event::Lost { tps } => self.lost(&tps, actions),
             Event::Drain => self.drain(actions),
         }
-        self.reopen_resumed(actions);
-        self.detach_paused(actions);
-        self.update_modes(actions);
-        self.admit_held();
-        self.wake();
-        self.dispatch(actions);
-        self.save(actions);
-        self.commit(actions);
-        self.release(actions);
     }
 
     /// Returns when [`Event::Tick`] is due, unless another event arrives first.
@@ -129,8 +134,9 @@ impl<R: Clone> LogScheduler<R> {
     pub fn next_wakeup(&self) -> Option<Millis> {
         let retry = self.waiting.first().map(|&(at, ..)| at);
         let careful = (self.is_isolating() && !self.ready.is_empty()).then_some(self.isolating_until);
-        [retry, careful, self.next_probe(), self.next_turn_deadline(), self.next_save(), self.next_commit()]
+        [retry, careful, self.next_probe(), self.next_save(), self.next_commit()]
             .into_iter()
+            .chain([self.next_turn_deadline(), self.next_shared_deadline()])
             .flatten()
             .min()
     }
@@ -210,135 +216,6 @@ impl<R: Clone> LogScheduler<R> {
         partition.reached(position);
         let lanes = partition.lane_ids();
         self.saves.touch(lanes);
-    }
-
-    fn finished(&mut self, id: JobId, outcome: Outcome, ending: JobReport, actions: &mut Vec<Action<R>>) {
-        let Some(job) = self.jobs.remove(&id) else { return };
-        let Running { sub_lane, epoch, mut offsets, watermark, started, attempt } = job;
-        let postponed = offsets.split_off(offsets.len().saturating_sub(ending.postponed));
-        let watermark = postponed.first().map_or(watermark, |first| watermark.min(NextOffset(first.0)));
-        let took = JobTimes { all: Millis(self.now.0.saturating_sub(started.0)), handlers: ending.handlers };
-        let lane = sub_lane.lane;
-        let offset = offsets.get(ending.culprit.unwrap_or(0)).copied().unwrap_or(Offset(watermark.0));
-        self.busy.remove(&sub_lane);
-        self.readmit(lane);
-        self.admission(lane).leaves_state |= ending.left_state;
-        self.admission(lane).uses_snapshot |= ending.uses_snapshot;
-        let current = self.partitions.get_mut(&lane.tp).filter(|partition| partition.epoch == epoch);
-
-        let stop = match outcome {
-            Outcome::TransactionEnded => Some(StopReason::TransactionEnded { lane, offset }),
-            Outcome::Misconfigured => Some(StopReason::Misconfigured { lane, offset }),
-            _ => None,
-        };
-        if let Some(reason) = stop {
-            if let Some(state) = current.and_then(|partition| partition.lane(lane)) {
-                state.halt(sub_lane.number);
-            }
-            // A drain that is already in progress waits for this lane's progress to be saved.
-            self.saves.touch([lane]);
-            self.commits.touch(lane.tp);
-            return self.stop(reason, actions);
-        }
-        let Some(partition) = current else { return self.queue(sub_lane) };
-        match outcome {
-            Outcome::WentBack => return self.reassign(lane.tp, ReassignReason::WentBack, actions),
-            Outcome::Superseded => return self.reassign(lane.tp, ReassignReason::Superseded, actions),
-            Outcome::Done | Outcome::Skipped => {
-                let acknowledged = (outcome == Outcome::Done).then_some(watermark);
-                let limit = partition.lane(lane).and_then(|state| state.park_limit);
-                let pauses = partition.lane(lane).is_some_and(|state| state.pauses_at_limit);
-                let freed = partition.finished(sub_lane, &offsets, took, ending, acknowledged);
-                self.end_isolation();
-                self.free(freed, actions);
-                self.regulate(lane.tp, actions);
-                let (committed, has_backlog) = (offsets.len() as u64, self.want(sub_lane));
-                self.observe(
-                    lane,
-                    Sample { committed, took, has_backlog, saw_fallback: ending.saw_fallback },
-                );
-                self.applied(lane, ending, attempt > 1, actions);
-                // The few records that an open breaker releases must not end the worker in a long outage.
-                let limit = limit.filter(|_| attempt == 1 || !self.is_circuit_open(lane));
-                let tried = offsets.len().saturating_sub(ending.waiting);
-                let breaker = self.breakers.entry(lane.handler_id()).or_default();
-                let trips =
-                    limit.is_some_and(|limit| breaker.trips(tried, ending.towards_park_limit(pauses), limit));
-                if trips && pauses {
-                    self.set_paused(lane.handler_id(), true);
-                    actions.push(Action::ParkLimitReached { lane });
-                } else if trips {
-                    self.saves.touch([lane]);
-                    self.commits.touch(lane.tp);
-                    return self.stop(StopReason::TooManyParked { lane, offset }, actions);
-                }
-            }
-            _ => self.failed(sub_lane, id, &offsets, outcome, ending, actions),
-        }
-        if ending.conflict {
-            self.observe(lane, Sample { committed: 0, took, has_backlog: true, saw_fallback: false });
-        }
-        self.saves.touch([lane]);
-        self.commits.touch(lane.tp);
-    }
-
-    fn failed(
-        &mut self,
-        sub_lane: SubLaneId,
-        job: JobId,
-        offsets: &[Offset],
-        outcome: Outcome,
-        ending: JobReport,
-        actions: &mut Vec<Action<R>>,
-    ) {
-        let (seed, now) = (self.config.seed, self.now);
-        let SubLaneId { lane, number } = sub_lane;
-        let Some(partition) = self.partitions.get_mut(&lane.tp) else { return };
-        let open = partition.is_open();
-        let Some(state) = partition.lane(lane) else { return };
-        let is_held = if let (Outcome::Failed, [offset], Some((attempt, attempts))) =
-            (outcome, offsets, state.guarded_attempt(number).filter(|_| !ending.is_data_error))
-        {
-            self.circuits.entry(lane.handler_id()).or_default().breaker.failed(
-                now,
-                (lane, *offset),
-                attempt,
-                attempts,
-            )
-        } else {
-            false
-        };
-        let next = if is_held {
-            state.hold(number, ending)
-        } else {
-            state.failed(number, offsets, outcome, ending, seed, job)
-        };
-        let delay = match next {
-            Next::Probe => {
-                if open {
-                    state.wait_until(number, now, Millis(u64::MAX));
-                    self.circuits.entry(lane.handler_id()).or_default().held.push_back(sub_lane);
-                }
-                return;
-            }
-            Next::After(delay) => delay,
-            Next::Stop => {
-                state.halt(number);
-                self.saves.touch([lane]);
-                self.commits.touch(lane.tp);
-                let offset = offsets.first().copied().unwrap_or(Offset(0));
-                return self.stop(StopReason::GivenUp { lane, offset }, actions);
-            }
-        };
-        if !open {
-            return;
-        }
-        if delay == Millis(0) {
-            self.want(sub_lane);
-        } else {
-            state.wait_until(number, now, now + delay);
-            self.waiting.insert((now + delay, sub_lane));
-        }
     }
 
     /// Subtracts dropped records from the memory in use.

@@ -13,6 +13,10 @@ const STEP: usize = 16;
 /// The minimum estimate of the records between failures, after the first failure.
 const FIRST_GAP: usize = 64;
 
+/// Calls are cheaper to run in sequence than in a transaction each while they take no longer than a transaction's
+/// overhead. This caps the delay that they may add to each other.
+const BRIEF: Millis = Millis(4);
+
 /// How many subtransactions a batch aims for. Beyond 64, PostgreSQL's snapshots slow down for every connection.
 const SUBTRANSACTIONS: usize = 48;
 
@@ -38,6 +42,8 @@ pub(crate) struct BatchSizer {
     overhead: usize,
     /// How many records stay within [`SUBTRANSACTIONS`].
     subtransaction_limit: usize,
+    /// How many calls are [`BRIEF`], going by the last transaction.
+    brief: usize,
 }
 
 impl BatchSizer {
@@ -50,6 +56,7 @@ impl BatchSizer {
             since_failure: 0,
             overhead: STEP,
             subtransaction_limit: usize::MAX,
+            brief: 0,
         }
     }
 
@@ -62,10 +69,17 @@ impl BatchSizer {
         cheapest.min(gap / 3).clamp(1, limit)
     }
 
+    pub(crate) fn brief(self) -> usize {
+        self.brief
+    }
+
     /// Records a committed transaction.
     pub(crate) fn done(&mut self, records: usize, JobTimes { all, handlers }: JobTimes) {
         self.since_failure = self.since_failure.saturating_add(records);
         let rest = all.0.saturating_sub(handlers.0);
+        // The handlers' time is rounded down, by half a millisecond on average.
+        let brief = 2 * records as u64 * rest.clamp(1, BRIEF.0) / (2 * handlers.0 + 1);
+        self.brief = usize::try_from(brief).unwrap_or(usize::MAX);
         let calls_in = |time: u64| {
             let calls = time.saturating_mul(records as u64).checked_div(handlers.0);
             calls.and_then(|calls| usize::try_from(calls).ok()).unwrap_or(usize::MAX).min(self.most)

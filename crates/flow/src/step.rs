@@ -1,4 +1,4 @@
-use super::{AbortReason, ClaimStatus, ClaimedRow, Offset, Task};
+use super::{AbortReason, ClaimStatus, ClaimedRow, Task};
 
 /// An instruction from the transaction machine to the executor. Messages are identified by their index in the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -19,11 +19,8 @@ pub enum Step {
     Write,
     /// Write a dead letter, or persist a message for background processing.
     Park(usize),
-    /// Verify the transaction and the progress row, then advance the row.
-    Guard {
-        /// The lowest offset that this transaction handles or parks. No other worker may have passed it.
-        fresh: Option<Offset>,
-    },
+    /// Verify the transaction and the progress rows ([`super::TransactionMachine::ceiling`]), then advance the rows.
+    Guard,
     /// Commit.
     Commit,
     /// Roll back, or close the connection. The result may replace the reason, for example if the connection turns out
@@ -48,8 +45,8 @@ pub enum StepResult {
     Claimed {
         /// One status per message, in batch order.
         found: Vec<ClaimStatus>,
-        /// The partition's progress row, if its identity and incarnation match.
-        row: Option<ClaimedRow>,
+        /// Each partition's progress row, if its identity and incarnation match.
+        rows: Vec<Option<ClaimedRow>>,
     },
     /// The step failed, or its outcome is unknown.
     Failed(AbortReason),

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::retry::{Next, RetryPolicy, RetryState};
+use super::sharing::SharedLimit;
 use super::sizer::{BatchSizer, JobTimes};
 use super::{
     CrashMarker, JobId, JobReport, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
@@ -17,6 +18,8 @@ pub(crate) struct SubLane {
     first: RetryState,
     /// When its first record first had to wait for a retry.
     retrying_since: Option<Millis>,
+    /// Whether its last job failed.
+    has_failed: bool,
     sizer: BatchSizer,
     /// The record in whose handler a batch failed. The records before it run together, and it runs alone.
     culprit: Option<Offset>,
@@ -40,12 +43,20 @@ enum State {
 /// The limits that the scheduler puts on a job.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// The maximum size of a batch in bytes.
+    /// How many more records the job may take.
+    pub(crate) records: usize,
+    /// How many more bytes it may take. Its first record may be larger.
     pub(crate) bytes: usize,
-    /// Whether the handler's mode allows batches.
-    pub(crate) batches: bool,
     /// Whether it is the only job of the process, because its record may crash it.
     pub(crate) alone: bool,
+}
+
+/// A successful job, as a whole.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Committed {
+    pub(crate) records: usize,
+    pub(crate) took: JobTimes,
+    pub(crate) report: JobReport,
 }
 
 /// The batch that a sub-lane runs next.
@@ -70,6 +81,7 @@ impl SubLane {
             state: State::Idle,
             first: RetryState::default(),
             retrying_since: None,
+            has_failed: false,
             sizer: BatchSizer::new(lane.batch),
             culprit: None,
             suspect_until: None,
@@ -122,13 +134,13 @@ impl SubLane {
     /// if other sub-lanes have taken all the records.
     ///
     /// Records left in `free` have higher offsets than those taken, so a failed record stays first. A record that has
-    /// crashed a process runs alone, as does every record if `alone` is set.
+    /// crashed a process runs alone.
     pub(crate) fn start(
         &mut self,
         job: JobId,
         free: &mut BTreeSet<Offset>,
         bytes: impl Fn(Offset) -> usize,
-        Bounds { bytes: most_bytes, batches, alone }: Bounds,
+        Bounds { records, bytes: most_bytes, alone }: Bounds,
         restarts: Restarts,
     ) -> Option<NextBatch> {
         if self.state != State::Ready {
@@ -136,12 +148,13 @@ impl SubLane {
         }
         let RetryState { failures, park, .. } = self.first;
         let most = match self.suspects() {
-            _ if alone || !batches || failures > 0 || park => 1,
+            _ if failures > 0 || park => 1,
             0 => {
                 self.culprit.map_or(self.sizer.limit(), |culprit| self.queue.range(..culprit).count().max(1))
             }
             suspects => (suspects / 2).max(1),
         };
+        let most = most.min(records);
         let mut offsets: Vec<_> =
             self.queue.iter().take(most).chain(free.iter().take(most)).copied().collect();
         offsets.sort_unstable();
@@ -177,6 +190,12 @@ impl SubLane {
         })
     }
 
+    /// Returns the limits of a job that it shares, if it is ready and no failure makes it run by itself.
+    pub(crate) fn shared_limit(&self) -> Option<SharedLimit> {
+        let limit = SharedLimit { most: self.sizer.limit(), brief: self.sizer.brief() };
+        (self.is_ready() && !self.has_failed && !self.is_searching()).then_some(limit)
+    }
+
     /// Returns how many records are left to bisect.
     fn suspects(&self) -> usize {
         let Some(last) = self.suspect_until else { return 0 };
@@ -188,8 +207,9 @@ impl SubLane {
         self.culprit.is_some() || self.suspects() > 0
     }
 
-    pub(crate) fn finished(&mut self, offsets: &[Offset], took: JobTimes, ending: JobReport) {
-        if offsets.len() == 1 && (ending.parked > 0 || self.first.failures > 0) && !self.is_searching() {
+    pub(crate) fn finished(&mut self, offsets: &[Offset], committed: Committed) {
+        let Committed { records, took, report: ending } = committed;
+        if records == 1 && (ending.parked > 0 || self.first.failures > 0) && !self.is_searching() {
             self.sizer.handler_failed();
         }
         for offset in offsets {
@@ -198,13 +218,13 @@ impl SubLane {
         self.culprit.take_if(|culprit| !self.queue.contains(culprit));
         self.state = State::Idle;
         self.first = RetryState::default();
-        self.retrying_since = None;
+        (self.retrying_since, self.has_failed) = (None, false);
         if ending.turn_wait.is_some() {
             self.sizer.end_caution();
         }
         let all = Millis(took.all.0.saturating_sub(ending.turn_wait.unwrap_or_default().0));
-        self.sizer.done(offsets.len(), JobTimes { all, ..took });
-        self.sizer.used_subtransactions(offsets.len(), ending.subtransactions);
+        self.sizer.done(records, JobTimes { all, ..took });
+        self.sizer.used_subtransactions(records, ending.subtransactions);
     }
 
     /// Returns the current attempt of its first record and how many it may have, unless that record is being parked.
@@ -214,7 +234,7 @@ impl SubLane {
 
     /// Counts a failure of the first record without enforcing the attempt limit.
     pub(crate) fn hold(&mut self, ending: JobReport) -> Next {
-        self.state = State::Idle;
+        (self.state, self.has_failed) = (State::Idle, true);
         self.first.hold(ending)
     }
 
@@ -227,7 +247,7 @@ impl SubLane {
         seed: u64,
         job: JobId,
     ) -> Next {
-        self.state = State::Idle;
+        (self.state, self.has_failed) = (State::Idle, true);
         let culprit = ending.culprit.and_then(|index| offsets.get(index).copied());
         if let (Outcome::Failed | Outcome::Rejected, [_, .., last]) = (outcome, offsets) {
             // Do not count an attempt, because the record may have failed only as part of a batch.
@@ -246,6 +266,16 @@ impl SubLane {
         }
         let in_handler = ending.in_handler && offsets.len() == 1;
         self.first.failed(self.policy, outcome, JobReport { in_handler, ..ending }, seed, job)
+    }
+
+    /// Records the failure of a job with this many records from several partitions.
+    pub(crate) fn shared_job_failed(&mut self, outcome: Outcome, records: usize) {
+        (self.state, self.has_failed) = (State::Idle, true);
+        match outcome {
+            Outcome::Failed | Outcome::Rejected => self.sizer.handler_failed(),
+            Outcome::Environment => self.sizer.aborted(records),
+            _ => {}
+        }
     }
 
     pub(crate) fn wait_until(&mut self, now: Millis, at: Millis) {

@@ -11,7 +11,7 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
 use handstamp_core::message::Message;
 
-/// Describes a span that processes `messages`, which come from one partition.
+/// Describes a span that processes `messages`, which come from one topic.
 pub(super) fn describe(span: &Span, group: &Arc<str>, messages: &[&Message]) {
     if span.is_disabled() {
         return;
@@ -22,7 +22,13 @@ pub(super) fn describe(span: &Span, group: &Arc<str>, messages: &[&Message]) {
     span.set_attribute("messaging.operation.type", "process");
     span.set_attribute("messaging.consumer.group.name", Arc::clone(group));
     span.set_attribute("messaging.destination.name", Arc::clone(&position.topic));
-    span.set_attribute("messaging.destination.partition.id", position.partition.to_string());
+    if messages
+        .last()
+        .and_then(|message| message.position())
+        .is_some_and(|last| last.partition == position.partition)
+    {
+        span.set_attribute("messaging.destination.partition.id", position.partition.to_string());
+    }
     if let [message] = messages {
         span.set_attribute("messaging.kafka.offset", position.offset);
         if message.payload().is_none() {

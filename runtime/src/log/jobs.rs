@@ -95,13 +95,13 @@ pub(super) async fn run<DB: Store>(
     consumer: Arc<Consumer<DB>>,
     connections: Connections<DB>,
     job: Job<Arc<Message>>,
-    row: Option<Row>,
+    rows: Option<Vec<Row>>,
     task: apply::Task,
     cancelled: oneshot::Receiver<()>,
     answer: mpsc::UnboundedSender<Completion>,
 ) {
     let mut report = Report { job: job.id, ended: None, answer };
-    let Some(row) = row else {
+    let Some(rows) = rows else {
         let failure =
             Failure::new(FailureKind::Superseded, "the partition was revoked before the message ran");
         report.ended = Some(Err(JobFailure::elsewhere(failure)));
@@ -123,25 +123,27 @@ pub(super) async fn run<DB: Store>(
             return;
         }
     };
+    // A job with a crash marker has one record.
     let remember = async |restarts| {
+        let row = &rows[0];
         let partition = Arc::clone(&row.partition);
         progress::remember(connections.pool(), &[Remembered { consumer: row.consumer, partition, restarts }])
             .await
     };
-    let tracking = Tracking {
+    let partitions = job.parts.iter().zip(&rows).map(|(part, row)| Tracking {
         partition: Arc::clone(&row.partition),
-        watermark: job.watermark.0,
-        acknowledged: job.acknowledged.0,
-        ahead: job.ahead,
+        watermark: part.watermark.0,
+        acknowledged: part.acknowledged.0,
+        ahead: part.ahead.clone(),
         anchor: row.anchor,
-    };
+    });
     let apply = apply::Job {
         attempt: job.attempt,
-        origin: apply::Origin::Log(tracking),
+        origin: apply::Origin::Log(partitions.collect()),
         task,
         coordination: Some(job.coordination),
     };
-    let messages: Vec<_> = job.records.iter().map(|record| &*record.handle).collect();
+    let messages: Vec<_> = job.records().map(|(_, record)| &*record.handle).collect();
     let span = spans::apply(consumer.name(), &group, &messages, job.attempt);
     let marked = async {
         if let Some(crash_marker) = crash_marker {

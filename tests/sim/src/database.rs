@@ -35,14 +35,14 @@ pub(super) struct Transaction {
     pub(super) letters: Vec<Letter>,
     /// The Kafka keys that this transaction blocks or confirms as blocked. They stay locked until it ends.
     blocked: BTreeMap<OrderKey, BTreeSet<Letter>>,
-    pub(super) progress: Option<(LaneId, Row)>,
+    pub(super) progress: BTreeMap<LaneId, Row>,
     condition: Condition,
     locks: BTreeSet<Lock>,
 }
 
 #[derive(Clone, Debug)]
 struct Seen {
-    row: Option<Row>,
+    rows: Vec<Option<Row>>,
     /// Whether each record has a dead letter.
     parked: Vec<bool>,
     blocked: Vec<bool>,
@@ -51,6 +51,8 @@ struct Seen {
 /// One record in a claim request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
+    /// The index of its partition in the request.
+    pub(super) part: usize,
     pub(super) offset: Offset,
     /// The event id, or `None` if the record has no key.
     pub(super) event: Option<u64>,
@@ -82,7 +84,7 @@ pub(super) struct Tracking {
     /// The highest allowed value of `passed`.
     pub(super) ceiling: Option<Offset>,
     /// The offsets that no other worker may have processed.
-    pub(super) applied: Vec<Offset>,
+    pub(super) applied: Offsets,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,14 +117,14 @@ impl Database {
     pub(super) fn claim(
         &mut self,
         id: TransactionId,
-        lane: LaneId,
-        tracked: Option<Tracked>,
+        parts: &[Tracking],
         asked: &[Asked],
-        relied: &Offsets,
-    ) -> Option<(Vec<ClaimStatus>, Option<ClaimedRow>)> {
-        let seen = self.transaction(id).seen.clone().unwrap_or_else(|| self.look(lane, tracked, asked));
+    ) -> Option<(Vec<ClaimStatus>, Vec<Option<ClaimedRow>>)> {
+        // All partitions belong to one consumer, and so have the same keys.
+        let lane = parts[0].lane;
+        let seen = self.transaction(id).seen.clone().unwrap_or_else(|| self.look(parts, asked));
         self.transaction_mut(id).seen = Some(seen.clone());
-        let Seen { row, parked, blocked } = seen;
+        let Seen { rows, parked, blocked } = seen;
         let keyed = asked.iter().zip(&parked).filter(|(_, parked)| !**parked);
         let keyed = keyed.filter_map(|(asked, _)| Some((key(lane, asked.event?), asked)));
         let mut keys: BTreeMap<Key, Remembered> = BTreeMap::new();
@@ -145,30 +147,34 @@ impl Database {
         let found = asked.iter().zip(parked).zip(blocked).map(|((asked, parked), blocked)| ClaimStatus {
             stamped: asked.event.is_some_and(|event| new.contains_key(&key(lane, event))),
             parked,
-            ahead: row.as_ref().is_some_and(|row| row.ahead.contains(&asked.offset.0)),
+            ahead: rows[asked.part].as_ref().is_some_and(|row| row.ahead.contains(&asked.offset.0)),
             expired: asked.event.is_some_and(|event| self.state.is_expired(lane, event)),
             blocked,
             fingerprint: asked.event.and_then(known).map(|raw| Fingerprint::new(raw, None)),
             version: None,
         });
         let found: Vec<_> = found.collect();
-        let row = row.map(|row| ClaimedRow { next: row.next, passed: row.passed, forgot: !row.has(relied) });
-        Some((found, row))
+        let rows = rows.iter().zip(parts).map(|(row, part)| {
+            let row = row.as_ref()?;
+            Some(ClaimedRow { next: row.next, passed: row.passed, forgot: !row.has(&part.ahead.relied) })
+        });
+        Some((found, rows.collect()))
     }
 
-    fn look(&self, lane: LaneId, tracked: Option<Tracked>, asked: &[Asked]) -> Seen {
-        let row = self.state.row(lane, tracked);
-        let parked = asked.iter().map(|Asked { offset, .. }| {
-            let past = row.as_ref().filter(|row| row.is_past(*offset));
+    fn look(&self, parts: &[Tracking], asked: &[Asked]) -> Seen {
+        let rows: Vec<_> = parts.iter().map(|part| self.state.row(part.lane, part.tracked)).collect();
+        let parked = asked.iter().map(|Asked { part, offset, .. }| {
+            let lane = parts[*part].lane;
+            let past = rows[*part].as_ref().filter(|row| row.is_past(*offset));
             let letter = past.map(|row| (lane, row.tracked.topic, *offset));
             letter.is_some_and(|letter| {
                 self.state.letters.contains(&letter) || self.state.listed.contains(&letter)
             })
         });
         let parked = parked.collect();
-        let waits = |order: u64| self.state.blocked.contains_key(&(consumer(lane), order));
+        let waits = |order: u64| self.state.blocked.contains_key(&(consumer(parts[0].lane), order));
         let blocked = asked.iter().map(|asked| asked.order.is_some_and(waits)).collect();
-        Seen { row, parked, blocked }
+        Seen { rows, parked, blocked }
     }
 
     /// Writes a handler's effect, or returns `false` if the transaction is aborted. Writes after the handler ends its
@@ -275,11 +281,11 @@ impl Database {
             Err(Refused::WentBack) => return Guard::WentBack,
             Err(Refused::Superseded) => return Guard::Superseded,
         };
-        let is_ahead = |offset: &Offset| row.ahead.contains(&offset.0);
-        if ceiling.is_some_and(|offset| offset.next() <= row.passed) || applied.iter().any(is_ahead) {
+        let is_applied = |offset: &i64| applied.contains(Offset(*offset));
+        if ceiling.is_some_and(|offset| offset.next() <= row.passed) || row.ahead.iter().any(is_applied) {
             return Guard::Overtaken;
         }
-        self.transaction_mut(id).progress = Some((lane, row.raised(watermark, &ahead.added)));
+        self.transaction_mut(id).progress.insert(lane, row.raised(watermark, &ahead.added));
         Guard::Passed
     }
 
@@ -387,6 +393,6 @@ impl Database {
     }
 
     fn is_locked(&self, id: TransactionId, lane: LaneId) -> bool {
-        self.others(id).any(|other| other.progress.as_ref().is_some_and(|(locked, _)| *locked == lane))
+        self.others(id).any(|other| other.progress.contains_key(&lane))
     }
 }

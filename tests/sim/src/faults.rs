@@ -75,7 +75,7 @@ impl World {
     /// a crash.
     pub(super) fn interrupted(&mut self, index: usize) {
         for run in self.processes[index].jobs.values().filter(|run| run.is_named) {
-            self.oracle.interrupted((run.job.lane, run.job.records[0].offset));
+            self.oracle.interrupted(run.first());
         }
     }
 

@@ -303,7 +303,7 @@ impl World {
                 acknowledged: save.acknowledged,
                 ahead: OutOfOrderOffsets { relied: save.relied.clone(), added: Offsets::default() },
                 ceiling: None,
-                applied: Vec::new(),
+                applied: Offsets::default(),
             };
             let before = fails(self);
             let result = if before { None } else { self.database.save(&tracking) };

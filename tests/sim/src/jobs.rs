@@ -1,6 +1,6 @@
 use handstamp_flow::{
-    AbortReason, Coordination, Disposition, Intent, JobId, JobRecord, JobReport, Millis, Offset, Outcome,
-    Restarts, Step, StepResult, Task,
+    AbortReason, Coordination, Disposition, Intent, JobId, JobRecord, JobReport, Millis, Outcome, Restarts,
+    Step, StepResult, Task,
 };
 
 use super::database::{Asked, Guard, Tracking, Transaction, TransactionId};
@@ -58,11 +58,11 @@ impl World {
             Step::CallTogether | Step::Write => {
                 let run = &self.processes[index].jobs[&id];
                 let all: Vec<_> =
-                    (0..run.job.records.len()).filter(|&member| run.machine.is_handled(member)).collect();
+                    (0..run.records.len()).filter(|&member| run.machine.is_handled(member)).collect();
                 return self.call(index, id, open, &all);
             }
             Step::Park(member) => self.park(index, id, open, member),
-            Step::Guard { fresh } => self.guard(index, id, open, fresh),
+            Step::Guard => self.guard(index, id, open),
             Step::Commit => return self.commit(index, id, open).map(Some),
             Step::RollBack(abort_reason) => {
                 self.database.roll_back(open);
@@ -86,29 +86,29 @@ impl World {
         }
         self.change(index, id, |run| run.is_named = true);
         // If the partition was lost before the marker was written, its next owner cannot tell that from a crash.
-        let job = &self.processes[index].jobs[&id].job;
-        if self.kafka.owners[&job.lane.tp] != Some(index) {
-            self.oracle.interrupted((job.lane, job.records[0].offset));
+        let (lane, offset) = self.processes[index].jobs[&id].first();
+        if self.kafka.owners[&lane.tp] != Some(index) {
+            self.oracle.interrupted((lane, offset));
         }
         None
     }
 
     fn remember(&mut self, index: usize, id: JobId, restarts: Restarts) -> bool {
         let process = &self.processes[index];
-        let job = &process.jobs[&id].job;
-        let (lane, tracked) = (job.lane, process.tracked(job.lane, job.epoch));
-        self.database.remember(lane, tracked, restarts, process.id)
+        let part = &process.jobs[&id].job.parts[0];
+        self.database.remember(part.lane, process.tracked(part.lane, part.epoch), restarts, process.id)
     }
 
     /// Returns the effect that the handler writes for a record.
     fn effect(&self, index: usize, id: JobId, member: usize) -> Effect {
         let process = &self.processes[index];
-        let job = &process.jobs[&id].job;
-        let JobRecord { offset, handle } = job.records[member];
-        let tracked = process.tracked(job.lane, job.epoch);
+        let run = &process.jobs[&id];
+        let (part, JobRecord { offset, handle }) = run.records[member];
+        let part = &run.job.parts[part];
+        let tracked = process.tracked(part.lane, part.epoch);
         let topic = tracked.map_or(handle.topic, |tracked| tracked.topic);
         Effect {
-            lane: job.lane,
+            lane: part.lane,
             topic,
             offset,
             id: handle.id,
@@ -120,16 +120,35 @@ impl World {
 
     fn effects(&self, index: usize, id: JobId, of: impl Fn(&Run, usize) -> bool) -> Vec<Effect> {
         let run = &self.processes[index].jobs[&id];
-        let members = (0..run.job.records.len()).filter(|&member| of(run, member));
+        let members = (0..run.records.len()).filter(|&member| of(run, member));
         members.map(|member| self.effect(index, id, member)).collect()
     }
 
-    fn claim(&mut self, index: usize, id: JobId, open: TransactionId) -> Option<StepResult> {
+    /// Returns the progress that a job writes for each of its partitions, as far as it has run.
+    fn trackings(&self, index: usize, id: JobId) -> Vec<Tracking> {
         let process = &self.processes[index];
-        let run = &process.jobs[&id];
-        let (lane, tracked) = (run.job.lane, process.tracked(run.job.lane, run.job.epoch));
+        let Run { job, machine, .. } = &process.jobs[&id];
+        let parts = job.parts.iter().enumerate().map(|(index, part)| {
+            let (lane, mut watermark, mut ahead) = (part.lane, part.watermark, part.ahead.clone());
+            machine.exclude_postponed(index, &mut watermark.0, &mut ahead);
+            Tracking {
+                lane,
+                tracked: process.tracked(lane, part.epoch),
+                watermark,
+                acknowledged: part.acknowledged,
+                ahead,
+                ceiling: machine.ceiling(index),
+                applied: machine.applied(index),
+            }
+        });
+        parts.collect()
+    }
+
+    fn claim(&mut self, index: usize, id: JobId, open: TransactionId) -> Option<StepResult> {
+        let run = &self.processes[index].jobs[&id];
         let task = run.job.task;
-        let asked = run.job.records.iter().map(|JobRecord { offset, handle }| Asked {
+        let asked = run.records.iter().map(|(part, JobRecord { offset, handle })| Asked {
+            part: *part,
             offset: *offset,
             event: is_keyed(handle.kind).then_some(handle.id),
             payload: handle.payload,
@@ -137,9 +156,8 @@ impl World {
             applies: intent(handle.kind, task) == Intent::Apply,
         });
         let asked: Vec<_> = asked.collect();
-        let relied = run.job.ahead.relied.clone();
-        match self.database.claim(open, lane, tracked, &asked, &relied) {
-            Some((found, row)) => Some(StepResult::Claimed { found, row }),
+        match self.database.claim(open, &self.trackings(index, id), &asked) {
+            Some((found, rows)) => Some(StepResult::Claimed { found, rows }),
             None => self.wait(),
         }
     }
@@ -157,27 +175,18 @@ impl World {
         if self.database.park(open, effect.place()) { Some(StepResult::Done) } else { self.wait() }
     }
 
-    fn guard(
-        &mut self,
-        index: usize,
-        id: JobId,
-        open: TransactionId,
-        fresh: Option<Offset>,
-    ) -> Option<StepResult> {
-        let process = &self.processes[index];
-        let job = &process.jobs[&id].job;
-        let (lane, mut watermark, acknowledged) = (job.lane, job.watermark, job.acknowledged);
-        let tracked = process.tracked(lane, job.epoch);
-        let applied = self.effects(index, id, |run, member| run.machine.is_handled(member));
-        let applied = applied.iter().map(|effect| effect.offset).collect();
-        let mut ahead = job.ahead.clone();
-        process.jobs[&id].machine.exclude_postponed(&mut watermark.0, &mut ahead);
-        let tracking = Tracking { lane, tracked, watermark, acknowledged, ahead, ceiling: fresh, applied };
-        match self.database.guard(open, &tracking) {
-            Guard::Blocked => self.wait(),
-            Guard::Passed => Some(StepResult::Done),
-            refused => Some(StepResult::Failed(self.refusal(refused))),
+    /// Locks and advances the progress rows in partition order.
+    fn guard(&mut self, index: usize, id: JobId, open: TransactionId) -> Option<StepResult> {
+        let mut trackings = self.trackings(index, id);
+        trackings.sort_by_key(|tracking| tracking.lane);
+        for tracking in &trackings {
+            match self.database.guard(open, tracking) {
+                Guard::Blocked => return self.wait(),
+                Guard::Passed => {}
+                refused => return Some(StepResult::Failed(self.refusal(refused))),
+            }
         }
+        Some(StepResult::Done)
     }
 
     fn begin(&mut self, index: usize, id: JobId, task: Task) -> StepResult {
@@ -203,7 +212,7 @@ impl World {
     ) -> Result<Option<StepResult>, Broken> {
         let run = &self.processes[index].jobs[&id];
         let (cancelled, left) = (run.cancelled, run.work_left);
-        let records: Vec<Record> = members.iter().map(|&member| run.job.records[member].handle).collect();
+        let records: Vec<Record> = members.iter().map(|&member| run.records[member].1.handle).collect();
         if cancelled && !self.random.chance(self.knobs.trouble.deaf_to_cancel) {
             return Ok(Some(StepResult::Failed(AbortReason::Cancelled)));
         }
@@ -236,7 +245,7 @@ impl World {
     /// Simulates a synchronous `Effects` handler. It can reject the record now, or its writes can fail later.
     fn record(&self, index: usize, id: JobId, member: usize) -> StepResult {
         let run = &self.processes[index].jobs[&id];
-        match run.job.records[member].handle.kind {
+        match run.records[member].1.handle.kind {
             _ if run.cancelled => StepResult::Failed(AbortReason::Cancelled),
             Kind::Rejected => StepResult::Failed(AbortReason::Rejected),
             _ => StepResult::Done,
@@ -382,7 +391,7 @@ impl World {
         if let Some(run) = named
             && let Some(crash_marker) = run.job.crash_marker
         {
-            let place = (run.job.lane, run.job.records[0].offset);
+            let place = run.first();
             if self.is_down() || !self.remember(index, id, crash_marker.after) {
                 // The crash marker stays set, although the process survived.
                 self.oracle.interrupted(place);
@@ -392,14 +401,15 @@ impl World {
         if let Some(open) = run.transaction {
             self.database.roll_back(open);
         }
-        let batch = u64::from(run.job.records.len() > 1);
+        let batch = u64::from(run.records.len() > 1);
         self.report.batches += batch;
+        self.report.shared += u64::from(run.job.parts.len() > 1);
         let outcome = match end {
             Ok(()) => {
                 let dispositions: Vec<_> = run.machine.dispositions().collect();
                 let known = dispositions.iter().filter(|disposition| is_known(**disposition));
                 self.report.skipped += known.count() as u64;
-                let members = 0..run.job.records.len();
+                let members = 0..run.records.len();
                 let collisions = members.filter(|&member| run.machine.is_collision(member));
                 self.report.collisions += collisions.count() as u64;
                 Outcome::of(&dispositions)
@@ -410,12 +420,11 @@ impl World {
             }
         };
         if outcome == Outcome::TransactionEnded {
-            self.mended.extend(run.job.records.iter().map(|record| record.handle.id));
+            self.mended.extend(run.records.iter().map(|(_, record)| record.handle.id));
         }
         // Attribute the whole duration to handlers, because the model ignores transaction overhead.
         let handlers = Millis(self.now.0 - run.begun.0);
-        let postponed =
-            if end.is_ok() { run.job.records.len() - run.machine.dispositions().count() } else { 0 };
+        let postponed = if end.is_ok() { run.records.len() - run.machine.dispositions().count() } else { 0 };
         self.report.postponed += postponed as u64;
         self.report.turns += u64::from(run.job.coordination == Coordination::TakeTurn);
         let ending = JobReport {
@@ -423,7 +432,7 @@ impl World {
             culprit: run.machine.culprit(),
             postponed,
             conflict: run.conflict,
-            saw_fallback: batch > 0 && self.has_fallback(state::consumer(run.job.lane)),
+            saw_fallback: batch > 0 && self.has_fallback(state::consumer(run.first().0)),
             ..JobReport::default()
         };
         self.processes[index].outcomes.push((id, outcome, ending));

@@ -26,7 +26,7 @@ impl World {
         let rows = self.knobs.shared_rows;
         let Some(run) = self.processes[index].jobs.get_mut(&id).filter(|_| rows > 0) else { return Ok(()) };
         let turn =
-            (run.job.coordination == Coordination::TakeTurn).then(|| Lock::Turn(consumer(run.job.lane)));
+            (run.job.coordination == Coordination::TakeTurn).then(|| Lock::Turn(consumer(run.first().0)));
         let rows = records.iter().flat_map(|record| {
             let (one, other) = (record.id % rows, record.id / rows % rows);
             [one.min(other), one.max(other)].map(Lock::Row)
@@ -34,7 +34,7 @@ impl World {
         let Some(blocked) = turn.into_iter().chain(rows).find(|lock| !self.database.lock(open, *lock)) else {
             return Ok(());
         };
-        let is_batch = run.job.records.len() > 1;
+        let is_batch = run.records.len() > 1;
         if !self.random.chance(if is_batch && Some(blocked) != turn { 300 } else { 5 }) {
             return Err(None);
         }
@@ -51,6 +51,6 @@ impl World {
     /// Returns whether a job signals that its process has fallen back to single messages of this consumer.
     pub(super) fn has_fallback(&self, of: Consumer) -> bool {
         let mut runs = self.processes.iter().flat_map(|process| process.jobs.values());
-        runs.any(|run| run.job.coordination == Coordination::SignalFallback && consumer(run.job.lane) == of)
+        runs.any(|run| run.job.coordination == Coordination::SignalFallback && consumer(run.first().0) == of)
     }
 }

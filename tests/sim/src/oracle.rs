@@ -77,10 +77,7 @@ impl Oracle {
                 return Err((Promise::ParkedOrApplied, format!("{place:?} is both")));
             }
         }
-        match &committed.progress {
-            Some((lane, row)) => self.row_moved(kafka, state, *lane, row),
-            None => Ok(()),
-        }
+        committed.progress.iter().try_for_each(|(lane, row)| self.row_moved(kafka, state, *lane, row))
     }
 
     pub(super) fn row_moved(&mut self, kafka: &Kafka, state: &State, lane: LaneId, row: &Row) -> Verdict {

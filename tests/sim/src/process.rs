@@ -1,8 +1,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use handstamp_flow::{
-    Action, BatchEntry, Epoch, Event, Fingerprint, Intent, Job, JobId, JobRecord, JobReport, LaneId,
-    LogScheduler, Millis, NextOffset, Order, Outcome, Place, Save, Task, TopicPartition, TransactionMachine,
+    Action, BatchEntry, Epoch, Event, Fingerprint, Intent, Job, JobId, JobPart, JobRecord, JobReport, LaneId,
+    LogScheduler, Millis, NextOffset, Offset, Order, Outcome, Place, Save, Task, TopicPartition,
+    TransactionMachine,
 };
 
 use super::database::TransactionId;
@@ -64,6 +65,8 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) job: Job<Record>,
+    /// The job's records, each with the index of its part.
+    pub(super) records: Vec<(usize, JobRecord<Record>)>,
     pub(super) machine: TransactionMachine,
     pub(super) begun: Millis,
     pub(super) transaction: Option<TransactionId>,
@@ -77,19 +80,22 @@ pub(super) struct Run {
 }
 
 impl Run {
+    /// Returns the lane and offset of the first record.
+    pub(super) fn first(&self) -> (LaneId, Offset) {
+        (self.job.parts[0].lane, self.records[0].1.offset)
+    }
+
     fn new(job: Job<Record>, knobs: &Knobs, begun: Millis) -> Self {
-        let members = job.records.iter().map(|record| {
-            let JobRecord { offset, handle } = *record;
-            let twin = |other: &JobRecord<Record>| other.handle.id == handle.id;
-            BatchEntry {
-                intent: intent(handle.kind, job.task),
-                place: Some(Place { offset, acknowledged: job.acknowledged }),
-                key: job.records.iter().position(twin).filter(|_| is_keyed(handle.kind)),
-                order: ordered(knobs.order, handle.key)
-                    .and_then(|key| job.records.iter().position(|other| other.handle.key == Some(key))),
-                fingerprint: is_keyed(handle.kind).then_some(Fingerprint::new(handle.payload, None)),
-                version: None,
-            }
+        let records: Vec<_> = job.records().map(|(part, record)| (part, *record)).collect();
+        let first =
+            |is_like: &dyn Fn(&Record) -> bool| records.iter().position(|(_, other)| is_like(&other.handle));
+        let members = records.iter().map(|&(part, JobRecord { offset, handle })| BatchEntry {
+            intent: intent(handle.kind, job.task),
+            place: Some(Place { part, offset, acknowledged: job.parts[part].acknowledged }),
+            key: first(&|other| other.id == handle.id).filter(|_| is_keyed(handle.kind)),
+            order: ordered(knobs.order, handle.key).and_then(|key| first(&|other| other.key == Some(key))),
+            fingerprint: is_keyed(handle.kind).then_some(Fingerprint::new(handle.payload, None)),
+            version: None,
         });
         let members = members.collect();
         let machine = match knobs.handlers {
@@ -99,6 +105,7 @@ impl Run {
         };
         Self {
             job,
+            records,
             machine,
             begun,
             transaction: None,
@@ -169,8 +176,9 @@ impl Process {
     }
 
     /// Returns whether a job of the same sub-lane runs.
-    pub(super) fn runs_beside(&self, job: &Job<Record>) -> bool {
-        self.jobs.values().any(|run| (run.job.lane, run.job.sub_lane) == (job.lane, job.sub_lane))
+    pub(super) fn runs_beside(&self, part: &JobPart<Record>) -> bool {
+        let mut running = self.jobs.values().flat_map(|run| &run.job.parts);
+        running.any(|other| (other.lane, other.sub_lane) == (part.lane, part.sub_lane))
     }
 
     /// Opens a new epoch, and begins resolving the partition's start offset.

@@ -41,6 +41,8 @@ pub struct Report {
     pub released: u64,
     /// Jobs with more than one record.
     pub batches: u64,
+    /// Jobs with more than one partition.
+    pub shared: u64,
     /// Batches that failed.
     pub batches_failed: u64,
     /// Batches and turns that gave up waiting for a lock.
@@ -87,6 +89,7 @@ impl AddAssign for Report {
         self.blocked += other.blocked;
         self.released += other.released;
         self.batches += other.batches;
+        self.shared += other.shared;
         self.batches_failed += other.batches_failed;
         self.conflicts += other.conflicts;
         self.turns += other.turns;

@@ -109,9 +109,9 @@ impl World {
         for action in &actions {
             self.note(|_| format!("p{index} -> {action:?}"));
             if let Action::Start(job) = action
-                && self.processes[index].runs_beside(job)
+                && let Some(part) = job.parts.iter().find(|part| self.processes[index].runs_beside(part))
             {
-                let facts = format!("p{index} runs two jobs of track {} of {:?}", job.sub_lane, job.lane);
+                let facts = format!("p{index} runs two jobs of track {} of {:?}", part.sub_lane, part.lane);
                 return Err((Promise::OneJobPerTrack, facts));
             }
             self.report.reassignments += u64::from(matches!(action, Action::Reassign { .. }));

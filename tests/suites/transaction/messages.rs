@@ -65,7 +65,8 @@ impl<DB: Store> Assigned<DB> {
         task: Task,
     ) -> Result<Disposition, Failure> {
         let watermark = message.position().expect("it has a position").offset + 1;
-        let job = Job { coordination: None, attempt: 1, origin: Origin::Log(self.tracking(watermark)), task };
+        let job =
+            Job { coordination: None, attempt: 1, origin: Origin::Log(vec![self.tracking(watermark)]), task };
         run_alone(consumer, &Connections::of(&self.pool), message, &job, pending()).await
     }
 
@@ -89,7 +90,7 @@ impl<DB: Store> Assigned<DB> {
         let job = Job {
             coordination: None,
             attempt: 1,
-            origin: Origin::Log(self.tracking(watermark)),
+            origin: Origin::Log(vec![self.tracking(watermark)]),
             task: Task::Apply,
         };
         let messages: Vec<_> = messages.into_iter().collect();

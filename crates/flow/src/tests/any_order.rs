@@ -145,11 +145,12 @@ impl World {
 
     fn finish(&mut self, id: JobId, outcome: Outcome) {
         let job = self.running.remove(&id).unwrap();
-        if let Outcome::Done | Outcome::Skipped = outcome
-            && let Some(model) =
-                self.models.get_mut(&job.lane.tp).filter(|model| Epoch(model.epoch) == job.epoch)
-        {
-            model.done.extend(job.offsets().into_iter().map(|offset| (offset, true)));
+        for part in job.parts.iter().filter(|_| matches!(outcome, Outcome::Done | Outcome::Skipped)) {
+            if let Some(model) =
+                self.models.get_mut(&part.lane.tp).filter(|model| Epoch(model.epoch) == part.epoch)
+            {
+                model.done.extend(part.offsets().into_iter().map(|offset| (offset, true)));
+            }
         }
         self.shell.finish(id, outcome);
     }
@@ -160,17 +161,20 @@ impl World {
             match action {
                 Action::Start(job) => {
                     assert!(self.running.len() < 2, "more jobs than permits");
-                    let sub_lane = |job: &Job<i64>| (job.lane, job.sub_lane);
-                    assert!(
-                        self.running.values().all(|other| sub_lane(other) != sub_lane(&job)),
-                        "two of a track"
-                    );
-                    let offsets = job.offsets();
-                    assert!(!offsets.is_empty() && offsets.is_sorted(), "{job:?}");
-                    assert!(job.task == Task::Apply || offsets.len() == 1, "{job:?} parks several");
-                    let unfinished = self.unfinished(job.lane.tp, &offsets);
-                    assert!(job.watermark <= unfinished, "{job:?} claims to be past {unfinished}");
-                    assert!(!self.overtakes(job.lane.tp, &offsets), "{job:?} is before its turn");
+                    assert!(job.task == Task::Apply || job.records().count() == 1, "{job:?} parks several");
+                    assert!(job.records().count() <= self.shell.batch, "{job:?} exceeds its batch size");
+                    for part in &job.parts {
+                        let mut others = self.running.values().flat_map(|other| &other.parts);
+                        assert!(
+                            others.all(|other| (other.lane, other.sub_lane) != (part.lane, part.sub_lane)),
+                            "two of a sub-lane"
+                        );
+                        let offsets = part.offsets();
+                        assert!(!offsets.is_empty() && offsets.is_sorted(), "{job:?}");
+                        let unfinished = self.unfinished(part.lane.tp, &offsets);
+                        assert!(part.watermark <= unfinished, "{job:?} claims to be past {unfinished}");
+                        assert!(!self.overtakes(part.lane.tp, &offsets), "{job:?} is before its turn");
+                    }
                     self.running.insert(job.id, job);
                 }
                 Action::SaveProgress(saves) => {

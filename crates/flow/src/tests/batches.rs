@@ -208,7 +208,7 @@ fn steps(
         taken.push(machine.step());
         let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
         machine.answer(match machine.step() {
-            Step::Claim => StepResult::Claimed { found: found.to_vec(), row },
+            Step::Claim => StepResult::Claimed { found: found.to_vec(), rows: vec![row] },
             Step::Call(member) if Some(member) == fails => StepResult::Failed(AbortReason::Handler),
             Step::RollBack(abort_reason) => StepResult::Failed(abort_reason),
             _ => StepResult::Done,
@@ -237,7 +237,7 @@ const KNOWN: ClaimStatus = ClaimStatus {
 };
 
 fn member(offset: i64, intent: Intent, key: usize) -> BatchEntry {
-    let place = Place { offset: Offset(offset), acknowledged: NextOffset(0) };
+    let place = Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(0) };
     BatchEntry { intent, place: Some(place), key: Some(key), order: None, fingerprint: None, version: None }
 }
 
@@ -249,7 +249,8 @@ fn dispositions(machine: &TransactionMachine) -> Vec<Disposition> {
 fn messages_are_handled_in_order_between_one_claim_and_one_guard() {
     let members = vec![member(4, Intent::Apply, 0), member(7, Intent::Apply, 1)];
     let (taken, machine) = steps(members, &[NEW; 2], None);
-    let guard = Step::Guard { fresh: Some(Offset(4)) };
+    assert_eq!(machine.ceiling(0), Some(Offset(4)));
+    let guard = Step::Guard;
     let (begin, claim) = (Step::Begin(Task::Apply), Step::Claim);
     assert_eq!(taken, [begin, claim, Step::Call(0), Step::Call(1), guard, Step::Commit]);
     assert_eq!(dispositions(&machine), [Disposition::Applied; 2]);
@@ -267,7 +268,7 @@ fn of_two_messages_with_one_key_the_first_is_applied() {
 fn a_known_key_does_not_hold_the_guard_down() {
     let members = vec![member(0, Intent::Apply, 0), member(1, Intent::Apply, 1)];
     let (taken, machine) = steps(members, &[KNOWN, NEW], None);
-    assert!(taken.contains(&Step::Guard { fresh: Some(Offset(1)) }));
+    assert_eq!((taken.contains(&Step::Guard), machine.ceiling(0)), (true, Some(Offset(1))));
     assert_eq!(dispositions(&machine), [Disposition::Duplicate, Disposition::Applied]);
 }
 
@@ -301,9 +302,12 @@ fn a_rejected_message_among_others_is_not_given_up_with_them() {
     let mut machine = TransactionMachine::new(members);
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
     let rejected = StepResult::Failed(AbortReason::Rejected);
-    for answer in
-        [StepResult::Done, StepResult::Claimed { found: vec![NEW; 2], row }, rejected.clone(), rejected]
-    {
+    for answer in [
+        StepResult::Done,
+        StepResult::Claimed { found: vec![NEW; 2], rows: vec![row] },
+        rejected.clone(),
+        rejected,
+    ] {
         machine.answer(answer);
     }
     assert_eq!(machine.step(), Step::End(Err(AbortReason::Rejected)));
@@ -314,7 +318,7 @@ fn an_ended_transaction_is_listed_with_those_it_was_for() {
     let members = vec![member(0, Intent::Apply, 0), member(1, Intent::Apply, 1)];
     let mut machine = TransactionMachine::new(members);
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
-    let claimed = StepResult::Claimed { found: vec![NEW, KNOWN], row };
+    let claimed = StepResult::Claimed { found: vec![NEW, KNOWN], rows: vec![row] };
     for answer in
         [StepResult::Done, claimed, StepResult::Done, StepResult::Failed(AbortReason::TransactionEnded)]
     {
@@ -335,11 +339,11 @@ fn a_handler_that_takes_all_at_once_is_called_once_before_dead_letters_are_writt
         taken.push(machine.step());
         let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
         machine.answer(match machine.step() {
-            Step::Claim => StepResult::Claimed { found: vec![NEW, NEW, KNOWN, NEW], row },
+            Step::Claim => StepResult::Claimed { found: vec![NEW, NEW, KNOWN, NEW], rows: vec![row] },
             _ => StepResult::Done,
         });
     }
-    let guard = Step::Guard { fresh: Some(Offset(0)) };
+    let guard = Step::Guard;
     let (begin, claim) = (Step::Begin(Task::Apply), Step::Claim);
     assert_eq!(
         taken,
@@ -358,13 +362,13 @@ fn what_handlers_record_is_written_once_behind_all_of_them() {
         while !matches!(machine.step(), Step::End(_)) {
             taken.push(machine.step());
             machine.answer(match machine.step() {
-                Step::Claim => StepResult::Claimed { found: vec![found; 3], row },
+                Step::Claim => StepResult::Claimed { found: vec![found; 3], rows: vec![row] },
                 _ => StepResult::Done,
             });
         }
         taken
     };
-    let (begin, guard) = (Step::Begin(Task::Apply), Step::Guard { fresh: Some(Offset(0)) });
+    let (begin, guard) = (Step::Begin(Task::Apply), Step::Guard);
     assert_eq!(
         to_the_end(NEW),
         [
@@ -387,7 +391,7 @@ fn if_what_was_recorded_cannot_be_written_nothing_is_kept() {
     let ended = |abort_reason| {
         let mut machine = TransactionMachine::new(vec![member(0, Intent::Apply, 0)]).recorded();
         let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
-        let claimed = StepResult::Claimed { found: vec![NEW], row };
+        let claimed = StepResult::Claimed { found: vec![NEW], rows: vec![row] };
         for answer in [StepResult::Done, claimed, StepResult::Done, StepResult::Failed(abort_reason)] {
             machine.answer(answer);
         }

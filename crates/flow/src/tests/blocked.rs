@@ -15,7 +15,7 @@ const BLOCKED: ClaimStatus = ClaimStatus { blocked: true, ..NEW };
 /// Returns a message with a unique key that shares the ordering key of the message at index `order`.
 fn member(index: usize, intent: Intent, order: usize) -> BatchEntry {
     let offset = Offset(i64::try_from(index).expect("a small number"));
-    let place = Place { offset, acknowledged: NextOffset(0) };
+    let place = Place { part: 0, offset, acknowledged: NextOffset(0) };
     BatchEntry {
         intent,
         place: Some(place),
@@ -37,7 +37,7 @@ fn followed(
         machine.answer(match machine.step() {
             Step::End(end) => return (steps, end, machine.dispositions().collect()),
             Step::Begin(_) | Step::Commit => StepResult::Done,
-            Step::Claim => StepResult::Claimed { found: found.to_vec(), row },
+            Step::Claim => StepResult::Claimed { found: found.to_vec(), rows: vec![row] },
             Step::RollBack(abort_reason) => StepResult::Failed(abort_reason),
             step => {
                 steps.push(step);
@@ -47,13 +47,11 @@ fn followed(
     }
 }
 
-const GUARD: Step = Step::Guard { fresh: Some(Offset(0)) };
-
 #[test]
 fn a_message_whose_order_waits_is_parked_without_its_key() {
     let machine = TransactionMachine::new(vec![member(0, Intent::Apply, 0)]);
     let (steps, end, dispositions) = followed(machine, &[BLOCKED]);
-    assert_eq!(steps, [Step::ReleaseClaims, Step::Park(0), GUARD]);
+    assert_eq!(steps, [Step::ReleaseClaims, Step::Park(0), Step::Guard]);
     assert_eq!((end, dispositions), (Ok(()), vec![Parked]));
 }
 
@@ -69,11 +67,11 @@ fn what_follows_a_message_that_is_parked_waits_behind_it_and_other_orders_go_on(
     let (steps, end, found) = followed(TransactionMachine::new(members.clone()), &[NEW; 4]);
     assert_eq!(
         steps,
-        [Step::ReleaseClaims, Step::Park(0), Step::Call(1), Step::Park(2), Step::Call(3), GUARD]
+        [Step::ReleaseClaims, Step::Park(0), Step::Call(1), Step::Park(2), Step::Call(3), Step::Guard]
     );
     assert_eq!((end, &found), (Ok(()), &dispositions));
     let (steps, _, found) = followed(TransactionMachine::together(members), &[NEW; 4]);
-    assert_eq!(steps, [Step::ReleaseClaims, Step::CallTogether, Step::Park(0), Step::Park(2), GUARD]);
+    assert_eq!(steps, [Step::ReleaseClaims, Step::CallTogether, Step::Park(0), Step::Park(2), Step::Guard]);
     assert_eq!(found, dispositions);
 }
 
@@ -109,7 +107,7 @@ fn a_course_without_parking_gives_up_no_message_that_its_handler_rejects() {
     let mut machine = TransactionMachine::new(vec![member(0, Intent::Apply, 0)]).without_parking();
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
     machine.answer(StepResult::Done);
-    machine.answer(StepResult::Claimed { found: vec![NEW], row });
+    machine.answer(StepResult::Claimed { found: vec![NEW], rows: vec![row] });
     assert_eq!(machine.step(), Step::Call(0));
     machine.answer(StepResult::Failed(AbortReason::Rejected));
     assert_eq!(machine.step(), Step::RollBack(AbortReason::Rejected));

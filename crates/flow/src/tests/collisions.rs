@@ -20,7 +20,7 @@ const NEW: ClaimStatus = ClaimStatus { stamped: true, ..known(None) };
 
 /// Returns a message with this offset and fingerprint that shares the first message's key.
 fn member(offset: i64, fingerprint: i64) -> BatchEntry {
-    let place = Place { offset: Offset(offset), acknowledged: NextOffset(0) };
+    let place = Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(0) };
     let fingerprint = Some(Fingerprint::new(fingerprint, None));
     BatchEntry {
         intent: Intent::Apply,
@@ -45,10 +45,14 @@ fn claimed(
         machine.answer(match machine.step() {
             Step::End(end) => {
                 assert_eq!(end, Ok(()));
+                let writes = steps
+                    .iter()
+                    .any(|step| matches!(step, Step::Call(_) | Step::CallTogether | Step::Park(_)));
+                assert_eq!(machine.ceiling(0), writes.then_some(Offset(7)));
                 return (steps, machine.dispositions().collect());
             }
             Step::Begin(_) | Step::Commit => StepResult::Done,
-            Step::Claim => StepResult::Claimed { found: found.to_vec(), row },
+            Step::Claim => StepResult::Claimed { found: found.to_vec(), rows: vec![row] },
             step => {
                 steps.push(step);
                 StepResult::Done
@@ -57,19 +61,15 @@ fn claimed(
     }
 }
 
-fn guard(fresh: Option<i64>) -> Step {
-    Step::Guard { fresh: fresh.map(Offset) }
-}
-
 #[test]
 fn a_known_key_with_another_payload_is_parked_and_the_handler_not_called() {
     let collided = claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(Some(2))], 0);
-    assert_eq!(collided, (vec![Step::Park(0), guard(Some(7))], vec![Disposition::Parked]));
+    assert_eq!(collided, (vec![Step::Park(0), Step::Guard], vec![Disposition::Parked]));
 }
 
 #[test]
 fn a_known_key_with_the_same_payload_is_a_duplicate() {
-    let duplicate = (vec![guard(None)], vec![Disposition::Duplicate]);
+    let duplicate = (vec![Step::Guard], vec![Disposition::Duplicate]);
     assert_eq!(claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(Some(1))], 0), duplicate);
     // The key was stored without a fingerprint.
     assert_eq!(claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(None)], 0), duplicate);
@@ -82,24 +82,24 @@ fn a_known_key_with_the_same_payload_is_a_duplicate() {
 fn a_collision_that_is_to_be_skipped_is_told_apart_from_a_duplicate() {
     let machine = TransactionMachine::new(vec![member(7, 1)]).skipping_collisions();
     assert!(!machine.is_collision(0));
-    assert_eq!(claimed(machine, &[known(Some(2))], 0), (vec![guard(None)], vec![Disposition::Collision]));
+    assert_eq!(claimed(machine, &[known(Some(2))], 0), (vec![Step::Guard], vec![Disposition::Collision]));
 }
 
 #[test]
 fn what_was_dealt_with_before_does_not_collide() {
     let late = claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(Some(2))], 8);
-    assert_eq!(late, (vec![guard(None)], vec![Disposition::Duplicate]));
+    assert_eq!(late, (vec![Step::Guard], vec![Disposition::Duplicate]));
 }
 
 #[test]
 fn of_two_payloads_in_one_batch_the_first_is_applied_and_the_second_parked() {
     let members = || vec![member(7, 1), member(8, 2), member(9, 1)];
     let dispositions = vec![Disposition::Applied, Disposition::Parked, Disposition::Duplicate];
-    let steps = vec![Step::Call(0), Step::Park(1), guard(Some(7))];
+    let steps = vec![Step::Call(0), Step::Park(1), Step::Guard];
     assert_eq!(claimed(TransactionMachine::new(members()), &[NEW; 3], 0), (steps, dispositions.clone()));
-    let steps = vec![Step::CallTogether, Step::Park(1), guard(Some(7))];
+    let steps = vec![Step::CallTogether, Step::Park(1), Step::Guard];
     assert_eq!(claimed(TransactionMachine::together(members()), &[NEW; 3], 0), (steps, dispositions.clone()));
-    let steps = vec![Step::Call(0), Step::Park(1), Step::Write, guard(Some(7))];
+    let steps = vec![Step::Call(0), Step::Park(1), Step::Write, Step::Guard];
     assert_eq!(claimed(TransactionMachine::new(members()).recorded(), &[NEW; 3], 0), (steps, dispositions));
 }
 
@@ -110,7 +110,7 @@ fn a_collision_holds_the_guard_down() {
         &[known(Some(2)), known(Some(1))],
         0,
     );
-    assert_eq!(collided.0, [Step::Park(0), guard(Some(7))]);
+    assert_eq!(collided.0, [Step::Park(0), Step::Guard]);
 }
 
 #[test]
@@ -127,9 +127,9 @@ fn what_is_not_for_the_handler_needs_no_transaction() {
 fn an_event_older_than_what_is_remembered_is_parked_or_skipped_and_its_key_given_back() {
     let expired = ClaimStatus { expired: true, ..NEW };
     let parked = claimed(TransactionMachine::new(vec![member(7, 1)]), &[expired], 0);
-    assert_eq!(parked, (vec![Step::ReleaseClaims, Step::Park(0), guard(Some(7))], vec![Disposition::Parked]));
+    assert_eq!(parked, (vec![Step::ReleaseClaims, Step::Park(0), Step::Guard], vec![Disposition::Parked]));
     let skipped = claimed(TransactionMachine::new(vec![member(7, 1)]).skipping_expired(), &[expired], 0);
-    assert_eq!(skipped, (vec![Step::ReleaseClaims, guard(None)], vec![Disposition::Expired]));
+    assert_eq!(skipped, (vec![Step::ReleaseClaims, Step::Guard], vec![Disposition::Expired]));
 }
 
 #[test]

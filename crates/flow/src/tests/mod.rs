@@ -14,6 +14,7 @@ mod pressure;
 mod queues;
 mod relay;
 mod retries;
+mod sharing;
 mod stalls;
 mod sub_lanes;
 mod transactions;
@@ -45,7 +46,17 @@ struct Shell {
     lanes: usize,
 }
 
-impl Job<i64> {
+/// Most tests have one part per job.
+impl std::ops::Deref for Job<i64> {
+    type Target = JobPart<i64>;
+
+    fn deref(&self) -> &JobPart<i64> {
+        assert_eq!(self.parts.len(), 1, "the job is shared");
+        &self.parts[0]
+    }
+}
+
+impl JobPart<i64> {
     fn offsets(&self) -> Vec<i64> {
         self.records.iter().map(|record| record.offset.0).collect()
     }

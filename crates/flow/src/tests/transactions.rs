@@ -11,14 +11,14 @@ fn machine(intent: Intent) -> TransactionMachine {
 }
 
 fn member(offset: i64, intent: Intent, key: Option<usize>) -> BatchEntry {
-    let place = Place { offset: Offset(offset), acknowledged: NextOffset(0) };
+    let place = Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(0) };
     BatchEntry { intent, place: Some(place), key, order: None, fingerprint: None, version: None }
 }
 
 /// Returns a claim result in which all offsets below `passed` are already processed.
 fn claimed(found: &[ClaimStatus], passed: i64) -> StepResult {
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(passed), forgot: false });
-    StepResult::Claimed { found: found.to_vec(), row }
+    StepResult::Claimed { found: found.to_vec(), rows: vec![row] }
 }
 
 const NEW: ClaimStatus = ClaimStatus {
@@ -73,7 +73,7 @@ fn end(mut machine: TransactionMachine, answers: &[StepResult]) -> Vec<Dispositi
 #[test]
 fn handler_is_called_between_claim_and_guard() {
     assert_eq!(after_call(&[]), Step::Call(0));
-    assert_eq!(after_call(&[DONE]), Step::Guard { fresh: Some(Offset(7)) });
+    assert_eq!(after_call(&[DONE]), Step::Guard);
     assert_eq!(after_call(&[DONE, DONE]), Step::Commit);
     let answers = [DONE, claimed(&[NEW], 0), DONE, DONE, DONE];
     assert_eq!(end(machine(Intent::Apply), &answers), [Disposition::Applied]);
@@ -83,7 +83,7 @@ fn handler_is_called_between_claim_and_guard() {
 fn what_is_known_is_committed_without_the_handler() {
     for (found, disposition) in [(KNOWN, Disposition::Duplicate), (PARKED, Disposition::AlreadyParked)] {
         let answers = [DONE, claimed(&[found], 0), DONE, DONE];
-        assert_eq!(after(machine(Intent::Apply), &answers[..2]), Step::Guard { fresh: None });
+        assert_eq!(after(machine(Intent::Apply), &answers[..2]), Step::Guard);
         assert_eq!(end(machine(Intent::Apply), &answers), [disposition]);
     }
 }
@@ -132,7 +132,7 @@ fn parked_message_gives_its_key_back() {
 fn late_duplicate_gives_its_key_back() {
     let late = machine(Intent::Apply);
     assert_eq!(after(late.clone(), &[DONE, claimed(&[NEW], 8)]), Step::ReleaseClaims);
-    assert_eq!(after(late, &[DONE, claimed(&[NEW], 8), DONE]), Step::Guard { fresh: None });
+    assert_eq!(after(late, &[DONE, claimed(&[NEW], 8), DONE]), Step::Guard);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn transaction_ended_by_the_handler_is_listed_once_and_stops() {
 
 #[test]
 fn reset_or_restore_is_noticed_before_the_handler_is_called() {
-    let place = Place { offset: Offset(7), acknowledged: NextOffset(5) };
+    let place = Place { part: 0, offset: Offset(7), acknowledged: NextOffset(5) };
     let claim =
         |row| Claim { keyed: true, found: NEW, row, collides: false, blocked: false }.evaluate(Some(place));
     let row = |next| Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(5), forgot: false });
@@ -186,7 +186,7 @@ fn forgotten_key_is_a_late_duplicate_below_what_was_passed() {
     let row = Some(ClaimedRow { next: NextOffset(2), passed: NextOffset(8), forgot: false });
     let claim = Claim { keyed: true, found: NEW, row, collides: false, blocked: false };
     let evaluate =
-        |offset| claim.evaluate(Some(Place { offset: Offset(offset), acknowledged: NextOffset(2) }));
+        |offset| claim.evaluate(Some(Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(2) }));
     assert_eq!(evaluate(7), Ok(ClaimDecision::LateDuplicate));
     assert_eq!(evaluate(8), Ok(ClaimDecision::Fresh));
     let ahead = Claim {
@@ -196,7 +196,7 @@ fn forgotten_key_is_a_late_duplicate_below_what_was_passed() {
         collides: false,
         blocked: false,
     };
-    let place = Place { offset: Offset(9), acknowledged: NextOffset(2) };
+    let place = Place { part: 0, offset: Offset(9), acknowledged: NextOffset(2) };
     assert_eq!(ahead.evaluate(Some(place)), Ok(ClaimDecision::LateDuplicate), "or dealt with out of turn");
 }
 
@@ -236,7 +236,7 @@ proptest! {
             match step {
                 Step::Begin(_) => (claimed, guarded) = (false, false),
                 Step::Claim => claimed = matches!(answer, StepResult::Claimed { .. }),
-                Step::Guard { .. } => guarded = answer == StepResult::Done,
+                Step::Guard => guarded = answer == StepResult::Done,
                 Step::Commit => prop_assert!(claimed && guarded),
                 _ => {}
             }
@@ -260,7 +260,7 @@ fn what_is_stored_is_new_and_holds_up_nothing_of_its_order() {
     machine.answer(DONE);
     assert_eq!(machine.step(), Step::Park(1));
     let left = after(machine.clone(), &[DONE]);
-    assert!(matches!(left, Step::Guard { fresh: Some(Offset(7)) }), "{left:?}");
+    assert_eq!((left, machine.ceiling(0)), (Step::Guard, Some(Offset(7))));
     let dispositions: Vec<_> = machine.dispositions().collect();
     assert_eq!(dispositions, [Disposition::Stored, Disposition::Stored, Disposition::Duplicate]);
 }

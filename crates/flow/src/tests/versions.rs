@@ -28,7 +28,11 @@ fn run_one(versions: Versions, number: i64, last: Option<i64>, known: bool) -> D
 fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bool) -> Vec<Disposition> {
     let member = |(index, number): (usize, &i64)| BatchEntry {
         intent: Intent::Apply,
-        place: Some(Place { offset: Offset(i64::try_from(index).unwrap()), acknowledged: NextOffset(0) }),
+        place: Some(Place {
+            part: 0,
+            offset: Offset(i64::try_from(index).unwrap()),
+            acknowledged: NextOffset(0),
+        }),
         key: Some(index),
         order: None,
         fingerprint: None,
@@ -48,7 +52,9 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
     loop {
         match machine.step() {
-            Step::Claim => machine.answer(StepResult::Claimed { found: vec![found; numbers.len()], row }),
+            Step::Claim => {
+                machine.answer(StepResult::Claimed { found: vec![found; numbers.len()], rows: vec![row] })
+            }
             Step::End(result) => {
                 assert_eq!(result, Ok(()));
                 return machine.dispositions().collect();

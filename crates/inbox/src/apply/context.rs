@@ -2,10 +2,10 @@ use super::Job;
 use super::read::DecodedMessage;
 use crate::store::effects::PendingOutput;
 use crate::store::leases::Lease;
-use crate::store::progress::{TrackedPartition, Tracking};
+use crate::store::progress::TrackedPartition;
 use crate::store::{ClaimItem, ClaimRequest, Connections, Store};
 use handstamp_core::message::Message;
-use handstamp_flow::{Intent, NextOffset, Offset, Place, RetrySchedule};
+use handstamp_flow::{Coordination, Intent, NextOffset, Offset, Place, RetrySchedule};
 
 /// The context shared by all messages in a batch.
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
@@ -31,29 +31,26 @@ pub(super) struct BatchContext<'a, DB: Store> {
 impl<'a, DB: Store> BatchContext<'a, DB> {
     /// Returns a message's partition and offset, if progress is tracked.
     pub(super) fn position(&self, message: &Message) -> Option<(&'a TrackedPartition, i64)> {
-        Some((&self.tracking()?.partition, message.position()?.offset))
+        let Place { part, offset, .. } = self.place(message)?;
+        Some((&self.job.partitions()[part].partition, offset.0))
     }
 
     /// Returns a message's position for the transaction machine.
     pub(super) fn place(&self, message: &Message) -> Option<Place> {
-        let (_, offset) = self.position(message)?;
-        Some(Place { offset: Offset(offset), acknowledged: self.acknowledged() })
-    }
-
-    /// Returns a lower bound for the progress row's `next`. A smaller value means that the database lost commits.
-    pub(super) fn acknowledged(&self) -> NextOffset {
-        NextOffset(self.tracking().map_or(0, |tracking| tracking.acknowledged))
-    }
-
-    fn tracking(&self) -> Option<&'a Tracking> {
-        self.job.tracking()
+        let (position, partitions) = (message.position()?, self.job.partitions());
+        let part =
+            partitions.iter().position(|tracking| tracking.partition.partition == position.partition)?;
+        Some(Place {
+            part,
+            offset: Offset(position.offset),
+            acknowledged: NextOffset(partitions[part].acknowledged),
+        })
     }
 
     pub(super) fn claimed<'r>(&self, decoded: &'r DecodedMessage<'_>) -> ClaimItem<'r> {
-        let offset = self.position(decoded.message).map(|(_, offset)| offset);
         ClaimItem {
             key: decoded.stored.as_deref(),
-            offset,
+            place: self.place(decoded.message),
             order_key: decoded.order_key.as_ref().or(decoded.unit_key.as_ref()).map(<[u8; 16]>::as_slice),
             fingerprint: decoded.fingerprint,
             event_time: decoded.prunable_time(),
@@ -66,11 +63,14 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
         ClaimRequest {
             consumer: self.consumer,
             definition: self.key_definition,
-            partition: self.tracking().map(|tracking| &*tracking.partition),
+            partitions: self.job.partitions(),
             by_day: self.by_day,
             expects_new: self.expects_new,
             only_looks: self.only_stores,
-            relied: self.tracking().map(|tracking| &tracking.ahead.relied),
+            starts_batch: self.job.coordination != Some(Coordination::TakeTurn)
+                && !self.only_stores
+                && messages.len() > 1
+                && messages.iter().all(|message| message.entity.is_none() && message.event_time.is_none()),
             start: self.start,
             messages,
         }

@@ -21,13 +21,13 @@ use crate::store::footprint::Footprint;
 use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE};
 use crate::store::role::{INSUFFICIENT_PRIVILEGE, Role};
 use crate::store::versions::{self, Reached};
-use crate::store::{Begin, Connections, Guard, Inbox, Store};
+use crate::store::{Begin, Connections, Guard, GuardedPartition, Inbox, Store};
 use handstamp_core::key::{EventTime, Key};
 use handstamp_core::message::{Message, Span};
 use handstamp_core::version::{Stated, VersionGuard};
 use handstamp_flow::{
-    self as flow, AbortReason, BatchEntry, Coordination, Offset, OnFailure, Step, StepResult,
-    TransactionMachine, Version,
+    self as flow, AbortReason, BatchEntry, Coordination, OnFailure, Step, StepResult, TransactionMachine,
+    Version,
 };
 
 /// Runs a job's messages. Returns `None` if the consumer is not registered.
@@ -144,7 +144,7 @@ async fn execute_once<DB: Store>(
         times: Times::default(),
         footprint: None,
         restores_role: CHANGES_ROLE.contains(spec.type_id),
-        monitor: BatchMonitor::new(job, messages.len(), handler.checked_calls.as_ref()),
+        monitor: BatchMonitor::new(job, messages.len(), handler),
     };
     executor.execute(machine).await
 }
@@ -293,7 +293,7 @@ impl<DB: Store> Executor<'_, DB> {
                     .await
                     .unwrap_or_else(|failure| self.failed(failure)),
                 Step::Park(member) => self.park(machine, member, consumer, &mut inbox).await,
-                Step::Guard { fresh } => self.guard(machine, consumer, fresh, &mut inbox).await,
+                Step::Guard => self.guard(machine, consumer, &mut inbox).await,
                 Step::Commit => {
                     let begun = Instant::now();
                     let committed = inbox.commit().await;
@@ -363,7 +363,7 @@ impl<DB: Store> Executor<'_, DB> {
         if self.restores_role {
             inbox.save_role().await?;
         }
-        machine.answer(StepResult::Claimed { found: claim.found, row: claim.row });
+        machine.answer(StepResult::Claimed { found: claim.found, rows: claim.rows.clone() });
         if let Step::RollBack(abort_reason) = machine.step() {
             self.failure = Some(match machine.given_up() {
                 Some(member) if abort_reason == AbortReason::Unreadable => self.unreadable(machine, member),
@@ -371,7 +371,7 @@ impl<DB: Store> Executor<'_, DB> {
                     let gap = (0..self.batch.len()).find_map(|member| self.gap(machine, member));
                     gap.map_or_else(cancelled, |gap| Failure::new(FailureKind::Cancelled, gap.returned()))
                 }
-                _ => inbox.refused(abort_reason, claim.row, self.run.acknowledged()),
+                _ => inbox.refused(self.run.job.partitions(), &claim.rows),
             });
         }
         Ok(Some(consumer))
@@ -567,15 +567,15 @@ impl<DB: Store> Executor<'_, DB> {
         &mut self,
         machine: &TransactionMachine,
         consumer: ConsumerId,
-        fresh: Option<Offset>,
         inbox: &mut Inbox<DB>,
     ) -> StepResult {
-        let applied = self.batch.iter().enumerate().filter(|(member, _)| machine.is_handled(*member));
-        let applied = applied.filter_map(|(_, decoded)| self.run.position(decoded.message));
-        let applied: Vec<_> = applied.map(|(_, offset)| offset).collect();
-        if let Err(failure) = self.monitor.inspect(inbox, true).await {
-            return self.failed(failure);
-        }
+        let partitions = self.guarded_partitions(machine);
+        // The guard runs under the worker's role, so it cannot see whether the handler has changed its own.
+        let checks_state =
+            match self.monitor.before_guard(inbox, !partitions.is_empty() && !self.restores_role).await {
+                Ok(checks_state) => checks_state,
+                Err(failure) => return self.failed(failure),
+            };
         if let Some(footprint) = self.footprint.take().filter(|_| self.monitor.has_entered) {
             self.handler.footprint.finish::<DB>(inbox.transaction().connection(), footprint).await;
         }
@@ -587,14 +587,9 @@ impl<DB: Store> Executor<'_, DB> {
         {
             return self.failed(failure);
         }
-        let mut tracking = self.run.job.tracking().cloned();
-        if let Some(tracking) = &mut tracking {
-            machine.exclude_postponed(&mut tracking.watermark, &mut tracking.ahead);
-        }
-        let ceiling = fresh.map_or(i64::MAX, |offset| offset.0);
         let begun = Instant::now();
-        let mut guarded =
-            inbox.guard(&Guard { consumer, tracking: tracking.as_ref(), ceiling, applied: &applied }).await;
+        let mut guarded = inbox.guard(&Guard { consumer, partitions: &partitions, checks_state }).await;
+        self.monitor.report.left_state = inbox.left_state;
         self.times.commit += begun.elapsed();
         if let (Ok(()), Some(letter)) = (&guarded, self.run.job.letter()) {
             let outcome = match machine.dispositions().next() {
@@ -605,6 +600,18 @@ impl<DB: Store> Executor<'_, DB> {
             guarded = park::close(inbox.transaction(), letter, outcome).await;
         }
         self.answer(guarded)
+    }
+
+    /// Returns the progress to write, in partition order, so that transactions cannot deadlock over the rows.
+    fn guarded_partitions(&self, machine: &TransactionMachine) -> Vec<GuardedPartition> {
+        let partitions = self.run.job.partitions().iter().cloned().enumerate().map(|(part, mut tracking)| {
+            machine.exclude_postponed(part, &mut tracking.watermark, &mut tracking.ahead);
+            let ceiling = machine.ceiling(part).map_or(i64::MAX, |offset| offset.0);
+            GuardedPartition { tracking, ceiling, applied: machine.applied(part) }
+        });
+        let mut partitions: Vec<_> = partitions.collect();
+        partitions.sort_by_key(|guarded| guarded.tracking.partition.partition);
+        partitions
     }
 
     /// Returns the version that each entity reaches in this batch.

@@ -1,9 +1,10 @@
 //! A handler's state in one process.
 
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use super::ingest::IngestGate;
+use super::sharing::COUNT_INTERVAL;
 use super::spec::Invoke;
 use super::{HandlerSpec, UnusableValue};
 use crate::handler::{Format, KeySource, Options};
@@ -28,6 +29,8 @@ pub(super) struct HandlerInstance<DB: Store> {
     pub(super) ingest: Arc<IngestGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
+    /// How many messages were batched since a count found no subtransactions.
+    pub(super) uncounted: AtomicUsize,
     /// Collects what the handler writes, for `testing::torture`.
     pub(super) footprint: FootprintRecorder,
 }
@@ -47,6 +50,7 @@ impl<DB: Store> HandlerInstance<DB> {
             ingest: Arc::new(IngestGate::new()),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
+            uncounted: AtomicUsize::new(COUNT_INTERVAL),
             spec,
             code,
         }

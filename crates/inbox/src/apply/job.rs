@@ -11,7 +11,7 @@ use crate::store::progress::Tracking;
 use handstamp_core::key::Key;
 use handstamp_flow::{AbortReason, Cause, Coordination, Disposition, JobReport, Millis, Outcome};
 
-/// One attempt to process a message, or a batch from one partition, in a single transaction.
+/// One attempt to process a message or a batch in a single transaction.
 #[derive(Clone, Debug)]
 pub struct Job {
     /// The attempt number, starting at 1.
@@ -27,8 +27,8 @@ pub struct Job {
 /// Where a job's messages come from.
 #[derive(Clone, Debug)]
 pub enum Origin {
-    /// A Kafka partition, whose progress row the transaction advances.
-    Log(Tracking),
+    /// One or more partitions of a Kafka topic, whose progress rows the transaction advances.
+    Log(Vec<Tracking>),
     /// A queue.
     Queue(QueueOrigin),
     /// A call to `apply`, or a webhook. The caller retries, and no worker need be running.
@@ -114,9 +114,9 @@ impl Job {
         matches!(self.task, Task::Store { .. }) || (spec.options.workers.is_some() && self.origin.is_broker())
     }
 
-    /// Returns the progress to write, if the messages come from a log.
-    pub(super) fn tracking(&self) -> Option<&Tracking> {
-        if let Origin::Log(tracking) = &self.origin { Some(tracking) } else { None }
+    /// Returns the progress to write for each partition. Empty unless the messages come from a log.
+    pub(super) fn partitions(&self) -> &[Tracking] {
+        if let Origin::Log(partitions) = &self.origin { partitions } else { &[] }
     }
 
     /// Creates the job for a direct call: attempt 1, without progress tracking.

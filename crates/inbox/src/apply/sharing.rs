@@ -1,25 +1,32 @@
 //! The precautions of a transaction that several messages share.
 
 use std::any::TypeId;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use tokio::time::Instant;
 
+use super::instance::HandlerInstance;
 use super::learned::UNOBSERVED;
 use super::{Job, SharingReport};
-use crate::failure::{Failure, FailureKind};
-use crate::store::{Inbox, Store};
+use crate::failure::Failure;
+use crate::store::{GuardFailure, Inbox, Store};
 use handstamp_flow::{Coordination, StepResult};
 
 /// How many of a handler's first batched calls are each followed by a check. Later batches are checked at their end,
 /// which misses a setting that a later message happens to set back.
 const CHECKED_CALLS: u32 = 100;
 
+/// A handler's subtransactions are counted once per this many batched messages, and in every batch while it has any.
+pub(super) const COUNT_INTERVAL: usize = 256;
+
 /// Watches a transaction from its first handler statement to its guard.
 pub(super) struct BatchMonitor<'a> {
     pub(super) report: SharingReport,
     coordination: Option<Coordination>,
-    is_batch: bool,
+    messages: usize,
+    /// See [`HandlerInstance::uncounted`].
+    uncounted: &'a AtomicUsize,
+    guard_inspects: bool,
     pub(super) has_entered: bool,
     /// Counts the handler's checked calls. `None` if it may leave state, as one that takes a whole batch may.
     checked_calls: Option<&'a AtomicU32>,
@@ -28,15 +35,21 @@ pub(super) struct BatchMonitor<'a> {
 }
 
 impl<'a> BatchMonitor<'a> {
-    pub(super) fn new(job: &Job, messages: usize, checked_calls: Option<&'a AtomicU32>) -> Self {
+    pub(super) fn new<DB: Store>(job: &Job, messages: usize, handler: &'a HandlerInstance<DB>) -> Self {
         Self {
             report: SharingReport::default(),
             coordination: job.coordination,
-            is_batch: messages > 1,
+            messages,
+            uncounted: &handler.uncounted,
+            guard_inspects: false,
             has_entered: false,
-            checked_calls: checked_calls.filter(|_| messages > 1),
+            checked_calls: handler.checked_calls.as_ref().filter(|_| messages > 1),
             deadline: None,
         }
+    }
+
+    fn is_batch(&self) -> bool {
+        self.messages > 1
     }
 
     /// Prepares the transaction for its first handler statement. Later calls do nothing.
@@ -53,10 +66,11 @@ impl<'a> BatchMonitor<'a> {
             inbox.take_turn().await?;
             self.report.turn_wait = Some(started.elapsed());
         }
-        if self.is_batch {
-            let budget = inbox.enter_batch().await?;
+        if self.is_batch() {
+            let start = inbox.enter_batch().await?;
+            (self.report.saw_fallback, self.guard_inspects) = (start.saw_fallback, start.guard_inspects);
             // Only a scheduler can run postponed messages later.
-            self.deadline = self.coordination.and(Instant::now().checked_add(budget));
+            self.deadline = self.coordination.and(Instant::now().checked_add(start.budget));
         } else if UNOBSERVED.contains(handler) {
             inbox.lift_lock_timeout().await?;
         }
@@ -78,24 +92,37 @@ impl<'a> BatchMonitor<'a> {
         Ok(if is_overdue && is_open { StepResult::Overdue } else { StepResult::Done })
     }
 
-    /// Checks a batch's transaction, and returns whether it is still open. The guard reports one that is not.
-    pub(super) async fn inspect<DB: Store>(
+    /// Inspects a batch after its last call, unless the guard can do all that is due in its own round trip. Returns
+    /// whether the guard must look for transaction-scoped state.
+    pub(super) async fn before_guard<DB: Store>(
         &mut self,
         inbox: &mut Inbox<DB>,
-        is_last: bool,
+        can_delegate: bool,
     ) -> Result<bool, Failure> {
-        if !(self.is_batch && self.has_entered) {
+        if !(self.is_batch() && self.has_entered) {
+            return Ok(false);
+        }
+        let uncounted = self.uncounted.fetch_add(self.messages, Ordering::Relaxed) + self.messages;
+        if can_delegate && self.guard_inspects && uncounted < COUNT_INTERVAL {
+            return Ok(self.checked_calls.is_some());
+        }
+        self.inspect(inbox, true).await?;
+        let has_any = self.report.subtransactions.is_some_and(|count| count > 0);
+        self.uncounted.store(if has_any { COUNT_INTERVAL } else { 0 }, Ordering::Relaxed);
+        Ok(false)
+    }
+
+    /// Checks a batch's transaction, and returns whether it is still open. The guard reports one that is not.
+    async fn inspect<DB: Store>(&mut self, inbox: &mut Inbox<DB>, is_last: bool) -> Result<bool, Failure> {
+        if !(self.is_batch() && self.has_entered) {
             return Ok(true);
         }
         let inspection = inbox.inspect_batch(is_last).await?;
         self.report.subtransactions = inspection.subtransactions;
-        self.report.saw_fallback = inspection.saw_fallback;
         self.report.left_state =
             inspection.changed.filter(|_| self.checked_calls.is_some() && !inspection.ended);
         match self.report.left_state {
-            Some(state) => {
-                Err(Failure::new(FailureKind::Cancelled, format!("the handler changed {state} in a batch")))
-            }
+            Some(state) => Err(inbox.broken(GuardFailure::LeftState(state))),
             None => Ok(!inspection.ended),
         }
     }
@@ -104,7 +131,7 @@ impl<'a> BatchMonitor<'a> {
     pub(super) fn failed(&self, failure: &Failure) -> SharingReport {
         // A claim has the normal `lock_timeout`, and exceeds it behind a frozen worker whatever the batch size.
         let is_blocked_claim = !self.has_entered && failure.sqlstate().as_deref() == Some("55P03");
-        let competes = self.is_batch || self.coordination == Some(Coordination::TakeTurn);
+        let competes = self.is_batch() || self.coordination == Some(Coordination::TakeTurn);
         SharingReport { conflict: competes && failure.is_conflict() && !is_blocked_claim, ..self.report }
     }
 }

@@ -5,8 +5,7 @@ use sqlx::{Database, Pool};
 
 use super::consumer::ConsumerId;
 use super::tracking::Tracking;
-use handstamp_core::partition::TrackedPartition;
-use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Offsets};
+use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
 
 /// The isolation level of a handler's transactions on PostgreSQL. SQLite is always serializable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,23 +37,23 @@ impl From<Duration> for Begin {
     }
 }
 
-/// A request to claim the keys of messages from one partition.
+/// A request to claim the keys of a job's messages.
 #[derive(Clone, Copy, Debug)]
 pub struct ClaimRequest<'a> {
     /// The consumer's name.
     pub consumer: &'a str,
     /// The consumer's key definition. It is part of the lookup, so a worker with a different one cannot claim.
     pub definition: &'a str,
-    /// The partition, if progress is tracked.
-    pub partition: Option<&'a TrackedPartition>,
+    /// The messages' partitions, all of one topic. Empty if progress is not tracked.
+    pub partitions: &'a [Tracking],
     /// Whether the consumer uses daily tables.
     pub by_day: bool,
     /// Whether the claim may fail with a unique violation if a key is not new.
     pub expects_new: bool,
     /// Whether the keys are only looked up, because no message is applied. That waits for no running handler.
     pub only_looks: bool,
-    /// Acknowledged out-of-order offsets that the progress row must still cover.
-    pub relied: Option<&'a Offsets>,
+    /// Whether a batch's handler calls follow, with no statement in between that needs the normal lock timeout.
+    pub starts_batch: bool,
     /// The initial version of an entity with no applied events.
     pub start: Option<i64>,
     /// The messages.
@@ -66,8 +65,8 @@ pub struct ClaimRequest<'a> {
 pub struct ClaimItem<'a> {
     /// The stored form of the key, or `None` to read the message's status without claiming.
     pub key: Option<&'a [u8]>,
-    /// The message's offset.
-    pub offset: Option<i64>,
+    /// The message's position in [`ClaimRequest::partitions`].
+    pub place: Option<Place>,
     /// The order key, if the message must wait behind a dead letter with the same one.
     pub order_key: Option<&'a [u8]>,
     /// The payload hash to compare with the stored one if the key already exists.
@@ -102,8 +101,8 @@ pub struct Claim {
     pub found: Vec<ClaimStatus>,
     /// The age of each message's key, if it existed before this claim and is still stored.
     pub ages: Vec<Option<Duration>>,
-    /// The partition's progress row, if its cluster, topic id and incarnation match.
-    pub row: Option<ClaimedRow>,
+    /// Each partition's progress row, if its cluster, topic id and incarnation match.
+    pub rows: Vec<Option<ClaimedRow>>,
     /// Whether the transaction reads from one snapshot, and so fails if another updates the same progress row.
     pub uses_snapshot: bool,
 }
@@ -113,13 +112,22 @@ pub struct Claim {
 pub struct Guard<'a> {
     /// The consumer that claimed.
     pub consumer: ConsumerId,
-    /// The progress to write, if it is tracked.
-    pub tracking: Option<&'a Tracking>,
+    /// The progress to write, in partition order. Empty if it is not tracked.
+    pub partitions: &'a [GuardedPartition],
+    /// Whether a batch must have left no transaction-scoped state.
+    pub checks_state: bool,
+}
+
+/// One partition of a [`Guard`].
+#[derive(Clone, Debug)]
+pub struct GuardedPartition {
+    /// The progress to write.
+    pub tracking: Tracking,
     /// The lowest offset that this transaction applies or parks. If `passed` is above it, another worker has processed
     /// one of these messages since the claim.
     pub ceiling: i64,
     /// The offsets that this transaction applies. They detect the same race for offsets above `passed`.
-    pub applied: &'a [i64],
+    pub applied: Offsets,
 }
 
 /// The result of a guard.
@@ -145,6 +153,8 @@ pub enum GuardFailure {
     WentBack {
         /// The stored watermark.
         stored: i64,
+        /// The watermark that had been committed.
+        acknowledged: i64,
     },
     /// Committed out-of-order offsets above the watermark are missing from the row.
     Forgot {
@@ -155,6 +165,21 @@ pub enum GuardFailure {
     Superseded,
     /// Another worker has processed the message.
     Overtaken,
+    /// The batch has changed this transaction-scoped state.
+    LeftState(&'static str),
+}
+
+impl GuardFailure {
+    /// Returns what is wrong with a progress row, unless it has all that the worker expects.
+    pub(crate) fn of_row(tracking: &Tracking, row: Option<ClaimedRow>) -> Option<Self> {
+        let Some(ClaimedRow { next: NextOffset(stored), forgot, .. }) = row else {
+            return Some(Self::Superseded);
+        };
+        if stored < tracking.acknowledged {
+            return Some(Self::WentBack { stored, acknowledged: tracking.acknowledged });
+        }
+        forgot.then_some(Self::Forgot { stored })
+    }
 }
 
 /// What the server does for a transaction whose connection is silent.

@@ -61,7 +61,7 @@ mod sqlite;
 pub use access::Access;
 pub use claim::Isolation;
 pub use claim::Tables;
-pub(crate) use claim::{Begin, ClaimItem, ClaimRequest, Guard};
+pub(crate) use claim::{Begin, ClaimItem, ClaimRequest, Guard, GuardFailure, GuardedPartition};
 pub use connections::Connections;
 pub use dialect::Store;
 pub use open::Inbox;

@@ -12,6 +12,7 @@ use super::effects::PendingOutput;
 use super::leases::Lease;
 use super::link::Link;
 use super::role::Role;
+use super::tracking::Tracking;
 use super::transaction::{Transaction, within};
 use super::versions::{self, Reached};
 use super::{Connections, Store, outbox, outgoing};
@@ -19,7 +20,7 @@ use crate::failure::{Class, Failure, FailureKind, LockConflict, describe, sqlsta
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
 use handstamp_core::record::Record;
-use handstamp_flow::{AbortReason, ClaimedRow, Interruption, NextOffset, Versions};
+use handstamp_flow::{ClaimedRow, Interruption, Versions};
 
 /// The timeout for checking whether a failed handler ended its transaction. The rollback that follows has its own
 /// timeout, and a shutdown may wait for both.
@@ -50,6 +51,8 @@ pub struct Inbox<DB: Store> {
     published: u32,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
     pub(crate) was_denied: bool,
+    /// The transaction-scoped state that the guard refused.
+    pub(crate) left_state: Option<&'static str>,
 }
 
 impl<DB: Store> Inbox<DB> {
@@ -230,6 +233,7 @@ impl<DB: Store> Inbox<DB> {
             effects,
             published: 0,
             was_denied: false,
+            left_state: None,
         })
     }
 
@@ -337,21 +341,11 @@ impl<DB: Store> Inbox<DB> {
         Ok(())
     }
 
-    /// Builds the failure for a claim whose progress row no longer matches the partition's assignment.
-    pub(crate) fn refused(
-        &self,
-        abort_reason: AbortReason,
-        row: Option<ClaimedRow>,
-        acknowledged: NextOffset,
-    ) -> Failure {
-        let broken = match (abort_reason, row) {
-            (AbortReason::WentBack, Some(row)) if row.next >= acknowledged => {
-                GuardFailure::Forgot { stored: row.next.0 }
-            }
-            (AbortReason::WentBack, Some(row)) => GuardFailure::WentBack { stored: row.next.0 },
-            _ => GuardFailure::Superseded,
-        };
-        self.broken(broken, acknowledged.0)
+    /// Builds the failure for a claim that found a progress row that no longer matches the partition's assignment.
+    pub(crate) fn refused(&self, partitions: &[Tracking], rows: &[Option<ClaimedRow>]) -> Failure {
+        let broken =
+            partitions.iter().zip(rows).find_map(|(tracking, row)| GuardFailure::of_row(tracking, *row));
+        self.broken(broken.unwrap_or(GuardFailure::Superseded))
     }
 
     /// Sets the message for the next handler call.
@@ -436,7 +430,7 @@ impl<DB: Store> Inbox<DB> {
             }
         };
         match (ended, activity) {
-            (Ok(true), _) => self.broken(GuardFailure::Ended { committed: None }, 0),
+            (Ok(true), _) => self.broken(GuardFailure::Ended { committed: None }),
             (_, Activity::LockWait) => {
                 Failure::new(FailureKind::Environment, LockConflict(Interruption::LockWait))
             }
@@ -471,7 +465,6 @@ impl<DB: Store> Inbox<DB> {
         if self.transaction.depth().await > 1 {
             return Err(self.forgotten());
         }
-        let acknowledged = guard.tracking.map_or(0, |tracking| tracking.acknowledged);
         if self.transaction.guard(guard).await.map_err(|error| self.guard_failed(error))? {
             return Ok(());
         }
@@ -479,7 +472,10 @@ impl<DB: Store> Inbox<DB> {
         let broken = within(DB::STATEMENT_TIMEOUT, DB::diagnose(connection, mark, guard))
             .await
             .map_err(|error| Failure::environment("diagnosing a guard failure", error))?;
-        Err(self.broken(broken, acknowledged))
+        if let GuardFailure::LeftState(state) = broken {
+            self.left_state = Some(state);
+        }
+        Err(self.broken(broken))
     }
 
     pub(crate) fn transaction(&mut self) -> &mut Transaction<DB> {
@@ -543,7 +539,7 @@ impl<DB: Store> Inbox<DB> {
         }
     }
 
-    fn broken(&self, broken: GuardFailure, acknowledged: i64) -> Failure {
+    pub(crate) fn broken(&self, broken: GuardFailure) -> Failure {
         let consumer = self.consumer;
         match broken {
             GuardFailure::Ended { committed } => {
@@ -559,7 +555,10 @@ impl<DB: Store> Inbox<DB> {
                 );
                 Failure::new(FailureKind::TransactionEnded, text)
             }
-            GuardFailure::WentBack { stored } => {
+            GuardFailure::LeftState(state) => {
+                Failure::new(FailureKind::Cancelled, format!("the handler changed {state} in a batch"))
+            }
+            GuardFailure::WentBack { stored, acknowledged } => {
                 let text = format!(
                     "the database lost commits in a restore or failover: the progress of `{consumer}` is \
                      {stored}, but {acknowledged} had been committed; the partition restarts from the \

@@ -63,6 +63,11 @@ pub(super) fn sql(statement: &'static str) -> SqlStr {
     AssertSqlSafe(here(statement)).into_sql_str()
 }
 
+/// Returns a statement that was assembled from constants, in the configured schema.
+pub(super) fn in_schema(statement: String) -> SqlStr {
+    AssertSqlSafe(if *SCHEMA == DEFAULT { statement } else { here(&statement).into_owned() }).into_sql_str()
+}
+
 /// Like [`sqlx::query`], in the configured schema.
 pub(super) fn query<'q>(statement: &'static str) -> Query<'q, Postgres, PgArguments> {
     sqlx::query(sql(statement))

@@ -8,6 +8,17 @@ use super::transaction::within;
 use super::{Inbox, Store};
 use crate::failure::{Class, Failure, FailureKind, sqlstate};
 
+/// What a batch learns before its first handler statement.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchStart {
+    /// How long it may keep calling handlers.
+    pub budget: Duration,
+    /// Whether a peer has fallen back to single messages.
+    pub saw_fallback: bool,
+    /// Whether a guard with progress can replace the last inspection, because no trigger runs at COMMIT.
+    pub guard_inspects: bool,
+}
+
 /// The state of a batch's transaction after a handler call.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Inspection {
@@ -15,8 +26,6 @@ pub struct Inspection {
     pub ended: bool,
     /// Transaction-scoped state that the handler changed.
     pub changed: Option<&'static str>,
-    /// Whether a peer has fallen back to single messages.
-    pub saw_fallback: bool,
     /// How many subtransactions have written, if the server tells.
     pub subtransactions: Option<u32>,
 }
@@ -38,19 +47,19 @@ pub trait SharingStore: ClaimStore {
         async { Ok(()) }
     }
 
-    /// Makes the transaction yield quickly in a lock conflict. Returns how long it may keep calling handlers.
+    /// Makes the transaction yield quickly in a lock conflict.
     fn enter_batch(
         _connection: &mut Self::Connection,
         _mark: &mut Self::Mark,
-    ) -> impl Future<Output = sqlx::Result<Duration>> + Send {
-        async { Ok(Duration::MAX) }
+        _consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<BatchStart>> + Send {
+        async { Ok(BatchStart { budget: Duration::MAX, saw_fallback: false, guard_inspects: true }) }
     }
 
     /// Compares the transaction with its state at [`Self::enter_batch`]. The last inspection also runs deferred triggers.
     fn inspect_batch(
         _connection: &mut Self::Connection,
         _mark: &Self::Mark,
-        _consumer: &str,
         _is_last: bool,
     ) -> impl Future<Output = sqlx::Result<Inspection>> + Send {
         async { Ok(Inspection::default()) }
@@ -65,20 +74,21 @@ impl<DB: Store> Inbox<DB> {
             .map_err(|error| Failure::environment("waiting for the consumer's batch lock", error))
     }
 
-    pub(crate) async fn enter_batch(&mut self) -> Result<Duration, Failure> {
+    pub(crate) async fn enter_batch(&mut self) -> Result<BatchStart, Failure> {
+        let consumer = self.consumer;
         let (connection, mark) = self.transaction().parts();
-        within(DB::STATEMENT_TIMEOUT, DB::enter_batch(connection, mark))
+        within(DB::STATEMENT_TIMEOUT, DB::enter_batch(connection, mark, consumer))
             .await
             .map_err(|error| Failure::environment("starting a batch", error))
     }
 
     pub(crate) async fn inspect_batch(&mut self, is_last: bool) -> Result<Inspection, Failure> {
         self.use_role(Role::Handler).await?;
-        let (consumer, watcher) = (self.consumer, self.transaction().watch_locks());
+        let watcher = self.transaction().watch_locks();
         let inspected = async {
             let (connection, mark) = self.transaction().parts();
             let inspection =
-                within(DB::STATEMENT_TIMEOUT, DB::inspect_batch(connection, mark, consumer, is_last)).await;
+                within(DB::STATEMENT_TIMEOUT, DB::inspect_batch(connection, mark, is_last)).await;
             inspection.map_err(|error| match Class::of_sqlx(&error) {
                 Some(class)
                     if class.kind == FailureKind::Handler

@@ -114,10 +114,10 @@ impl<DB: Store> Transaction<DB> {
     /// Runs the guard, and returns whether [`Self::commit`] is next. Nothing may be written after a guard with
     /// progress.
     pub async fn guard(&mut self, guard: &Guard<'_>) -> sqlx::Result<bool> {
-        let limit = if guard.tracking.is_some() {
-            DB::STATEMENT_TIMEOUT.max(COMMIT_TIMEOUT)
-        } else {
+        let limit = if guard.partitions.is_empty() {
             DB::STATEMENT_TIMEOUT
+        } else {
+            DB::STATEMENT_TIMEOUT.max(COMMIT_TIMEOUT)
         };
         let watcher = self.watch_locks();
         let (guarded, was_cancelled) =
@@ -127,7 +127,7 @@ impl<DB: Store> Transaction<DB> {
             Ok(Guarded::Held) => {}
             Ok(Guarded::Broken) => return Ok(false),
             Ok(Guarded::Committed(result)) => self.committed = Some(result),
-            Err(silence @ sqlx::Error::Io(_)) if guard.tracking.is_some() => {
+            Err(silence @ sqlx::Error::Io(_)) if !guard.partitions.is_empty() => {
                 self.committed = Some(Err(silence));
             }
             Err(error) => return Err(error),

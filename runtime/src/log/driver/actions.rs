@@ -9,7 +9,7 @@ use crate::log::completion::Completion;
 use crate::log::jobs;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::{Message, Position};
-use handstamp_flow::{Action, Job, StopReason, Task, TopicPartition};
+use handstamp_flow::{Action, Job, JobPart, StopReason, Task, TopicPartition};
 use handstamp_inbox::apply;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::Command;
@@ -112,13 +112,17 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn start(&mut self, job: Job<Arc<Message>>) {
         let (cancel, cancelled) = oneshot::channel();
-        let offsets: Vec<_> = job.records.iter().map(|record| record.offset).collect();
-        let first = offsets.first().copied();
+        let JobPart { lane, sub_lane, ref records, .. } = job.parts[0];
+        let first = records.first().map(|record| record.offset);
         let running = Running {
-            lane: job.lane,
-            sub_lane: job.sub_lane,
-            offsets,
-            first: Arc::clone(&job.records[0].handle),
+            lane,
+            sub_lane,
+            records: job
+                .records()
+                .map(|(part, record)| (job.parts[part].lane.tp.partition, record.offset))
+                .collect(),
+            is_shared: job.parts.len() > 1,
+            first: Arc::clone(&records[0].handle),
             attempt: job.attempt,
             started: Instant::now(),
             cancel: Some(cancel),
@@ -128,17 +132,18 @@ impl<DB: Store> Driver<DB> {
             Task::Apply => apply::Task::Apply,
             Task::Park => match job.crashes() {
                 Some(times) => apply::Task::park_crashed(times),
-                None => self.failures.park((job.lane, job.sub_lane), first, job.attempt),
+                None => self.failures.park((lane, sub_lane), first, job.attempt),
             },
         };
-        let (consumer, row) = (self.consumer(job.lane), self.row(job.lane, job.epoch));
+        let consumer = self.consumer(lane);
+        let rows = job.parts.iter().map(|part| self.row(part.lane, part.epoch)).collect();
         let (connections, answer) = (self.connections.clone(), self.answer.clone());
         tokio::spawn(jobs::run(
             Arc::clone(&self.group),
             consumer,
             connections,
             job,
-            row,
+            rows,
             task,
             cancelled,
             answer,

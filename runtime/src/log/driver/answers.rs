@@ -46,14 +46,14 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn job_ended(&mut self, id: JobId, ended: Ended) {
         let Some(running) = self.running.remove(&id) else { return };
-        let Running { lane, ref offsets, attempt, started, .. } = running;
-        let (outcome, ending) = summarise(&ended, offsets.len());
+        let Running { lane, ref records, attempt, started, .. } = running;
+        let (outcome, ending) = summarise(&ended, records.len());
         let (consumer, topic) = (self.consumer(lane).name(), Arc::clone(self.topics.name(lane.tp)));
-        let position = |index: usize| Position::new(Arc::clone(&topic), lane.tp.partition, offsets[index].0);
+        let position = |index: usize| Position::new(Arc::clone(&topic), records[index].0, records[index].1.0);
         let job = JobInfo {
             consumer,
             metrics: self.metrics.lane(lane),
-            messages: offsets.len(),
+            messages: records.len(),
             attempt,
             took: started.elapsed(),
             position: &|index| position(index).to_string(),
@@ -95,7 +95,9 @@ impl<DB: Store> Driver<DB> {
         let Running { lane, sub_lane, attempt, .. } = running;
         let consumer = self.consumer(*lane);
         let (name, kind, error) = (consumer.name(), failed.failure.kind(), failed.failure.to_string());
-        self.failures.note((*lane, *sub_lane), Offset(position.offset), failed);
+        if !running.is_shared {
+            self.failures.note((*lane, *sub_lane), Offset(position.offset), failed);
+        }
         if kind == FailureKind::TransactionEnded {
             self.parked.notify_one();
         }

@@ -97,18 +97,17 @@ impl<DB: Store> Driver<DB> {
             let anchor = Anchor::from(last.id());
             self.raise_anchors(last.tp, last.epoch, |_| Some(anchor));
         }
-        for record in records {
-            let event = Event::Record {
-                tp: record.tp,
-                epoch: record.epoch,
-                offset: Offset(record.offset),
-                key: self.order_key(&record),
-                bytes: record.message.size() + BOOKKEEPING,
-                handle: record.message,
-            };
-            self.step(event);
-            self.perform();
-        }
+        let now = self.now();
+        let events = records.into_iter().map(|record| Event::Record {
+            tp: record.tp,
+            epoch: record.epoch,
+            offset: Offset(record.offset),
+            key: record.message.key().filter(|_| self.by_key[usize::from(record.tp.topic)]).map(order_key),
+            bytes: record.message.size() + BOOKKEEPING,
+            handle: record.message,
+        });
+        self.core.step_all(now, events, &mut self.actions);
+        self.perform();
     }
 
     pub(super) fn accept_position(&mut self, tp: TopicPartition, epoch: Epoch, position: i64) {
@@ -127,12 +126,6 @@ impl<DB: Store> Driver<DB> {
         for row in self.rows.get_mut(&(tp, epoch)).into_iter().flatten() {
             row.anchor = row.anchor.max(new(row.anchor));
         }
-    }
-
-    /// Hashes a record's message key, if any handler of its topic has `order = key`.
-    fn order_key(&self, record: &Fetched) -> Option<OrderKey> {
-        let by_key = self.by_key.get(usize::from(record.tp.topic)) == Some(&true);
-        record.message.key().filter(|_| by_key).map(order_key)
     }
 
     /// Removes a partition that this worker no longer owns. Returns whether it was open.

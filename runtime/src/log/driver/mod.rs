@@ -119,9 +119,12 @@ pub(super) struct Driver<DB: Store> {
 }
 
 struct Running {
+    /// The lane and sub-lane of its first record. The other lanes have the same topic and handler.
     lane: LaneId,
     sub_lane: u16,
-    offsets: Vec<Offset>,
+    /// The partition and offset of each record.
+    records: Vec<(i32, Offset)>,
+    is_shared: bool,
     first: Arc<Message>,
     attempt: u32,
     started: Instant,

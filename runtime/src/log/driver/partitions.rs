@@ -155,9 +155,9 @@ impl<DB: Store> Driver<DB> {
     }
 
     fn report_overdue(&mut self) {
-        for Running { lane, offsets, first, started, .. } in self.running.values() {
-            let (consumer, position) = (self.consumer(*lane), self.position(lane.tp, offsets[0].0));
-            self.job_log.check_running(&consumer, &position, first, offsets.len(), started.elapsed());
+        for Running { lane, records, first, started, .. } in self.running.values() {
+            let (consumer, position) = (self.consumer(*lane), self.position(lane.tp, records[0].1.0));
+            self.job_log.check_running(&consumer, &position, first, records.len(), started.elapsed());
         }
     }
 

@@ -174,8 +174,12 @@ async fn a_handler_that_commits_and_is_then_called_off_is_caught_as_well() {
     let gate = Gate::new();
     let handler = Consumer::of::<CommitsAndWaits>(&gate);
     let assigned = Assigned::new(&database.pool, &handler).await;
-    let job =
-        Job { coordination: None, attempt: 1, origin: Origin::Log(assigned.tracking(1)), task: Task::Apply };
+    let job = Job {
+        coordination: None,
+        attempt: 1,
+        origin: Origin::Log(vec![assigned.tracking(1)]),
+        task: Task::Apply,
+    };
     let (connections, message) = (Connections::of(&database.pool), message_at("evt-1", 0));
     let ended = run_alone(&handler, &connections, &message, &job, gate.wait_until_entered()).await;
     assert_eq!(kind(ended), FailureKind::TransactionEnded);

@@ -34,7 +34,7 @@ async fn run_ahead(assigned: &Assigned<Store>, task: Task) -> Result<Disposition
     let job = Job {
         coordination: None,
         attempt: 1,
-        origin: Origin::Log(Tracking { ahead, ..assigned.tracking(0) }),
+        origin: Origin::Log(vec![Tracking { ahead, ..assigned.tracking(0) }]),
         task,
     };
     run_alone(&credits(), &Connections::of(&assigned.pool), &message_at("evt-5", 5), &job, pending()).await
@@ -87,7 +87,7 @@ async fn a_database_that_lost_what_was_applied_out_of_turn_went_back_in_time() {
     let assigned = Assigned::new(&database.pool, &credits()).await;
     let ahead = OutOfOrderOffsets { relied: offsets(5, 6), added: Offsets::default() };
     let tracking = Tracking { ahead, ..assigned.tracking(7) };
-    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(tracking), task: Task::Apply };
+    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
     let connections = Connections::of(&assigned.pool);
     let run = run_alone(&credits(), &connections, &message_at("evt-6", 6), &job, pending()).await;
     assert_eq!(kind(run), FailureKind::WentBack);
@@ -102,7 +102,7 @@ async fn a_handler_is_not_called_on_a_database_that_lost_what_was_applied_out_of
     let assigned = Assigned::new(&database.pool, &commits).await;
     let ahead = OutOfOrderOffsets { relied: offsets(5, 6), added: Offsets::default() };
     let tracking = Tracking { ahead, ..assigned.tracking(7) };
-    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(tracking), task: Task::Apply };
+    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
     let connections = Connections::of(&assigned.pool);
     let run = run_alone(&commits, &connections, &message_at("evt-6", 6), &job, pending()).await;
     // It would commit by itself, and never come to the guard.

@@ -191,8 +191,12 @@ async fn messages_that_are_called_off_write_nothing() {
     let database = new_database().await;
     let handler = recording();
     let assigned = Assigned::new(&database.pool, &handler).await;
-    let job =
-        Job { coordination: None, attempt: 1, origin: Origin::Log(assigned.tracking(1)), task: Task::Apply };
+    let job = Job {
+        coordination: None,
+        attempt: 1,
+        origin: Origin::Log(vec![assigned.tracking(1)]),
+        task: Task::Apply,
+    };
     let message = message_at("a", 0);
     let connections = handstamp_inbox::store::Connections::of(&database.pool);
     let called_off = Box::pin(std::future::ready(()));

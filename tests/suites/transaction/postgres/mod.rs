@@ -49,6 +49,8 @@ mod orders;
 mod outbox;
 #[path = "../both/parking.rs"]
 mod parking;
+#[path = "../both/partitions.rs"]
+mod partitions;
 #[path = "../both/passes.rs"]
 mod passes;
 mod postponed;
@@ -76,6 +78,7 @@ mod sea_orm;
 #[path = "../both/sequence_model.rs"]
 mod sequence_model;
 mod settings;
+mod sharing;
 mod silence;
 mod snapshots;
 #[path = "../both/stats.rs"]

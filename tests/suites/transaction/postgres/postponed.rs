@@ -32,7 +32,7 @@ async fn a_job_does_not_count_the_messages_that_it_postpones() {
     });
     let job = Job {
         coordination: Some(Coordination::Independent),
-        origin: Origin::Log(assigned.tracking(3)),
+        origin: Origin::Log(vec![assigned.tracking(3)]),
         ..Job::direct()
     };
     let connections = Connections::of(&database.pool);

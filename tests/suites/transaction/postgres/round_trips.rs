@@ -35,7 +35,7 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
         let job = Job {
             coordination: None,
             attempt: 1,
-            origin: Origin::Log(assigned.tracking(5.min(offset + 1))),
+            origin: Origin::Log(vec![assigned.tracking(5.min(offset + 1))]),
             task: Task::Apply,
         };
         let before = link.round_trips();
@@ -67,14 +67,14 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
         let job = Job {
             coordination: None,
             attempt: 1,
-            origin: Origin::Log(assigned.tracking(first + SIZE)),
+            origin: Origin::Log(vec![assigned.tracking(first + SIZE)]),
             task: Task::Apply,
         };
         let before = link.round_trips();
         consumer.run(&connections, &messages, &job, Box::pin(pending())).await.expect("all are applied");
         costs.push(link.round_trips() - before);
     }
-    assert_eq!(costs[2], 5 + 50, "one statement of the handler for each message");
+    assert_eq!(costs[2], 3 + 50, "one statement of the handler for each message");
 }
 
 #[tokio::test]

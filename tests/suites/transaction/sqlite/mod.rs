@@ -36,6 +36,8 @@ mod outbox;
 mod own_rollbacks;
 #[path = "../both/parking.rs"]
 mod parking;
+#[path = "../both/partitions.rs"]
+mod partitions;
 #[path = "../both/passes.rs"]
 mod passes;
 #[path = "../both/progress.rs"]

@@ -146,6 +146,11 @@ impl MigrationStore for Postgres {
             name: "failures",
             sql: include_str!("../../../migrations/postgres/0027_failures.sql"),
         },
+        Migration {
+            version: 28,
+            name: "partitions",
+            sql: include_str!("../../../migrations/postgres/0028_partitions.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN";

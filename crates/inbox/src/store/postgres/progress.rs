@@ -57,6 +57,8 @@ impl ProgressStore for Postgres {
         let number = |of: fn(&TrackedPartition) -> i32| {
             saves.iter().map(|save| of(&save.tracking.partition)).collect::<Vec<_>>()
         };
+        lock_in_order(connection, saves.iter().map(|save| (save.consumer, &*save.tracking.partition)))
+            .await?;
         let written: Vec<(i64,)> = query_as(
             "UPDATE handstamp.progress AS p
              SET next = GREATEST(p.next, w.watermark), passed = GREATEST(p.passed, w.watermark),
@@ -87,6 +89,7 @@ impl ProgressStore for Postgres {
     }
 
     async fn remember_restarts(connection: &mut PgConnection, rows: &[Remembered]) -> sqlx::Result<()> {
+        lock_in_order(connection, rows.iter().map(|row| (row.consumer, &*row.partition))).await?;
         let stored: Vec<_> = rows.iter().map(|row| progress::stored(&row.restarts)).collect();
         query(
             "UPDATE handstamp.progress AS p
@@ -298,6 +301,25 @@ impl ProgressStore for Postgres {
         .await?;
         rows.iter().map(listed).collect()
     }
+}
+
+/// Locks several rows in the guard's order. An UPDATE takes them in the order of its plan, and could deadlock with a
+/// transaction of several partitions.
+async fn lock_in_order<'a>(
+    connection: &mut PgConnection,
+    rows: impl Iterator<Item = (ConsumerId, &'a TrackedPartition)>,
+) -> sqlx::Result<()> {
+    let (consumers, (topics, partitions)): (Vec<_>, (Vec<_>, Vec<_>)) =
+        rows.map(|(consumer, tracked)| (consumer.0, (&*tracked.topic, tracked.partition))).unzip();
+    if consumers.len() > 1 {
+        let lock = query(
+            "SELECT FROM handstamp.progress
+             WHERE (consumer, topic, partition) IN (SELECT * FROM unnest($1::int2[], $2::text[], $3::int4[]))
+             ORDER BY consumer, topic, partition FOR NO KEY UPDATE",
+        );
+        lock.bind(consumers).bind(topics).bind(partitions).execute(connection).await?;
+    }
+    Ok(())
 }
 
 fn progress(row: &PgRow) -> sqlx::Result<Progress> {

@@ -139,6 +139,11 @@ impl MigrationStore for Sqlite {
             name: "failures",
             sql: include_str!("../../../migrations/sqlite/0027_failures.sql"),
         },
+        Migration {
+            version: 28,
+            name: "partitions",
+            sql: include_str!("../../../migrations/sqlite/0028_partitions.sql"),
+        },
     ];
 
     const BEGIN: &'static str = "BEGIN IMMEDIATE";

@@ -7,7 +7,7 @@ use sqlx_core::transaction::TransactionManager;
 use uuid::Uuid;
 
 use crate::store::claim::{
-    Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, Tables,
+    Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, GuardedPartition, Tables,
 };
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::DeadLetterStore;
@@ -15,7 +15,7 @@ use crate::store::locks::LockStore;
 use crate::store::progress::{self, TrackedPartition, Tracking};
 use crate::store::role::RoleStore;
 use crate::store::sharing::SharingStore;
-use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offset};
+use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
 
 /// A uniquely named savepoint that identifies a transaction. Any commit or rollback of the transaction removes it.
 #[derive(Debug)]
@@ -80,41 +80,33 @@ impl ClaimStore for Sqlite {
         _: &mut Savepoint,
         request: &ClaimRequest<'_>,
     ) -> sqlx::Result<Claim> {
-        let partition = request.partition;
-        let tracked = sqlx::query_as(TRACKED)
-            .bind(request.consumer)
-            .bind(request.definition)
-            .bind(partition.map(|partition| &*partition.topic))
-            .bind(partition.map(|partition| partition.partition))
-            .bind(partition.map(|partition| &*partition.cluster))
-            .bind(partition.map(|partition| partition.topic_id))
-            .bind(partition.map(|partition| partition.incarnation))
-            .fetch_one(&mut *connection)
-            .await?;
-        let (consumer, next, passed, ahead): (Option<i16>, Option<i64>, Option<i64>, Option<String>) =
-            tracked;
-        // Only a reset leaves out-of-order offsets, because messages are processed in partition order.
-        let ahead = progress::offsets(ahead.as_deref().unwrap_or_default())?;
-        let row = next.zip(passed);
-        let row = row.map(|(next, passed)| ClaimedRow {
-            next: NextOffset(next),
-            passed: NextOffset(passed),
-            forgot: false,
-        });
-        let consumer = consumer.map(ConsumerId);
-        let Some(id) = consumer else {
-            return Ok(Claim { consumer, found: Vec::new(), ages: Vec::new(), row, uses_snapshot: false });
+        let consumer =
+            sqlx::query_scalar("SELECT id FROM handstamp_consumers WHERE name = ? AND key_definition = ?");
+        let consumer =
+            consumer.bind(request.consumer).bind(request.definition).fetch_optional(&mut *connection).await?;
+        let mut claim = Claim {
+            consumer: consumer.map(ConsumerId),
+            found: Vec::new(),
+            ages: Vec::new(),
+            rows: Vec::new(),
+            uses_snapshot: false,
         };
+        let Some(id) = claim.consumer else { return Ok(claim) };
+        let mut stored = Vec::new();
+        for tracking in request.partitions {
+            stored.push(progress_row(connection, id, &tracking.partition).await?);
+        }
         let (mut found, mut new) = (Vec::new(), HashSet::new());
         for asked in request.messages {
-            let ClaimItem { key, offset, .. } = asked;
-            let is_ahead = offset.is_some_and(|offset| ahead.contains(Offset(offset)));
-            let parked = match (partition, offset) {
-                (Some(partition), Some(offset)) if Some(*offset) < passed || is_ahead => {
-                    is_parked(connection, id, partition, *offset).await?
-                }
-                _ => false,
-            };
+            let ClaimItem { key, place, .. } = asked;
+            let (mut is_ahead, mut parked) = (false, false);
+            if let Some(Place { part, offset, .. }) = *place
+                && let Some((row, ahead)) = &stored[part]
+            {
+                is_ahead = ahead.contains(offset);
+                parked = (offset.next() <= row.passed || is_ahead)
+                    && is_parked(connection, id, &request.partitions[part].partition, offset.0).await?;
+            }
             if let Some(key) = key.filter(|_| !parked) {
                 // If this message is not applied, store the fingerprint of a later one with the same key that is.
                 let others = request.messages.iter().filter(|other| other.key == Some(key));
@@ -141,8 +133,8 @@ impl ClaimStore for Sqlite {
         for (found, asked) in found.iter_mut().zip(request.messages) {
             found.stamped = asked.key.is_some_and(|key| new.contains(key));
         }
-        let ages = Self::recall(connection, id, request, &mut found).await?;
-        Ok(Claim { consumer, found, ages, row, uses_snapshot: false })
+        claim.ages = Self::recall(connection, id, request, &mut found).await?;
+        Ok(Claim { found, rows: stored.into_iter().map(|stored| Some(stored?.0)).collect(), ..claim })
     }
 
     async fn recall(
@@ -206,29 +198,32 @@ impl ClaimStore for Sqlite {
         if !is_open(connection, mark).await? {
             return Ok(Guarded::Broken);
         }
-        let Some(Tracking { partition, watermark, acknowledged, anchor, .. }) = guard.tracking else {
-            return Ok(Guarded::Held);
-        };
-        let updated = sqlx::query(
-            "UPDATE handstamp_progress
+        for GuardedPartition { tracking, ceiling, .. } in guard.partitions {
+            let Tracking { partition, watermark, acknowledged, anchor, .. } = tracking;
+            let updated = sqlx::query(
+                "UPDATE handstamp_progress
              SET next = MAX(next, ?1), passed = MAX(passed, ?1), updated_at = unixepoch(),
                  anchor = coalesce(MAX(anchor, ?10), anchor, ?10)
              WHERE consumer = ?2 AND topic = ?3 AND partition = ?4 AND cluster = ?5 AND topic_id = ?6
                AND incarnation = ?7 AND next >= ?8 AND passed <= ?9",
-        )
-        .bind(watermark)
-        .bind(guard.consumer.0)
-        .bind(&*partition.topic)
-        .bind(partition.partition)
-        .bind(&*partition.cluster)
-        .bind(partition.topic_id)
-        .bind(partition.incarnation)
-        .bind(acknowledged)
-        .bind(guard.ceiling)
-        .bind(anchor.map(progress::encode_anchor))
-        .execute(connection)
-        .await?;
-        Ok(if updated.rows_affected() == 1 { Guarded::Held } else { Guarded::Broken })
+            )
+            .bind(watermark)
+            .bind(guard.consumer.0)
+            .bind(&*partition.topic)
+            .bind(partition.partition)
+            .bind(&*partition.cluster)
+            .bind(partition.topic_id)
+            .bind(partition.incarnation)
+            .bind(acknowledged)
+            .bind(ceiling)
+            .bind(anchor.map(progress::encode_anchor))
+            .execute(&mut *connection)
+            .await?;
+            if updated.rows_affected() == 0 {
+                return Ok(Guarded::Broken);
+            }
+        }
+        Ok(Guarded::Held)
     }
 
     async fn diagnose(
@@ -236,30 +231,41 @@ impl ClaimStore for Sqlite {
         mark: &Savepoint,
         guard: &Guard<'_>,
     ) -> sqlx::Result<GuardFailure> {
-        let (true, Some(Tracking { partition, acknowledged, .. })) =
-            (is_open(connection, mark).await?, guard.tracking)
-        else {
+        if guard.partitions.is_empty() || !is_open(connection, mark).await? {
             return Ok(GuardFailure::Ended { committed: None });
-        };
-        let stored: Option<(i64,)> = sqlx::query_as(
-            "SELECT next FROM handstamp_progress
-             WHERE consumer = ? AND topic = ? AND partition = ? AND cluster = ? AND topic_id = ?
-               AND incarnation = ?",
-        )
-        .bind(guard.consumer.0)
-        .bind(&*partition.topic)
-        .bind(partition.partition)
-        .bind(&*partition.cluster)
-        .bind(partition.topic_id)
-        .bind(partition.incarnation)
-        .fetch_optional(connection)
-        .await?;
-        Ok(match stored {
-            None => GuardFailure::Superseded,
-            Some((stored,)) if stored < *acknowledged => GuardFailure::WentBack { stored },
-            Some(_) => GuardFailure::Overtaken,
-        })
+        }
+        for GuardedPartition { tracking, .. } in guard.partitions {
+            let stored = progress_row(connection, guard.consumer, &tracking.partition).await?;
+            if let Some(failure) = GuardFailure::of_row(tracking, stored.map(|(row, _)| row)) {
+                return Ok(failure);
+            }
+        }
+        Ok(GuardFailure::Overtaken)
     }
+}
+
+/// Returns a partition's progress row and its out-of-order offsets. Only a reset leaves any, because messages are
+/// processed in partition order.
+async fn progress_row(
+    connection: &mut SqliteConnection,
+    consumer: ConsumerId,
+    partition: &TrackedPartition,
+) -> sqlx::Result<Option<(ClaimedRow, Offsets)>> {
+    let row: Option<(i64, i64, Option<String>)> = sqlx::query_as(
+        "SELECT next, passed, ahead FROM handstamp_progress
+         WHERE consumer = ? AND topic = ? AND partition = ? AND cluster = ? AND topic_id = ? AND incarnation = ?",
+    )
+    .bind(consumer.0)
+    .bind(&*partition.topic)
+    .bind(partition.partition)
+    .bind(&*partition.cluster)
+    .bind(partition.topic_id)
+    .bind(partition.incarnation)
+    .fetch_optional(connection)
+    .await?;
+    let Some((next, passed, ahead)) = row else { return Ok(None) };
+    let row = ClaimedRow { next: NextOffset(next), passed: NextOffset(passed), forgot: false };
+    Ok(Some((row, progress::offsets(ahead.as_deref().unwrap_or_default())?)))
 }
 
 /// Releases and recreates the savepoint. Returns `false` if it is missing, which means that its transaction has ended.
@@ -327,13 +333,3 @@ async fn stamp(
     .await?;
     Ok(inserted.rows_affected() == 1)
 }
-
-const TRACKED: &str = "
-WITH consumer AS (
-    SELECT id FROM handstamp_consumers WHERE name = ?1 AND key_definition = ?2
-), tracked AS (
-    SELECT next, passed, ahead FROM handstamp_progress
-    WHERE consumer = (SELECT id FROM consumer) AND topic = ?3 AND partition = ?4 AND cluster = ?5
-      AND topic_id = ?6 AND incarnation = ?7
-)
-SELECT (SELECT id FROM consumer), (SELECT next FROM tracked), (SELECT passed FROM tracked), (SELECT ahead FROM tracked)";

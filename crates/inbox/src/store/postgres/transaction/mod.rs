@@ -1,4 +1,5 @@
 mod claim;
+mod claim_in_order;
 mod guard;
 mod locks;
 mod role;
@@ -14,12 +15,11 @@ use sqlx_core::transaction::TransactionManager;
 
 use self::claim::Claimed;
 use self::settings::SessionCache;
+use self::sharing::BatchEntry;
 use crate::store::claim::{
     Activity, Begin, Claim, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, Isolation, Tables,
 };
 use crate::store::consumers::ConsumerId;
-use crate::store::progress::Tracking;
-use crate::store::progress::multirange;
 use crate::store::schema::{here, query, query_as, query_scalar, raw_sql};
 use handstamp_flow::{ClaimStatus, LockLimits, Millis};
 
@@ -29,8 +29,11 @@ use handstamp_flow::{ClaimStatus, LockLimits, Millis};
 pub struct TransactionState {
     /// Its id, as text. `None` until it has claimed.
     xid: Option<String>,
-    /// Whether the guard aborted it because of the progress row.
+    /// Whether the guard aborted it because of a progress row.
     row_changed: bool,
+    /// The transaction-scoped state that the guard aborted it for.
+    left_state: Option<&'static str>,
+    has_no_deferred_triggers: bool,
     /// Whether sequential scans are disabled for the claim.
     avoids_scans: bool,
     /// The role that it began with, if the handler may change it.
@@ -41,8 +44,8 @@ pub struct TransactionState {
     lock_timeout: Option<Millis>,
     /// The limits on its lock waits now.
     locks: LockLimits,
-    /// The settings before a batch's first handler call. `None` for a single message.
-    batch_settings: Option<Vec<String>>,
+    /// Set once it has a batch's lock timeout.
+    batch: Option<BatchEntry>,
     /// Whether it is a savepoint in the application's transaction, which handles its own lock waits.
     is_joined: bool,
 }
@@ -79,6 +82,7 @@ impl ClaimStore for Postgres {
         // Under SERIALIZABLE, a sequential scan of the small progress table would make all partitions conflict.
         mark.avoids_scans =
             options.isolation.map_or(session.is_serializable(), |level| level == Isolation::Serializable);
+        mark.has_no_deferred_triggers = session.has_no_deferred_triggers();
         script.extend(mark.avoids_scans.then(|| "SET LOCAL enable_seqscan = off".to_owned()));
         script.extend(options.signals_fallback.map(sharing::signal_fallback));
         let begin = AssertSqlSafe(script.join("; ")).into_sql_str();
@@ -119,9 +123,9 @@ impl ClaimStore for Postgres {
         mark: &mut TransactionState,
         request: &ClaimRequest<'_>,
     ) -> sqlx::Result<Claim> {
-        let (Claimed { xid, timeouts: [lock_timeout, deadlock_timeout] }, claim) =
+        let (Claimed { xid, lock_timeout, deadlock_timeout, batch }, claim) =
             claim::claim(connection, request).await?;
-        mark.xid = Some(xid);
+        (mark.xid, mark.batch) = (Some(xid), batch);
         if !mark.is_joined {
             mark.lock_timeout = settings::milliseconds(&lock_timeout);
             mark.locks = LockLimits {
@@ -144,7 +148,7 @@ impl ClaimStore for Postgres {
         }
         // COMMIT waits for a synchronous standby only if the transaction wrote WAL. A duplicate without a progress row
         // writes none, and would be acknowledged before the original is replicated. Taking a row lock writes WAL.
-        if request.partition.is_none() && !claim.found.iter().any(|found| found.stamped) {
+        if request.partitions.is_empty() && !claim.found.iter().any(|found| found.stamped) {
             let lock = query("SELECT FROM handstamp.consumers WHERE name = $1 FOR KEY SHARE");
             lock.bind(request.consumer).execute(connection).await?;
         }
@@ -217,13 +221,13 @@ impl ClaimStore for Postgres {
         mark: &mut TransactionState,
         guard: &Guard<'_>,
     ) -> sqlx::Result<Guarded> {
-        if let Some(tracking) = guard.tracking {
-            return guard::commit(connection, mark, guard, tracking).await;
+        if !guard.partitions.is_empty() {
+            return guard::commit(connection, mark, guard).await;
         }
         if mark.is_joined {
             return Ok(if is_open(connection, mark).await? { Guarded::Held } else { Guarded::Broken });
         }
-        // See `guard::commit` for why COMMIT has no lock timeout.
+        // A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
         let (current, _): (Option<String>, String) =
             query_as("SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true)")
                 .fetch_one(connection)
@@ -236,33 +240,13 @@ impl ClaimStore for Postgres {
         mark: &TransactionState,
         guard: &Guard<'_>,
     ) -> sqlx::Result<GuardFailure> {
+        if let Some(state) = mark.left_state {
+            return Ok(GuardFailure::LeftState(state));
+        }
         if !mark.row_changed {
             return Ok(GuardFailure::Ended { committed: was_committed(connection, mark).await? });
         }
-        let Some(Tracking { partition, acknowledged, ahead, .. }) = guard.tracking else {
-            return Ok(GuardFailure::Ended { committed: None });
-        };
-        let stored: Option<(i64, bool)> = query_as(
-            "SELECT next, ahead + int8multirange(int8range(NULL, next)) @> $7::text::int8multirange
-             FROM handstamp.progress
-             WHERE consumer = $1 AND topic = $2 AND partition = $3 AND cluster = $4 AND topic_id = $5
-               AND incarnation = $6",
-        )
-        .bind(guard.consumer.0)
-        .bind(&*partition.topic)
-        .bind(partition.partition)
-        .bind(&*partition.cluster)
-        .bind(partition.topic_id)
-        .bind(partition.incarnation)
-        .bind(multirange(&ahead.relied))
-        .fetch_optional(connection)
-        .await?;
-        Ok(match stored {
-            None => GuardFailure::Superseded,
-            Some((stored, _)) if stored < *acknowledged => GuardFailure::WentBack { stored },
-            Some((stored, false)) => GuardFailure::Forgot { stored },
-            Some((_, true)) => GuardFailure::Overtaken,
-        })
+        guard::diagnose(connection, guard).await
     }
 }
 

@@ -25,6 +25,8 @@ pub struct Settings {
     lock: Limit,
     idle: Limit,
     is_serializable: bool,
+    /// Whether the database has a trigger or constraint that can run at COMMIT.
+    has_deferred_triggers: bool,
 }
 
 /// A timeout in milliseconds. 0 disables it.
@@ -34,6 +36,11 @@ impl SessionCache {
     /// Returns whether the connection is known to default to SERIALIZABLE.
     pub(super) fn is_serializable(&self) -> bool {
         matches!(self, Self::Known(Settings { is_serializable: true, .. }))
+    }
+
+    /// Returns whether the database is known to have no trigger or constraint that can run at COMMIT.
+    pub(super) fn has_no_deferred_triggers(&self) -> bool {
+        matches!(self, Self::Known(Settings { has_deferred_triggers: false, .. }))
     }
 
     /// Returns the statements that follow BEGIN. They only tighten settings: shorter timeouts stay, and
@@ -65,10 +72,16 @@ impl SessionCache {
 
 impl Settings {
     async fn read(connection: &mut PgConnection) -> sqlx::Result<Self> {
-        let (remote_apply, statement, lock, idle, is_serializable): (bool, Limit, Limit, Limit, bool) =
-            query_as(READ).fetch_one(connection).await?;
+        let (remote_apply, statement, lock, idle, is_serializable, has_deferred_triggers): (
+            bool,
+            Limit,
+            Limit,
+            Limit,
+            bool,
+            bool,
+        ) = query_as(READ).fetch_one(connection).await?;
         let synchronous_commit = if remote_apply { "remote_apply" } else { "on" };
-        Ok(Self { synchronous_commit, statement, lock, idle, is_serializable })
+        Ok(Self { synchronous_commit, statement, lock, idle, is_serializable, has_deferred_triggers })
     }
 }
 
@@ -77,7 +90,8 @@ SELECT current_setting('synchronous_commit') = 'remote_apply',
        (extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int8,
        (extract(epoch FROM current_setting('lock_timeout')::interval) * 1000)::int8,
        (extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000)::int8,
-       current_setting('default_transaction_isolation') = 'serializable'";
+       current_setting('default_transaction_isolation') = 'serializable',
+       EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable)";
 
 /// A transaction's server-side timeouts.
 struct Limits {

@@ -5,21 +5,24 @@
 //! application transaction that waits for it runs the check. Its own lock timeout is below `deadlock_timeout`
 //! too, because SQL could catch a deadlock error unnoticed.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
+use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, FromRow as _, PgConnection, Postgres, Row as _};
 
 use super::TransactionState;
-use crate::store::schema::{here, query, query_as, query_scalar};
-use crate::store::sharing::{Inspection, SharingStore};
+use super::settings::milliseconds;
+use crate::store::schema::{here, query, query_scalar};
+use crate::store::sharing::{BatchStart, Inspection, SharingStore};
 use handstamp_flow::{LockLimits, Millis};
 
 /// How long a batch waits for a lock. A batch's target duration is longer, so batches that queue for a row notice it.
 const PATIENCE: Millis = Millis(20);
 
 /// Settings that change what later statements read or write. Listing all of `pg_settings` would cost more than a small
-/// batch saves, and it omits custom settings anyway.
+/// batch saves, and it omits custom settings anyway. The procedure `guard_partitions` has the same list.
 const WATCHED: [&str; 10] = [
     "role",
     "session_authorization",
@@ -33,6 +36,62 @@ const WATCHED: [&str; 10] = [
     "default_text_search_config",
 ];
 
+/// Separates the values of [`WATCHED`].
+const SEPARATOR: char = '\u{1f}';
+
+/// The SQL for the current values of [`WATCHED`].
+static SETTINGS: LazyLock<String> = LazyLock::new(|| {
+    let values = WATCHED.map(|name| format!("current_setting('{name}')")).join(", ");
+    format!("concat_ws(chr({}), {values})", u32::from(SEPARATOR))
+});
+
+/// The result of [`entry_columns`].
+#[derive(Debug)]
+pub(super) struct BatchEntry {
+    /// The values of [`WATCHED`] before the first handler call.
+    pub(super) settings: String,
+    budget: i32,
+    lock_timeout: String,
+    saw_fallback: bool,
+}
+
+impl BatchEntry {
+    pub(super) fn read(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            settings: row.try_get("settings")?,
+            budget: row.try_get("budget")?,
+            lock_timeout: row.try_get("batch_lock_timeout")?,
+            saw_fallback: row.try_get("saw_fallback")?,
+        })
+    }
+
+    /// Names the first setting that differs in `now`.
+    pub(super) fn changed(&self, now: &str) -> Option<&'static str> {
+        let values = self.settings.split(SEPARATOR).zip(now.split(SEPARATOR));
+        let changed = WATCHED.into_iter().zip(values).find(|(_, (before, now))| before != now);
+        (self.settings != now).then(|| changed.map_or("a setting", |(name, _)| name))
+    }
+}
+
+/// Returns the columns that start a batch, given the parameter that holds [`fallback_lock`].
+///
+/// A probe for the signal takes its lock exclusively, which another probe would mistake for a signal. A second lock
+/// therefore admits one probe at a time. The expression releases both, so it is safe behind a transaction pooler.
+pub(super) fn entry_columns(lock: &str) -> String {
+    let (settings, budget) = (
+        &*SETTINGS,
+        "ceil(LEAST(date_part('epoch', current_setting('deadlock_timeout')::interval), 1) * 400)::int4",
+    );
+    let normal = "(date_part('epoch', current_setting('lock_timeout')::interval) * 1000)::int4";
+    format!(
+        "{settings} AS settings, {budget} AS budget,
+         set_config('lock_timeout', LEAST(nullif({normal}, 0), {budget})::text, true) AS batch_lock_timeout,
+         CASE WHEN NOT pg_try_advisory_lock(~{lock}) THEN false
+              WHEN pg_try_advisory_lock({lock}) THEN NOT (pg_advisory_unlock({lock}) AND pg_advisory_unlock(~{lock}))
+              ELSE pg_advisory_unlock(~{lock}) END AS saw_fallback"
+    )
+}
+
 impl SharingStore for Postgres {
     async fn policy_settings(connection: &mut PgConnection) -> sqlx::Result<Vec<String>> {
         query_scalar(POLICY_SETTINGS).fetch_all(connection).await
@@ -43,29 +102,33 @@ impl SharingStore for Postgres {
         Ok(())
     }
 
+    /// Needs no round trip if the claim has already selected the columns.
     async fn enter_batch(
         connection: &mut PgConnection,
         state: &mut TransactionState,
-    ) -> sqlx::Result<Duration> {
-        let (budget, timeout, settings): (i32, i32, _) =
-            query_as(ENTER).bind(WATCHED).fetch_one(connection).await?;
-        let timeout = Millis(timeout.unsigned_abs().into());
-        state.locks = LockLimits {
-            timeout: Some(timeout),
-            patience: Some(PATIENCE.min(Millis(timeout.0 / 2))),
-            deadlock: None,
+        consumer: &str,
+    ) -> sqlx::Result<BatchStart> {
+        let entry = if let Some(entry) = state.batch.take() {
+            entry
+        } else {
+            let enter = sqlx::query(AssertSqlSafe(format!("SELECT {}", entry_columns("$1::int8"))));
+            BatchEntry::read(&enter.bind(fallback_lock(consumer)).fetch_one(connection).await?)?
         };
-        state.batch_settings = Some(settings);
-        Ok(Duration::from_millis(budget.unsigned_abs().into()))
+        let timeout = milliseconds(&entry.lock_timeout);
+        let patience = timeout.map(|Millis(timeout)| PATIENCE.min(Millis(timeout / 2)));
+        state.locks = LockLimits { timeout, patience, deadlock: None };
+        let BatchEntry { budget, saw_fallback, .. } = *state.batch.insert(entry);
+        let budget = Duration::from_millis(budget.unsigned_abs().into());
+        Ok(BatchStart { budget, saw_fallback, guard_inspects: state.has_no_deferred_triggers })
     }
 
     async fn inspect_batch(
         connection: &mut PgConnection,
         state: &TransactionState,
-        consumer: &str,
         is_last: bool,
     ) -> sqlx::Result<Inspection> {
-        let mut script = inspect(lock_id("fallback", consumer));
+        let mut script =
+            format!("SELECT pg_current_xact_id_if_assigned()::text, {}, pg_my_temp_schema() <> 0", *SETTINGS);
         if is_last {
             // Deferred triggers wait for locks too, and at COMMIT the batch could no longer be rolled back.
             script.push_str("; SET CONSTRAINTS ALL IMMEDIATE");
@@ -74,25 +137,25 @@ impl SharingStore for Postgres {
             }
         }
         let rows = connection.fetch_all(AssertSqlSafe(script)).await?;
-        let (xid, saw_fallback, settings, has_temporary_schema) =
-            <(Option<String>, _, Vec<String>, bool)>::from_row(
-                rows.first().ok_or(sqlx::Error::RowNotFound)?,
-            )?;
+        let (xid, settings, has_temporary_schema) =
+            <(Option<String>, &str, bool)>::from_row(rows.first().ok_or(sqlx::Error::RowNotFound)?)?;
         let subtransactions =
             rows.get(1).map(|row| row.try_get::<i32, _>(0)).transpose()?.map(i32::unsigned_abs);
-        let before = state.batch_settings.iter().flatten();
-        let mut changed =
-            before.zip(&settings).position(|(before, now)| before != now).map(|index| WATCHED[index]);
+        let mut changed = state.batch.as_ref().and_then(|entry| entry.changed(settings));
         if has_temporary_schema && query_scalar(USES_TEMPORARY_TABLE).fetch_one(connection).await? {
-            changed = Some("a temporary table");
+            changed = Some(TEMPORARY_TABLE);
         }
-        Ok(Inspection { ended: xid != state.xid, changed, saw_fallback, subtransactions })
+        Ok(Inspection { ended: xid != state.xid, changed, subtransactions })
     }
 }
 
 /// Returns the statement that shows a consumer's batches, in any process, that a fallback transaction is running.
 pub(super) fn signal_fallback(consumer: &str) -> String {
-    format!("SELECT pg_try_advisory_xact_lock_shared({})", lock_id("fallback", consumer))
+    format!("SELECT pg_try_advisory_xact_lock_shared({})", fallback_lock(consumer))
+}
+
+pub(super) fn fallback_lock(consumer: &str) -> i64 {
+    lock_id("fallback", consumer)
 }
 
 fn lock_id(purpose: &str, consumer: &str) -> i64 {
@@ -100,26 +163,7 @@ fn lock_id(purpose: &str, consumer: &str) -> i64 {
     digest.first_chunk().copied().map_or(0, i64::from_be_bytes)
 }
 
-const ENTER: &str = "
-WITH limits AS MATERIALIZED (
-    SELECT (date_part('epoch', current_setting('lock_timeout')::interval) * 1000)::int4 AS normal,
-           ceil(LEAST(date_part('epoch', current_setting('deadlock_timeout')::interval), 1) * 400)::int4 AS budget
-)
-SELECT budget, short, ARRAY (SELECT current_setting(unnest($1::text[]))), set_config('lock_timeout', short::text, true)
-FROM (SELECT *, LEAST(nullif(normal, 0), budget) AS short FROM limits) AS chosen";
-
-/// The probe releases its lock within the same expression, so it is safe behind a transaction pooler. A batch that
-/// happens to probe at the same instant holds the lock exclusively, which the second probe tells from a signal.
-fn inspect(lock: i64) -> String {
-    let settings = WATCHED.map(|name| format!("current_setting('{name}')")).join(", ");
-    let lock = format!("'{lock}'::int8");
-    format!(
-        "SELECT pg_current_xact_id_if_assigned()::text,
-                CASE WHEN pg_try_advisory_lock({lock}) THEN NOT pg_advisory_unlock({lock})
-                     WHEN pg_try_advisory_lock_shared({lock}) THEN pg_advisory_unlock_shared({lock}) ELSE false END,
-                ARRAY[{settings}], pg_my_temp_schema() <> 0"
-    )
-}
+pub(super) const TEMPORARY_TABLE: &str = "a temporary table";
 
 /// The server stops counting when its cache overflows, so the count is then doubled.
 const COUNT_SUBTRANSACTIONS: &str = ";

@@ -1,0 +1,177 @@
+//! Claims messages that arrive in partition order and for the first time, as nearly all do.
+//!
+//! Plan nodes dominate the cost of a small statement, so this one has only the parts that its request needs.
+
+use std::collections::HashSet;
+
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
+
+use super::claim::{Claimed, NOW, TRANSACTION, columns, table, uses_snapshot};
+use super::sharing::{BatchEntry, entry_columns, fallback_lock};
+use crate::store::claim::{Claim, ClaimRequest};
+use crate::store::consumers::ConsumerId;
+use crate::store::progress::Tracking;
+use crate::store::schema::in_schema;
+use handstamp_flow::{ClaimStatus, ClaimedRow, NextOffset};
+
+/// Claims the keys, if each progress row is as expected, has no offset of the request and nothing in `ahead`, no order
+/// key is blocked and some key is new. Otherwise writes nothing and returns `None`.
+pub(super) async fn claim(
+    connection: &mut PgConnection,
+    request: &ClaimRequest<'_>,
+) -> sqlx::Result<Option<(Claimed, Claim)>> {
+    let ClaimRequest { partitions, messages, .. } = *request;
+    let is_ordered = partitions.iter().all(|tracking| tracking.ahead.relied.is_empty());
+    if !is_ordered || messages.iter().all(|message| message.key.is_none()) {
+        return Ok(None);
+    }
+    let mut parameters = Parameters::default();
+    let statement =
+        if let [_] = messages { one(request, &mut parameters) } else { many(request, &mut parameters) }?;
+    let row = sqlx::query_with(in_schema(statement), parameters.0).fetch_optional(connection).await?;
+    row.map(|row| read(request, &row)).transpose()
+}
+
+fn read(request: &ClaimRequest<'_>, row: &PgRow) -> sqlx::Result<(Claimed, Claim)> {
+    let mut claimed = Claimed::read(row)?;
+    // `None` if all keys are new.
+    let mut new: Option<HashSet<Vec<u8>>> = None;
+    if request.messages.len() > 1 {
+        new = row.try_get::<Option<Vec<_>>, _>("stamped")?.map(HashSet::from_iter);
+        claimed.batch = request.starts_batch.then(|| BatchEntry::read(row)).transpose()?;
+    }
+    let found = request.messages.iter().map(|message| ClaimStatus {
+        stamped: message.key.is_some_and(|key| new.as_ref().is_none_or(|new| new.contains(key))),
+        ..ClaimStatus::default()
+    });
+    // The statement has shown that the real rows lead to the same decisions.
+    let rows = request.partitions.iter().map(|tracking| {
+        Some(ClaimedRow {
+            next: NextOffset(tracking.acknowledged),
+            passed: NextOffset(i64::MIN),
+            forgot: false,
+        })
+    });
+    let claim = Claim {
+        consumer: Some(ConsumerId(row.try_get("consumer")?)),
+        found: found.collect(),
+        ages: Vec::new(),
+        rows: rows.collect(),
+        uses_snapshot: uses_snapshot(row)?,
+    };
+    Ok((claimed, claim))
+}
+
+fn one(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<String> {
+    let (table, conditions, message) =
+        (table(request), conditions(request, parameters)?, request.messages[0]);
+    let (key, fingerprint) = (parameters.add(message.key)?, message.remembered());
+    let raw = parameters.add(fingerprint.map(|fingerprint| fingerprint.raw))?;
+    let canonical = parameters.add(fingerprint.and_then(handstamp_flow::Fingerprint::distinct_canonical))?;
+    Ok(format!(
+        "INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
+         SELECT {NOW}, id, {key}, {raw}, {canonical} FROM handstamp.consumers WHERE {conditions}
+         ON CONFLICT DO NOTHING RETURNING consumer, {TRANSACTION}"
+    ))
+}
+
+/// Keys are inserted in sorted order, so transactions that claim the same keys cannot deadlock. The aggregates make the
+/// batch's lock timeout start only after the last insert.
+fn many(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<String> {
+    let (table, conditions) = (table(request), conditions(request, parameters)?);
+    let keyed = request.messages.iter().filter_map(|message| Some((message.key?, message.remembered())));
+    let mut keyed: Vec<_> = keyed.collect();
+    // Of an in-batch duplicate, the first fingerprint is stored.
+    keyed.sort_by_key(|(key, fingerprint)| (*key, fingerprint.is_none()));
+    keyed.dedup_by_key(|(key, _)| *key);
+    let (keys, fingerprints): (Vec<_>, Vec<_>) = keyed.into_iter().unzip();
+    let (raw, canonical) = columns(&fingerprints);
+    let (keys, raw, canonical) = (parameters.add(keys)?, parameters.add(raw)?, parameters.add(canonical)?);
+    let (on_conflict, stamped) = if request.expects_new {
+        ("", "NULL::bytea[]".to_owned())
+    } else {
+        (
+            "ON CONFLICT DO NOTHING",
+            format!("CASE WHEN count(*) < cardinality({keys}) THEN array_agg(key) END"),
+        )
+    };
+    let entry = if request.starts_batch {
+        format!(", {}", entry_columns(&parameters.add(fallback_lock(request.consumer))?))
+    } else {
+        String::new()
+    };
+    Ok(format!(
+        "WITH stamped AS (
+             INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
+             SELECT {NOW}, id, unnest({keys}), unnest({raw}), unnest({canonical}) FROM handstamp.consumers WHERE {conditions}
+             {on_conflict} RETURNING consumer, key
+         )
+         SELECT min(consumer) AS consumer, {stamped} AS stamped, {TRANSACTION}{entry} FROM stamped HAVING count(*) > 0"
+    ))
+}
+
+/// Returns the conditions on the consumer's row.
+fn conditions(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<String> {
+    let (name, definition) = (parameters.add(request.consumer)?, parameters.add(request.definition)?);
+    let mut conditions = vec![format!("name = {name} AND key_definition = {definition}")];
+    conditions.extend(progress(request, parameters)?);
+    let order_keys: Vec<_> = request.messages.iter().filter_map(|message| message.order_key).collect();
+    if !order_keys.is_empty() {
+        let keys = parameters.add(order_keys)?;
+        conditions.push(format!(
+            "NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY ({keys}))"
+        ));
+    }
+    Ok(conditions.join(" AND "))
+}
+
+/// Returns the condition on the progress rows, if there are any.
+fn progress(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<Option<String>> {
+    let ClaimRequest { partitions, messages, .. } = *request;
+    let Some(Tracking { partition: first, acknowledged, .. }) = partitions.first() else { return Ok(None) };
+    let mut lowest = vec![i64::MAX; partitions.len()];
+    for place in messages.iter().filter_map(|message| message.place) {
+        lowest[place.part] = lowest[place.part].min(place.offset.0);
+    }
+    let (topic, cluster) = (parameters.add(&*first.topic)?, parameters.add(&*first.cluster)?);
+    let topic_id = parameters.add(first.topic_id)?;
+    let rows = format!(
+        "FROM handstamp.progress
+         WHERE consumer = id AND topic = {topic} AND cluster = {cluster} AND topic_id = {topic_id} AND isempty(ahead)"
+    );
+    if let [_] = partitions {
+        let (partition, incarnation) = (parameters.add(first.partition)?, parameters.add(first.incarnation)?);
+        let (acknowledged, lowest) = (parameters.add(acknowledged)?, parameters.add(lowest[0])?);
+        return Ok(Some(format!(
+            "(SELECT incarnation = {incarnation} AND next >= {acknowledged} AND passed <= {lowest} {rows} AND partition = {partition})"
+        )));
+    }
+    // A partition that was opened under another topic id matches no row.
+    let numbers = partitions.iter().map(|Tracking { partition, .. }| {
+        ((&partition.cluster, partition.topic_id) == (&first.cluster, first.topic_id))
+            .then_some(partition.partition)
+    });
+    let numbers = parameters.add(numbers.collect::<Vec<_>>())?;
+    let incarnations =
+        parameters.add(partitions.iter().map(|it| it.partition.incarnation).collect::<Vec<_>>())?;
+    let acknowledged = parameters.add(partitions.iter().map(|it| it.acknowledged).collect::<Vec<_>>())?;
+    let (lowest, part) = (parameters.add(lowest)?, format!("array_position({numbers}, partition)"));
+    // The subquery hides the array's size, which could make PostgreSQL plan each execution anew.
+    Ok(Some(format!(
+        "cardinality({numbers}) = (
+             SELECT count(*) {rows} AND partition = ANY ((SELECT {numbers})::int4[]) AND incarnation = ({incarnations})[{part}]
+               AND next >= ({acknowledged})[{part}] AND passed <= ({lowest})[{part}])"
+    )))
+}
+
+#[derive(Default)]
+struct Parameters(PgArguments);
+
+impl Parameters {
+    /// Binds a value, and returns its placeholder.
+    fn add<'q>(&mut self, value: impl Encode<'q, Postgres> + Type<Postgres>) -> sqlx::Result<String> {
+        self.0.add(value).map_err(sqlx::Error::Encode)?;
+        Ok(format!("${}", self.0.len()))
+    }
+}

@@ -1,0 +1,75 @@
+//! What a batch learns in its claim and its guard.
+
+use std::future::pending;
+
+use handstamp::idempotent;
+use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
+use handstamp_inbox::store::Connections;
+use sqlx::{AssertSqlSafe, PgConnection};
+
+use super::{Store, new_database};
+use crate::messages::Assigned;
+
+#[idempotent(consumer = "scripted", key = header("event_id"))]
+async fn scripted(message: &handstamp::Message, conn: &mut PgConnection) -> sqlx::Result<()> {
+    let script = String::from_utf8_lossy(message.payload().unwrap_or_default()).into_owned();
+    sqlx::raw_sql(AssertSqlSafe(script)).execute(conn).await.map(drop)
+}
+
+/// Runs a batch of two messages, of which the second runs `script`.
+async fn run(
+    (consumer, assigned, connections): &(Consumer<Store>, Assigned<Store>, Connections<Store>),
+    number: i64,
+    script: &str,
+) -> Result<JobDone, JobFailure> {
+    let messages = [(2 * number, "SELECT"), (2 * number + 1, script)].map(|(offset, script)| {
+        let position = handstamp::Position::new(crate::messages::TOPIC, 0, offset);
+        let builder = handstamp::Message::builder().header("event_id", offset.to_string());
+        builder.payload(script.to_owned()).position(position).build()
+    });
+    let origin = Origin::Log(vec![assigned.tracking(2 * number + 2)]);
+    let job = Job { coordination: None, attempt: 1, origin, task: Task::Apply };
+    consumer.run(connections, &messages.each_ref(), &job, Box::pin(pending())).await
+}
+
+#[tokio::test]
+async fn the_guard_finds_state_that_a_batch_leaves_after_the_checked_calls() {
+    let (database, consumer) = (new_database().await, Consumer::of::<scripted>(&()));
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    let worker = (consumer, assigned, Connections::keeping(&database.pool));
+    for number in 0..60 {
+        run(&worker, number, "SELECT").await.unwrap();
+    }
+    for (script, state) in [
+        ("SET LOCAL TimeZone = 'Asia/Tokyo'", "TimeZone"),
+        ("CREATE TEMPORARY TABLE staged () ON COMMIT DROP", "a temporary table"),
+    ] {
+        assert_eq!(run(&worker, 60, script).await.unwrap_err().sharing.left_state, Some(state));
+        assert_eq!(worker.1.progress().await.next, 120);
+    }
+    run(&worker, 60, "SELECT").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_batch_does_not_mistake_the_probes_of_others_for_a_fallback() {
+    let (database, consumer) = (new_database().await, Consumer::of::<scripted>(&()));
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    let worker = (consumer, assigned, Connections::keeping(&database.pool));
+    let digest = "('x' || left(encode(sha256('handstamp.fallback.scripted'), 'hex'), 16))::bit(64)::int8";
+    let mut peer = database.pool.acquire().await.unwrap();
+    let mut hold = async |locks: &str| {
+        let script =
+            format!("SELECT pg_advisory_unlock_all(); SELECT {locks} FROM (SELECT {digest}) AS t (id)");
+        sqlx::raw_sql(AssertSqlSafe(script)).execute(&mut *peer).await.unwrap();
+    };
+    hold("pg_advisory_lock_shared(id)").await;
+    assert!(run(&worker, 0, "SELECT").await.unwrap().sharing.saw_fallback, "a signal");
+    // A probe can release the signal's lock between two steps of another, so none may run beside it.
+    hold("pg_advisory_lock(~id), pg_advisory_lock_shared(id)").await;
+    assert!(!run(&worker, 1, "SELECT").await.unwrap().sharing.saw_fallback, "another probe");
+    hold("1").await;
+    assert!(!run(&worker, 2, "SELECT").await.unwrap().sharing.saw_fallback, "no lock");
+    let held = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'
+                AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    assert_eq!(sqlx::query_scalar::<_, i64>(held).fetch_one(&database.pool).await.unwrap(), 0);
+}
