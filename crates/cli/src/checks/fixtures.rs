@@ -37,6 +37,7 @@ pub(super) fn facts() -> PostgresInfo {
         asynchronous_standbys: Vec::new(),
         daily_table_publications: Vec::new(),
         pooling: Pooling::Own,
+        citus: None,
     }
 }
 

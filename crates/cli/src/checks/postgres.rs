@@ -1,7 +1,7 @@
 use super::settings::{self, quoted};
 use super::{Finding, replication, schema};
 use handstamp_inbox::store::server::OLDEST;
-use handstamp_inbox::store::server_info::{ConnectionLimit, Pooling, PostgresInfo, TableFacts};
+use handstamp_inbox::store::server_info::{CitusRefusal, ConnectionLimit, Pooling, PostgresInfo, TableFacts};
 
 /// The default size of an sqlx pool.
 const POOL: i64 = 10;
@@ -13,6 +13,7 @@ pub(super) fn evaluate(facts: &PostgresInfo) -> Vec<Finding> {
         vec![version(facts), encoding(facts), standby(facts), role(facts), schema::evaluate(facts.schema)];
     findings.extend(rights(facts));
     findings.push(pooling(&facts.pooling));
+    findings.extend(facts.citus.as_deref().map(citus).unwrap_or_default());
     findings.extend(settings::evaluate(facts));
     findings.extend(facts.tables.iter().flat_map(|table| judge_table(table, facts)));
     findings.extend(replication::evaluate(facts));
@@ -128,6 +129,17 @@ fn pooling(pooling: &Pooling) -> Finding {
     }
 }
 
+fn citus(refusals: &[CitusRefusal]) -> Vec<Finding> {
+    const CHECK: &str = "citus";
+    if refusals.is_empty() {
+        return vec![Finding::ok(CHECK, "the server is a Citus coordinator", "the setup is supported")];
+    }
+    let finding = |CitusRefusal { subject, reason, remedy }: &CitusRefusal| {
+        Finding::danger(CHECK, subject, format!("workers will not start: {reason}"), remedy)
+    };
+    refusals.iter().map(finding).collect()
+}
+
 fn judge_table(table: &TableFacts, facts: &PostgresInfo) -> Vec<Finding> {
     let TableFacts { name, unlogged, row_security, autovacuum_off } = table;
     let mut findings = Vec::new();
@@ -222,6 +234,13 @@ mod tests {
     #[test]
     fn a_standby_is_a_danger() {
         assert_eq!(severity("standby", |facts| facts.recovering = true), Danger);
+    }
+
+    #[test]
+    fn a_refused_citus_setup_is_a_danger() {
+        assert_eq!(severity("citus", |facts| facts.citus = Some(Vec::new())), Ok);
+        let refusal = CitusRefusal { subject: String::new(), reason: "", remedy: String::new() };
+        assert_eq!(severity("citus", |facts| facts.citus = Some(vec![refusal])), Danger);
     }
 
     #[test]

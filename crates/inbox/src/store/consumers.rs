@@ -24,12 +24,15 @@ pub enum Edit<'a> {
 ///
 /// # Errors
 /// `Configuration` if the registration would make applied messages look new, take another consumer's name, or need
-/// daily tables on SQLite; `Environment` or `CommitUnknown`.
+/// daily tables on SQLite or Citus; `Environment` or `CommitUnknown`.
 pub async fn register<DB: Store>(
     pool: &Pool<DB>,
     registration: &Registration<'_>,
 ) -> Result<ConsumerId, Failure> {
     check_layout::<DB>(registration)?;
+    if layout::split(registration.key_definition).1 == layout::InboxLayout::ByDay {
+        DB::examine_for_days(pool).await?;
+    }
     if let RegistrationStatus::Known(id) = registration.evaluate(&list(pool).await?)? {
         return Ok(id);
     }

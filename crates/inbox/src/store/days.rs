@@ -180,6 +180,9 @@ pub async fn move_keys<DB: Store>(pool: &Pool<DB>, consumer: &str, by_day: bool)
         let text = "daily inbox tables require PostgreSQL";
         return Err(Failure::new(FailureKind::Configuration, text));
     }
+    if by_day {
+        DB::examine_for_days(pool).await?;
+    }
     let known = consumers::get(pool, consumer).await?;
     let (definition, is) = split(&known.key_definition);
     if is == InboxLayout::of(by_day) {

@@ -24,6 +24,11 @@ pub trait ServerStore: Database {
     /// See [`examine`].
     fn examine(pool: &Pool<Self>) -> impl Future<Output = Result<Vec<String>, Failure>> + Send;
 
+    /// Refuses a server that has daily tables but cannot use them safely.
+    fn examine_for_days(_pool: &Pool<Self>) -> impl Future<Output = Result<(), Failure>> + Send {
+        async { Ok(()) }
+    }
+
     /// Returns advice for a failed connection attempt.
     #[must_use]
     fn advice(_refused: &sqlx::Error) -> &'static str {

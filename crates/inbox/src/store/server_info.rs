@@ -1,5 +1,7 @@
 //! Collects database information for `handstamp doctor`, which evaluates it.
 
+use std::fmt;
+
 use sqlx::{Database, Pool};
 
 use super::Store;
@@ -45,6 +47,25 @@ pub struct PostgresInfo {
     pub daily_table_publications: Vec<String>,
     /// The detected connection pooling mode.
     pub pooling: Pooling,
+    /// Why workers refuse the Citus cluster, or `None` if the database does not have Citus.
+    pub citus: Option<Vec<CitusRefusal>>,
+}
+
+/// A Citus setup that workers refuse.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CitusRefusal {
+    /// The setup.
+    pub subject: String,
+    /// Why it cannot work.
+    pub reason: &'static str,
+    /// The fix, as a sentence.
+    pub remedy: String,
+}
+
+impl fmt::Display for CitusRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}. {}", self.subject, self.reason, self.remedy)
+    }
 }
 
 /// A setting of a server.

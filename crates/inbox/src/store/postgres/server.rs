@@ -1,7 +1,9 @@
+pub(super) mod citus;
 mod pooler;
 
 use sqlx::{FromRow, PgConnection, Pool, Postgres};
 
+use self::citus::Cluster;
 use crate::failure::{Failure, FailureKind};
 use crate::store::claim::ClaimStore;
 use crate::store::schema::raw_sql;
@@ -37,13 +39,29 @@ impl ServerStore for Postgres {
         {
             return Err(refusal);
         }
+        examine_citus(pool, false).await?;
         let warning =
             "fsync is off: a crash of the database host can lose committed transactions; turn it on";
         Ok(if fsync { Vec::new() } else { vec![warning.to_owned()] })
     }
 
+    async fn examine_for_days(pool: &Pool<Postgres>) -> Result<(), Failure> {
+        examine_citus(pool, true).await
+    }
+
     fn advice(refused: &sqlx::Error) -> &'static str {
         pooler::advice(refused).or_else(|| security_advice(refused)).unwrap_or(CHECK_THE_ADDRESS)
+    }
+}
+
+async fn examine_citus(pool: &Pool<Postgres>, by_day: bool) -> Result<(), Failure> {
+    let mut connection = acquire(pool).await?;
+    let cluster = within(Postgres::STATEMENT_TIMEOUT, Cluster::detect(&mut connection))
+        .await
+        .map_err(|error| Failure::environment("reading Citus's metadata", error))?;
+    match cluster.and_then(|cluster| cluster.refusals(by_day).into_iter().next()) {
+        Some(refusal) => Err(Failure::new(FailureKind::Configuration, refusal.to_string())),
+        None => Ok(()),
     }
 }
 

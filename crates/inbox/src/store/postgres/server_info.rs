@@ -1,7 +1,9 @@
 use sqlx::{PgConnection, Pool, Postgres};
 
+use super::server::citus::Cluster;
 use super::server::look_for_pooler;
 use crate::failure::Failure;
+use crate::store::layout::BY_DAY;
 use crate::store::migrations::MigrationStore;
 use crate::store::schema::{here, query_as, query_scalar};
 use crate::store::server_info::{
@@ -73,6 +75,13 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
     });
     let missing_rights = missing_rights(connection).await?;
     let schema = schema(connection, &missing_rights).await?;
+    let citus = match Cluster::detect(connection).await? {
+        Some(cluster) => {
+            let is_readable = missing_rights.is_empty() && schema.have.is_some_and(|version| version > 0);
+            Some(cluster.refusals(is_readable && has_daily_consumer(connection).await?))
+        }
+        None => None,
+    };
     Ok(PostgresInfo {
         version,
         encoding,
@@ -88,7 +97,15 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
         asynchronous_standbys: query_scalar(ASYNCHRONOUS_STANDBYS).fetch_all(&mut *connection).await?,
         daily_table_publications: query_scalar(DAILY_TABLE_PUBLICATIONS).fetch_all(connection).await?,
         pooling: Pooling::Own,
+        citus,
     })
+}
+
+async fn has_daily_consumer(connection: &mut PgConnection) -> sqlx::Result<bool> {
+    query_scalar("SELECT EXISTS (SELECT FROM handstamp.consumers WHERE key_definition LIKE '%' || $1)")
+        .bind(BY_DAY)
+        .fetch_one(connection)
+        .await
 }
 
 /// Reads the connection limits of the server, role and database. Superusers are exempt from the last two. Most roles
