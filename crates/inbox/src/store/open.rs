@@ -592,6 +592,9 @@ impl<DB: Store> Inbox<DB> {
 }
 
 fn claim_failed(error: sqlx::Error) -> Failure {
+    if let sqlx::Error::Configuration(refusal) = &error {
+        return Failure::new(FailureKind::Configuration, refusal.to_string());
+    }
     let step = match sqlstate(&error).as_deref() {
         // SQLite reports all SQL errors as code 1. These statements are valid whenever the tables are up to date.
         Some("42P01" | "42703" | "3F000" | "1") => {
@@ -601,6 +604,8 @@ fn claim_failed(error: sqlx::Error) -> Failure {
             "the database role lacks a privilege on the inbox: `handstamp migrate --print --role NAME` prints the \
              GRANTs it needs"
         }
+        // Citus garbles the claim if it distributes the whole schema.
+        Some("42601") => "the database cannot run the claim: run `handstamp doctor`",
         _ => "claiming",
     };
     Failure::environment(step, error)

@@ -10,6 +10,7 @@ use super::claim_in_order;
 use super::sharing::BatchEntry;
 use crate::store::claim::{Claim, ClaimItem, ClaimRequest};
 use crate::store::consumers::ConsumerId;
+use crate::store::postgres::server::citus::{CLUSTER, Cluster, is_citus};
 use crate::store::progress::{TrackedPartition, multirange};
 use crate::store::schema::in_schema;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset};
@@ -20,6 +21,9 @@ pub(super) const NOW: &str = "(date_part('epoch', now()) - 1577836800)::int4";
 /// The columns that [`Claimed::read`] and [`uses_snapshot`] need.
 pub(super) const TRANSACTION: &str = "pg_current_xact_id()::text AS xid, current_setting('transaction_isolation') AS isolation,
        current_setting('lock_timeout') AS lock_timeout, current_setting('deadlock_timeout') AS deadlock_timeout";
+
+/// The column that [`Claimed::verify`] needs as well.
+pub(super) const IS_CITUS: &str = concat!(is_citus!(), " AS is_citus");
 
 /// The transaction that claimed, as the server prints it.
 pub(super) struct Claimed {
@@ -38,6 +42,24 @@ impl Claimed {
             deadlock_timeout: row.try_get("deadlock_timeout")?,
             batch: None,
         })
+    }
+
+    /// Like [`Self::read`], but on Citus asks the coordinator, because a node evaluates RETURNING in a transaction of its
+    /// own. That query also refuses an unsafe cluster for `apply`, which has no startup checks.
+    pub(super) async fn verify(
+        connection: &mut PgConnection,
+        row: &PgRow,
+        by_day: bool,
+    ) -> sqlx::Result<Self> {
+        if !row.try_get::<bool, _>("is_citus")? {
+            return Self::read(row);
+        }
+        let statement = in_schema(format!("SELECT {TRANSACTION}, cluster.* FROM ({CLUSTER}) AS cluster"));
+        let row = Box::pin(sqlx::query(statement).fetch_one(connection)).await?;
+        match Cluster::read(&row)?.refusals(by_day).first() {
+            Some(refusal) => Err(sqlx::Error::Configuration(refusal.to_string().into())),
+            None => Self::read(&row),
+        }
     }
 }
 
@@ -87,8 +109,9 @@ async fn claim_any(
         .bind(&raw)
         .bind(&canonical)
         .bind(messages.iter().filter_map(|message| message.order_key).collect::<Vec<_>>())
-        .fetch_one(connection)
+        .fetch_one(&mut *connection)
         .await?;
+    let claimed = Claimed::verify(connection, &row, request.by_day).await?;
     let keys = |column| row.try_get::<Vec<Vec<u8>>, _>(column).map(HashSet::<_>::from_iter);
     let numbers = |column| row.try_get::<Vec<i64>, _>(column);
     let (stamped, blocked) = (keys("stamped")?, keys("blocked")?);
@@ -116,7 +139,7 @@ async fn claim_any(
         rows,
         uses_snapshot: uses_snapshot(&row)?,
     };
-    Ok((Claimed::read(&row)?, claim))
+    Ok((claimed, claim))
 }
 
 /// Builds the statement, which always returns one row.
@@ -151,7 +174,7 @@ WITH consumer AS (
     SELECT {NOW}, id, key, fingerprint, canonical FROM consumer, asked WHERE key IS NOT NULL AND is_parked IS NULL
     ORDER BY key, fingerprint IS NULL, number ON CONFLICT DO NOTHING RETURNING key
 )
-SELECT {TRANSACTION}, (SELECT id FROM consumer) AS consumer, ARRAY (SELECT key FROM stamped) AS stamped,
+SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer, ARRAY (SELECT key FROM stamped) AS stamped,
        ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
        ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
        ARRAY (SELECT order_key FROM handstamp.blocked

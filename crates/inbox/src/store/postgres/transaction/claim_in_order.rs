@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
 
-use super::claim::{Claimed, NOW, TRANSACTION, columns, table, uses_snapshot};
+use super::claim::{Claimed, IS_CITUS, NOW, TRANSACTION, columns, table, uses_snapshot};
 use super::sharing::{BatchEntry, entry_columns, fallback_lock};
 use crate::store::claim::{Claim, ClaimRequest};
 use crate::store::consumers::ConsumerId;
@@ -29,12 +29,17 @@ pub(super) async fn claim(
     let mut parameters = Parameters::default();
     let statement =
         if let [_] = messages { one(request, &mut parameters) } else { many(request, &mut parameters) }?;
-    let row = sqlx::query_with(in_schema(statement), parameters.0).fetch_optional(connection).await?;
-    row.map(|row| read(request, &row)).transpose()
+    let row = sqlx::query_with(in_schema(statement), parameters.0).fetch_optional(&mut *connection).await?;
+    let Some(row) = row else { return Ok(None) };
+    let claimed = if let [_] = messages {
+        Claimed::verify(connection, &row, request.by_day).await?
+    } else {
+        Claimed::read(&row)?
+    };
+    read(request, &row, claimed).map(Some)
 }
 
-fn read(request: &ClaimRequest<'_>, row: &PgRow) -> sqlx::Result<(Claimed, Claim)> {
-    let mut claimed = Claimed::read(row)?;
+fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::Result<(Claimed, Claim)> {
     // `None` if all keys are new.
     let mut new: Option<HashSet<Vec<u8>>> = None;
     if request.messages.len() > 1 {
@@ -72,7 +77,7 @@ fn one(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<
     Ok(format!(
         "INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
          SELECT {NOW}, id, {key}, {raw}, {canonical} FROM handstamp.consumers WHERE {conditions}
-         ON CONFLICT DO NOTHING RETURNING consumer, {TRANSACTION}"
+         ON CONFLICT DO NOTHING RETURNING consumer, {TRANSACTION}, {IS_CITUS}"
     ))
 }
 
