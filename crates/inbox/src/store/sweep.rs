@@ -47,7 +47,7 @@ pub struct Scope {
     pub consumer: ConsumerId,
     /// The retention cutoff. Only keys claimed strictly before it are deleted.
     pub horizon: ProcessedAt,
-    /// The maximum number of keys to delete.
+    /// The maximum number of keys to delete. On Citus, only the scanned range bounds a batch.
     pub limit: NonZeroU32,
     /// A divisor that shrinks the range of the table that the batch scans.
     pub part: NonZeroU32,

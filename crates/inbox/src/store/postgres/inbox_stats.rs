@@ -1,5 +1,6 @@
 use sqlx::{PgConnection, Postgres};
 
+use super::server::citus;
 use crate::store::consumers::ConsumerId;
 use crate::store::inbox_stats::{KeyCount, LetterCount, StatsStore, Waiting};
 use crate::store::schema::{query_as, query_scalar};
@@ -7,13 +8,16 @@ use crate::store::sweep::ProcessedAt;
 
 impl StatsStore for Postgres {
     async fn key_counts(connection: &mut PgConnection, pages: u32) -> sqlx::Result<(bool, Vec<KeyCount>)> {
+        let shards = citus::inbox_size(connection).await?;
         let percent: f64 = query_scalar(
             "SELECT LEAST(100, 100 * $1::float8
-                 / GREATEST(1, (pg_relation_size('handstamp.inbox') + by_day.size) / current_setting('block_size')::int8))
+                 / GREATEST(1, (coalesce($2::int8, pg_relation_size('handstamp.inbox')) + by_day.size)
+                               / current_setting('block_size')::int8))
              FROM (SELECT coalesce(sum(pg_relation_size(relid)), 0)::int8 AS size
                    FROM pg_partition_tree('handstamp.inbox_by_day')) AS by_day",
         )
         .bind(f64::from(pages))
+        .bind(shards)
         .fetch_one(&mut *connection)
         .await?;
         // `TABLESAMPLE SYSTEM` reads only the sampled pages.

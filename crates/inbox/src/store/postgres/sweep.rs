@@ -2,6 +2,7 @@ use std::fmt;
 
 use sqlx::{PgConnection, Postgres};
 
+use self::shards::Shards;
 use crate::store::schema::{query_as, query_scalar};
 use crate::store::sweep::{ProcessedAt, Scope, SweepStore, Swept};
 
@@ -22,15 +23,24 @@ macro_rules! asked_for {
     };
 }
 
+mod shards;
+
+/// The position of a scan.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Place {
+    tid: Tid,
+    shards: Option<Shards>,
+}
+
 /// The physical address of a row version (`ctid`). Offsets start at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tid {
+struct Tid {
     block: u32,
     offset: u16,
 }
 
 impl SweepStore for Postgres {
-    type Place = Tid;
+    type Place = Place;
 
     async fn now(connection: &mut PgConnection) -> sqlx::Result<ProcessedAt> {
         query_scalar("SELECT floor(extract(epoch FROM now() - timestamptz '2020-01-01 00:00:00+00'))::int4")
@@ -54,7 +64,15 @@ impl SweepStore for Postgres {
         Ok(())
     }
 
-    async fn sweep(connection: &mut PgConnection, scope: &Scope, from: &Tid) -> sqlx::Result<Swept<Tid>> {
+    async fn sweep(
+        connection: &mut PgConnection,
+        scope: &Scope,
+        place: &Place,
+    ) -> sqlx::Result<Swept<Place>> {
+        let from = place.tid;
+        if let Some(shards) = Shards::at(connection, place).await? {
+            return shards.sweep(connection, scope, from).await;
+        }
         let stretch = (STRETCH / scope.part).max(1);
         let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
         let (deleted, youngest, oldest, cut, blocks): (i64, Option<i32>, Option<i32>, Option<String>, i64) =
@@ -71,12 +89,20 @@ impl SweepStore for Postgres {
             deleted: deleted.unsigned_abs(),
             youngest: youngest.map(ProcessedAt),
             oldest: oldest.map(ProcessedAt),
-            place: cut.unwrap_or(end),
+            place: Place { tid: cut.unwrap_or(end), shards: None },
             ended: cut.is_none() && blocks <= i64::from(end.block),
         })
     }
 
-    async fn count(connection: &mut PgConnection, scope: &Scope, from: &Tid) -> sqlx::Result<Swept<Tid>> {
+    async fn count(
+        connection: &mut PgConnection,
+        scope: &Scope,
+        place: &Place,
+    ) -> sqlx::Result<Swept<Place>> {
+        let from = place.tid;
+        if let Some(shards) = Shards::at(connection, place).await? {
+            return shards.scan(connection, scope, from).await.map(|(swept, _)| swept);
+        }
         let end = Tid { block: from.block.saturating_add(STRETCH), offset: 0 };
         let (count, youngest, oldest, blocks): (i64, Option<i32>, Option<i32>, i64) = query_as(concat!(
             "SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= $2),
@@ -96,7 +122,7 @@ impl SweepStore for Postgres {
             deleted: count.unsigned_abs(),
             youngest: youngest.map(ProcessedAt),
             oldest: oldest.map(ProcessedAt),
-            place: end,
+            place: Place { tid: end, shards: None },
             ended: blocks <= i64::from(end.block),
         })
     }
