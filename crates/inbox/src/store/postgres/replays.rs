@@ -88,20 +88,21 @@ impl ReplayStore for Postgres {
         connection: &mut PgConnection,
         consumers: &[ConsumerId],
     ) -> sqlx::Result<Vec<i64>> {
+        // Citus cannot join a distributed inbox with the dead letters, but it can send a materialized result to its nodes.
         query_scalar(
-            "WITH stamped AS (
-                 SELECT date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - 3600 AS since
+            "WITH letters AS MATERIALIZED (
+                 SELECT id, consumer, event_key,
+                        date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - 3600 AS since
+                 FROM handstamp.dead_letters d
+                 WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL
+                   AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL AND d.replays = 0 ELSE d.taken = 0 END
+                   AND d.reason = ANY ($2)
+                   AND d.reason <> 'stored' AND d.event_key IS NOT NULL -- Selects the index without stored messages.
              )
-             SELECT d.id FROM stamped, handstamp.dead_letters d
-             WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL
-               AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL AND d.replays = 0 ELSE d.taken = 0 END
-               AND d.reason = ANY ($2)
-               AND d.reason <> 'stored' AND d.event_key IS NOT NULL -- Selects the index without stored messages.
-               AND (EXISTS (SELECT FROM handstamp.inbox i
-                            WHERE i.consumer = d.consumer AND i.key = d.event_key AND i.at > since)
-                    OR EXISTS (SELECT FROM handstamp.inbox_by_day i
-                               WHERE i.consumer = d.consumer AND i.key = d.event_key AND i.at > since))
-             ORDER BY d.id LIMIT 1000",
+             SELECT d.id FROM letters d JOIN handstamp.inbox i ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+             UNION
+             SELECT d.id FROM letters d JOIN handstamp.inbox_by_day i ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+             ORDER BY id LIMIT 1000",
         )
         .bind(consumers.iter().map(|consumer| consumer.0).collect::<Vec<_>>())
         .bind(CLOSED_BY_RESENDING.map(Reason::as_str).as_slice())

@@ -34,14 +34,20 @@ impl ResultStore for Postgres {
         key: &[u8],
         fingerprint: Fingerprint,
     ) -> sqlx::Result<Option<String>> {
+        // Citus cannot join a distributed inbox with the other tables, so the key is looked up first.
         query_scalar(
-            "SELECT r.result FROM handstamp.results r JOIN handstamp.consumers c ON c.id = r.consumer
-             WHERE c.name = $1 AND r.event_key = $2
-               AND EXISTS (SELECT 1 FROM handstamp.inbox i WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
-                             AND coalesce(i.fingerprint = $3 OR coalesce(i.canonical, i.fingerprint) = $4, true)
-                           UNION ALL
-                           SELECT 1 FROM handstamp.inbox_by_day i WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
-                             AND coalesce(i.fingerprint = $3 OR coalesce(i.canonical, i.fingerprint) = $4, true))",
+            "WITH consumer AS MATERIALIZED (
+                 SELECT id FROM handstamp.consumers WHERE name = $1
+             ), claimed AS MATERIALIZED (
+                 SELECT at, fingerprint, canonical FROM handstamp.inbox WHERE consumer = (SELECT id FROM consumer) AND key = $2
+             )
+             SELECT result FROM handstamp.results
+             WHERE consumer = (SELECT id FROM consumer) AND event_key = $2
+               AND at IN (SELECT at FROM (SELECT * FROM claimed
+                                          UNION ALL
+                                          SELECT at, fingerprint, canonical FROM handstamp.inbox_by_day
+                                          WHERE consumer = (SELECT id FROM consumer) AND key = $2) AS keys
+                          WHERE coalesce(fingerprint = $3 OR coalesce(canonical, fingerprint) = $4, true))",
         )
         .bind(consumer)
         .bind(key)
