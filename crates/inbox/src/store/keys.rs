@@ -127,6 +127,16 @@ pub trait KeyStore: Database {
         key: &[u8],
     ) -> impl Future<Output = sqlx::Result<Option<ProcessedAt>>> + Send;
 
+    /// Returns whether a key is in the inbox, or committed and about to appear there. May wait for an open claim.
+    fn is_committed(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        key: &[u8],
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        let stamped_at = Self::stamped_at(connection, consumer, key);
+        async move { stamped_at.await.map(|at| at.is_some()) }
+    }
+
     /// Returns the dead letters with this key, oldest first.
     fn letters_of(
         connection: &mut Self::Connection,

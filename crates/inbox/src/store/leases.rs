@@ -116,8 +116,14 @@ pub async fn take<DB: Store>(
     let calls = CallHistory { open: open.unsigned_abs(), under_way, confirmed, age };
     // The previous holder may have applied the message since this worker checked. The lease row is then gone and the
     // key is in the inbox.
-    let stamped = DB::stamped_at(connection, consumer, asked.key);
-    if within(DB::STATEMENT_TIMEOUT, stamped).await.map_err(failed)?.is_some() {
+    let is_applied = if open == 0 && !confirmed {
+        within(DB::STATEMENT_TIMEOUT, DB::is_committed(connection, consumer, asked.key)).await
+    } else {
+        // Waiting for the holder's claim would deadlock, because it then deletes the lease row.
+        let stamped = DB::stamped_at(connection, consumer, asked.key);
+        within(DB::STATEMENT_TIMEOUT, stamped).await.map(|at| at.is_some())
+    };
+    if is_applied.map_err(failed)? {
         transaction.rollback().await.map_err(failed)?;
         return Ok(None);
     }
