@@ -29,3 +29,39 @@ services:
       interval: 500ms
       timeout: 5s
       retries: 120
+
+  # A coordinator and two worker nodes for `tests/citus`: `docker compose --profile citus up --wait citus`.
+  citus-node-1: &citus-node
+    profiles: [citus]
+    image: citusdata/citus:14.0
+    environment:
+      POSTGRES_HOST_AUTH_METHOD: trust
+    healthcheck:
+      test: pg_isready --quiet --host 127.0.0.1 --username postgres
+      interval: 500ms
+      timeout: 5s
+      retries: 120
+
+  citus-node-2: *citus-node
+
+  citus:
+    <<: *citus-node
+    depends_on:
+      citus-node-1: { condition: service_healthy }
+      citus-node-2: { condition: service_healthy }
+    ports: ["127.0.0.1:${CITUS_PORT:-25501}:5432"]
+    healthcheck:
+      # Adds the nodes that are missing. The initialisation scripts run too early for that: they have no TCP.
+      test:
+        - CMD
+        - psql
+        - --host=127.0.0.1
+        - --username=postgres
+        - --command
+        - >-
+          SELECT citus_set_coordinator_host('citus', 5432) WHERE NOT EXISTS (SELECT FROM pg_dist_node);
+          SELECT citus_add_node(name, 5432) FROM unnest(ARRAY['citus-node-1', 'citus-node-2']) AS name
+          WHERE name NOT IN (SELECT nodename FROM pg_dist_node)
+      interval: 500ms
+      timeout: 30s
+      retries: 120

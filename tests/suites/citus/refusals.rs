@@ -1,0 +1,92 @@
+//! Setups that workers, `apply` and `doctor` refuse.
+
+use handstamp::{FailureKind, Kafka, Worker, WorkerError, apply, idempotent};
+use handstamp_tests::{Running, TestTopic, kafka_brokers, unique};
+use sqlx::{PgConnection, PgPool};
+
+use crate::scene::{BY_KEY, CONSUMER, LOCAL, Scene, citus_finding, cli, credit, message, start_worker};
+
+#[idempotent(consumer = "dated", key = uuid(header("event_id")), retention = "8 days", inbox = by_day)]
+async fn dated(conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(conn).await.map(drop)
+}
+
+async fn assert_stops(mut worker: Running, subject: &str) {
+    let ended = worker.ended().await;
+    assert!(matches!(&ended, Err(WorkerError::Configuration(text)) if text.contains(subject)), "{ended:?}");
+}
+
+/// Asserts that a worker and `doctor` give this reason. Returns the error of `apply`.
+async fn refused(url: &str, subject: &str) -> String {
+    let pool = PgPool::connect(url).await.expect("the coordinator answers");
+    assert_stops(start_worker(&pool, &TestTopic::create(1).await), subject).await;
+    let finding = citus_finding(url).await;
+    assert!(finding["severity"] == "danger" && finding["subject"].to_string().contains(subject), "{finding}");
+    let failure = apply::<credit>(&pool, &message("refused")).await.expect_err("`apply` refuses");
+    pool.close().await;
+    failure.to_string()
+}
+
+#[tokio::test]
+async fn unsafe_layouts_are_refused() {
+    for (layout, subject) in [
+        ("SELECT 1", "is not in Citus's metadata"),
+        ("SELECT create_distributed_table('citus_suite.inbox', 'consumer')", "not distributed by `key`"),
+        ("SELECT create_distributed_table('citus_suite.inbox', 'key', shard_count => 1)", "several"),
+        ("SELECT create_reference_table('citus_suite.inbox')", "not distributed by `key`"),
+        ("SELECT create_reference_table('citus_suite.relay_leases')", "manages citus_suite.relay_leases"),
+    ] {
+        let scene = Scene::new(layout).await;
+        let failure = refused(&scene.url, subject).await;
+        assert!(failure.contains(subject), "{layout}: {failure}");
+        assert_eq!(scene.effects().await, 0, "{layout}");
+        scene.finish().await;
+    }
+}
+
+#[tokio::test]
+async fn a_distributed_schema_is_refused() {
+    let scene = Scene::new("SELECT citus_schema_distribute('citus_suite')").await;
+    let failure = refused(&scene.url, "distributes the schema").await;
+    assert!(
+        failure.contains("`handstamp doctor`") || failure.contains("distributes the schema"),
+        "{failure}"
+    );
+    scene.finish().await;
+}
+
+#[tokio::test]
+async fn propagated_settings_are_refused_for_a_registered_consumer() {
+    let scene = Scene::new(BY_KEY).await;
+    apply::<credit>(&scene.pool, &message("first")).await.unwrap();
+    let separator = if scene.url.contains('?') { '&' } else { '?' };
+    let url = format!("{}{separator}options=-c%20citus.propagate_set_commands%3Dlocal", scene.url);
+    let failure = refused(&url, "citus.propagate_set_commands").await;
+    assert!(failure.contains("citus.propagate_set_commands"), "{failure}");
+    assert_eq!((scene.effects().await, scene.keys().await), (1, 1));
+    scene.finish().await;
+}
+
+#[tokio::test]
+async fn daily_tables_are_refused() {
+    const SUBJECT: &str = "`inbox = by_day` does not work on Citus";
+    for layout in [LOCAL, BY_KEY] {
+        let (scene, topic) = (Scene::new(layout).await, TestTopic::create(1).await);
+        let builder = Worker::builder(scene.pool.clone()).kafka(Kafka::new(kafka_brokers()));
+        let worker = Running::start(builder.group(unique("group")).consume::<dated>(topic.name()));
+        assert_stops(worker, SUBJECT).await;
+        let failure =
+            apply::<dated>(&scene.pool, &message(&uuid::Uuid::now_v7().to_string())).await.unwrap_err();
+        assert!(
+            failure.kind() == FailureKind::Configuration && failure.to_string().contains(SUBJECT),
+            "{failure}"
+        );
+
+        apply::<credit>(&scene.pool, &message("a")).await.unwrap();
+        let moved = cli(&scene.url, &["consumers", "move", CONSUMER, "--by-day"]).await;
+        assert!(String::from_utf8_lossy(&moved.stderr).contains(SUBJECT), "{moved:?}");
+        scene.execute("UPDATE citus_suite.consumers SET key_definition = key_definition || ', by day'").await;
+        assert_eq!(citus_finding(&scene.url).await["subject"], SUBJECT);
+        scene.finish().await;
+    }
+}
