@@ -33,7 +33,7 @@ tests:
               description: >-
                 The duplicate rate is over five times its baseline. Nothing is applied twice. Check the duplicates by
                 cause on the dashboard.
-              runbook: docs/runbook.md#handstampduplicatesabovebaseline
+              runbook: docs/operations/runbook.md#handstampduplicatesabovebaseline
 
   - name: duplicates rise from a baseline of zero
     interval: 1m
@@ -55,7 +55,7 @@ tests:
               description: >-
                 The duplicate rate is over five times its baseline. Nothing is applied twice. Check the duplicates by
                 cause on the dashboard.
-              runbook: docs/runbook.md#handstampduplicatesabovebaseline
+              runbook: docs/operations/runbook.md#handstampduplicatesabovebaseline
 
   - name: over 1% of transactions fail with database errors
     interval: 15s
@@ -89,7 +89,7 @@ tests:
               description: >-
                 The worker retries the messages. Find the error in its log, then check the database, its connection
                 limit and the network.
-              runbook: docs/runbook.md#handstampstoreerrors
+              runbook: docs/operations/runbook.md#handstampstoreerrors
 
   - name: the database is unreachable while topics are idle
     interval: 1m
@@ -111,7 +111,7 @@ tests:
               description: >-
                 Processing resumes when the database responds, and no messages are lost. /readyz and the worker's log
                 show the error.
-              runbook: docs/runbook.md#handstampdatabaseunreachable
+              runbook: docs/operations/runbook.md#handstampdatabaseunreachable
 
   - name: a single event triggers an alert
     interval: 1m
@@ -153,7 +153,7 @@ tests:
               description: >-
                 The records were skipped by offset, but republished copies could be applied twice. Check for an offset
                 reset past the retention window, or deletes from handstamp.inbox.
-              runbook: docs/runbook.md#handstamplateduplicate
+              runbook: docs/operations/runbook.md#handstamplateduplicate
       - eval_time: 25m
         alertname: HandstampLateDuplicate
         exp_alerts: []
@@ -169,7 +169,7 @@ tests:
               description: >-
                 The message is parked. Look for a stack overflow, a native crash or memory exhaustion, and fix it before
                 you run `handstamp dlq replay`.
-              runbook: docs/runbook.md#handstampcrashed
+              runbook: docs/operations/runbook.md#handstampcrashed
       - eval_time: 5m
         alertname: HandstampParked
         exp_alerts: []
@@ -182,7 +182,7 @@ tests:
               description: >-
                 Run `handstamp dlq list c`. It shows which dead letters will be retried automatically. Replay or drop
                 those that need you.
-              runbook: docs/runbook.md#handstampparked
+              runbook: docs/operations/runbook.md#handstampparked
       - eval_time: 5m
         alertname: HandstampCollision
         exp_alerts: []
@@ -194,13 +194,13 @@ tests:
               summary: "c received one key with two payloads on t"
               description: >-
                 Two events share a key, or a producer serialises one event in two ways. Run `handstamp dlq list c`.
-              runbook: docs/runbook.md#handstampcollision
+              runbook: docs/operations/runbook.md#handstampcollision
           - exp_labels: { severity: warning, consumer: skips, topic: t }
             exp_annotations:
               summary: "skips received one key with two payloads on t"
               description: >-
                 Two events share a key, or a producer serialises one event in two ways. Run `handstamp dlq list skips`.
-              runbook: docs/runbook.md#handstampcollision
+              runbook: docs/operations/runbook.md#handstampcollision
       - eval_time: 5m
         alertname: HandstampTransactionEnded
         exp_alerts: []
@@ -213,7 +213,7 @@ tests:
               description: >-
                 Remove COMMIT and ROLLBACK from the handler. Its writes may have committed, so check each message in
                 `handstamp dlq list c`.
-              runbook: docs/runbook.md#handstamptransactionended
+              runbook: docs/operations/runbook.md#handstamptransactionended
       - eval_time: 5m
         alertname: HandstampDatabaseWentBack
         exp_alerts: []
@@ -226,7 +226,7 @@ tests:
               description: >-
                 It was restored, or failed over to a lagging replica. The worker rewinds and reapplies its messages.
                 Other writes from that period are lost.
-              runbook: docs/runbook.md#handstampdatabasewentback
+              runbook: docs/operations/runbook.md#handstampdatabasewentback
 
   - name: lag rises during rebalances
     interval: 1m
@@ -256,7 +256,7 @@ tests:
               summary: "both is falling behind during repeated rebalances"
               description: >-
                 Look for workers that crash or restart, CPU starvation, and a session.timeout.ms that is too short.
-              runbook: docs/runbook.md#handstamplagwithrebalances
+              runbook: docs/operations/runbook.md#handstamplagwithrebalances
 
   - name: partitions are halted
     interval: 1m
@@ -278,7 +278,7 @@ tests:
               description: >-
                 Reading on could lose or duplicate events. /readyz and the worker's log show the reason and the command
                 that resumes each partition.
-              runbook: docs/runbook.md#handstamppartitionsrefused
+              runbook: docs/operations/runbook.md#handstamppartitionsrefused
       - eval_time: 13m
         alertname: HandstampPartitionsRefused
         exp_alerts: []
@@ -301,7 +301,7 @@ tests:
               description: >-
                 These records were never applied. Find the `gap` entries in handstamp.audit, republish the events, and
                 increase the topic's retention.
-              runbook: docs/runbook.md#handstampoffsetsgone
+              runbook: docs/operations/runbook.md#handstampoffsetsgone
       - eval_time: 20m
         alertname: HandstampOffsetsGone
         exp_alerts: []
@@ -331,7 +331,7 @@ tests:
               description: >-
                 Progress is safe in the database, but a restart rereads from the last committed offset. Check the group
                 coordinator and the group's ACLs.
-              runbook: docs/runbook.md#handstampoffsetsnotcommitted
+              runbook: docs/operations/runbook.md#handstampoffsetsnotcommitted
 
   - name: a dead letter is not copied
     interval: 1m
@@ -355,7 +355,7 @@ tests:
               description: >-
                 They remain in the database. Create <topic>.dlq or raise its max.message.bytes, as the worker's log
                 indicates.
-              runbook: docs/runbook.md#handstampdeadlettersnotcopied
+              runbook: docs/operations/runbook.md#handstampdeadlettersnotcopied
 
   - name: something else deletes from the inbox
     interval: 1m
@@ -376,7 +376,7 @@ tests:
               summary: "Unexpired keys of c are missing from the inbox"
               description: >-
                 Their events can be applied again if republished. Find and stop whatever deletes from handstamp.inbox.
-              runbook: docs/runbook.md#handstampwindowsqueezed
+              runbook: docs/operations/runbook.md#handstampwindowsqueezed
       - eval_time: 90m
         alertname: HandstampWindowSqueezed
         exp_alerts: []
@@ -404,7 +404,7 @@ tests:
               description: >-
                 Processing blocks when a table cannot be created. Check the worker's log for a held lock or a missing
                 privilege on handstamp.make_day.
-              runbook: docs/runbook.md#handstampdaysrunout
+              runbook: docs/operations/runbook.md#handstampdaysrunout
 
   - name: every sweep fails
     interval: 1m
@@ -430,7 +430,7 @@ tests:
               summary: "Expired keys of c are not being pruned"
               description: >-
                 Processing continues, but the inbox is growing. The worker's log shows why sweeps fail.
-              runbook: docs/runbook.md#handstampnothingforgotten
+              runbook: docs/operations/runbook.md#handstampnothingforgotten
 
   - name: an event is not published
     interval: 1m
@@ -450,7 +450,7 @@ tests:
               description: >-
                 The events remain in the outbox. Run `handstamp doctor` and check the worker's log for a rejected
                 record, an unreachable broker or a destination that no worker relays.
-              runbook: docs/runbook.md#handstampoutboxwaits
+              runbook: docs/operations/runbook.md#handstampoutboxwaits
 
   - name: stored messages are not processed
     interval: 1m
@@ -469,7 +469,7 @@ tests:
               summary: "A stored message of c has waited for 1h 20m 0s"
               description: >-
                 Add processes, or raise `workers` and the pool size. If no messages complete, check the worker's log.
-              runbook: docs/runbook.md#handstampstoredmessageswait
+              runbook: docs/operations/runbook.md#handstampstoredmessageswait
 
   - name: retries end
     interval: 1m
@@ -488,7 +488,7 @@ tests:
               summary: "c has 2 failed messages that will not be retried"
               description: >-
                 Run `handstamp dlq list c`. Fix the cause, then replay or drop them.
-              runbook: docs/runbook.md#handstampretriesended
+              runbook: docs/operations/runbook.md#handstampretriesended
 
   - name: external calls stay unresolved
     interval: 1m
@@ -508,7 +508,7 @@ tests:
               description: >-
                 `handstamp stats c` lists their idempotency keys. Check each with the provider, then replay its dead
                 letter to call again, or drop it.
-              runbook: docs/runbook.md#handstampcallsabandoned
+              runbook: docs/operations/runbook.md#handstampcallsabandoned
 
   - name: a consumer receives values that its options cannot use
     interval: 1m
@@ -528,7 +528,7 @@ tests:
               description: >-
                 An event time is unreadable, a filter compares with another type, or versions mix numbers and dates. The
                 worker's log shows an example. Fix the producer or the option.
-              runbook: docs/runbook.md#handstampunusablevalues
+              runbook: docs/operations/runbook.md#handstampunusablevalues
 
   - name: Kafka lost records that a group had read
     interval: 1m
@@ -548,7 +548,7 @@ tests:
               description: >-
                 The worker rewound and applies the records that replaced them. The effects of the lost records stay.
                 Check the brokers for an unclean leader election or a restored disk.
-              runbook: docs/runbook.md#handstamplogtruncated
+              runbook: docs/operations/runbook.md#handstamplogtruncated
 
   - name: a partition of a group stalled
     interval: 1m
@@ -568,7 +568,7 @@ tests:
               description: >-
                 It had readable records but made no progress. The worker rebuilds its Kafka client and is not ready
                 until the partition moves. If this repeats, check the log for fetch errors.
-              runbook: docs/runbook.md#handstamppartitionstalled
+              runbook: docs/operations/runbook.md#handstamppartitionstalled
 
   - name: a wrong webhook secret fires, and stray unsigned requests do not
     interval: 1m
@@ -598,7 +598,7 @@ tests:
               description: >-
                 Most requests in the last hour got a 401, so their events were not applied. The service's log has the reason.
                 Check the signing secret and the server's clock.
-              runbook: docs/runbook.md#handstampwebhooksunauthorized
+              runbook: docs/operations/runbook.md#handstampwebhooksunauthorized
 
   - name: a consumer is paused because most of its messages fail
     interval: 1m
@@ -618,7 +618,7 @@ tests:
               description: >-
                 The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services
                 that the handler calls, and the last deploy.
-              runbook: docs/runbook.md#handstampcircuitopen
+              runbook: docs/operations/runbook.md#handstampcircuitopen
 
   - name: a queue lost messages before the first scrape
     interval: 1m
@@ -643,7 +643,7 @@ tests:
               description: >-
                 The worker's log shows how many and why. Republish the events, and raise the queue's length or age
                 limit.
-              runbook: docs/runbook.md#handstampsourcelostmessages
+              runbook: docs/operations/runbook.md#handstampsourcelostmessages
 
   - name: a broker restarts, and later stays down
     interval: 1m
@@ -666,7 +666,7 @@ tests:
               description: >-
                 The worker keeps retrying. Find the error in /readyz or its log, then check the broker, the queue and
                 the credentials.
-              runbook: docs/runbook.md#handstampsourcefailing
+              runbook: docs/operations/runbook.md#handstampsourcefailing
 
   - name: a reconnect ends one stall of a queue, but not the next
     interval: 1m
@@ -688,7 +688,7 @@ tests:
               description: >-
                 Messages wait in the broker, or the worker cannot probe the queue, and reconnecting has not helped. Find
                 the reason in /readyz or the log, then check the broker and the queue's other clients.
-              runbook: docs/runbook.md#handstampsourcestalled
+              runbook: docs/operations/runbook.md#handstampsourcestalled
       - eval_time: 22m
         alertname: HandstampSourceStalled
         exp_alerts: []
@@ -716,7 +716,7 @@ tests:
               description: >-
                 Its workers are down, cannot write to the database, or cannot be scraped. If you retired or renamed the
                 consumer, silence this alert for a day.
-              runbook: docs/runbook.md#handstampnoworker
+              runbook: docs/operations/runbook.md#handstampnoworker
 
   - name: a healthy worker without Kafka is busy, then idle
     interval: 1m
@@ -766,7 +766,7 @@ tests:
               description: >-
                 Their records wait, and their lag is unknown. /readyz names the partitions. Check that each has a
                 leader, and that the worker can connect to every broker.
-              runbook: docs/runbook.md#handstamppartitionsunreachable
+              runbook: docs/operations/runbook.md#handstamppartitionsunreachable
       - eval_time: 35m
         alertname: HandstampPartitionsUnreachable
         exp_alerts: []
@@ -791,7 +791,7 @@ tests:
               description: >-
                 The messages ordered after it wait. /readyz shows the message and its error. Look for a locked row, or a
                 failing handler with on_failure = block.
-              runbook: docs/runbook.md#handstampnoprogress
+              runbook: docs/operations/runbook.md#handstampnoprogress
       - eval_time: 35m
         alertname: HandstampNoProgress
         exp_alerts: []
@@ -816,7 +816,7 @@ tests:
               description: >-
                 It does not resume by itself. /readyz shows the reason. Fix the cause, then run `handstamp consumers
                 resume x`.
-              runbook: docs/runbook.md#handstampconsumerpaused
+              runbook: docs/operations/runbook.md#handstampconsumerpaused
       - eval_time: 35m
         alertname: HandstampConsumerPaused
         exp_alerts: []

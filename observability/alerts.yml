@@ -1,4 +1,4 @@
-# Critical alerts should page; warnings can wait for working hours. See docs/runbook.md and docs/metrics.md.
+# Critical alerts should page; warnings can wait for working hours. See docs/operations/runbook.md and docs/operations/metrics.md.
 # observability/check tests these rules against alerts.test.yml.
 groups:
   - name: handstamp
@@ -22,7 +22,7 @@ groups:
           description: >-
             The duplicate rate is over five times its baseline. Nothing is applied twice. Check the duplicates by cause
             on the dashboard.
-          runbook: docs/runbook.md#handstampduplicatesabovebaseline
+          runbook: docs/operations/runbook.md#handstampduplicatesabovebaseline
 
       # These two kinds are database and connection failures.
       - alert: HandstampStoreErrors
@@ -38,7 +38,7 @@ groups:
           description: >-
             The worker retries the messages. Find the error in its log, then check the database, its connection limit
             and the network.
-          runbook: docs/runbook.md#handstampstoreerrors
+          runbook: docs/operations/runbook.md#handstampstoreerrors
 
       # Covers idle topics too: the worker checks its progress every ten seconds.
       - alert: HandstampDatabaseUnreachable
@@ -51,7 +51,7 @@ groups:
           description: >-
             Processing resumes when the database responds, and no messages are lost. /readyz and the worker's log show
             the error.
-          runbook: docs/runbook.md#handstampdatabaseunreachable
+          runbook: docs/operations/runbook.md#handstampdatabaseunreachable
 
       - alert: HandstampLateDuplicate
         expr: sum by (consumer, topic) (increase(handstamp_messages_total{disposition="late_duplicate"}[10m])) > 0
@@ -62,7 +62,7 @@ groups:
           description: >-
             The records were skipped by offset, but republished copies could be applied twice. Check for an offset reset
             past the retention window, or deletes from handstamp.inbox.
-          runbook: docs/runbook.md#handstamplateduplicate
+          runbook: docs/operations/runbook.md#handstamplateduplicate
 
       - alert: HandstampCollision
         expr: |
@@ -77,7 +77,7 @@ groups:
           description: >-
             Two events share a key, or a producer serialises one event in two ways. Run
             `handstamp dlq list {{ $labels.consumer }}`.
-          runbook: docs/runbook.md#handstampcollision
+          runbook: docs/operations/runbook.md#handstampcollision
 
       - alert: HandstampParked
         expr: sum by (consumer, topic) (increase(handstamp_messages_total{disposition="parked"}[10m])) > 0
@@ -88,7 +88,7 @@ groups:
           description: >-
             Run `handstamp dlq list {{ $labels.consumer }}`. It shows which dead letters will be retried automatically.
             Replay or drop those that need you.
-          runbook: docs/runbook.md#handstampparked
+          runbook: docs/operations/runbook.md#handstampparked
 
       - alert: HandstampRetriesEnded
         expr: max by (consumer) (handstamp_unretried_dead_letters) > 0
@@ -99,7 +99,7 @@ groups:
           summary: "{{ $labels.consumer }} has {{ $value }} failed messages that will not be retried"
           description: >-
             Run `handstamp dlq list {{ $labels.consumer }}`. Fix the cause, then replay or drop them.
-          runbook: docs/runbook.md#handstampretriesended
+          runbook: docs/operations/runbook.md#handstampretriesended
 
       - alert: HandstampCrashed
         expr: sum by (consumer, topic) (increase(handstamp_parked_messages_total{reason="crashed"}[10m])) > 0
@@ -110,7 +110,7 @@ groups:
           description: >-
             The message is parked. Look for a stack overflow, a native crash or memory exhaustion, and fix it before you
             run `handstamp dlq replay`.
-          runbook: docs/runbook.md#handstampcrashed
+          runbook: docs/operations/runbook.md#handstampcrashed
 
       - alert: HandstampTransactionEnded
         expr: sum by (consumer, topic) (increase(handstamp_failures_total{kind="transaction_ended"}[10m])) > 0
@@ -121,7 +121,7 @@ groups:
           description: >-
             Remove COMMIT and ROLLBACK from the handler. Its writes may have committed, so check each message in
             `handstamp dlq list {{ $labels.consumer }}`.
-          runbook: docs/runbook.md#handstamptransactionended
+          runbook: docs/operations/runbook.md#handstamptransactionended
 
       - alert: HandstampDatabaseWentBack
         expr: sum by (group) (increase(handstamp_partition_reassignments_total{reason="went_back"}[10m])) > 0
@@ -132,7 +132,7 @@ groups:
           description: >-
             It was restored, or failed over to a lagging replica. The worker rewinds and reapplies its messages. Other
             writes from that period are lost.
-          runbook: docs/runbook.md#handstampdatabasewentback
+          runbook: docs/operations/runbook.md#handstampdatabasewentback
 
       # Either condition alone is normal: a backlog, or a deploy.
       - alert: HandstampLagWithRebalances
@@ -146,7 +146,7 @@ groups:
           summary: "{{ $labels.group }} is falling behind during repeated rebalances"
           description: >-
             Look for workers that crash or restart, CPU starvation, and a session.timeout.ms that is too short.
-          runbook: docs/runbook.md#handstamplagwithrebalances
+          runbook: docs/operations/runbook.md#handstamplagwithrebalances
 
       - alert: HandstampPartitionsRefused
         expr: sum by (group) (handstamp_partitions{state="refused"}) > 0
@@ -158,7 +158,7 @@ groups:
           description: >-
             Reading on could lose or duplicate events. /readyz and the worker's log show the reason and the command that
             resumes each partition.
-          runbook: docs/runbook.md#handstamppartitionsrefused
+          runbook: docs/operations/runbook.md#handstamppartitionsrefused
 
       # The counter often rises before the first scrape, so a new series counts from zero.
       - alert: HandstampOffsetsGone
@@ -173,7 +173,7 @@ groups:
           description: >-
             These records were never applied. Find the `gap` entries in handstamp.audit, republish the events, and
             increase the topic's retention.
-          runbook: docs/runbook.md#handstampoffsetsgone
+          runbook: docs/operations/runbook.md#handstampoffsetsgone
 
       - alert: HandstampOffsetsNotCommitted
         expr: |
@@ -187,7 +187,7 @@ groups:
           description: >-
             Progress is safe in the database, but a restart rereads from the last committed offset. Check the group
             coordinator and the group's ACLs.
-          runbook: docs/runbook.md#handstampoffsetsnotcommitted
+          runbook: docs/operations/runbook.md#handstampoffsetsnotcommitted
 
       - alert: HandstampDeadLettersNotCopied
         expr: sum(increase(handstamp_dead_letter_copies_total{result="refused"}[10m])) > 0
@@ -198,7 +198,7 @@ groups:
           description: >-
             They remain in the database. Create <topic>.dlq or raise its max.message.bytes, as the worker's log
             indicates.
-          runbook: docs/runbook.md#handstampdeadlettersnotcopied
+          runbook: docs/operations/runbook.md#handstampdeadlettersnotcopied
 
       - alert: HandstampWindowSqueezed
         expr: sum by (consumer) (increase(handstamp_squeezed_sweeps_total[1h])) > 0
@@ -208,7 +208,7 @@ groups:
           summary: "Unexpired keys of {{ $labels.consumer }} are missing from the inbox"
           description: >-
             Their events can be applied again if republished. Find and stop whatever deletes from handstamp.inbox.
-          runbook: docs/runbook.md#handstampwindowsqueezed
+          runbook: docs/operations/runbook.md#handstampwindowsqueezed
 
       # The hourly sweep creates tables three days ahead.
       - alert: HandstampDaysRunOut
@@ -222,7 +222,7 @@ groups:
           description: >-
             Processing blocks when a table cannot be created. Check the worker's log for a held lock or a missing
             privilege on handstamp.make_day.
-          runbook: docs/runbook.md#handstampdaysrunout
+          runbook: docs/operations/runbook.md#handstampdaysrunout
 
       - alert: HandstampNothingForgotten
         expr: |
@@ -235,7 +235,7 @@ groups:
           summary: "Expired keys of {{ $labels.consumer }} are not being pruned"
           description: >-
             Processing continues, but the inbox is growing. The worker's log shows why sweeps fail.
-          runbook: docs/runbook.md#handstampnothingforgotten
+          runbook: docs/operations/runbook.md#handstampnothingforgotten
 
       - alert: HandstampOutboxWaits
         expr: time() - (max(handstamp_outbox_oldest_timestamp_seconds) > 0) > 300
@@ -247,7 +247,7 @@ groups:
           description: >-
             The events remain in the outbox. Run `handstamp doctor` and check the worker's log for a rejected record, an
             unreachable broker or a destination that no worker relays.
-          runbook: docs/runbook.md#handstampoutboxwaits
+          runbook: docs/operations/runbook.md#handstampoutboxwaits
 
       - alert: HandstampStoredMessagesWait
         expr: time() - (max by (consumer) (handstamp_stored_oldest_timestamp_seconds) > 0) > 3600
@@ -258,7 +258,7 @@ groups:
           summary: "A stored message of {{ $labels.consumer }} has waited for {{ $value | humanizeDuration }}"
           description: >-
             Add processes, or raise `workers` and the pool size. If no messages complete, check the worker's log.
-          runbook: docs/runbook.md#handstampstoredmessageswait
+          runbook: docs/operations/runbook.md#handstampstoredmessageswait
 
       - alert: HandstampCallsAbandoned
         expr: max by (consumer) (handstamp_abandoned_calls) > 0
@@ -270,7 +270,7 @@ groups:
           description: >-
             `handstamp stats {{ $labels.consumer }}` lists their idempotency keys. Check each with the provider, then
             replay its dead letter to call again, or drop it.
-          runbook: docs/runbook.md#handstampcallsabandoned
+          runbook: docs/operations/runbook.md#handstampcallsabandoned
 
       - alert: HandstampUnusableValues
         expr: sum by (consumer) (increase(handstamp_unusable_values_total[10m])) > 0
@@ -281,7 +281,7 @@ groups:
           description: >-
             An event time is unreadable, a filter compares with another type, or versions mix numbers and dates. The
             worker's log shows an example. Fix the producer or the option.
-          runbook: docs/runbook.md#handstampunusablevalues
+          runbook: docs/operations/runbook.md#handstampunusablevalues
 
       # Anyone can send an unsigned request, so a few failures do not fire this, and it does not page.
       - alert: HandstampWebhooksUnauthorized
@@ -296,7 +296,7 @@ groups:
           description: >-
             Most requests in the last hour got a 401, so their events were not applied. The service's log has the reason.
             Check the signing secret and the server's clock.
-          runbook: docs/runbook.md#handstampwebhooksunauthorized
+          runbook: docs/operations/runbook.md#handstampwebhooksunauthorized
 
       - alert: HandstampLogTruncated
         expr: sum by (group) (increase(handstamp_partition_reassignments_total{reason="truncated"}[10m])) > 0
@@ -307,7 +307,7 @@ groups:
           description: >-
             The worker rewound and applies the records that replaced them. The effects of the lost records stay. Check
             the brokers for an unclean leader election or a restored disk.
-          runbook: docs/runbook.md#handstamplogtruncated
+          runbook: docs/operations/runbook.md#handstamplogtruncated
 
       - alert: HandstampPartitionStalled
         expr: sum by (group) (increase(handstamp_partition_reassignments_total{reason="stalled"}[10m])) > 0
@@ -318,7 +318,7 @@ groups:
           description: >-
             It had readable records but made no progress. The worker rebuilds its Kafka client and is not ready until
             the partition moves. If this repeats, check the log for fetch errors.
-          runbook: docs/runbook.md#handstamppartitionstalled
+          runbook: docs/operations/runbook.md#handstamppartitionstalled
 
       - alert: HandstampCircuitOpen
         expr: max by (consumer) (handstamp_circuit_open) > 0
@@ -330,7 +330,7 @@ groups:
           description: >-
             The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services that
             the handler calls, and the last deploy.
-          runbook: docs/runbook.md#handstampcircuitopen
+          runbook: docs/operations/runbook.md#handstampcircuitopen
 
       # The counter often rises before the first scrape, so a new series counts from zero.
       - alert: HandstampSourceLostMessages
@@ -345,7 +345,7 @@ groups:
           summary: "{{ $labels.source }} deleted messages before {{ $labels.consumer }} processed them"
           description: >-
             The worker's log shows how many and why. Republish the events, and raise the queue's length or age limit.
-          runbook: docs/runbook.md#handstampsourcelostmessages
+          runbook: docs/operations/runbook.md#handstampsourcelostmessages
 
       # A request can take a minute to time out, so a shorter range could miss an outage.
       - alert: HandstampSourceFailing
@@ -358,7 +358,7 @@ groups:
           description: >-
             The worker keeps retrying. Find the error in /readyz or its log, then check the broker, the queue and the
             credentials.
-          runbook: docs/runbook.md#handstampsourcefailing
+          runbook: docs/operations/runbook.md#handstampsourcefailing
 
       - alert: HandstampSourceStalled
         expr: max by (consumer, source) (handstamp_source_stalled) > 0
@@ -370,7 +370,7 @@ groups:
           description: >-
             Messages wait in the broker, or the worker cannot probe the queue, and reconnecting has not helped. Find the
             reason in /readyz or the log, then check the broker and the queue's other clients.
-          runbook: docs/runbook.md#handstampsourcestalled
+          runbook: docs/operations/runbook.md#handstampsourcestalled
 
       # The range outlives a dead process's series. Any one worker of the consumer keeps this silent.
       - alert: HandstampNoWorker
@@ -383,7 +383,7 @@ groups:
           description: >-
             Its workers are down, cannot write to the database, or cannot be scraped. If you retired or renamed the
             consumer, silence this alert for a day.
-          runbook: docs/runbook.md#handstampnoworker
+          runbook: docs/operations/runbook.md#handstampnoworker
 
       - alert: HandstampPartitionsUnreachable
         expr: sum by (group) (handstamp_unreachable_partitions) > 0
@@ -395,7 +395,7 @@ groups:
           description: >-
             Their records wait, and their lag is unknown. /readyz names the partitions. Check that each has a leader,
             and that the worker can connect to every broker.
-          runbook: docs/runbook.md#handstamppartitionsunreachable
+          runbook: docs/operations/runbook.md#handstamppartitionsunreachable
 
       - alert: HandstampNoProgress
         expr: max by (consumer, topic) (handstamp_no_progress) > 0
@@ -407,7 +407,7 @@ groups:
           description: >-
             The messages ordered after it wait. /readyz shows the message and its error. Look for a locked row, or a
             failing handler with on_failure = block.
-          runbook: docs/runbook.md#handstampnoprogress
+          runbook: docs/operations/runbook.md#handstampnoprogress
 
       - alert: HandstampConsumerPaused
         expr: max by (consumer) (handstamp_consumer_paused) > 0
@@ -419,4 +419,4 @@ groups:
           description: >-
             It does not resume by itself. /readyz shows the reason. Fix the cause, then run
             `handstamp consumers resume {{ $labels.consumer }}`.
-          runbook: docs/runbook.md#handstampconsumerpaused
+          runbook: docs/operations/runbook.md#handstampconsumerpaused

@@ -219,7 +219,7 @@ struct Readme;
 
 /// Tests the attribute reference here, because the macro crate cannot depend on this one.
 #[cfg(doctest)]
-#[doc = include_str!("../docs/attribute.md")]
+#[doc = include_str!("../docs/reference/attribute.md")]
 struct Manual;
 
 /// Items used by generated code. Not public API.

@@ -151,7 +151,10 @@ async fn interrupt_calls(release: Release, database: &Database) {
 
 /// A test in the release keeps this page equal to the set of declared metrics.
 fn documented_metrics(release: Release) -> Surface {
-    let page = fs::read_to_string(release.tree().join("runtime/docs/metrics.md")).expect("read the page");
+    // Older releases have no folders in `docs`.
+    let paths = ["runtime/docs/operations/metrics.md", "runtime/docs/metrics.md"];
+    let page = paths.iter().find_map(|path| fs::read_to_string(release.tree().join(path)).ok());
+    let page = page.expect("read the page");
     page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).map(str::to_owned).collect()
 }
 

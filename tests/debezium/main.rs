@@ -1,4 +1,4 @@
-//! Runs Debezium's PostgreSQL connector and outbox router, with the table and settings of `docs/debezium.md`.
+//! Runs Debezium's PostgreSQL connector and outbox router, with the table and settings of `docs/sources/debezium.md`.
 
 mod connect;
 
@@ -35,7 +35,7 @@ async fn credit(Json(deposit): Json<Deposit>, conn: &mut PgConnection) -> sqlx::
 
 /// Returns the recipe's first code block in this language.
 fn recipe(language: &str) -> &'static str {
-    let mut blocks = include_str!("../../docs/debezium.md").split("```");
+    let mut blocks = include_str!("../../docs/sources/debezium.md").split("```");
     blocks.find_map(|block| block.strip_prefix(language)).expect("the recipe has this block")
 }
 

@@ -1,4 +1,4 @@
-//! The definitions of all metrics. A test keeps `docs/metrics.md` in sync with them.
+//! The definitions of all metrics. A test keeps `docs/operations/metrics.md` in sync with them.
 
 use metrics::{Counter, Gauge, Histogram, Label, Unit, counter, gauge, histogram};
 
@@ -490,13 +490,18 @@ mod tests {
 
     use super::*;
 
-    const PAGE: &str = include_str!("../../../docs/metrics.md");
+    const PAGE: &str = include_str!("../../../docs/operations/metrics.md");
 
     #[test]
     fn the_page_lists_what_there_is_and_nothing_else() {
         let rows: Vec<_> = PAGE.lines().filter(|line| line.starts_with("| `handstamp_")).collect();
         let declared: Vec<_> = ALL.iter().map(row).collect();
-        assert_eq!(rows, declared, "docs/metrics.md should have these rows:\n{}", declared.join("\n"));
+        assert_eq!(
+            rows,
+            declared,
+            "docs/operations/metrics.md should have these rows:\n{}",
+            declared.join("\n")
+        );
     }
 
     #[test]

@@ -72,7 +72,7 @@ fn the_page_about_the_generated_code_is_true() {
          - Each argument has its own `Takes` impl, so an invalid extractor is reported at its type.\n\
          - `fn call` has the span of `async`, so a future that is not `Send` is reported there.\n"
     );
-    expect_file!["../../../docs/expansion.md"].assert_eq(&page);
+    expect_file!["../../../docs/internals/expansion.md"].assert_eq(&page);
 }
 
 #[test]

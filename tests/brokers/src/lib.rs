@@ -60,8 +60,8 @@ pub async fn http(build: impl FnOnce(reqwest::Client) -> reqwest::RequestBuilder
 }
 
 #[cfg(doctest)]
-#[cfg_attr(feature = "pubsub", doc = include_str!("../../../docs/pubsub.md"))]
-#[cfg_attr(feature = "rabbitmq", doc = include_str!("../../../docs/rabbitmq.md"))]
-#[cfg_attr(feature = "redis", doc = include_str!("../../../docs/redis.md"))]
-#[cfg_attr(feature = "sqs", doc = include_str!("../../../docs/sqs.md"))]
+#[cfg_attr(feature = "pubsub", doc = include_str!("../../../docs/sources/pubsub.md"))]
+#[cfg_attr(feature = "rabbitmq", doc = include_str!("../../../docs/sources/rabbitmq.md"))]
+#[cfg_attr(feature = "redis", doc = include_str!("../../../docs/sources/redis.md"))]
+#[cfg_attr(feature = "sqs", doc = include_str!("../../../docs/sources/sqs.md"))]
 struct Manual;

@@ -1,4 +1,4 @@
-//! A small application whose build time `docs/benchmarks.md` reports.
+//! A small application whose build time `docs/reference/benchmarks.md` reports.
 
 use handstamp::{BoxError, Effects, Inbox, Json, Kafka, Record, Worker, idempotent};
 use sqlx::{PgConnection, PgPool, Postgres};

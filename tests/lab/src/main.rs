@@ -54,8 +54,8 @@ mod tests {
     #[test]
     fn experiments_that_documents_name_are_understood() {
         let documents = concat!(
-            include_str!("../../../docs/benchmarks.md"),
-            include_str!("../../../docs/verification.md"),
+            include_str!("../../../docs/reference/benchmarks.md"),
+            include_str!("../../../docs/reference/verification.md"),
             include_str!("../README.md"),
             include_str!("../../../README.md"),
             include_str!("../../../CONTRIBUTING.md")

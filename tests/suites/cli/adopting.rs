@@ -7,7 +7,7 @@ use sqlx::AssertSqlSafe;
 
 use crate::tool::{Tool, migrated};
 
-const PAGE: &str = include_str!("../../../docs/adopting.md");
+const PAGE: &str = include_str!("../../../docs/operations/adopting.md");
 
 mod service {
     use handstamp::idempotent;

@@ -169,8 +169,10 @@ async fn mutual_tls_and_the_documented_acl_suffice() -> Result<()> {
     let queue = RedisQueue::create().await?;
     let name = queue.name();
     queue.publish(&numbered(0..1)).await?;
-    let acl =
-        include_str!("../../../../docs/redis.md").lines().find(|line| line.starts_with("ACL ")).unwrap();
+    let acl = include_str!("../../../../docs/sources/redis.md")
+        .lines()
+        .find(|line| line.starts_with("ACL "))
+        .unwrap();
     queue
         .run::<()>(acl.replace("deposits", name).replace("wallet", name).split(' ').collect::<Vec<_>>())
         .await?;
