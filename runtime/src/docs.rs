@@ -3,42 +3,47 @@
 /// Includes a page of `docs/` as a module.
 ///
 /// Pages define their link labels as file names. Markdown uses the first definition of a label, so the ones
-/// here take precedence in rustdoc.
+/// here take precedence in rustdoc. `tests/links` checks that none is missing.
 macro_rules! page {
     ($module:ident, $file:literal) => {
         #[doc = "[adopting]: crate::docs::adopting"]
         #[doc = "[architecture]: crate::docs::architecture"]
         #[doc = "[attribute]: crate::idempotent"]
         #[doc = "[batching]: crate::docs::batching"]
-        #[doc = "[batching#lock-contention]: crate::docs::batching#lock-contention"]
         #[doc = "[batching#savepoints]: crate::docs::batching#savepoints"]
         #[doc = "[benchmarks]: crate::docs::benchmarks"]
-        #[doc = "[cases]: crate::docs::cases"]
         #[doc = "[cli]: crate::docs::cli"]
         #[doc = "[cli#dead-letters]: crate::docs::cli#dead-letters"]
-        #[doc = "[cli#incidents]: crate::docs::cli#incidents"]
         #[doc = "[comparison]: crate::docs::comparison"]
         #[doc = "[console]: crate::docs::console"]
         #[doc = "[debezium]: crate::docs::debezium"]
         #[doc = "[expansion]: crate::docs::expansion"]
         #[doc = "[external-calls]: crate::docs::external_calls"]
+        #[doc = "[external-calls#publish-to-another-broker]: crate::docs::external_calls#publish-to-another-broker"]
         #[doc = "[failures]: crate::docs::failures"]
-        #[doc = "[failures#crashes]: crate::docs::failures#crashes"]
-        #[doc = "[failures#lock-waits]: crate::docs::failures#lock-waits"]
-        #[doc = "[failures#park-limit]: crate::docs::failures#park-limit"]
-        #[doc = "[failures#scheduled-retries]: crate::docs::failures#scheduled-retries"]
-        #[doc = "[failures#stalled-queues]: crate::docs::failures#stalled-queues"]
+        #[doc = "[failures#dead-letters]: crate::docs::failures#dead-letters"]
         #[doc = "[faq]: crate::docs::faq"]
+        #[doc = "[features]: crate::docs::features"]
         #[doc = "[formats]: crate::docs::formats"]
         #[doc = "[getting-started]: crate::docs::getting_started"]
+        #[doc = "[getting-started#deploy]: crate::docs::getting_started#deploy"]
+        #[doc = "[getting-started#publish-from-an-endpoint]: crate::docs::getting_started#publish-from-an-endpoint"]
+        #[doc = "[getting-started#test-it]: crate::docs::getting_started#test-it"]
         #[doc = "[glossary]: crate::docs::glossary"]
         #[doc = "[keys]: crate::docs::keys"]
         #[doc = "[limitations]: crate::docs::limitations"]
-        #[doc = "[limitations#data-layers]: crate::docs::limitations#data-layers"]
+        #[doc = "[mechanisms]: crate::docs::mechanisms"]
+        #[doc = "[mechanisms#circuit-breaker]: crate::docs::mechanisms#circuit-breaker"]
+        #[doc = "[mechanisms#crashes]: crate::docs::mechanisms#crashes"]
+        #[doc = "[mechanisms#lock-contention]: crate::docs::mechanisms#lock-contention"]
+        #[doc = "[mechanisms#lock-waits]: crate::docs::mechanisms#lock-waits"]
+        #[doc = "[mechanisms#log-truncation]: crate::docs::mechanisms#log-truncation"]
+        #[doc = "[mechanisms#queue-buffers]: crate::docs::mechanisms#queue-buffers"]
+        #[doc = "[mechanisms#relay-rounds]: crate::docs::mechanisms#relay-rounds"]
+        #[doc = "[mechanisms#stalls]: crate::docs::mechanisms#stalls"]
         #[doc = "[metrics]: crate::docs::metrics"]
         #[doc = "[operations]: crate::docs::operations"]
         #[doc = "[operations#database-restore-and-failover]: crate::docs::operations#database-restore-and-failover"]
-        #[doc = "[operations#health-probes]: crate::docs::operations#health-probes"]
         #[doc = "[operations#pause-a-consumer]: crate::docs::operations#pause-a-consumer"]
         #[doc = "[pooler]: crate::docs::pooler"]
         #[doc = "[pubsub]: crate::docs::pubsub"]
@@ -47,20 +52,20 @@ macro_rules! page {
         #[doc = "[retention]: crate::docs::retention"]
         #[doc = "[runbook]: crate::docs::runbook"]
         #[doc = "[scaling]: crate::docs::scaling"]
-        #[doc = "[scaling#shared-pool]: crate::docs::scaling#shared-pool"]
         #[doc = "[security]: crate::docs::security"]
         #[doc = "[security#partitioner]: crate::docs::security#partitioner"]
         #[doc = "[services]: crate::docs::services"]
         #[doc = "[services#data-layers]: crate::docs::services#data-layers"]
         #[doc = "[sources]: crate::docs::sources"]
         #[doc = "[sources#delivery-limits]: crate::docs::sources#delivery-limits"]
-        #[doc = "[sources#startup-checks]: crate::docs::sources#startup-checks"]
+        #[doc = "[sources#direct-calls]: crate::docs::sources#direct-calls"]
+        #[doc = "[sources#move-from-kafka-to-a-queue]: crate::docs::sources#move-from-kafka-to-a-queue"]
+        #[doc = "[sources#queues]: crate::docs::sources#queues"]
+        #[doc = "[sources#what-needs-a-worker]: crate::docs::sources#what-needs-a-worker"]
         #[doc = "[sqs]: crate::docs::sqs"]
         #[doc = "[testing]: crate::docs::testing"]
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[upgrading#change-a-handler]: crate::docs::upgrading#change-a-handler"]
-        #[doc = "[upgrading#queue-readers]: crate::docs::upgrading#queue-readers"]
-        #[doc = "[upgrading#use-your-own-migration-tool]: crate::docs::upgrading#use-your-own-migration-tool"]
         #[doc = "[verification]: crate::docs::verification"]
         #[doc = "[versions]: crate::docs::versions"]
         #[doc = "[webhooks]: crate::docs::webhooks"]
@@ -74,7 +79,6 @@ page!(adopting, "operations/adopting.md");
 page!(architecture, "internals/architecture.md");
 page!(batching, "reference/batching.md");
 page!(benchmarks, "reference/benchmarks.md");
-page!(cases, "internals/cases.md");
 page!(cli, "operations/cli.md");
 page!(comparison, "guide/comparison.md");
 page!(console, "operations/console.md");
@@ -83,11 +87,13 @@ page!(expansion, "internals/expansion.md");
 page!(external_calls, "reference/external-calls.md");
 page!(failures, "reference/failures.md");
 page!(faq, "guide/faq.md");
+page!(features, "reference/features.md");
 page!(formats, "reference/formats.md");
 page!(getting_started, "guide/getting-started.md");
 page!(glossary, "reference/glossary.md");
 page!(keys, "reference/keys.md");
 page!(limitations, "reference/limitations.md");
+page!(mechanisms, "internals/mechanisms.md");
 page!(metrics, "operations/metrics.md");
 page!(operations, "operations/operations.md");
 page!(pooler, "operations/pooler.md");
@@ -102,6 +108,9 @@ page!(upgrading, "operations/upgrading.md");
 page!(verification, "reference/verification.md");
 page!(versions, "reference/versions.md");
 page!(webhooks, "sources/webhooks.md");
+
+/// The regression cases are listed in the repository's `tests/cases.md`. See also [`verification`].
+pub mod cases {}
 
 // tests/brokers runs the doctests of these pages, which need broker clients.
 #[cfg(not(doctest))]

@@ -77,20 +77,7 @@
 //!
 //! # Features
 //!
-//! | Feature | Enables |
-//! |---|---|
-//! | `kafka` (default) | [`WorkerBuilder::consume`], [`Kafka`], [`Publisher`] |
-//! | `postgres` (default) | PostgreSQL 15 or newer |
-//! | `sqlite` | SQLite, for tests and small tools |
-//! | `rabbitmq`, `sqs`, `redis`, `pubsub` | That broker's [source](docs::sources), and a sink for RabbitMQ and SQS |
-//! | `sea-orm` | `SeaOrmConnection`, for handlers that use SeaORM 2 |
-//! | `tls` | TLS for Kafka and PostgreSQL |
-//! | `avro` | `format = avro` and `SchemaRegistry`; needs OpenSSL |
-//! | `protobuf` | The `Protobuf` extractor |
-//! | `http` | `webhook` and `Health::routes`; `axum` enables this and `kafka` |
-//! | `testing` | The [`testing`] module |
-//! | `opentelemetry` | Trace propagation; `otel` enables this and `kafka` |
-//! | `cli` | The `handstamp` CLI and console |
+//! `kafka` and `postgres` are enabled by default. [`docs::features`] lists the others.
 #![deny(missing_docs)]
 #![cfg_attr(
     not(any(feature = "postgres", feature = "sqlite")),

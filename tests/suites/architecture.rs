@@ -110,7 +110,7 @@ fn both_databases_have_the_same_migrations() {
 
 #[test]
 fn every_case_has_tests_and_every_number_of_a_test_is_a_case() {
-    let table = fs::read_to_string(root().join("docs/internals/cases.md")).expect("a table is text");
+    let table = fs::read_to_string(root().join("tests/cases.md")).expect("a table is text");
     let rows = table.lines().filter_map(|line| line.strip_prefix("| c")?.split(' ').next());
     let cases: BTreeSet<_> = rows.map(str::to_owned).collect();
     let files = ["crates", "runtime/src", "macros/src", "tests"].map(sources).concat();
