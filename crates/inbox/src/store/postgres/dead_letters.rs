@@ -59,18 +59,18 @@ impl DeadLetterStore for Postgres {
         let partition = first.position.map(|(partition, _)| partition);
         let ids: Vec<i64> = query_scalar(
             r#"INSERT INTO handstamp.dead_letters
-                   (consumer, reason, error, attempts, replay_at, cluster, topic, topic_id, partition, source, "offset",
+                   (consumer, reason, error, attempts, replay_at, topic, source, cluster, topic_id, partition, "offset",
                     payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id)
-               SELECT $1, 'stored', '', 0, now(), $2, $3, $4, $5, $6, *
-               FROM unnest($7, $8, $9, $10, $11, $12, $13, $14, $15)
+               SELECT $1, 'stored', '', 0, now(), $2, $3, *
+               FROM unnest($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)
                ON CONFLICT DO NOTHING RETURNING id"#,
         )
         .bind(first.consumer.0)
-        .bind(partition.map(|partition| &*partition.cluster))
         .bind(partition.map(|partition| &*partition.topic))
-        .bind(partition.map(|partition| partition.topic_id))
-        .bind(partition.map(|partition| partition.partition))
         .bind(partition.is_none().then_some(first.source))
+        .bind(column(letters, |letter| Some(&*letter.position?.0.cluster)))
+        .bind(column(letters, |letter| Some(letter.position?.0.topic_id)))
+        .bind(column(letters, |letter| Some(letter.position?.0.partition)))
         .bind(column(letters, |letter| letter.position.map(|(_, offset)| offset)))
         .bind(column(letters, |letter| partition.is_none().then(|| letter.digest())))
         .bind(column(letters, |letter| letter.key))
