@@ -26,6 +26,8 @@ pub struct Watched {
     pub limits: LockLimits,
     /// How long COMMIT may wait for a lock.
     pub commit_patience: Option<Millis>,
+    /// Whether it calls the handler for a batch.
+    pub is_batch: bool,
 }
 
 /// The SQL for watching lock waits. The defaults suit a database whose transactions take their only lock at BEGIN.
@@ -65,6 +67,14 @@ pub trait LockStore: ClaimStore {
     ) -> impl Future<Output = sqlx::Result<()>> + Send {
         async { Ok(()) }
     }
+
+    /// Cancels the statement of another connection's transaction, if it runs one.
+    fn cancel_statement(
+        _connection: &mut Self::Connection,
+        _transaction: u64,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        async { Ok(()) }
+    }
 }
 
 /// Watches one step of a transaction.
@@ -96,6 +106,11 @@ impl<DB: Store> LockWatcher<DB> {
             // This includes timeouts, and errors whose cause the handler did not keep.
             Ok(Err(failure)) if failure.kind() == FailureKind::Handler && self.watch.was_waiting() => {
                 Interruption::LockWait
+            }
+            // Until its statement ends, a batch holds the keys of messages that are about to run elsewhere.
+            Ok(Err(failure)) if failure.kind() == FailureKind::Cancelled && self.watched.is_batch => {
+                self.ask(|connection, id| Box::pin(DB::cancel_statement(connection, id))).await;
+                return Err(failure);
             }
             Ok(Err(failure)) if failure.kind() != FailureKind::Rejected => return Err(failure),
             Ok(result) => match self.watch.ended(self.now()) {

@@ -10,7 +10,12 @@ use handstamp_flow::{LockLimits, LockProbe, Millis};
 impl LockStore for Postgres {
     fn watched(state: &TransactionState) -> Option<Watched> {
         let transaction = state.xid.as_deref()?.parse().ok()?;
-        Some(Watched { transaction, limits: state.locks, commit_patience: state.lock_timeout })
+        Some(Watched {
+            transaction,
+            limits: state.locks,
+            commit_patience: state.lock_timeout,
+            is_batch: state.batch.is_some(),
+        })
     }
 
     async fn lift_lock_timeout(
@@ -43,6 +48,11 @@ impl LockStore for Postgres {
 
     async fn cancel_lock_wait(connection: &mut PgConnection, transaction: u64) -> sqlx::Result<()> {
         let cancel = "CASE WHEN wait_event_type = 'Lock' THEN pg_cancel_backend(pid) END";
+        connection.execute(of_backend(cancel, transaction)).await.map(drop)
+    }
+
+    async fn cancel_statement(connection: &mut PgConnection, transaction: u64) -> sqlx::Result<()> {
+        let cancel = "CASE WHEN coalesce(state, '') NOT LIKE 'idle%' THEN pg_cancel_backend(pid) END";
         connection.execute(of_backend(cancel, transaction)).await.map(drop)
     }
 }
