@@ -56,13 +56,16 @@ async fn a_distributed_schema_is_refused() {
 }
 
 #[tokio::test]
-async fn propagated_settings_are_refused_for_a_registered_consumer() {
+async fn unsafe_settings_are_refused_for_a_registered_consumer() {
     let scene = Scene::new(BY_KEY).await;
     apply::<credit>(&scene.pool, &message("first")).await.unwrap();
     let separator = if scene.url.contains('?') { '&' } else { '?' };
-    let url = format!("{}{separator}options=-c%20citus.propagate_set_commands%3Dlocal", scene.url);
-    let failure = refused(&url, "citus.propagate_set_commands").await;
-    assert!(failure.contains("citus.propagate_set_commands"), "{failure}");
+    for (name, value) in
+        [("citus.propagate_set_commands", "local"), ("citus.task_assignment_policy", "round-robin")]
+    {
+        let failure = refused(&format!("{}{separator}options=-c%20{name}%3D{value}", scene.url), name).await;
+        assert!(failure.contains(name), "{failure}");
+    }
     assert_eq!((scene.effects().await, scene.keys().await), (1, 1));
     scene.finish().await;
 }

@@ -33,15 +33,18 @@ WITH tables AS (
 SELECT EXISTS (SELECT FROM pg_catalog.pg_dist_local_group WHERE groupid <> 0) AS is_worker_node,
        EXISTS (SELECT FROM pg_catalog.pg_dist_node WHERE groupid <> 0) AS has_worker_nodes,
        current_setting('citus.propagate_set_commands') <> 'none' AS propagates_settings,
+       current_setting('citus.task_assignment_policy') = 'round-robin' AS rotates_tasks,
        (SELECT kind FROM tables WHERE name = 'inbox') AS inbox,
        ARRAY (SELECT name FROM tables WHERE name <> 'inbox' ORDER BY name) AS others";
 
 /// A Citus cluster, as one connection sees it.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
 pub(in super::super) struct Cluster {
     is_worker_node: bool,
     has_worker_nodes: bool,
     propagates_settings: bool,
+    rotates_tasks: bool,
     /// The `kind` that [`CLUSTER`] gives `inbox`, if the table exists.
     inbox: Option<String>,
     /// Our other tables that are in Citus's metadata.
@@ -62,6 +65,7 @@ impl Cluster {
             is_worker_node: row.try_get("is_worker_node")?,
             has_worker_nodes: row.try_get("has_worker_nodes")?,
             propagates_settings: row.try_get("propagates_settings")?,
+            rotates_tasks: row.try_get("rotates_tasks")?,
             inbox: row.try_get("inbox")?,
             others: row.try_get("others")?,
         })
@@ -82,6 +86,12 @@ impl Cluster {
             remedy: "Run `ALTER ROLE … SET citus.propagate_set_commands = 'none'` for the service's role"
                 .to_owned(),
         });
+        let rotation = self.rotates_tasks.then(|| CitusRefusal {
+            subject: "`citus.task_assignment_policy` is `round-robin`".to_owned(),
+            reason: "Citus would run part of a claim on a node, which reports the wrong transaction",
+            remedy: "Run `ALTER ROLE … SET citus.task_assignment_policy = 'greedy'` for the service's role"
+                .to_owned(),
+        });
         let days = (by_day && self.has_worker_nodes).then(|| CitusRefusal {
             subject: "`inbox = by_day` does not work on Citus".to_owned(),
             reason: "Citus cannot manage two levels of partitions, so their keys would not commit atomically \
@@ -90,7 +100,7 @@ impl Cluster {
                      `handstamp consumers move NAME --one-table`"
                 .to_owned(),
         });
-        [propagation, self.layout_refusal(), days].into_iter().flatten().collect()
+        [propagation, rotation, self.layout_refusal(), days].into_iter().flatten().collect()
     }
 
     fn layout_refusal(&self) -> Option<CitusRefusal> {
@@ -177,6 +187,7 @@ mod tests {
             is_worker_node: false,
             has_worker_nodes: true,
             propagates_settings: false,
+            rotates_tasks: false,
             inbox: Some(inbox.to_owned()),
             others: Vec::new(),
         }
