@@ -39,6 +39,7 @@ impl From<Duration> for Begin {
 
 /// A request to claim the keys of a job's messages.
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct ClaimRequest<'a> {
     /// The consumer's name.
     pub consumer: &'a str,

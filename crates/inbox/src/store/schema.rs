@@ -68,6 +68,11 @@ pub(super) fn in_schema(statement: String) -> SqlStr {
     AssertSqlSafe(if *SCHEMA == DEFAULT { statement } else { here(&statement).into_owned() }).into_sql_str()
 }
 
+/// Like [`query`], for a statement that was assembled from constants.
+pub(super) fn assembled<'q>(statement: String) -> Query<'q, Postgres, PgArguments> {
+    sqlx::query(in_schema(statement))
+}
+
 /// Like [`sqlx::query`], in the configured schema.
 pub(super) fn query<'q>(statement: &'static str) -> Query<'q, Postgres, PgArguments> {
     sqlx::query(sql(statement))

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use sqlx::postgres::PgRow;
-use sqlx::{PgConnection, Row as _};
+use sqlx::{FromRow as _, PgConnection, Row as _};
 
 use super::claim_in_order;
 use super::sharing::BatchEntry;
@@ -12,7 +12,7 @@ use crate::store::claim::{Claim, ClaimItem, ClaimRequest};
 use crate::store::consumers::ConsumerId;
 use crate::store::postgres::server::citus::{CLUSTER, Cluster, is_citus};
 use crate::store::progress::{TrackedPartition, multirange};
-use crate::store::schema::in_schema;
+use crate::store::schema::assembled;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset};
 
 /// The value of the column `at` for a key that is stored now.
@@ -54,8 +54,8 @@ impl Claimed {
         if !row.try_get::<bool, _>("is_citus")? {
             return Self::read(row);
         }
-        let statement = in_schema(format!("SELECT {TRANSACTION}, cluster.* FROM ({CLUSTER}) AS cluster"));
-        let row = Box::pin(sqlx::query(statement).fetch_one(connection)).await?;
+        let statement = assembled(format!("SELECT {TRANSACTION}, cluster.* FROM ({CLUSTER}) AS cluster"));
+        let row = Box::pin(statement.fetch_one(connection)).await?;
         match Cluster::read(&row)?.refusals(by_day).first() {
             Some(refusal) => Err(sqlx::Error::Configuration(refusal.to_string().into())),
             None => Self::read(&row),
@@ -94,7 +94,7 @@ async fn claim_any(
     let places = || messages.iter().map(|message| message.place);
     let tracked = || partitions.iter().map(|tracking| &*tracking.partition);
     let (raw, canonical) = columns(&messages.iter().map(ClaimItem::remembered).collect::<Vec<_>>());
-    let row = sqlx::query(in_schema(statement(table(request))))
+    let row = assembled(statement(table(request)))
         .bind(request.consumer)
         .bind(request.definition)
         .bind(tracked().next().map(|TrackedPartition { topic, .. }| &**topic))
@@ -210,12 +210,13 @@ pub(super) async fn recall(
     if known.is_empty() {
         return Ok(vec![None; messages.len()]);
     }
-    let known: Vec<RecalledRow> = sqlx::query_as(in_schema(format!(
+    let known: Vec<RecalledRow> = assembled(format!(
         "SELECT key, fingerprint, canonical, {NOW} - at FROM {} WHERE consumer = $1 AND key = ANY ($2)",
         table(request)
-    )))
+    ))
     .bind(consumer.0)
     .bind(&known)
+    .try_map(|row| RecalledRow::from_row(&row))
     .fetch_all(connection)
     .await?;
     let known: HashMap<_, _> = known

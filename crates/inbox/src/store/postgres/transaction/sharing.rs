@@ -14,7 +14,7 @@ use sqlx::{AssertSqlSafe, Executor as _, FromRow as _, PgConnection, Postgres, R
 
 use super::TransactionState;
 use super::settings::milliseconds;
-use crate::store::schema::{here, query, query_scalar};
+use crate::store::schema::{assembled, here, query, query_scalar};
 use crate::store::sharing::{BatchStart, Inspection, SharingStore};
 use handstamp_flow::{LockLimits, Millis};
 
@@ -76,7 +76,8 @@ impl BatchEntry {
 /// Returns the columns that start a batch, given the parameter that holds [`fallback_lock`].
 ///
 /// A probe for the signal takes its lock exclusively, which another probe would mistake for a signal. A second lock
-/// therefore admits one probe at a time. The expression releases both, so it is safe behind a transaction pooler.
+/// therefore admits one probe at a time. Older workers lack it, so a shared attempt confirms the signal. The expression
+/// releases all its locks, so it is safe behind a transaction pooler.
 pub(super) fn entry_columns(lock: &str) -> String {
     let (settings, budget) = (
         &*SETTINGS,
@@ -88,7 +89,8 @@ pub(super) fn entry_columns(lock: &str) -> String {
          set_config('lock_timeout', LEAST(nullif({normal}, 0), {budget})::text, true) AS batch_lock_timeout,
          CASE WHEN NOT pg_try_advisory_lock(~{lock}) THEN false
               WHEN pg_try_advisory_lock({lock}) THEN NOT (pg_advisory_unlock({lock}) AND pg_advisory_unlock(~{lock}))
-              ELSE pg_advisory_unlock(~{lock}) END AS saw_fallback"
+              WHEN pg_try_advisory_lock_shared({lock}) THEN pg_advisory_unlock_shared({lock}) AND pg_advisory_unlock(~{lock})
+              ELSE NOT pg_advisory_unlock(~{lock}) END AS saw_fallback"
     )
 }
 
@@ -111,7 +113,7 @@ impl SharingStore for Postgres {
         let entry = if let Some(entry) = state.batch.take() {
             entry
         } else {
-            let enter = sqlx::query(AssertSqlSafe(format!("SELECT {}", entry_columns("$1::int8"))));
+            let enter = assembled(format!("SELECT {}", entry_columns("$1::int8")));
             BatchEntry::read(&enter.bind(fallback_lock(consumer)).fetch_one(connection).await?)?
         };
         let timeout = milliseconds(&entry.lock_timeout);
