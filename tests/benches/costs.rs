@@ -103,6 +103,7 @@ fn scheduler(messages: Vec<Message>, batch: usize) {
         on_failure: OnFailure::Park,
         park_limit: Some(100),
         batch,
+        shares: true,
         parks_stuck: false,
         pauses_at_limit: false,
         circuit_breaker: false,

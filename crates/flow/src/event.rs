@@ -95,6 +95,7 @@ pub enum Event<R> {
 
 /// A handler's progress and options at the time its partition is assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct LaneStart {
     /// The progress row's `next`. It may exceed the start offset if Kafka's offset was lower.
     pub acknowledged: NextOffset,
@@ -112,6 +113,8 @@ pub struct LaneStart {
     pub circuit_breaker: bool,
     /// How many records one job may take. At least 1.
     pub batch: usize,
+    /// Whether a job may also take records of other partitions.
+    pub shares: bool,
     /// Whether to park a record whose handler call repeatedly hits database failures.
     pub parks_stuck: bool,
     /// The crash-loop state, including this start.

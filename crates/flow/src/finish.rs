@@ -5,6 +5,7 @@ use super::lane::Lane;
 use super::retry::Next;
 use super::running::{Running, RunningPart};
 use super::scheduler::LogScheduler;
+use super::sharing::COOLDOWN;
 use super::sizer::JobTimes;
 use super::sub_lane::Committed;
 use super::{
@@ -49,6 +50,9 @@ impl<R: Clone> LogScheduler<R> {
             return self.stop(reason, actions);
         }
         let (is_shared, records) = (job.parts.len() > 1, job.records());
+        if is_shared && job.deadline.is_none() && ending.in_handler {
+            self.admission(lane).shares_from = self.now + COOLDOWN;
+        }
         job.parts.retain(|part| {
             let is_current = self.current(part).is_some();
             if !is_current {

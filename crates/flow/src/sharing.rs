@@ -12,7 +12,7 @@ use super::{Action, Job, Millis, SubLaneId};
 /// How long one partition's handler call may delay other partitions.
 pub(crate) const SHARED_TIMEOUT: Millis = Millis(1_000);
 /// How long a handler does not share after that timeout, which made it repeat a call.
-const COOLDOWN: Millis = Millis(60_000);
+pub(crate) const COOLDOWN: Millis = Millis(60_000);
 
 /// How many records a shared job may have.
 #[derive(Clone, Copy, Debug)]
@@ -76,9 +76,6 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn cancel_slow_shared(&mut self, actions: &mut Vec<Action<R>>) {
         for (&job, running) in &mut self.jobs {
             if running.deadline.take_if(|deadline| *deadline <= self.now).is_some() {
-                for lane in running.lanes() {
-                    self.admissions.entry(lane.handler_id()).or_default().shares_from = self.now + COOLDOWN;
-                }
                 actions.push(Action::Cancel { job });
             }
         }

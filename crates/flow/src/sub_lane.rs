@@ -20,6 +20,8 @@ pub(crate) struct SubLane {
     retrying_since: Option<Millis>,
     /// Whether its last job failed.
     has_failed: bool,
+    /// See [`LaneStart::shares`].
+    shares: bool,
     sizer: BatchSizer,
     /// The record in whose handler a batch failed. The records before it run together, and it runs alone.
     culprit: Option<Offset>,
@@ -82,6 +84,7 @@ impl SubLane {
             first: RetryState::default(),
             retrying_since: None,
             has_failed: false,
+            shares: lane.shares,
             sizer: BatchSizer::new(lane.batch),
             culprit: None,
             suspect_until: None,
@@ -193,7 +196,7 @@ impl SubLane {
     /// Returns the limits of a job that it shares, if it is ready and no failure makes it run by itself.
     pub(crate) fn shared_limit(&self) -> Option<SharedLimit> {
         let limit = SharedLimit { most: self.sizer.limit(), brief: self.sizer.brief() };
-        (self.is_ready() && !self.has_failed && !self.is_searching()).then_some(limit)
+        (self.shares && self.is_ready() && !self.has_failed && !self.is_searching()).then_some(limit)
     }
 
     /// Returns how many records are left to bisect.
@@ -271,10 +274,8 @@ impl SubLane {
     /// Records the failure of a job with this many records from several partitions.
     pub(crate) fn shared_job_failed(&mut self, outcome: Outcome, records: usize) {
         (self.state, self.has_failed) = (State::Idle, true);
-        match outcome {
-            Outcome::Failed | Outcome::Rejected => self.sizer.handler_failed(),
-            Outcome::Environment => self.sizer.aborted(records),
-            _ => {}
+        if outcome == Outcome::Environment {
+            self.sizer.aborted(records);
         }
     }
 

@@ -202,6 +202,7 @@ impl World {
             on_failure: OnFailure::Park,
             park_limit: None,
             batch,
+            shares: true,
             parks_stuck: false,
             pauses_at_limit: false,
             circuit_breaker: false,

@@ -36,6 +36,7 @@ mod refusals;
 mod removed_options;
 mod scene;
 mod scheduled_retries;
+mod sharing;
 mod shutdown;
 mod stored;
 mod stored_duplicates;

@@ -44,6 +44,7 @@ struct Shell {
     restarts: Restarts,
     /// The number of handlers per partition.
     lanes: usize,
+    shares: bool,
 }
 
 /// Most tests have one part per job.
@@ -86,6 +87,7 @@ impl Shell {
             parks_stuck: false,
             restarts: Restarts::default(),
             lanes: 1,
+            shares: false,
         }
     }
 
@@ -113,6 +115,7 @@ impl Shell {
             pauses_at_limit: false,
             circuit_breaker: self.circuit_breaker,
             batch,
+            shares: self.shares,
             parks_stuck,
             restarts,
         };

@@ -4,6 +4,7 @@ use super::*;
 fn wide(connections: usize, partitions: i32, batch: usize) -> Shell {
     let mut shell = Shell {
         batch,
+        shares: true,
         handlers: Millis(2),
         ..Shell::new(Config { max_running: connections, ..Config::default() })
     };
@@ -90,8 +91,12 @@ fn a_shared_job_keeps_to_the_batch_size_and_the_byte_limit() {
 
 #[test]
 fn handlers_do_not_share_with_each_other() {
-    let mut shell =
-        Shell { lanes: 2, batch: 100, ..Shell::new(Config { max_running: 1, ..Config::default() }) };
+    let mut shell = Shell {
+        lanes: 2,
+        batch: 100,
+        shares: true,
+        ..Shell::new(Config { max_running: 1, ..Config::default() })
+    };
     (0..2).for_each(|partition| shell.assign(tp(partition), EPOCH, Some(0), 0));
     let mut shared = 0;
     for offset in 0..2 {
@@ -133,7 +138,7 @@ fn a_slow_call_delays_other_partitions_for_one_second_and_ends_sharing_for_a_min
         shell.sleep();
     }
     assert_eq!(shell.now, Millis(1_000));
-    shell.finish(job.id, Outcome::Cancelled);
+    shell.finish_as(job.id, Outcome::Cancelled, JobReport { in_handler: true, ..JobReport::default() });
     for (offset, pause, parts) in [(2, 0, 1), (3, 59_999, 1), (4, 1, 2)] {
         while let Some(job) = shell.started().pop() {
             shell.finish(job.id, Outcome::Done);

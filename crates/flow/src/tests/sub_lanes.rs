@@ -16,7 +16,7 @@ fn by_key(keys: &[u64]) -> Shell {
 }
 
 fn offsets(jobs: &[Job<i64>]) -> Vec<i64> {
-    jobs.iter().flat_map(Job::offsets).collect()
+    jobs.iter().flat_map(|job| job.offsets()).collect()
 }
 
 #[test]

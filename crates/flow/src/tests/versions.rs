@@ -53,7 +53,7 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
     loop {
         match machine.step() {
             Step::Claim => {
-                machine.answer(StepResult::Claimed { found: vec![found; numbers.len()], rows: vec![row] })
+                machine.answer(StepResult::Claimed { found: vec![found; numbers.len()], rows: vec![row] });
             }
             Step::End(result) => {
                 assert_eq!(result, Ok(()));

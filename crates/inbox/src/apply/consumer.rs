@@ -61,6 +61,11 @@ impl<DB: Store> Consumer<DB> {
         &self.0.spec
     }
 
+    /// Returns whether the handler takes a whole batch in one call.
+    pub fn takes_batches(&self) -> bool {
+        self.spec().span == Span::Many
+    }
+
     pub fn name(&self) -> &'static str {
         self.spec().consumer
     }

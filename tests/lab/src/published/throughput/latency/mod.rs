@@ -79,13 +79,14 @@ pub async fn measure(books: &mut Books, consumer: Consumer, load: Load, seconds:
         bail!("{messages} messages had {applied} effects");
     }
     let mut took = durations(&sent, &serde_json::from_slice::<Vec<Done>>(&std::fs::read(times)?)?)?;
-    let [p50_ms, p99_ms, p999_ms] = [500, 990, 999].map(|rank| quotient(per_mille(&mut took, rank), 1_000));
+    let messages_timed = took.len() as u64;
+    let mut milliseconds = |rank| quotient(per_mille(&mut took, rank), 1_000);
     Ok(Latency {
         messages_per_second: load.messages_per_second,
-        messages: took.len() as u64,
-        p50_ms,
-        p99_ms,
-        p999_ms,
+        messages: messages_timed,
+        p50_ms: milliseconds(500),
+        p99_ms: milliseconds(990),
+        p999_ms: milliseconds(999),
         messages_per_transaction: quotient(messages, books.transactions().await? - transactions),
         database_cpu_us: reading.database_cpu_ms.map(|spent| quotient(spent * 1_000, messages)),
     })
