@@ -80,7 +80,8 @@ async fn an_event_in_two_partitions_is_applied_once_and_a_dead_letter_names_its_
     assert_eq!(done.unwrap(), [Applied, Duplicate, Parked]);
     assert_eq!(effects(&topic.database).await, ["a"]);
     let letters = dead_letters::list(&topic.database.pool, None, false, 10).await.unwrap();
-    assert_eq!(Vec::from_iter(letters.iter().map(|it| (it.partition, it.offset))), [(Some(2), Some(4))]);
+    let places: Vec<_> = letters.iter().map(|letter| (letter.partition, letter.offset)).collect();
+    assert_eq!(places, [(Some(2), Some(4))]);
     assert_eq!(topic.next().await, [1, 1, 5]);
 }
 

@@ -6,7 +6,7 @@ use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
 use super::handlers::{Credits, record};
-use super::{effects, new_database};
+use super::{effects, execute, new_database};
 use crate::database::server;
 use crate::link::Link;
 use crate::messages::{Assigned, message_at, run_alone};
@@ -45,8 +45,8 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
         costs.push(link.round_trips() - before);
     }
     assert_eq!(costs[2], 4, "one statement is the handler's");
-    assert_eq!(costs[4], 4, "of a duplicate, one compares the payloads");
-    assert_eq!(costs[6], 5, "one more for what was dealt with before");
+    assert_eq!(costs[4], 5, "a duplicate is claimed again, and its payloads are compared");
+    assert_eq!(costs[6], 5, "so is a redelivery");
 }
 
 #[tokio::test]
@@ -54,6 +54,8 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
     // The first hundred calls are each followed by a check.
     const SIZE: i64 = 50;
     let database = new_database().await;
+    // A deferrable constraint costs one more.
+    execute(&database, "DROP TABLE child").await;
     let link = Link::to(&server()).await;
     let pool = database.pool_as(|options| link.route(options)).await;
     let consumer = Consumer::of::<Credits>(&());

@@ -7,11 +7,11 @@ use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
 use handstamp_inbox::store::Connections;
 use sqlx::{AssertSqlSafe, PgConnection};
 
-use super::{Store, new_database};
+use super::{Store, execute, new_database};
 use crate::messages::Assigned;
 
 #[idempotent(consumer = "scripted", key = header("event_id"))]
-async fn scripted(message: &handstamp::Message, conn: &mut PgConnection) -> sqlx::Result<()> {
+async fn scripted(message: handstamp::Message, conn: &mut PgConnection) -> sqlx::Result<()> {
     let script = String::from_utf8_lossy(message.payload().unwrap_or_default()).into_owned();
     sqlx::raw_sql(AssertSqlSafe(script)).execute(conn).await.map(drop)
 }
@@ -25,7 +25,7 @@ async fn run(
     let messages = [(2 * number, "SELECT"), (2 * number + 1, script)].map(|(offset, script)| {
         let position = handstamp::Position::new(crate::messages::TOPIC, 0, offset);
         let builder = handstamp::Message::builder().header("event_id", offset.to_string());
-        builder.payload(script.to_owned()).position(position).build()
+        builder.payload(script).position(position).build()
     });
     let origin = Origin::Log(vec![assigned.tracking(2 * number + 2)]);
     let job = Job { coordination: None, attempt: 1, origin, task: Task::Apply };
@@ -35,6 +35,8 @@ async fn run(
 #[tokio::test]
 async fn the_guard_finds_state_that_a_batch_leaves_after_the_checked_calls() {
     let (database, consumer) = (new_database().await, Consumer::of::<scripted>(&()));
+    // With a deferrable constraint, a separate statement makes these checks.
+    execute(&database, "DROP TABLE child").await;
     let assigned = Assigned::new(&database.pool, &consumer).await;
     let worker = (consumer, assigned, Connections::keeping(&database.pool));
     for number in 0..60 {
@@ -67,9 +69,11 @@ async fn a_batch_does_not_mistake_the_probes_of_others_for_a_fallback() {
     // A probe can release the signal's lock between two steps of another, so none may run beside it.
     hold("pg_advisory_lock(~id), pg_advisory_lock_shared(id)").await;
     assert!(!run(&worker, 1, "SELECT").await.unwrap().sharing.saw_fallback, "another probe");
+    hold("pg_advisory_lock(id)").await;
+    assert!(!run(&worker, 2, "SELECT").await.unwrap().sharing.saw_fallback, "an older worker's probe");
     hold("1").await;
-    assert!(!run(&worker, 2, "SELECT").await.unwrap().sharing.saw_fallback, "no lock");
-    let held = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'
+    assert!(!run(&worker, 3, "SELECT").await.unwrap().sharing.saw_fallback, "no lock");
+    let left = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'
                 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-    assert_eq!(sqlx::query_scalar::<_, i64>(held).fetch_one(&database.pool).await.unwrap(), 0);
+    assert_eq!(sqlx::query_scalar::<_, i64>(left).fetch_one(&database.pool).await.unwrap(), 0);
 }
