@@ -36,6 +36,7 @@ macro_rules! page {
         #[doc = "[mechanisms#circuit-breaker]: crate::docs::mechanisms#circuit-breaker"]
         #[doc = "[mechanisms#crashes]: crate::docs::mechanisms#crashes"]
         #[doc = "[mechanisms#lock-contention]: crate::docs::mechanisms#lock-contention"]
+        #[doc = "[mechanisms#shared-transactions]: crate::docs::mechanisms#shared-transactions"]
         #[doc = "[mechanisms#lock-waits]: crate::docs::mechanisms#lock-waits"]
         #[doc = "[mechanisms#log-truncation]: crate::docs::mechanisms#log-truncation"]
         #[doc = "[mechanisms#queue-buffers]: crate::docs::mechanisms#queue-buffers"]
