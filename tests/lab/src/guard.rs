@@ -27,7 +27,8 @@ pub fn moves_past_what_was_rolled_back(migration: &str) -> Result<bool> {
     runtime.block_on(async {
         let database = TestDatabase::new().await;
         handstamp::migrate(database.pool()).await?;
-        let undo = "DROP FUNCTION handstamp.guard; DELETE FROM handstamp.migrations WHERE name = 'guard'";
+        let undo = "DROP ROUTINE handstamp.guard_partitions, handstamp.guard_ahead;
+                    DELETE FROM handstamp.migrations WHERE name = 'partitions'";
         sqlx::raw_sql(sqlx::AssertSqlSafe(format!("{undo};\n{migration}"))).execute(database.pool()).await?;
         run_once(database.pool()).await
     })
