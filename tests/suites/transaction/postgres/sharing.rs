@@ -58,18 +58,17 @@ async fn a_batch_does_not_mistake_the_probes_of_others_for_a_fallback() {
     let assigned = Assigned::new(&database.pool, &consumer).await;
     let worker = (consumer, assigned, Connections::keeping(&database.pool));
     let digest = "('x' || left(encode(sha256('handstamp.fallback.scripted'), 'hex'), 16))::bit(64)::int8";
-    let mut peer = database.pool.acquire().await.unwrap();
+    let mut peer = database.pool.begin().await.unwrap();
     let mut hold = async |locks: &str| {
-        let script =
-            format!("SELECT pg_advisory_unlock_all(); SELECT {locks} FROM (SELECT {digest}) AS t (id)");
+        let script = format!("ROLLBACK; BEGIN; SELECT {locks} FROM (SELECT {digest}) AS t (id)");
         sqlx::raw_sql(AssertSqlSafe(script)).execute(&mut *peer).await.unwrap();
     };
-    hold("pg_advisory_lock_shared(id)").await;
+    hold("pg_advisory_xact_lock_shared(id)").await;
     assert!(run(&worker, 0, "SELECT").await.unwrap().sharing.saw_fallback, "a signal");
     // A probe can release the signal's lock between two steps of another, so none may run beside it.
-    hold("pg_advisory_lock(~id), pg_advisory_lock_shared(id)").await;
+    hold("pg_advisory_xact_lock(~id), pg_advisory_xact_lock_shared(id)").await;
     assert!(!run(&worker, 1, "SELECT").await.unwrap().sharing.saw_fallback, "another probe");
-    hold("pg_advisory_lock(id)").await;
+    hold("pg_advisory_xact_lock(id)").await;
     assert!(!run(&worker, 2, "SELECT").await.unwrap().sharing.saw_fallback, "an older worker's probe");
     hold("1").await;
     assert!(!run(&worker, 3, "SELECT").await.unwrap().sharing.saw_fallback, "no lock");
