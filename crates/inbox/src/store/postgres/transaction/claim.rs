@@ -147,7 +147,7 @@ async fn claim_any(
 /// Keys are inserted in sorted order, so transactions that claim the same keys cannot deadlock. For an in-batch
 /// duplicate, the first fingerprint is stored. Dead letters are looked up only for processed offsets, below `passed` or
 /// in `ahead`. Arrays stand behind subqueries, so that their sizes cannot make PostgreSQL plan
-/// each execution anew.
+/// each execution again.
 fn statement(table: &str) -> String {
     format!(
         r#"

@@ -162,7 +162,7 @@ fn progress(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Re
         parameters.add(partitions.iter().map(|it| it.partition.incarnation).collect::<Vec<_>>())?;
     let acknowledged = parameters.add(partitions.iter().map(|it| it.acknowledged).collect::<Vec<_>>())?;
     let (lowest, part) = (parameters.add(lowest)?, format!("array_position({numbers}, partition)"));
-    // The subquery hides the array's size, which could make PostgreSQL plan each execution anew.
+    // The subquery hides the array's size, which could make PostgreSQL plan each execution again.
     Ok(Some(format!(
         "cardinality({numbers}) = (
              SELECT count(*) {rows} AND partition = ANY ((SELECT {numbers})::int4[]) AND incarnation = ({incarnations})[{part}]
