@@ -1,5 +1,6 @@
 //! What handlers publish: in Kafka if the transaction commits, in order, each event once unless its fate is unknown.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -179,12 +180,18 @@ async fn write_events(scene: &Scene, topic: &TestTopic, keys: i32, sizes: &[i32]
     write.execute(scene.database.pool()).await.expect("they are written");
 }
 
-/// Waits for `count` of those events and returns their indexes.
+/// Waits for `count` of those events and returns their indexes, in order of first delivery. The relay repeats events
+/// that a slow broker has not acknowledged in time.
 async fn indexes(topic: &TestTopic, count: usize) -> Vec<usize> {
-    orders(&read(topic, count + 2).await[2..])
-        .iter()
-        .map(|index| index.trim().parse().expect("a number"))
-        .collect()
+    eventually(SOON, async || {
+        let mut seen = HashSet::new();
+        let delivered = orders(&topic.read_all().await[2..]);
+        let indexes = delivered.iter().map(|index| index.trim().parse().expect("a number"));
+        let indexes: Vec<usize> = indexes.filter(|index| seen.insert(*index)).collect();
+        anyhow::ensure!(indexes.len() >= count, "{} of {count} have arrived", indexes.len());
+        Ok(indexes)
+    })
+    .await
 }
 
 #[tokio::test]
