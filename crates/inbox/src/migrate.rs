@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
-use sqlx::error::DatabaseError;
 use tokio::time::{Instant, sleep};
 
-use crate::failure::{Failure, FailureKind, describe};
+use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::store::Store;
 use crate::store::migrations::{LOCK_DEADLINE, Migrated, Migration};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
@@ -145,12 +144,11 @@ fn unread(error: sqlx::Error) -> Failure {
 }
 
 fn is_busy(failure: &Failure) -> bool {
-    // The code is `SQLITE_BUSY`.
-    failure.sqlstate().as_deref() == Some("5")
+    failure.condition() == Some(Condition::Busy)
 }
 
 fn is_denied(error: &sqlx::Error) -> bool {
-    error.as_database_error().and_then(DatabaseError::code).as_deref() == Some("42501")
+    Condition::of(error) == Some(Condition::InsufficientPrivilege)
 }
 
 fn pending<DB: Store>(migrated: &[Migrated]) -> Result<Vec<&'static Migration>, Failure> {

@@ -13,13 +13,13 @@ use super::sharing::BatchMonitor;
 use super::spec::Input;
 use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, ParkedMessage, Times};
 use super::{park, rescued};
-use crate::failure::{Failure, FailureKind, report};
+use crate::failure::{Condition, Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::Reason;
 use crate::store::footprint::Footprint;
 use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE};
-use crate::store::role::{INSUFFICIENT_PRIVILEGE, Role};
+use crate::store::role::Role;
 use crate::store::versions::{self, Reached};
 use crate::store::{Begin, Connections, Guard, GuardedPartition, Inbox, Store};
 use handstamp_core::key::{EventTime, Key};
@@ -340,7 +340,7 @@ impl<DB: Store> Executor<'_, DB> {
         let claimed: Vec<_> = self.batch.iter().map(|decoded| self.run.claimed(decoded)).collect();
         let mut claim = inbox.claim(&self.run.request(&claimed)).await.inspect_err(|failure| {
             self.monitor.report.mispredicted =
-                self.run.expects_new && failure.sqlstate().as_deref() == Some("23505");
+                self.run.expects_new && failure.condition() == Some(Condition::UniqueViolation);
             // A cached daily table may have been dropped.
             self.handler.days.forget();
         })?;
@@ -626,7 +626,7 @@ impl<DB: Store> Executor<'_, DB> {
         let failure = self.failure.take().unwrap_or_else(unexplained);
         let is_ours = self.monitor.has_entered && !self.in_handler;
         let was_denied =
-            inbox.was_denied || (is_ours && failure.sqlstate().as_deref() == Some(INSUFFICIENT_PRIVILEGE));
+            inbox.was_denied || (is_ours && failure.condition() == Some(Condition::InsufficientPrivilege));
         let failure = inbox.rollback(failure).await;
         if was_denied && !self.restores_role {
             CHANGES_ROLE.insert(self.handler.spec.type_id);

@@ -4,7 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::HandlerSpec;
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Condition, Failure, FailureKind};
 use crate::store::dead_letters::DeadLetter;
 use crate::store::dead_letters::Reason;
 use crate::store::progress::Tracking;
@@ -240,7 +240,7 @@ impl JobFailure {
     /// Returns whether one of the inbox's own statements timed out behind another transaction, such as one that is
     /// applying a duplicate.
     pub fn is_behind_peer(&self) -> bool {
-        !self.in_handler && self.failure.sqlstate().as_deref() == Some("55P03")
+        !self.in_handler && self.failure.condition() == Some(Condition::LockTimeout)
     }
 
     /// Wraps a failure that occurred outside the transaction's handler steps.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::instance::HandlerInstance;
 use super::learned::UNOBSERVED;
 use super::{Job, SharingReport};
-use crate::failure::Failure;
+use crate::failure::{Condition, Failure};
 use crate::store::{GuardFailure, Inbox, Store};
 use handstamp_flow::{Coordination, StepResult};
 
@@ -130,7 +130,7 @@ impl<'a> BatchMonitor<'a> {
     /// Returns the report of a failed job.
     pub(super) fn failed(&self, failure: &Failure) -> SharingReport {
         // A claim has the normal `lock_timeout`, and exceeds it behind a frozen worker whatever the batch size.
-        let is_blocked_claim = !self.has_entered && failure.sqlstate().as_deref() == Some("55P03");
+        let is_blocked_claim = !self.has_entered && failure.condition() == Some(Condition::LockTimeout);
         let competes = self.is_batch() || self.coordination == Some(Coordination::TakeTurn);
         SharingReport { conflict: competes && failure.is_conflict() && !is_blocked_claim, ..self.report }
     }

@@ -167,7 +167,7 @@ pub(crate) fn sqlstate<'a>(error: &'a (dyn Error + 'static)) -> Option<Cow<'a, s
 }
 
 impl Failure {
-    pub(crate) fn sqlstate(&self) -> Option<Cow<'_, str>> {
+    pub(super) fn sqlstate(&self) -> Option<Cow<'_, str>> {
         sqlstate(&*self.error)
     }
 

@@ -1,6 +1,7 @@
 //! Processing failures and their classification.
 
 mod class;
+mod condition;
 mod marker;
 mod reason;
 mod text;
@@ -14,7 +15,10 @@ use handstamp_core::escape::Escaped;
 use handstamp_core::key::Key;
 use handstamp_flow::Interruption;
 
-pub(crate) use class::{Class, outcome_is_open, sqlstate};
+#[cfg(feature = "postgres")]
+pub(crate) use class::sqlstate;
+pub(crate) use class::{Class, outcome_is_open};
+pub(crate) use condition::Condition;
 pub use handstamp_core::error::{BoxError, storable};
 pub use marker::{MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after};
 pub use reason::Reason;

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::pass::{SWEEP_INTERVAL, SweepLease, SweepReport, is_cut_off, lease_failed};
 use super::sweep::BATCH_TIMEOUT;
 use super::{Horizon, Window, clock, horizon};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Condition, Failure, FailureKind};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::days::{self, Closed, Day};
@@ -300,8 +300,9 @@ pub async fn count_days<DB: Store>(
 
 /// Rolls back and returns `Busy` after a statement timeout, lock timeout or deadlock. Propagates other errors.
 async fn busy<DB: Store>(transaction: Transaction<DB>, error: sqlx::Error) -> Result<DayOutcome, Failure> {
-    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
-    if is_cut_off(&error) || matches!(code.as_deref(), Some("55P03" | "40P01")) {
+    if is_cut_off(&error)
+        || matches!(Condition::of(&error), Some(Condition::LockTimeout | Condition::Deadlock))
+    {
         // If the rollback fails, the connection is closed, which also rolls back.
         let _lost = transaction.rollback().await;
         return Ok(DayOutcome::Busy);

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use super::lease::{LeaseRefusal, clocks_apart};
 use super::sweep::BATCH_TIMEOUT;
 use super::{Horizon, Sweep, SweepThrottle, Window, clock, horizon};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Condition, Failure, FailureKind};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::days::Day;
@@ -302,7 +302,7 @@ impl<DB: Store> Pass<DB> {
 
 /// Whether the server ended the statement because it took too long.
 pub(super) fn is_cut_off(error: &sqlx::Error) -> bool {
-    error.as_database_error().and_then(sqlx::error::DatabaseError::code).as_deref() == Some("57014")
+    Condition::of(error) == Some(Condition::Cancelled)
 }
 
 pub(super) fn lease_failed(error: sqlx::Error) -> Failure {

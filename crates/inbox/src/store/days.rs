@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use serde_json::json;
-use sqlx::error::DatabaseError;
 use sqlx::{Database, Pool};
 use time::OffsetDateTime;
 
@@ -19,7 +18,7 @@ pub use super::layout::{BY_DAY, InboxLayout, split};
 use super::sweep::ProcessedAt;
 use super::transaction::{HOUSEKEEPING, Transaction, within};
 use super::{Store, audit};
-use crate::failure::{Failure, FailureKind, describe, sqlstate};
+use crate::failure::{Condition, Failure, FailureKind, describe};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -151,7 +150,7 @@ pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let failed = |error: sqlx::Error| {
-        if error.as_database_error().and_then(DatabaseError::code).as_deref() != Some("42501") {
+        if Condition::of(&error) != Some(Condition::InsufficientPrivilege) {
             return Failure::environment("creating a daily table", error);
         }
         let error = describe(&error);
@@ -201,8 +200,7 @@ pub async fn move_keys<DB: Store>(pool: &Pool<DB>, consumer: &str, by_day: bool)
         Err(error) => {
             drop(transaction);
             define(pool, known.id, &known.key_definition).await?;
-            // PostgreSQL reports a row that fits no partition as a check violation.
-            if by_day && sqlstate(&error).is_some_and(|state| state == "23514") {
+            if by_day && Condition::of(&error) == Some(Condition::CheckViolation) {
                 let text = format!(
                     "consumer `{consumer}` has keys that are not version 7 UUIDs, which daily tables require; no keys \
                      were moved. Keep the single table, or retry once those keys are pruned"

@@ -16,7 +16,7 @@ use super::tracking::Tracking;
 use super::transaction::{Transaction, within};
 use super::versions::{self, Reached};
 use super::{Connections, Store, outbox, outgoing};
-use crate::failure::{Class, Failure, FailureKind, LockConflict, describe, sqlstate};
+use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, describe};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
 use handstamp_core::record::Record;
@@ -199,9 +199,7 @@ impl<DB: Store> Inbox<DB> {
         written.await.map_err(|error| match &error {
             sqlx::Error::Configuration(_) | sqlx::Error::Encode(_) => Failure::from_handler(error),
             // The handler's output cannot be stored, for example text that contains NUL.
-            sqlx::Error::Database(refused) if refused.code().is_some_and(|code| code.starts_with("22")) => {
-                Failure::from_handler(error)
-            }
+            _ if Condition::of(&error) == Some(Condition::InvalidData) => Failure::from_handler(error),
             _ => Failure::environment("writing the handler's output", error),
         })
     }
@@ -522,8 +520,8 @@ impl<DB: Store> Inbox<DB> {
     }
 
     pub(super) fn guard_failed(&self, error: sqlx::Error) -> Failure {
-        match sqlstate(&error).as_deref() {
-            Some("25P02") => {
+        match Condition::of(&error) {
+            Some(Condition::TransactionAborted) => {
                 let text = format!(
                     "the handler of `{}` swallowed a database error: it returned Ok after a failed \
                      statement aborted the transaction; return the error, or run the statement in a nested \
@@ -532,7 +530,7 @@ impl<DB: Store> Inbox<DB> {
                 );
                 Failure::new(FailureKind::Handler, text)
             }
-            Some("25P03") => {
+            Some(Condition::IdleTimeout) => {
                 Failure::at(FailureKind::Handler, "the handler left its transaction idle for too long", error)
             }
             _ => Failure::environment("writing the progress", error),
@@ -595,17 +593,16 @@ fn claim_failed(error: sqlx::Error) -> Failure {
     if let sqlx::Error::Configuration(refusal) = &error {
         return Failure::new(FailureKind::Configuration, refusal.to_string());
     }
-    let step = match sqlstate(&error).as_deref() {
-        // SQLite reports all SQL errors as code 1. These statements are valid whenever the tables are up to date.
-        Some("42P01" | "42703" | "3F000" | "1") => {
+    let step = match Condition::of(&error) {
+        Some(Condition::UndefinedObject) => {
             "the inbox tables are missing or older than this program: run `handstamp migrate`"
         }
-        Some("42501") => {
+        Some(Condition::InsufficientPrivilege) => {
             "the database role lacks a privilege on the inbox: `handstamp migrate --print --role NAME` prints the \
              GRANTs it needs"
         }
         // Citus garbles the claim if it distributes the whole schema.
-        Some("42601") => "the database cannot run the claim: run `handstamp doctor`",
+        Some(Condition::SyntaxError) => "the database cannot run the claim: run `handstamp doctor`",
         _ => "claiming",
     };
     Failure::environment(step, error)

@@ -4,8 +4,6 @@
 
 use super::claim::ClaimStore;
 
-pub(crate) const INSUFFICIENT_PRIVILEGE: &str = "42501";
-
 /// Whose role a transaction's next statements run under.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {

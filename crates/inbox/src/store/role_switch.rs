@@ -1,9 +1,9 @@
 //! Switches an open transaction between the worker's and the handler's role.
 
-use super::role::{INSUFFICIENT_PRIVILEGE, Role};
+use super::role::Role;
 use super::transaction::within;
 use super::{Inbox, Store};
-use crate::failure::{Failure, sqlstate};
+use crate::failure::{Condition, Failure};
 
 impl<DB: Store> Inbox<DB> {
     pub(crate) async fn save_role(&mut self) -> Result<(), Failure> {
@@ -24,8 +24,9 @@ impl<DB: Store> Inbox<DB> {
 
     /// Restores the handler's role after a statement that the inbox ran on its behalf.
     pub(super) async fn return_to_handler<T>(&mut self, result: sqlx::Result<T>) -> sqlx::Result<T> {
-        self.was_denied |=
-            result.as_ref().is_err_and(|error| sqlstate(error).as_deref() == Some(INSUFFICIENT_PRIVILEGE));
+        self.was_denied |= result
+            .as_ref()
+            .is_err_and(|error| Condition::of(error) == Some(Condition::InsufficientPrivilege));
         let switched = self.switch_role(Role::Handler).await;
         result.and_then(|value| switched.map(|()| value))
     }

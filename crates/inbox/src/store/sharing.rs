@@ -6,7 +6,7 @@ use super::claim::ClaimStore;
 use super::role::Role;
 use super::transaction::within;
 use super::{Inbox, Store};
-use crate::failure::{Class, Failure, FailureKind, sqlstate};
+use crate::failure::{Class, Condition, Failure, FailureKind};
 
 /// What a batch learns before its first handler statement.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +92,7 @@ impl<DB: Store> Inbox<DB> {
             inspection.map_err(|error| match Class::of_sqlx(&error) {
                 Some(class)
                     if class.kind == FailureKind::Handler
-                        && !sqlstate(&error).is_some_and(|code| code.starts_with("25")) =>
+                        && !Condition::of(&error).is_some_and(Condition::is_transaction_state) =>
                 {
                     Failure::at(FailureKind::Handler, "running deferred triggers", error)
                 }

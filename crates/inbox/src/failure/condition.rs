@@ -1,0 +1,68 @@
+//! Names the database errors that the inbox handles individually, so that shared logic compares no error codes.
+
+use super::Failure;
+use super::class::sqlstate;
+
+/// The cause of a database error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
+    UniqueViolation,
+    /// A row fails a check constraint, or fits no partition of its table.
+    CheckViolation,
+    /// A value cannot be stored, such as text that contains NUL.
+    InvalidData,
+    /// An earlier statement failed and aborted the transaction.
+    TransactionAborted,
+    /// The server ended a transaction that was idle for too long.
+    IdleTimeout,
+    /// Any other state of the transaction that forbids the statement.
+    TransactionState,
+    LockTimeout,
+    Deadlock,
+    /// The statement timed out on the server, or was cancelled.
+    Cancelled,
+    /// Another process holds the write lock of the whole database.
+    Busy,
+    InsufficientPrivilege,
+    /// A schema, table or column does not exist.
+    UndefinedObject,
+    SyntaxError,
+}
+
+impl Condition {
+    pub(crate) fn of(error: &sqlx::Error) -> Option<Self> {
+        Self::of_code(&sqlstate(error)?)
+    }
+
+    /// Maps a SQLSTATE, which has five characters, or one of SQLite's shorter result codes.
+    fn of_code(code: &str) -> Option<Self> {
+        Some(match code {
+            "23505" => Self::UniqueViolation,
+            "23514" => Self::CheckViolation,
+            "25P02" => Self::TransactionAborted,
+            "25P03" => Self::IdleTimeout,
+            "40P01" => Self::Deadlock,
+            "42501" => Self::InsufficientPrivilege,
+            "42601" => Self::SyntaxError,
+            // SQLite reports all SQL errors as code 1. The inbox's statements are valid if its tables are up to date.
+            "42P01" | "42703" | "3F000" | "1" => Self::UndefinedObject,
+            "55P03" => Self::LockTimeout,
+            "57014" => Self::Cancelled,
+            "5" => Self::Busy,
+            _ if code.starts_with("22") => Self::InvalidData,
+            _ if code.starts_with("25") => Self::TransactionState,
+            _ => return None,
+        })
+    }
+
+    /// Returns whether the transaction's state forbade the statement.
+    pub(crate) fn is_transaction_state(self) -> bool {
+        matches!(self, Self::TransactionAborted | Self::IdleTimeout | Self::TransactionState)
+    }
+}
+
+impl Failure {
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        Condition::of_code(&self.sqlstate()?)
+    }
+}
