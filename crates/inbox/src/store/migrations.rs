@@ -9,6 +9,52 @@ use sqlx::Database;
 /// How long a migration retries a lock that other transactions hold.
 pub(crate) const LOCK_DEADLINE: Duration = Duration::from_mins(1);
 
+/// Includes one database's migrations from its folder in `migrations`.
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+macro_rules! include_migrations {
+    ($folder:literal) => {
+        include_migrations!(
+            $folder:
+            "0001_inbox"
+            "0002_ahead"
+            "0003_operations"
+            "0004_sweeps"
+            "0005_days"
+            "0006_versions"
+            "0007_outbox"
+            "0008_leases"
+            "0009_results"
+            "0010_early"
+            "0011_restarts"
+            "0012_taken"
+            "0013_skipped"
+            "0014_decided"
+            "0015_first_call"
+            "0016_anchor"
+            "0017_guard"
+            "0018_heartbeats"
+            "0019_queues"
+            "0020_canonical"
+            "0021_canonical_days"
+            "0022_sinks"
+            "0023_retries"
+            "0024_pauses"
+            "0025_readers"
+            "0026_application"
+            "0027_failures"
+            "0028_partitions"
+        )
+    };
+    ($folder:literal: $($stem:literal)*) => {
+        &[$(Migration::new(
+            $stem,
+            include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations/", $folder, "/", $stem, ".sql")),
+        )),*]
+    };
+}
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub(super) use include_migrations;
+
 /// A schema migration.
 #[derive(Clone, Copy, Debug)]
 pub struct Migration {
@@ -21,6 +67,15 @@ pub struct Migration {
 }
 
 impl Migration {
+    /// Describes a migration from its file's stem, such as `0001_inbox`.
+    pub(super) const fn new(stem: &'static str, sql: &'static str) -> Self {
+        let (number, rest) = stem.split_at(4);
+        let Ok(version) = i32::from_str_radix(number, 10) else {
+            panic!("a file name starts with its version")
+        };
+        Self { version, name: rest.split_at(1).1, sql }
+    }
+
     pub(crate) fn checksum(&self) -> [u8; 32] {
         Sha256::digest(self.sql).into()
     }
