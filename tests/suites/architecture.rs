@@ -97,11 +97,6 @@ fn names_say_what_is_inside() {
 }
 
 #[test]
-fn both_databases_are_laid_out_alike() {
-    assert_eq!(names("crates/inbox/src/store/postgres"), names("crates/inbox/src/store/sqlite"));
-}
-
-#[test]
 fn both_databases_have_the_same_migrations() {
     let migrations = names("migrations/postgres");
     assert!(!migrations.is_empty(), "migrations/postgres is empty");

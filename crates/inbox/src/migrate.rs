@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::store::Store;
-use crate::store::migrations::{LOCK_DEADLINE, Migrated, Migration};
+use crate::store::migrations::{self, LOCK_DEADLINE, Migrated, Migration};
+use crate::store::sql::Timed as _;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 
 /// How often a process checks whether another has finished its migration.
@@ -38,7 +39,7 @@ async fn run_pending<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
     if pending::<DB>(&migrated(pool).await?)?.is_empty() {
         return Ok(());
     }
-    within(DB::STATEMENT_TIMEOUT, DB::prepare(&mut *acquire(pool).await?)).await.map_err(failed)?;
+    DB::prepare_migrations(&mut *acquire(pool).await?).timed::<DB>("migrating").await?;
     // Use one transaction per migration. A single transaction would hold one table's lock while waiting for another,
     // and could deadlock with a running worker.
     while run_next(pool).await? {}
@@ -49,20 +50,18 @@ async fn run_pending<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
 async fn run_next<DB: Store>(pool: &Pool<DB>) -> Result<bool, Failure> {
     let mut transaction = begin_locked(pool).await?;
     let connection = transaction.connection();
-    let migrated = within(DB::STATEMENT_TIMEOUT, DB::migrated(connection)).await.map_err(failed)?;
+    let migrated = migrations::migrated::<DB>(connection).timed::<DB>("migrating").await?;
     let pending = pending::<DB>(&migrated)?;
     let Some(migration) = pending.first() else {
         transaction.rollback().await.map_err(failed)?;
         return Ok(false);
     };
     // No timeout: an index build that exceeded it once would exceed it on every attempt.
-    if let Err(error) = DB::run(connection, migration).await {
+    if let Err(error) = DB::run_migration(connection, migration).await {
         drop(transaction);
         return Err(refused(pool, error).await);
     }
-    let checksum = migration.checksum();
-    let record = DB::record_checksum(connection, migration.version, &checksum);
-    within(DB::STATEMENT_TIMEOUT, record).await.map_err(failed)?;
+    migrations::record_checksum::<DB>(connection, migration).await?;
     transaction.commit().await?;
     Ok(true)
 }
@@ -74,7 +73,7 @@ async fn begin_locked<DB: Store>(pool: &Pool<DB>) -> Result<Transaction<DB>, Fai
         match Transaction::begin(pool, HOUSEKEEPING).await {
             Ok(mut transaction) => {
                 let lock = DB::try_lock_migrations(transaction.connection());
-                if within(DB::STATEMENT_TIMEOUT, lock).await.map_err(failed)? {
+                if lock.timed::<DB>("migrating").await? {
                     return Ok(transaction);
                 }
                 transaction.rollback().await.map_err(failed)?;
@@ -112,7 +111,8 @@ pub async fn require_migrated<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure>
 /// the script in another. An empty `role` omits the grants. The script also works as an sqlx migration file.
 #[must_use]
 pub fn migration_sql<DB: Store>(role: &str, above: i32) -> String {
-    let migrations = DB::MIGRATIONS.iter().filter(|migration| migration.version > above).map(DB::text);
+    let migrations =
+        DB::MIGRATIONS.iter().filter(|migration| migration.version > above).map(DB::migration_text);
     let grants =
         Some(DB::grants(role).into()).filter(|grants: &Cow<'_, str>| !role.is_empty() && !grants.is_empty());
     // sqlx reads the first line as a directive.
@@ -128,7 +128,7 @@ async fn migrated<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Migrated>, Failure> 
         return Err(Failure::new(FailureKind::Configuration, text));
     }
     let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::migrated(&mut connection)).await.map_err(unread)
+    within(DB::STATEMENT_TIMEOUT, migrations::migrated::<DB>(&mut connection)).await.map_err(unread)
 }
 
 fn unread(error: sqlx::Error) -> Failure {

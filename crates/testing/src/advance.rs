@@ -10,7 +10,8 @@ use handstamp_inbox::handler::Handler;
 use handstamp_inbox::retention::{SweepLease, Window, declare};
 use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::retention::LogEnd;
-use handstamp_inbox::store::transaction::{HOUSEKEEPING, Transaction, within};
+use handstamp_inbox::store::sweep;
+use handstamp_inbox::store::transaction::{HOUSEKEEPING, Transaction};
 use handstamp_inbox::store::{Store, consumers, progress, queues};
 
 /// Simulates the passage of time for a handler's consumer.
@@ -91,9 +92,7 @@ async fn age<DB: Store>(
     let seconds = i32::try_from(span.as_secs()).unwrap_or(i32::MAX);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let consumer = consumers::find::<DB>(transaction.connection(), consumer).await?.id;
-    within(HOUSEKEEPING, DB::age(transaction.connection(), consumer, seconds))
-        .await
-        .map_err(|error| Failure::environment("backdating keys", error))?;
+    sweep::backdate::<DB>(transaction.connection(), consumer, seconds).await?;
     transaction.commit().await?;
     Ok(consumer)
 }

@@ -3,12 +3,13 @@ use std::collections::BTreeSet;
 use super::cause::ParkCause;
 use super::context::BatchContext;
 use super::read::DecodedMessage;
-use super::{Origin, Task, rescued};
+use super::{Origin, Task};
 use crate::failure::{Failure, FailureKind, storable};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{self, NewDeadLetter, Reason};
+use crate::store::sql::Timed as _;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, within};
-use crate::store::{Connections, Store, replays};
+use crate::store::{Connections, Store, order_keys, replays};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
 use handstamp_flow::Millis;
@@ -79,14 +80,12 @@ pub(super) async fn hold_up<DB: Store>(
     letter: &NewDeadLetter<'_>,
 ) -> Result<(), Failure> {
     let Some(order_key) = letter.order_key else { return Ok(()) };
-    let failed = |error| Failure::environment("blocking messages behind a dead letter", error);
     let connection = transaction.connection();
     if letter.reason != Reason::Blocked {
-        let block = DB::block(connection, letter.consumer, order_key);
-        return within(DB::STATEMENT_TIMEOUT, block).await.map_err(failed);
+        return order_keys::block::<DB>(connection, letter.consumer, order_key).await;
     }
-    let is_blocked = DB::is_blocked(connection, letter.consumer, order_key);
-    if within(DB::STATEMENT_TIMEOUT, is_blocked).await.map_err(failed)? {
+    let is_blocked = order_keys::is_blocked::<DB>(connection, letter.consumer, order_key);
+    if is_blocked.timed::<DB>("blocking messages behind a dead letter").await? {
         return Ok(());
     }
     Err(Failure::new(FailureKind::Cancelled, "the blocking dead letter was replayed or dropped concurrently"))
@@ -115,11 +114,11 @@ pub(super) async fn write<DB: Store>(
     transaction: &mut Transaction<DB>,
     letter: &NewDeadLetter<'_>,
 ) -> Result<Option<i64>, Failure> {
-    let failed = |error| Failure::environment("writing a dead letter", error);
     let error = storable(letter.error);
     let letter = NewDeadLetter { error: &error, ..*letter };
-    let parked = dead_letters::park::<DB>(transaction.connection(), &letter);
-    let id = within(DB::STATEMENT_TIMEOUT, parked).await.map_err(failed)?;
+    let id = dead_letters::park::<DB>(transaction.connection(), &letter)
+        .timed::<DB>("writing a dead letter")
+        .await?;
     failpoint::reached(Point::InDeadLetter);
     Ok(id)
 }
@@ -149,7 +148,9 @@ pub(super) async fn store<DB: Store>(
     }
     let keys: BTreeSet<_> =
         letters.iter().filter_map(|letter| letter.order_key).filter(|_| run.stored_block).collect();
-    rescued::block::<DB>(transaction.connection(), consumer, &keys).await.map_err(failed)?;
+    for key in &keys {
+        order_keys::block::<DB>(transaction.connection(), consumer, key).await?;
+    }
     // Dropping one of these later advances its entity, which must exist by then.
     let entities: BTreeSet<_> = letters.iter().filter_map(|letter| Some(letter.sequence?.0)).collect();
     let inserted = if entities.is_empty() {
@@ -163,14 +164,15 @@ pub(super) async fn store<DB: Store>(
         for letter in &letters {
             write(transaction, letter).await?;
         }
-        rescued::unblock_unused::<DB>(transaction.connection(), consumer, &keys).await.map_err(failed)?;
+        // Nothing was stored for a key whose messages already had dead letters.
+        for key in &keys {
+            order_keys::unblock_if_unused::<DB>(transaction.connection(), consumer, key).await?;
+        }
     }
     Ok(())
 }
 
 /// Locks a dead letter for the transaction that replays it.
 pub(super) async fn lock<DB: Store>(transaction: &mut Transaction<DB>, letter: i64) -> Result<(), Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::lock_for_replay(transaction.connection(), letter))
-        .await
-        .map_err(|error| Failure::environment("locking a dead letter", error))
+    replays::lock::<DB>(transaction.connection(), letter).await
 }

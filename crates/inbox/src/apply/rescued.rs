@@ -8,10 +8,9 @@ use std::collections::BTreeSet;
 use super::Origin;
 use super::read::{DecodedMessage, OrderKey, digest};
 use crate::failure::{Failure, FailureKind};
-use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::replays::UNIT_KEYS_END;
-use crate::store::transaction::within;
+use crate::store::{Store, order_keys};
 use handstamp_flow::{ClaimStatus, Intent};
 
 /// Separates these keys from those of message keys.
@@ -54,10 +53,7 @@ pub(super) async fn first_waiting<DB: Store>(
         let follows_stored = match decoded.order_key {
             None => true,
             Some(key) if (runs || is_stored) && !checked.contains(&key) => {
-                let is_running =
-                    within(DB::STATEMENT_TIMEOUT, DB::starts_with_untried(connection, consumer, &key))
-                        .await
-                        .map_err(|error| Failure::environment("looking for stored messages", error))?;
+                let is_running = order_keys::starts_with_untried::<DB>(connection, consumer, &key).await?;
                 checked.extend((!is_running).then_some(key));
                 is_running
             }
@@ -74,28 +70,4 @@ pub(super) async fn first_waiting<DB: Store>(
 pub(super) fn waiting() -> Failure {
     let text = "waiting for earlier messages that were moved to the database; `handstamp stats` counts them as stored";
     Failure::new(FailureKind::Cancelled, text)
-}
-
-/// Blocks the order keys of messages that are about to be stored.
-pub(super) async fn block<DB: Store>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-    keys: &BTreeSet<&[u8]>,
-) -> sqlx::Result<()> {
-    for key in keys {
-        within(DB::STATEMENT_TIMEOUT, DB::block(connection, consumer, key)).await?;
-    }
-    Ok(())
-}
-
-/// Unblocks the keys for which nothing was stored, because their messages already had dead letters.
-pub(super) async fn unblock_unused<DB: Store>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-    keys: &BTreeSet<&[u8]>,
-) -> sqlx::Result<()> {
-    for key in keys {
-        within(DB::STATEMENT_TIMEOUT, DB::unblock_if_unused(connection, consumer, key)).await?;
-    }
-    Ok(())
 }

@@ -7,14 +7,14 @@ use futures_util::future::BoxFuture;
 use super::Hook;
 use crate::failure::{BoxError, Failure, FailureKind};
 use crate::handler::{Filter, Format, Handler, KeySource, Options, Outcome, VersionGuard};
-use crate::store::effects::EffectStore;
+use crate::store::PostgresOnly;
 use crate::store::{Access, Inbox, Store};
 use handstamp_core::key::Key;
 use handstamp_core::message::{Arguments, Message, Span};
 
 pub type DatabaseOf<H> = <<H as Handler>::Access as Access>::Database;
 pub type NeedsOf<H> = <<H as Handler>::Arguments as Arguments>::Needs;
-type EffectsOf<H> = <DatabaseOf<H> as EffectStore>::Effects;
+type EffectsOf<H> = <DatabaseOf<H> as PostgresOnly>::Effects;
 
 /// The constants of a [`Handler`], its arguments and its [`Access`].
 #[expect(clippy::struct_excessive_bools, reason = "they are independent constants")]

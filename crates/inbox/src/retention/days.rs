@@ -8,16 +8,17 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 
-use super::pass::{SWEEP_INTERVAL, SweepLease, SweepReport, is_cut_off, lease_failed};
+use super::pass::{SWEEP_INTERVAL, SweepLease, SweepReport, is_cut_off};
 use super::sweep::BATCH_TIMEOUT;
-use super::{Horizon, Window, clock, horizon};
+use super::{Horizon, Window, horizon};
 use crate::failure::{Condition, Failure, FailureKind};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::days::{self, Closed, Day};
 use crate::store::results;
-use crate::store::retention::SweepRecord;
-use crate::store::sweep::ProcessedAt;
+use crate::store::retention::{self, SweepRecord};
+use crate::store::sql::Timed as _;
+use crate::store::sweep::{self, ProcessedAt};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 
 /// How many daily tables to create in advance. A key's timestamp may be up to a day in the future.
@@ -115,14 +116,14 @@ impl<DB: Store> DayPass<DB> {
 
     async fn days(&self) -> Result<Vec<Day>, Failure> {
         let mut connection = acquire(&self.pool).await?;
-        within(DB::STATEMENT_TIMEOUT, DB::days(&mut connection, self.consumer)).await.map_err(reading)
+        DB::days(&mut connection, self.consumer).timed::<DB>("listing daily tables").await
     }
 
     /// Creates the tables for today and the next `AHEAD` days. Returns the last day.
     async fn make_ahead(&self) -> Result<Day, Failure> {
         let now = {
             let mut connection = acquire(&self.pool).await?;
-            within(DB::STATEMENT_TIMEOUT, DB::now(&mut connection)).await.map_err(clock)?
+            sweep::now::<DB>(&mut connection).await?
         };
         let (today, known) = (Day::stamped(now), self.days().await?);
         for day in (0..=AHEAD).map(|ahead| today.plus(ahead)).filter(|day| !known.contains(day)) {
@@ -147,8 +148,8 @@ impl<DB: Store> DayPass<DB> {
         let limit = if self.archive.is_some() { ARCHIVE_TIMEOUT } else { BATCH_TIMEOUT };
         let mut transaction = Transaction::begin(&self.pool, limit).await?;
         let connection = transaction.connection();
-        let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, self.consumer)).await;
-        let Some(mut record) = record.map_err(lease_failed)?.filter(|record| self.holds(record)) else {
+        let record = retention::lock_sweep::<DB>(connection, self.consumer).await?;
+        let Some(mut record) = record.filter(|record| self.holds(record)) else {
             transaction.commit().await?;
             return Ok(DayOutcome::Lost);
         };
@@ -167,10 +168,9 @@ impl<DB: Store> DayPass<DB> {
                 self.write_down(connection, day, folder).await?;
             }
             record.forget(youngest);
-            let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(clock)?;
+            let now = sweep::now::<DB>(connection).await?;
             record.hold(&self.sweeper, now);
-            let write = DB::write_sweep(connection, self.consumer, &record);
-            within(DB::STATEMENT_TIMEOUT, write).await.map_err(lease_failed)?;
+            retention::write_sweep::<DB>(connection, self.consumer, &record).await?;
             if let Err(error) =
                 within(DB::STATEMENT_TIMEOUT, DB::empty_day(connection, self.consumer, day)).await
             {
@@ -233,8 +233,9 @@ impl<DB: Store> DayPass<DB> {
                 break;
             }
             let mut connection = acquire(&self.pool).await?;
-            let count = DB::count_day(&mut connection, self.consumer, day, self.stamped_at());
-            let (_, of_day) = within(HOUSEKEEPING, count).await.map_err(reading)?;
+            let (_, of_day) = DB::count_day(&mut connection, self.consumer, day, self.stamped_at())
+                .timed_by(HOUSEKEEPING, "listing daily tables")
+                .await?;
             oldest = oldest.into_iter().chain(of_day).min();
         }
         Ok(oldest)
@@ -244,15 +245,14 @@ impl<DB: Store> DayPass<DB> {
         let oldest = self.oldest().await?;
         let mut transaction = Transaction::begin(&self.pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, self.consumer)).await;
-        let Some(mut record) = record.map_err(lease_failed)?.filter(|record| self.holds(record)) else {
+        let record = retention::lock_sweep::<DB>(connection, self.consumer).await?;
+        let Some(mut record) = record.filter(|record| self.holds(record)) else {
             transaction.commit().await?;
             return Ok(None);
         };
-        let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(clock)?;
+        let now = sweep::now::<DB>(connection).await?;
         record.end(oldest, now, self.interval);
-        let write = DB::write_sweep(connection, self.consumer, &record);
-        within(DB::STATEMENT_TIMEOUT, write).await.map_err(lease_failed)?;
+        retention::write_sweep::<DB>(connection, self.consumer, &record).await?;
         transaction.commit().await?;
         results::forget(&self.pool, self.consumer, record.forgotten_before).await;
         Ok(Some(SweepReport {
@@ -286,13 +286,15 @@ pub async fn count_days<DB: Store>(
     horizon: ProcessedAt,
 ) -> Result<u64, Failure> {
     let mut connection = acquire(pool).await?;
-    let days = within(DB::STATEMENT_TIMEOUT, DB::days(&mut connection, consumer)).await.map_err(reading)?;
+    let days = DB::days(&mut connection, consumer).timed::<DB>("listing daily tables").await?;
     let mut counted = 0;
     for day in days.into_iter().filter(|day| *day < Day::stamped(horizon)) {
-        let all = within(HOUSEKEEPING, DB::count_day(&mut connection, consumer, day, ProcessedAt(i32::MAX)));
-        let (all, _) = all.await.map_err(reading)?;
-        let old = within(HOUSEKEEPING, DB::count_day(&mut connection, consumer, day, horizon));
-        let (old, _) = old.await.map_err(reading)?;
+        let (all, _) = DB::count_day(&mut connection, consumer, day, ProcessedAt(i32::MAX))
+            .timed_by(HOUSEKEEPING, "listing daily tables")
+            .await?;
+        let (old, _) = DB::count_day(&mut connection, consumer, day, horizon)
+            .timed_by(HOUSEKEEPING, "listing daily tables")
+            .await?;
         counted += if old == all { all } else { 0 };
     }
     Ok(counted)

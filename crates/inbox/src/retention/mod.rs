@@ -16,10 +16,10 @@ use sqlx::Pool;
 use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
 use crate::store::inbox_stats;
-use crate::store::retention::{CatchUpStatus, SweepRecord};
+use crate::store::retention::{self, CatchUpStatus, SweepRecord};
 use crate::store::sweep::ProcessedAt;
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use crate::store::{Store, queues};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::{self, Store, queues};
 
 pub use days::DayPass;
 pub use days::count_days;
@@ -50,10 +50,7 @@ pub async fn declare<DB: Store>(
         return Ok(());
     }
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let declare = DB::declare_window(transaction.connection(), consumer, seconds);
-    within(DB::STATEMENT_TIMEOUT, declare)
-        .await
-        .map_err(|error| Failure::environment("recording the retention window", error))?;
+    retention::declare_window::<DB>(transaction.connection(), consumer, seconds).await?;
     transaction.commit().await
 }
 
@@ -79,9 +76,7 @@ pub async fn record<DB: Store>(
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
     let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::sweep_record(&mut connection, consumer))
-        .await
-        .map_err(|error| Failure::environment("reading the sweep status", error))
+    retention::sweep_record::<DB>(&mut connection, consumer).await
 }
 
 /// Reads the database's clock, which timestamps keys.
@@ -90,7 +85,7 @@ pub async fn record<DB: Store>(
 /// Fails with `Environment` on a database error.
 pub async fn now<DB: Store>(pool: &Pool<DB>) -> Result<ProcessedAt, Failure> {
     let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::now(&mut connection)).await.map_err(clock)
+    store::sweep::now::<DB>(&mut connection).await
 }
 
 /// Computes a consumer's current retention cutoff. `unread` lists partitions that have no progress row yet.
@@ -105,10 +100,8 @@ pub async fn horizon<DB: Store>(
 ) -> Result<Horizon, Failure> {
     let mut connection = acquire(pool).await?;
     // Read the clock first, so that it caps the catch-up times read afterwards.
-    let now = within(DB::STATEMENT_TIMEOUT, DB::now(&mut connection)).await.map_err(clock)?;
-    let mut reaches = within(DB::STATEMENT_TIMEOUT, DB::reaches(&mut connection, consumer))
-        .await
-        .map_err(|error| Failure::environment("reading catch-up times", error))?;
+    let now = store::sweep::now::<DB>(&mut connection).await?;
+    let mut reaches = retention::catch_up_status::<DB>(&mut connection, consumer).await?;
     reaches.extend(unread);
     drop(connection);
     reaches.extend(queues::list(pool, consumer).await?.into_iter().map(CatchUpStatus::from));
@@ -116,8 +109,4 @@ pub async fn horizon<DB: Store>(
     let waiting = inbox_stats::stored(pool, consumer).await?.oldest;
     let now = waiting.map_or(now, |oldest| now.before(now.unix().saturating_sub(oldest).max(0)));
     Ok(Horizon::of(now, window, &reaches))
-}
-
-fn clock(error: sqlx::Error) -> Failure {
-    Failure::environment("reading the database's clock", error)
 }

@@ -6,16 +6,16 @@ use tokio::time::sleep;
 
 use super::lease::{LeaseRefusal, clocks_apart};
 use super::sweep::BATCH_TIMEOUT;
-use super::{Horizon, Sweep, SweepThrottle, Window, clock, horizon};
+use super::{Horizon, Sweep, SweepThrottle, Window, horizon};
 use crate::failure::{Condition, Failure, FailureKind};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::days::Day;
 use crate::store::progress::TrackedPartition;
 use crate::store::results;
-use crate::store::retention::{CatchUpStatus, LogEnd, SweepRecord};
-use crate::store::sweep::ProcessedAt;
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use crate::store::retention::{self, CatchUpStatus, LogEnd, SweepRecord};
+use crate::store::sweep::{self, ProcessedAt};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
 
 /// The default interval between sweeps. A sweep scans the whole table, and an hour is under 5% of the shortest window.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
@@ -100,12 +100,12 @@ impl<DB: Store> SweepLease<DB> {
     ) -> Result<Result<Self, LeaseRefusal>, Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let record = within(DB::STATEMENT_TIMEOUT, DB::try_lock_sweep(connection, consumer)).await;
-        let Some(before) = record.map_err(lease_failed)? else {
+        let record = retention::try_lock_sweep::<DB>(connection, consumer).await?;
+        let Some(before) = record else {
             transaction.commit().await?;
             return Ok(Err(LeaseRefusal::HeldElsewhere));
         };
-        let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(clock)?;
+        let now = sweep::now::<DB>(connection).await?;
         if let Err(refusal) = before.decide(sweeper, now, early) {
             transaction.commit().await?;
             return Ok(Err(refusal));
@@ -116,9 +116,7 @@ impl<DB: Store> SweepLease<DB> {
         }
         let mut record = before.clone();
         record.hold(sweeper, now);
-        within(DB::STATEMENT_TIMEOUT, DB::write_sweep(connection, consumer, &record))
-            .await
-            .map_err(lease_failed)?;
+        retention::write_sweep::<DB>(connection, consumer, &record).await?;
         transaction.commit().await?;
         let (pool, sweeper) = (pool.clone(), Arc::clone(sweeper));
         Ok(Ok(Self { pool, consumer, sweeper, now, before, unread: Vec::new() }))
@@ -130,8 +128,7 @@ impl<DB: Store> SweepLease<DB> {
     /// Fails with `Environment` on a database error.
     pub async fn partitions(&self) -> Result<Vec<TrackedPartition>, Failure> {
         let mut connection = acquire(&self.pool).await?;
-        let reaches = within(DB::STATEMENT_TIMEOUT, DB::reaches(&mut connection, self.consumer));
-        let reaches = reaches.await.map_err(reading)?;
+        let reaches = retention::catch_up_status::<DB>(&mut connection, self.consumer).await?;
         Ok(reaches.into_iter().map(|reach| reach.partition).collect())
     }
 
@@ -143,10 +140,9 @@ impl<DB: Store> SweepLease<DB> {
         let mut transaction = Transaction::begin(&self.pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         // Resolve the previous sweep's marks first, because a pending mark is not overwritten.
-        within(DB::STATEMENT_TIMEOUT, DB::reach_marks(connection, self.consumer)).await.map_err(reading)?;
-        let mark = DB::mark(connection, self.consumer, self.now, ends);
-        within(DB::STATEMENT_TIMEOUT, mark).await.map_err(reading)?;
-        within(DB::STATEMENT_TIMEOUT, DB::reach_marks(connection, self.consumer)).await.map_err(reading)?;
+        retention::reach_marks::<DB>(connection, self.consumer).await?;
+        retention::mark::<DB>(connection, self.consumer, self.now, ends).await?;
+        retention::reach_marks::<DB>(connection, self.consumer).await?;
         transaction.commit().await
     }
 
@@ -198,9 +194,9 @@ impl<DB: Store> Pass<DB> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
         let connection = transaction.connection();
         // Wait for the row lock: another process holds it briefly when it checks the lease.
-        let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, self.consumer)).await;
+        let record = retention::lock_sweep::<DB>(connection, self.consumer).await?;
         let ours = |record: &SweepRecord| record.sweeper.as_deref() == Some(&*self.sweeper);
-        let Some(mut record) = record.map_err(lease_failed)?.filter(ours) else {
+        let Some(mut record) = record.filter(ours) else {
             transaction.commit().await?;
             return Ok(Step::Lost);
         };
@@ -216,7 +212,7 @@ impl<DB: Store> Pass<DB> {
         if let Some(youngest) = swept.youngest {
             record.forget(youngest);
         }
-        let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(clock)?;
+        let now = sweep::now::<DB>(connection).await?;
         let over = swept.ended && swept.deleted == 0;
         let oldest = self.sweep.oldest_with(&swept);
         if over {
@@ -224,8 +220,7 @@ impl<DB: Store> Pass<DB> {
         } else {
             record.hold(&self.sweeper, now);
         }
-        let write = DB::write_sweep(connection, self.consumer, &record);
-        within(DB::STATEMENT_TIMEOUT, write).await.map_err(lease_failed)?;
+        retention::write_sweep::<DB>(connection, self.consumer, &record).await?;
         transaction.commit().await?;
         self.deleted += swept.deleted;
         self.sweep.goes_on(&swept);
@@ -274,14 +269,10 @@ impl<DB: Store> Pass<DB> {
     pub async fn release_lease(pool: &Pool<DB>, consumer: ConsumerId, sweeper: &str) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, consumer))
-            .await
-            .map_err(lease_failed)?;
+        let record = retention::lock_sweep::<DB>(connection, consumer).await?;
         if let Some(mut record) = record.filter(|record| record.sweeper.as_deref() == Some(sweeper)) {
             record.let_go();
-            within(DB::STATEMENT_TIMEOUT, DB::write_sweep(connection, consumer, &record))
-                .await
-                .map_err(lease_failed)?;
+            retention::write_sweep::<DB>(connection, consumer, &record).await?;
         }
         transaction.commit().await
     }
@@ -303,12 +294,4 @@ impl<DB: Store> Pass<DB> {
 /// Whether the server ended the statement because it took too long.
 pub(super) fn is_cut_off(error: &sqlx::Error) -> bool {
     Condition::of(error) == Some(Condition::Cancelled)
-}
-
-pub(super) fn lease_failed(error: sqlx::Error) -> Failure {
-    Failure::environment("acquiring the sweep lease", error)
-}
-
-fn reading(error: sqlx::Error) -> Failure {
-    Failure::environment("recording catch-up times", error)
 }

@@ -8,6 +8,7 @@ use super::throttle::BATCH;
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
+use crate::store::sql::Timed as _;
 use crate::store::sweep::{ProcessedAt, Scope, Swept};
 use crate::store::transaction::{Transaction, acquire, within};
 
@@ -61,10 +62,9 @@ impl<DB: Store> Sweep<DB> {
     /// Fails with `Environment` or `CommitUnknown`. The next call retries the same batch.
     pub async fn next_batch(&mut self) -> Result<Batch, Failure> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
-        let sweep = DB::sweep(transaction.connection(), &self.scope, &self.place);
-        let swept = within(DB::STATEMENT_TIMEOUT, sweep)
-            .await
-            .map_err(|error| Failure::environment("sweeping the inbox", error))?;
+        let swept = DB::sweep(transaction.connection(), &self.scope, &self.place)
+            .timed::<DB>("sweeping the inbox")
+            .await?;
         transaction.commit().await?;
         self.goes_on(&swept);
         Ok(Batch { deleted: swept.deleted, finished: swept.ended && swept.deleted == 0, oldest: self.oldest })
@@ -104,9 +104,8 @@ pub async fn count<DB: Store>(
     let (mut place, mut counted) = (DB::Place::default(), 0);
     loop {
         let mut connection = acquire(pool).await?;
-        let stretch = within(DB::STATEMENT_TIMEOUT, DB::count(&mut connection, &scope, &place))
-            .await
-            .map_err(|error| Failure::environment("counting expired keys", error))?;
+        let stretch =
+            DB::count_expired(&mut connection, &scope, &place).timed::<DB>("counting expired keys").await?;
         counted += stretch.deleted;
         if stretch.ended {
             return Ok(counted);

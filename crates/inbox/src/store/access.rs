@@ -1,4 +1,4 @@
-use super::effects::EffectStore;
+use super::dialect::PostgresOnly;
 use super::{Inbox, Store};
 
 /// The type of a handler's `&mut` argument, through which it writes inside its inbox transaction.
@@ -26,7 +26,7 @@ pub trait Access: Send {
     /// Borrows the argument before a transaction exists. Returns `None` unless this type only records statements.
     #[doc(hidden)]
     #[must_use]
-    fn recording(_: &mut <Self::Database as EffectStore>::Effects) -> Option<&mut Self> {
+    fn recording(_: &mut <Self::Database as PostgresOnly>::Effects) -> Option<&mut Self> {
         None
     }
 }

@@ -3,28 +3,25 @@
 use serde_json::json;
 use sqlx::Pool;
 
-use super::replays::ReplayPlan;
-use super::transaction::{HOUSEKEEPING, Transaction, within};
+use super::replays::{self, ReplayPlan};
+use super::transaction::{HOUSEKEEPING, Transaction};
 use super::{Store, audit};
 use crate::failure::Failure;
 
 /// Requests a replay of the open dead letters among `ids`.
 ///
-/// [`replays::request`](super::replays::request) takes an explicit ID as permission to repeat an effect that may
+/// [`replays::request`] takes an explicit ID as permission to repeat an effect that may
 /// already have happened. This function does not.
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`; repeating the request is harmless.
 pub async fn request<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<ReplayPlan, Failure> {
-    let failed = |error| Failure::environment("requesting replays", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let open = within(DB::STATEMENT_TIMEOUT, DB::standing(connection, ids)).await.map_err(failed)?;
+    let open = replays::candidates::<DB>(connection, ids).await?;
     let plan = ReplayPlan::of(&ids.iter().copied().collect(), &open, false);
     if !plan.letters.is_empty() {
-        within(DB::STATEMENT_TIMEOUT, DB::request_replays(connection, &plan.letters))
-            .await
-            .map_err(failed)?;
+        replays::schedule_now::<DB>(connection, &plan.letters).await?;
         audit::record::<DB>(connection, "dlq replay", None, &json!({ "letters": plan.letters })).await?;
     }
     transaction.commit().await?;

@@ -1,12 +1,14 @@
 //! The consumer registry. It rejects deploys that would make processed messages look new.
 
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 pub use super::consumer::{Consumer, ConsumerId};
+use super::dialect::Dialect;
 pub use super::registration::{Registration, in_shell};
 use super::registration::{RegistrationStatus, next_id};
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use super::{Connections, Store, layout};
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
+use super::{Connections, Store, layout, leases, retention};
 use crate::failure::{Failure, FailureKind};
 
 /// An operator's change to a consumer.
@@ -53,9 +55,7 @@ pub(crate) async fn register_joined<DB: Store>(
     let connection = transaction.connection();
     let id = write::<DB>(connection, registration).await?;
     if window_seconds.is_some() {
-        within(DB::STATEMENT_TIMEOUT, DB::declare_window(connection, id, window_seconds))
-            .await
-            .map_err(|error| Failure::environment("recording the retention window", error))?;
+        retention::declare_window::<DB>(connection, id, window_seconds).await?;
     }
     transaction.commit().await
 }
@@ -74,23 +74,39 @@ async fn write<DB: Store>(
     connection: &mut DB::Connection,
     registration: &Registration<'_>,
 ) -> Result<ConsumerId, Failure> {
-    let failed = |error| Failure::environment("registering the consumer", error);
-    within(DB::STATEMENT_TIMEOUT, DB::lock_consumers(connection)).await.map_err(failed)?;
-    let consumers = within(DB::STATEMENT_TIMEOUT, DB::consumers(connection)).await.map_err(failed)?;
-    Ok(match registration.evaluate(&consumers)? {
-        RegistrationStatus::Known(id) => id,
+    let step = "registering the consumer";
+    DB::lock_consumers(connection).timed::<DB>(step).await?;
+    let consumers = all::<DB>(connection).timed::<DB>(step).await?;
+    let (id, statement) = match registration.evaluate(&consumers)? {
+        RegistrationStatus::Known(id) => return Ok(id),
         RegistrationStatus::Changed(id) => {
-            let update = DB::update_consumer(connection, id, registration);
-            within(DB::STATEMENT_TIMEOUT, update).await.map_err(failed)?;
-            id
+            // A registration without a group or topics keeps the stored ones.
+            let update = sql(r#"
+                UPDATE handstamp.consumers
+                SET handler = $2, "group" = COALESCE($3, "group"),
+                    topics = CASE WHEN $4::text[] = {empty} THEN topics ELSE $4 END, updated_at = {now}
+                WHERE id = $1"#)
+            .bind(id.0)
+            .bind(registration.handler)
+            .bind(registration.group)
+            .bind_list(registration.topics);
+            (id, update)
         }
         RegistrationStatus::New => {
             let id = next_id(&consumers)?;
-            let insert = DB::insert_consumer(connection, id, registration);
-            within(DB::STATEMENT_TIMEOUT, insert).await.map_err(failed)?;
-            id
+            let insert = sql(r#"
+                INSERT INTO handstamp.consumers (id, name, key_definition, handler, "group", topics)
+                VALUES ($1, $2, $3, $4, $5, $6)"#)
+            .bind(id.0)
+            .bind(registration.name)
+            .bind(registration.key_definition)
+            .bind(registration.handler)
+            .bind(registration.group)
+            .bind_list(registration.topics);
+            (id, insert)
         }
-    })
+    };
+    statement.execute(connection).timed::<DB>(step).await.map(|_| id)
 }
 
 /// Returns all consumers, ordered by name.
@@ -98,10 +114,27 @@ async fn write<DB: Store>(
 /// # Errors
 /// `Environment`.
 pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Consumer>, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::consumers(&mut connection))
-        .await
-        .map_err(|error| Failure::environment("reading the consumers", error))
+    all::<DB>(&mut *acquire(pool).await?).timed::<DB>("reading the consumers").await
+}
+
+pub(super) async fn all<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Consumer>> {
+    sql(r#"
+        SELECT id, name, key_definition, handler, "group", topics FROM handstamp.consumers ORDER BY name"#)
+    .fetch_all(connection)
+    .await
+}
+
+impl FromRow for Consumer {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: ConsumerId(row.get("id")?),
+            name: row.get("name")?,
+            key_definition: row.get("key_definition")?,
+            handler: row.get("handler")?,
+            group: row.get("group")?,
+            topics: row.list("topics")?,
+        })
+    }
 }
 
 /// Accepts a consumer's new key definition. Messages applied under the old one count as new if redelivered.
@@ -138,13 +171,9 @@ async fn edit<DB: Store>(pool: &Pool<DB>, name: &str, change: Edit<'_>) -> Resul
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let consumer = find::<DB>(connection, name).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::edit_consumer(connection, consumer.id, change))
-        .await
-        .map_err(|error| Failure::environment("changing the consumer", error))?;
+    apply_edit::<DB>(connection, consumer.id, change).await?;
     // Starting a call locks the consumer's row, so no call can start after the update above.
-    let open = within(DB::STATEMENT_TIMEOUT, DB::has_open_calls(connection, consumer.id))
-        .await
-        .map_err(|error| Failure::environment("reading leases", error))?;
+    let open = leases::has_open_calls::<DB>(connection, consumer.id).await?;
     if open && !matches!(change, Edit::Owner) {
         let text = format!(
             "`{name}` has external calls with unknown outcomes. This change alters their idempotency keys, \
@@ -156,11 +185,29 @@ async fn edit<DB: Store>(pool: &Pool<DB>, name: &str, change: Edit<'_>) -> Resul
     transaction.commit().await
 }
 
+pub(super) async fn apply_edit<DB: Store>(
+    connection: &mut DB::Connection,
+    id: ConsumerId,
+    edit: Edit<'_>,
+) -> Result<(), Failure> {
+    let update = match edit {
+        Edit::KeyDefinition(definition) => sql("
+                UPDATE handstamp.consumers SET key_definition = $2, updated_at = {now} WHERE id = $1")
+        .bind(id.0)
+        .bind(definition),
+        Edit::Name(name) => sql("UPDATE handstamp.consumers SET name = $2, updated_at = {now} WHERE id = $1")
+            .bind(id.0)
+            .bind(name),
+        Edit::Owner => sql(r#"
+            UPDATE handstamp.consumers
+            SET handler = '', "group" = NULL, topics = {empty}, updated_at = {now} WHERE id = $1"#)
+        .bind(id.0),
+    };
+    update.execute(connection).timed::<DB>("changing the consumer").await.map(drop)
+}
+
 pub async fn find<DB: Store>(connection: &mut DB::Connection, name: &str) -> Result<Consumer, Failure> {
-    let consumers = within(DB::STATEMENT_TIMEOUT, DB::consumers(connection))
-        .await
-        .map_err(|error| Failure::environment("reading the consumers", error))?;
-    named(consumers, name)
+    named(all::<DB>(connection).timed::<DB>("reading the consumers").await?, name)
 }
 
 pub(super) fn named(consumers: Vec<Consumer>, name: &str) -> Result<Consumer, Failure> {
@@ -178,55 +225,4 @@ pub(super) fn named(consumers: Vec<Consumer>, name: &str) -> Result<Consumer, Fa
 /// `Configuration`, listing the registered names, if it does not exist; `Environment`.
 pub async fn get<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<Consumer, Failure> {
     find::<DB>(&mut *acquire(pool).await?, name).await
-}
-
-/// The SQL for the consumer registry.
-pub trait ConsumerStore: Database {
-    /// Blocks other registrations until this transaction ends.
-    fn lock_consumers(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns all consumers, ordered by name.
-    fn consumers(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<Consumer>>> + Send;
-
-    /// Inserts a consumer.
-    fn insert_consumer(
-        connection: &mut Self::Connection,
-        id: ConsumerId,
-        registration: &Registration<'_>,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Updates the handler, and the group and topics if the registration has any.
-    fn update_consumer(
-        connection: &mut Self::Connection,
-        id: ConsumerId,
-        registration: &Registration<'_>,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Finds a consumer by name and key definition, and locks it against changes until the transaction ends.
-    fn hold_consumer(
-        connection: &mut Self::Connection,
-        name: &str,
-        key_definition: &str,
-    ) -> impl Future<Output = sqlx::Result<Option<ConsumerId>>> + Send;
-
-    /// Returns the id of each paused consumer, and the reason.
-    fn paused(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<(i16, String)>>> + Send;
-
-    /// Pauses or resumes a consumer, and returns whether that changed its state.
-    fn set_paused(
-        connection: &mut Self::Connection,
-        id: ConsumerId,
-        reason: Option<&str>,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Applies an operator's change.
-    fn edit_consumer(
-        connection: &mut Self::Connection,
-        id: ConsumerId,
-        edit: Edit<'_>,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

@@ -5,17 +5,16 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::stream::BoxStream;
 use serde_json::json;
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 use time::OffsetDateTime;
 
 use super::connections::Connections;
 use super::consumers::{self, ConsumerId, Edit};
 use super::layout::MOVING;
 pub use super::layout::{BY_DAY, InboxLayout, split};
-use super::sweep::ProcessedAt;
+use super::sql::Timed as _;
+use super::sweep::{self, ProcessedAt};
 use super::transaction::{HOUSEKEEPING, Transaction, within};
 use super::{Store, audit};
 use crate::failure::{Condition, Failure, FailureKind, describe};
@@ -112,9 +111,8 @@ impl KnownDays {
             let mut transaction =
                 Transaction::begin_on(connections.link().await?, connections, connections.housekeeping())
                     .await?;
-            let consumers = within(DB::STATEMENT_TIMEOUT, DB::consumers(transaction.connection()))
-                .await
-                .map_err(|error| Failure::environment("reading the consumers", error))?;
+            let consumers =
+                consumers::all::<DB>(transaction.connection()).timed::<DB>("reading the consumers").await?;
             let Some(consumer) = consumers.into_iter().find(|known| known.name == consumer) else {
                 return transaction.commit().await;
             };
@@ -137,9 +135,7 @@ pub async fn make<DB: Store>(
     consumer: ConsumerId,
     day: Day,
 ) -> Result<(), Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::make_day(connection, consumer, day))
-        .await
-        .map_err(|error| Failure::environment("creating a daily table", error))
+    DB::make_day(connection, consumer, day).timed::<DB>("creating a daily table").await
 }
 
 /// Creates today's table, so that a missing privilege is reported at startup and not at midnight.
@@ -160,7 +156,7 @@ pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result
         );
         Failure::new(FailureKind::Configuration, text)
     };
-    let now = within(DB::STATEMENT_TIMEOUT, DB::now(connection)).await.map_err(failed)?;
+    let now = sweep::now::<DB>(connection).await?;
     within(DB::STATEMENT_TIMEOUT, DB::make_day(connection, consumer, Day::stamped(now)))
         .await
         .map_err(failed)?;
@@ -211,8 +207,7 @@ pub async fn move_keys<DB: Store>(pool: &Pool<DB>, consumer: &str, by_day: bool)
         }
     };
     let defined = format!("{definition}{}", if by_day { BY_DAY } else { "" });
-    let edit = DB::edit_consumer(transaction.connection(), known.id, Edit::KeyDefinition(&defined));
-    within(DB::STATEMENT_TIMEOUT, edit).await.map_err(moving_failed)?;
+    consumers::apply_edit::<DB>(transaction.connection(), known.id, Edit::KeyDefinition(&defined)).await?;
     let details = json!({ "keys": moved, "by_day": by_day });
     audit::record::<DB>(transaction.connection(), "consumers move", Some(consumer), &details).await?;
     transaction.commit().await?;
@@ -237,79 +232,12 @@ async fn wait_for_claims<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
 
 async fn define<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, definition: &str) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let edit = DB::edit_consumer(transaction.connection(), consumer, Edit::KeyDefinition(definition));
-    within(DB::STATEMENT_TIMEOUT, edit).await.map_err(moving_failed)?;
+    consumers::apply_edit::<DB>(transaction.connection(), consumer, Edit::KeyDefinition(definition)).await?;
     transaction.commit().await
 }
 
 fn moving_failed(error: sqlx::Error) -> Failure {
     Failure::environment("moving the keys", error)
-}
-
-/// The SQL for daily tables.
-pub trait DayStore: Database {
-    /// Whether this database supports daily tables.
-    const BY_DAY: bool;
-
-    /// Returns the days for which a consumer has tables.
-    fn days(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-    ) -> impl Future<Output = sqlx::Result<Vec<Day>>> + Send;
-
-    /// Creates a day's table if it does not exist.
-    fn make_day(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        day: Day,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Locks a day against new keys until the transaction ends, if all its keys were claimed before `horizon`.
-    fn close_day(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        day: Day,
-        horizon: ProcessedAt,
-    ) -> impl Future<Output = sqlx::Result<Option<Closed>>> + Send;
-
-    /// Empties a table that `close_day` has locked.
-    fn empty_day(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        day: Day,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Drops a day's table if it is empty. Returns whether it was dropped.
-    fn drop_day(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        day: Day,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Streams a day's keys as CSV with a header. The columns are the key, its claim time and its fingerprint.
-    fn read_day(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        day: Day,
-    ) -> impl Future<Output = sqlx::Result<BoxStream<'_, sqlx::Result<Bytes>>>> + Send;
-
-    /// Returns how many of a day's keys were claimed before `horizon`, and the claim time of its oldest key.
-    fn count_day(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        day: Day,
-        horizon: ProcessedAt,
-    ) -> impl Future<Output = sqlx::Result<(u64, Option<ProcessedAt>)>> + Send;
-
-    /// Waits for all transactions that are inserting keys to end.
-    fn wait_for_claims(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Moves all of a consumer's keys to the given layout and returns their count.
-    fn move_keys(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        by_day: bool,
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
 }
 
 #[cfg(test)]

@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 use uuid::Uuid;
 
 use super::Store;
 use super::consumers::ConsumerId;
+use super::dialect::Dialect;
 use super::progress::TrackedPartition;
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::replays::STOPPED;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 pub use crate::failure::Reason;
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::message::{Headers, Message, Position};
@@ -49,14 +52,12 @@ pub struct NewDeadLetter<'a> {
 
 impl NewDeadLetter<'_> {
     /// Returns in how many seconds a worker is to run it.
-    #[cfg(any(feature = "postgres", feature = "sqlite"))]
-    pub(super) fn due_in(&self) -> Option<i32> {
+    fn due_in(&self) -> Option<i32> {
         self.retry_in.map(super::replays::seconds).or((self.reason == Reason::Stored).then_some(0))
     }
 
     /// Returns whether it starts a schedule of retries.
-    #[cfg(any(feature = "postgres", feature = "sqlite"))]
-    pub(super) fn is_retrying(&self) -> bool {
+    fn is_retrying(&self) -> bool {
         self.retry_in.is_some() && self.reason != Reason::Stored
     }
 
@@ -221,6 +222,70 @@ impl DeadLetter {
     }
 }
 
+/// The SQL condition for a `Selection`, except for its `closed` field.
+macro_rules! selected {
+    () => {
+        "($1::int8[] = {empty} OR d.id {in $1}) AND ($2::text IS NULL OR c.name = $2)
+         AND (d.reason = $3 OR $3::text IS NULL AND (d.reason <> 'stored' OR $1 <> {empty}))
+         AND ($4::text IS NULL OR coalesce(d.topic, d.source) = $4)"
+    };
+}
+pub(super) use selected;
+
+/// Selects the columns of a [`DeadLetter`] from the rows `d`.
+macro_rules! letters {
+    () => {
+        r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+                  d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+                  {unix d.parked_at} AS parked_at,
+                  {unix d.closed_at} AS closed_at, d.outcome,
+                  {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
+                  {unix {now} - d.retrying_since} AS retried_for
+           FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
+           "#
+    };
+}
+pub(super) use letters;
+
+impl FromRow for DeadLetter {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let bytes = |column| row.get::<Option<Vec<u8>>>(column).map(|bytes| bytes.map(Bytes::from));
+        let mut replay_error: Option<String> = row.get("replay_error")?;
+        let replay_stopped = replay_error.take_if(|error| error == STOPPED).is_some();
+        let retried_for: Option<i64> = row.get("retried_for")?;
+        Ok(Self {
+            id: row.get("id")?,
+            consumer: row.get("name")?,
+            reason: row.get("reason")?,
+            state: HeldState::of(&row.get::<String>("reason")?),
+            message_id: bytes("message_id")?.map(|id| String::from_utf8_lossy(&id).into_owned()),
+            order_key: row.get("order_key")?,
+            crashes: row.get::<i32>("taken")?.unsigned_abs(),
+            error: row.get("error")?,
+            attempts: row.get("attempts")?,
+            topic: row.get("topic")?,
+            topic_id: row.get("topic_id")?,
+            partition: row.get("partition")?,
+            offset: row.get("offset")?,
+            source: row.get("source")?,
+            event_key: bytes("event_key")?,
+            message_key: bytes("message_key")?,
+            payload: bytes("payload")?,
+            headers: Headers::from_encoded(bytes("headers")?.unwrap_or_default()),
+            timestamp: row.get("timestamp_ms")?,
+            parked_at: row.get("parked_at")?,
+            closed_at: row.get("closed_at")?,
+            outcome: row.get("outcome")?,
+            replay_at: row.get("replay_at")?,
+            retried_for: retried_for.map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0))),
+            replays: row.get("replays")?,
+            replay_error,
+            replay_stopped,
+            relay_error: row.get("relay_error")?,
+        })
+    }
+}
+
 /// Selects the dead letters that match every field that is set. Stored messages match only when selected by id or
 /// reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -246,17 +311,129 @@ pub async fn park<DB: Store>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<Option<i64>> {
-    if let Some(id) = DB::park(connection, letter).await? {
+    if let Some(id) = insert::<DB>(connection, letter).await? {
         return Ok(Some(id));
     }
-    if DB::remove_closed(connection, letter).await? {
-        return DB::park(connection, letter).await;
+    if remove_closed::<DB>(connection, letter).await? {
+        return insert::<DB>(connection, letter).await;
     }
     if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
         // The existing row has neither if its handler ended the transaction, because that message was to be run again.
-        DB::place_letter(connection, letter).await?;
+        complete_order::<DB>(connection, letter).await?;
     }
     Ok(None)
+}
+
+/// Inserts a dead letter unless the message already has one. Returns the id of a new row.
+async fn insert<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: &NewDeadLetter<'_>,
+) -> sqlx::Result<Option<i64>> {
+    let (partition, offset) = letter.position.unzip();
+    let (entity, version) = letter.sequence.unzip();
+    let direct = partition.is_none().then(|| letter.digest());
+    let written: Vec<i64> = sql(r#"
+        INSERT INTO handstamp.dead_letters
+            (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
+             payload_digest, event_key, message_key, payload, headers, timestamp_ms,
+             order_key, entity, version, replay_at, message_id, retrying_since)
+        VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19,
+                {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END)
+        ON CONFLICT DO NOTHING RETURNING id"#)
+    .bind(letter.consumer.0)
+    .bind(letter.reason.as_str())
+    .bind(letter.error)
+    .bind(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
+    .bind(partition.map(|partition| &*partition.cluster))
+    .bind(partition.map(|partition| &*partition.topic))
+    .bind(partition.map(|partition| partition.topic_id))
+    .bind(partition.map(|partition| partition.partition))
+    .bind(offset)
+    .bind(direct.map(|_| letter.source))
+    .bind(direct.as_ref().map(<[u8; 32]>::as_slice))
+    .bind(letter.key)
+    .bind(letter.message.key())
+    .bind(letter.message.payload())
+    .bind(letter.message.headers().as_encoded())
+    .bind(letter.message.timestamp())
+    .bind(letter.order_key)
+    .bind(entity)
+    .bind(version)
+    .bind(letter.due_in())
+    .bind(letter.message.id().map(str::as_bytes))
+    .bind(letter.is_retrying())
+    .fetch_all(connection)
+    .await?;
+    Ok(written.first().copied())
+}
+
+/// Deletes the message's dead letter if it is closed. Returns whether it was deleted.
+async fn remove_closed<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: &NewDeadLetter<'_>,
+) -> sqlx::Result<bool> {
+    let delete = match letter.position {
+        Some((partition, offset)) => sql(r#"
+            DELETE FROM handstamp.dead_letters
+            WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5
+              AND "offset" = $6
+              AND closed_at IS NOT NULL"#)
+        .bind(letter.consumer.0)
+        .bind(&*partition.cluster)
+        .bind(partition.topic_id)
+        .bind(&*partition.topic)
+        .bind(partition.partition)
+        .bind(offset),
+        None => sql(r#"
+            DELETE FROM handstamp.dead_letters
+            WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
+              AND closed_at IS NOT NULL"#)
+        .bind(letter.consumer.0)
+        .bind(letter.source)
+        .bind(letter.digest().as_slice()),
+    };
+    Ok(delete.execute(connection).await? == 1)
+}
+
+/// Sets the order key, entity and version of the message's open dead letter, where they are missing. A stored message
+/// has them already, and its running handler may hold the row.
+async fn complete_order<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: &NewDeadLetter<'_>,
+) -> sqlx::Result<()> {
+    let (entity, version) = letter.sequence.unzip();
+    let update = match letter.position {
+        Some((partition, offset)) => sql(r#"
+            UPDATE handstamp.dead_letters
+            SET order_key = coalesce(order_key, $7), entity = coalesce(entity, $8),
+                version = coalesce(version, $9)
+            WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5
+              AND "offset" = $6
+              AND closed_at IS NULL AND reason <> 'stored'"#)
+        .bind(letter.consumer.0)
+        .bind(&*partition.cluster)
+        .bind(partition.topic_id)
+        .bind(&*partition.topic)
+        .bind(partition.partition)
+        .bind(offset)
+        .bind(letter.order_key)
+        .bind(entity)
+        .bind(version),
+        None => sql(r#"
+            UPDATE handstamp.dead_letters
+            SET order_key = coalesce(order_key, $4), entity = coalesce(entity, $5),
+                version = coalesce(version, $6)
+            WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
+              AND closed_at IS NULL
+              AND reason <> 'stored'"#)
+        .bind(letter.consumer.0)
+        .bind(letter.source)
+        .bind(letter.digest().as_slice())
+        .bind(letter.order_key)
+        .bind(entity)
+        .bind(version),
+    };
+    update.execute(connection).await.map(drop)
 }
 
 /// Lists the newest dead letters, optionally of one consumer. Includes closed ones only if `closed` is set.
@@ -282,8 +459,21 @@ pub async fn select<DB: Store>(
     selection: &Selection,
     limit: u32,
 ) -> Result<Vec<DeadLetter>, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::letters(&mut connection, selection, limit)).await.map_err(unread)
+    sql(concat!(
+        letters!(),
+        "WHERE ",
+        selected!(),
+        " AND ($5 OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT $6"
+    ))
+    .bind_list(&selection.letters)
+    .bind(&selection.consumer)
+    .bind(&selection.reason)
+    .bind(&selection.topic)
+    .bind(selection.closed)
+    .bind(i64::from(limit))
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the dead letters")
+    .await
 }
 
 /// Looks up a dead letter by id.
@@ -291,8 +481,11 @@ pub async fn select<DB: Store>(
 /// # Errors
 /// `Configuration` if it does not exist; `Environment`.
 pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
-    let mut connection = acquire(pool).await?;
-    let letter = within(DB::STATEMENT_TIMEOUT, DB::letter(&mut connection, id)).await.map_err(unread)?;
+    let letter: Option<DeadLetter> = sql(concat!(letters!(), "WHERE d.id = $1"))
+        .bind(id)
+        .fetch_optional(&mut *acquire(pool).await?)
+        .timed::<DB>("reading the dead letters")
+        .await?;
     letter.ok_or_else(|| {
         let text = format!("there is no dead letter {id}; `handstamp dlq list` shows them");
         Failure::new(FailureKind::Configuration, text)
@@ -330,8 +523,21 @@ impl<DB: Store> Uncopied<DB> {
         limit: u32,
     ) -> Result<Self, Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-        let take = DB::take_uncopied(transaction.connection(), consumers, after, limit);
-        let letters = within(DB::STATEMENT_TIMEOUT, take).await.map_err(unread)?;
+        let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+        let letters = sql(concat!(
+            letters!(),
+            r#"WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'
+                 AND d."offset" IS NOT NULL
+                 AND (d.relay_at IS NULL OR d.relay_at <= {now})
+                 AND d.consumer {in $1} AND d.id > $2
+               ORDER BY d.id LIMIT $3 {FOR UPDATE OF d SKIP LOCKED}"#
+        ))
+        .bind_list(consumers)
+        .bind(after)
+        .bind(i64::from(limit))
+        .fetch_all(transaction.connection())
+        .timed::<DB>("reading the dead letters")
+        .await?;
         Ok(Self { transaction, letters })
     }
 
@@ -340,108 +546,23 @@ impl<DB: Store> Uncopied<DB> {
     /// # Errors
     /// `Environment` or `CommitUnknown`: they will be copied again.
     pub async fn done(mut self, copied: &[i64], refusals: &[Refusal]) -> Result<(), Failure> {
-        let failed = |error| Failure::environment("marking dead letters as copied", error);
-        let connection = self.transaction.connection();
-        within(DB::STATEMENT_TIMEOUT, DB::mark_copied(connection, copied)).await.map_err(failed)?;
+        let (connection, step) = (self.transaction.connection(), "marking dead letters as copied");
+        sql("
+            UPDATE handstamp.dead_letters SET relayed_at = {now}, relay_error = NULL WHERE id {in $1}")
+        .bind_list(copied)
+        .execute(connection)
+        .timed::<DB>(step)
+        .await?;
         for refusal in refusals {
-            let mark = DB::mark_refused(connection, refusal);
-            within(DB::STATEMENT_TIMEOUT, mark).await.map_err(failed)?;
+            sql("
+                UPDATE handstamp.dead_letters SET relay_error = $2, relay_at = {now + $3} WHERE id = $1")
+            .bind(refusal.letter)
+            .bind(&refusal.error)
+            .bind(f64::from(refusal.again_in))
+            .execute(connection)
+            .timed::<DB>(step)
+            .await?;
         }
         self.transaction.commit().await
     }
-}
-
-fn unread(error: sqlx::Error) -> Failure {
-    Failure::environment("reading the dead letters", error)
-}
-
-/// The SQL for dead letters.
-pub trait DeadLetterStore: Database {
-    /// Inserts a dead letter unless the message already has one. Returns the id of a new row.
-    fn park(
-        connection: &mut Self::Connection,
-        letter: &NewDeadLetter<'_>,
-    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
-
-    /// Inserts stored messages of one consumer and source, in order. Inserts none and returns `false` if one of them
-    /// already has a row, or the database has no faster way than `park`.
-    fn store_all(
-        _connection: &mut Self::Connection,
-        _letters: &[NewDeadLetter<'_>],
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        async { Ok(false) }
-    }
-
-    /// Deletes the message's dead letter if it is closed. Returns whether it was deleted.
-    fn remove_closed(
-        connection: &mut Self::Connection,
-        letter: &NewDeadLetter<'_>,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Sets the order key, entity and version of the message's open dead letter, where they are missing.
-    fn place_letter(
-        connection: &mut Self::Connection,
-        letter: &NewDeadLetter<'_>,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Blocks an order key. No other transaction can unblock it until this one ends.
-    fn block(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        order_key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns whether an order key is blocked. If so, no other transaction can unblock it until this one ends.
-    fn is_blocked(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        order_key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Unblocks an order key unless it has an open row.
-    fn unblock_if_unused(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        order_key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns whether an order key's first open row is a stored message that has not failed, and so will run soon.
-    fn starts_with_untried(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        order_key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Returns the newest dead letters that match a selection.
-    fn letters(
-        connection: &mut Self::Connection,
-        selection: &Selection,
-        limit: u32,
-    ) -> impl Future<Output = sqlx::Result<Vec<DeadLetter>>> + Send;
-
-    /// Looks up a dead letter by id.
-    fn letter(
-        connection: &mut Self::Connection,
-        id: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<DeadLetter>>> + Send;
-
-    /// Locks and returns the oldest open dead letters that have a topic and are not yet forwarded. Skips locked rows.
-    fn take_uncopied(
-        connection: &mut Self::Connection,
-        consumers: &[ConsumerId],
-        after: i64,
-        limit: u32,
-    ) -> impl Future<Output = sqlx::Result<Vec<DeadLetter>>> + Send;
-
-    /// Records why a dead letter was refused and schedules its retry.
-    fn mark_refused(
-        connection: &mut Self::Connection,
-        refusal: &Refusal,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Marks dead letters as forwarded.
-    fn mark_copied(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

@@ -1,8 +1,5 @@
 use std::fmt::Debug;
 
-use sqlx::Database;
-
-use crate::failure::Failure;
 use handstamp_core::record::Record;
 
 /// Information about the current message, for a handler that takes `&mut Effects`.
@@ -37,25 +34,4 @@ impl PendingOutput {
         }
         self.result.is_none()
     }
-}
-
-/// Runs the statements that a write-only handler recorded.
-pub trait EffectStore: Database {
-    /// The buffer of recorded statements.
-    type Effects: Default + Debug + Send + Sync;
-
-    /// Sets the `Call` that the next handler call sees.
-    fn set_call(effects: &mut Self::Effects, call: Call);
-
-    /// Discards what the last handler call recorded.
-    fn discard_call(effects: &mut Self::Effects);
-
-    /// Takes the result and events of the last handler call.
-    fn take_output(effects: &mut Self::Effects) -> PendingOutput;
-
-    /// Runs the recorded statements in order.
-    fn write(
-        connection: &mut Self::Connection,
-        effects: &Self::Effects,
-    ) -> impl Future<Output = Result<(), Failure>> + Send;
 }

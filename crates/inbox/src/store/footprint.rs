@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-use sqlx::Database;
+use super::Store;
 
 /// A row's values by column, without timestamps.
 pub type Row = serde_json::Map<String, serde_json::Value>;
@@ -30,16 +30,12 @@ impl FootprintRecorder {
     }
 
     /// Returns a transaction's working copy, if a footprint is being recorded.
-    pub async fn start<DB: FootprintStore>(&self, connection: &mut DB::Connection) -> Option<Footprint> {
+    pub async fn start<DB: Store>(&self, connection: &mut DB::Connection) -> Option<Footprint> {
         let mut footprint = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         Box::pin(DB::start_footprint(connection, &mut footprint)).await.ok().map(|()| footprint)
     }
 
-    pub async fn finish<DB: FootprintStore>(
-        &self,
-        connection: &mut DB::Connection,
-        mut footprint: Footprint,
-    ) {
+    pub async fn finish<DB: Store>(&self, connection: &mut DB::Connection, mut footprint: Footprint) {
         let read = Box::pin(DB::extend_footprint(connection, &mut footprint)).await;
         self.replace(
             read.inspect_err(|error| {
@@ -49,20 +45,4 @@ impl FootprintRecorder {
             .map(|()| footprint),
         );
     }
-}
-
-pub trait FootprintStore: Database {
-    /// Starts observing the open transaction.
-    fn start_footprint(
-        _connection: &mut Self::Connection,
-        _footprint: &mut Footprint,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
-
-    /// Adds the open transaction's writes.
-    fn extend_footprint(
-        connection: &mut Self::Connection,
-        footprint: &mut Footprint,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Add;
 
 use serde::{Deserialize, Serialize};
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 use uuid::Uuid;
 
 use super::consumers::{self, ConsumerId};
-use super::transaction::{acquire, within};
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::acquire;
 use super::{Connections, Store};
 use crate::failure::Failure;
 
@@ -77,8 +79,11 @@ impl Add for MessageCounts {
     }
 }
 
-/// A consumer and an interval's index, followed by the fields of [`MessageCounts`].
-pub type ActivityRow = (i16, i64, i64, i64, i64, i64);
+impl FromRow for MessageCounts {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self { applied: row.at(0)?, duplicates: row.at(1)?, failed: row.at(2)?, parked: row.at(3)? })
+    }
+}
 
 /// A worker's latest report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +101,13 @@ impl Heartbeat {
     #[must_use]
     pub fn is_live(&self) -> bool {
         !self.status.exited && self.age < HEARTBEAT_TIMEOUT
+    }
+}
+
+impl FromRow for Heartbeat {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let status = serde_json::from_str(&row.get::<String>("status")?).map_err(sqlx::Error::decode)?;
+        Ok(Self { consumer: ConsumerId(row.get("consumer")?), age: row.get("age")?, status })
     }
 }
 
@@ -127,14 +139,12 @@ pub async fn write<DB: Store>(
     let status = serde_json::json!(status).to_string();
     let connections = Connections::of(pool);
     let mut connection = connections.acquire().await?;
-    let written = within(
-        DB::STATEMENT_TIMEOUT,
-        DB::write_heartbeat(&mut connection, consumer, worker, totals, &status),
-    )
-    .await;
+    let written = DB::write_heartbeat(&mut connection, consumer, worker, totals, &status)
+        .timed::<DB>("writing a heartbeat")
+        .await;
     // Unlike a drop, this frees the pool slot of a connection that has gone silent.
     connections.give_back(connection);
-    written.map_err(|error| Failure::environment("writing a heartbeat", error))
+    written
 }
 
 /// Adds counts to a consumer's activity, for a process that writes no heartbeats.
@@ -148,9 +158,10 @@ pub async fn add_activity<DB: Store>(
 ) -> Result<(), Failure> {
     let connections = Connections::of(pool);
     let mut connection = connections.acquire().await?;
-    let added = within(DB::STATEMENT_TIMEOUT, DB::add_activity(&mut connection, consumer, counts)).await;
+    let added =
+        DB::add_activity(&mut connection, consumer, counts).timed::<DB>("writing message counts").await;
     connections.give_back(connection);
-    added.map_err(|error| Failure::environment("writing message counts", error))
+    added
 }
 
 /// Deletes a consumer's expired heartbeats and message counts.
@@ -160,10 +171,27 @@ pub async fn add_activity<DB: Store>(
 pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     let connections = Connections::of(pool);
     let mut connection = connections.acquire().await?;
-    let statement = DB::prune_heartbeats(&mut connection, consumer, HEARTBEAT_RETENTION, ACTIVITY_RETENTION);
-    let pruned = within(DB::STATEMENT_TIMEOUT, statement).await;
+    // Like the other writes, this commits asynchronously.
+    let pruned = sql("
+        WITH heartbeats AS (
+            DELETE FROM handstamp.heartbeats
+            WHERE consumer = $1 AND seen_at < extract(epoch FROM now())::int8 - $2
+        ), buckets AS (
+            DELETE FROM handstamp.activity WHERE consumer = $1 AND at < extract(epoch FROM now())::int8 - $3
+        )
+        SELECT set_config('synchronous_commit', 'off', true)")
+    .sqlite(
+        "DELETE FROM handstamp.heartbeats WHERE consumer = $1 AND seen_at < unixepoch() - $2;
+         DELETE FROM handstamp.activity WHERE consumer = $1 AND at < unixepoch() - $3",
+    )
+    .bind(consumer.0)
+    .bind(HEARTBEAT_RETENTION)
+    .bind(ACTIVITY_RETENTION)
+    .execute(&mut **connection)
+    .timed::<DB>("pruning heartbeats")
+    .await;
     connections.give_back(connection);
-    pruned.map_err(|error| Failure::environment("pruning heartbeats", error))
+    pruned.map(drop)
 }
 
 /// Returns the recent heartbeats, and each consumer's last one however old it is. The newest come first.
@@ -171,18 +199,16 @@ pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(
 /// # Errors
 /// `Environment`.
 pub async fn latest<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
-    let failed = |error| Failure::environment("reading heartbeats", error);
-    let mut connection = acquire(pool).await?;
-    let rows = within(DB::STATEMENT_TIMEOUT, DB::heartbeats(&mut connection, HEARTBEAT_TIMEOUT))
-        .await
-        .map_err(failed)?;
-    rows.into_iter()
-        .map(|(consumer, age, status)| {
-            let status =
-                serde_json::from_str(&status).map_err(|error| failed(sqlx::Error::Decode(error.into())))?;
-            Ok(Heartbeat { consumer: ConsumerId(consumer), age, status })
-        })
-        .collect()
+    sql("
+        SELECT consumer, age, status
+        FROM (SELECT consumer, worker, status, {unix_now} - seen_at AS age,
+                     rank() OVER (PARTITION BY consumer ORDER BY seen_at DESC) AS place
+              FROM handstamp.heartbeats) AS ranked
+        WHERE age < $1 OR place = 1 ORDER BY age, worker DESC")
+    .bind(HEARTBEAT_TIMEOUT)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading heartbeats")
+    .await
 }
 
 /// Returns the halted partitions, ordered by consumer, topic and partition.
@@ -201,9 +227,12 @@ pub async fn halted_partitions<DB: Store>(pool: &Pool<DB>) -> Result<Vec<HaltedP
         }
     }
     let consumers = consumers::list(pool).await?;
-    let mut connection = acquire(pool).await?;
-    let truncated = within(DB::STATEMENT_TIMEOUT, DB::truncated_partitions(&mut connection)).await;
-    for key in truncated.map_err(|error| Failure::environment("reading halted partitions", error))? {
+    let truncated: Vec<(i16, String, i32)> =
+        sql("SELECT consumer, topic, partition FROM handstamp.progress WHERE log_end IS NOT NULL")
+            .fetch_all(&mut *acquire(pool).await?)
+            .timed::<DB>("reading halted partitions")
+            .await?;
+    for key in truncated {
         reasons.entry(key).or_default().get_or_insert_with(|| {
             "the log was truncated below the processed offset; choose where to resume with `handstamp progress reset`".to_owned()
         });
@@ -238,64 +267,45 @@ pub async fn activity<DB: Store>(
     step: u16,
     intervals: u16,
 ) -> Result<BTreeMap<ConsumerId, Vec<MessageCounts>>, Failure> {
-    let mut connection = acquire(pool).await?;
-    let rows =
-        within(DB::STATEMENT_TIMEOUT, DB::activity(&mut connection, step.into(), intervals.into())).await;
+    let buckets: Vec<Bucket> = sql("
+        SELECT consumer, (at - since) / $1, sum(applied)::int8, sum(duplicates)::int8, sum(failed)::int8,
+               sum(parked)::int8
+        FROM handstamp.activity, (SELECT ({unix_now} / $1 + 1 - $2) * $1 AS since) AS bounds
+        WHERE at >= since GROUP BY 1, 2")
+    .bind(i64::from(step))
+    .bind(i64::from(intervals))
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading message counts")
+    .await?;
     let mut activity = BTreeMap::new();
-    for (consumer, index, applied, duplicates, failed, parked) in
-        rows.map_err(|error| Failure::environment("reading message counts", error))?
-    {
-        let series = activity
-            .entry(ConsumerId(consumer))
-            .or_insert_with(|| vec![MessageCounts::default(); intervals.into()]);
-        if let Some(counts) = usize::try_from(index).ok().and_then(|index| series.get_mut(index)) {
-            *counts = MessageCounts { applied, duplicates, failed, parked };
+    for Bucket { consumer, index, counts } in buckets {
+        let series =
+            activity.entry(consumer).or_insert_with(|| vec![MessageCounts::default(); intervals.into()]);
+        if let Some(interval) = usize::try_from(index).ok().and_then(|index| series.get_mut(index)) {
+            *interval = counts;
         }
     }
     Ok(activity)
 }
 
-/// The SQL for heartbeats. Ages are in seconds.
-pub trait HeartbeatStore: Database {
-    /// Atomically replaces a heartbeat and adds the growth of its totals to the current activity bucket.
-    fn write_heartbeat(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        worker: Uuid,
-        totals: MessageCounts,
-        status: &str,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+/// A consumer's counts in one interval.
+struct Bucket {
+    consumer: ConsumerId,
+    index: i64,
+    counts: MessageCounts,
+}
 
-    /// Adds to the current activity bucket.
-    fn add_activity(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        counts: MessageCounts,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Deletes heartbeats and activity buckets older than the given ages.
-    fn prune_heartbeats(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        heartbeat_age: i64,
-        activity_age: i64,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns `(consumer, age, status)` for [`latest`].
-    fn heartbeats(
-        connection: &mut Self::Connection,
-        max_age: i64,
-    ) -> impl Future<Output = sqlx::Result<Vec<(i16, i64, String)>>> + Send;
-
-    /// Returns `(consumer, topic, partition)` of progress rows that record a log truncation.
-    fn truncated_partitions(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<(i16, String, i32)>>> + Send;
-
-    /// Returns the rows for [`activity`].
-    fn activity(
-        connection: &mut Self::Connection,
-        step: i64,
-        intervals: i64,
-    ) -> impl Future<Output = sqlx::Result<Vec<ActivityRow>>> + Send;
+impl FromRow for Bucket {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            consumer: ConsumerId(row.at(0)?),
+            index: row.at(1)?,
+            counts: MessageCounts {
+                applied: row.at(2)?,
+                duplicates: row.at(3)?,
+                failed: row.at(4)?,
+                parked: row.at(5)?,
+            },
+        })
+    }
 }

@@ -5,16 +5,17 @@
 
 use std::time::Duration;
 
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::Store;
 use super::consumers::ConsumerId;
 use super::dead_letters::DeadLetter;
 use super::replays::seconds;
-use super::transaction::{HOUSEKEEPING, Transaction, within};
+use super::sql::{Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction};
 use crate::failure::Failure;
 use handstamp_flow::Millis;
-use handstamp_flow::queue::{HeldSearch, Page, Scan};
+use handstamp_flow::queue::HeldSearch;
 
 /// Which messages to lease.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +38,7 @@ pub async fn lease<DB: Store>(
     let LeaseRequest { consumer, count, duration, finished, now } = request;
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let leased = within(DB::STATEMENT_TIMEOUT, async {
+    let leased = async {
         DB::prepare_search(connection).await?;
         if !finished.is_empty() {
             search.follow(DB::heads(connection, consumer, finished).await?);
@@ -51,8 +52,8 @@ pub async fn lease<DB: Store>(
         } else {
             DB::lease_held(connection, &ids, seconds(duration)).await
         }
-    });
-    let leased = leased.await.map_err(failed)?;
+    };
+    let leased = leased.timed::<DB>("leasing held messages").await?;
     transaction.commit().await?;
     Ok(leased)
 }
@@ -60,10 +61,25 @@ pub async fn lease<DB: Store>(
 /// Extends leases. Returns the ids that are still scheduled, which excludes dropped messages and cancelled replays.
 pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let scheduled =
-        within(DB::STATEMENT_TIMEOUT, DB::renew_held(transaction.connection(), ids, seconds(duration)))
-            .await
-            .map_err(failed)?;
+    // A renewal does not wait for the replay's own lock, which keeps other workers away as well.
+    let scheduled: Vec<i64> = sql("
+        WITH renewed AS (
+            UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2)
+            WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
+                                  WHERE id = ANY ($1) AND replay_at IS NOT NULL
+                                    AND taken > 0 FOR UPDATE SKIP LOCKED))
+        )
+        SELECT id FROM handstamp.dead_letters WHERE id = ANY ($1) AND replay_at IS NOT NULL")
+    .sqlite(
+        "UPDATE handstamp.dead_letters SET replay_at = iif(taken > 0, unixepoch() + $2, replay_at)
+         WHERE id {in $1} AND replay_at IS NOT NULL RETURNING id",
+    )
+    .persistent(false)
+    .bind_list(ids)
+    .bind(f64::from(seconds(duration)))
+    .fetch_all(transaction.connection())
+    .timed::<DB>("leasing held messages")
+    .await?;
     transaction.commit().await.map(|()| scheduled)
 }
 
@@ -75,54 +91,21 @@ pub async fn reschedule<DB: Store>(
     delay: Duration,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let update = DB::reschedule_held(transaction.connection(), ids, crashes.cast_signed(), seconds(delay));
-    within(DB::STATEMENT_TIMEOUT, update).await.map_err(failed)?;
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $3), taken = $2
+        WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
+                              WHERE id = ANY ($1) AND replay_at IS NOT NULL AND taken > 0
+                              ORDER BY id FOR UPDATE))")
+    .sqlite(
+        "UPDATE handstamp.dead_letters SET replay_at = unixepoch() + $3, taken = $2
+         WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0",
+    )
+    .persistent(false)
+    .bind_list(ids)
+    .bind(crashes.cast_signed())
+    .bind(f64::from(seconds(delay)))
+    .execute(transaction.connection())
+    .timed::<DB>("leasing held messages")
+    .await?;
     transaction.commit().await
-}
-
-fn failed(error: sqlx::Error) -> Failure {
-    Failure::environment("leasing held messages", error)
-}
-
-/// The SQL for leases on held messages.
-pub trait HeldStore: Database {
-    /// Makes the transaction's statements use indexes, whatever the table's statistics say.
-    fn prepare_search(_connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
-
-    /// Returns the first open row of each order key.
-    fn heads(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        order_keys: &[Vec<u8>],
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
-
-    fn scan_due(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        scan: Scan,
-    ) -> impl Future<Output = sqlx::Result<Page>> + Send;
-
-    /// Leases those of `ids` that are still due and first of their key. Returns them as they were before.
-    fn lease_held(
-        connection: &mut Self::Connection,
-        ids: &[i64],
-        seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<Vec<DeadLetter>>> + Send;
-
-    /// See [`renew`].
-    fn renew_held(
-        connection: &mut Self::Connection,
-        ids: &[i64],
-        seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
-
-    /// See [`reschedule`].
-    fn reschedule_held(
-        connection: &mut Self::Connection,
-        ids: &[i64],
-        crashes: i32,
-        seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::Store;
 use super::consumers::ConsumerId;
 use super::dead_letters::HeldState;
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
 use super::sweep::ProcessedAt;
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use crate::failure::Failure;
 
 /// Row counts of the inbox tables.
@@ -50,15 +52,24 @@ pub struct KeyCount {
 
 /// One consumer's open rows of `dead_letters` with one reason.
 #[derive(Clone, Debug)]
-pub struct LetterCount {
-    /// The consumer.
-    pub consumer: ConsumerId,
-    /// The reason.
-    pub reason: String,
-    /// The number of rows.
-    pub open: u64,
+struct LetterCount {
+    consumer: ConsumerId,
+    reason: String,
+    open: u64,
     /// How many of them will be retried automatically.
-    pub retrying: u64,
+    retrying: u64,
+}
+
+impl FromRow for LetterCount {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let count = |position| row.at(position).map(i64::unsigned_abs);
+        Ok(Self {
+            consumer: ConsumerId(row.at(0)?),
+            reason: row.at(1)?,
+            open: count(2)?,
+            retrying: count(3)?,
+        })
+    }
 }
 
 /// Collects table statistics. On PostgreSQL, reads at most about `pages` pages of keys.
@@ -66,12 +77,21 @@ pub struct LetterCount {
 /// # Errors
 /// `Environment`.
 pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
-    let unread = |error| Failure::environment("reading inbox statistics", error);
+    let step = "reading inbox statistics";
     let mut connection = acquire(pool).await?;
-    let keys = within(HOUSEKEEPING, DB::key_counts(&mut connection, pages)).await;
-    let (counted, keys) = keys.map_err(unread)?;
-    let letters = within(DB::STATEMENT_TIMEOUT, DB::open_letters(&mut connection)).await.map_err(unread)?;
-    let blocked = within(DB::STATEMENT_TIMEOUT, DB::blocked_orders(&mut connection)).await.map_err(unread)?;
+    let (counted, keys) = DB::key_counts(&mut connection, pages).timed_by(HOUSEKEEPING, step).await?;
+    let letters: Vec<LetterCount> = sql("
+        SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
+                                                              AND replay_at IS NOT NULL)
+        FROM handstamp.dead_letters WHERE closed_at IS NULL
+        GROUP BY consumer, reason")
+    .fetch_all(&mut *connection)
+    .timed::<DB>(step)
+    .await?;
+    let blocked: Vec<(i16, i64)> = sql("SELECT consumer, count(*) FROM handstamp.blocked GROUP BY consumer")
+        .fetch_all(&mut *connection)
+        .timed::<DB>(step)
+        .await?;
     let mut shares: BTreeMap<ConsumerId, ConsumerStats> = BTreeMap::new();
     for KeyCount { consumer, keys, oldest } in keys {
         let share = shares.entry(consumer).or_default();
@@ -87,7 +107,7 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
         }
     }
     for (consumer, count) in blocked {
-        shares.entry(consumer).or_default().blocked = count;
+        shares.entry(ConsumerId(consumer)).or_default().blocked = count.unsigned_abs();
     }
     Ok(InboxStats { counted, shares })
 }
@@ -107,36 +127,16 @@ pub struct Waiting {
 /// `Environment`.
 pub async fn stored<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waiting, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let counted = within(DB::STATEMENT_TIMEOUT, async {
-        DB::prepare_search(transaction.connection()).await?;
-        DB::stored_messages(transaction.connection(), consumer).await
-    });
-    let waiting = counted.await.map_err(|error| Failure::environment("counting stored messages", error))?;
-    transaction.commit().await.map(|()| waiting)
-}
-
-/// The SQL for table statistics.
-pub trait StatsStore: Database {
-    /// Counts each consumer's keys. The flag is `true` for exact counts, and `false` for estimates from about `pages`
-    /// pages.
-    fn key_counts(
-        connection: &mut Self::Connection,
-        pages: u32,
-    ) -> impl Future<Output = sqlx::Result<(bool, Vec<KeyCount>)>> + Send;
-
-    /// Counts open dead letters by consumer and reason.
-    fn open_letters(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<LetterCount>>> + Send;
-
-    /// Returns a consumer's backlog of stored messages.
-    fn stored_messages(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-    ) -> impl Future<Output = sqlx::Result<Waiting>> + Send;
-
-    /// Counts each consumer's order keys that are blocked by a dead letter.
-    fn blocked_orders(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<(ConsumerId, u64)>>> + Send;
+    let (connection, step) = (transaction.connection(), "counting stored messages");
+    DB::prepare_search(connection).timed::<DB>(step).await?;
+    let (messages, oldest) = sql("
+        SELECT count(*), {unix min(parked_at)}
+        FROM (SELECT parked_at FROM handstamp.dead_letters
+              WHERE consumer = $1 AND reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL
+              ORDER BY id LIMIT 100000) AS stored")
+    .bind(consumer.0)
+    .fetch_one(connection)
+    .timed::<DB>(step)
+    .await?;
+    transaction.commit().await.map(|()| Waiting { messages, oldest })
 }

@@ -1,13 +1,15 @@
 //! Operator lookup and deletion of a single key.
 
 use serde_json::json;
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::consumers::{self, ConsumerId};
-use super::dead_letters::DeadLetter;
-use super::retention::SweepRecord;
+use super::dead_letters::{DeadLetter, letters};
+use super::dialect::Dialect;
+use super::retention::{self, SweepRecord};
+use super::sql::{Timed as _, sql};
 use super::sweep::ProcessedAt;
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use super::{Store, audit};
 use crate::failure::{Failure, FailureKind};
 
@@ -41,10 +43,39 @@ pub async fn look<DB: Store>(
     key: &[u8],
 ) -> Result<KeyStatus, Failure> {
     let mut connection = acquire(pool).await?;
-    let stamped_at = within(DB::STATEMENT_TIMEOUT, DB::stamped_at(&mut connection, consumer, key));
-    let stamped_at = stamped_at.await.map_err(unread)?;
-    let letters = within(DB::STATEMENT_TIMEOUT, DB::letters_of(&mut connection, consumer, key));
-    Ok(KeyStatus { stamped_at, letters: letters.await.map_err(unread)? })
+    let stamped_at = stamped_at::<DB>(&mut connection, consumer, key).timed::<DB>("looking up a key").await?;
+    Ok(KeyStatus { stamped_at, letters: letters::<DB>(&mut connection, consumer, key).await? })
+}
+
+/// Returns when a key was claimed, if it is in the inbox.
+pub(super) async fn stamped_at<DB: Dialect>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    key: &[u8],
+) -> sqlx::Result<Option<ProcessedAt>> {
+    sql("
+        SELECT at FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+        UNION ALL
+        SELECT at FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2")
+    .sqlite("SELECT at FROM handstamp.inbox WHERE consumer = $1 AND key = $2")
+    .bind(consumer.0)
+    .bind(key)
+    .fetch_optional(connection)
+    .await
+}
+
+/// Returns the dead letters with this key, oldest first.
+async fn letters<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    key: &[u8],
+) -> Result<Vec<DeadLetter>, Failure> {
+    sql(concat!(letters!(), "WHERE d.consumer = $1 AND d.event_key = $2 ORDER BY d.id"))
+        .bind(consumer.0)
+        .bind(key)
+        .fetch_all(connection)
+        .timed::<DB>("looking up a key")
+        .await
 }
 
 /// Deletes a key and returns when it was claimed. The next unread message with this key will be applied.
@@ -62,17 +93,33 @@ pub async fn forget<DB: Store>(
     let connection = transaction.connection();
     let id = consumers::find::<DB>(connection, consumer).await?.id;
     // Lock the sweep record first, as a sweep does, to avoid a deadlock.
-    let record = within(DB::STATEMENT_TIMEOUT, DB::lock_sweep(connection, id)).await.map_err(untold)?;
+    let record = retention::lock_sweep::<DB>(connection, id).await?;
     // Delete before reading dead letters: from here on, no worker parks a message because of this key.
-    let forgotten = within(DB::STATEMENT_TIMEOUT, DB::forget(connection, id, key.stored));
-    let forgotten = forgotten.await.map_err(|error| Failure::environment("deleting a key", error))?;
-    let letters = within(DB::STATEMENT_TIMEOUT, DB::letters_of(connection, id, key.stored));
-    let known = KeyStatus { stamped_at: forgotten, letters: letters.await.map_err(unread)? };
+    let deleted: Vec<ProcessedAt> = sql("
+        WITH plain AS (
+            DELETE FROM handstamp.inbox WHERE consumer = $1 AND key = $2 RETURNING at
+        ), by_day AS (
+            DELETE FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2 RETURNING at
+        ), result AS (
+            DELETE FROM handstamp.results WHERE consumer = $1 AND event_key = $2
+        )
+        SELECT at FROM plain UNION ALL SELECT at FROM by_day")
+    .sqlite(
+        "DELETE FROM handstamp.inbox WHERE consumer = $1 AND key = $2 RETURNING at;
+         DELETE FROM handstamp.results WHERE consumer = $1 AND event_key = $2",
+    )
+    .bind(id.0)
+    .bind(key.stored)
+    .fetch_all(connection)
+    .timed::<DB>("deleting a key")
+    .await?;
+    let letters = letters::<DB>(connection, id, key.stored).await?;
+    let known = KeyStatus { stamped_at: deleted.first().copied(), letters };
     let stamped_at = known.may_be_forgotten(consumer, key.name)?;
     // If this was the oldest key that the last sweep left, the next sweep must not report it as missing.
     if let Some(record) = record.filter(|record| record.oldest == Some(stamped_at)) {
         let record = SweepRecord { oldest: None, ..record };
-        within(DB::STATEMENT_TIMEOUT, DB::write_sweep(connection, id, &record)).await.map_err(untold)?;
+        retention::write_sweep::<DB>(connection, id, &record).await?;
     }
     let details = json!({
         "key": key.name,
@@ -108,46 +155,4 @@ impl KeyStatus {
             None => refuse(format!("the inbox of `{consumer}` does not contain key {key}")),
         }
     }
-}
-
-fn unread(error: sqlx::Error) -> Failure {
-    Failure::environment("looking up a key", error)
-}
-
-fn untold(error: sqlx::Error) -> Failure {
-    Failure::environment("updating the sweep record", error)
-}
-
-/// The SQL for single keys.
-pub trait KeyStore: Database {
-    /// Returns when a key was claimed, if it is in the inbox.
-    fn stamped_at(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<Option<ProcessedAt>>> + Send;
-
-    /// Returns whether a key is in the inbox, or committed and about to appear there. May wait for an open claim.
-    fn is_committed(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        let stamped_at = Self::stamped_at(connection, consumer, key);
-        async move { stamped_at.await.map(|at| at.is_some()) }
-    }
-
-    /// Returns the dead letters with this key, oldest first.
-    fn letters_of(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<Vec<DeadLetter>>> + Send;
-
-    /// Deletes a key and its stored result. Returns when it was claimed, if it existed.
-    fn forget(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<Option<ProcessedAt>>> + Send;
 }

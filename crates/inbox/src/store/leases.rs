@@ -6,11 +6,13 @@
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
-use super::Store;
 use super::consumers::ConsumerId;
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
+use super::{Store, keys};
 use crate::failure::Failure;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown};
 
@@ -66,15 +68,33 @@ pub struct AbandonedCall {
     pub called_at: i64,
 }
 
-impl From<(String, String, i64)> for AbandonedCall {
-    fn from((consumer, idempotency_key, called_at): (String, String, i64)) -> Self {
-        Self { consumer, idempotency_key, called_at }
+impl FromRow for AbandonedCall {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self { consumer: row.at(0)?, idempotency_key: row.at(1)?, called_at: row.at(2)? })
     }
 }
 
-/// A locked lease: open calls, whether one is running, whether one is confirmed, the last token, the age of the oldest
-/// call in seconds, and the key for the provider.
-pub type LeaseRow = (i32, bool, bool, i64, Option<i64>, String);
+/// A locked lease row.
+struct LockedLease {
+    calls: CallHistory,
+    /// The last fencing token.
+    token: i64,
+    /// The key for the provider.
+    idempotency_key: String,
+}
+
+impl FromRow for LockedLease {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let age = row.at::<Option<i64>>(4)?.and_then(|seconds| seconds.try_into().ok()).unwrap_or(0);
+        let calls = CallHistory {
+            open: row.at::<i32>(0)?.unsigned_abs(),
+            under_way: row.at(1)?,
+            confirmed: row.at(2)?,
+            age: Duration::from_secs(age),
+        };
+        Ok(Self { calls, token: row.at(3)?, idempotency_key: row.at(5)? })
+    }
+}
 
 /// The prefix of an idempotency key that was replaced by its hash. No consumer name contains `=`.
 const HASHED: &str = "sha256=";
@@ -86,8 +106,7 @@ fn effect(idempotency_key: &str) -> [u8; 32] {
 }
 
 /// Replaces a key that is longer than Stripe's limit by its hash.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) fn provider_key(key: &str) -> String {
+fn provider_key(key: &str) -> String {
     if key.len() <= 255 { key.to_owned() } else { format!("{HASHED}{}", hex::encode(effect(key))) }
 }
 
@@ -100,48 +119,76 @@ pub async fn take<DB: Store>(
     pool: &Pool<DB>,
     asked: &CallLeaseRequest<'_>,
 ) -> Result<Option<CallLeaseResult>, Failure> {
-    let failed = |error| Failure::environment("acquiring a lease", error);
+    let step = "acquiring a lease";
+    let failed = |error| Failure::environment(step, error);
     let effect = effect(asked.idempotency_key);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     // Lock the name and key definition, because the idempotency key depends on both.
-    let consumer = DB::hold_consumer(connection, asked.consumer, asked.key_definition);
-    let Some(consumer) = within(DB::STATEMENT_TIMEOUT, consumer).await.map_err(failed)? else {
+    let consumer: Option<i16> = sql("
+        SELECT id FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 {FOR SHARE}")
+    .bind(asked.consumer)
+    .bind(asked.key_definition)
+    .fetch_optional(connection)
+    .timed::<DB>(step)
+    .await?;
+    let Some(consumer) = consumer.map(ConsumerId) else {
         transaction.rollback().await.map_err(failed)?;
         return Ok(None);
     };
-    let held = within(DB::STATEMENT_TIMEOUT, DB::hold_lease(connection, &effect, consumer, asked));
-    let (open, under_way, confirmed, token, age, idempotency_key) = held.await.map_err(failed)?;
-    let age = Duration::from_secs(age.and_then(|seconds| seconds.try_into().ok()).unwrap_or(0));
-    let calls = CallHistory { open: open.unsigned_abs(), under_way, confirmed, age };
+    // The upsert locks the row, and creates it if necessary.
+    let LockedLease { calls, token, idempotency_key } = sql("
+        INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
+        VALUES ($1, $2, $3, $4)
+        ON CONFLICT (effect) DO UPDATE SET token = held.token
+        RETURNING open_calls, coalesce(locked_until > clock_timestamp(), false), confirmed, token,
+                  extract(epoch FROM clock_timestamp() - coalesce(first_called_at, called_at))::int8,
+                  idempotency_key")
+    .sqlite(
+        "INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
+         VALUES ($1, $2, $3, $4)
+         ON CONFLICT (effect) DO UPDATE SET token = held.token
+         RETURNING open_calls, coalesce(locked_until > {clock}, 0), confirmed, token,
+                   unixepoch() - coalesce(first_called_at, called_at) / 1000, idempotency_key",
+    )
+    .bind(effect.as_slice())
+    .bind(consumer.0)
+    .bind(asked.key)
+    .bind(provider_key(asked.idempotency_key))
+    .fetch_one(connection)
+    .timed::<DB>(step)
+    .await?;
     // The previous holder may have applied the message since this worker checked. The lease row is then gone and the
     // key is in the inbox.
-    let is_applied = if open == 0 && !confirmed {
-        within(DB::STATEMENT_TIMEOUT, DB::is_committed(connection, consumer, asked.key)).await
+    let is_applied = if calls.open == 0 && !calls.confirmed {
+        DB::is_committed(connection, consumer, asked.key).timed::<DB>(step).await?
     } else {
         // Waiting for the holder's claim would deadlock, because it then deletes the lease row.
-        let stamped = DB::stamped_at(connection, consumer, asked.key);
-        within(DB::STATEMENT_TIMEOUT, stamped).await.map(|at| at.is_some())
+        keys::stamped_at::<DB>(connection, consumer, asked.key).timed::<DB>(step).await?.is_some()
     };
-    if is_applied.map_err(failed)? {
+    if is_applied {
         transaction.rollback().await.map_err(failed)?;
         return Ok(None);
     }
     // An operator's decision covers only the calls made before it.
     let decided = match asked.letter {
-        Some(letter) => within(DB::STATEMENT_TIMEOUT, DB::is_decided(connection, &effect, letter))
-            .await
-            .map_err(failed)?,
+        Some(letter) => {
+            sql("
+                SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d, handstamp.leases l
+                               WHERE d.id = $1 AND l.effect = $2 AND d.asked_at > l.called_at)")
+            .bind(letter)
+            .bind(effect.as_slice())
+            .fetch_one(connection)
+            .timed::<DB>(step)
+            .await?
+        }
         None => false,
     };
     let calling = calls.evaluate(asked.on_unknown, decided);
     let token = match calling {
         CallDecision::Wait | CallDecision::Park => None,
         CallDecision::Skip => Some(token),
-        CallDecision::Make => {
-            let begin = DB::begin_call(connection, &effect, milliseconds(asked.span));
-            Some(within(DB::STATEMENT_TIMEOUT, begin).await.map_err(failed)?)
-        }
+        CallDecision::Make => Some(begin_call::<DB>(connection, &effect, asked.span).await?),
     };
     transaction.commit().await?;
     Ok(Some(CallLeaseResult {
@@ -152,15 +199,49 @@ pub async fn take<DB: Store>(
     }))
 }
 
+/// Records the start of a call and returns the new token.
+async fn begin_call<DB: Store>(
+    connection: &mut DB::Connection,
+    effect: &[u8],
+    span: Duration,
+) -> Result<i64, Failure> {
+    // The row may have been deleted and recreated, so a counter alone could repeat a frozen worker's token.
+    sql("
+        UPDATE handstamp.leases
+        SET token = GREATEST(token + 1, (extract(epoch FROM clock_timestamp()) * 1000000)::int8),
+            open_calls = open_calls + 1, dropped = false, called_at = clock_timestamp(),
+            first_called_at = CASE WHEN open_calls > 0 THEN coalesce(first_called_at, called_at) END,
+            locked_until = clock_timestamp() + $2 * interval '1 ms'
+        WHERE effect = $1 RETURNING token")
+    .sqlite(
+        "UPDATE handstamp.leases
+         SET token = token + 1, open_calls = open_calls + 1, dropped = 0, called_at = {clock},
+             first_called_at = CASE WHEN open_calls > 0 THEN coalesce(first_called_at, called_at) END,
+             locked_until = {clock} + $2
+         WHERE effect = $1 RETURNING token",
+    )
+    .bind(effect)
+    .bind(milliseconds(span))
+    .fetch_one(connection)
+    .timed::<DB>("acquiring a lease")
+    .await
+}
+
 /// Extends a lease to `span` from now. Returns whether it is still held.
 ///
 /// # Errors
 /// `Environment`.
 pub async fn renew<DB: Store>(pool: &Pool<DB>, lease: Lease, span: Duration) -> Result<bool, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::renew_lease(&mut connection, lease, milliseconds(span)))
-        .await
-        .map_err(|error| Failure::environment("renewing a lease", error))
+    let renewed = sql("
+        UPDATE handstamp.leases SET locked_until = {clock + $3}
+        WHERE effect = $1 AND token = $2")
+    .bind(lease.effect.as_slice())
+    .bind(lease.token)
+    .bind(milliseconds(span))
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("renewing a lease")
+    .await?;
+    Ok(renewed == 1)
 }
 
 /// Releases a lease. The call stays open if `may_have_acted` is set.
@@ -169,9 +250,24 @@ pub async fn renew<DB: Store>(pool: &Pool<DB>, lease: Lease, span: Duration) -> 
 /// `Environment`. The lease then expires on its own.
 pub async fn let_go<DB: Store>(pool: &Pool<DB>, lease: Lease, may_have_acted: bool) -> Result<(), Failure> {
     let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::end_call(&mut connection, lease, may_have_acted))
-        .await
-        .map_err(|error| Failure::environment("releasing a lease", error))
+    sql("
+        UPDATE handstamp.leases SET locked_until = NULL, open_calls = open_calls - $3
+        WHERE effect = $1 AND token = $2")
+    .bind(lease.effect.as_slice())
+    .bind(lease.token)
+    .bind(i32::from(!may_have_acted))
+    .execute(&mut *connection)
+    .timed::<DB>("releasing a lease")
+    .await?;
+    // Delete the row if it has no open or confirmed call, unless another worker has since taken the lease.
+    sql("
+        DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2 AND open_calls = 0 AND NOT confirmed")
+    .bind(lease.effect.as_slice())
+    .bind(lease.token)
+    .execute(&mut *connection)
+    .timed::<DB>("releasing a lease")
+    .await
+    .map(drop)
 }
 
 /// Records that no earlier call took effect.
@@ -179,10 +275,13 @@ pub async fn let_go<DB: Store>(pool: &Pool<DB>, lease: Lease, may_have_acted: bo
 /// # Errors
 /// `Environment`.
 pub async fn clear<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::clear_calls(&mut connection, lease))
+    sql("UPDATE handstamp.leases SET open_calls = 1 WHERE effect = $1 AND token = $2")
+        .bind(lease.effect.as_slice())
+        .bind(lease.token)
+        .execute(&mut *acquire(pool).await?)
+        .timed::<DB>("clearing calls")
         .await
-        .map_err(|error| Failure::environment("clearing calls", error))
+        .map(drop)
 }
 
 /// Deletes the lease of an applied message.
@@ -190,11 +289,21 @@ pub async fn clear<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Failu
 /// # Errors
 /// `Environment`.
 pub async fn finish<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::finish_call(&mut connection, lease))
-        .await
-        .map_err(|error| Failure::environment("releasing a lease", error))?;
-    Ok(())
+    delete::<DB>(&mut *acquire(pool).await?, lease).await.map(drop)
+}
+
+/// Deletes a lease. Returns `false` if another worker has taken it.
+pub(super) async fn delete<DB: Store>(
+    connection: &mut DB::Connection,
+    lease: Lease,
+) -> Result<bool, Failure> {
+    let deleted = sql("DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2")
+        .bind(lease.effect.as_slice())
+        .bind(lease.token)
+        .execute(connection)
+        .timed::<DB>("releasing a lease")
+        .await?;
+    Ok(deleted == 1)
 }
 
 /// Records that the call with this idempotency key took effect. Returns whether such a call is open.
@@ -214,10 +323,12 @@ pub async fn finish<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Fail
 /// # Errors
 /// `Environment`. Retry the confirmation.
 pub async fn confirm_call<DB: Store>(pool: &Pool<DB>, idempotency_key: &str) -> Result<bool, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::confirm_call(&mut connection, &effect(idempotency_key)))
-        .await
-        .map_err(|error| Failure::environment("confirming a call", error))
+    let confirmed = sql("UPDATE handstamp.leases SET confirmed = true WHERE effect = $1")
+        .bind(effect(idempotency_key).as_slice())
+        .execute(&mut *acquire(pool).await?)
+        .timed::<DB>("confirming a call")
+        .await?;
+    Ok(confirmed == 1)
 }
 
 /// Returns up to 100 open calls whose lease has ended, oldest first. Omits calls whose dead letters were dropped.
@@ -225,92 +336,67 @@ pub async fn confirm_call<DB: Store>(pool: &Pool<DB>, idempotency_key: &str) -> 
 /// # Errors
 /// `Environment`.
 pub async fn abandoned<DB: Store>(pool: &Pool<DB>) -> Result<Vec<AbandonedCall>, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::abandoned_calls(&mut connection))
-        .await
-        .map_err(|error| Failure::environment("reading leases", error))
+    sql("
+        SELECT c.name, l.idempotency_key, extract(epoch FROM l.called_at)::int8
+        FROM handstamp.leases l JOIN handstamp.consumers c ON c.id = l.consumer
+        WHERE l.open_calls > 0 AND NOT l.dropped AND coalesce(l.locked_until <= clock_timestamp(), true)
+        ORDER BY l.called_at LIMIT 100")
+    .sqlite(
+        "SELECT c.name, l.idempotency_key, l.called_at / 1000
+         FROM handstamp.leases l JOIN handstamp.consumers c ON c.id = l.consumer
+         WHERE l.open_calls > 0 AND NOT l.dropped
+           AND coalesce(l.locked_until <= {clock}, 1)
+         ORDER BY l.called_at LIMIT 100",
+    )
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading leases")
+    .await
+}
+
+/// Returns whether a consumer has calls that are running or may have taken effect.
+pub(super) async fn has_open_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+) -> Result<bool, Failure> {
+    sql("
+        SELECT EXISTS (SELECT 1 FROM handstamp.leases
+                       WHERE consumer = $1 AND open_calls > 0 AND NOT dropped)")
+    .bind(consumer.0)
+    .fetch_one(connection)
+    .timed::<DB>("reading leases")
+    .await
+}
+
+/// Returns the first of these dead letters that has a call in progress.
+pub(super) async fn first_in_progress<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Option<i64>, Failure> {
+    sql("
+        SELECT min(d.id) FROM handstamp.dead_letters d
+        JOIN handstamp.leases l ON l.consumer = d.consumer AND l.event_key = d.event_key
+        WHERE d.id {in $1} AND l.open_calls > 0 AND l.locked_until > {clock}")
+    .bind_list(letters)
+    .fetch_one(connection)
+    .timed::<DB>("reading leases")
+    .await
+}
+
+/// Marks the calls of these dead letters as dropped.
+pub(super) async fn drop_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.leases AS l SET dropped = true FROM handstamp.dead_letters d
+        WHERE d.id {in $1} AND l.consumer = d.consumer AND l.event_key = d.event_key")
+    .bind_list(letters)
+    .execute(connection)
+    .timed::<DB>("resolving the external calls of dead letters")
+    .await
+    .map(drop)
 }
 
 fn milliseconds(span: Duration) -> i64 {
     i64::try_from(span.as_millis()).unwrap_or(i64::MAX)
-}
-
-/// The SQL for leases.
-pub trait LeaseStore: Database {
-    /// Locks a lease row until the transaction ends, creating it if necessary, and returns it.
-    fn hold_lease(
-        connection: &mut Self::Connection,
-        effect: &[u8],
-        consumer: ConsumerId,
-        asked: &CallLeaseRequest<'_>,
-    ) -> impl Future<Output = sqlx::Result<LeaseRow>> + Send;
-
-    /// Returns whether an operator requested this dead letter's replay after the last call for this effect.
-    fn is_decided(
-        connection: &mut Self::Connection,
-        effect: &[u8],
-        letter: i64,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Records the start of a call and returns the new token.
-    fn begin_call(
-        connection: &mut Self::Connection,
-        effect: &[u8],
-        milliseconds: i64,
-    ) -> impl Future<Output = sqlx::Result<i64>> + Send;
-
-    /// Extends a lease to `milliseconds` from now. Returns whether it is still held.
-    fn renew_lease(
-        connection: &mut Self::Connection,
-        lease: Lease,
-        milliseconds: i64,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Makes this lease's call the only open one.
-    fn clear_calls(
-        connection: &mut Self::Connection,
-        lease: Lease,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Releases a lease before it expires.
-    fn end_call(
-        connection: &mut Self::Connection,
-        lease: Lease,
-        may_have_acted: bool,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Deletes the lease of an applied message. Returns `false` if another worker has taken it.
-    fn finish_call(
-        connection: &mut Self::Connection,
-        lease: Lease,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Records that a call took effect. Returns whether its lease row exists.
-    fn confirm_call(
-        connection: &mut Self::Connection,
-        effect: &[u8],
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Returns the oldest open calls whose lease has ended and whose dead letters were not dropped.
-    fn abandoned_calls(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<AbandonedCall>>> + Send;
-
-    /// Returns whether a consumer has calls that are running or may have taken effect.
-    fn has_open_calls(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Returns the first of these dead letters that has a call in progress.
-    fn called_now(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
-
-    /// Marks the calls of these dead letters as dropped.
-    fn drop_calls(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

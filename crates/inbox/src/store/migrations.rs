@@ -1,10 +1,13 @@
-//! The interface to a database's migration history.
+//! The migrations, and a database's record of them.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
-use sqlx::Database;
+
+use super::Store;
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use crate::failure::Failure;
 
 /// How long a migration retries a lock that other transactions hold.
 pub(crate) const LOCK_DEADLINE: Duration = Duration::from_mins(1);
@@ -90,53 +93,39 @@ pub struct Migrated {
     pub checksum: Option<Vec<u8>>,
 }
 
-/// Database-specific migration statements.
-pub trait MigrationStore: Database {
-    /// All migrations, in order.
-    const MIGRATIONS: &'static [Migration];
-
-    /// The statement that opens a migration's transaction in a script.
-    const BEGIN: &'static str;
-
-    /// Returns an error message if the configured location of the tables is invalid.
-    fn misplaced() -> Option<String> {
-        None
+impl FromRow for Migrated {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self { version: row.get("version")?, checksum: row.get("checksum")? })
     }
+}
 
-    /// Returns the statements of a migration's transaction, for the configured schema.
-    fn text(migration: &'static Migration) -> Cow<'static, str> {
-        Cow::Borrowed(migration.sql)
+/// Returns the applied migrations. Empty if the database has never been migrated.
+pub(crate) async fn migrated<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Migrated>> {
+    let exists: bool = sql("
+        SELECT EXISTS (SELECT FROM pg_catalog.pg_class c
+        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = 'handstamp' AND c.relname = 'migrations')")
+    .sqlite(
+        "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'handstamp_migrations')",
+    )
+    .fetch_one(connection)
+    .await?;
+    if !exists {
+        return Ok(Vec::new());
     }
+    sql("SELECT version, checksum FROM handstamp.migrations ORDER BY version").fetch_all(connection).await
+}
 
-    /// Returns the applied migrations. Empty if the database has never been migrated.
-    fn migrated(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<Migrated>>> + Send;
-
-    /// Applies database settings that must be set before migrating and outside a transaction.
-    fn prepare(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Acquires the migration lock until the transaction ends. Returns `false` if another process holds it.
-    fn try_lock_migrations(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Runs a migration's [`text`](Self::text).
-    fn run(
-        connection: &mut Self::Connection,
-        migration: &'static Migration,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Records the checksum of a migration's file.
-    fn record_checksum(
-        connection: &mut Self::Connection,
-        version: i32,
-        checksum: &[u8],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Describes the current role and the privilege that it lacks to migrate.
-    fn missing_right(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<String>> + Send;
-
-    /// Returns the `GRANT` statements for a role that does not own the tables.
-    fn grants(role: &str) -> String;
+/// Records the checksum of a migration's file.
+pub(crate) async fn record_checksum<DB: Store>(
+    connection: &mut DB::Connection,
+    migration: &Migration,
+) -> Result<(), Failure> {
+    sql("UPDATE handstamp.migrations SET checksum = $2 WHERE version = $1")
+        .bind(migration.version)
+        .bind(migration.checksum().as_slice())
+        .execute(connection)
+        .timed::<DB>("migrating")
+        .await
+        .map(drop)
 }

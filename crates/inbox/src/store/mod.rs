@@ -1,7 +1,7 @@
 //! Inbox storage: the keys that each consumer has applied, written in the same transaction as their effects.
 //!
-//! [`Store`] covers everything that differs between databases. The `postgres` and `sqlite` modules implement it in
-//! parallel files and contain all the SQL. The other modules hold the logic that they share.
+//! Each subject's module holds its statements, written once for all databases with the `sql` module. [`Store`] covers
+//! what really differs, and the `postgres` and `sqlite` modules implement it.
 
 mod access;
 pub mod audit;
@@ -26,6 +26,7 @@ mod link;
 mod locks;
 pub(crate) mod migrations;
 mod open;
+pub(crate) mod order_keys;
 pub mod outbox;
 pub mod outbox_admin;
 pub mod outgoing;
@@ -45,6 +46,7 @@ pub mod sequences;
 pub mod server;
 pub mod server_info;
 mod sharing;
+pub(crate) mod sql;
 pub mod sweep;
 mod tracking;
 pub mod transaction;
@@ -63,7 +65,7 @@ pub use claim::Isolation;
 pub use claim::Tables;
 pub(crate) use claim::{Begin, ClaimItem, ClaimRequest, Guard, GuardFailure, GuardedPartition};
 pub use connections::Connections;
-pub use dialect::Store;
+pub use dialect::{Dialect, MaintenanceStore, PostgresOnly, Store};
 pub use open::Inbox;
 #[cfg(feature = "postgres")]
 pub use postgres::effects::{Effect, EffectArguments, Effects};

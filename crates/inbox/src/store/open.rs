@@ -9,13 +9,14 @@ use super::consumers::ConsumerId;
 #[cfg(feature = "postgres")]
 use super::effects::Call;
 use super::effects::PendingOutput;
-use super::leases::Lease;
+use super::leases::{self, Lease};
 use super::link::Link;
 use super::role::Role;
+use super::sql::Timed as _;
 use super::tracking::Tracking;
 use super::transaction::{Transaction, within};
 use super::versions::{self, Reached};
-use super::{Connections, Store, outbox, outgoing};
+use super::{Connections, Store, outbox, outgoing, results, retention};
 use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, describe};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
@@ -171,7 +172,7 @@ impl<DB: Store> Inbox<DB> {
         };
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
-        let written = DB::write_result(self.transaction.connection(), consumer, &key, result).await;
+        let written = results::write::<DB>(self.transaction.connection(), consumer, &key, result).await;
         if self.return_to_handler(written).await? {
             return Ok(());
         }
@@ -289,10 +290,9 @@ impl<DB: Store> Inbox<DB> {
             })
             .unzip();
         let Some(consumer) = claim.consumer.filter(|_| !entities.is_empty()) else { return Ok(()) };
-        let versions = DB::hold_versions(self.transaction.connection(), consumer, &entities, request.start);
-        let versions = within(DB::STATEMENT_TIMEOUT, versions)
-            .await
-            .map_err(|error| Failure::environment("reading versions", error))?;
+        let versions = DB::hold_versions(self.transaction.connection(), consumer, &entities, request.start)
+            .timed::<DB>("reading versions")
+            .await?;
         for (found, version) in found.iter_mut().zip(versions) {
             found.version = version;
         }
@@ -328,10 +328,7 @@ impl<DB: Store> Inbox<DB> {
             })
             .collect();
         let Some(consumer) = claim.consumer.filter(|_| !old.is_empty()) else { return Ok(()) };
-        let record = DB::sweep_record(self.transaction.connection(), consumer);
-        let record = within(DB::STATEMENT_TIMEOUT, record)
-            .await
-            .map_err(|error| Failure::environment("reading the retention cutoff", error))?;
+        let record = retention::sweep_record::<DB>(self.transaction.connection(), consumer).await?;
         let Some(forgotten_before) = record.and_then(|record| record.forgotten_before) else { return Ok(()) };
         for (time, found) in &mut old {
             found.expired = forgotten_before.is_after(*time);
@@ -377,10 +374,7 @@ impl<DB: Store> Inbox<DB> {
     /// # Errors
     /// `Cancelled` if another process has taken it.
     pub(crate) async fn finish_call(&mut self, lease: Lease) -> Result<(), Failure> {
-        let finished = within(DB::STATEMENT_TIMEOUT, DB::finish_call(self.transaction.connection(), lease))
-            .await
-            .map_err(|error| Failure::environment("releasing a lease", error))?;
-        if finished {
+        if leases::delete::<DB>(self.transaction.connection(), lease).await? {
             return Ok(());
         }
         let text = "the lease expired and another process took over the call; this attempt was rolled back";
@@ -390,7 +384,7 @@ impl<DB: Store> Inbox<DB> {
     /// Runs the recorded statements. `before` holds them if the handler ran before this transaction began.
     pub(crate) async fn write(&mut self, before: Option<&DB::Effects>) -> Result<(), Failure> {
         let effects = std::mem::take(&mut self.effects);
-        DB::write(self.transaction.connection(), before.unwrap_or(&effects)).await
+        DB::write_effects(self.transaction.connection(), before.unwrap_or(&effects)).await
     }
 
     /// Classifies the failure of a handler that failed or was cancelled.
@@ -449,10 +443,9 @@ impl<DB: Store> Inbox<DB> {
         by_day: bool,
         keys: &[&[u8]],
     ) -> Result<(), Failure> {
-        let unclaim = DB::unclaim(self.transaction.connection(), consumer, by_day, keys);
-        within(DB::STATEMENT_TIMEOUT, unclaim)
+        DB::unclaim(self.transaction.connection(), consumer, by_day, keys)
+            .timed::<DB>("releasing unused claims")
             .await
-            .map_err(|error| Failure::environment("releasing unused claims", error))
     }
 
     /// Checks that the transaction may commit, and writes the progress.
@@ -467,9 +460,7 @@ impl<DB: Store> Inbox<DB> {
             return Ok(());
         }
         let (connection, mark) = self.transaction.parts();
-        let broken = within(DB::STATEMENT_TIMEOUT, DB::diagnose(connection, mark, guard))
-            .await
-            .map_err(|error| Failure::environment("diagnosing a guard failure", error))?;
+        let broken = DB::diagnose(connection, mark, guard).timed::<DB>("diagnosing a guard failure").await?;
         if let GuardFailure::LeftState(state) = broken {
             self.left_state = Some(state);
         }

@@ -7,14 +7,17 @@
 use std::collections::BTreeMap;
 
 use sha2::{Digest, Sha256};
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 use uuid::Uuid;
 
-use super::Store;
 use super::consumers::ConsumerId;
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
+use super::{Store, relay_leases};
 use crate::failure::Failure;
 use handstamp_core::key::Key;
+use handstamp_core::message::Headers;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
 pub use handstamp_flow::relay::Round;
 
@@ -27,6 +30,20 @@ pub struct WaitingEvent {
     pub shard: i16,
     /// The event to send.
     pub event: NewEvent,
+}
+
+impl FromRow for WaitingEvent {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let headers = Headers::from_encoded(row.get::<Vec<u8>>("headers")?.into());
+        let event = NewEvent {
+            event_id: row.get("event_id")?,
+            topic: row.get("topic")?,
+            key: row.get("message_key")?,
+            payload: row.get("payload")?,
+            headers,
+        };
+        Ok(Self { id: row.get("id")?, shard: row.at(0)?, event })
+    }
 }
 
 /// An event that the broker refused.
@@ -87,23 +104,17 @@ impl<DB: Store> Held<DB> {
     ) -> Result<Result<Self, NotHeld>, Failure> {
         // The outbox is usually empty, so check before opening a transaction.
         let mut connection = acquire(pool).await?;
-        if !within(DB::STATEMENT_TIMEOUT, DB::has_events(&mut connection, destination, round))
-            .await
-            .map_err(unread)?
-        {
+        if !DB::has_events(&mut connection, destination, round).timed::<DB>("reading the outbox").await? {
             return Ok(Err(NotHeld::Empty));
         }
         drop(connection);
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let (connection, holder) = (transaction.connection(), Uuid::now_v7());
-        let shards = within(DB::STATEMENT_TIMEOUT, DB::hold_shards(connection, destination, round))
-            .await
-            .map_err(unread)?;
+        let shards =
+            DB::hold_shards(connection, destination, round).timed::<DB>("reading the outbox").await?;
         let is_locked = match &shards {
             Some(shards) => !shards.is_empty(),
-            None => within(DB::STATEMENT_TIMEOUT, DB::take_relay_lease(connection, destination, holder))
-                .await
-                .map_err(unread)?,
+            None => relay_leases::take::<DB>(connection, destination, holder).await?,
         };
         if !is_locked {
             // Dropping the transaction would close its connection.
@@ -140,7 +151,6 @@ impl<DB: Store> Held<DB> {
     /// # Errors
     /// `Environment` or `CommitUnknown`. All events may then be sent again.
     pub async fn done(self, sent: &[(i16, i64)], refused: &[RefusedEvent]) -> Result<(), Failure> {
-        let failed = |error| Failure::environment("recording published events", error);
         let (mut transaction, holder) = match self.lock {
             BatchLock::Shards(transaction) => (transaction, None),
             BatchLock::Lease { pool, holder } => {
@@ -149,17 +159,13 @@ impl<DB: Store> Held<DB> {
         };
         let (connection, destination) = (transaction.connection(), &self.destination);
         if let Some(holder) = holder {
-            within(DB::STATEMENT_TIMEOUT, DB::release_relay_lease(connection, holder))
-                .await
-                .map_err(failed)?;
+            relay_leases::release::<DB>(connection, holder).await?;
         }
-        within(DB::STATEMENT_TIMEOUT, DB::forget_events(connection, destination, sent))
-            .await
-            .map_err(failed)?;
+        DB::forget_events(connection, destination, sent).timed::<DB>("recording published events").await?;
         if !refused.is_empty() {
-            within(DB::STATEMENT_TIMEOUT, DB::put_off_events(connection, destination, refused))
-                .await
-                .map_err(failed)?;
+            DB::put_off_events(connection, destination, refused)
+                .timed::<DB>("recording published events")
+                .await?;
         }
         transaction.commit().await
     }
@@ -171,8 +177,7 @@ async fn read<DB: Store>(
     shards: &[i16],
     round: &Round,
 ) -> Result<Vec<WaitingEvent>, Failure> {
-    let events = DB::waiting_events(connection, destination, shards, round);
-    within(DB::STATEMENT_TIMEOUT, events).await.map_err(unread)
+    DB::waiting_events(connection, destination, shards, round).timed::<DB>("reading the outbox").await
 }
 
 /// Returns the backlog for Kafka.
@@ -180,8 +185,24 @@ async fn read<DB: Store>(
 /// # Errors
 /// `Environment`.
 pub async fn depth<DB: Store>(pool: &Pool<DB>) -> Result<Depth, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::outbox_depth(&mut connection)).await.map_err(unread)
+    let (events, refused, oldest) = sql("
+        SELECT (SELECT count(*) FROM (SELECT FROM handstamp.outbox LIMIT 100000) AS counted),
+               (SELECT count(*) FROM (SELECT FROM handstamp.outbox WHERE retry_at IS NOT NULL LIMIT 100000)
+                AS refused),
+               (SELECT extract(epoch FROM min(first.written_at))::int8
+                FROM handstamp.outbox_shards s,
+                     LATERAL (SELECT written_at FROM handstamp.outbox o WHERE o.shard = s.shard
+                              ORDER BY o.id LIMIT 1) AS first)")
+    .sqlite(
+        "SELECT (SELECT count(*) FROM (SELECT 1 FROM handstamp.outbox LIMIT 100000)),
+                (SELECT count(retry_at) FROM (SELECT retry_at FROM handstamp.outbox
+                                              ORDER BY id LIMIT 100000)),
+                (SELECT written_at FROM handstamp.outbox ORDER BY id LIMIT 1)",
+    )
+    .fetch_one(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the outbox")
+    .await?;
+    Ok(Depth { events, refused, oldest })
 }
 
 /// Returns the backlog of each destination that has events.
@@ -190,11 +211,84 @@ pub async fn depth<DB: Store>(pool: &Pool<DB>) -> Result<Depth, Failure> {
 /// `Environment`.
 pub async fn depths<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, Depth>, Failure> {
     let kafka = (KAFKA.to_owned(), depth(pool).await?);
-    let rows =
-        within(DB::STATEMENT_TIMEOUT, DB::sink_depths(&mut *acquire(pool).await?)).await.map_err(unread)?;
-    let sinks =
-        rows.into_iter().map(|(name, events, refused, oldest)| (name, Depth { events, refused, oldest }));
+    // The recursion finds the destinations without scanning their backlogs.
+    let sinks: Vec<SinkDepth> = sql("
+        WITH RECURSIVE sinks (name) AS (
+            SELECT min(destination) FROM handstamp.sink_outbox
+            UNION ALL
+            SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
+            FROM sinks WHERE name IS NOT NULL
+        )
+        SELECT name, count(*), count(retry_at), extract(epoch FROM min(written_at))::int8
+        FROM sinks, LATERAL (SELECT retry_at, written_at FROM handstamp.sink_outbox
+                             WHERE destination = name ORDER BY id LIMIT 100000) AS first
+        GROUP BY name")
+    .sqlite(
+        "WITH RECURSIVE sinks (name) AS (
+             SELECT min(destination) FROM handstamp.sink_outbox
+             UNION ALL
+             SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
+             FROM sinks WHERE name IS NOT NULL
+         )
+         SELECT name, count(*), count(retry_at), min(written_at)
+         FROM sinks CROSS JOIN handstamp.sink_outbox
+         WHERE id IN (SELECT id FROM handstamp.sink_outbox WHERE destination = name
+                      ORDER BY id LIMIT 100000)
+         GROUP BY name",
+    )
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the outbox")
+    .await?;
+    let sinks = sinks.into_iter().map(|sink| (sink.name, sink.depth));
     Ok(sinks.chain([kafka]).filter(|(_, depth)| depth.events > 0).collect())
+}
+
+struct SinkDepth {
+    name: String,
+    depth: Depth,
+}
+
+impl FromRow for SinkDepth {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            name: row.at(0)?,
+            depth: Depth { events: row.at(1)?, refused: row.at(2)?, oldest: row.at(3)? },
+        })
+    }
+}
+
+/// Writes an event.
+pub(super) async fn write<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    destination: &str,
+    event: &NewEvent,
+) -> sqlx::Result<()> {
+    let insert = match destination {
+        KAFKA => sql("
+            INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
+            VALUES ($1, $2, $3, $4, $5, $6, $7)")
+        .sqlite(
+            "INSERT INTO handstamp.outbox (consumer, event_id, topic, message_key, payload, headers)
+             VALUES ($2, $3, $4, $5, $6, $7)",
+        )
+        .bind(event.shard()),
+        sink => sql("
+            INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload,
+                                               headers)
+            VALUES ($1, $2, $3, $4, $5, $6, $7)")
+        .bind(sink),
+    };
+    insert
+        .bind(consumer.0)
+        .bind(&event.event_id)
+        .bind(&event.topic)
+        .bind(&event.key)
+        .bind(&event.payload)
+        .bind(event.headers.as_encoded())
+        .execute(connection)
+        .await
+        .map(drop)
 }
 
 /// Derives the id of the `number`th event published for a message. It is the same on every delivery.
@@ -212,65 +306,6 @@ pub(super) fn event_id(consumer: &str, key: &Key, number: u32) -> Uuid {
 
 fn unread(error: sqlx::Error) -> Failure {
     Failure::environment("reading the outbox", error)
-}
-
-/// A destination, followed by the fields of [`Depth`].
-pub type DepthRow = (String, i64, i64, Option<i64>);
-
-/// The SQL for the outbox.
-pub trait OutboxStore: Database {
-    /// Writes an event.
-    fn write_event(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        destination: &str,
-        event: &NewEvent,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns whether a round selects any event. It may count blocked events.
-    fn has_events(
-        connection: &mut Self::Connection,
-        destination: &str,
-        round: &Round,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Locks some shards that have events for a round until the transaction ends. Skips locked shards. Returns `None`
-    /// if the destination has no shards.
-    fn hold_shards(
-        connection: &mut Self::Connection,
-        destination: &str,
-        round: &Round,
-    ) -> impl Future<Output = sqlx::Result<Option<Vec<i16>>>> + Send;
-
-    /// Returns a round's events in write order, except those blocked by a refused event.
-    fn waiting_events(
-        connection: &mut Self::Connection,
-        destination: &str,
-        shards: &[i16],
-        round: &Round,
-    ) -> impl Future<Output = sqlx::Result<Vec<WaitingEvent>>> + Send;
-
-    /// Deletes events by shard and row id.
-    fn forget_events(
-        connection: &mut Self::Connection,
-        destination: &str,
-        events: &[(i16, i64)],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Records why events were refused and schedules their retries.
-    fn put_off_events(
-        connection: &mut Self::Connection,
-        destination: &str,
-        events: &[RefusedEvent],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns the backlog for Kafka.
-    fn outbox_depth(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<Depth>> + Send;
-
-    /// Returns the backlogs of the other destinations.
-    fn sink_depths(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<DepthRow>>> + Send;
 }
 
 #[cfg(test)]

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::json;
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use super::{Store, audit};
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
+use super::{Store, audit, relay_leases};
 use crate::failure::Failure;
 use handstamp_core::message::Headers;
 
@@ -17,6 +19,35 @@ pub const APPLICATION: &str = "(application)";
 
 /// How often a change checks whether a relay has released its lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The events of all destinations.
+macro_rules! all_events {
+    () => {
+        "(SELECT 'kafka'::text AS destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
+                 length(payload)::int8 AS bytes
+          FROM handstamp.outbox
+          UNION ALL
+          SELECT destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
+                 length(payload)::int8
+          FROM handstamp.sink_outbox)"
+    };
+}
+
+/// Joins each event `o` to its consumer `c` and to the refused event that blocks it, if any.
+macro_rules! from_events {
+    () => {
+        concat!(
+            " FROM ",
+            all_events!(),
+            " o JOIN (SELECT id, name FROM handstamp.consumers UNION ALL SELECT 0, '(application)') c ON c.id = o.consumer
+              LEFT JOIN (SELECT destination, topic, message_key, min(id) AS id FROM ",
+            all_events!(),
+            " e WHERE retry_at IS NOT NULL GROUP BY destination, topic, message_key) AS blocker
+              ON blocker.destination = o.destination AND blocker.topic = o.topic
+                 AND blocker.message_key = o.message_key AND blocker.id < o.id "
+        )
+    };
+}
 
 /// Counts of one consumer's unpublished events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +68,15 @@ pub struct Backlog {
     pub consumer: String,
     pub destination: String,
     pub counts: OutboxCounts,
+}
+
+impl FromRow for Backlog {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let count = |position| row.at(position).map(i64::unsigned_abs);
+        let counts =
+            OutboxCounts { pending: count(2)?, refused: count(3)?, blocked: count(4)?, oldest: row.at(5)? };
+        Ok(Self { consumer: row.at(0)?, destination: row.at(1)?, counts })
+    }
 }
 
 /// Selects the events that match every field that is set.
@@ -93,6 +133,24 @@ impl OutboxEntry {
     }
 }
 
+impl FromRow for OutboxEntry {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: row.at(0)?,
+            consumer: row.at(1)?,
+            destination: row.at(2)?,
+            event_id: row.at(3)?,
+            topic: row.at(4)?,
+            key: row.at(5)?,
+            payload_bytes: row.at(6)?,
+            written_at: row.at(7)?,
+            retry_at: row.at(8)?,
+            error: row.at(9)?,
+            blocked_by: row.at(10)?,
+        })
+    }
+}
+
 /// Counts unpublished events by consumer name. Consumers that have none are omitted.
 ///
 /// # Errors
@@ -114,14 +172,18 @@ pub async fn counts<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, Outbo
 /// # Errors
 /// `Environment`.
 pub async fn backlogs<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Backlog>, Failure> {
-    let mut connection = acquire(pool).await?;
-    let mut rows = within(HOUSEKEEPING, DB::outbox_counts(&mut connection)).await.map_err(read_failed)?;
-    rows.sort_unstable();
-    let counts = rows.into_iter().map(|(consumer, destination, pending, refused, blocked, oldest)| {
-        let [pending, refused, blocked] = [pending, refused, blocked].map(i64::unsigned_abs);
-        Backlog { consumer, destination, counts: OutboxCounts { pending, refused, blocked, oldest } }
-    });
-    Ok(counts.collect())
+    let mut backlogs: Vec<Backlog> = sql(concat!(
+        "SELECT c.name, o.destination, count(*), count(o.retry_at),
+                count(blocker.id) FILTER (WHERE o.retry_at IS NULL),
+                {unix min(o.written_at)}",
+        from_events!(),
+        "GROUP BY c.name, o.destination"
+    ))
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed_by(HOUSEKEEPING, "reading the outbox")
+    .await?;
+    backlogs.sort_unstable_by(|a, b| (&a.consumer, &a.destination).cmp(&(&b.consumer, &b.destination)));
+    Ok(backlogs)
 }
 
 /// Lists up to `limit` matching events, oldest first.
@@ -133,9 +195,24 @@ pub async fn list<DB: Store>(
     filter: &OutboxFilter,
     limit: u32,
 ) -> Result<Vec<OutboxEntry>, Failure> {
-    let mut connection = acquire(pool).await?;
-    let rows = within(HOUSEKEEPING, DB::outbox_entries(&mut connection, filter, limit)).await;
-    Ok(rows.map_err(read_failed)?.into_iter().map(entry).collect())
+    sql(concat!(
+        "SELECT o.id, c.name, o.destination, o.event_id, o.topic, o.message_key, o.bytes,
+                {unix o.written_at}, {unix o.retry_at}, o.error, blocker.id",
+        from_events!(),
+        "WHERE ($1::int8[] = {empty} OR o.id {in $1}) AND ($2::text IS NULL OR c.name = $2)
+           AND ($3::text IS NULL OR o.topic = $3) AND (NOT $4 OR o.retry_at IS NOT NULL)
+           AND ($6::text IS NULL OR o.destination = $6)
+         ORDER BY o.written_at, o.id LIMIT $5"
+    ))
+    .bind_list(&filter.ids)
+    .bind(&filter.consumer)
+    .bind(&filter.topic)
+    .bind(filter.refused_only)
+    .bind(i64::from(limit))
+    .bind(&filter.destination)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed_by(HOUSEKEEPING, "reading the outbox")
+    .await
 }
 
 /// Returns an event's headers and payload, or `None` if it has left the outbox.
@@ -146,9 +223,19 @@ pub async fn content<DB: Store>(
     pool: &Pool<DB>,
     id: i64,
 ) -> Result<Option<(Headers, Option<Vec<u8>>)>, Failure> {
-    let mut connection = acquire(pool).await?;
-    let row =
-        within(DB::STATEMENT_TIMEOUT, DB::outbox_content(&mut connection, id)).await.map_err(read_failed)?;
+    // PostgreSQL's primary key starts with the shard.
+    let row: Option<(Vec<u8>, Option<Vec<u8>>)> = sql("
+        SELECT headers, payload FROM handstamp.outbox
+        WHERE shard IN (SELECT shard FROM handstamp.outbox_shards) AND id = $1
+        UNION ALL SELECT headers, payload FROM handstamp.sink_outbox WHERE id = $1")
+    .sqlite(
+        "SELECT headers, payload FROM handstamp.outbox WHERE id = $1
+         UNION ALL SELECT headers, payload FROM handstamp.sink_outbox WHERE id = $1",
+    )
+    .bind(id)
+    .fetch_optional(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the outbox")
+    .await?;
     Ok(row.map(|(headers, payload)| (Headers::from_encoded(Bytes::from(headers)), payload)))
 }
 
@@ -172,16 +259,35 @@ pub async fn change<DB: Store>(
     change: OutboxChange,
     ids: &[i64],
 ) -> Result<Vec<i64>, Failure> {
-    let failed = |error| Failure::environment("changing the outbox", error);
+    let step = "changing the outbox";
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    while !within(HOUSEKEEPING, DB::pause_relays(transaction.connection(), ids)).await.map_err(failed)? {
+    while !relay_leases::pause::<DB>(transaction.connection(), ids).await? {
         transaction.commit().await?;
         tokio::time::sleep(POLL_INTERVAL).await;
         transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     }
     let connection = transaction.connection();
-    let changed = within(HOUSEKEEPING, DB::change_outbox(connection, change, ids)).await;
-    let mut changed = changed.map_err(failed)?;
+    DB::lock_shards(connection, ids).timed_by(HOUSEKEEPING, step).await?;
+    let statements = match change {
+        OutboxChange::Retry => [
+            "UPDATE handstamp.outbox SET retry_at = {now}
+                 WHERE id {in $1} AND retry_at IS NOT NULL RETURNING id, event_id, topic",
+            "UPDATE handstamp.sink_outbox SET retry_at = {now}
+                 WHERE id {in $1} AND retry_at IS NOT NULL RETURNING id, event_id, topic",
+        ],
+        OutboxChange::Drop => [
+            "DELETE FROM handstamp.outbox WHERE id {in $1}
+                 RETURNING id, event_id, topic",
+            "DELETE FROM handstamp.sink_outbox WHERE id {in $1}
+                 RETURNING id, event_id, topic",
+        ],
+    };
+    let mut changed: Vec<(i64, String, String)> = Vec::new();
+    for statement in statements {
+        changed.append(
+            &mut sql(statement).bind_list(ids).fetch_all(connection).timed_by(HOUSEKEEPING, step).await?,
+        );
+    }
     changed.sort_unstable();
     if !changed.is_empty() {
         let action = match change {
@@ -196,86 +302,4 @@ pub async fn change<DB: Store>(
     }
     transaction.commit().await?;
     Ok(changed.into_iter().map(|(id, ..)| id).collect())
-}
-
-fn entry(row: EntryRow) -> OutboxEntry {
-    let (
-        id,
-        consumer,
-        destination,
-        event_id,
-        topic,
-        key,
-        payload_bytes,
-        written_at,
-        retry_at,
-        error,
-        blocked_by,
-    ) = row;
-    OutboxEntry {
-        id,
-        consumer,
-        destination,
-        event_id,
-        topic,
-        key,
-        payload_bytes,
-        written_at,
-        retry_at,
-        error,
-        blocked_by,
-    }
-}
-
-fn read_failed(error: sqlx::Error) -> Failure {
-    Failure::environment("reading the outbox", error)
-}
-
-/// A consumer name and a destination, followed by the fields of [`OutboxCounts`] in order.
-pub type CountsRow = (String, String, i64, i64, i64, Option<i64>);
-
-/// The fields of [`OutboxEntry`], in order.
-pub type EntryRow = (
-    i64,
-    String,
-    String,
-    String,
-    String,
-    Option<Vec<u8>>,
-    Option<i64>,
-    i64,
-    Option<i64>,
-    Option<String>,
-    Option<i64>,
-);
-
-/// Encoded headers and a payload.
-pub type ContentRow = (Vec<u8>, Option<Vec<u8>>);
-
-/// The SQL behind this module.
-pub trait OutboxAdminStore: Database {
-    /// Counts events per consumer and destination.
-    fn outbox_counts(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<CountsRow>>> + Send;
-
-    /// Lists matching events, oldest first.
-    fn outbox_entries(
-        connection: &mut Self::Connection,
-        filter: &OutboxFilter,
-        limit: u32,
-    ) -> impl Future<Output = sqlx::Result<Vec<EntryRow>>> + Send;
-
-    /// Reads one event's content.
-    fn outbox_content(
-        connection: &mut Self::Connection,
-        id: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<ContentRow>>> + Send;
-
-    /// Locks the shards, if any, and applies a change. Returns the row ID, event ID and topic of each affected event.
-    fn change_outbox(
-        connection: &mut Self::Connection,
-        change: OutboxChange,
-        ids: &[i64],
-    ) -> impl Future<Output = sqlx::Result<Vec<(i64, String, String)>>> + Send;
 }

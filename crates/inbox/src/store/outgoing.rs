@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::Store;
 use super::consumers::{self, ConsumerId};
 use super::dead_letters::{self, NewDeadLetter, Reason};
+use super::{Store, outbox};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, Record};
@@ -61,7 +61,7 @@ pub async fn publish<DB: Store>(
 ) -> sqlx::Result<String> {
     let destination = record.destination().to_owned();
     let event = record.into_event(|| id).map_err(|error| sqlx::Error::Encode(error.into()))?;
-    DB::write_event(connection, publisher, &destination, &event).await?;
+    outbox::write::<DB>(connection, publisher, &destination, &event).await?;
     Ok(event.event_id)
 }
 
@@ -77,7 +77,7 @@ pub async fn enqueue<DB: Store>(
     id: &str,
 ) -> sqlx::Result<()> {
     let key = Key::text(id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
-    let callee = consumers::named(DB::consumers(connection).await?, consumer)
+    let callee = consumers::named(consumers::all::<DB>(connection).await?, consumer)
         .map_err(|failure| sqlx::Error::Configuration(failure.into()))?;
     let message = Message::builder().header(EVENT_ID, id).payload(payload).build();
     let letter = NewDeadLetter {

@@ -6,7 +6,8 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::consumers::{self, ConsumerId};
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::sql::{Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use super::{Store, audit};
 use crate::failure::{Failure, storable};
 
@@ -18,8 +19,11 @@ pub const BY_OPERATOR: &str = "an operator paused it";
 /// # Errors
 /// `Environment`.
 pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, String>, Failure> {
-    let paused = within(DB::STATEMENT_TIMEOUT, DB::paused(&mut *acquire(pool).await?)).await;
-    let paused = paused.map_err(|error| Failure::environment("reading which consumers are paused", error))?;
+    let paused: Vec<(i16, String)> =
+        sql("SELECT id, paused FROM handstamp.consumers WHERE paused IS NOT NULL")
+            .fetch_all(&mut *acquire(pool).await?)
+            .timed::<DB>("reading which consumers are paused")
+            .await?;
     Ok(paused.into_iter().map(|(id, reason)| (ConsumerId(id), reason)).collect())
 }
 
@@ -31,9 +35,14 @@ pub async fn set<DB: Store>(pool: &Pool<DB>, name: &str, reason: Option<&str>) -
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let (id, reason) = (consumers::find::<DB>(connection, name).await?.id, reason.map(storable));
-    let changed = within(DB::STATEMENT_TIMEOUT, DB::set_paused(connection, id, reason.as_deref()))
-        .await
-        .map_err(|error| Failure::environment("pausing or resuming the consumer", error))?;
+    let changed = sql("
+        UPDATE handstamp.consumers SET paused = $2 WHERE id = $1 AND (paused IS NULL) <> ($2 IS NULL)")
+    .bind(id.0)
+    .bind(reason.as_deref())
+    .execute(connection)
+    .timed::<DB>("pausing or resuming the consumer")
+    .await?
+        == 1;
     if changed {
         let action = if reason.is_some() { "consumers pause" } else { "consumers resume" };
         audit::record::<DB>(connection, action, Some(name), &json!({ "reason": reason })).await?;

@@ -2,17 +2,15 @@
 
 use sqlx::Pool;
 
-use super::Store;
 use super::consumers::ConsumerId;
-use super::transaction::{acquire, within};
+use super::sql::{Timed as _, sql};
+use super::transaction::acquire;
+use super::{Store, leases};
 use crate::failure::{Failure, FailureKind};
 
 /// Refuses a handler without `effect` while calls are open, because it would repeat them.
 pub async fn require_no_calls<DB: Store>(pool: &Pool<DB>, name: &str, id: ConsumerId) -> Result<(), Failure> {
-    if !within(DB::STATEMENT_TIMEOUT, DB::has_open_calls(&mut *acquire(pool).await?, id))
-        .await
-        .map_err(failed)?
-    {
+    if !leases::has_open_calls::<DB>(&mut *acquire(pool).await?, id).await? {
         return Ok(());
     }
     let text = format!(
@@ -24,10 +22,15 @@ pub async fn require_no_calls<DB: Store>(pool: &Pool<DB>, name: &str, id: Consum
 
 /// Refuses a handler without `sequence` while events wait for earlier versions, because they would never run.
 pub async fn require_no_early<DB: Store>(pool: &Pool<DB>, name: &str, id: ConsumerId) -> Result<(), Failure> {
-    if !within(DB::STATEMENT_TIMEOUT, DB::has_unscheduled_early(&mut *acquire(pool).await?, id))
-        .await
-        .map_err(failed)?
-    {
+    let has_early: bool = sql("
+        SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                       WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL
+                         AND replay_at IS NULL)")
+    .bind(id.0)
+    .fetch_one(&mut *acquire(pool).await?)
+    .timed::<DB>("checking for pending work")
+    .await?;
+    if !has_early {
         return Ok(());
     }
     let text = format!(
@@ -44,18 +47,28 @@ pub async fn stored_partitions<DB: Store>(
     id: ConsumerId,
     topic: &str,
 ) -> Result<Vec<i32>, Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::stored_partitions(&mut *acquire(pool).await?, id, topic))
-        .await
-        .map_err(failed)
+    sql("
+        SELECT DISTINCT partition FROM handstamp.dead_letters
+        WHERE consumer = $1 AND topic = $2 AND reason = 'stored' AND replay_at IS NOT NULL
+          AND closed_at IS NULL")
+    .bind(id.0)
+    .bind(topic)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("checking for pending work")
+    .await
 }
 
 /// Returns whether a queue has stored messages that a new message could overtake.
 pub async fn has_stored<DB: Store>(pool: &Pool<DB>, id: ConsumerId, source: &str) -> Result<bool, Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::has_stored(&mut *acquire(pool).await?, id, source))
-        .await
-        .map_err(failed)
-}
-
-fn failed(error: sqlx::Error) -> Failure {
-    Failure::environment("checking for pending work", error)
+    sql("
+        SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d
+                       WHERE consumer = $1 AND source = $2 AND reason = 'stored'
+                         AND replay_at IS NOT NULL AND closed_at IS NULL AND order_key IS NOT NULL
+                         AND NOT EXISTS (SELECT 1 FROM handstamp.blocked b
+                                         WHERE b.consumer = d.consumer AND b.order_key = d.order_key))")
+    .bind(id.0)
+    .bind(source)
+    .fetch_one(&mut *acquire(pool).await?)
+    .timed::<DB>("checking for pending work")
+    .await
 }

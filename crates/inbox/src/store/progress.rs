@@ -2,26 +2,24 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 use std::sync::LazyLock;
 
 use serde_json::json;
-use sqlx::{Database, Pool};
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
+use sqlx::Pool;
 use uuid::Uuid;
 
 use super::consumers::{self, Consumer, ConsumerId};
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
 pub use super::tracking::Tracking;
 use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use super::{Store, audit};
+use super::{Store, audit, queues};
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::key::KeySource;
 use handstamp_core::message::{Message, Position};
 pub use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::truncation::Anchor;
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 use handstamp_flow::truncation::RecordId;
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 use handstamp_flow::{Crashed, Offset, Offsets};
 use handstamp_flow::{NextOffset, OutOfOrderOffsets, ProcessedOffsets, Restarts};
 
@@ -48,27 +46,84 @@ pub struct Progress {
 }
 
 /// A random id for this process.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 static PROCESS: LazyLock<i64> = LazyLock::new(|| Uuid::now_v7().as_u64_pair().1.cast_signed());
 
-/// The stored form of `Restarts`: `started`, `starts`, `crashed`, `crashes`, `handled_by`.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) type StoredRestarts = (Option<i64>, i32, Option<i64>, i32, Option<i64>);
+/// The columns that hold [`Restarts`].
+pub(super) struct StoredRestarts {
+    pub started: Option<i64>,
+    pub starts: i32,
+    pub crashed: Option<i64>,
+    pub crashes: i32,
+    pub handled_by: Option<i64>,
+}
 
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) fn restarts((from, count, offset, times, handled_by): StoredRestarts) -> Restarts {
-    let number = |stored| u32::try_from(stored).unwrap_or(0);
-    Restarts {
-        from: from.map(NextOffset),
-        count: number(count),
-        crashed: offset.map(|offset| Crashed { offset: Offset(offset), times: number(times) }),
-        // A marker that this process wrote does not indicate a crash, because the process is still running.
-        is_handled: handled_by.is_some_and(|process| process != *PROCESS),
+impl From<&Restarts> for StoredRestarts {
+    fn from(Restarts { from, count, crashed, is_handled }: &Restarts) -> Self {
+        let number = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
+        Self {
+            started: from.map(|from| from.0),
+            starts: number(*count),
+            crashed: crashed.map(|crashed| crashed.offset.0),
+            crashes: number(crashed.map_or(0, |crashed| crashed.times)),
+            handled_by: is_handled.then_some(*PROCESS),
+        }
+    }
+}
+
+impl FromRow for Restarts {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let count = |name| row.get::<i32>(name).map(|stored| u32::try_from(stored).unwrap_or(0));
+        let times = count("crashes")?;
+        Ok(Self {
+            from: row.get::<Option<i64>>("started")?.map(NextOffset),
+            count: count("starts")?,
+            crashed: row
+                .get::<Option<i64>>("crashed")?
+                .map(|offset| Crashed { offset: Offset(offset), times }),
+            // A marker that this process wrote does not indicate a crash, because the process is still running.
+            is_handled: row.get::<Option<i64>>("handled_by")?.is_some_and(|process| process != *PROCESS),
+        })
+    }
+}
+
+impl FromRow for TrackedPartition {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            topic: row.get::<String>("topic")?.into(),
+            partition: row.get("partition")?,
+            cluster: row.get::<String>("cluster")?.into(),
+            topic_id: row.get("topic_id")?,
+            incarnation: row.get("incarnation")?,
+        })
+    }
+}
+
+impl FromRow for Progress {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            partition: TrackedPartition::from_row(row)?,
+            next: row.get("next")?,
+            passed: row.get("passed")?,
+            floor: row.get("floor")?,
+            log_end: row.get("log_end")?,
+            anchor: decode_anchor(row.get::<Option<Vec<u8>>>("anchor")?.as_deref()),
+            restarts: Restarts::from_row(row)?,
+        })
+    }
+}
+
+impl FromRow for ProcessedOffsets {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            passed: NextOffset(row.get("passed")?),
+            ahead: offsets(&row.get::<String>("ahead")?)?,
+            skipped: offsets(&row.get::<String>("skipped")?)?,
+            log_end: row.get::<Option<i64>>("log_end")?.map(NextOffset),
+        })
     }
 }
 
 /// Encodes an anchor so that a later one compares greater.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(super) fn encode_anchor(Anchor { end, record }: Anchor) -> Vec<u8> {
     [
         &end.to_be_bytes()[..],
@@ -79,8 +134,7 @@ pub(super) fn encode_anchor(Anchor { end, record }: Anchor) -> Vec<u8> {
     .concat()
 }
 
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) fn decode_anchor(bytes: Option<&[u8]>) -> Option<Anchor> {
+fn decode_anchor(bytes: Option<&[u8]>) -> Option<Anchor> {
     use bytes::Buf as _;
     let mut bytes = bytes?;
     let (end, offset) = (bytes.try_get_i64().ok()?, bytes.try_get_i64().ok()?);
@@ -88,29 +142,12 @@ pub(super) fn decode_anchor(bytes: Option<&[u8]>) -> Option<Anchor> {
     Some(Anchor { end, record: RecordId { offset, leader_epoch, digest } })
 }
 
-/// The stored form of `ProcessedOffsets`: `passed`, `ahead`, `skipped`, `log_end`.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) type StoredKnown = (i64, String, String, Option<i64>);
-
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) fn known((passed, ahead, skipped, log_end): StoredKnown) -> sqlx::Result<ProcessedOffsets> {
-    let passed = NextOffset(passed);
-    Ok(ProcessedOffsets {
-        passed,
-        ahead: offsets(&ahead)?,
-        skipped: offsets(&skipped)?,
-        log_end: log_end.map(NextOffset),
-    })
-}
-
 /// Formats offsets as a PostgreSQL `int8multirange`, such as `{[0,5),[7,9)}`.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(super) fn multirange(offsets: &Offsets) -> String {
     let spans = offsets.spans().map(|(first, end)| format!("[{first},{end})"));
     format!("{{{}}}", spans.collect::<Vec<_>>().join(","))
 }
 
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(super) fn offsets(multirange: &str) -> sqlx::Result<Offsets> {
     let mut offsets = Offsets::default();
     for span in multirange.trim_matches(['{', '}']).split_terminator(')') {
@@ -122,15 +159,6 @@ pub(super) fn offsets(multirange: &str) -> sqlx::Result<Offsets> {
         offsets.insert(Offset(first), NextOffset(end));
     }
     Ok(offsets)
-}
-
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) fn stored(restarts: &Restarts) -> StoredRestarts {
-    let number = |count| i32::try_from(count).unwrap_or(i32::MAX);
-    let Restarts { from, count, crashed, is_handled } = restarts;
-    let (offset, times) = crashed.map(|crashed| (crashed.offset.0, crashed.times)).unzip();
-    let times = number(times.unwrap_or(0));
-    (from.map(|from| from.0), number(*count), offset, times, is_handled.then_some(*PROCESS))
 }
 
 /// An update to a progress row's restart history.
@@ -153,6 +181,16 @@ pub struct Listed {
     pub progress: Progress,
     /// When it was last written, in Unix seconds.
     pub updated_at: i64,
+}
+
+impl FromRow for Listed {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            consumer: row.get("name")?,
+            progress: Progress::from_row(row)?,
+            updated_at: row.get("updated_at")?,
+        })
+    }
 }
 
 /// A request to persist a watermark that advanced outside an inbox transaction.
@@ -184,10 +222,73 @@ pub async fn read<DB: Store>(
     consumer: ConsumerId,
     topic: &str,
 ) -> Result<Vec<Progress>, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::progress(&mut connection, consumer, topic))
-        .await
-        .map_err(|error| Failure::environment("reading the progress", error))
+    rows::<DB>(&mut *acquire(pool).await?, consumer, topic).await
+}
+
+/// Returns a consumer's rows for a topic, ordered by partition.
+pub(super) async fn rows<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    topic: &str,
+) -> Result<Vec<Progress>, Failure> {
+    sql("
+        SELECT topic, partition, cluster, topic_id, incarnation, next, passed, floor, log_end, anchor,
+               started, starts, crashed, crashes, handled_by
+        FROM handstamp.progress WHERE consumer = $1 AND topic = $2 ORDER BY partition")
+    .bind(consumer.0)
+    .bind(topic)
+    .fetch_all(connection)
+    .timed::<DB>("reading the progress")
+    .await
+}
+
+/// Locks a progress row and returns its processed offsets. Returns `None` if the row is missing or has a different topic
+/// id or cluster.
+pub(super) async fn lock_offsets<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    partition: &TrackedPartition,
+) -> Result<Option<ProcessedOffsets>, Failure> {
+    sql("
+        SELECT passed, ahead::text, skipped::text, log_end FROM handstamp.progress
+        WHERE consumer = $1 AND topic = $2 AND partition = $3 AND cluster = $4 AND topic_id = $5
+        {FOR UPDATE}")
+    .bind(consumer.0)
+    .bind(&*partition.topic)
+    .bind(partition.partition)
+    .bind(&*partition.cluster)
+    .bind(partition.topic_id)
+    .fetch_optional(connection)
+    .timed::<DB>("locking the progress")
+    .await
+}
+
+/// Inserts a row unless there is one.
+async fn insert<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    partition: &TrackedPartition,
+    next: i64,
+) -> Result<(), Failure> {
+    sql("
+        INSERT INTO handstamp.progress (consumer, topic, partition, cluster, topic_id, next, skipped)
+        VALUES ($1, $2, $3, $4, $5, $6, int8multirange(int8range(0, $6)))
+        ON CONFLICT DO NOTHING")
+    .sqlite(
+        "INSERT INTO handstamp.progress (consumer, topic, partition, cluster, topic_id, next, skipped)
+         VALUES ($1, $2, $3, $4, $5, $6, iif($6 > 0, '{[0,' || $6 || ')}', '{}'))
+         ON CONFLICT DO NOTHING",
+    )
+    .bind(consumer.0)
+    .bind(&*partition.topic)
+    .bind(partition.partition)
+    .bind(&*partition.cluster)
+    .bind(partition.topic_id)
+    .bind(next)
+    .execute(connection)
+    .timed::<DB>("creating a progress row")
+    .await
+    .map(drop)
 }
 
 /// Creates a partition's progress row if it has none, and returns the stored row. Ignores the incarnation of
@@ -204,10 +305,8 @@ pub async fn create<DB: Store>(
     let failed = |error| Failure::environment("creating a progress row", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let create = DB::create_progress(connection, consumer, partition, next);
-    within(DB::STATEMENT_TIMEOUT, create).await.map_err(failed)?;
-    let rows = within(DB::STATEMENT_TIMEOUT, DB::progress(connection, consumer, &partition.topic));
-    let mut rows = rows.await.map_err(failed)?;
+    insert::<DB>(connection, consumer, partition, next).await?;
+    let mut rows = rows::<DB>(connection, consumer, &partition.topic).await?;
     transaction.commit().await?;
     let found = rows.iter().position(|row| row.partition.partition == partition.partition);
     found.map(|index| rows.swap_remove(index)).ok_or_else(|| failed(sqlx::Error::RowNotFound))
@@ -223,10 +322,7 @@ pub async fn begin<DB: Store>(
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     for (consumer, partition, next) in rows {
-        let create = DB::create_progress(transaction.connection(), *consumer, partition, *next);
-        within(DB::STATEMENT_TIMEOUT, create)
-            .await
-            .map_err(|error| Failure::environment("creating progress rows", error))?;
+        insert::<DB>(transaction.connection(), *consumer, partition, *next).await?;
     }
     transaction.commit().await
 }
@@ -240,9 +336,7 @@ pub async fn remember<DB: Store>(pool: &Pool<DB>, rows: &[Remembered]) -> Result
         return Ok(());
     }
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::remember_restarts(transaction.connection(), rows))
-        .await
-        .map_err(|error| Failure::environment("counting restarts", error))?;
+    DB::remember_restarts(transaction.connection(), rows).timed::<DB>("counting restarts").await?;
     transaction.commit().await
 }
 
@@ -256,9 +350,15 @@ pub async fn uncount_starts<DB: Store>(
 ) -> Result<(), Failure> {
     let mut connection = acquire(pool).await?;
     for (consumer, partition) in rows {
-        within(DB::STATEMENT_TIMEOUT, DB::uncount_start(&mut connection, *consumer, partition))
-            .await
-            .map_err(|error| Failure::environment("counting restarts", error))?;
+        sql("
+            UPDATE handstamp.progress SET starts = 0
+            WHERE consumer = $1 AND topic = $2 AND partition = $3 AND starts > 0")
+        .bind(consumer.0)
+        .bind(&*partition.topic)
+        .bind(partition.partition)
+        .execute(&mut *connection)
+        .timed::<DB>("counting restarts")
+        .await?;
     }
     Ok(())
 }
@@ -287,9 +387,7 @@ pub async fn pass_over<DB: Store>(
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let save = [Save { consumer, tracking }];
-    let written = within(DB::STATEMENT_TIMEOUT, DB::save_progress(connection, &save))
-        .await
-        .map_err(|error| Failure::environment("skipping deleted offsets", error))?;
+    let written = DB::save_progress(connection, &save).timed::<DB>("skipping deleted offsets").await?;
     if !written.contains(&true) {
         let text = "the progress was reset or removed concurrently";
         return Err(Failure::new(FailureKind::Superseded, text));
@@ -303,19 +401,16 @@ pub async fn pass_over<DB: Store>(
 /// # Errors
 /// `Environment` or `CommitUnknown`; writing them again is harmless.
 pub async fn save<DB: Store>(pool: &Pool<DB>, saves: &[Save]) -> Result<Vec<Saved>, Failure> {
-    let failed = |error| Failure::environment("saving the progress", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let written =
-        within(DB::STATEMENT_TIMEOUT, DB::save_progress(connection, saves)).await.map_err(failed)?;
+    let written = DB::save_progress(connection, saves).timed::<DB>("saving the progress").await?;
     let mut results = Vec::with_capacity(saves.len());
     for (save, written) in saves.iter().zip(written) {
         results.push(if written {
             Saved::Written
         } else {
             let topic = &save.tracking.partition.topic;
-            let rows = within(DB::STATEMENT_TIMEOUT, DB::progress(connection, save.consumer, topic));
-            evaluate(save, &rows.await.map_err(failed)?)
+            evaluate(save, &rows::<DB>(connection, save.consumer, topic).await?)
         });
     }
     transaction.commit().await?;
@@ -346,9 +441,7 @@ pub async fn reset<DB: Store>(
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let row = consumers::find::<DB>(connection, consumer).await?;
-    let failed = |error| Failure::environment("resetting the progress", error);
-    let known = within(DB::STATEMENT_TIMEOUT, DB::known_offsets(connection, row.id, partition));
-    let known = known.await.map_err(failed)?.unwrap_or_default();
+    let known = lock_offsets::<DB>(connection, row.id, partition).await?.unwrap_or_default();
     write_reset::<DB>(connection, "progress reset", &row, partition, next, &known).await?;
     transaction.commit().await
 }
@@ -366,8 +459,30 @@ pub(super) async fn write_reset<DB: Store>(
     if let Some(NextOffset(log_end)) = known.log_end {
         // Where the worker could not find the truncation, the operator's offset locates it.
         let log_end = if log_end == UNKNOWN_END { next } else { log_end };
-        let detach = DB::detach_from_log(connection, consumer.id, partition, log_end);
-        within(DB::STATEMENT_TIMEOUT, detach).await.map_err(failed)?;
+        sql("
+            UPDATE handstamp.progress SET anchor = NULL
+            WHERE consumer = $1 AND topic = $2 AND partition = $3")
+        .bind(consumer.id.0)
+        .bind(&*partition.topic)
+        .bind(partition.partition)
+        .execute(connection)
+        .timed::<DB>("resetting the progress")
+        .await?;
+        // Other records have the offsets from `log_end` on now, so their dead letters are detached from the log.
+        sql(r#"
+            UPDATE handstamp.dead_letters AS d SET cluster = d.cluster || ' before reset ' || p.incarnation
+            FROM handstamp.progress p
+            WHERE p.consumer = $1 AND p.topic = $2 AND p.partition = $3 AND d.consumer = $1 AND d.topic = $2
+              AND d.partition = $3 AND d.cluster = $4 AND d.topic_id = $5 AND d."offset" >= $6"#)
+        .bind(consumer.id.0)
+        .bind(&*partition.topic)
+        .bind(partition.partition)
+        .bind(&*partition.cluster)
+        .bind(partition.topic_id)
+        .bind(log_end)
+        .execute(connection)
+        .timed::<DB>("resetting the progress")
+        .await?;
         if consumer.key_definition == KeySource::Position.to_string() {
             release_positions::<DB>(connection, consumer.id, partition, log_end..known.end().0)
                 .await
@@ -375,8 +490,28 @@ pub(super) async fn write_reset<DB: Store>(
         }
     }
     let known = known.reset(NextOffset(next));
-    let reset = DB::reset_progress(connection, consumer.id, partition, next, &known);
-    within(DB::STATEMENT_TIMEOUT, reset).await.map_err(failed)?;
+    sql("
+        INSERT INTO handstamp.progress AS p (consumer, topic, partition, cluster, topic_id, next, floor,
+                                             passed, ahead, skipped)
+        VALUES ($1, $2, $3, $4, $5, $6, $6, $7, $8::text::int8multirange, $9::text::int8multirange)
+        ON CONFLICT (consumer, topic, partition) DO UPDATE
+        SET cluster = $4, topic_id = $5, next = $6, floor = $6, passed = excluded.passed,
+            ahead = excluded.ahead,
+            skipped = excluded.skipped, log_end = NULL, incarnation = p.incarnation + 1,
+            anchor = CASE WHEN p.cluster = $4 AND p.topic_id = $5 THEN p.anchor END,
+            started = NULL, starts = 0, crashed = NULL, crashes = 0, handled_by = NULL, updated_at = {now}")
+    .bind(consumer.id.0)
+    .bind(&*partition.topic)
+    .bind(partition.partition)
+    .bind(&*partition.cluster)
+    .bind(partition.topic_id)
+    .bind(next)
+    .bind(known.passed.0)
+    .bind(multirange(&known.ahead))
+    .bind(multirange(&known.skipped))
+    .execute(connection)
+    .timed::<DB>("resetting the progress")
+    .await?;
     let details = json!({ "topic": *partition.topic, "partition": partition.partition, "next": next });
     audit::record::<DB>(connection, action, Some(&consumer.name), &details).await
 }
@@ -411,9 +546,24 @@ pub async fn adopt_topic_id<DB: Store>(
     topic: &TrackedPartition,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::adopt_topic_id(transaction.connection(), consumer, topic))
-        .await
-        .map_err(|error| Failure::environment("storing a topic's id", error))?;
+    for update in [
+        "UPDATE handstamp.progress SET topic_id = $4
+         WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
+        "UPDATE handstamp.caught_up SET topic_id = $4
+         WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
+        "UPDATE handstamp.dead_letters SET topic_id = $4
+         WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
+    ] {
+        sql(update)
+            .bind(consumer.0)
+            .bind(&*topic.topic)
+            .bind(&*topic.cluster)
+            .bind(topic.topic_id)
+            .bind(Uuid::nil())
+            .execute(transaction.connection())
+            .timed::<DB>("storing a topic's id")
+            .await?;
+    }
     transaction.commit().await
 }
 
@@ -427,23 +577,37 @@ const RESTED: i64 = 300;
 /// `Configuration` if the consumer does not exist, has no rows for the topic, or wrote one in the last five minutes;
 /// `Environment` or `CommitUnknown`.
 pub async fn drop_topic<DB: Store>(pool: &Pool<DB>, consumer: &str, topic: &str) -> Result<u64, Failure> {
-    let failed = |error| Failure::environment("dropping progress", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let row = consumers::find::<DB>(connection, consumer).await?;
-    let rested = within(DB::STATEMENT_TIMEOUT, DB::progress_rested(connection, row.id, topic));
-    let refusal = match rested.await.map_err(failed)? {
+    let idle_seconds: Option<i64> = sql("
+        SELECT {unix {now} - max(updated_at)}
+        FROM handstamp.progress WHERE consumer = $1 AND topic = $2")
+    .bind(row.id.0)
+    .bind(topic)
+    .fetch_one(connection)
+    .timed::<DB>("dropping progress")
+    .await?;
+    let refusal = match idle_seconds {
         None => format!("consumer `{consumer}` has no stored offsets for topic `{topic}`"),
         Some(seconds) if seconds < RESTED => format!(
             "a worker updated the offsets of `{consumer}` on topic `{topic}` {seconds} s ago; unsubscribe \
              or stop it, then retry after five minutes"
         ),
         Some(_) => {
-            let dropped = within(DB::STATEMENT_TIMEOUT, DB::drop_progress(connection, row.id, topic));
-            let dropped = dropped.await.map_err(failed)?;
-            within(DB::STATEMENT_TIMEOUT, DB::unregister_topic(connection, row.id, topic))
-                .await
-                .map_err(failed)?;
+            sql("DELETE FROM handstamp.caught_up WHERE consumer = $1 AND topic = $2")
+                .bind(row.id.0)
+                .bind(topic)
+                .execute(connection)
+                .timed::<DB>("dropping progress")
+                .await?;
+            let dropped = sql("DELETE FROM handstamp.progress WHERE consumer = $1 AND topic = $2")
+                .bind(row.id.0)
+                .bind(topic)
+                .execute(connection)
+                .timed::<DB>("dropping progress")
+                .await?;
+            queues::unregister_topic::<DB>(connection, row.id, topic).await?;
             let details = json!({ "topic": topic, "rows": dropped });
             audit::record::<DB>(connection, "progress drop", Some(consumer), &details).await?;
             transaction.commit().await?;
@@ -458,112 +622,14 @@ pub async fn drop_topic<DB: Store>(pool: &Pool<DB>, consumer: &str, topic: &str)
 /// # Errors
 /// `Environment`.
 pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Listed>, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::all_progress(&mut connection))
-        .await
-        .map_err(|error| Failure::environment("reading the progress", error))
-}
-
-/// The SQL for progress rows.
-pub trait ProgressStore: Database {
-    /// Returns a consumer's rows for a topic, ordered by partition.
-    fn progress(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        topic: &str,
-    ) -> impl Future<Output = sqlx::Result<Vec<Progress>>> + Send;
-
-    /// Inserts a row unless there is one.
-    fn create_progress(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        partition: &TrackedPartition,
-        next: i64,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Writes watermarks. Returns for each whether its row matched.
-    fn save_progress(
-        connection: &mut Self::Connection,
-        saves: &[Save],
-    ) -> impl Future<Output = sqlx::Result<Vec<bool>>> + Send;
-
-    /// Writes the rows' restart history.
-    fn remember_restarts(
-        connection: &mut Self::Connection,
-        rows: &[Remembered],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Locks a progress row and returns its processed offsets. Returns `None` if the row is missing or has a different
-    /// topic id or cluster.
-    fn known_offsets(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        partition: &TrackedPartition,
-    ) -> impl Future<Output = sqlx::Result<Option<ProcessedOffsets>>> + Send;
-
-    /// Clears a row's count of starts, including any whose process stopped before it read the partition.
-    fn uncount_start(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        partition: &TrackedPartition,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Replaces the nil topic id in all of a consumer's rows for this topic and cluster.
-    fn adopt_topic_id(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        topic: &TrackedPartition,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Sets a row and its floor, and raises its incarnation.
-    fn reset_progress(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        partition: &TrackedPartition,
-        next: i64,
-        known: &ProcessedOffsets,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns whether an operator has dropped a dead letter of this partition at or after an offset.
-    fn has_dropped_letters(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        partition: &TrackedPartition,
-        from: i64,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Clears the row's anchor, and detaches the dead letters from `log_end` on: other records have those offsets now.
-    fn detach_from_log(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        partition: &TrackedPartition,
-        log_end: i64,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Records where the log was truncated.
-    fn note_log_end(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        partition: &TrackedPartition,
-        log_end: i64,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns the seconds since any of a consumer's rows for a topic was written, or `None` if it has none.
-    fn progress_rested(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        topic: &str,
-    ) -> impl Future<Output = sqlx::Result<Option<i64>>> + Send;
-
-    /// Deletes a consumer's progress and catch-up rows for a topic. Returns the number of progress rows.
-    fn drop_progress(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        topic: &str,
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
-
-    /// Returns all progress rows, ordered by consumer, topic and partition.
-    fn all_progress(
-        connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<Listed>>> + Send;
+    sql("
+        SELECT c.name, {unix p.updated_at} AS updated_at, p.topic, p.partition, p.cluster,
+               p.topic_id, p.incarnation, p.next, p.passed, p.floor, p.log_end, p.started, p.starts,
+               p.crashed, p.crashes,
+               p.handled_by, p.anchor
+        FROM handstamp.progress p JOIN handstamp.consumers c ON c.id = p.consumer
+        ORDER BY c.name, p.topic, p.partition")
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the progress")
+    .await
 }

@@ -4,13 +4,15 @@ use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
 use sha2::{Digest, Sha256};
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::consumers::{Consumer, ConsumerId};
+use super::dialect::Dialect;
 use super::progress::TrackedPartition;
 use super::retention::CatchUpStatus;
-use super::sweep::ProcessedAt;
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::sweep::{self, ProcessedAt};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use super::{Connections, Store, audit};
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::message::Message;
@@ -45,49 +47,21 @@ pub struct Queue {
     pub backlog: Option<u64>,
 }
 
-/// The columns of a [`Queue`], in its order.
-pub type QueueRow = (
-    String,
-    i32,
-    i32,
-    Option<i32>,
-    Option<i64>,
-    String,
-    Option<String>,
-    Option<String>,
-    Option<String>,
-    Option<i32>,
-    Option<i64>,
-);
-
-impl From<QueueRow> for Queue {
-    fn from(row: QueueRow) -> Self {
-        let (
-            source,
-            added_at,
-            seen_at,
-            caught_up_at,
-            window_seconds,
-            warnings,
-            server,
-            group,
-            bookmark,
-            prefetch,
-            backlog,
-        ) = row;
-        Self {
-            source,
-            added_at: ProcessedAt(added_at),
-            seen_at: ProcessedAt(seen_at),
-            caught_up_at: caught_up_at.map(ProcessedAt),
-            window_seconds,
-            warnings: serde_json::from_str(&warnings).unwrap_or_default(),
-            server,
-            group,
-            bookmark,
-            prefetch: prefetch.and_then(|prefetch| prefetch.try_into().ok()),
-            backlog: backlog.map(i64::unsigned_abs),
-        }
+impl FromRow for Queue {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            source: row.get("source")?,
+            added_at: ProcessedAt(row.get("added_at")?),
+            seen_at: ProcessedAt(row.get("seen_at")?),
+            caught_up_at: row.get::<Option<i32>>("caught_up_at")?.map(ProcessedAt),
+            window_seconds: row.get("window_seconds")?,
+            warnings: serde_json::from_str(&row.get::<String>("warnings")?).unwrap_or_default(),
+            server: row.get("server")?,
+            group: row.get("group")?,
+            bookmark: row.get("bookmark")?,
+            prefetch: row.get::<Option<i32>>("prefetch")?.and_then(|prefetch| prefetch.try_into().ok()),
+            backlog: row.get::<Option<i64>>("backlog")?.map(i64::unsigned_abs),
+        })
     }
 }
 
@@ -105,18 +79,6 @@ pub struct QueueReport<'a> {
     pub is_active: bool,
 }
 
-/// A [`QueueReport`] in the columns' types.
-#[derive(Debug)]
-pub struct QueueUpdate<'a> {
-    pub report: QueueReport<'a>,
-    pub now: i32,
-    pub caught_up_at: Option<i32>,
-    pub window_seconds: Option<i64>,
-    pub warnings: String,
-    pub backlog: Option<i64>,
-    pub bookmark: Option<&'a str>,
-}
-
 impl From<Queue> for CatchUpStatus {
     fn from(Queue { source, added_at, caught_up_at, .. }: Queue) -> Self {
         let partition = TrackedPartition {
@@ -132,9 +94,21 @@ impl From<Queue> for CatchUpStatus {
 
 /// Lists a consumer's queues by name.
 pub async fn list<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Vec<Queue>, Failure> {
-    let rows = within(DB::STATEMENT_TIMEOUT, DB::queues(&mut *acquire(pool).await?, consumer)).await;
-    let rows = rows.map_err(|error| Failure::environment("reading the queues", error))?;
-    Ok(rows.into_iter().map(Queue::from).collect())
+    read::<DB>(&mut *acquire(pool).await?, consumer).await
+}
+
+pub(super) async fn read<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+) -> Result<Vec<Queue>, Failure> {
+    sql(r#"
+        SELECT source, added_at, seen_at, caught_up_at, window_seconds, warnings, server, "group", bookmark,
+               prefetch, backlog
+        FROM handstamp.queues WHERE consumer = $1 ORDER BY source"#)
+    .bind(consumer.0)
+    .fetch_all(connection)
+    .timed::<DB>("reading the queues")
+    .await
 }
 
 /// Records that a consumer reads a queue. Returns the time since any of its workers last held a message.
@@ -146,25 +120,47 @@ pub(super) async fn write<DB: Store>(
     connection: &mut DB::Connection,
     report: QueueReport<'_>,
 ) -> Result<Duration, Failure> {
+    let QueueReport { consumer, source, terms, done_until, backlog, is_active } = report;
+    let step = "recording a queue";
     let seconds = |duration: Duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
-    let written = within(DB::STATEMENT_TIMEOUT, async {
-        let now = DB::now(connection).await?;
-        // A lag is independent of the worker's clock.
-        let lag = report.done_until.map(|time| time.elapsed().unwrap_or_default());
-        let update = QueueUpdate {
-            report,
-            now: now.0,
-            caught_up_at: lag.map(|lag| now.before(seconds(lag)).before(1).0),
-            window_seconds: report.terms.window.map(seconds),
-            warnings: serde_json::json!(report.terms.warnings).to_string(),
-            backlog: report.backlog.and_then(|backlog| backlog.messages?.try_into().ok()),
-            bookmark: report.backlog.and_then(|backlog| backlog.bookmark.as_deref()),
-        };
-        DB::prune_crashes(connection).await?;
-        let active_at = DB::write_queue(connection, &update).await?;
-        Ok(Duration::from_secs(now.0.saturating_sub(active_at).try_into().unwrap_or(0)))
-    });
-    written.await.map_err(|error| Failure::environment("recording a queue", error))
+    let now = sweep::now::<DB>(connection).await?;
+    // A lag is independent of the worker's clock.
+    let lag = done_until.map(|time| time.elapsed().unwrap_or_default());
+    sql("DELETE FROM handstamp.crashes WHERE marked_at < now() - interval '30 days'")
+        .sqlite("DELETE FROM handstamp.crashes WHERE marked_at < unixepoch() - 30 * 86400")
+        .execute(connection)
+        .timed::<DB>(step)
+        .await?;
+    // An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
+    let written: Vec<i32> = sql(r#"
+        INSERT INTO handstamp.queues AS q (consumer, source, added_at, seen_at, probed_at, active_at,
+                                           caught_up_at, window_seconds, warnings, server, "group", backlog,
+                                           bookmark)
+        VALUES ($1, $2, $3, $3, $3, $3, $4, $5, $6, $7, $8, $9, $10)
+        ON CONFLICT (consumer, source) DO UPDATE
+        SET seen_at = $3, probed_at = $3, caught_up_at = coalesce($4, q.caught_up_at), window_seconds = $5,
+            warnings = $6, server = $7, "group" = $8, backlog = CASE WHEN $11 THEN $9 ELSE q.backlog END,
+            bookmark = coalesce($10, q.bookmark),
+            active_at = CASE WHEN $12 THEN $3 WHEN q.seen_at = q.probed_at THEN q.active_at ELSE q.seen_at END
+        RETURNING active_at"#)
+    .bind(consumer.0)
+    .bind(source)
+    .bind(now.0)
+    .bind(lag.map(|lag| now.before(seconds(lag)).before(1).0))
+    .bind(terms.window.map(seconds))
+    .bind(serde_json::json!(terms.warnings).to_string())
+    .bind(&terms.server)
+    .bind(&terms.group)
+    .bind(backlog.and_then(|backlog| i64::try_from(backlog.messages?).ok()))
+    .bind(backlog.and_then(|backlog| backlog.bookmark.as_deref()))
+    .bind(backlog.is_some())
+    .bind(is_active)
+    // SQLite commits only after the last row is read.
+    .fetch_all(connection)
+    .timed::<DB>(step)
+    .await?;
+    let active_at = written.first().ok_or_else(|| Failure::environment(step, sqlx::Error::RowNotFound))?;
+    Ok(Duration::from_secs(now.0.saturating_sub(*active_at).try_into().unwrap_or(0)))
 }
 
 /// Records how many messages a worker is about to prefetch. The number never falls, because a worker may hold more.
@@ -173,10 +169,17 @@ pub async fn set_prefetch<DB: Store>(
     (consumer, source): (ConsumerId, &str),
     prefetch: usize,
 ) -> Result<(), Failure> {
-    let (mut connection, prefetch) = (acquire(pool).await?, prefetch.try_into().unwrap_or(i32::MAX));
-    within(DB::STATEMENT_TIMEOUT, DB::write_prefetch(&mut connection, consumer, source, prefetch))
-        .await
-        .map_err(|error| Failure::environment("recording a queue's prefetch", error))
+    let prefetch = i32::try_from(prefetch).unwrap_or(i32::MAX);
+    sql("
+        UPDATE handstamp.queues SET prefetch = $3
+        WHERE consumer = $1 AND source = $2 AND coalesce(prefetch, 0) < $3")
+    .bind(consumer.0)
+    .bind(source)
+    .bind(prefetch)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("recording a queue's prefetch")
+    .await
+    .map(drop)
 }
 
 /// What happens to the count of workers in a row that began to receive and died before their first messages were safe.
@@ -194,19 +197,22 @@ pub async fn starts<DB: Store>(
     (consumer, source): (ConsumerId, &str),
     change: Starts,
 ) -> Result<u32, Failure> {
-    let added = match change {
+    let added: Option<i32> = match change {
         Starts::Read => Some(0),
         Starts::Increment => Some(1),
         Starts::Decrement => Some(-1),
         Starts::Clear => None,
     };
-    let count =
-        within(DB::STATEMENT_TIMEOUT, DB::add_starts(&mut *acquire(pool).await?, consumer, source, added))
-            .await;
-    Ok(count
-        .map_err(|error| Failure::environment("counting a queue's starts", error))?
-        .unwrap_or(0)
-        .unsigned_abs())
+    let count: Option<i32> = sql("
+        UPDATE handstamp.queues SET starts = {greatest starts + $3, 0} WHERE consumer = $1 AND source = $2
+        RETURNING starts")
+    .bind(consumer.0)
+    .bind(source)
+    .bind(added)
+    .fetch_optional(&mut *acquire(pool).await?)
+    .timed::<DB>("counting a queue's starts")
+    .await?;
+    Ok(count.unwrap_or(0).unsigned_abs())
 }
 
 /// Removes a queue that a consumer no longer reads, so that it stops holding back the retention cutoff.
@@ -216,11 +222,15 @@ pub async fn starts<DB: Store>(
 pub async fn remove<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, source: &str) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let (connection, name) = (transaction.connection(), &consumer.name);
-    let deleted = within(DB::STATEMENT_TIMEOUT, async {
-        let seen_before = DB::now(connection).await?.before(UNREAD_AFTER);
-        DB::delete_queue(connection, consumer.id, source, seen_before).await
-    });
-    if !deleted.await.map_err(|error| Failure::environment("removing a queue", error))? {
+    let seen_before = sweep::now::<DB>(connection).await?.before(UNREAD_AFTER);
+    let deleted = sql("DELETE FROM handstamp.queues WHERE consumer = $1 AND source = $2 AND seen_at <= $3")
+        .bind(consumer.id.0)
+        .bind(source)
+        .bind(seen_before.0)
+        .execute(connection)
+        .timed::<DB>("removing a queue")
+        .await?;
+    if deleted == 0 {
         let text = format!(
             "a worker of `{name}` recently read queue `{source}`; remove the source from the worker, then retry \
              after five minutes"
@@ -230,6 +240,32 @@ pub async fn remove<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, source: &st
     audit::record::<DB>(connection, "progress drop", Some(name), &serde_json::json!({ "queue": source }))
         .await?;
     transaction.commit().await
+}
+
+/// Unregisters a topic of a consumer that reads queues, and its group along with the last topic. A worker without Kafka
+/// leaves both in place, because another worker may still read the topic.
+pub(super) async fn unregister_topic<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    topic: &str,
+) -> Result<(), Failure> {
+    sql(r#"
+        UPDATE handstamp.consumers
+        SET topics = array_remove(topics, $2),
+            "group" = CASE WHEN topics <> ARRAY[$2] THEN "group" END
+        WHERE id = $1 AND EXISTS (SELECT 1 FROM handstamp.queues WHERE consumer = $1)"#)
+    .sqlite(
+        r#"UPDATE handstamp.consumers
+           SET topics = (SELECT json_group_array(value) FROM json_each(topics) WHERE value <> $2),
+               "group" = CASE WHEN topics <> json_array($2) THEN "group" END
+           WHERE id = $1 AND EXISTS (SELECT 1 FROM handstamp.queues WHERE consumer = $1)"#,
+    )
+    .bind(consumer.0)
+    .bind(topic)
+    .execute(connection)
+    .timed::<DB>("unregistering a topic")
+    .await
+    .map(drop)
 }
 
 /// Identifies a message across deliveries, for counting crashes.
@@ -255,8 +291,15 @@ pub async fn crashes<DB: Store>(
 ) -> Result<Vec<u32>, Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
-    let rows = within(DB::STATEMENT_TIMEOUT, DB::crashes(transaction.connection(), consumer, messages)).await;
-    let rows: HashMap<_, _> = rows.map_err(uncounted)?.into_iter().collect();
+    let rows: Vec<(i64, i32)> = sql("
+        SELECT message, crashes FROM handstamp.crashes
+        WHERE consumer = $1 AND message {in $2}")
+    .bind(consumer.0)
+    .bind_list(messages)
+    .fetch_all(transaction.connection())
+    .timed::<DB>("counting crashes")
+    .await?;
+    let rows: HashMap<_, _> = rows.into_iter().collect();
     transaction.commit().await?;
     Ok(messages.iter().map(|message| rows.get(message).map_or(0, |crashes| crashes.unsigned_abs())).collect())
 }
@@ -270,85 +313,25 @@ pub async fn set_crashes<DB: Store>(
 ) -> Result<(), Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    match crashes.cast_signed() {
-        0 => within(DB::STATEMENT_TIMEOUT, DB::clear_crashes(connection, consumer, messages)).await,
-        count => within(DB::STATEMENT_TIMEOUT, DB::set_crashes(connection, consumer, messages, count)).await,
-    }
-    .map_err(uncounted)?;
+    let statement = match crashes.cast_signed() {
+        0 => sql("
+            DELETE FROM handstamp.crashes
+            WHERE consumer = $1 AND message {in $2}")
+        .bind(consumer.0)
+        .bind_list(messages),
+        crashes => sql("
+            INSERT INTO handstamp.crashes (consumer, message, crashes, marked_at)
+            SELECT DISTINCT $1, value, $3, now() FROM unnest($2::int8[]) AS value ORDER BY value
+            ON CONFLICT (consumer, message) DO UPDATE SET crashes = $3, marked_at = now()")
+        .sqlite(
+            "INSERT INTO handstamp.crashes (consumer, message, crashes, marked_at)
+             SELECT DISTINCT $1, value, $3, unixepoch() FROM json_each($2) WHERE true
+             ON CONFLICT (consumer, message) DO UPDATE SET crashes = $3, marked_at = unixepoch()",
+        )
+        .bind(consumer.0)
+        .bind_list(messages)
+        .bind(crashes),
+    };
+    statement.execute(transaction.connection()).timed::<DB>("counting crashes").await?;
     transaction.commit().await
-}
-
-fn uncounted(error: sqlx::Error) -> Failure {
-    Failure::environment("counting crashes", error)
-}
-
-/// The SQL for queues.
-pub trait QueueStore: Database {
-    fn queues(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-    ) -> impl Future<Output = sqlx::Result<Vec<QueueRow>>> + Send;
-
-    /// Inserts or updates a queue, and returns its `active_at`. Keeps the values that the update lacks.
-    ///
-    /// An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
-    fn write_queue(
-        connection: &mut Self::Connection,
-        update: &QueueUpdate<'_>,
-    ) -> impl Future<Output = sqlx::Result<i32>> + Send;
-
-    /// See [`set_prefetch`].
-    fn write_prefetch(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        source: &str,
-        prefetch: i32,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Adds to a queue's count of starts, or clears it. Returns the new count.
-    fn add_starts(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        source: &str,
-        added: Option<i32>,
-    ) -> impl Future<Output = sqlx::Result<Option<i32>>> + Send;
-
-    /// Deletes a queue unless it was reported after `seen_before`. Returns whether it did.
-    fn delete_queue(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        source: &str,
-        seen_before: ProcessedAt,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Unregisters a topic of a consumer that reads queues, and its group along with the last topic. A worker without
-    /// Kafka leaves both in place, because another worker may still read the topic.
-    fn unregister_topic(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        topic: &str,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    fn crashes(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        messages: &[i64],
-    ) -> impl Future<Output = sqlx::Result<Vec<(i64, i32)>>> + Send;
-
-    fn set_crashes(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        messages: &[i64],
-        crashes: i32,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Deletes the counts of messages that have not been delivered for 30 days.
-    fn prune_crashes(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    fn clear_crashes(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        messages: &[i64],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

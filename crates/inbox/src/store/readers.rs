@@ -5,8 +5,9 @@ use sqlx::Pool;
 use super::Store;
 use super::consumers::{self, Consumer, ConsumerId, Registration, in_shell};
 use super::queues::{self, Queue, QueueReport, UNREAD_AFTER};
-use super::sweep::ProcessedAt;
-use super::transaction::{HOUSEKEEPING, Transaction, within};
+use super::sql::Timed as _;
+use super::sweep::{self, ProcessedAt};
+use super::transaction::{HOUSEKEEPING, Transaction};
 use crate::failure::{Failure, FailureKind};
 
 /// Refuses a handler that uses the name of another, which reads none of the same queues or topics. A deploy may move a
@@ -57,16 +58,13 @@ pub async fn register<DB: Store>(
 ) -> Result<Vec<String>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let read = within(DB::STATEMENT_TIMEOUT, async {
-        DB::lock_consumers(connection).await?;
-        let mut readers = Vec::new();
-        for consumer in DB::consumers(connection).await? {
-            let rows = DB::queues(connection, consumer.id).await?;
-            readers.extend(rows.into_iter().map(|row| (consumer.clone(), Queue::from(row))));
-        }
-        Ok((readers, DB::now(connection).await?))
-    });
-    let (readers, now) = read.await.map_err(|error| Failure::environment("reading the queues", error))?;
+    DB::lock_consumers(connection).timed::<DB>("reading the queues").await?;
+    let mut readers = Vec::new();
+    for consumer in consumers::all::<DB>(connection).timed::<DB>("reading the queues").await? {
+        let queues = queues::read::<DB>(connection, consumer.id).await?;
+        readers.extend(queues.into_iter().map(|queue| (consumer.clone(), queue)));
+    }
+    let now = sweep::now::<DB>(connection).await?;
     let others = evaluate(&readers, now, report, keys_by_position);
     if others.is_ok() {
         queues::write::<DB>(connection, report).await?;

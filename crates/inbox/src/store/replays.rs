@@ -3,17 +3,25 @@
 //! A request is stored in the dead letter's row. A worker leases the row, runs the message through its consumer's inbox
 //! transaction, and closes the dead letter atomically in that transaction. If the worker crashes, another takes over
 //! the request.
+//!
+//! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
+//! statistics are updated, so a cached plan would scan it.
+//!
+//! Statements that schedule or stop several replays lock rows in id order. A worker closes one dead letter and then
+//! schedules the next, so another order could deadlock with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::consumers::ConsumerId;
-use super::dead_letters::{HeldState, Reason, Selection};
-use super::transaction::{HOUSEKEEPING, Transaction, acquire, within};
-use super::{Store, audit, versions};
+use super::dead_letters::{HeldState, Reason, Selection, selected};
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
+use super::{Store, audit, leases, order_keys, versions};
 use crate::failure::{Failure, FailureKind, storable};
 
 /// The outcome of a replay that called the handler.
@@ -30,8 +38,7 @@ pub const STOPPED: &str = "stopped by an operator";
 
 /// The reasons whose dead letters are closed once their key is applied. Excludes `collision`, whose key is applied from
 /// the start, and handlers that ended their transaction, whose key may be.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) const CLOSED_BY_RESENDING: [Reason; 9] = [
+const CLOSED_BY_RESENDING: [Reason; 9] = [
     Reason::Early,
     Reason::Failed,
     Reason::Rejected,
@@ -172,12 +179,16 @@ pub struct ReplayProgress {
     pub cancelled: u64,
 }
 
-/// Converts a row of `(id, consumer, order_key, reason)`.
-impl From<(i64, i16, Option<Vec<u8>>, String)> for ReplayCandidate {
-    fn from((id, consumer, order_key, reason): (i64, i16, Option<Vec<u8>>, String)) -> Self {
-        let is_blocked = HeldState::of(&reason) == HeldState::Blocked;
-        let may_be_done = may_be_done(&reason);
-        Self { id, consumer: ConsumerId(consumer), order_key, is_blocked, may_be_done }
+impl FromRow for ReplayCandidate {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let reason: String = row.get("reason")?;
+        Ok(Self {
+            id: row.get("id")?,
+            consumer: ConsumerId(row.get("consumer")?),
+            order_key: row.get("order_key")?,
+            is_blocked: HeldState::of(&reason) == HeldState::Blocked,
+            may_be_done: may_be_done(&reason),
+        })
     }
 }
 
@@ -202,19 +213,107 @@ impl FromIterator<(bool, bool, String)> for ReplayProgress {
     }
 }
 
-/// Returns the `replay_error` for dead letters queued behind one whose replay failed.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-pub(super) fn behind_failed(id: i64) -> String {
-    format!("not tried: the replay of the earlier dead letter {id} failed")
-}
-
 /// Returns the ids of the open dead letters that match a selection, in ascending order.
 ///
 /// # Errors
 /// `Environment`.
 pub async fn selected<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::selected(&mut connection, selection)).await.map_err(unread)
+    open_ids::<DB>(&mut *acquire(pool).await?, selection).await
+}
+
+async fn open_ids<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
+    sql(concat!(
+        "SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE ",
+        selected!(),
+        " AND d.closed_at IS NULL ORDER BY d.id"
+    ))
+    .bind_list(&selection.letters)
+    .bind(&selection.consumer)
+    .bind(&selection.reason)
+    .bind(&selection.topic)
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Returns the open dead letters among `letters`, and all other open ones with the same order keys.
+pub(super) async fn candidates<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<ReplayCandidate>, Failure> {
+    sql("
+        WITH asked AS (
+            SELECT id, consumer, order_key FROM handstamp.dead_letters WHERE id {in $1} AND closed_at IS NULL
+        )
+        SELECT id, consumer, order_key, reason FROM handstamp.dead_letters
+        WHERE closed_at IS NULL
+          AND (id IN (SELECT id FROM asked)
+               OR (consumer, order_key) IN (SELECT consumer, order_key FROM asked
+                                            WHERE order_key IS NOT NULL))
+        ORDER BY id")
+    .bind_list(letters)
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Makes these dead letters due for replay now.
+pub(super) async fn schedule_now<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL ORDER BY id {FOR UPDATE})")
+    .bind_list(letters)
+    .execute(connection)
+    .timed::<DB>("requesting replays")
+    .await
+    .map(drop)
+}
+
+/// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key order.
+async fn cancellable<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    sql("
+        WITH scheduled AS (
+            SELECT id, consumer, order_key FROM handstamp.dead_letters
+            WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NOT NULL
+              AND reason NOT IN ('stored', 'early')
+        )
+        SELECT id FROM scheduled
+        UNION
+        SELECT d.id FROM handstamp.dead_letters d
+        JOIN (SELECT consumer, order_key, min(id) AS id FROM scheduled GROUP BY consumer, order_key) AS head
+          ON d.consumer = head.consumer AND d.order_key = head.order_key AND d.id > head.id
+        WHERE d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
+          AND (d.replay_at IS NOT NULL OR (d.reason = 'blocked' AND d.replay_error IS DISTINCT FROM $2))")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("cancelling replays")
+    .await
+}
+
+/// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their ids.
+async fn stop<DB: Store>(connection: &mut DB::Connection, letters: &[i64]) -> Result<Vec<i64>, Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
+            retrying_since = NULL
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL AND reason <> 'early' ORDER BY id {FOR UPDATE})
+        RETURNING id")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("cancelling replays")
+    .await
 }
 
 /// Plans a replay without scheduling it.
@@ -230,8 +329,8 @@ async fn planned<DB: Store>(
     connection: &mut DB::Connection,
     selection: &Selection,
 ) -> Result<ReplayPlan, Failure> {
-    let asked = within(DB::STATEMENT_TIMEOUT, DB::selected(connection, selection)).await.map_err(unread)?;
-    let open = within(DB::STATEMENT_TIMEOUT, DB::standing(connection, &asked)).await.map_err(unread)?;
+    let asked = open_ids::<DB>(connection, selection).await?;
+    let open = candidates::<DB>(connection, &asked).await?;
     let decided = !selection.letters.is_empty() || selection.reason.is_some();
     Ok(ReplayPlan::of(&asked.into_iter().collect(), &open, decided))
 }
@@ -253,7 +352,6 @@ pub async fn request_limited<DB: Store>(
     selection: &Selection,
     limits: ReplayLimits,
 ) -> Result<ReplayPlan, Failure> {
-    let failed = |error| Failure::environment("scheduling replays", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let mut plan = planned::<DB>(connection, selection).await?;
@@ -264,18 +362,20 @@ pub async fn request_limited<DB: Store>(
     }
     let delays = (0..).map(|index| seconds(limits.delay(index)));
     let schedule: Vec<_> = plan.letters.iter().copied().zip(delays).collect();
-    within(DB::STATEMENT_TIMEOUT, DB::schedule_replays(connection, &schedule)).await.map_err(failed)?;
+    DB::schedule_replays(connection, &schedule).timed::<DB>("scheduling replays").await?;
     if !plan.over_limit.is_empty() {
         // Workers would otherwise continue past the limit with the blocked messages of the same keys.
-        let mut following = within(DB::STATEMENT_TIMEOUT, DB::cancellable(connection, &plan.letters))
-            .await
-            .map_err(failed)?;
+        let mut following = cancellable::<DB>(connection, &plan.letters).await?;
         following.retain(|id| plan.letters.binary_search(id).is_err());
-        within(DB::STATEMENT_TIMEOUT, DB::stop_replays(connection, &following)).await.map_err(failed)?;
+        stop::<DB>(connection, &following).await?;
     }
     // Selecting a whole consumer does not confirm that any external call is safe to repeat.
     if selection.is_decided() {
-        within(DB::STATEMENT_TIMEOUT, DB::note_decision(connection, &plan.letters)).await.map_err(failed)?;
+        sql("UPDATE handstamp.dead_letters SET asked_at = {clock} WHERE id {in $1}")
+            .bind_list(&plan.letters)
+            .execute(connection)
+            .timed::<DB>("scheduling replays")
+            .await?;
     }
     record::<DB>(connection, "dlq replay", selection, &plan.letters).await?;
     transaction.commit().await?;
@@ -290,15 +390,11 @@ pub async fn request_limited<DB: Store>(
 /// # Errors
 /// `Environment` or `CommitUnknown`.
 pub async fn cancel<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
-    let failed = |error| Failure::environment("cancelling replays", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let selected =
-        within(DB::STATEMENT_TIMEOUT, DB::selected(connection, selection)).await.map_err(failed)?;
-    let scheduled =
-        within(DB::STATEMENT_TIMEOUT, DB::cancellable(connection, &selected)).await.map_err(failed)?;
-    let mut cancelled =
-        within(DB::STATEMENT_TIMEOUT, DB::stop_replays(connection, &scheduled)).await.map_err(failed)?;
+    let selected = open_ids::<DB>(connection, selection).await?;
+    let scheduled = cancellable::<DB>(connection, &selected).await?;
+    let mut cancelled = stop::<DB>(connection, &scheduled).await?;
     cancelled.sort_unstable();
     if !cancelled.is_empty() {
         record::<DB>(connection, "dlq cancel", selection, &cancelled).await?;
@@ -317,17 +413,50 @@ pub async fn cancel<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result
 pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) -> Result<usize, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let applied =
-        within(DB::STATEMENT_TIMEOUT, DB::applied_since(connection, consumers)).await.map_err(unread)?;
+    let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+    // Finds dead letters that were never replayed or only retried automatically, and whose key was claimed in the last
+    // hour. Keys are retained for at least a day, so the replay still finds the key. Citus cannot join a distributed
+    // inbox with the dead letters, but it can send a materialized result to its nodes.
+    let applied: Vec<i64> = sql("
+        WITH letters AS MATERIALIZED (
+            SELECT id, consumer, event_key,
+                   date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - 3600 AS since
+            FROM handstamp.dead_letters d
+            WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL
+              AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL
+              AND d.replays = 0 ELSE d.taken = 0 END
+              AND d.reason = ANY ($2)
+              AND d.reason <> 'stored' AND d.event_key IS NOT NULL -- Selects the partial index.
+        )
+        SELECT d.id FROM letters d JOIN handstamp.inbox i
+          ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+        UNION
+        SELECT d.id FROM letters d JOIN handstamp.inbox_by_day i
+          ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+        ORDER BY id LIMIT 1000")
+    .sqlite(
+        "SELECT d.id FROM handstamp.dead_letters d
+         WHERE d.consumer {in $1} AND d.closed_at IS NULL
+           AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL
+           AND d.replays = 0 ELSE d.taken = 0 END
+           AND d.reason {in $2} AND d.reason <> 'stored' AND d.event_key IS NOT NULL
+           AND EXISTS (SELECT 1 FROM handstamp.inbox i
+                       WHERE i.consumer = d.consumer AND i.key = d.event_key
+                         AND i.at > unixepoch() - 1577836800 - 3600)
+         ORDER BY d.id LIMIT 1000",
+    )
+    .bind_list(consumers)
+    .bind_list(CLOSED_BY_RESENDING.map(Reason::as_str).as_slice())
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await?;
     if applied.is_empty() {
         transaction.commit().await?;
         return Ok(0);
     }
-    let open = within(DB::STATEMENT_TIMEOUT, DB::standing(connection, &applied)).await.map_err(unread)?;
+    let open = candidates::<DB>(connection, &applied).await?;
     let plan = ReplayPlan::of(&applied.iter().copied().collect(), &open, true);
-    within(DB::STATEMENT_TIMEOUT, DB::request_replays(connection, &plan.letters))
-        .await
-        .map_err(|error| Failure::environment("requesting replays", error))?;
+    schedule_now::<DB>(connection, &plan.letters).await?;
     transaction.commit().await?;
     Ok(applied.len())
 }
@@ -338,9 +467,17 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
 /// # Errors
 /// `Environment`.
 pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::retry_now(&mut *acquire(pool).await?, consumer))
-        .await
-        .map_err(|error| Failure::environment("rescheduling retries", error))
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE consumer = $1 AND closed_at IS NULL AND replay_at > {now} AND taken = 0
+                       AND retrying_since IS NOT NULL AND replay_error IS NOT NULL
+                     {FOR UPDATE SKIP LOCKED})")
+    .bind(consumer.0)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("rescheduling retries")
+    .await
+    .map(drop)
 }
 
 /// Schedules the retries that an older worker dropped before the end of `window`. Returns how many `failed` dead letters
@@ -354,9 +491,7 @@ pub async fn resume_retries<DB: Store>(
     window: Duration,
 ) -> Result<i64, Failure> {
     let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::resume_retries(&mut connection, consumer, seconds(window)))
-        .await
-        .map_err(|error| Failure::environment("resuming retries", error))
+    DB::resume_retries(&mut connection, consumer, seconds(window)).timed::<DB>("resuming retries").await
 }
 
 /// The order keys of a broker's ordering units sort below this, and those of message keys above it.
@@ -369,9 +504,26 @@ pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
 /// `Environment` or `CommitUnknown`.
 pub async fn release_units<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::release_units(transaction.connection(), consumer))
-        .await
-        .map_err(|error| Failure::environment("unblocking a queue", error))?;
+    let connection = transaction.connection();
+    let parked: Vec<i64> = sql("
+        SELECT id FROM handstamp.dead_letters
+        WHERE consumer = $1 AND order_key < $2 AND closed_at IS NULL AND reason <> 'stored'
+        ORDER BY order_key")
+    .bind(consumer.0)
+    .bind(UNIT_KEYS_END.as_slice())
+    .fetch_all(connection)
+    .timed::<DB>("unblocking a queue")
+    .await?;
+    for id in parked {
+        let locked = order_keys::lock::<DB>(connection, id).await?;
+        sql("UPDATE handstamp.dead_letters SET order_key = NULL WHERE id = $1")
+            .persistent(false)
+            .bind(id)
+            .execute(connection)
+            .timed::<DB>("unblocking a queue")
+            .await?;
+        order_keys::release::<DB>(connection, locked, true).await?;
+    }
     transaction.commit().await
 }
 
@@ -384,10 +536,8 @@ pub async fn release_units<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> 
 pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let selected =
-        within(DB::STATEMENT_TIMEOUT, DB::selected(connection, selection)).await.map_err(unread)?;
-    let called =
-        within(DB::STATEMENT_TIMEOUT, DB::called_now(connection, &selected)).await.map_err(unread)?;
+    let selected = open_ids::<DB>(connection, selection).await?;
+    let called = leases::first_in_progress::<DB>(connection, &selected).await?;
     if let Some(letter) = called {
         let text = format!(
             "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
@@ -402,9 +552,7 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
             dropped.push(id);
         }
     }
-    within(DB::STATEMENT_TIMEOUT, DB::drop_calls(connection, &dropped))
-        .await
-        .map_err(|error| Failure::environment("resolving the external calls of dead letters", error))?;
+    leases::drop_calls::<DB>(connection, &dropped).await?;
     record::<DB>(connection, "dlq drop", selection, &dropped).await?;
     transaction.commit().await?;
     Ok(dropped)
@@ -420,9 +568,49 @@ pub async fn close<DB: Store>(
     id: i64,
     outcome: &str,
 ) -> Result<bool, Failure> {
-    within(DB::STATEMENT_TIMEOUT, DB::close(connection, id, outcome))
+    let step = "closing a dead letter";
+    // The common case takes one statement.
+    if outcome != DROPPED && DB::delete_stored(connection, id).timed::<DB>(step).await? {
+        return Ok(true);
+    }
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    // A stored message is deleted once it is applied.
+    let deleted = sql("
+        DELETE FROM handstamp.dead_letters
+        WHERE id = $1 AND reason = 'stored' AND $2 <> 'dropped' AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(outcome)
+    .execute(connection)
+    .timed::<DB>(step)
+    .await?;
+    let closed = sql("
+        UPDATE handstamp.dead_letters SET closed_at = {now}, outcome = $2, replay_at = NULL
+        WHERE id = $1 AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(outcome)
+    .execute(connection)
+    .timed::<DB>(step)
+    .await?;
+    order_keys::release::<DB>(connection, locked, outcome != DROPPED).await?;
+    Ok(deleted + closed == 1)
+}
+
+/// Locks the rows that closing a dead letter will write. A transaction that reads from one snapshot needs this first,
+/// or any update during its handler, such as a lease renewal, would fail it.
+pub(crate) async fn lock<DB: Store>(connection: &mut DB::Connection, id: i64) -> Result<(), Failure> {
+    if DB::WRITERS == 1 {
+        return Ok(());
+    }
+    order_keys::lock::<DB>(connection, id).await?;
+    sql("SELECT 1 FROM handstamp.dead_letters WHERE id = $1 {FOR UPDATE}")
+        .persistent(false)
+        .bind(id)
+        .execute(connection)
+        .timed::<DB>("locking a dead letter")
         .await
-        .map_err(|error| Failure::environment("closing a dead letter", error))
+        .map(drop)
 }
 
 async fn record<DB: Store>(
@@ -441,9 +629,17 @@ async fn record<DB: Store>(
 /// # Errors
 /// `Environment`.
 pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<ReplayProgress, Failure> {
-    let mut connection = acquire(pool).await?;
-    let mut tally =
-        within(DB::STATEMENT_TIMEOUT, DB::tally(&mut connection, letters)).await.map_err(unread)?;
+    let rows: Vec<(bool, bool, String)> = sql("
+        SELECT closed_at IS NOT NULL, replay_at IS NOT NULL
+          AND (retrying_since IS NULL OR replay_error IS NULL),
+               coalesce(outcome, CASE WHEN replay_error = $2 THEN $2 ELSE reason END)
+        FROM handstamp.dead_letters WHERE id {in $1}")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the dead letters")
+    .await?;
+    let mut tally: ReplayProgress = rows.into_iter().collect();
     // Stored messages are deleted once applied, so count missing rows as replayed.
     let ReplayProgress { waiting, replayed, elsewhere, stale, early, closed, failed, cancelled } = tally;
     let there = waiting + replayed + elsewhere + stale + early + closed + failed + cancelled;
@@ -464,11 +660,40 @@ pub async fn failed<DB: Store>(
     error: &str,
     retry_in: Option<Duration>,
 ) -> Result<(), Failure> {
-    let failed = |error| Failure::environment("recording a failed replay", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let error = storable(error);
-    let noted = DB::replay_failed(transaction.connection(), id, reason, &error, retry_in.map(seconds));
-    within(DB::STATEMENT_TIMEOUT, noted).await.map_err(failed)?;
+    let connection = transaction.connection();
+    sql("
+        UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
+            replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
+            retrying_since = CASE WHEN $3 = 'failed' AND replay_at IS NOT NULL
+                                  THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
+            error = CASE WHEN reason IN ('early', 'blocked') THEN $2 ELSE error END,
+            reason = CASE WHEN reason IN ('early', 'blocked')
+              OR $3 IN ('unknown', 'transaction_ended_by_handler')
+                          THEN $3 ELSE reason END
+        WHERE id = $1 AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(storable(error))
+    .bind(reason.as_str())
+    .bind(retry_in.map(seconds))
+    .execute(connection)
+    .timed::<DB>("recording a failed replay")
+    .await?;
+    sql("
+        UPDATE handstamp.dead_letters AS behind
+        SET replay_at = CASE WHEN behind.retrying_since IS NOT NULL THEN behind.replay_at END,
+            replay_error = $2
+        FROM handstamp.dead_letters failed
+        WHERE failed.id = $1 AND behind.consumer = failed.consumer AND behind.order_key = failed.order_key
+          AND behind.id > $1 AND behind.closed_at IS NULL AND behind.replay_at IS NOT NULL
+          AND behind.reason <> 'stored'")
+    .persistent(false)
+    .bind(id)
+    .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
+    .execute(connection)
+    .timed::<DB>("recording a failed replay")
+    .await?;
     transaction.commit().await
 }
 
@@ -487,12 +712,25 @@ pub async fn mark_dead<DB: Store>(
     blocks: bool,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let error = storable(error);
-    let marked =
-        DB::mark_dead(transaction.connection(), id, reason, &error, attempts, retry_in.map(seconds), blocks);
-    within(DB::STATEMENT_TIMEOUT, marked)
-        .await
-        .map_err(|error| Failure::environment("parking a stored message", error))?;
+    let connection = transaction.connection();
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    sql("
+        UPDATE handstamp.dead_letters
+        SET reason = $2, error = $3, attempts = $4, parked_at = {now}, taken = 0,
+            replay_at = {now + $5::int4}, retrying_since = CASE WHEN $5 IS NOT NULL THEN {now} END,
+            order_key = CASE WHEN $6 THEN order_key END
+        WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(reason.as_str())
+    .bind(storable(error))
+    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+    .bind(retry_in.map(seconds))
+    .bind(blocks)
+    .execute(connection)
+    .timed::<DB>("parking a stored message")
+    .await?;
+    order_keys::release::<DB>(connection, locked, true).await?;
     transaction.commit().await
 }
 
@@ -508,176 +746,24 @@ pub async fn try_later<DB: Store>(
     delay: Duration,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let error = storable(error);
-    within(
-        DB::STATEMENT_TIMEOUT,
-        DB::try_later(transaction.connection(), id, attempts, &error, seconds(delay)),
-    )
-    .await
-    .map_err(|error| Failure::environment("rescheduling a stored message", error))?;
+    let connection = transaction.connection();
+    sql("
+        UPDATE handstamp.dead_letters
+        SET replay_at = {now + $2}, taken = 0, attempts = $3, error = $4
+        WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(f64::from(seconds(delay)))
+    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+    .bind(storable(error))
+    .execute(connection)
+    .timed::<DB>("rescheduling a stored message")
+    .await?;
     transaction.commit().await
 }
 
 pub(super) fn seconds(span: Duration) -> i32 {
     i32::try_from(span.as_secs()).unwrap_or(i32::MAX)
-}
-
-fn unread(error: sqlx::Error) -> Failure {
-    Failure::environment("reading the dead letters", error)
-}
-
-/// The SQL for replays.
-pub trait ReplayStore: Database {
-    /// Locks the rows that closing a dead letter will write. A transaction that reads from one snapshot needs this
-    /// first, or any update during its handler, such as a lease renewal, would fail it.
-    fn lock_for_replay(
-        _connection: &mut Self::Connection,
-        _id: i64,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
-
-    /// Returns whether a consumer has an open `early` dead letter with no replay scheduled.
-    fn has_unscheduled_early(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Returns whether ordered messages from a queue are stored without blocking their order key.
-    fn has_stored(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        source: &str,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Returns the partitions of a topic that have stored messages waiting.
-    fn stored_partitions(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        topic: &str,
-    ) -> impl Future<Output = sqlx::Result<Vec<i32>>> + Send;
-
-    /// Returns the ids of the open dead letters that match a selection, in ascending order.
-    fn selected(
-        connection: &mut Self::Connection,
-        selection: &Selection,
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
-
-    /// Returns the open dead letters among `letters`, and all other open ones with the same order keys.
-    fn standing(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<Vec<ReplayCandidate>>> + Send;
-
-    /// Returns these consumers' open dead letters that have a reason in `CLOSED_BY_RESENDING`, were never replayed or
-    /// only retried automatically, and whose key was claimed in the last hour. Keys are retained for at least a day, so the replay still finds the key.
-    fn applied_since(
-        connection: &mut Self::Connection,
-        consumers: &[ConsumerId],
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
-
-    /// Makes these dead letters due for replay now.
-    fn request_replays(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Schedules replays, given as pairs of an ID and a delay in seconds.
-    fn schedule_replays(
-        connection: &mut Self::Connection,
-        schedule: &[(i64, i32)],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key
-    /// order.
-    fn cancellable(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
-
-    /// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their
-    /// IDs.
-    fn stop_replays(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
-
-    /// See [`retry_now`].
-    fn retry_now(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// See [`resume_retries`].
-    fn resume_retries(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        window_seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<i64>> + Send;
-
-    /// Records the time at which an operator explicitly requested these replays.
-    fn note_decision(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Locks a dead letter's order key, closes the dead letter, and unblocks the key if no open one remains. Returns
-    /// whether the dead letter was open.
-    fn close(
-        connection: &mut Self::Connection,
-        id: i64,
-        outcome: &str,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Makes an open dead letter `early` at this place in its sequence, and takes it out of the order of its message
-    /// key.
-    fn mark_early(
-        connection: &mut Self::Connection,
-        id: i64,
-        place: (&[u8], i64),
-        error: &str,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns the replay progress of these dead letters.
-    fn tally(
-        connection: &mut Self::Connection,
-        letters: &[i64],
-    ) -> impl Future<Output = sqlx::Result<ReplayProgress>> + Send;
-
-    /// Records a failed replay, and unschedules the later replays with its order key.
-    fn replay_failed(
-        connection: &mut Self::Connection,
-        id: i64,
-        reason: Reason,
-        error: &str,
-        retry_in: Option<i32>,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Turns a stored message into a dead letter.
-    fn mark_dead(
-        connection: &mut Self::Connection,
-        id: i64,
-        reason: Reason,
-        error: &str,
-        attempts: u32,
-        retry_in: Option<i32>,
-        blocks: bool,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// See [`release_units`].
-    fn release_units(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Records the attempt count and error, and makes the row due in `seconds`.
-    fn try_later(
-        connection: &mut Self::Connection,
-        id: i64,
-        attempts: u32,
-        error: &str,
-        seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }
 
 #[cfg(test)]

@@ -1,17 +1,45 @@
 //! Handler results, stored for callers that resubmit a message. A result is returned only while the key that was
 //! claimed with it is retained, and never for a different payload.
 
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::Store;
 use super::consumers::ConsumerId;
+use super::sql::{Timed as _, sql};
 use super::sweep::ProcessedAt;
-use super::transaction::{acquire, within};
+use super::transaction::acquire;
 use crate::failure::Failure;
 use handstamp_flow::Fingerprint;
 
 /// The number of results deleted per statement.
 const BATCH: u32 = 10_000;
+
+/// Writes the result for a claimed key, replacing any left from a pruned claim. Returns `false` if the key is not in the
+/// inbox.
+pub(super) async fn write<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    key: &[u8],
+    result: &str,
+) -> sqlx::Result<bool> {
+    let written = sql("
+        INSERT INTO handstamp.results (at, consumer, event_key, result)
+        SELECT at, consumer, key, $3 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+        UNION ALL
+        SELECT at, consumer, key, $3 FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2
+        ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result")
+    .sqlite(
+        "INSERT INTO handstamp.results (at, consumer, event_key, result)
+         SELECT at, consumer, key, $3 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+         ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result",
+    )
+    .bind(consumer.0)
+    .bind(key)
+    .bind(result)
+    .execute(connection)
+    .await?;
+    Ok(written == 1)
+}
 
 /// Returns the stored JSON result for a key.
 ///
@@ -23,10 +51,35 @@ pub async fn read<DB: Store>(
     key: &[u8],
     fingerprint: Fingerprint,
 ) -> Result<Option<String>, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::read_result(&mut connection, consumer, key, fingerprint))
-        .await
-        .map_err(|error| Failure::environment("reading a stored result", error))
+    // Citus cannot join a distributed inbox with the other tables, so the key is looked up first.
+    sql("
+        WITH consumer AS MATERIALIZED (
+            SELECT id FROM handstamp.consumers WHERE name = $1
+        ), claimed AS MATERIALIZED (
+            SELECT at, fingerprint, canonical FROM handstamp.inbox
+            WHERE consumer = (SELECT id FROM consumer) AND key = $2
+        )
+        SELECT result FROM handstamp.results
+        WHERE consumer = (SELECT id FROM consumer) AND event_key = $2
+          AND at IN (SELECT at FROM (SELECT * FROM claimed
+                                     UNION ALL
+                                     SELECT at, fingerprint, canonical FROM handstamp.inbox_by_day
+                                     WHERE consumer = (SELECT id FROM consumer) AND key = $2) AS keys
+                     WHERE coalesce(fingerprint = $3 OR coalesce(canonical, fingerprint) = $4, true))")
+    .sqlite(
+        "SELECT r.result FROM handstamp.results r JOIN handstamp.consumers c ON c.id = r.consumer
+         WHERE c.name = $1 AND r.event_key = $2
+           AND EXISTS (SELECT 1 FROM handstamp.inbox i
+                       WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
+                         AND coalesce(i.fingerprint = $3 OR coalesce(i.canonical, i.fingerprint) = $4, 1))",
+    )
+    .bind(consumer)
+    .bind(key)
+    .bind(fingerprint.raw)
+    .bind(fingerprint.canonical)
+    .fetch_optional(&mut *acquire(pool).await?)
+    .timed::<DB>("reading a stored result")
+    .await
 }
 
 /// Deletes the results of pruned keys. Only logs a failure: a result is unreadable without its key, and the next sweep
@@ -45,41 +98,24 @@ async fn forget_before<DB: Store>(
     before: ProcessedAt,
 ) -> Result<(), Failure> {
     loop {
-        let mut connection = acquire(pool).await?;
-        let forgotten = DB::forget_results(&mut connection, consumer, before, BATCH);
-        let forgotten = within(DB::STATEMENT_TIMEOUT, forgotten)
-            .await
-            .map_err(|error| Failure::environment("pruning stored results", error))?;
+        let forgotten = sql("
+            DELETE FROM handstamp.results WHERE ctid = ANY (ARRAY(
+                    SELECT ctid FROM handstamp.results WHERE consumer = $1 AND at < $2 ORDER BY at LIMIT $3))
+                -- Checked again, for a result that was rewritten while this waited for it.
+                AND consumer = $1 AND at < $2")
+        .sqlite(
+            "DELETE FROM handstamp.results WHERE (consumer, event_key) IN (
+             SELECT consumer, event_key FROM handstamp.results WHERE consumer = $1 AND at < $2
+             ORDER BY at LIMIT $3)",
+        )
+        .bind(consumer.0)
+        .bind(before.0)
+        .bind(i64::from(BATCH))
+        .execute(&mut *acquire(pool).await?)
+        .timed::<DB>("pruning stored results")
+        .await?;
         if forgotten < u64::from(BATCH) {
             return Ok(());
         }
     }
-}
-
-/// The SQL for stored results.
-pub trait ResultStore: Database {
-    /// Writes the result for a claimed key, replacing any left from a pruned claim. Returns `false` if the key is not
-    /// in the inbox.
-    fn write_result(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        key: &[u8],
-        result: &str,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Returns a stored result, if its key is in the inbox and has no conflicting fingerprint.
-    fn read_result(
-        connection: &mut Self::Connection,
-        consumer: &str,
-        key: &[u8],
-        fingerprint: Fingerprint,
-    ) -> impl Future<Output = sqlx::Result<Option<String>>> + Send;
-
-    /// Deletes up to `limit` results of messages applied before `before`, and returns their count.
-    fn forget_results(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        before: ProcessedAt,
-        limit: u32,
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
 }

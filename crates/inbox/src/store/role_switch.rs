@@ -1,6 +1,7 @@
 //! Switches an open transaction between the worker's and the handler's role.
 
 use super::role::Role;
+use super::sql::Timed as _;
 use super::transaction::within;
 use super::{Inbox, Store};
 use crate::failure::{Condition, Failure};
@@ -8,9 +9,7 @@ use crate::failure::{Condition, Failure};
 impl<DB: Store> Inbox<DB> {
     pub(crate) async fn save_role(&mut self) -> Result<(), Failure> {
         let (connection, mark) = self.transaction().parts();
-        within(DB::STATEMENT_TIMEOUT, DB::save_role(connection, mark))
-            .await
-            .map_err(|error| Failure::environment("reading the role", error))
+        DB::save_role(connection, mark).timed::<DB>("reading the role").await
     }
 
     pub(crate) async fn use_role(&mut self, role: Role) -> Result<(), Failure> {

@@ -3,9 +3,10 @@
 use serde_json::json;
 use sqlx::Pool;
 
-use super::transaction::{HOUSEKEEPING, Transaction, within};
+use super::sql::{Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction};
 use super::versions::{self, Reached};
-use super::{Store, audit, consumers};
+use super::{Store, audit, consumers, order_keys};
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::version::Stated;
 use handstamp_flow::{OnGap, Versions};
@@ -23,13 +24,27 @@ impl Early<'_> {
     /// queued behind it.
     pub(crate) async fn defer<DB: Store>(self, pool: &Pool<DB>, versions: Versions) -> Result<(), Failure> {
         let Self { consumer, letter, place: Stated { entity, number }, error } = self;
-        let failed = |error| Failure::environment("deferring an early dead letter", error);
+
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         let consumer = consumers::find::<DB>(connection, consumer).await?.id;
         let last = versions::hold::<DB>(connection, consumer, &entity, versions.start()).await?;
-        let marked = DB::mark_early(connection, letter, (&entity, number), &error);
-        within(DB::STATEMENT_TIMEOUT, marked).await.map_err(failed)?;
+        let blocked = order_keys::lock::<DB>(connection, letter).await?;
+        sql("
+            UPDATE handstamp.dead_letters
+            SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL,
+                taken = 0,
+                retrying_since = NULL
+            WHERE id = $1 AND closed_at IS NULL")
+        .persistent(false)
+        .bind(letter)
+        .bind(&entity)
+        .bind(number)
+        .bind(&error)
+        .execute(connection)
+        .timed::<DB>("deferring an early dead letter")
+        .await?;
+        order_keys::release::<DB>(connection, blocked, true).await?;
         // Its turn may have come since the replay.
         versions::raise::<DB>(
             connection,
@@ -71,8 +86,18 @@ impl SetVersion<'_> {
         let connection = transaction.connection();
         let consumer = consumers::find::<DB>(connection, self.consumer).await?.id;
         let before = versions::hold::<DB>(connection, consumer, &entity, None).await?;
-        let open = DB::first_open_between(connection, consumer, &entity, before.unwrap_or(-1), number);
-        if let Some((letter, version)) = within(DB::STATEMENT_TIMEOUT, open).await.map_err(failed)? {
+        let open: Option<(i64, i64)> = sql("
+            SELECT id, version FROM handstamp.dead_letters
+            WHERE consumer = $1 AND entity = $2 AND version > $3 AND version <= $4 AND closed_at IS NULL
+            ORDER BY version LIMIT 1")
+        .bind(consumer.0)
+        .bind(&entity)
+        .bind(before.unwrap_or(-1))
+        .bind(number)
+        .fetch_optional(connection)
+        .timed::<DB>("setting a version")
+        .await?;
+        if let Some((letter, version)) = open {
             transaction.rollback().await.map_err(failed)?;
             let text = format!(
                 "this would skip version {version}, which is dead letter {letter}: replay or drop it first, or set a lower version"

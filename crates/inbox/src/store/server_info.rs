@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::Store;
 use crate::failure::Failure;
@@ -153,10 +153,4 @@ pub struct SqliteInfo {
 /// `Environment`.
 pub async fn server_info<DB: Store>(pool: &Pool<DB>) -> Result<ServerInfo, Failure> {
     DB::server_info(pool).await
-}
-
-/// The SQL that collects database information.
-pub trait ServerInfoStore: Database {
-    /// See [`server_info`].
-    fn server_info(pool: &Pool<Self>) -> impl Future<Output = Result<ServerInfo, Failure>> + Send;
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::claim::ClaimStore;
 use super::role::Role;
+use super::sql::Timed as _;
 use super::transaction::within;
 use super::{Inbox, Store};
 use crate::failure::{Class, Condition, Failure, FailureKind};
@@ -69,17 +70,15 @@ pub trait SharingStore: ClaimStore {
 impl<DB: Store> Inbox<DB> {
     pub(crate) async fn take_turn(&mut self) -> Result<(), Failure> {
         let consumer = self.consumer;
-        within(DB::STATEMENT_TIMEOUT, DB::take_turn(self.transaction().connection(), consumer))
+        DB::take_turn(self.transaction().connection(), consumer)
+            .timed::<DB>("waiting for the consumer's batch lock")
             .await
-            .map_err(|error| Failure::environment("waiting for the consumer's batch lock", error))
     }
 
     pub(crate) async fn enter_batch(&mut self) -> Result<BatchStart, Failure> {
         let consumer = self.consumer;
         let (connection, mark) = self.transaction().parts();
-        within(DB::STATEMENT_TIMEOUT, DB::enter_batch(connection, mark, consumer))
-            .await
-            .map_err(|error| Failure::environment("starting a batch", error))
+        DB::enter_batch(connection, mark, consumer).timed::<DB>("starting a batch").await
     }
 
     pub(crate) async fn inspect_batch(&mut self, is_last: bool) -> Result<Inspection, Failure> {
@@ -104,8 +103,6 @@ impl<DB: Store> Inbox<DB> {
 
     pub(crate) async fn lift_lock_timeout(&mut self) -> Result<(), Failure> {
         let (connection, mark) = self.transaction().parts();
-        within(DB::STATEMENT_TIMEOUT, DB::lift_lock_timeout(connection, mark))
-            .await
-            .map_err(|error| Failure::environment("removing the lock timeout", error))
+        DB::lift_lock_timeout(connection, mark).timed::<DB>("removing the lock timeout").await
     }
 }

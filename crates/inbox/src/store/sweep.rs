@@ -1,10 +1,13 @@
-//! The SQL for pruning one batch of expired keys.
+//! The clock that dates keys, and the bounds and result of pruning one batch.
 
 use std::num::NonZeroU32;
 
-use sqlx::Database;
-
+use super::Store;
 use super::consumers::ConsumerId;
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::HOUSEKEEPING;
+use crate::failure::Failure;
 
 /// The time at which a key was claimed, in seconds since 2020-01-01 00:00 UTC by the database's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -40,6 +43,44 @@ impl ProcessedAt {
     }
 }
 
+impl FromRow for ProcessedAt {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        row.at(0).map(Self)
+    }
+}
+
+/// Returns the database's current time.
+pub async fn now<DB: Store>(connection: &mut DB::Connection) -> Result<ProcessedAt, Failure> {
+    sql("SELECT floor(extract(epoch FROM now() - timestamptz '2020-01-01 00:00:00+00'))::int4")
+        .sqlite("SELECT unixepoch() - 1577836800")
+        .fetch_one(connection)
+        .timed::<DB>("reading the database's clock")
+        .await
+}
+
+/// Backdates a consumer's keys and results by `seconds`.
+pub async fn backdate<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    seconds: i32,
+) -> Result<(), Failure> {
+    let by_day = DB::BY_DAY.then_some("UPDATE handstamp.inbox_by_day SET at = at - $2 WHERE consumer = $1");
+    let updates = [
+        Some("UPDATE handstamp.inbox SET at = at - $2 WHERE consumer = $1"),
+        by_day,
+        Some("UPDATE handstamp.results SET at = at - $2 WHERE consumer = $1"),
+    ];
+    for update in updates.into_iter().flatten() {
+        sql(update)
+            .bind(consumer.0)
+            .bind(seconds)
+            .execute(connection)
+            .timed_by(HOUSEKEEPING, "backdating keys")
+            .await?;
+    }
+    Ok(())
+}
+
 /// The bounds of one sweep batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Scope {
@@ -66,38 +107,4 @@ pub struct Swept<P> {
     pub place: P,
     /// Whether the batch reached the end of the table.
     pub ended: bool,
-}
-
-/// The SQL for pruning keys.
-pub trait SweepStore: Database {
-    /// A position in the table's physical row order. The default precedes the first row.
-    type Place: Clone + Default + Send + Sync + std::fmt::Debug;
-
-    /// Returns the database's current time.
-    fn now(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<ProcessedAt>> + Send;
-
-    /// Backdates a consumer's keys and results by `seconds`.
-    fn age(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Scans a bounded range of the table after `from` and deletes the keys in scope, up to the limit.
-    ///
-    /// Visits rows in physical order, so a sweep reads the table once and two sweeps cannot deadlock. Waits for rows
-    /// that another sweep is deleting.
-    fn sweep(
-        connection: &mut Self::Connection,
-        scope: &Scope,
-        from: &Self::Place,
-    ) -> impl Future<Output = sqlx::Result<Swept<Self::Place>>> + Send;
-
-    /// Scans like [`sweep`](Self::sweep) without deleting. Reports the number of keys in scope as `deleted`, ignoring
-    /// the limit.
-    fn count(
-        connection: &mut Self::Connection,
-        scope: &Scope,
-        from: &Self::Place,
-    ) -> impl Future<Output = sqlx::Result<Swept<Self::Place>>> + Send;
 }

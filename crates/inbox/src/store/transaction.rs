@@ -1,14 +1,13 @@
-use std::io;
 use std::time::Duration;
 
 use sqlx::{Connection, Pool};
 use sqlx_core::transaction::TransactionManager;
-use tokio::time::timeout;
 
 pub use super::checkout::acquire;
 use super::claim::{Begin, Guard, Guarded};
 use super::link::Link;
 use super::locks::LockWatcher;
+pub use super::sql::within;
 use super::{Connections, Store};
 use crate::failure::{Class, Failure, FailureKind, LockConflict, outcome_is_open};
 use handstamp_core::failpoint::{self, Point};
@@ -199,12 +198,4 @@ impl<DB: Store> Transaction<DB> {
         self.home.unlink(self.connection);
         Ok(())
     }
-}
-
-/// Runs a statement with a timeout. The caller must close the connection on an error of kind `TimedOut`.
-pub async fn within<T>(limit: Duration, statement: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
-    timeout(limit, statement).await.unwrap_or_else(|_| {
-        let text = format!("the database did not respond within {limit:?}");
-        Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
-    })
 }

@@ -5,9 +5,10 @@ use std::ops::Range;
 use sqlx::Pool;
 
 use super::Store;
-use super::consumers;
 use super::progress::{self, TrackedPartition, UNKNOWN_END};
-use super::transaction::{HOUSEKEEPING, Transaction, within};
+use super::sql::{Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction};
+use super::{consumers, retention};
 use crate::failure::{Failure, FailureKind};
 use handstamp_flow::truncation::{Divergence, Hazard, Recovery};
 use handstamp_flow::{NextOffset, ProcessedOffsets};
@@ -24,20 +25,27 @@ pub async fn recover<DB: Store>(
     log: Range<i64>,
     handler: Option<Hazard>,
 ) -> Result<Recovery, Failure> {
-    let failed = |error| Failure::environment("recovering from log truncation", error);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let consumer = consumers::find::<DB>(connection, name).await?;
-    let state = within(DB::STATEMENT_TIMEOUT, async {
-        let known = DB::known_offsets(connection, consumer.id, partition).await?;
-        let rows = DB::progress(connection, consumer.id, &partition.topic).await?;
-        let pruned =
-            DB::sweep_record(connection, consumer.id).await?.and_then(|record| record.forgotten_before);
-        let dropped = DB::has_dropped_letters(connection, consumer.id, partition, log.start).await?;
-        let history = pruned.map(|_| Hazard::PrunedKeys).or(dropped.then_some(Hazard::DroppedLetters));
-        Ok((known, rows.into_iter().find(|row| row.partition == *partition), history))
-    });
-    let (Some(known), Some(row), history) = state.await.map_err(failed)? else {
+    let known = progress::lock_offsets::<DB>(connection, consumer.id, partition).await?;
+    let rows = progress::rows::<DB>(connection, consumer.id, &partition.topic).await?;
+    let pruned = retention::sweep_record::<DB>(connection, consumer.id)
+        .await?
+        .and_then(|record| record.forgotten_before);
+    let has_dropped: bool = sql(r#"
+        SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                       WHERE consumer = $1 AND topic = $2 AND partition = $3 AND "offset" >= $4
+                         AND outcome = 'dropped')"#)
+    .bind(consumer.id.0)
+    .bind(&*partition.topic)
+    .bind(partition.partition)
+    .bind(log.start)
+    .fetch_one(connection)
+    .timed::<DB>("recovering from log truncation")
+    .await?;
+    let history = pruned.map(|_| Hazard::PrunedKeys).or(has_dropped.then_some(Hazard::DroppedLetters));
+    let (Some(known), Some(row)) = (known, rows.into_iter().find(|row| row.partition == *partition)) else {
         return Err(Failure::new(FailureKind::Superseded, "the progress was reset or removed concurrently"));
     };
     let recovery = divergence.recovery(log, &known, handler, history);
@@ -54,8 +62,17 @@ pub async fn recover<DB: Store>(
         .await?;
     } else {
         let log_end = if let Divergence::At(offset) = divergence { offset } else { UNKNOWN_END };
-        let noted = DB::note_log_end(connection, consumer.id, partition, log_end);
-        within(DB::STATEMENT_TIMEOUT, noted).await.map_err(failed)?;
+        sql("
+            UPDATE handstamp.progress SET log_end = {least log_end, $5}
+            WHERE consumer = $1 AND topic = $2 AND partition = $3 AND incarnation = $4")
+        .bind(consumer.id.0)
+        .bind(&*partition.topic)
+        .bind(partition.partition)
+        .bind(partition.incarnation)
+        .bind(log_end)
+        .execute(connection)
+        .timed::<DB>("recovering from log truncation")
+        .await?;
     }
     transaction.commit().await?;
     Ok(recovery)

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sqlx::Database;
-
-use super::Store;
 use super::consumers::ConsumerId;
-use super::transaction::within;
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+
+use super::{Store, replays};
 use crate::failure::Failure;
 use handstamp_flow::{OnGap, Versions};
 
@@ -37,19 +37,18 @@ pub enum LetterState {
     Dropped,
 }
 
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-impl LetterState {
-    pub(super) fn of(dropped: bool, early: bool) -> Self {
-        match (dropped, early) {
-            (true, _) => Self::Dropped,
-            (false, true) => Self::Early,
-            (false, false) => Self::Failed,
-        }
+impl FromRow for InSequence {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let state = match (row.at::<bool>(3)?, row.at::<bool>(4)?) {
+            (true, _) => LetterState::Dropped,
+            (false, true) => LetterState::Early,
+            (false, false) => LetterState::Failed,
+        };
+        Ok(Self { letter: row.at(0)?, entity: row.at(1)?, version: row.at(2)?, state })
     }
 }
 
 /// How many versions of an entity one query reads ahead, to skip dropped ones and find the next.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(super) const AHEAD: i64 = 100;
 
 /// The maximum number of early events per consumer. More suggests that a missing version will never arrive.
@@ -60,9 +59,18 @@ pub(crate) async fn is_crowded<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<bool, Failure> {
-    let early = within(DB::STATEMENT_TIMEOUT, DB::early_letters(connection, consumer, WAITING + 1))
-        .await
-        .map_err(|error| Failure::environment("counting events that wait for earlier versions", error))?;
+    // While any dead letter is scheduled or running, the count is 0, because others may follow that one.
+    let early: i64 = sql("
+        SELECT count(*) FROM (SELECT 1 FROM handstamp.dead_letters
+        WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL
+          AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                          WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL)
+        LIMIT $2) AS early")
+    .bind(consumer.0)
+    .bind(i64::from(WAITING + 1))
+    .fetch_one(connection)
+    .timed::<DB>("counting events that wait for earlier versions")
+    .await?;
     Ok(early > i64::from(WAITING))
 }
 
@@ -74,15 +82,15 @@ pub async fn raise<DB: Store>(
     versions: Versions,
     mut reached: Reached,
 ) -> Result<(), Failure> {
-    let failed = |error| Failure::environment("writing versions", error);
     if reached.is_empty() {
         return Ok(());
     }
     if let Versions::Sequence { gaps, .. } = versions {
         let due = loop {
             let before: Vec<_> = reached.iter().map(|(entity, version)| (entity.clone(), *version)).collect();
-            let letters = DB::letters_in_sequence(connection, consumer, &before);
-            let letters = within(DB::STATEMENT_TIMEOUT, letters).await.map_err(failed)?;
+            let letters = DB::letters_in_sequence(connection, consumer, &before)
+                .timed::<DB>("writing versions")
+                .await?;
             let due = go_on(&mut reached, &letters);
             // Repeat until nothing advances, because one query reads only the start of a long run of dropped versions.
             if before.iter().all(|(entity, version)| reached.get(entity) == Some(version)) {
@@ -90,11 +98,11 @@ pub async fn raise<DB: Store>(
             }
         };
         if gaps == OnGap::Buffer && !due.is_empty() {
-            within(DB::STATEMENT_TIMEOUT, DB::request_replays(connection, &due)).await.map_err(failed)?;
+            replays::schedule_now::<DB>(connection, &due).await?;
         }
     }
     let reached: Vec<_> = reached.iter().map(|(entity, version)| (entity.as_slice(), *version)).collect();
-    within(DB::STATEMENT_TIMEOUT, DB::raise_versions(connection, consumer, &reached)).await.map_err(failed)
+    DB::raise_versions(connection, consumer, &reached).timed::<DB>("writing versions").await
 }
 
 /// Advances `reached` past dropped versions and returns the dead letters that are then due. `letters` must be sorted by
@@ -122,10 +130,14 @@ fn go_on(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
 
 /// Advances a sequence past a dropped dead letter, if its version was next.
 pub async fn pass_over<DB: Store>(connection: &mut DB::Connection, letter: i64) -> Result<(), Failure> {
-    let failed = |error| Failure::environment("skipping a dead letter's version", error);
-    let place =
-        within(DB::STATEMENT_TIMEOUT, DB::place_in_sequence(connection, letter)).await.map_err(failed)?;
+    let place: Option<(i16, Vec<u8>)> = sql("
+        SELECT consumer, entity FROM handstamp.dead_letters WHERE id = $1 AND entity IS NOT NULL")
+    .bind(letter)
+    .fetch_optional(connection)
+    .timed::<DB>("skipping a dead letter's version")
+    .await?;
     let Some((consumer, entity)) = place else { return Ok(()) };
+    let consumer = ConsumerId(consumer);
     // The entity's row has existed since the message was parked.
     let Some(last) = hold::<DB>(connection, consumer, &entity, None).await? else { return Ok(()) };
     let versions = Versions::Sequence { first: 0, gaps: OnGap::Buffer };
@@ -139,57 +151,9 @@ pub(super) async fn hold<DB: Store>(
     entity: &[u8],
     start: Option<i64>,
 ) -> Result<Option<i64>, Failure> {
-    let held = within(DB::STATEMENT_TIMEOUT, DB::hold_versions(connection, consumer, &[entity], start)).await;
-    Ok(held.map_err(|error| Failure::environment("reading versions", error))?.pop().flatten())
-}
-
-/// The SQL for entity versions.
-pub trait VersionStore: Database {
-    /// Returns the id and version of an entity's first open dead letter with a version in `after + 1..=last`.
-    fn first_open_between(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        entity: &[u8],
-        after: i64,
-        last: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<(i64, i64)>>> + Send;
-
-    /// Counts a consumer's open `early` dead letters, up to `limit`. Returns 0 while any of its dead letters is
-    /// scheduled or running, because others may follow that one.
-    fn early_letters(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        limit: u32,
-    ) -> impl Future<Output = sqlx::Result<i64>> + Send;
-
-    /// Locks entities until the transaction ends and returns their versions in argument order. New entities begin at
-    /// `start`.
-    fn hold_versions(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        entities: &[&[u8]],
-        start: Option<i64>,
-    ) -> impl Future<Output = sqlx::Result<Vec<Option<i64>>>> + Send;
-
-    /// Writes the versions of locked entities.
-    fn raise_versions(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        reached: &[(&[u8], i64)],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Returns the open and dropped dead letters for these entities' next versions, ordered by version.
-    fn letters_in_sequence(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        reached: &[(Vec<u8>, i64)],
-    ) -> impl Future<Output = sqlx::Result<Vec<InSequence>>> + Send;
-
-    /// Returns a dead letter's consumer and entity, or `None` if it is not in a sequence.
-    fn place_in_sequence(
-        connection: &mut Self::Connection,
-        letter: i64,
-    ) -> impl Future<Output = sqlx::Result<Option<(ConsumerId, Vec<u8>)>>> + Send;
+    let mut held =
+        DB::hold_versions(connection, consumer, &[entity], start).timed::<DB>("reading versions").await?;
+    Ok(held.pop().flatten())
 }
 
 #[cfg(test)]

@@ -10,9 +10,9 @@ use crate::health::{Health, Warning};
 use crate::limiter::Limiter;
 use crate::metrics::OutboxMetrics;
 use handstamp_core::error::BoxError;
+use handstamp_inbox::retention;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox::{self, Depth};
-use handstamp_inbox::store::transaction::{acquire, within};
 
 /// The age in seconds at which an unsent event is reported.
 const MAX_AGE: i64 = 60;
@@ -37,7 +37,7 @@ impl<DB: Store> MaintenanceTask for OutboxMonitor<DB> {
     const ACTIVITY: &'static str = "counting outbox events";
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        let now = within(DB::STATEMENT_TIMEOUT, DB::now(&mut *acquire(&self.pool).await?)).await?.unix();
+        let now = retention::now(&self.pool).await?.unix();
         let depths = outbox::depths(&self.pool).await?;
         let total = |count: fn(&Depth) -> i64| depths.values().map(count).sum::<i64>().min(MAX_COUNT);
         let (pending, refused) = (total(|depth| depth.events), total(|depth| depth.refused));

@@ -8,8 +8,9 @@ use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, Message, Position, apply};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{SweepLease, SweepReport, Window, declare, record};
+use handstamp_inbox::store::PostgresOnly as _;
 use handstamp_inbox::store::consumers;
-use handstamp_inbox::store::days::{Day, DayStore as _, move_keys};
+use handstamp_inbox::store::days::{Day, move_keys};
 use sqlx::{PgConnection, PgPool, Postgres};
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use handstamp_flow::queue::Scan;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::held::HeldStore as _;
+use handstamp_inbox::store::{MaintenanceStore as _, PostgresOnly as _};
 use sqlx::AssertSqlSafe;
 
 use super::{Connection, Store, execute, new_database};

@@ -1,10 +1,9 @@
-use sqlx::{PgConnection, Postgres};
+use sqlx::PgConnection;
 
-use super::dead_letters::{letter, letters};
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::DeadLetter;
-use crate::store::held::HeldStore;
+use crate::store::dead_letters::{DeadLetter, letters};
 use crate::store::schema::{query, query_as, query_scalar};
+use crate::store::sql::sql;
 use handstamp_flow::queue::{Page, Scan};
 
 /// Whether the row `d` has no open predecessor. With `=` instead of `BETWEEN`, the primary key would also satisfy the
@@ -18,95 +17,64 @@ macro_rules! is_head {
     };
 }
 
-impl HeldStore for Postgres {
-    async fn prepare_search(connection: &mut PgConnection) -> sqlx::Result<()> {
-        // The table grows from empty faster than its statistics are updated. Losing a lease in a crash is harmless.
-        let settings = query(
-            "SELECT set_config(name, 'off', true)
-             FROM unnest('{enable_seqscan,enable_bitmapscan,enable_sort,jit,synchronous_commit}'::text[]) AS name",
-        );
-        settings.execute(connection).await.map(drop)
-    }
+pub(super) async fn heads(
+    connection: &mut PgConnection,
+    consumer: ConsumerId,
+    order_keys: &[Vec<u8>],
+) -> sqlx::Result<Vec<i64>> {
+    let heads = query_scalar(
+        "SELECT head.id FROM unnest($2::bytea[]) AS k, LATERAL (
+             SELECT id FROM handstamp.dead_letters
+             WHERE consumer = $1 AND order_key BETWEEN k AND k AND closed_at IS NULL
+             ORDER BY order_key, id LIMIT 1) AS head",
+    );
+    heads.bind(consumer.0).bind(order_keys).fetch_all(connection).await
+}
 
-    async fn heads(
-        connection: &mut PgConnection,
-        consumer: ConsumerId,
-        order_keys: &[Vec<u8>],
-    ) -> sqlx::Result<Vec<i64>> {
-        let heads = query_scalar(
-            "SELECT head.id FROM unnest($2::bytea[]) AS k, LATERAL (
-                 SELECT id FROM handstamp.dead_letters
-                 WHERE consumer = $1 AND order_key BETWEEN k AND k AND closed_at IS NULL
-                 ORDER BY order_key, id LIMIT 1) AS head",
-        );
-        heads.bind(consumer.0).bind(order_keys).fetch_all(connection).await
-    }
+pub(super) async fn scan_due(
+    connection: &mut PgConnection,
+    consumer: ConsumerId,
+    scan: Scan,
+) -> sqlx::Result<Page> {
+    // Only the page's first row of a key can be its head. Each lookup skips all of the key's deleted rows for as long
+    // as an older transaction is open, so one lookup per row would be quadratic.
+    let page =
+        query_as(concat!(
+        "SELECT d.id, CASE WHEN d.order_key IS NOT NULL AND d.id > min(d.id) OVER (PARTITION BY d.order_key)
+                           THEN false ELSE ", is_head!(), " END
+         FROM (SELECT id, consumer, order_key FROM handstamp.dead_letters
+               WHERE consumer = $1 AND id > $2 AND id <= $3 AND replay_at <= now() AND closed_at IS NULL
+               ORDER BY id LIMIT $4) AS d
+         ORDER BY d.id"
+    ));
+    let limit = i64::try_from(scan.limit).unwrap_or(i64::MAX);
+    page.bind(consumer.0).bind(scan.after).bind(scan.until).bind(limit).fetch_all(connection).await
+}
 
-    async fn scan_due(connection: &mut PgConnection, consumer: ConsumerId, scan: Scan) -> sqlx::Result<Page> {
-        // Only the page's first row of a key can be its head. Each lookup skips all of the key's deleted rows for as long
-        // as an older transaction is open, so one lookup per row would be quadratic.
-        let page = query_as(concat!(
-            "SELECT d.id, CASE WHEN d.order_key IS NOT NULL AND d.id > min(d.id) OVER (PARTITION BY d.order_key)
-                               THEN false ELSE ", is_head!(), " END
-             FROM (SELECT id, consumer, order_key FROM handstamp.dead_letters
-                   WHERE consumer = $1 AND id > $2 AND id <= $3 AND replay_at <= now() AND closed_at IS NULL
-                   ORDER BY id LIMIT $4) AS d
-             ORDER BY d.id"
-        ));
-        let limit = i64::try_from(scan.limit).unwrap_or(i64::MAX);
-        page.bind(consumer.0).bind(scan.after).bind(scan.until).bind(limit).fetch_all(connection).await
-    }
+pub(super) async fn lease_held(
+    connection: &mut PgConnection,
+    ids: &[i64],
+    seconds: i32,
+) -> sqlx::Result<Vec<DeadLetter>> {
+    // `IS TRUE` hides the condition from the partial indexes, which cannot look up an id.
+    let leased = sql(concat!(
+        "WITH due AS (", letters!(),
+        "WHERE d.id = ANY ($1) AND (d.replay_at <= now() AND d.closed_at IS NULL) IS TRUE AND ", is_head!(),
+        " FOR UPDATE OF d SKIP LOCKED
+         ), leased AS (
+             UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2), taken = greatest(taken, 1)
+             WHERE id = ANY (ARRAY(SELECT id FROM due))
+         )
+         SELECT * FROM due ORDER BY id"
+    ));
+    leased.bind_list(ids).bind(f64::from(seconds)).fetch_all(connection).await
+}
 
-    async fn lease_held(
-        connection: &mut PgConnection,
-        ids: &[i64],
-        seconds: i32,
-    ) -> sqlx::Result<Vec<DeadLetter>> {
-        // `IS TRUE` hides the condition from the partial indexes, which cannot look up an id.
-        let leased = query(concat!(
-            "WITH due AS (", letters!(),
-            "WHERE d.id = ANY ($1) AND (d.replay_at <= now() AND d.closed_at IS NULL) IS TRUE AND ", is_head!(),
-            " FOR UPDATE OF d SKIP LOCKED
-             ), leased AS (
-                 UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2), taken = greatest(taken, 1)
-                 WHERE id = ANY (ARRAY(SELECT id FROM due))
-             )
-             SELECT * FROM due ORDER BY id"
-        ));
-        leased.bind(ids).bind(f64::from(seconds)).fetch_all(connection).await?.iter().map(letter).collect()
-    }
-
-    async fn renew_held(connection: &mut PgConnection, ids: &[i64], seconds: i32) -> sqlx::Result<Vec<i64>> {
-        // A renewal does not wait for the replay's own lock, which keeps other workers away as well.
-        let renewed = query_scalar(
-            "WITH renewed AS (
-                 UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2)
-                 WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
-                                       WHERE id = ANY ($1) AND replay_at IS NOT NULL AND taken > 0 FOR UPDATE SKIP LOCKED))
-             )
-             SELECT id FROM handstamp.dead_letters WHERE id = ANY ($1) AND replay_at IS NOT NULL",
-        );
-        renewed.persistent(false).bind(ids).bind(f64::from(seconds)).fetch_all(connection).await
-    }
-
-    async fn reschedule_held(
-        connection: &mut PgConnection,
-        ids: &[i64],
-        crashes: i32,
-        seconds: i32,
-    ) -> sqlx::Result<()> {
-        let update = query(
-            "UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $3), taken = $2
-             WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
-                                   WHERE id = ANY ($1) AND replay_at IS NOT NULL AND taken > 0 ORDER BY id FOR UPDATE))",
-        );
-        update
-            .persistent(false)
-            .bind(ids)
-            .bind(crashes)
-            .bind(f64::from(seconds))
-            .execute(connection)
-            .await
-            .map(drop)
-    }
+pub(super) async fn prepare_search(connection: &mut PgConnection) -> sqlx::Result<()> {
+    // The table grows from empty faster than its statistics are updated. Losing a lease in a crash is harmless.
+    let settings = query(
+        "SELECT set_config(name, 'off', true)
+         FROM unnest('{enable_seqscan,enable_bitmapscan,enable_sort,jit,synchronous_commit}'::text[]) AS name",
+    );
+    settings.execute(connection).await.map(drop)
 }

@@ -1,81 +1,42 @@
-use sqlx::{PgConnection, Postgres};
+use sqlx::PgConnection;
 
 use super::server::citus;
 use crate::store::consumers::ConsumerId;
-use crate::store::inbox_stats::{KeyCount, LetterCount, StatsStore, Waiting};
+use crate::store::inbox_stats::KeyCount;
 use crate::store::schema::{query_as, query_scalar};
 use crate::store::sweep::ProcessedAt;
 
-impl StatsStore for Postgres {
-    async fn key_counts(connection: &mut PgConnection, pages: u32) -> sqlx::Result<(bool, Vec<KeyCount>)> {
-        let shards = citus::inbox_size(connection).await?;
-        let percent: f64 = query_scalar(
-            "SELECT LEAST(100, 100 * $1::float8
-                 / GREATEST(1, (coalesce($2::int8, pg_relation_size('handstamp.inbox')) + by_day.size)
-                               / current_setting('block_size')::int8))
-             FROM (SELECT coalesce(sum(pg_relation_size(relid)), 0)::int8 AS size
-                   FROM pg_partition_tree('handstamp.inbox_by_day')) AS by_day",
-        )
-        .bind(f64::from(pages))
-        .bind(shards)
-        .fetch_one(&mut *connection)
-        .await?;
-        // `TABLESAMPLE SYSTEM` reads only the sampled pages.
-        let rows: Vec<(i16, i64, Option<i32>)> = query_as(
-            "SELECT consumer, round(count(*) * 100 / $1::float8)::int8, min(at)
-             FROM (SELECT consumer, at FROM handstamp.inbox TABLESAMPLE SYSTEM ($1::float8)
-                   UNION ALL
-                   SELECT consumer, at FROM handstamp.inbox_by_day TABLESAMPLE SYSTEM ($1::float8)) AS drawn
-             GROUP BY consumer",
-        )
-        .bind(percent)
-        .fetch_all(connection)
-        .await?;
-        let counts = rows.into_iter().map(|(consumer, keys, oldest)| KeyCount {
-            consumer: ConsumerId(consumer),
-            keys: keys.unsigned_abs(),
-            oldest: oldest.map(ProcessedAt),
-        });
-        Ok((percent >= 100.0, counts.collect()))
-    }
-
-    async fn open_letters(connection: &mut PgConnection) -> sqlx::Result<Vec<LetterCount>> {
-        let rows: Vec<(i16, String, i64, i64)> = query_as(
-            "SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL AND replay_at IS NOT NULL)
-             FROM handstamp.dead_letters WHERE closed_at IS NULL
-             GROUP BY consumer, reason",
-        )
-        .fetch_all(connection)
-        .await?;
-        let counts = rows.into_iter();
-        Ok(counts
-            .map(|(consumer, reason, open, retrying)| LetterCount {
-                consumer: ConsumerId(consumer),
-                reason,
-                open: open.unsigned_abs(),
-                retrying: retrying.unsigned_abs(),
-            })
-            .collect())
-    }
-
-    async fn stored_messages(connection: &mut PgConnection, consumer: ConsumerId) -> sqlx::Result<Waiting> {
-        let (messages, oldest) = query_as(
-            "SELECT count(*), extract(epoch FROM min(parked_at))::int8
-             FROM (SELECT parked_at FROM handstamp.dead_letters
-                   WHERE consumer = $1 AND reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL
-                   ORDER BY id LIMIT 100000) AS stored",
-        )
-        .bind(consumer.0)
-        .fetch_one(connection)
-        .await?;
-        Ok(Waiting { messages, oldest })
-    }
-
-    async fn blocked_orders(connection: &mut PgConnection) -> sqlx::Result<Vec<(ConsumerId, u64)>> {
-        let rows: Vec<(i16, i64)> =
-            query_as("SELECT consumer, count(*) FROM handstamp.blocked GROUP BY consumer")
-                .fetch_all(connection)
-                .await?;
-        Ok(rows.into_iter().map(|(consumer, count)| (ConsumerId(consumer), count.unsigned_abs())).collect())
-    }
+pub(super) async fn key_counts(
+    connection: &mut PgConnection,
+    pages: u32,
+) -> sqlx::Result<(bool, Vec<KeyCount>)> {
+    let shards = citus::inbox_size(connection).await?;
+    let percent: f64 = query_scalar(
+        "SELECT LEAST(100, 100 * $1::float8
+             / GREATEST(1, (coalesce($2::int8, pg_relation_size('handstamp.inbox')) + by_day.size)
+                           / current_setting('block_size')::int8))
+         FROM (SELECT coalesce(sum(pg_relation_size(relid)), 0)::int8 AS size
+               FROM pg_partition_tree('handstamp.inbox_by_day')) AS by_day",
+    )
+    .bind(f64::from(pages))
+    .bind(shards)
+    .fetch_one(&mut *connection)
+    .await?;
+    // `TABLESAMPLE SYSTEM` reads only the sampled pages.
+    let rows: Vec<(i16, i64, Option<i32>)> = query_as(
+        "SELECT consumer, round(count(*) * 100 / $1::float8)::int8, min(at)
+         FROM (SELECT consumer, at FROM handstamp.inbox TABLESAMPLE SYSTEM ($1::float8)
+               UNION ALL
+               SELECT consumer, at FROM handstamp.inbox_by_day TABLESAMPLE SYSTEM ($1::float8)) AS drawn
+         GROUP BY consumer",
+    )
+    .bind(percent)
+    .fetch_all(connection)
+    .await?;
+    let counts = rows.into_iter().map(|(consumer, keys, oldest)| KeyCount {
+        consumer: ConsumerId(consumer),
+        keys: keys.unsigned_abs(),
+        oldest: oldest.map(ProcessedAt),
+    });
+    Ok((percent >= 100.0, counts.collect()))
 }

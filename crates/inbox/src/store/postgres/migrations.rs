@@ -1,95 +1,52 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 
-use crate::store::migrations::{LOCK_DEADLINE, Migrated, Migration, MigrationStore, include_migrations};
-use crate::store::schema::{self, here, query, query_as, query_scalar};
+use crate::store::migrations::{LOCK_DEADLINE, Migration, include_migrations};
+use crate::store::schema::{self, here, query_scalar};
 
 /// The migration lock's key, "handstmp" in ASCII. The lock is advisory because there may be no table to lock yet.
 const LOCK: i64 = 0x6861_6e64_7374_6d70;
 
-impl MigrationStore for Postgres {
-    const MIGRATIONS: &'static [Migration] = include_migrations!("postgres");
+pub(super) const ALL: &[Migration] = include_migrations!("postgres");
 
-    const BEGIN: &'static str = "BEGIN";
+pub(super) fn text(migration: &'static Migration) -> Cow<'static, str> {
+    let text = TRANSACTION
+        .replace("{version}", &migration.version.to_string())
+        .replace("{lock}", &schema::number(LOCK).to_string())
+        .replace("{seconds}", &LOCK_DEADLINE.as_secs().to_string())
+        .replace("{tables}", &changed_tables(migration.sql).join(","))
+        .replace("{sql}", migration.sql);
+    Cow::Owned(here(&text).into_owned())
+}
 
-    fn misplaced() -> Option<String> {
-        schema::unusable()
-    }
+/// Does not wait, because behind a pooler every waiting process would take a connection from the workers.
+pub(super) async fn try_lock_migrations(connection: &mut PgConnection) -> sqlx::Result<bool> {
+    let lock = query_scalar("SELECT pg_try_advisory_xact_lock($1)");
+    lock.bind(schema::number(LOCK)).fetch_one(connection).await
+}
 
-    fn text(migration: &'static Migration) -> Cow<'static, str> {
-        let text = TRANSACTION
-            .replace("{version}", &migration.version.to_string())
-            .replace("{lock}", &schema::number(LOCK).to_string())
-            .replace("{seconds}", &LOCK_DEADLINE.as_secs().to_string())
-            .replace("{tables}", &changed_tables(migration.sql).join(","))
-            .replace("{sql}", migration.sql);
-        Cow::Owned(here(&text).into_owned())
-    }
+pub(super) async fn run(connection: &mut PgConnection, migration: &'static Migration) -> sqlx::Result<()> {
+    connection.execute(AssertSqlSafe(text(migration))).await.map(drop)
+}
 
-    async fn migrated(connection: &mut PgConnection) -> sqlx::Result<Vec<Migrated>> {
-        let exists: bool = query_scalar(
-            "SELECT EXISTS (SELECT FROM pg_catalog.pg_class c
-                            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                            WHERE n.nspname = 'handstamp' AND c.relname = 'migrations')",
-        )
-        .fetch_one(&mut *connection)
-        .await?;
-        if !exists {
-            return Ok(Vec::new());
-        }
-        let rows: Vec<(i32, Option<Vec<u8>>)> =
-            query_as("SELECT version, checksum FROM handstamp.migrations ORDER BY version")
-                .fetch_all(connection)
-                .await?;
-        Ok(rows.into_iter().map(|(version, checksum)| Migrated { version, checksum }).collect())
-    }
+pub(super) async fn missing_right(connection: &mut PgConnection) -> sqlx::Result<String> {
+    query_scalar(
+        "SELECT CASE
+             WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'handstamp')
+             THEN format('CREATE on database %I, which role %I lacks', current_database(), current_user)
+             WHEN NOT has_schema_privilege('handstamp', 'CREATE')
+             THEN format('CREATE on schema handstamp, which role %I lacks', current_user)
+             ELSE format('to own the tables in schema handstamp, which role %I does not', current_user)
+         END",
+    )
+    .fetch_one(connection)
+    .await
+}
 
-    async fn prepare(_: &mut PgConnection) -> sqlx::Result<()> {
-        Ok(())
-    }
-
-    /// Does not wait, because behind a pooler every waiting process would take a connection from the workers.
-    async fn try_lock_migrations(connection: &mut PgConnection) -> sqlx::Result<bool> {
-        let lock = query_scalar("SELECT pg_try_advisory_xact_lock($1)");
-        lock.bind(schema::number(LOCK)).fetch_one(connection).await
-    }
-
-    async fn run(connection: &mut PgConnection, migration: &'static Migration) -> sqlx::Result<()> {
-        connection.execute(AssertSqlSafe(Self::text(migration))).await.map(drop)
-    }
-
-    async fn record_checksum(
-        connection: &mut PgConnection,
-        version: i32,
-        checksum: &[u8],
-    ) -> sqlx::Result<()> {
-        query("UPDATE handstamp.migrations SET checksum = $2 WHERE version = $1")
-            .bind(version)
-            .bind(checksum)
-            .execute(connection)
-            .await?;
-        Ok(())
-    }
-
-    async fn missing_right(connection: &mut PgConnection) -> sqlx::Result<String> {
-        query_scalar(
-            "SELECT CASE
-                 WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'handstamp')
-                 THEN format('CREATE on database %I, which role %I lacks', current_database(), current_user)
-                 WHEN NOT has_schema_privilege('handstamp', 'CREATE')
-                 THEN format('CREATE on schema handstamp, which role %I lacks', current_user)
-                 ELSE format('to own the tables in schema handstamp, which role %I does not', current_user)
-             END",
-        )
-        .fetch_one(connection)
-        .await
-    }
-
-    fn grants(role: &str) -> String {
-        here(GRANTS).replace("{role}", &role.replace('"', "\"\""))
-    }
+pub(super) fn grants(role: &str) -> String {
+    here(GRANTS).replace("{role}", &role.replace('"', "\"\""))
 }
 
 /// Returns the existing tables that a migration alters, indexes or locks.

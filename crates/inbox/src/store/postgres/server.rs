@@ -1,57 +1,53 @@
 pub(super) mod citus;
 mod pooler;
 
-use sqlx::{FromRow, PgConnection, Pool, Postgres};
+use sqlx::{PgConnection, Pool, Postgres, Row as _};
 
 use self::citus::Cluster;
 use crate::failure::{Failure, FailureKind};
 use crate::store::claim::ClaimStore;
 use crate::store::schema::raw_sql;
-use crate::store::server::{CHECK_THE_ADDRESS, OLDEST, ServerStore};
+use crate::store::server::{CHECK_THE_ADDRESS, OLDEST};
 use crate::store::transaction::{acquire, within};
 
 pub(super) use pooler::look as look_for_pooler;
 
-impl ServerStore for Postgres {
-    async fn examine(pool: &Pool<Postgres>) -> Result<Vec<String>, Failure> {
-        let mut connection = acquire(pool).await?;
-        let settings = within(Postgres::STATEMENT_TIMEOUT, settings(&mut connection));
-        let (version, encoding, fsync, recovering) =
-            settings.await.map_err(|error| Failure::environment("reading the server's settings", error))?;
-        drop(connection);
-        let refuse = |text: String| Err(Failure::new(FailureKind::Configuration, text));
-        if version < OLDEST {
-            let major = version / 10_000;
-            return refuse(format!("the server is PostgreSQL {major}; handstamp needs 15 or newer"));
-        }
-        if encoding != "UTF8" {
-            let text = "handstamp needs a database created with ENCODING 'UTF8'";
-            return refuse(format!("the database encoding is {encoding}; {text}"));
-        }
-        if recovering {
-            let text =
-                "the server is a read-only standby: connect to the primary, or restart after a promotion";
-            return Err(Failure::new(FailureKind::Environment, text));
-        }
-        // The pooler probe needs two connections.
-        if pool.options().get_max_connections() > 1
-            && let Some(refusal) = pooler::refusal(&pooler::look(pool).await?)
-        {
-            return Err(refusal);
-        }
-        examine_citus(pool, false).await?;
-        let warning =
-            "fsync is off: a crash of the database host can lose committed transactions; turn it on";
-        Ok(if fsync { Vec::new() } else { vec![warning.to_owned()] })
+pub(super) async fn examine(pool: &Pool<Postgres>) -> Result<Vec<String>, Failure> {
+    let mut connection = acquire(pool).await?;
+    let settings = within(Postgres::STATEMENT_TIMEOUT, settings(&mut connection));
+    let Settings { version, encoding, fsync, recovering } =
+        settings.await.map_err(|error| Failure::environment("reading the server's settings", error))?;
+    drop(connection);
+    let refuse = |text: String| Err(Failure::new(FailureKind::Configuration, text));
+    if version < OLDEST {
+        let major = version / 10_000;
+        return refuse(format!("the server is PostgreSQL {major}; handstamp needs 15 or newer"));
     }
+    if encoding != "UTF8" {
+        let text = "handstamp needs a database created with ENCODING 'UTF8'";
+        return refuse(format!("the database encoding is {encoding}; {text}"));
+    }
+    if recovering {
+        let text = "the server is a read-only standby: connect to the primary, or restart after a promotion";
+        return Err(Failure::new(FailureKind::Environment, text));
+    }
+    // The pooler probe needs two connections.
+    if pool.options().get_max_connections() > 1
+        && let Some(refusal) = pooler::refusal(&pooler::look(pool).await?)
+    {
+        return Err(refusal);
+    }
+    examine_citus(pool, false).await?;
+    let warning = "fsync is off: a crash of the database host can lose committed transactions; turn it on";
+    Ok(if fsync { Vec::new() } else { vec![warning.to_owned()] })
+}
 
-    async fn examine_for_days(pool: &Pool<Postgres>) -> Result<(), Failure> {
-        examine_citus(pool, true).await
-    }
+pub(super) fn advice(refused: &sqlx::Error) -> &'static str {
+    pooler::advice(refused).or_else(|| security_advice(refused)).unwrap_or(CHECK_THE_ADDRESS)
+}
 
-    fn advice(refused: &sqlx::Error) -> &'static str {
-        pooler::advice(refused).or_else(|| security_advice(refused)).unwrap_or(CHECK_THE_ADDRESS)
-    }
+pub(super) async fn examine_for_days(pool: &Pool<Postgres>) -> Result<(), Failure> {
+    examine_citus(pool, true).await
 }
 
 async fn examine_citus(pool: &Pool<Postgres>, by_day: bool) -> Result<(), Failure> {
@@ -84,14 +80,26 @@ fn security_advice(error: &sqlx::Error) -> Option<&'static str> {
     }
 }
 
+struct Settings {
+    version: i32,
+    encoding: String,
+    fsync: bool,
+    recovering: bool,
+}
+
 /// Reads the server's settings without a prepared statement. A pooler that does not support them then fails in the
 /// probe, which names the cause.
-async fn settings(connection: &mut PgConnection) -> sqlx::Result<(i32, String, bool, bool)> {
+async fn settings(connection: &mut PgConnection) -> sqlx::Result<Settings> {
     let row = raw_sql(
         "SELECT current_setting('server_version_num')::int4, current_setting('server_encoding'),
                 current_setting('fsync')::bool, pg_is_in_recovery()",
     )
     .fetch_one(connection)
     .await?;
-    <_>::from_row(&row)
+    Ok(Settings {
+        version: row.try_get(0)?,
+        encoding: row.try_get(1)?,
+        fsync: row.try_get(2)?,
+        recovering: row.try_get(3)?,
+    })
 }

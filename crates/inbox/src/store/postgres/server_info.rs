@@ -1,14 +1,16 @@
-use sqlx::{PgConnection, Pool, Postgres};
+use sqlx::postgres::PgRow;
+use sqlx::{FromRow, PgConnection, Pool, Postgres, Row as _};
 
+use super::migrations::grants;
 use super::server::citus::Cluster;
 use super::server::look_for_pooler;
 use crate::failure::Failure;
+use crate::store::dialect::MaintenanceStore as _;
 use crate::store::layout::BY_DAY;
-use crate::store::migrations::MigrationStore;
+use crate::store::migrations::migrated;
 use crate::store::schema::{here, query_as, query_scalar};
 use crate::store::server_info::{
-    ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, ServerInfoStore, Setting,
-    TableFacts,
+    ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting, TableFacts,
 };
 use crate::store::transaction::{HOUSEKEEPING, acquire, within};
 
@@ -27,30 +29,54 @@ const SETTINGS: [&str; 12] = [
     "zero_damaged_pages",
 ];
 
-impl ServerInfoStore for Postgres {
-    async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
-        let mut connection = acquire(pool).await?;
-        let facts = within(HOUSEKEEPING, read(&mut connection));
-        let mut facts =
-            facts.await.map_err(|error| Failure::environment("reading server information", error))?;
-        drop(connection);
-        // The probe opens a read-write transaction, which a standby rejects.
-        if !facts.recovering {
-            facts.pooling = look_for_pooler(pool).await?;
-        }
-        Ok(ServerInfo::Postgres(Box::new(facts)))
+/// The server, and who is connected to it.
+struct Session {
+    version: i32,
+    encoding: String,
+    recovering: bool,
+    role: String,
+    superuser: bool,
+    database: String,
+}
+
+impl FromRow<'_, PgRow> for Session {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            version: row.try_get(0)?,
+            encoding: row.try_get(1)?,
+            recovering: row.try_get(2)?,
+            role: row.try_get(3)?,
+            superuser: row.try_get(4)?,
+            database: row.try_get(5)?,
+        })
     }
 }
 
+impl FromRow<'_, PgRow> for TableFacts {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            name: row.try_get(0)?,
+            unlogged: row.try_get(1)?,
+            row_security: row.try_get(2)?,
+            autovacuum_off: row.try_get(3)?,
+        })
+    }
+}
+
+pub(super) async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
+    let mut connection = acquire(pool).await?;
+    let facts = within(HOUSEKEEPING, read(&mut connection));
+    let mut facts = facts.await.map_err(|error| Failure::environment("reading server information", error))?;
+    drop(connection);
+    // The probe opens a read-write transaction, which a standby rejects.
+    if !facts.recovering {
+        facts.pooling = look_for_pooler(pool).await?;
+    }
+    Ok(ServerInfo::Postgres(Box::new(facts)))
+}
+
 async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
-    let (version, encoding, recovering, role, superuser, database): (
-        i32,
-        String,
-        bool,
-        String,
-        bool,
-        String,
-    ) = query_as(
+    let Session { version, encoding, recovering, role, superuser, database } = query_as(
         "SELECT current_setting('server_version_num')::int4, current_setting('server_encoding'),
                     pg_is_in_recovery(), current_user::text, rolsuper, current_database()::text
              FROM pg_catalog.pg_roles WHERE rolname = current_user",
@@ -66,13 +92,7 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
     let settings = settings.into_iter().map(|(name, value, source)| Setting { name, value, source });
     let rooms: Vec<(String, i64, i64)> = query_as(ROOMS).fetch_all(&mut *connection).await?;
     let rooms = rooms.into_iter().map(|(whose, limit, used)| ConnectionLimit { whose, limit, used });
-    let tables: Vec<(String, bool, bool, bool)> = query_as(TABLES).fetch_all(&mut *connection).await?;
-    let tables = tables.into_iter().map(|(name, unlogged, row_security, autovacuum_off)| TableFacts {
-        name,
-        unlogged,
-        row_security,
-        autovacuum_off,
-    });
+    let tables = query_as(TABLES).fetch_all(&mut *connection).await?;
     let missing_rights = missing_rights(connection).await?;
     let schema = schema(connection, &missing_rights).await?;
     let citus = match Cluster::detect(connection).await? {
@@ -92,7 +112,7 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
         settings: settings.collect(),
         rooms: rooms.collect(),
         schema,
-        tables: tables.collect(),
+        tables,
         missing_rights,
         asynchronous_standbys: query_scalar(ASYNCHRONOUS_STANDBYS).fetch_all(&mut *connection).await?,
         daily_table_publications: query_scalar(DAILY_TABLE_PUBLICATIONS).fetch_all(connection).await?,
@@ -155,7 +175,7 @@ ORDER BY 1";
 
 /// Returns the required privileges that the role lacks. Ignores objects that do not exist.
 async fn missing_rights(connection: &mut PgConnection) -> sqlx::Result<Vec<Privilege>> {
-    let needed = rights(&Postgres::grants("services"));
+    let needed = rights(&grants("services"));
     let missing: Vec<(String, String)> = query_as(
         "SELECT needed.privilege, needed.object
          FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS needed (privilege, object, place)
@@ -201,7 +221,7 @@ async fn schema(connection: &mut PgConnection, missing: &[Privilege]) -> sqlx::R
     let hidden = missing.iter().any(|right| {
         ["SCHEMA handstamp", "handstamp.migrations"].map(here).contains(&right.object.as_str().into())
     });
-    let have = if hidden { None } else { Some(Postgres::migrated(connection).await?) };
+    let have = if hidden { None } else { Some(migrated::<Postgres>(connection).await?) };
     let have =
         have.map(|migrated| migrated.iter().map(|migration| migration.version).max().unwrap_or_default());
     let need = Postgres::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or_default();
@@ -215,7 +235,7 @@ mod tests {
     /// The parser would silently skip a GRANT with different syntax.
     #[test]
     fn every_right_of_the_grants_is_looked_for() {
-        let grants = Postgres::grants("app");
+        let grants = grants("app");
         let rights = rights(&grants);
         let found = |privilege: &str, object: &str| {
             rights.iter().any(|right| right.privilege == privilege && right.object == object)

@@ -1,10 +1,11 @@
 use std::fmt;
 
-use sqlx::{PgConnection, Postgres};
+use sqlx::postgres::PgRow;
+use sqlx::{FromRow, PgConnection, Row as _};
 
 use self::shards::Shards;
-use crate::store::schema::{query_as, query_scalar};
-use crate::store::sweep::{ProcessedAt, Scope, SweepStore, Swept};
+use crate::store::schema::query_as;
+use crate::store::sweep::{ProcessedAt, Scope, Swept};
 
 /// The maximum number of 8 KiB pages that a batch scans, about 65,000 keys. It bounds a batch that finds nothing to
 /// delete.
@@ -39,93 +40,106 @@ struct Tid {
     offset: u16,
 }
 
-impl SweepStore for Postgres {
-    type Place = Place;
+/// The result of [`SWEEP`].
+struct Deleted {
+    deleted: i64,
+    youngest: Option<i32>,
+    oldest: Option<i32>,
+    cut: Option<String>,
+    blocks: i64,
+}
 
-    async fn now(connection: &mut PgConnection) -> sqlx::Result<ProcessedAt> {
-        query_scalar("SELECT floor(extract(epoch FROM now() - timestamptz '2020-01-01 00:00:00+00'))::int4")
-            .fetch_one(connection)
-            .await
-            .map(ProcessedAt)
-    }
-
-    async fn age(
-        connection: &mut PgConnection,
-        consumer: crate::store::consumers::ConsumerId,
-        seconds: i32,
-    ) -> sqlx::Result<()> {
-        for sql in [
-            "UPDATE handstamp.inbox SET at = at - $2 WHERE consumer = $1",
-            "UPDATE handstamp.inbox_by_day SET at = at - $2 WHERE consumer = $1",
-            "UPDATE handstamp.results SET at = at - $2 WHERE consumer = $1",
-        ] {
-            crate::store::schema::query(sql).bind(consumer.0).bind(seconds).execute(&mut *connection).await?;
-        }
-        Ok(())
-    }
-
-    async fn sweep(
-        connection: &mut PgConnection,
-        scope: &Scope,
-        place: &Place,
-    ) -> sqlx::Result<Swept<Place>> {
-        let from = place.tid;
-        if let Some(shards) = Shards::at(connection, place).await? {
-            return shards.sweep(connection, scope, from).await;
-        }
-        let stretch = (STRETCH / scope.part).max(1);
-        let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
-        let (deleted, youngest, oldest, cut, blocks): (i64, Option<i32>, Option<i32>, Option<String>, i64) =
-            query_as(SWEEP)
-                .bind(scope.consumer.0)
-                .bind(scope.horizon.0)
-                .bind(from.to_string())
-                .bind(end.to_string())
-                .bind(i64::from(scope.limit.get()))
-                .fetch_one(connection)
-                .await?;
-        let cut = cut.as_deref().map(Tid::parse).transpose()?;
-        Ok(Swept {
-            deleted: deleted.unsigned_abs(),
-            youngest: youngest.map(ProcessedAt),
-            oldest: oldest.map(ProcessedAt),
-            place: Place { tid: cut.unwrap_or(end), shards: None },
-            ended: cut.is_none() && blocks <= i64::from(end.block),
+impl FromRow<'_, PgRow> for Deleted {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            deleted: row.try_get(0)?,
+            youngest: row.try_get(1)?,
+            oldest: row.try_get(2)?,
+            cut: row.try_get(3)?,
+            blocks: row.try_get(4)?,
         })
     }
+}
 
-    async fn count(
-        connection: &mut PgConnection,
-        scope: &Scope,
-        place: &Place,
-    ) -> sqlx::Result<Swept<Place>> {
-        let from = place.tid;
-        if let Some(shards) = Shards::at(connection, place).await? {
-            return shards.scan(connection, scope, from).await.map(|(swept, _)| swept);
-        }
-        let end = Tid { block: from.block.saturating_add(STRETCH), offset: 0 };
-        let (count, youngest, oldest, blocks): (i64, Option<i32>, Option<i32>, i64) = query_as(concat!(
-            "SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= $2),
-                    pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8
-             FROM (SELECT at, at < $2 AND NOT ",
-            asked_for!("inbox"),
-            " AS goes FROM handstamp.inbox
-                   WHERE consumer + 0 = $1 AND ctid > $3::text::tid AND ctid < $4::text::tid) AS walked"
-        ))
+/// The expired keys in a range.
+struct Counted {
+    count: i64,
+    youngest: Option<i32>,
+    oldest: Option<i32>,
+    blocks: i64,
+}
+
+impl FromRow<'_, PgRow> for Counted {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            count: row.try_get(0)?,
+            youngest: row.try_get(1)?,
+            oldest: row.try_get(2)?,
+            blocks: row.try_get(3)?,
+        })
+    }
+}
+
+pub(super) async fn sweep(
+    connection: &mut PgConnection,
+    scope: &Scope,
+    place: &Place,
+) -> sqlx::Result<Swept<Place>> {
+    let from = place.tid;
+    if let Some(shards) = Shards::at(connection, place).await? {
+        return shards.sweep(connection, scope, from).await;
+    }
+    let stretch = (STRETCH / scope.part).max(1);
+    let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
+    let Deleted { deleted, youngest, oldest, cut, blocks } = query_as(SWEEP)
         .bind(scope.consumer.0)
         .bind(scope.horizon.0)
         .bind(from.to_string())
         .bind(end.to_string())
+        .bind(i64::from(scope.limit.get()))
         .fetch_one(connection)
         .await?;
-        Ok(Swept {
-            deleted: count.unsigned_abs(),
-            youngest: youngest.map(ProcessedAt),
-            oldest: oldest.map(ProcessedAt),
-            place: Place { tid: end, shards: None },
-            ended: blocks <= i64::from(end.block),
-        })
+    let cut = cut.as_deref().map(Tid::parse).transpose()?;
+    Ok(Swept {
+        deleted: deleted.unsigned_abs(),
+        youngest: youngest.map(ProcessedAt),
+        oldest: oldest.map(ProcessedAt),
+        place: Place { tid: cut.unwrap_or(end), shards: None },
+        ended: cut.is_none() && blocks <= i64::from(end.block),
+    })
+}
+
+pub(super) async fn count(
+    connection: &mut PgConnection,
+    scope: &Scope,
+    place: &Place,
+) -> sqlx::Result<Swept<Place>> {
+    let from = place.tid;
+    if let Some(shards) = Shards::at(connection, place).await? {
+        return shards.scan(connection, scope, from).await.map(|(swept, _)| swept);
     }
+    let end = Tid { block: from.block.saturating_add(STRETCH), offset: 0 };
+    let Counted { count, youngest, oldest, blocks } = query_as(concat!(
+        "SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= $2),
+                pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8
+         FROM (SELECT at, at < $2 AND NOT ",
+        asked_for!("inbox"),
+        " AS goes FROM handstamp.inbox
+               WHERE consumer + 0 = $1 AND ctid > $3::text::tid AND ctid < $4::text::tid) AS walked"
+    ))
+    .bind(scope.consumer.0)
+    .bind(scope.horizon.0)
+    .bind(from.to_string())
+    .bind(end.to_string())
+    .fetch_one(connection)
+    .await?;
+    Ok(Swept {
+        deleted: count.unsigned_abs(),
+        youngest: youngest.map(ProcessedAt),
+        oldest: oldest.map(ProcessedAt),
+        place: Place { tid: end, shards: None },
+        ended: blocks <= i64::from(end.block),
+    })
 }
 
 impl Tid {

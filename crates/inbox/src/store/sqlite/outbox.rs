@@ -1,25 +1,15 @@
-use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use serde_json::Value;
-use sqlx::query::QueryAs;
-use sqlx::sqlite::{SqliteArguments, SqliteRow};
-use sqlx::{FromRow, Sqlite, SqliteConnection};
+use sqlx::query::Query;
+use sqlx::sqlite::SqliteArguments;
+use sqlx::{Sqlite, SqliteConnection};
 
-use super::dead_letters::json;
-use crate::store::consumers::ConsumerId;
-use crate::store::outbox::{
-    Depth, DepthRow, KAFKA, NewEvent, OutboxStore, RefusedEvent, Round, WaitingEvent,
-};
-use handstamp_core::message::Headers;
+use crate::store::outbox::{KAFKA, RefusedEvent, Round, WaitingEvent};
+use crate::store::sql::{FromRow as _, Row, sql};
 
-/// Relays lease a whole destination, so there is one shard.
-const SHARD: i16 = 0;
 const MAX_EVENTS: u16 = 1_000;
 /// The payload bytes after which a round ends.
 const MAX_BYTES: usize = 8 << 20;
-
-type Row = (i64, String, String, Option<Vec<u8>>, Option<Vec<u8>>, Vec<u8>);
-type RoundQuery<'q, O> = QueryAs<'q, Sqlite, O, SqliteArguments>;
 
 /// Selects the events `e` of a round in write order. `?1` is the destination, `?2`, `?3` and `?4` are the round's
 /// `topics`, `is_isolated` and `retries`, and `?5` is the limit.
@@ -47,137 +37,75 @@ macro_rules! select_round {
     };
 }
 
-fn bind_round<'q, O>(sql: &'static str, destination: &'q str, round: &Round, limit: u16) -> RoundQuery<'q, O>
-where
-    O: for<'r> FromRow<'r, SqliteRow>,
-{
+fn bind_round(
+    text: &'static str,
+    destination: &str,
+    round: &Round,
+    limit: u16,
+) -> Query<'static, Sqlite, SqliteArguments> {
     let topics = Value::from(round.topics.as_slice()).to_string();
-    sqlx::query_as(sql).bind(destination).bind(topics).bind(round.is_isolated).bind(round.retries).bind(limit)
+    sqlx::query(text).bind(destination).bind(topics).bind(round.is_isolated).bind(round.retries).bind(limit)
 }
 
-impl OutboxStore for Sqlite {
-    async fn write_event(
-        connection: &mut SqliteConnection,
-        consumer: ConsumerId,
-        destination: &str,
-        event: &NewEvent,
-    ) -> sqlx::Result<()> {
-        let insert = match destination {
-            KAFKA => sqlx::query(
-                "INSERT INTO handstamp_outbox (consumer, event_id, topic, message_key, payload, headers)
-                 VALUES (?, ?, ?, ?, ?, ?)",
-            ),
-            sink => sqlx::query(
-                "INSERT INTO handstamp_sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
-                 VALUES (?, ?, ?, ?, ?, ?, ?)",
-            ).bind(sink),
-        };
-        insert
-            .bind(consumer.0)
-            .bind(&event.event_id)
-            .bind(&event.topic)
-            .bind(&event.key)
-            .bind(&event.payload)
-            .bind(event.headers.as_encoded())
-            .execute(connection)
-            .await?;
-        Ok(())
-    }
+pub(super) async fn has_events(
+    connection: &mut SqliteConnection,
+    destination: &str,
+    round: &Round,
+) -> sqlx::Result<bool> {
+    let first = bind_round(select_round!(destination, "e.id"), destination, round, 1);
+    Ok(first.fetch_optional(connection).await?.is_some())
+}
 
-    async fn has_events(
-        connection: &mut SqliteConnection,
-        destination: &str,
-        round: &Round,
-    ) -> sqlx::Result<bool> {
-        let first = bind_round::<(i64,)>(select_round!(destination, "e.id"), destination, round, 1);
-        Ok(first.fetch_optional(connection).await?.is_some())
-    }
+pub(super) async fn waiting_events(
+    connection: &mut SqliteConnection,
+    destination: &str,
 
-    async fn hold_shards(_: &mut SqliteConnection, _: &str, _: &Round) -> sqlx::Result<Option<Vec<i16>>> {
-        Ok(None)
+    round: &Round,
+) -> sqlx::Result<Vec<WaitingEvent>> {
+    // Relays lease a whole destination, so there is one shard.
+    let text =
+        select_round!(destination, "0, e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers");
+    let mut rows = bind_round(text, destination, round, round.size.min(MAX_EVENTS)).fetch(connection);
+    let (mut events, mut bytes) = (Vec::new(), 0);
+    while bytes < MAX_BYTES
+        && let Some(row) = rows.try_next().await?
+    {
+        let waiting = WaitingEvent::from_row(&Row::<Sqlite>::new(row))?;
+        bytes += waiting.event.payload.as_ref().map_or(0, Vec::len);
+        events.push(waiting);
     }
+    Ok(events)
+}
 
-    async fn waiting_events(
-        connection: &mut SqliteConnection,
-        destination: &str,
-        _: &[i16],
-        round: &Round,
-    ) -> sqlx::Result<Vec<WaitingEvent>> {
-        let sql =
-            select_round!(destination, "e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers");
-        let mut rows =
-            bind_round::<Row>(sql, destination, round, round.size.min(MAX_EVENTS)).fetch(connection);
-        let (mut events, mut bytes) = (Vec::new(), 0);
-        while bytes < MAX_BYTES
-            && let Some((id, event_id, topic, key, payload, headers)) = rows.try_next().await?
-        {
-            bytes += payload.as_ref().map_or(0, Vec::len);
-            let headers = Headers::from_encoded(Bytes::from(headers));
-            events.push(WaitingEvent {
-                id,
-                shard: SHARD,
-                event: NewEvent { event_id, topic, key, payload, headers },
-            });
+pub(super) async fn forget_events(
+    connection: &mut SqliteConnection,
+    destination: &str,
+    events: &[(i16, i64)],
+) -> sqlx::Result<()> {
+    let delete = match destination {
+        KAFKA => "DELETE FROM handstamp.outbox WHERE id {in $1}",
+        _ => "DELETE FROM handstamp.sink_outbox WHERE id {in $1}",
+    };
+    let ids: Vec<_> = events.iter().map(|&(_, id)| id).collect();
+    sql(delete).bind_list(ids).execute(connection).await.map(drop)
+}
+
+pub(super) async fn put_off_events(
+    connection: &mut SqliteConnection,
+    destination: &str,
+    events: &[RefusedEvent],
+) -> sqlx::Result<()> {
+    let update = match destination {
+        KAFKA => {
+            "UPDATE handstamp_outbox AS o SET error = value ->> 1, retry_at = unixepoch() + (value ->> 2)
+             FROM json_each(?) WHERE o.id = value ->> 0"
         }
-        Ok(events)
-    }
-
-    async fn forget_events(
-        connection: &mut SqliteConnection,
-        destination: &str,
-        events: &[(i16, i64)],
-    ) -> sqlx::Result<()> {
-        let delete = match destination {
-            KAFKA => "DELETE FROM handstamp_outbox WHERE id IN (SELECT value FROM json_each(?))",
-            _ => "DELETE FROM handstamp_sink_outbox WHERE id IN (SELECT value FROM json_each(?))",
-        };
-        sqlx::query(delete).bind(json(events.iter().map(|&(_, id)| id))).execute(connection).await.map(drop)
-    }
-
-    async fn put_off_events(
-        connection: &mut SqliteConnection,
-        destination: &str,
-        events: &[RefusedEvent],
-    ) -> sqlx::Result<()> {
-        let update = match destination {
-            KAFKA => {
-                "UPDATE handstamp_outbox AS o SET error = value ->> 1, retry_at = unixepoch() + (value ->> 2)
-                 FROM json_each(?) WHERE o.id = value ->> 0"
-            }
-            _ => {
-                "UPDATE handstamp_sink_outbox AS o SET error = value ->> 1, retry_at = unixepoch() + (value ->> 2)
-                 FROM json_each(?) WHERE o.id = value ->> 0"
-            }
-        };
-        let events: Value =
-            events.iter().map(|event| serde_json::json!([event.id, event.error, event.again_in])).collect();
-        sqlx::query(update).bind(events.to_string()).execute(connection).await.map(drop)
-    }
-
-    async fn outbox_depth(connection: &mut SqliteConnection) -> sqlx::Result<Depth> {
-        let (events, refused, oldest): (i64, i64, Option<i64>) = sqlx::query_as(
-            "SELECT (SELECT count(*) FROM (SELECT 1 FROM handstamp_outbox LIMIT 100000)),
-                    (SELECT count(retry_at) FROM (SELECT retry_at FROM handstamp_outbox ORDER BY id LIMIT 100000)),
-                    (SELECT written_at FROM handstamp_outbox ORDER BY id LIMIT 1)",
-        )
-        .fetch_one(connection)
-        .await?;
-        Ok(Depth { events, refused, oldest })
-    }
-
-    async fn sink_depths(connection: &mut SqliteConnection) -> sqlx::Result<Vec<DepthRow>> {
-        // The recursion finds the destinations without scanning their backlogs.
-        sqlx::query_as(
-            "WITH RECURSIVE sinks (name) AS (
-                 SELECT min(destination) FROM handstamp_sink_outbox
-                 UNION ALL
-                 SELECT (SELECT min(destination) FROM handstamp_sink_outbox WHERE destination > name)
-                 FROM sinks WHERE name IS NOT NULL
-             )
-             SELECT name, count(*), count(retry_at), min(written_at)
-             FROM sinks CROSS JOIN handstamp_sink_outbox
-             WHERE id IN (SELECT id FROM handstamp_sink_outbox WHERE destination = name ORDER BY id LIMIT 100000)
-             GROUP BY name",
-        ).fetch_all(connection).await
-    }
+        _ => {
+            "UPDATE handstamp_sink_outbox AS o SET error = value ->> 1, retry_at = unixepoch() + (value ->> 2)
+             FROM json_each(?) WHERE o.id = value ->> 0"
+        }
+    };
+    let events: Value =
+        events.iter().map(|event| serde_json::json!([event.id, event.error, event.again_in])).collect();
+    sqlx::query(update).bind(events.to_string()).execute(connection).await.map(drop)
 }

@@ -2,25 +2,24 @@ use sqlx::{Pool, Sqlite, SqliteConnection};
 
 use crate::failure::Failure;
 use crate::store::claim::ClaimStore;
-use crate::store::migrations::MigrationStore;
-use crate::store::server_info::{SchemaVersion, ServerInfo, ServerInfoStore, SqliteInfo};
+use crate::store::dialect::MaintenanceStore as _;
+use crate::store::migrations::migrated;
+use crate::store::server_info::{SchemaVersion, ServerInfo, SqliteInfo};
 use crate::store::transaction::{acquire, within};
 
-impl ServerInfoStore for Sqlite {
-    async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
-        let mut connection = acquire(pool).await?;
-        within(Sqlite::STATEMENT_TIMEOUT, read(&mut connection))
-            .await
-            .map(ServerInfo::Sqlite)
-            .map_err(|error| Failure::environment("reading database information", error))
-    }
+pub(super) async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
+    let mut connection = acquire(pool).await?;
+    within(Sqlite::STATEMENT_TIMEOUT, read(&mut connection))
+        .await
+        .map(ServerInfo::Sqlite)
+        .map_err(|error| Failure::environment("reading database information", error))
 }
 
 async fn read(connection: &mut SqliteConnection) -> sqlx::Result<SqliteInfo> {
     let journal_mode = sqlx::query_scalar("PRAGMA journal_mode").fetch_one(&mut *connection).await?;
     let synchronous = sqlx::query_scalar("PRAGMA synchronous").fetch_one(&mut *connection).await?;
     let read_only = why_read_only(connection).await?;
-    let migrated = Sqlite::migrated(connection).await?;
+    let migrated = migrated::<Sqlite>(connection).await?;
     let have = migrated.iter().map(|migration| migration.version).max().unwrap_or_default();
     let need = Sqlite::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or_default();
     Ok(SqliteInfo { journal_mode, synchronous, read_only, schema: SchemaVersion { have: Some(have), need } })

@@ -10,8 +10,8 @@ use crate::store::claim::{
     Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, GuardedPartition, Tables,
 };
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::DeadLetterStore;
 use crate::store::locks::LockStore;
+use crate::store::order_keys;
 use crate::store::progress::{self, TrackedPartition, Tracking};
 use crate::store::role::RoleStore;
 use crate::store::sharing::SharingStore;
@@ -117,7 +117,7 @@ impl ClaimStore for Sqlite {
                 }
             }
             let blocked = match asked.order_key {
-                Some(order_key) => Self::is_blocked(connection, id, order_key).await?,
+                Some(order_key) => order_keys::is_blocked::<Self>(connection, id, order_key).await?,
                 None => false,
             };
             found.push(ClaimStatus {

@@ -13,7 +13,7 @@ use arguments::Recorded;
 use block::Block;
 
 use crate::failure::{Failure, FailureKind, UnexpectedRows};
-use crate::store::effects::{Call, EffectStore, PendingOutput};
+use crate::store::effects::{Call, PendingOutput};
 use crate::store::{Access, Inbox};
 use handstamp_core::record::Record;
 
@@ -181,35 +181,31 @@ impl Access for Effects {
     }
 }
 
-impl EffectStore for Postgres {
-    type Effects = Effects;
+pub(super) fn set_call(effects: &mut Effects, call: Call) {
+    effects.call = call;
+    effects.call_start = effects.recorded.len();
+}
 
-    fn set_call(effects: &mut Effects, call: Call) {
-        effects.call = call;
-        effects.call_start = effects.recorded.len();
-    }
+pub(super) fn discard_call(effects: &mut Effects) {
+    effects.recorded.truncate(effects.call_start);
+    effects.output = PendingOutput::default();
+}
 
-    fn discard_call(effects: &mut Effects) {
-        effects.recorded.truncate(effects.call_start);
-        effects.output = PendingOutput::default();
-    }
+pub(super) fn take_output(effects: &mut Effects) -> PendingOutput {
+    std::mem::take(&mut effects.output)
+}
 
-    fn take_output(effects: &mut Effects) -> PendingOutput {
-        std::mem::take(&mut effects.output)
+pub(super) async fn write(connection: &mut PgConnection, effects: &Effects) -> Result<(), Failure> {
+    let recorded = &effects.recorded[..];
+    if recorded.len() > FEW
+        && let Some(block) = Block::of(recorded)
+    {
+        return block.run(connection).await;
     }
-
-    async fn write(connection: &mut PgConnection, effects: &Effects) -> Result<(), Failure> {
-        let recorded = &effects.recorded[..];
-        if recorded.len() > FEW
-            && let Some(block) = Block::of(recorded)
-        {
-            return block.run(connection).await;
-        }
-        for effect in recorded {
-            run(connection, effect).await?;
-        }
-        Ok(())
+    for effect in recorded {
+        run(connection, effect).await?;
     }
+    Ok(())
 }
 
 /// Runs one statement by itself.

@@ -3,7 +3,8 @@
 //! A batch reads the same range of pages in every shard, so only expired keys reach the coordinator. A scan in key order
 //! would make each shard send a whole batch, of which the coordinator could use one.
 
-use sqlx::PgConnection;
+use sqlx::postgres::PgRow;
+use sqlx::{FromRow, PgConnection, Row as _};
 
 use super::{Place, STRETCH, Tid};
 use crate::store::postgres::server::citus;
@@ -64,14 +65,13 @@ impl Shards {
     ) -> sqlx::Result<(Swept<Place>, Vec<Vec<u8>>)> {
         let stretch = (STRETCH / scope.part / self.count).max(1);
         let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
-        let (count, youngest, oldest, retained): (i64, Option<i32>, Option<i32>, Vec<Vec<u8>>) =
-            query_as(SCAN)
-                .bind(scope.consumer.0)
-                .bind(scope.horizon.0)
-                .bind(from.to_string())
-                .bind(end.to_string())
-                .fetch_one(connection)
-                .await?;
+        let Scanned { count, youngest, oldest, retained } = query_as(SCAN)
+            .bind(scope.consumer.0)
+            .bind(scope.horizon.0)
+            .bind(from.to_string())
+            .bind(end.to_string())
+            .fetch_one(connection)
+            .await?;
         let swept = Swept {
             deleted: count.unsigned_abs(),
             youngest: youngest.map(ProcessedAt),
@@ -80,6 +80,25 @@ impl Shards {
             ended: self.pages <= i64::from(end.block),
         };
         Ok((swept, retained))
+    }
+}
+
+/// The result of [`SCAN`].
+struct Scanned {
+    count: i64,
+    youngest: Option<i32>,
+    oldest: Option<i32>,
+    retained: Vec<Vec<u8>>,
+}
+
+impl FromRow<'_, PgRow> for Scanned {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            count: row.try_get(0)?,
+            youngest: row.try_get(1)?,
+            oldest: row.try_get(2)?,
+            retained: row.try_get(3)?,
+        })
     }
 }
 

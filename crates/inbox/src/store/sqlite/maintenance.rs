@@ -1,0 +1,206 @@
+use sqlx::{Pool, Sqlite, SqliteConnection};
+use uuid::Uuid;
+
+use super::sweep::Rowid;
+use super::{
+    footprint, heartbeats, held, inbox_stats, migrations, outbox, progress, replays, server, server_info,
+    sweep, versions,
+};
+use crate::failure::Failure;
+use crate::store::consumers::ConsumerId;
+use crate::store::dead_letters::DeadLetter;
+use crate::store::dialect::MaintenanceStore;
+use crate::store::footprint::Footprint;
+use crate::store::heartbeats::MessageCounts;
+use crate::store::inbox_stats::KeyCount;
+use crate::store::migrations::Migration;
+use crate::store::outbox::{RefusedEvent, Round, WaitingEvent};
+use crate::store::progress::{Remembered, Save};
+use crate::store::server_info::ServerInfo;
+use crate::store::sweep::{Scope, Swept};
+use crate::store::versions::InSequence;
+use handstamp_flow::queue::{Page, Scan};
+
+impl MaintenanceStore for Sqlite {
+    type Place = Rowid;
+
+    async fn sweep(
+        connection: &mut SqliteConnection,
+        scope: &Scope,
+        from: &Rowid,
+    ) -> sqlx::Result<Swept<Rowid>> {
+        sweep::sweep(connection, scope, from).await
+    }
+
+    async fn count_expired(
+        connection: &mut SqliteConnection,
+        scope: &Scope,
+        from: &Rowid,
+    ) -> sqlx::Result<Swept<Rowid>> {
+        sweep::count(connection, scope, from).await
+    }
+
+    async fn key_counts(
+        connection: &mut SqliteConnection,
+        _pages: u32,
+    ) -> sqlx::Result<(bool, Vec<KeyCount>)> {
+        inbox_stats::key_counts(connection).await
+    }
+
+    async fn heads(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        order_keys: &[Vec<u8>],
+    ) -> sqlx::Result<Vec<i64>> {
+        held::heads(connection, consumer, order_keys).await
+    }
+
+    async fn scan_due(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        scan: Scan,
+    ) -> sqlx::Result<Page> {
+        held::scan_due(connection, consumer, scan).await
+    }
+
+    async fn lease_held(
+        connection: &mut SqliteConnection,
+        ids: &[i64],
+        seconds: i32,
+    ) -> sqlx::Result<Vec<DeadLetter>> {
+        held::lease_held(connection, ids, seconds).await
+    }
+
+    async fn schedule_replays(
+        connection: &mut SqliteConnection,
+        schedule: &[(i64, i32)],
+    ) -> sqlx::Result<()> {
+        replays::schedule_replays(connection, schedule).await
+    }
+
+    async fn resume_retries(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        window_seconds: i32,
+    ) -> sqlx::Result<i64> {
+        replays::resume_retries(connection, consumer, window_seconds).await
+    }
+
+    async fn has_events(
+        connection: &mut SqliteConnection,
+        destination: &str,
+        round: &Round,
+    ) -> sqlx::Result<bool> {
+        outbox::has_events(connection, destination, round).await
+    }
+
+    async fn waiting_events(
+        connection: &mut SqliteConnection,
+        destination: &str,
+        _: &[i16],
+        round: &Round,
+    ) -> sqlx::Result<Vec<WaitingEvent>> {
+        outbox::waiting_events(connection, destination, round).await
+    }
+
+    async fn forget_events(
+        connection: &mut SqliteConnection,
+        destination: &str,
+        events: &[(i16, i64)],
+    ) -> sqlx::Result<()> {
+        outbox::forget_events(connection, destination, events).await
+    }
+
+    async fn put_off_events(
+        connection: &mut SqliteConnection,
+        destination: &str,
+        events: &[RefusedEvent],
+    ) -> sqlx::Result<()> {
+        outbox::put_off_events(connection, destination, events).await
+    }
+
+    async fn save_progress(connection: &mut SqliteConnection, saves: &[Save]) -> sqlx::Result<Vec<bool>> {
+        progress::save_progress(connection, saves).await
+    }
+
+    async fn remember_restarts(connection: &mut SqliteConnection, rows: &[Remembered]) -> sqlx::Result<()> {
+        progress::remember_restarts(connection, rows).await
+    }
+
+    async fn hold_versions(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        entities: &[&[u8]],
+        start: Option<i64>,
+    ) -> sqlx::Result<Vec<Option<i64>>> {
+        versions::hold_versions(connection, consumer, entities, start).await
+    }
+
+    async fn raise_versions(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        reached: &[(&[u8], i64)],
+    ) -> sqlx::Result<()> {
+        versions::raise_versions(connection, consumer, reached).await
+    }
+
+    async fn letters_in_sequence(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        reached: &[(Vec<u8>, i64)],
+    ) -> sqlx::Result<Vec<InSequence>> {
+        versions::letters_in_sequence(connection, consumer, reached).await
+    }
+
+    async fn write_heartbeat(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        worker: Uuid,
+        totals: MessageCounts,
+        status: &str,
+    ) -> sqlx::Result<()> {
+        heartbeats::write_heartbeat(connection, consumer, worker, totals, status).await
+    }
+
+    async fn add_activity(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        counts: MessageCounts,
+    ) -> sqlx::Result<()> {
+        heartbeats::add_activity(connection, consumer, counts).await
+    }
+
+    async fn extend_footprint(
+        connection: &mut SqliteConnection,
+        footprint: &mut Footprint,
+    ) -> sqlx::Result<()> {
+        footprint::extend_footprint(connection, footprint).await
+    }
+
+    const MIGRATIONS: &'static [Migration] = migrations::ALL;
+
+    const BEGIN: &'static str = "BEGIN IMMEDIATE";
+
+    async fn prepare_migrations(connection: &mut SqliteConnection) -> sqlx::Result<()> {
+        migrations::prepare(connection).await
+    }
+
+    async fn run_migration(
+        connection: &mut SqliteConnection,
+        migration: &'static Migration,
+    ) -> sqlx::Result<()> {
+        migrations::run(connection, migration).await
+    }
+
+    async fn missing_right(_: &mut SqliteConnection) -> sqlx::Result<String> {
+        Ok("to write to the database file".to_owned())
+    }
+
+    async fn examine(pool: &Pool<Sqlite>) -> Result<Vec<String>, Failure> {
+        server::examine(pool).await
+    }
+
+    async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
+        server_info::server_info(pool).await
+    }
+}
