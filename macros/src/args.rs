@@ -1,5 +1,7 @@
 //! Parses the attribute's `name = value, …` syntax, and rejects unknown and repeated names.
 
+use std::fmt::Display;
+
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use syn::ext::IdentExt as _;
 use syn::parse::{Parse, ParseStream, Parser};
@@ -100,32 +102,79 @@ impl Args {
         self.given.iter().any(|arg| arg.name == name) || self.misspelt.contains(&name)
     }
 
-    /// Returns an option's raw value, if present.
-    pub fn value(&self, name: &str) -> Option<&TokenStream> {
-        self.given.iter().find(|arg| arg.name == name)?.value.as_ref()
-    }
-
-    /// Parses an option's value, if present.
+    /// Parses an option's value, and reports it if it is invalid.
     pub fn read<T>(
         &self,
-        name: &str,
+        name: &'static str,
         parse: impl FnOnce(ParseStream) -> Result<T>,
         errors: &mut Errors,
-    ) -> Option<T> {
-        let value = self.value(name)?.clone();
-        // Wrap the value in parentheses, so that an unexpected end of input is reported at its last token instead of
-        // the whole attribute.
-        let last = value.clone().into_iter().last().map(|token| token.span());
-        let mut group = Group::new(Delimiter::Parenthesis, value);
-        group.set_span(last.unwrap_or_else(Span::call_site));
-        let parser = |input: ParseStream| {
-            let content;
-            parenthesized!(content in input);
-            let value = parse(&content)?;
-            if content.is_empty() { Ok(value) } else { Err(content.error("expected a comma before this")) }
-        };
-        errors.keep(parser.parse2(TokenTree::Group(group).into()))
+    ) -> Parsed<T> {
+        let tokens = self.given.iter().find(|arg| arg.name == name).and_then(|arg| arg.value.clone());
+        let value = tokens.clone().and_then(|tokens| errors.keep(parse_value(tokens, parse)));
+        Parsed { site: Site { name, is_present: self.has(name), tokens }, value }
     }
+}
+
+/// One option of the attribute, parsed.
+pub struct Parsed<T> {
+    pub site: Site,
+    /// `None` if the option is absent or invalid.
+    pub value: Option<T>,
+}
+
+impl<T> Parsed<T> {
+    /// Returns whether the user wrote the option, even if malformed or misspelt.
+    pub fn is_present(&self) -> bool {
+        self.site.is_present
+    }
+
+    /// Returns whether the user wrote a value for the option, even an invalid one.
+    pub fn is_assigned(&self) -> bool {
+        self.site.tokens.is_some()
+    }
+
+    pub fn is(&self, value: &T) -> bool
+    where
+        T: PartialEq,
+    {
+        self.value.as_ref() == Some(value)
+    }
+
+    /// Reports an error at the option's value. Does nothing if the user wrote none.
+    pub fn reject(&self, message: impl Display, errors: &mut Errors) {
+        self.site.reject(message, errors);
+    }
+}
+
+/// An option's name and location, regardless of its type.
+pub struct Site {
+    pub name: &'static str,
+    is_present: bool,
+    tokens: Option<TokenStream>,
+}
+
+impl Site {
+    /// Reports an error at the option's value. Does nothing if the user wrote none.
+    pub fn reject(&self, message: impl Display, errors: &mut Errors) {
+        if let Some(tokens) = &self.tokens {
+            errors.report(tokens, message);
+        }
+    }
+}
+
+fn parse_value<T>(value: TokenStream, parse: impl FnOnce(ParseStream) -> Result<T>) -> Result<T> {
+    // Wrap the value in parentheses, so that an unexpected end of input is reported at its last token instead of
+    // the whole attribute.
+    let last = value.clone().into_iter().last().map(|token| token.span());
+    let mut group = Group::new(Delimiter::Parenthesis, value);
+    group.set_span(last.unwrap_or_else(Span::call_site));
+    let parser = |input: ParseStream| {
+        let content;
+        parenthesized!(content in input);
+        let value = parse(&content)?;
+        if content.is_empty() { Ok(value) } else { Err(content.error("expected a comma before this")) }
+    };
+    parser.parse2(TokenTree::Group(group).into())
 }
 
 fn arg(input: ParseStream) -> Result<Arg> {

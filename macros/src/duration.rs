@@ -1,15 +1,36 @@
 //! Parses and formats durations such as `"30 seconds"`.
 
+use syn::parse::ParseStream;
+use syn::{Error, LitStr, parse2};
+
+use crate::args::expression;
+
+pub const HOUR_MS: u64 = 3_600_000;
+pub const DAY_MS: u64 = 24 * HOUR_MS;
+
 const UNITS: [(u64, &[&str]); 5] = [
     (1, &["ms", "millisecond", "milliseconds"]),
     (1_000, &["s", "second", "seconds"]),
     (60_000, &["min", "minute", "minutes"]),
-    (3_600_000, &["h", "hour", "hours"]),
-    (86_400_000, &["d", "day", "days"]),
+    (HOUR_MS, &["h", "hour", "hours"]),
+    (DAY_MS, &["d", "day", "days"]),
 ];
 
+/// Parses a duration into milliseconds. Also returns the literal, so that callers can report errors at it.
+pub fn parse(input: ParseStream, what: &str, example: &str) -> syn::Result<(LitStr, u64)> {
+    let tokens = expression(input)?;
+    let Ok(literal) = parse2::<LitStr>(tokens.clone()) else {
+        let message = format!("{what} must be a string with a number and a unit, such as `\"{example}\"`");
+        return Err(Error::new_spanned(tokens, message));
+    };
+    match milliseconds(&literal.value()) {
+        Ok(milliseconds) => Ok((literal, milliseconds)),
+        Err(message) => Err(Error::new(literal.span(), format!("{what} {message}"))),
+    }
+}
+
 /// Parses a whole number and a unit into milliseconds.
-pub fn milliseconds(text: &str) -> Result<u64, String> {
+fn milliseconds(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit = unit.trim_start();

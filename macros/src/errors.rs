@@ -27,6 +27,11 @@ impl Errors {
         result.map_err(|error| self.0.extend(error)).ok()
     }
 
+    /// Records errors that were collected separately.
+    pub fn append(&mut self, errors: Self) {
+        self.0.extend(errors);
+    }
+
     /// Returns the value if no error was recorded.
     pub fn finish<T>(self, value: Option<T>) -> Result<T, Self> {
         match value {

@@ -148,6 +148,15 @@ fn value(input: ParseStream) -> Result<Value> {
 }
 
 impl Filter {
+    pub fn reads_json(&self) -> bool {
+        match self {
+            Self::Json(..) => true,
+            Self::Header(..) | Self::HttpHeader(..) | Self::With(_) => false,
+            Self::Not(inner) => inner.reads_json(),
+            Self::All(filters) | Self::Any(filters) => filters.iter().any(Self::reads_json),
+        }
+    }
+
     /// Generates the `Filter` expression. `root` is the runtime crate's path.
     pub fn expand(&self, root: &Path) -> TokenStream {
         let all = |filters: &[Self]| {

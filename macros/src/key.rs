@@ -13,7 +13,7 @@ use crate::args::string;
 use crate::errors::with_message;
 use crate::ignored::{self, ignored};
 use crate::pointer;
-use crate::recipe::RECIPES;
+use crate::recipe::{RECIPES, Recipe};
 use crate::spelling::suggest;
 
 const FORMS: [&str; 11] = [
@@ -50,6 +50,8 @@ pub enum Key {
     With(Path),
     /// Two or more parts, none of which is a composite.
     Composite(Vec<Key>),
+    /// A part that a recipe expanded to. It is never a composite.
+    FromRecipe(&'static Recipe, Box<Key>),
 }
 
 impl Parse for Key {
@@ -72,16 +74,24 @@ impl Parse for Key {
             "cloudevents" => bare(input, &form, Self::CloudEvents),
             "position" => bare(input, &form, Self::Position),
             "content_hash" => ignored(input).map(Self::ContentHash),
-            other => match RECIPES.iter().find(|(word, _)| *word == other) {
-                Some((_, written)) => bare(input, &form, syn::parse_str(written)?),
+            other => match RECIPES.iter().find(|recipe| recipe.name == other) {
+                Some(recipe) => bare(input, &form, from_recipe(recipe)?),
                 None => Err(unknown(&form, other)),
             },
         }
     }
 }
 
+fn from_recipe(recipe: &'static Recipe) -> Result<Key> {
+    let wrap = |part| Key::FromRecipe(recipe, Box::new(part));
+    Ok(match syn::parse_str(recipe.key)? {
+        Key::Composite(parts) => Key::Composite(parts.into_iter().map(wrap).collect()),
+        single => wrap(single),
+    })
+}
+
 fn unknown(form: &Ident, word: &str) -> Error {
-    let known: Vec<&str> = FORMS.into_iter().chain(RECIPES.map(|(word, _)| word)).collect();
+    let known: Vec<&str> = FORMS.into_iter().chain(RECIPES.iter().map(|recipe| recipe.name)).collect();
     Error::new(form.span(), format!("unknown key form `{word}`; {}", suggest(word, &known)))
 }
 
@@ -150,7 +160,7 @@ fn json(input: ParseStream) -> Result<Key> {
 fn uuid(input: ParseStream) -> Result<Key> {
     let start = input.fork();
     let inner: Key = input.parse()?;
-    let reason = match inner {
+    let reason = match inner.definition() {
         Key::Composite(_) => "`uuid` cannot wrap a composite key; wrap the individual parts",
         Key::CloudEvents => {
             "`uuid` cannot wrap `cloudevents`, which combines `source` and `id`; remove `uuid`"
@@ -166,7 +176,8 @@ fn uuid(input: ParseStream) -> Result<Key> {
         | Key::OfMessage
         | Key::MessageId
         | Key::Unquoted(_)
-        | Key::With(_) => return Ok(Key::Uuid(Box::new(inner))),
+        | Key::With(_)
+        | Key::FromRecipe(..) => return Ok(Key::Uuid(Box::new(inner))),
     };
     Err(Error::new_spanned(start.parse::<TokenStream>()?, reason))
 }
@@ -174,7 +185,7 @@ fn uuid(input: ParseStream) -> Result<Key> {
 fn unquoted(input: ParseStream) -> Result<Key> {
     let start = input.fork();
     let inner: Key = input.parse()?;
-    let reason = match inner {
+    let reason = match inner.definition() {
         Key::Header(_) | Key::HttpHeader(_) | Key::OfMessage => return Ok(Key::Unquoted(Box::new(inner))),
         Key::Uuid(inner) => format!("`unquoted` must be inside `uuid`; write `uuid(unquoted({inner}))`"),
         Key::Composite(_) => "`unquoted` cannot wrap a composite key; wrap the individual parts".to_owned(),
@@ -244,6 +255,7 @@ impl Key {
                 let parts = parts.iter().map(inside);
                 quote!(Composite(&[#(#parts),*]))
             }
+            Self::FromRecipe(_, part) => return part.expand(root),
             Self::With(read) => {
                 let (path, read) = (written(read), with_message(root, read, "key"));
                 quote!(With(#root::handler::KeyFunction { path: #path, read: #read }))
@@ -252,13 +264,47 @@ impl Key {
         quote!(#root::handler::KeySource::#source)
     }
 
-    /// Returns whether the key includes a content hash or a position, which rules out collisions by definition.
-    pub fn is_of_content_or_place(&self) -> bool {
+    /// Returns the key itself, or the expression that its recipe stands for.
+    fn definition(&self) -> &Self {
         match self {
-            Self::ContentHash(_) | Self::Position => true,
-            Self::Composite(parts) => parts.iter().any(Self::is_of_content_or_place),
-            _ => false,
+            Self::FromRecipe(_, part) => part,
+            key => key,
         }
+    }
+
+    /// Returns whether the key, or any key inside it, satisfies `predicate`.
+    fn contains(&self, predicate: fn(&Self) -> bool) -> bool {
+        predicate(self)
+            || match self {
+                Self::Uuid(inner) | Self::Unquoted(inner) | Self::FromRecipe(_, inner) => {
+                    inner.contains(predicate)
+                }
+                Self::Composite(parts) => parts.iter().any(|part| part.contains(predicate)),
+                _ => false,
+            }
+    }
+
+    pub fn is_uuid(&self) -> bool {
+        matches!(self.definition(), Self::Uuid(_))
+    }
+
+    /// Returns whether the key is one header or one JSON field.
+    pub fn is_single_field(&self) -> bool {
+        matches!(self.definition(), Self::Header(_) | Self::HttpHeader(_) | Self::Json(_))
+    }
+
+    pub fn reads_json(&self) -> bool {
+        self.contains(|key| matches!(key, Self::Json(_) | Self::ContentHash(_)))
+    }
+
+    /// Returns whether the key includes a content hash or a position, which rules out collisions by definition.
+    pub fn cannot_collide(&self) -> bool {
+        self.contains(|key| matches!(key, Self::ContentHash(_) | Self::Position))
+    }
+
+    /// Returns whether the provider sends different payloads under one key.
+    pub fn payload_varies(&self) -> bool {
+        self.contains(|key| matches!(key, Self::FromRecipe(recipe, _) if recipe.payload_varies))
     }
 }
 
@@ -276,6 +322,7 @@ impl fmt::Display for Key {
             Self::Position => f.write_str("position"),
             Self::Uuid(inner) => write!(f, "uuid({inner})"),
             Self::Unquoted(inner) => write!(f, "unquoted({inner})"),
+            Self::FromRecipe(_, part) => write!(f, "{part}"),
             Self::With(path) => write!(f, "with({})", written(path)),
             Self::Composite(parts) => {
                 let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
@@ -297,9 +344,9 @@ mod tests {
 
     #[test]
     fn recipes_stand_for_keys_as_one_would_write_them() {
-        for (word, written) in RECIPES {
-            let key: Key = syn::parse_str(word).expect(word);
-            assert_eq!(key.to_string(), written);
+        for recipe in &RECIPES {
+            let key: Key = syn::parse_str(recipe.name).expect(recipe.name);
+            assert_eq!(key.to_string(), recipe.key);
         }
     }
 }

@@ -8,11 +8,13 @@
 //! |---|---|
 //! | the attribute as `name = value` | `args.rs` |
 //! | the function's signature; its body is never parsed | `function.rs` |
+//! | the typed options | `options.rs` |
 //! | keys | `key.rs`, `recipe.rs`, `pointer.rs`, `ignored.rs` |
-//! | other option values | `filter.rs`, `version.rs`, `duration.rs`, `window.rs`, `setting.rs` |
+//! | other option values | `filter.rs`, `version.rs`, `duration.rs`, `window.rs`, `format.rs`, `keyword.rs` |
+//! | whether the options fit together | `rules.rs` |
 //! | whether the function can be a handler, by tokens alone | `handler.rs`, `types.rs` |
 //! | the validated model, or all errors at once | `model.rs`, `errors.rs`, `spelling.rs` |
-//! | the generated code | `expand.rs` |
+//! | the generated code | `expand.rs`, `setting.rs` |
 //! | the placeholder for an invalid handler | `fallback.rs` |
 //! | lists of handlers, `consumers![…]` | `consumers.rs` |
 //!
@@ -34,9 +36,12 @@ mod function;
 mod handler;
 mod ignored;
 mod key;
+mod keyword;
 mod model;
+mod options;
 mod pointer;
 mod recipe;
+mod rules;
 mod setting;
 mod spelling;
 mod types;

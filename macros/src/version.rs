@@ -8,10 +8,9 @@ use quote::quote;
 use syn::parse::ParseStream;
 use syn::{Error, Ident, LitInt, Path, Result, Token, parse2};
 
-use crate::args::{Args, expression};
-use crate::errors::Errors;
+use crate::args::expression;
 use crate::key::Key;
-use crate::setting::{APPLY, BUFFER, Choice, PARK, SKIP, choice};
+use crate::keyword::Keyword::{self, Apply, Buffer, Park, Skip};
 
 const NEWER: &str = "`newer(json(\"/updated_at\"), per = json(\"/id\"), equal = apply)`";
 const SEQUENCE: &str = "`sequence(json(\"/version\"), per = json(\"/id\"))`";
@@ -24,19 +23,13 @@ pub struct Version {
 }
 
 enum Rule {
-    Newer { equal: Choice },
-    Sequence { first: i64, gaps: Choice },
+    Newer { equal: Keyword },
+    Sequence { first: i64, gaps: Keyword },
 }
 
 impl Version {
-    /// Parses `newer` or `sequence`, whichever is present.
-    pub fn read(args: &Args, errors: &mut Errors) -> Option<Self> {
-        let newer = args.read("newer", newer, errors);
-        let sequence = args.read("sequence", sequence, errors);
-        if let (Some(_), Some(second)) = (args.value("newer"), args.value("sequence")) {
-            errors.report(second, "`sequence` already skips older versions; remove `newer`");
-        }
-        newer.or(sequence)
+    pub fn reads_json(&self) -> bool {
+        self.source.reads_json() || self.per.reads_json()
     }
 
     /// Generates the `VersionGuard` expression. `root` is the runtime crate's path.
@@ -52,14 +45,14 @@ impl Version {
     }
 }
 
-fn newer(input: ParseStream) -> Result<Version> {
+pub fn newer(input: ParseStream) -> Result<Version> {
     let start = input.fork();
     let (source, mut per, mut equal) = (source(input, NEWER)?, None, None);
     options(input, |name, value| {
         match name.to_string().as_str() {
             "per" => per = Some(parse2(value)?),
             "equal" => {
-                let equals = |input: ParseStream| choice(input, "equal", [APPLY, SKIP, PARK]);
+                let equals = |input: ParseStream| Keyword::parse(input, "equal", &[Apply, Skip, Park]);
                 equal = Some(syn::parse::Parser::parse2(equals, value)?);
             }
             other => return Err(unknown(name, other, "`per` and `equal`")),
@@ -81,9 +74,9 @@ fn newer(input: ParseStream) -> Result<Version> {
     Ok(Version { source, per, rule: Rule::Newer { equal } })
 }
 
-fn sequence(input: ParseStream) -> Result<Version> {
+pub fn sequence(input: ParseStream) -> Result<Version> {
     let start = input.fork();
-    let (source, mut per, mut first, mut gaps) = (source(input, SEQUENCE)?, None, 1, BUFFER);
+    let (source, mut per, mut first, mut gaps) = (source(input, SEQUENCE)?, None, 1, Buffer);
     options(input, |name, value| {
         match name.to_string().as_str() {
             "per" => per = Some(parse2(value)?),
@@ -97,7 +90,7 @@ fn sequence(input: ParseStream) -> Result<Version> {
                     })?;
             }
             "gaps" => {
-                let choices = |input: ParseStream| choice(input, "gaps", [BUFFER, PARK]);
+                let choices = |input: ParseStream| Keyword::parse(input, "gaps", &[Buffer, Park]);
                 gaps = syn::parse::Parser::parse2(choices, value)?;
             }
             other => return Err(unknown(name, other, "`per`, `first` and `gaps`")),
@@ -116,8 +109,8 @@ fn sequence(input: ParseStream) -> Result<Version> {
 fn source(input: ParseStream, example: &str) -> Result<Key> {
     let tokens = expression(input)?;
     let first = tokens.clone().into_iter().next().map(|first| first.to_string()).unwrap_or_default();
-    match parse2(tokens.clone()) {
-        Ok(source @ (Key::Header(_) | Key::HttpHeader(_) | Key::Json(_))) => Ok(source),
+    match parse2::<Key>(tokens.clone()) {
+        Ok(source) if source.is_single_field() => Ok(source),
         Err(error) if ["header", "http_header", "json"].contains(&first.as_str()) => Err(error),
         _ => {
             let message =
@@ -146,14 +139,14 @@ impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { source, per, rule } = self;
         match rule {
-            Rule::Newer { equal } => write!(f, "newer({source}, per = {per}, equal = {})", equal.word()),
+            Rule::Newer { equal } => write!(f, "newer({source}, per = {per}, equal = {equal})"),
             Rule::Sequence { first, gaps } => {
                 write!(f, "sequence({source}, per = {per}")?;
                 if *first != 1 {
                     write!(f, ", first = {first}")?;
                 }
-                if gaps.word() != BUFFER.word() {
-                    write!(f, ", gaps = {}", gaps.word())?;
+                if *gaps != Buffer {
+                    write!(f, ", gaps = {gaps}")?;
                 }
                 f.write_str(")")
             }

@@ -1,4 +1,4 @@
-//! Parses `retention = "14 days"`, and checks that it outlasts the windows of `redelivered_by = [kafka, stripe]`.
+//! Parses `retention = "14 days"` and `redelivered_by = [kafka, stripe]`.
 
 use proc_macro2::TokenStream;
 use quote::quote;
@@ -6,14 +6,8 @@ use syn::parse::ParseStream;
 use syn::punctuated::Punctuated;
 use syn::{Error, Ident, LitStr, Result, Token, bracketed, parenthesized, token};
 
-use crate::args::Args;
-use crate::duration::written;
-use crate::errors::Errors;
-use crate::setting::span;
+use crate::duration::{self, DAY_MS, HOUR_MS};
 use crate::spelling::suggest;
-
-const HOUR_MS: u64 = 3_600_000;
-const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The minimum retention. A key is timestamped when its transaction begins, and a handler's `timeout` may keep that
 /// transaction open for a day.
@@ -49,47 +43,35 @@ pub fn known() -> TokenStream {
 }
 
 /// A system that redelivers messages.
-struct Source {
-    name: Ident,
+pub struct Source {
+    pub name: Ident,
     /// The redelivery window in milliseconds.
-    window: u64,
+    pub window: u64,
 }
 
-/// Returns the key retention in milliseconds, or `None` if the attribute specifies no valid one.
-pub fn check(args: &Args, errors: &mut Errors) -> Option<u64> {
-    let sources = args.read("redelivered_by", sources, errors).unwrap_or_default();
-    let longest = sources.iter().max_by_key(|source| source.window);
-    let needed = longest.map(|source| source.window.saturating_add(MARGIN_MS));
-    if !args.has("retention") {
-        return needed;
+impl Source {
+    /// Returns the shortest retention, in milliseconds, that outlasts this source's redeliveries.
+    pub fn required_retention(&self) -> u64 {
+        self.window.saturating_add(MARGIN_MS)
     }
-    let (literal, retention) = args.read("retention", retention, errors)?;
-    if let (Some(source), Some(needed)) = (longest, needed)
-        && retention < needed
-    {
-        let message = format!(
-            "keys are pruned after {}, but `{}` can redeliver for {}, and a message may wait another day; set \
-             `retention = \"{}\"` or longer",
-            written(retention),
-            source.name,
-            written(source.window),
-            written(needed),
-        );
-        errors.report(literal, message);
-    }
-    Some(retention)
 }
 
-fn retention(input: ParseStream) -> Result<(LitStr, u64)> {
-    let (literal, milliseconds) = span(input, "`retention`", "14 days")?;
+/// The value of the `retention` option.
+pub struct Retention {
+    pub literal: LitStr,
+    pub milliseconds: u64,
+}
+
+pub fn retention(input: ParseStream) -> Result<Retention> {
+    let (literal, milliseconds) = duration::parse(input, "`retention`", "14 days")?;
     if milliseconds < SHORTEST_MS {
         let message = "`retention` must be at least `\"1 day\"`, the longest handler `timeout`";
         return Err(Error::new(literal.span(), message));
     }
-    Ok((literal, milliseconds))
+    Ok(Retention { literal, milliseconds })
 }
 
-fn sources(input: ParseStream) -> Result<Vec<Source>> {
+pub fn sources(input: ParseStream) -> Result<Vec<Source>> {
     if !input.peek(token::Bracket) {
         return Err(input.error("`redelivered_by` must be a list, such as `[kafka, stripe(\"3 days\")]`"));
     }
@@ -121,7 +103,7 @@ fn source(input: ParseStream) -> Result<Source> {
     }
     let content;
     parenthesized!(content in input);
-    let (_, window) = span(&content, &format!("the redelivery window of `{word}`"), "3 days")?;
+    let (_, window) = duration::parse(&content, &format!("the redelivery window of `{word}`"), "3 days")?;
     if window == 0 {
         return Err(Error::new(
             name.span(),

@@ -201,6 +201,19 @@ fn options_conditions_and_raw_names_are_carried_over() {
 }
 
 #[test]
+fn stripe_recipes_disable_collision_checks() {
+    let item = quote!(
+        async fn credit(_: &mut PgConnection) -> R {}
+    );
+    let is_off =
+        |key: TokenStream| generated(quote!(consumer = "a", key = #key), &item).contains("OnCollision::Off");
+    assert!(is_off(quote!(stripe)));
+    assert!(is_off(quote!((header("tenant"), stripe_object))));
+    assert!(!is_off(quote!(json("/id"))));
+    assert!(!is_off(quote!(github)));
+}
+
+#[test]
 fn the_function_is_kept_token_for_token_and_its_body_is_not_parsed() {
     let item = quote! {
         /// Documented.

@@ -1,0 +1,283 @@
+//! Checks the options against each other, with one function per rule.
+//!
+//! `reject` does nothing for an option that the user omitted, so a rule only tests the option that causes a conflict.
+
+use crate::duration::written;
+use crate::errors::Errors;
+use crate::filter::Filter;
+use crate::format::Format;
+use crate::key::Key;
+use crate::keyword::Keyword::{self, Block, Park, Partition, Stop};
+use crate::options::{Mode, Options, ValueErrors};
+use crate::version::Version;
+
+/// Reports the invalid values and every rule that the options break.
+pub fn check(options: &Options, invalid: ValueErrors, errors: &mut Errors) {
+    errors.append(invalid.identity);
+    check_protobuf(options, errors);
+    errors.append(invalid.selectors);
+    check_single_version_rule(options, errors);
+    errors.append(invalid.settings);
+    check_redelivery_window(options, errors);
+    check_parking_disabled(options, errors);
+    check_sequence(options, errors);
+    check_workers(options, errors);
+    check_stored_mode(options, errors);
+    check_upsert_mode(options, errors);
+    check_expiry(options, errors);
+    check_daily_tables(options, errors);
+    check_collisions(options, errors);
+    check_external_call(options, errors);
+}
+
+/// Returns the `on_failure` policy if it disables parking.
+fn non_parking_policy(options: &Options) -> Option<Keyword> {
+    options.on_failure.value.filter(|policy| matches!(policy, Block | Stop))
+}
+
+fn keys_expire(options: &Options) -> bool {
+    options.retention.is_present() || options.redelivered_by.is_present()
+}
+
+/// Rejects options that read JSON from a Protobuf payload, which has no field names.
+fn check_protobuf(options: &Options, errors: &mut Errors) {
+    let Options { format, key, when, event_time, newer, sequence, .. } = options;
+    if !matches!(format.value, Some(Format::Protobuf(_))) {
+        return;
+    }
+    for (site, reads_json) in [
+        (&key.site, key.value.as_ref().is_some_and(Key::reads_json)),
+        (&when.site, when.value.as_ref().is_some_and(Filter::reads_json)),
+        (&event_time.site, event_time.value.as_ref().is_some_and(Key::reads_json)),
+        (&newer.site, newer.value.as_ref().is_some_and(Version::reads_json)),
+        (&sequence.site, sequence.value.as_ref().is_some_and(Version::reads_json)),
+    ] {
+        if reads_json {
+            let name = site.name;
+            site.reject(
+                format!("`{name}` cannot read JSON with `format = protobuf`; read a header instead"),
+                errors,
+            );
+        }
+    }
+}
+
+fn check_single_version_rule(options: &Options, errors: &mut Errors) {
+    if options.newer.is_assigned() {
+        options.sequence.reject("`sequence` already skips older versions; remove `newer`", errors);
+    }
+}
+
+/// Checks that `retention` outlasts the redelivery window of every source in `redelivered_by`.
+fn check_redelivery_window(options: &Options, errors: &mut Errors) {
+    if let (Some(retention), Some(source)) = (&options.retention.value, options.slowest_source())
+        && retention.milliseconds < source.required_retention()
+    {
+        let message = format!(
+            "keys are pruned after {}, but `{}` can redeliver for {}, and a message may wait another day; set \
+             `retention = \"{}\"` or longer",
+            written(retention.milliseconds),
+            source.name,
+            written(source.window),
+            written(source.required_retention()),
+        );
+        errors.report(&retention.literal, message);
+    }
+}
+
+/// Rejects options about parking if `on_failure` disables it.
+fn check_parking_disabled(options: &Options, errors: &mut Errors) {
+    let Some(policy) = non_parking_policy(options) else { return };
+    let message = |remedy: &str| format!("`on_failure = {policy}` disables parking; {remedy}");
+    options.park_limit.reject(message("remove `park_limit`"), errors);
+    options.retry_for.reject(message("remove `retry_for`"), errors);
+    for option in [&options.on_collision, &options.on_tombstone, &options.on_late] {
+        if option.is(&Park) {
+            let name = option.site.name;
+            option.reject(message(&format!("remove `{name}` or use `{name} = skip`")), errors);
+        }
+    }
+    if options.on_unknown.is(&Park) {
+        options.on_unknown.reject(message("use `on_unknown = retry`"), errors);
+    }
+    if options.on_stuck.is(&Park) {
+        options.on_stuck.reject(message("remove `on_stuck`"), errors);
+    }
+    if policy == Block {
+        options.attempts.reject("`on_failure = block` retries indefinitely; remove `attempts`", errors);
+    }
+}
+
+/// Checks that `sequence` has ordered messages, and may park those that arrive early.
+fn check_sequence(options: &Options, errors: &mut Errors) {
+    if options.order.is(&Keyword::None) {
+        let message = "`sequence` requires ordered messages; remove `order = none` or use `order = key`";
+        options.sequence.reject(message, errors);
+    }
+    if let Some(policy) = non_parking_policy(options) {
+        let message = format!(
+            "`sequence` parks early events, but `on_failure = {policy}` disables parking; remove `on_failure`"
+        );
+        options.sequence.reject(message, errors);
+    }
+}
+
+fn check_workers(options: &Options, errors: &mut Errors) {
+    if !matches!(options.mode.value, Some(Mode::Stored)) {
+        let message = "`workers` requires `mode = stored`; add that or remove `workers`. Otherwise, the partitions \
+                       and the pool size set the concurrency";
+        options.workers.reject(message, errors);
+    }
+}
+
+/// Validates the options for `mode = stored`, where workers process messages concurrently and independently of their
+/// partition.
+fn check_stored_mode(options: &Options, errors: &mut Errors) {
+    if !matches!(options.mode.value, Some(Mode::Stored)) {
+        return;
+    }
+    if options.order.is(&Partition) {
+        let message = "`mode = stored` processes a partition's messages concurrently; remove `order` to order them by \
+                       message key, or use `order = none`";
+        options.order.reject(message, errors);
+    }
+    if non_parking_policy(options).is_some() {
+        let message = "`mode = stored` commits the offset before the handler runs, so failed messages are always \
+                       parked; remove `on_failure`";
+        options.on_failure.reject(message, errors);
+    }
+    let message = "`mode = stored` retries database failures indefinitely and blocks only the same message key; \
+                   remove `on_stuck`";
+    options.on_stuck.reject(message, errors);
+    let message = "`mode = stored` processes messages in arrival order and cannot wait for a version; remove \
+                   `sequence` or `mode`";
+    options.sequence.reject(message, errors);
+}
+
+/// Rejects options that need stored keys under `mode = upsert`, which stores none.
+fn check_upsert_mode(options: &Options, errors: &mut Errors) {
+    if !matches!(options.mode.value, Some(Mode::Upsert(_))) {
+        return;
+    }
+    for site in [
+        &options.retention.site,
+        &options.redelivered_by.site,
+        &options.on_collision.site,
+        &options.on_late.site,
+        &options.event_time.site,
+        &options.inbox.site,
+        &options.effect.site,
+    ] {
+        site.reject(format!("`mode = upsert` stores no keys; remove `{}` or `mode`", site.name), errors);
+    }
+}
+
+/// Rejects options about expired events if keys are retained indefinitely.
+fn check_expiry(options: &Options, errors: &mut Errors) {
+    if keys_expire(options) {
+        return;
+    }
+    for site in [&options.on_late.site, &options.event_time.site] {
+        let name = site.name;
+        let message = format!(
+            "`{name}` has no effect while keys are retained indefinitely; add a limit such as `retention = \"14 \
+             days\"`, or remove `{name}`"
+        );
+        site.reject(message, errors);
+    }
+}
+
+/// Checks that `inbox = by_day` has a UUID key, which supplies the timestamp, and a finite retention.
+fn check_daily_tables(options: &Options, errors: &mut Errors) {
+    if options.inbox.value.is_none() {
+        return;
+    }
+    if options.key.value.as_ref().is_some_and(|key| !key.is_uuid()) {
+        let message = "`inbox = by_day` requires a version 7 UUID key, such as `key = uuid(header(\"event_id\"))`; \
+                       change `key` or remove `inbox`";
+        options.inbox.reject(message, errors);
+    }
+    if !keys_expire(options) {
+        let message = "`inbox = by_day` requires a retention period; add one such as `retention = \"14 days\"`, or \
+                       remove `inbox`";
+        options.inbox.reject(message, errors);
+    }
+}
+
+fn check_collisions(options: &Options, errors: &mut Errors) {
+    if options.key.value.as_ref().is_some_and(Key::cannot_collide) {
+        let message =
+            "a key that contains `content_hash` or `position` cannot collide; remove `on_collision`";
+        options.on_collision.reject(message, errors);
+    }
+}
+
+/// Validates the options for external calls. The user must choose how to handle a call with an unknown outcome.
+fn check_external_call(options: &Options, errors: &mut Errors) {
+    let Options { effect, on_unknown, check, around, batch, .. } = options;
+    if !effect.is_present() {
+        for site in [&on_unknown.site, &check.site] {
+            let name = site.name;
+            let message = format!(
+                "`{name}` applies only to external calls; add `effect = lease(\"60 seconds\")` or remove `{name}`"
+            );
+            site.reject(message, errors);
+        }
+        return;
+    }
+    if !on_unknown.is_present() && !check.is_present() {
+        let message = "`effect` requires a policy for calls with an unknown outcome, such as after a crash; add \
+                       `on_unknown = retry` if the provider accepts an idempotency key, `check = path` if you can \
+                       query the provider, or else `on_unknown = park`";
+        effect.reject(message, errors);
+    }
+    if effect.is_assigned() && check.is_present() {
+        on_unknown
+            .reject("`check` already resolves calls with an unknown outcome; remove `on_unknown`", errors);
+    }
+    let message = "`around` runs inside the handler's transaction, and an external call has none; remove `around`, and \
+                   record its statements in the handler's `Effects`";
+    around.reject(message, errors);
+    batch.reject("`effect = lease(…)` runs one transaction per message; remove `batch`", errors);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check;
+    use crate::args::Args;
+    use crate::errors::Errors;
+    use crate::options::Options;
+
+    fn errors(attribute: &str) -> Vec<String> {
+        let mut errors = Errors::default();
+        let (options, invalid) = Options::parse(&Args::parse(attribute.parse().unwrap(), &mut errors));
+        check(&options, invalid, &mut errors);
+        errors.into_iter().map(|error| error.to_string()).collect()
+    }
+
+    #[test]
+    fn rules_see_through_recipes() {
+        for attribute in [
+            r#"key = github, inbox = by_day, retention = "8 days""#,
+            r#"key = uuid(stripe), event_time = shopify, retention = "8 days""#,
+            "key = (unquoted(shopify), with(json::tenant)), format = protobuf",
+        ] {
+            assert!(errors(attribute).is_empty(), "{attribute}: {:?}", errors(attribute));
+        }
+        assert!(errors("key = uuid(github)")[0].contains("already a UUID"));
+        assert!(errors("key = uuid(stripe_object)")[0].contains("cannot wrap a composite"));
+    }
+
+    #[test]
+    fn protobuf_rejects_nested_json_fields() {
+        for option in [
+            "key = (message_key, uuid(stripe))",
+            "key = content_hash",
+            r#"when = header("a") == "b" || !(json("/c") == 1)"#,
+            r#"sequence(header("version"), per = json("/id"))"#,
+        ] {
+            let errors = errors(&format!("format = protobuf, {option}"));
+            assert!(matches!(&*errors, [only] if only.contains("cannot read JSON")), "{option}: {errors:?}");
+        }
+    }
+}
