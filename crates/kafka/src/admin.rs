@@ -9,8 +9,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::{Offset, TopicPartitionList};
 use uuid::Uuid;
 
-use super::client::{Client, LookupClient};
-use super::lookup::LIMIT;
+use super::client::{Client, LIMIT, LookupClient};
 use super::metadata::{self, cluster_id, lookup_client, missing, partitions};
 use super::{Kafka, ffi};
 use handstamp_core::partition::TrackedPartition;

@@ -1,12 +1,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use rdkafka::consumer::{Consumer as _, RebalanceProtocol};
+use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
 use rdkafka::error::KafkaResult;
 use rdkafka::{Offset, TopicPartitionList};
 use uuid::Uuid;
 
 use super::channel::Start;
-use super::{Consumer, Topics, ffi};
+use super::{Topics, ffi};
 use handstamp_flow::{Epoch, TopicPartition};
 
 /// The partitions that the group assigned (`given`), and the subset that librdkafka fetches (`held`). A partition is
@@ -49,7 +49,7 @@ impl Assignment {
     /// partition is not held.
     pub(super) fn delivered(
         &mut self,
-        consumer: &Consumer,
+        consumer: &BaseConsumer<impl ConsumerContext>,
         topics: &Topics,
         tp: TopicPartition,
         offset: i64,
@@ -84,7 +84,7 @@ impl Assignment {
     }
 
     /// Records newly assigned partitions. With the eager protocol, they replace all previous ones.
-    pub(super) fn given(&mut self, consumer: &Consumer, tps: &[TopicPartition]) {
+    pub(super) fn given(&mut self, consumer: &BaseConsumer<impl ConsumerContext>, tps: &[TopicPartition]) {
         if !is_cooperative(consumer) {
             self.given.clear();
             self.held.clear();
@@ -100,7 +100,12 @@ impl Assignment {
 
     /// Starts fetching partitions at the given offsets, restarting any that are already held. Skips partitions that
     /// have since been revoked, which librdkafka would otherwise still fetch.
-    pub(super) fn add(&mut self, consumer: &Consumer, topics: &Topics, starts: &[Start]) -> KafkaResult<()> {
+    pub(super) fn add(
+        &mut self,
+        consumer: &BaseConsumer<impl ConsumerContext>,
+        topics: &Topics,
+        starts: &[Start],
+    ) -> KafkaResult<()> {
         let starts = || starts.iter().filter(|start| self.given.contains(&start.tp)).copied();
         let starts: Vec<Start> = starts().collect();
         if starts.is_empty() {
@@ -132,7 +137,7 @@ impl Assignment {
     /// Stops fetching a partition that is still assigned to this member.
     pub(super) fn leave_out(
         &mut self,
-        consumer: &Consumer,
+        consumer: &BaseConsumer<impl ConsumerContext>,
         topics: &Topics,
         tp: TopicPartition,
     ) -> KafkaResult<()> {
@@ -150,7 +155,7 @@ impl Assignment {
     /// Handles a revocation. The eager protocol revokes all partitions.
     pub(super) fn give_back(
         &mut self,
-        consumer: &Consumer,
+        consumer: &BaseConsumer<impl ConsumerContext>,
         topics: &Topics,
         tps: &[TopicPartition],
     ) -> KafkaResult<()> {
@@ -166,7 +171,12 @@ impl Assignment {
     }
 
     /// Unassigns those of `tps` that are assigned. librdkafka rejects the whole call if any partition is not.
-    fn unassign(&mut self, consumer: &Consumer, topics: &Topics, tps: &[TopicPartition]) -> KafkaResult<()> {
+    fn unassign(
+        &mut self,
+        consumer: &BaseConsumer<impl ConsumerContext>,
+        topics: &Topics,
+        tps: &[TopicPartition],
+    ) -> KafkaResult<()> {
         let assigned = consumer.assignment()?;
         let elements = assigned.elements();
         let ours = elements.iter().filter_map(|element| topics.find(element.topic(), element.partition()));
@@ -175,7 +185,12 @@ impl Assignment {
         consumer.incremental_unassign(&list(topics, returned)?)
     }
 
-    pub(super) fn pause(&mut self, consumer: &Consumer, topics: &Topics, tp: TopicPartition) {
+    pub(super) fn pause(
+        &mut self,
+        consumer: &BaseConsumer<impl ConsumerContext>,
+        topics: &Topics,
+        tp: TopicPartition,
+    ) {
         let kept = self.held.values().filter(|held| held.flow == Flow::Kept).count();
         let Some(held) = self.held.get_mut(&tp) else { return };
         held.wanted = false;
@@ -194,7 +209,12 @@ impl Assignment {
         }
     }
 
-    pub(super) fn resume(&mut self, consumer: &Consumer, topics: &Topics, tp: TopicPartition) {
+    pub(super) fn resume(
+        &mut self,
+        consumer: &BaseConsumer<impl ConsumerContext>,
+        topics: &Topics,
+        tp: TopicPartition,
+    ) {
         let Some(held) = self.held.get_mut(&tp) else { return };
         held.wanted = true;
         match std::mem::replace(&mut held.flow, Flow::Coming) {
@@ -213,7 +233,7 @@ impl Assignment {
     /// librdkafka disconnects a partition's queue whenever it stops fetching, and never reconnects one that the
     /// application has routed (`RD_KAFKA_Q_F_FWD_APP`). The stop is asynchronous and can undo a route set right after
     /// an assignment, so the poll loop repeats this call.
-    pub(super) fn restore_routes(&self, consumer: &Consumer, topics: &Topics) {
+    pub(super) fn restore_routes(&self, consumer: &BaseConsumer<impl ConsumerContext>, topics: &Topics) {
         for tp in &self.detached {
             if self.held.get(tp).is_some_and(|held| held.flow != Flow::Kept) {
                 ffi::deliver(consumer, topics.name(*tp), tp.partition, true);
@@ -222,7 +242,11 @@ impl Assignment {
     }
 
     /// Sets the whole assignment, as the eager protocol requires. Each partition resumes at its current position.
-    fn assign_all(&mut self, consumer: &Consumer, topics: &Topics) -> KafkaResult<()> {
+    fn assign_all(
+        &mut self,
+        consumer: &BaseConsumer<impl ConsumerContext>,
+        topics: &Topics,
+    ) -> KafkaResult<()> {
         let mut all = list(topics, self.held.iter().map(|(tp, held)| (*tp, Some(held.next))))?;
         ffi::set_leader_epochs(&mut all, self.held.values().map(|held| held.leader_epoch));
         // A pause outlives its assignment in librdkafka, and one set before the first fetch loses
@@ -235,7 +259,7 @@ impl Assignment {
     }
 }
 
-pub(super) fn is_cooperative(consumer: &Consumer) -> bool {
+pub(super) fn is_cooperative(consumer: &BaseConsumer<impl ConsumerContext>) -> bool {
     matches!(consumer.rebalance_protocol(), RebalanceProtocol::Cooperative)
 }
 
@@ -251,7 +275,7 @@ pub(super) fn list(
     Ok(list)
 }
 
-fn pause(consumer: &Consumer, topics: &Topics, tp: TopicPartition) {
+fn pause(consumer: &BaseConsumer<impl ConsumerContext>, topics: &Topics, tp: TopicPartition) {
     if let Ok(list) = list(topics, [(tp, None)])
         && let Err(error) = consumer.pause(&list)
     {
@@ -259,7 +283,7 @@ fn pause(consumer: &Consumer, topics: &Topics, tp: TopicPartition) {
     }
 }
 
-fn resume(consumer: &Consumer, partitions: &TopicPartitionList) {
+fn resume(consumer: &BaseConsumer<impl ConsumerContext>, partitions: &TopicPartitionList) {
     if partitions.count() > 0
         && let Err(error) = consumer.resume(partitions)
     {
@@ -275,7 +299,7 @@ mod tests {
 
     use super::*;
     use crate::Kafka;
-    use crate::rebalance::Context;
+    use crate::rebalance::{Consumer, Context};
 
     const TP: TopicPartition = TopicPartition { topic: 0, partition: 0 };
 

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use rdkafka::consumer::Consumer as _;
 
 use super::metadata::lookup_client;
-use super::{Consumer, Kafka, Topics, ffi};
+use super::rebalance::Consumer;
+use super::{Kafka, Topics, ffi};
 use handstamp_flow::{AssignmentComparison, AssignmentStatus, TopicPartition};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);

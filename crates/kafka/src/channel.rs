@@ -6,7 +6,7 @@ use std::sync::mpsc::SyncSender;
 use rdkafka::error::RDKafkaErrorCode;
 use uuid::Uuid;
 
-use super::sampler::record_id;
+use super::convert::record_id;
 use handstamp_core::message::Message;
 use handstamp_flow::truncation::RecordId;
 use handstamp_flow::{Epoch, TopicPartition};

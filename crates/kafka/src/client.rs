@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rdkafka::admin::AdminClient;
 use rdkafka::config::FromClientConfigAndContext;
@@ -12,6 +13,9 @@ use rdkafka::{ClientConfig, ClientContext};
 use super::diagnostics::Diagnostics;
 use super::oauth::Subscription;
 use super::{Kafka, KafkaConfigError, ffi};
+
+/// How long any single request to the brokers may take.
+pub(super) const LIMIT: Duration = Duration::from_secs(5);
 
 /// A consumer, producer or admin client that receives tokens until it is dropped.
 pub(super) struct Client<T> {

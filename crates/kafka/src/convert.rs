@@ -2,10 +2,12 @@ use std::sync::Arc;
 
 use rdkafka::Timestamp;
 use rdkafka::message::{BorrowedMessage, Message as _};
+use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
 use super::ffi;
 use handstamp_core::message::{Message, MessageBuilder, Position};
+use handstamp_flow::truncation::RecordId;
 
 /// Copies a record into a `Message`, so that librdkafka can free its buffer immediately.
 pub(super) fn message(record: &BorrowedMessage<'_>, topic: &Arc<str>, topic_id: Uuid) -> Message {
@@ -44,4 +46,14 @@ pub(super) fn message(record: &BorrowedMessage<'_>, topic: &Arc<str>, topic_id: 
         position = position.with_topic_id(topic_id);
     }
     builder.position(position).build()
+}
+
+/// The digest is stored, so it must not change. It omits headers, which a proxy may add on each fetch.
+pub(super) fn record_id(message: &Message, offset: i64, leader_epoch: i32) -> RecordId {
+    let digest = Sha256::new()
+        .chain_update(message.timestamp().unwrap_or(-1).to_be_bytes())
+        .chain_update(message.key().unwrap_or_default())
+        .chain_update(message.payload().unwrap_or_default())
+        .finalize();
+    RecordId { offset, leader_epoch, digest: digest.first_chunk().copied().map_or(0, u64::from_be_bytes) }
 }

@@ -6,9 +6,8 @@ use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, ResourceSpecifier};
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::client::{Client, LookupClient};
+use super::client::{Client, LIMIT, LookupClient};
 use super::diagnostics::Diagnostics;
-use super::lookup::LIMIT;
 use super::metadata::{fetch, lookup_client, unauthorized};
 use super::settings::settings;
 use super::{Kafka, ffi};

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use rdkafka::consumer::Consumer as _;
 use uuid::Uuid;
 
-use super::client::LookupClient;
-use super::lookup::LIMIT;
+use super::client::{LIMIT, LookupClient};
 use super::metadata::{cluster_id, lookup_client, partitions};
 use super::{Kafka, ffi};
 use handstamp_core::partition::TrackedPartition;

@@ -8,12 +8,11 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use uuid::Uuid;
 
 use super::channel::{Command, Denial};
+use super::client::LIMIT;
 use super::poll::{Poll, Slot, lock};
-use super::{Consumer, Kafka, Topics, assignment, ffi, metadata};
+use super::rebalance::Consumer;
+use super::{Kafka, Topics, assignment, ffi, metadata};
 use handstamp_flow::TopicPartition;
-
-/// How long any single request to the brokers may take.
-pub(super) const LIMIT: Duration = Duration::from_secs(5);
 
 /// A handle for a consumer's offset commits and lookups. Each request has its own timeout and runs on a blocking
 /// thread.

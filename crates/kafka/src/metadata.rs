@@ -7,9 +7,8 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use rdkafka::metadata::{Metadata, MetadataPartition, MetadataTopic};
 
-use super::client::{Client, LookupClient};
+use super::client::{Client, LIMIT, LookupClient};
 use super::diagnostics::Diagnostics;
-use super::lookup::LIMIT;
 use super::{Denial, Kafka};
 
 /// How long to wait for a topic to appear. A new topic takes a moment to reach every broker.

@@ -13,8 +13,8 @@ use super::assignment::Assignment;
 use super::assignment_check::AssignmentCheck;
 use super::channel::{ClientError, Command, Denial, Fetched, Input};
 use super::client::Client;
-use super::rebalance::Context;
-use super::{Consumer, Kafka, Topics, convert, ffi};
+use super::rebalance::{Consumer, Context};
+use super::{Kafka, Topics, convert, ffi};
 use handstamp_core::failpoint::{self, Point};
 
 /// The timeout of one poll, and therefore how long a command may wait.

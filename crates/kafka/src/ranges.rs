@@ -7,8 +7,10 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::task::JoinSet;
 
-use super::lookup::{Broker, LIMIT, LookupError};
-use super::{Consumer, Topics, ffi};
+use super::client::LIMIT;
+use super::lookup::{Broker, LookupError};
+use super::rebalance::Consumer;
+use super::{Topics, ffi};
 use handstamp_flow::TopicPartition;
 use handstamp_flow::truncation::LogRange;
 

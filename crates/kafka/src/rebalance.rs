@@ -18,6 +18,9 @@ use super::diagnostics::{explain, explain_alert};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_flow::TopicPartition;
 
+/// A consumer with this crate's rebalance callbacks.
+pub(super) type Consumer = BaseConsumer<Context>;
+
 /// The consumer's callbacks, which librdkafka invokes from `poll` on the poll thread.
 pub(super) struct Context {
     inputs: Sender<Input>,

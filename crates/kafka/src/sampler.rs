@@ -6,14 +6,11 @@ use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::Message as _;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
-use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
-use super::client::{Client, LookupClient};
+use super::client::{Client, LIMIT, LookupClient};
 use super::diagnostics::Diagnostics;
-use super::lookup::LIMIT;
 use super::{Kafka, Topics, convert, ffi};
-use handstamp_core::message::Message;
 use handstamp_flow::TopicPartition;
 use handstamp_flow::truncation::RecordId;
 
@@ -83,7 +80,7 @@ impl Sampler {
                 Some(Ok(record)) => {
                     let message = convert::message(&record, topic, Uuid::nil());
                     return Ok(Some((
-                        record_id(&message, record.offset(), ffi::leader_epoch(&record)),
+                        convert::record_id(&message, record.offset(), ffi::leader_epoch(&record)),
                         message.timestamp(),
                     )));
                 }
@@ -95,14 +92,4 @@ impl Sampler {
         }
         Err(error)
     }
-}
-
-/// The digest is stored, so it must not change. It omits headers, which a proxy may add on each fetch.
-pub(super) fn record_id(message: &Message, offset: i64, leader_epoch: i32) -> RecordId {
-    let digest = Sha256::new()
-        .chain_update(message.timestamp().unwrap_or(-1).to_be_bytes())
-        .chain_update(message.key().unwrap_or_default())
-        .chain_update(message.payload().unwrap_or_default())
-        .finalize();
-    RecordId { offset, leader_epoch, digest: digest.first_chunk().copied().map_or(0, u64::from_be_bytes) }
 }

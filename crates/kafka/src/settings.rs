@@ -1,9 +1,8 @@
+use super::client::LIMIT;
 use std::collections::BTreeMap;
 
 use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::ClientContext;
-
-use super::lookup::LIMIT;
 
 /// Fetches the settings of a broker or topic, including defaults.
 pub(super) async fn settings<C: ClientContext>(

@@ -6,8 +6,7 @@ use std::time::Duration;
 use rdkafka::admin::ResourceSpecifier;
 
 use super::Kafka;
-use super::client::Client;
-use super::lookup::LIMIT;
+use super::client::{Client, LIMIT};
 use super::settings::settings;
 use handstamp_core::partition::SourceRetention;
 
