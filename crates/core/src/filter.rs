@@ -2,9 +2,11 @@
 
 use std::fmt;
 
-use crate::format::{Format, wrapper};
-use crate::key::{JsonPlace, KeyError, KeySource, json_place, with_header};
-use crate::message::{Excerpt, Message};
+use crate::excerpt::Excerpt;
+use crate::format::Format;
+use crate::key::{JsonPlace, KeyError, KeySource, json_place};
+use crate::message::Message;
+use crate::wrapper;
 
 /// How many nested wrappers are recognised, such as `EventBridge` inside SNS.
 const MAX_WRAPPERS: u8 = 3;
@@ -88,10 +90,9 @@ impl Filter {
             }
             is_equal
         };
-        let mut header = |source, text: &str| {
-            let is_equal = with_header(&source, message, |value| {
-                compared(source, value == text.as_bytes(), value, text)
-            });
+        let mut header = |source: KeySource, text: &str| {
+            let is_equal =
+                source.with_header(message, |value| compared(source, value == text.as_bytes(), value, text));
             Ok(is_equal? == Some(true))
         };
         match self {
@@ -104,7 +105,7 @@ impl Filter {
                     Ok(compared(KeySource::Json(pointer), scalar.is(json), json.as_bytes(), scalar.text()))
                 }
                 Ok(JsonPlace::Missing(error)) if !root.reads_envelope() && is_wrapped(pointer, message) => {
-                    Err(KeyError::new(format!("{error}{}", Format::advice(message)))
+                    Err(KeyError::new(format!("{error}{}", message.format_advice()))
                         .at(&KeySource::Json(pointer)))
                 }
                 Ok(JsonPlace::Missing(_)) => Ok(false),
@@ -140,7 +141,7 @@ impl Filter {
         self.comparisons(&mut comparisons);
         let is_found = |source: &KeySource| match source {
             KeySource::Json(pointer) => matches!(json_place(pointer, message), Ok(JsonPlace::Value(_))),
-            _ => with_header(source, message, |_| ()) != Ok(None),
+            _ => source.with_header(message, |_| ()) != Ok(None),
         };
         if comparisons.iter().any(is_found) {
             return None;

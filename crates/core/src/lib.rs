@@ -10,6 +10,7 @@
 
 pub mod error;
 pub mod escape;
+mod excerpt;
 pub mod failpoint;
 pub mod filter;
 pub mod format;
@@ -23,6 +24,7 @@ pub mod source;
 #[cfg(feature = "otel")]
 pub mod trace;
 pub mod version;
+pub mod wrapper;
 
 /// Makes a property test repeatable.
 #[cfg(test)]

@@ -5,7 +5,6 @@ use sha2::{Digest, Sha256};
 
 use crate::error::BoxError;
 use crate::message::{Headers, Message};
-use crate::sink::{KAFKA, check_destination};
 #[cfg(feature = "otel")]
 use crate::trace;
 
@@ -14,6 +13,20 @@ pub const EVENT_ID: &str = "event_id";
 
 /// The number of outbox shards.
 const SHARDS: u8 = 64;
+
+/// The destination of records without `via`.
+#[doc(hidden)]
+pub const KAFKA: &str = "kafka";
+
+/// Returns the reason if `name` cannot name a destination.
+#[doc(hidden)]
+pub fn check_destination(name: &str) -> Result<(), String> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if is_plain && (1..=64).contains(&name.len()) {
+        return Ok(());
+    }
+    Err(format!("invalid destination {name:?}: use 1 to 64 ASCII letters, digits, `-`, `_` or `.`"))
+}
 
 /// A record to publish.
 #[derive(Clone, Debug)]

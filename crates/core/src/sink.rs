@@ -4,20 +4,8 @@ use std::time::Duration;
 
 use crate::error::BoxError;
 pub use crate::record::NewEvent;
-
-/// The destination of records without `via`.
 #[doc(hidden)]
-pub const KAFKA: &str = "kafka";
-
-/// Returns the reason if `name` cannot name a destination.
-#[doc(hidden)]
-pub fn check_destination(name: &str) -> Result<(), String> {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if is_plain && (1..=64).contains(&name.len()) {
-        return Ok(());
-    }
-    Err(format!("invalid destination {name:?}: use 1 to 64 ASCII letters, digits, `-`, `_` or `.`"))
-}
+pub use crate::record::{KAFKA, check_destination};
 
 /// Sends outbox events to a broker. Register it with `WorkerBuilder::publish_to`.
 pub trait Sink: Send {

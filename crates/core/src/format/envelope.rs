@@ -34,7 +34,7 @@ pub(super) fn connect_payload(json: &[u8]) -> Result<Option<&[u8]>, String> {
 }
 
 /// Returns the content of a JSON string, or `None` if `json` is not a string.
-pub(super) fn string_content(json: &[u8]) -> Result<Option<String>, String> {
+pub(crate) fn string_content(json: &[u8]) -> Result<Option<String>, String> {
     if !json.trim_ascii_start().starts_with(b"\"") {
         return Ok(None);
     }

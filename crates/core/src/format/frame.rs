@@ -1,6 +1,6 @@
 //! Byte prefixes: the UTF-8 byte order mark, and Confluent's schema-registry frame.
 
-use crate::message::Excerpt;
+use crate::excerpt::Excerpt;
 
 /// The longest Protobuf message index, which has one entry per level of nested message types.
 const MAX_INDEX_LENGTH: u64 = 100;

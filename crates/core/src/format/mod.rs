@@ -1,20 +1,18 @@
 //! The decoding step: removes the framing and envelopes that a producer put around an event.
 //!
-//! The result is attached to the [`Message`], whose own bytes never change, so a dead letter holds what was received.
+//! The result is attached to the [`Message`](crate::message::Message), whose own bytes never change, so a dead letter holds what was received.
 
 mod envelope;
 pub(crate) mod frame;
 mod registry;
-pub(crate) mod wrapper;
 
 use std::fmt;
 
 use bytes::Bytes;
 
-pub(crate) use self::envelope::holds_json;
+pub(crate) use self::envelope::{holds_json, string_content};
 pub use self::registry::{Datum, Registry, RegistryError, RegistryLookup};
-pub use self::wrapper::sns_advice;
-use crate::message::{Excerpt, Message};
+use crate::excerpt::Excerpt;
 
 /// How a handler's payloads are encoded. `#[idempotent]` generates it from `format = …`.
 #[derive(Clone, Copy, Debug)]
@@ -84,10 +82,10 @@ impl Format {
         }
     }
 
-    /// Returns the advice to append to an error about a message's JSON. It is empty unless the JSON is still wrapped.
-    pub(crate) fn advice(message: &Message) -> String {
-        let Some(remaining) = message.json_bytes().ok().and_then(Self::detect) else { return String::new() };
-        let (found, format) = match (remaining.container, message.format()) {
+    /// Returns the advice to append to an error about a payload's JSON. It is empty unless the JSON is still wrapped.
+    pub(crate) fn advice(json: &[u8], declared: Option<Self>) -> String {
+        let Some(remaining) = Self::detect(json) else { return String::new() };
+        let (found, format) = match (remaining.container, declared) {
             (Container::Connect, None | Some(Self { container: Container::None, .. })) => {
                 ("a Kafka Connect envelope", remaining)
             }
@@ -108,45 +106,17 @@ impl Format {
         }
     }
 
-    /// Returns `message` with its decoded payload attached. An invalid payload fails later, when it is read.
-    ///
-    /// # Errors
-    /// Fails if the schema registry is unavailable or not configured, which says nothing about the message.
-    #[doc(hidden)]
-    pub async fn decode(&self, message: &Message) -> Result<Message, RegistryError> {
-        let Some((registry, datum)) = self.registry_request(message) else {
-            return Ok(self.decode_locally(message));
-        };
-        Ok(self.attach_json(message, registry()?.to_json(datum).await?))
-    }
-
-    /// As [`Self::decode`], but returns `None` if that needs a request to the schema registry.
-    #[doc(hidden)]
-    pub fn decode_offline(&self, message: &Message) -> Option<Message> {
-        Some(match self.registry_request(message) {
-            Some((registry, datum)) => self.attach_json(message, registry().ok()?.to_json_cached(datum)?),
-            None => self.decode_locally(message),
-        })
-    }
-
-    fn attach_json(&self, message: &Message, json: Result<Vec<u8>, String>) -> Message {
-        let decoded = json.and_then(|json| self.unwrap_string(json.into()));
-        message.with_decoded(*self, decoded.unwrap_or_else(Decoded::Invalid))
-    }
-
-    fn registry_request<'a>(&self, message: &'a Message) -> Option<(RegistryLookup, Datum<'a>)> {
+    pub(crate) fn registry_request<'a>(
+        &self,
+        payload: Option<&'a [u8]>,
+    ) -> Option<(RegistryLookup, Datum<'a>)> {
         let Container::Avro { registry, tagged } = self.container else { return None };
-        let (schema_id, bytes) = frame::split(message.payload()?)?;
+        let (schema_id, bytes) = frame::split(payload?)?;
         Some((registry, Datum { schema_id, bytes, tagged }))
     }
 
-    fn decode_locally(&self, message: &Message) -> Message {
-        let Some(payload) = message.payload_bytes() else { return message.clone() };
-        message.with_decoded(*self, self.unwrap_payload(&payload).unwrap_or_else(Decoded::Invalid))
-    }
-
     /// Each JSON layer is optional, so a producer can add or drop one without a consumer deployment.
-    fn unwrap_payload(&self, payload: &Bytes) -> Result<Decoded, String> {
+    pub(crate) fn unwrap_payload(&self, payload: &Bytes) -> Result<Decoded, String> {
         let json = match frame::split(payload) {
             Some((_, string @ [b'"', ..])) if self.json_string => string,
             _ => frame::json(payload),
@@ -165,8 +135,8 @@ impl Format {
         self.unwrap_string(payload.slice_ref(json))
     }
 
-    fn unwrap_string(&self, json: Bytes) -> Result<Decoded, String> {
-        let inner = if self.json_string { envelope::string_content(&json)? } else { None };
+    pub(crate) fn unwrap_string(&self, json: Bytes) -> Result<Decoded, String> {
+        let inner = if self.json_string { string_content(&json)? } else { None };
         Ok(Decoded::Json(inner.map_or(json, Bytes::from)))
     }
 }

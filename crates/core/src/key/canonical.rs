@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 use super::document::Document;
 use super::pointer::below;
 use super::{KeyError, number};
-use crate::message::Excerpt;
+use crate::excerpt::Excerpt;
 
 /// The maximum nesting depth, which matches that of the `Json` extractor.
 const DEPTH: usize = 127;

@@ -1,10 +1,14 @@
 use percent_encoding::percent_decode;
 
-use super::{Key, KeyError, KeySource, with_header};
-use crate::message::{Excerpt, Message};
+use super::{Field, Key, KeyError};
+use crate::excerpt::Excerpt;
+use crate::message::Message;
 
-const BINARY: [KeySource; 2] = [KeySource::Header("ce_source"), KeySource::Header("ce_id")];
-const STRUCTURED: [KeySource; 2] = [KeySource::Json("/source"), KeySource::Json("/id")];
+/// The key's name in attribute syntax. Key definitions contain it, so it must not change.
+pub(super) const NAME: &str = "cloudevents";
+
+const BINARY: [Field; 2] = [Field::Header("ce_source"), Field::Header("ce_id")];
+const STRUCTURED: [Field; 2] = [Field::Json("/source"), Field::Json("/id")];
 const STRUCTURED_TYPE: &[u8] = b"application/cloudevents";
 
 /// Reads a `CloudEvent`'s `source` and `id` from the headers or the payload, depending on its content mode:
@@ -15,20 +19,20 @@ pub(super) fn read(message: &Message) -> Result<Key, KeyError> {
         ContentMode::HttpBinary => ["ce-source", "ce-id"].map(|name| http_key(name, message)),
         ContentMode::Structured => STRUCTURED.map(|attribute| attribute.read(message)),
     };
-    Key::composite([source?, id?]).map_err(|error| error.at(&KeySource::CloudEvents))
+    Key::composite([source?, id?]).map_err(|error| error.at(&NAME))
 }
 
 fn http_key(name: &'static str, message: &Message) -> Result<Key, KeyError> {
     let key =
         http_attribute(name, message)?.map_or_else(|| Err(KeyError::new("missing")), |text| Key::text(&text));
-    key.map_err(|error| error.at(&KeySource::HttpHeader(name)))
+    key.map_err(|error| error.at(&Field::HttpHeader(name)))
 }
 
 /// Reads an attribute from a header of the HTTP binding.
 pub(crate) fn http_attribute(name: &'static str, message: &Message) -> Result<Option<String>, KeyError> {
-    let source = KeySource::HttpHeader(name);
-    let text = with_header(&source, message, http_value)?.map(String::from_utf8).transpose();
-    text.map_err(|_| KeyError::new("not UTF-8 after percent-decoding").at(&source))
+    let field = Field::HttpHeader(name);
+    let text = field.with_header(message, http_value)?.map(String::from_utf8).transpose();
+    text.map_err(|_| KeyError::new("not UTF-8 after percent-decoding").at(&field))
 }
 
 /// Unquotes a header value, then percent-decodes it once, as the HTTP binding requires.
@@ -54,7 +58,7 @@ pub(crate) enum ContentMode {
 
 /// Detects the content mode from the message's headers.
 pub(crate) fn content_mode(message: &Message) -> Result<ContentMode, KeyError> {
-    mode(message).map_err(|error| error.at(&KeySource::CloudEvents))
+    mode(message).map_err(|error| error.at(&NAME))
 }
 
 fn mode(message: &Message) -> Result<ContentMode, KeyError> {
@@ -96,9 +100,15 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
     }
 }
 
+pub(crate) fn is_json(content_type: &[u8]) -> bool {
+    let media_type = content_type.split(|byte| *byte == b';').next().unwrap_or_default();
+    media_type.trim_ascii().to_ascii_lowercase().ends_with(b"json")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::KeySource;
     use crate::message::MessageBuilder;
 
     const EVENT: &str = r#"{"specversion":"1.0","id":"1234","source":"/orders","type":"x","data":{}}"#;

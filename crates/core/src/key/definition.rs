@@ -1,13 +1,14 @@
 use std::fmt::{self, Write};
 
-use super::KeySource;
+use super::field::{Field, Literal};
+use super::{KeySource, cloudevents};
 
 impl fmt::Display for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Header(name) => write!(f, "header({})", Literal(name)),
-            Self::Json(pointer) => write!(f, "json({})", Literal(pointer)),
-            Self::HttpHeader(name) => write!(f, "http_header({})", Literal(name)),
+            Self::Header(name) => write!(f, "{}", Field::Header(name)),
+            Self::Json(pointer) => write!(f, "{}", Field::Json(pointer)),
+            Self::HttpHeader(name) => write!(f, "{}", Field::HttpHeader(name)),
             Self::ContentHash([]) => f.write_str("content_hash"),
             Self::ContentHash(ignored) => {
                 // Sort the pointers, because their order does not affect the key.
@@ -18,7 +19,7 @@ impl fmt::Display for KeySource {
             }
             Self::MessageKey => f.write_str("message_key"),
             Self::MessageId => f.write_str("message_id"),
-            Self::CloudEvents => f.write_str("cloudevents"),
+            Self::CloudEvents => f.write_str(cloudevents::NAME),
             Self::Position => f.write_str("position"),
             Self::Uuid(inner) => write!(f, "uuid({inner})"),
             Self::Unquoted(inner) => write!(f, "unquoted({inner})"),
@@ -31,24 +32,6 @@ impl fmt::Display for KeySource {
                 f.write_char(')')
             }
         }
-    }
-}
-
-/// Formats a string literal. `{:?}` is unsuitable because its escaping depends on the compiler's Unicode tables, and
-/// the worker rejects a changed key definition at startup.
-struct Literal<'a>(&'a str);
-
-impl fmt::Display for Literal<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_char('"')?;
-        for char in self.0.chars() {
-            match char {
-                '"' | '\\' => write!(f, "\\{char}")?,
-                char if char.is_control() => write!(f, "{}", char.escape_unicode())?,
-                char => f.write_char(char)?,
-            }
-        }
-        f.write_char('"')
     }
 }
 

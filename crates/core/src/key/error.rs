@@ -1,4 +1,4 @@
-use super::KeySource;
+use std::fmt::Display;
 
 /// The error returned when a message has no usable key. The message is parked with this error; a key is never guessed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,7 +13,7 @@ impl KeyError {
     }
 
     /// Prefixes the error with the part of the key definition that failed.
-    pub(crate) fn at(self, source: &KeySource) -> Self {
+    pub(crate) fn at(self, source: &impl Display) -> Self {
         Self(format!("{source}: {}", self.0))
     }
 }

@@ -2,9 +2,10 @@ use uuid::Uuid;
 
 use super::{
     ContentMode, JsonPlace, Key, KeyError, KeySource, Value, content_mode, http_attribute, json_place,
-    timestamp, with_header,
+    timestamp,
 };
-use crate::message::{Excerpt, Message};
+use crate::excerpt::Excerpt;
+use crate::message::Message;
 
 /// When an event happened, in milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +81,7 @@ fn raw(source: &KeySource, message: &Message) -> Result<Option<String>, KeyError
             })
         }
         KeySource::Header(_) | KeySource::HttpHeader(_) => {
-            with_header(source, message, |value| String::from_utf8_lossy(value).into_owned())
+            source.with_header(message, |value| String::from_utf8_lossy(value).into_owned())
         }
         _ => Ok(Some(source.read(message)?.to_string())),
     }

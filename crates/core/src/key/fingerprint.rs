@@ -9,9 +9,9 @@ use sha2::{Digest, Sha256};
 
 use super::canonical::{self, CanonicalError};
 use super::cloudevents::http_value;
-use super::{ContentMode, KeySource, content_mode};
+use super::{ContentMode, KeySource, content_mode, is_json};
 use crate::format::{Decoded, frame};
-use crate::message::{Message, is_json};
+use crate::message::Message;
 
 const CONTENT_TYPE: &[u8] = b"datacontenttype";
 

@@ -1,5 +1,6 @@
-use super::{Key, KeyError, KeySource};
-use crate::message::{Excerpt, Message};
+use super::{Key, KeyError};
+use crate::excerpt::Excerpt;
+use crate::message::Message;
 
 /// Reads a key from the header `name`, which must occur exactly once.
 pub(super) fn read(name: &str, message: &Message) -> Result<Key, KeyError> {
@@ -11,45 +12,15 @@ pub(super) fn read_in_any_case(name: &str, message: &Message) -> Result<Key, Key
     only(in_any_case(name), message)
 }
 
-/// Calls `read` with the value of the header that the source names. Returns `None` if it is missing or null.
-///
-/// # Errors
-/// Fails if the header is repeated.
-pub(crate) fn with_value<T>(
-    source: &KeySource,
-    message: &Message,
-    read: impl FnOnce(&[u8]) -> T,
-) -> Result<Option<T>, KeyError> {
-    let value = match source {
-        KeySource::HttpHeader(name) => one(in_any_case(name), message, |value| value.map(read)),
-        KeySource::Header(name) => one(exactly(name), message, |value| value.map(read)),
-        _ => Ok(None),
-    };
-    Ok(value.map_err(|error| error.at(source))?.flatten())
-}
-
-/// Returns a header's value as text, or `None` if it is missing or null.
-///
-/// # Errors
-/// Fails if the header is repeated or is not UTF-8.
-pub(crate) fn text_of(name: &'static str, message: &Message) -> Result<Option<String>, KeyError> {
-    let text = |value: Option<&[u8]>| {
-        let utf_8 = |value: &[u8]| String::from_utf8(value.to_vec()).map_err(|_| not_utf_8(value));
-        value.map(utf_8).transpose()
-    };
-    let text = one(exactly(name), message, text).and_then(|text| text.unwrap_or(Ok(None)));
-    text.map_err(|error| error.at(&KeySource::Header(name)))
-}
-
-fn not_utf_8(value: &[u8]) -> KeyError {
+pub(super) fn not_utf_8(value: &[u8]) -> KeyError {
     KeyError::new(format!("not UTF-8: {}", Excerpt::hex(value)))
 }
 
-fn exactly(name: &str) -> impl Fn(&[u8]) -> bool {
+pub(super) fn exactly(name: &str) -> impl Fn(&[u8]) -> bool {
     move |candidate| candidate == name.as_bytes()
 }
 
-fn in_any_case(name: &str) -> impl Fn(&[u8]) -> bool {
+pub(super) fn in_any_case(name: &str) -> impl Fn(&[u8]) -> bool {
     move |candidate| candidate.eq_ignore_ascii_case(name.as_bytes())
 }
 
@@ -59,7 +30,7 @@ fn only(is_called: impl Fn(&[u8]) -> bool, message: &Message) -> Result<Key, Key
 }
 
 /// Calls `take` with the value of the matching header, if any. Fails if several headers match.
-fn one<T>(
+pub(super) fn one<T>(
     is_called: impl Fn(&[u8]) -> bool,
     message: &Message,
     take: impl FnOnce(Option<&[u8]>) -> T,

@@ -1,8 +1,9 @@
 use super::document::Document;
 use super::pointer::{Child, child};
 use super::{Key, KeyError};
-use crate::format::{Format, holds_json};
-use crate::message::{Excerpt, Message};
+use crate::excerpt::Excerpt;
+use crate::format::holds_json;
+use crate::message::Message;
 
 /// Reads the string or integer literal at `pointer` (RFC 6901) from the raw payload.
 ///
@@ -11,7 +12,7 @@ use crate::message::{Excerpt, Message};
 pub(super) fn read(pointer: &str, message: &Message) -> Result<Key, KeyError> {
     match place(pointer, message)? {
         Place::Value(json) => leaf(json),
-        Place::Missing(error) => Err(KeyError::new(format!("{error}{}", Format::advice(message)))),
+        Place::Missing(error) => Err(KeyError::new(format!("{error}{}", message.format_advice()))),
     }
 }
 
@@ -45,7 +46,7 @@ pub fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>, KeyEr
                 let text = format!("missing: no `{token}` in {parent}, which is {kind}");
                 // The member may be inside the string, so its absence proves nothing.
                 if value.starts_with('"') && (walked == 0 || holds_json(value.as_bytes())) {
-                    return Err(KeyError::new(text + &Format::advice(message)));
+                    return Err(KeyError::new(text + &message.format_advice()));
                 }
                 return Ok(Place::Missing(KeyError::new(text)));
             }

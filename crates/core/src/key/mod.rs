@@ -8,6 +8,7 @@ mod display;
 mod document;
 mod error;
 mod event_time;
+mod field;
 mod fingerprint;
 mod header;
 mod json;
@@ -22,15 +23,14 @@ mod typed;
 mod unquoted;
 mod uuid;
 
+use crate::excerpt::Excerpt;
 use ::uuid::Uuid;
 
-use crate::message::Excerpt;
-
-pub(crate) use cloudevents::{ContentMode, content_mode, http_attribute};
+pub(crate) use cloudevents::{ContentMode, content_mode, http_attribute, is_json};
 pub use error::KeyError;
 pub use event_time::{EventTime, event_time, made_at};
+pub(crate) use field::Field;
 pub use fingerprint::fingerprint;
-pub(crate) use header::{text_of as header_text, with_value as with_header};
 pub(crate) use json::{Place as JsonPlace, place as json_place};
 pub use source::{KeyFunction, KeySource};
 pub use stored::Kind;

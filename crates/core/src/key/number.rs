@@ -1,5 +1,5 @@
 use super::KeyError;
-use crate::message::Excerpt;
+use crate::excerpt::Excerpt;
 
 /// Appends a JSON number in the notation of RFC 8785, which is ECMAScript's (`Number::toString`).
 ///

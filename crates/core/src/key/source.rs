@@ -1,6 +1,6 @@
 use std::fmt;
 
-use super::{Key, KeyError, cloudevents, content_hash, header, json, message_key, position, unquoted, uuid};
+use super::{Field, Key, KeyError, cloudevents, content_hash, message_key, position, unquoted, uuid};
 use crate::format::Format;
 use crate::message::Message;
 
@@ -69,18 +69,18 @@ impl KeySource {
         match self {
             // Errors from nested sources already name the failing part.
             Self::CloudEvents => return cloudevents::read(message),
+            Self::Header(name) => return Field::Header(name).read(message),
+            Self::HttpHeader(name) => return Field::HttpHeader(name).read(message),
+            Self::Json(pointer) => return Field::Json(pointer).read(message),
             Self::Composite(parts) => {
                 let parts: Vec<Key> =
                     parts.iter().map(|part| part.read(message)).collect::<Result<_, _>>()?;
                 Key::composite(parts)
             }
-            Self::Uuid(inner) if let Some(key) = uuid::read_binary(inner, message) => Ok(key),
+            Self::Uuid(inner) if let Some(key) = inner.binary_uuid(message) => Ok(key),
             Self::Uuid(text) => uuid::parse(&text.read(message)?),
             Self::Unquoted(text) => unquoted::unquote(text.read(message)?),
-            Self::Header(name) => header::read(name, message),
-            Self::HttpHeader(name) => header::read_in_any_case(name, message),
             Self::ContentHash(ignored) => content_hash::read(ignored, message),
-            Self::Json(pointer) => json::read(pointer, message),
             Self::MessageKey => message_key::read(message),
             Self::MessageId => message.id().map_or_else(
                 || Err(KeyError::new("the message has no broker id; use a key from a header or the payload")),
@@ -90,6 +90,28 @@ impl KeySource {
             Self::With(function) => (function.read)(message),
         }
         .map_err(|error| error.at(self))
+    }
+
+    /// As [`Field::with_header`]. Returns `None` unless this source is a header.
+    pub(crate) fn with_header<T>(
+        &self,
+        message: &Message,
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, KeyError> {
+        match self {
+            Self::Header(name) => Field::Header(name).with_header(message, read),
+            Self::HttpHeader(name) => Field::HttpHeader(name).with_header(message, read),
+            _ => Ok(None),
+        }
+    }
+
+    /// Reads a header or message key that holds a UUID as 16 bytes.
+    fn binary_uuid(&self, message: &Message) -> Option<Key> {
+        match self {
+            Self::MessageKey => uuid::from_bytes(message.key()?),
+            Self::Unquoted(inner) => inner.binary_uuid(message),
+            _ => self.with_header(message, uuid::from_bytes).ok()??,
+        }
     }
 
     /// Returns whether the record's offset is part of the key.

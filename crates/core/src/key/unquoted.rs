@@ -1,5 +1,5 @@
 use super::{Key, KeyError, Value};
-use crate::message::Excerpt;
+use crate::excerpt::Excerpt;
 
 /// Decodes a text key if it is a JSON string. Some producers serialize headers and keys as JSON, so the same id can
 /// arrive with and without quotes.

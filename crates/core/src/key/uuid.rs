@@ -1,20 +1,11 @@
 use ::uuid::{Uuid, Variant};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
-use super::{Key, KeyError, KeySource, Value, with_header};
-use crate::message::{Excerpt, Message};
+use super::{Key, KeyError, Value};
+use crate::excerpt::Excerpt;
 
-/// Reads a header or message key that holds a UUID as 16 bytes.
-pub(super) fn read_binary(source: &KeySource, message: &Message) -> Option<Key> {
-    match source {
-        KeySource::MessageKey => from_bytes(message.key()?),
-        KeySource::Unquoted(inner) => read_binary(inner, message),
-        _ => with_header(source, message, from_bytes).ok()??,
-    }
-}
-
-/// Requires the variant bits of RFC 9562, which no ASCII text of 16 characters has.
-fn from_bytes(bytes: &[u8]) -> Option<Key> {
+/// Reads a UUID from 16 bytes. Requires the variant bits of RFC 9562, which no ASCII text of 16 characters has.
+pub(super) fn from_bytes(bytes: &[u8]) -> Option<Key> {
     let uuid = Uuid::from_slice(bytes).ok()?;
     (uuid.get_variant() == Variant::RFC4122).then_some(Key(Value::Uuid(uuid)))
 }

@@ -5,9 +5,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::{DecodeError, FromMessage, Message};
 use crate::error::BoxError;
-use crate::key::{
-    ContentMode, Key, KeyError, KeySource, content_mode, header_text, http_attribute, with_header,
-};
+use crate::key::{ContentMode, Field, Key, KeyError, content_mode, http_attribute, is_json};
 
 /// Extracts a `CloudEvent` with JSON data.
 ///
@@ -71,7 +69,7 @@ impl<T: DeserializeOwned + Send> FromMessage for CloudEvent<T> {
         if mode == ContentMode::Structured {
             return Self::of_payload(message);
         }
-        let is_binary = with_header(&KeySource::HttpHeader("content-type"), message, is_json)? == Some(false);
+        let is_binary = Field::HttpHeader("content-type").with_header(message, is_json)? == Some(false);
         let bytes = if is_binary { byte_vector(payload) } else { None };
         Self::of_headers(message, mode, bytes.map_or_else(|| message.json(), Ok)?)
     }
@@ -108,8 +106,9 @@ impl<T: DeserializeOwned> CloudEvent<T> {
 
     fn of_headers(message: &Message, mode: ContentMode, data: T) -> Result<Self, BoxError> {
         let is_http = mode == ContentMode::HttpBinary;
-        let optional =
-            |kafka, http| if is_http { http_attribute(http, message) } else { header_text(kafka, message) };
+        let optional = |kafka, http| {
+            if is_http { http_attribute(http, message) } else { Field::Header(kafka).header_text(message) }
+        };
         let required = |kafka, http| {
             let name = if is_http { http } else { kafka };
             optional(kafka, http)?.ok_or_else(|| KeyError::new(format!("the event has no header \"{name}\"")))
@@ -124,11 +123,6 @@ impl<T: DeserializeOwned> CloudEvent<T> {
             data,
         })
     }
-}
-
-pub(crate) fn is_json(content_type: &[u8]) -> bool {
-    let media_type = content_type.split(|byte| *byte == b';').next().unwrap_or_default();
-    media_type.trim_ascii().to_ascii_lowercase().ends_with(b"json")
 }
 
 /// Returns `bytes` as a `T` if that is a list of bytes. A type that also accepts larger numbers, such as

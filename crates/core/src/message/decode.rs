@@ -4,7 +4,7 @@ use std::str::Utf8Error;
 
 use serde_json::error::Category;
 
-use super::Excerpt;
+use crate::excerpt::Excerpt;
 use crate::format::frame;
 
 /// An error decoding a payload for a handler argument or a key.

@@ -4,8 +4,8 @@ mod argument;
 mod builder;
 mod cloud_event;
 mod decode;
-mod excerpt;
 mod extract;
+mod format;
 mod headers;
 mod position;
 #[cfg(feature = "protobuf")]
@@ -21,9 +21,7 @@ use serde::de::DeserializeOwned;
 use crate::error::BoxError;
 use crate::format::{Decoded, Format, frame};
 
-pub(crate) use cloud_event::is_json;
 pub(crate) use decode::DecodeError;
-pub(crate) use excerpt::Excerpt;
 
 pub use argument::{Argument, Arguments, FromRef, Needs, Nothing, Provides, Span};
 pub use builder::MessageBuilder;
@@ -99,7 +97,7 @@ impl Message {
         let json = self.json_bytes()?;
         serde_json::from_slice(json).map_err(|error| {
             let error = DecodeError::json::<T>(json, error);
-            format!("{error}{}", Format::advice(self)).into()
+            format!("{error}{}", self.format_advice()).into()
         })
     }
 
@@ -115,8 +113,10 @@ impl Message {
         }
     }
 
-    pub(crate) fn format(&self) -> Option<Format> {
-        self.decoded.as_deref().map(|(format, _)| *format)
+    /// Returns the advice to append to an error about the payload's JSON. It is empty unless the JSON is still wrapped.
+    pub(crate) fn format_advice(&self) -> String {
+        let declared = self.decoded.as_deref().map(|(format, _)| *format);
+        self.json_bytes().map(|json| Format::advice(json, declared)).unwrap_or_default()
     }
 
     pub(crate) fn decoded(&self) -> Option<&Decoded> {

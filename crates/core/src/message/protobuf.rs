@@ -1,5 +1,6 @@
-use super::{DecodeError, Excerpt, FromMessage, Message};
+use super::{DecodeError, FromMessage, Message};
 use crate::error::BoxError;
+use crate::excerpt::Excerpt;
 use crate::format::{Decoded, frame};
 use crate::key::Key;
 

@@ -9,10 +9,10 @@ use super::{HandlerSpec, Job, Origin, Task, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
 use crate::store::dead_letters::Reason;
-use handstamp_core::format::sns_advice;
 use handstamp_core::key::{EventTime, Key, event_time, fingerprint, made_at};
 use handstamp_core::message::Message;
 use handstamp_core::version::Stated;
+use handstamp_core::wrapper::sns_advice;
 use handstamp_flow::{Fingerprint, Intent};
 
 /// A message's key and handler arguments, or the reason to skip or park it.

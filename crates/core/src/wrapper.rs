@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
-use super::envelope::string_content;
+use crate::format::string_content;
 use crate::message::Message;
 
 /// The members in which common wrappers keep their event: SNS, `EventBridge`, `CloudEvents`, Debezium and others.
