@@ -1,8 +1,8 @@
-use clap::{Args, CommandFactory};
+use clap::{Args, Command};
 use clap_complete::Shell;
 
 use super::error::CliError;
-use super::{Arguments, output};
+use super::output;
 
 /// Print a shell completion script
 #[derive(Debug, Args)]
@@ -12,10 +12,10 @@ pub(super) struct Completions {
 }
 
 impl Completions {
-    pub(super) fn run(self) -> Result<(), CliError> {
+    pub(super) fn run(self, mut command: Command) -> Result<(), CliError> {
         // `generate` panics on a write error, such as a closed pipe.
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut Arguments::command(), "handstamp", &mut script);
+        clap_complete::generate(self.shell, &mut command, "handstamp", &mut script);
         output::raw(String::from_utf8_lossy(&script).trim_end())
     }
 }

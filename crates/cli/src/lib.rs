@@ -31,7 +31,7 @@ mod window;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::database::Database;
 use self::error::CliError;
@@ -92,7 +92,7 @@ impl Arguments {
             Command::Console(console) => database::given(database)?.run(console).await,
             Command::Window(window) => window.run(),
             Command::Publish(publish) => publish.run().await,
-            Command::Completions(completions) => completions.run(),
+            Command::Completions(completions) => completions.run(Self::command()),
         }
     }
 }

@@ -9,7 +9,6 @@ use serde_json::Value;
 
 use super::error::CliError;
 use super::printable::printable;
-use crate::checks::Severity;
 use handstamp_core::escape::needs_escape;
 
 /// Prints each row on one line, so that `grep` finds whole rows.
@@ -82,19 +81,8 @@ pub(super) fn ids(ids: &[i64]) -> String {
     format!("{}{more}", shown.join(", "))
 }
 
-/// Pads a severity to a fixed width, and colours it if colour is enabled.
-pub(super) fn painted(severity: Severity) -> String {
-    let word = format!("{severity:<7}");
-    let colour = match severity {
-        Severity::Ok => 32,
-        Severity::Warning => 33,
-        Severity::Danger => 31,
-    };
-    if is_coloured() { format!("\u{1b}[{colour}m{word}\u{1b}[0m") } else { word }
-}
-
 /// Returns whether standard output is a terminal and `NO_COLOR` is unset or empty (<https://no-color.org>).
-fn is_coloured() -> bool {
+pub(super) fn is_coloured() -> bool {
     let unwanted = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     io::stdout().is_terminal() && !unwanted
 }

@@ -13,6 +13,7 @@ mod target;
 mod verifier;
 mod webhook;
 
-pub use signature::{InvalidSecret, Signature};
+pub use scheme::InvalidSecret;
+pub use signature::Signature;
 pub use verifier::{Verifier, VerifyError};
 pub use webhook::{Webhook, webhook, webhook_with_state};

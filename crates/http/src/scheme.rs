@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 
-use crate::{InvalidSecret, VerifyError};
+use crate::VerifyError;
 use handstamp_ops::metrics::Verification;
 
 const STRIPE: &str = "Stripe-Signature";
@@ -25,6 +25,18 @@ pub(crate) enum Scheme {
     GitHub,
     /// <https://www.standardwebhooks.com>
     StandardWebhooks,
+}
+
+/// The reason why a signing secret cannot verify any request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum InvalidSecret {
+    /// The secret is empty or contains only whitespace.
+    #[error("a webhook signing secret is empty; check the variable or file that provides it")]
+    Empty,
+    /// A Standard Webhooks secret is not base64.
+    #[error("a webhook signing secret is not base64; copy the whole `whsec_…` value from the sender")]
+    NotBase64,
 }
 
 /// A request's parsed signature headers.

@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
-use crate::scheme::{Scheme, SignatureHeaders};
+use crate::scheme::{InvalidSecret, Scheme, SignatureHeaders};
 use crate::verifier::DynVerifier;
 use crate::{Verifier, VerifyError};
 use handstamp_ops::metrics::Verification;
@@ -32,18 +32,6 @@ enum Method {
     Hmac(Scheme),
     // `Signature: UnwindSafe` is public API.
     Custom(Arc<AssertUnwindSafe<Box<dyn DynVerifier>>>),
-}
-
-/// The reason why a signing secret cannot verify any request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum InvalidSecret {
-    /// The secret is empty or contains only whitespace.
-    #[error("a webhook signing secret is empty; check the variable or file that provides it")]
-    Empty,
-    /// A Standard Webhooks secret is not base64.
-    #[error("a webhook signing secret is not base64; copy the whole `whsec_…` value from the sender")]
-    NotBase64,
 }
 
 impl Signature {

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
-use crate::tasks::heartbeat::PRUNE_INTERVAL;
 use handstamp_inbox::apply::Disposition;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::store::heartbeats::{self, MessageCounts};
@@ -14,6 +13,9 @@ use handstamp_inbox::store::{Store, consumers};
 
 /// How long an [`ActivityWriter`] collects counts before it writes them.
 const WRITE_DELAY: Duration = Duration::from_secs(2);
+
+/// How often old heartbeats and counts are deleted.
+pub(crate) const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// How an attempt ended.
 pub type Attempt = Result<Disposition, FailureKind>;

@@ -11,7 +11,7 @@ use crate::metrics::{OutboxMetrics, Relayed};
 use crate::tasks::MaintenanceTask;
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::escape::Escaped;
-use handstamp_core::sink::{KAFKA, NewEvent, RefusalScope, Sent, Sink};
+use handstamp_core::sink::{NewEvent, RefusalScope, Sent, Sink};
 use handstamp_flow::Millis;
 use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
@@ -163,15 +163,6 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             Err(_) => "the broker did not respond in time".to_owned(),
         };
         events.iter().map(|_| Sent::Unknown(error.clone())).collect()
-    }
-}
-
-/// Says what to check when events for `destination` are not being sent.
-pub fn relay_advice(destination: &str) -> String {
-    match destination {
-        KAFKA => "Check that a publishing worker with `.kafka(…)` or `handstamp relay` is running and can reach Kafka, or select \
-                  another broker with `Record::via`".to_owned(),
-        sink => format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker"),
     }
 }
 

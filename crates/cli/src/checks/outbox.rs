@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::Finding;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::outbox_admin::{Backlog, OutboxCounts};
-use handstamp_ops::outbox::relay_advice;
+use handstamp_ops::health::relay_advice;
 
 const CHECK: &str = "outbox";
 /// An event that has waited this long suggests that no relay is working.

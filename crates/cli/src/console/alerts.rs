@@ -12,7 +12,7 @@ use crate::printable::one_line;
 use crate::queues::TEXT_WIDTH;
 use crate::utc::utc;
 use handstamp_inbox::store::outbox_admin::Backlog;
-use handstamp_ops::outbox::relay_advice;
+use handstamp_ops::health::relay_advice;
 
 /// The age in seconds at which an unpublished event is reported.
 const OUTBOX_DELAY: i64 = 60;

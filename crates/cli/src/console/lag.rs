@@ -1,17 +1,8 @@
-//! Samples lag in the background. Every lag on a page comes from one sample, and no page waits for Kafka.
+//! The history of each consumer's lag. Every lag on a page comes from one sample.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::sleep;
-
-use super::context::ConsoleContext;
-use super::format::now;
-use crate::stats;
-use handstamp_inbox::store::{Store, consumers};
-
-pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How many seconds of samples are kept.
 const RETENTION: i64 = 86_400;
 /// The age in seconds at which a sample is no longer shown as current.
@@ -20,7 +11,7 @@ const MAX_AGE: i64 = 60;
 const MIN_GROWING_LAG: i64 = 1_000;
 
 /// The lag of each topic and partition. `None` if the partition was deleted or recreated.
-type PartitionLags = BTreeMap<(String, i32), Option<i64>>;
+pub(super) type PartitionLags = BTreeMap<(String, i32), Option<i64>>;
 
 #[derive(Default)]
 pub(super) struct LagHistory {
@@ -80,7 +71,7 @@ impl LagHistory {
         }
     }
 
-    fn record(&mut self, now: i64, sample: Result<BTreeMap<String, PartitionLags>, String>) {
+    pub(super) fn record(&mut self, now: i64, sample: Result<BTreeMap<String, PartitionLags>, String>) {
         self.error = sample.as_ref().err().cloned();
         self.consumers.values_mut().for_each(|lag| lag.partitions.clear());
         for (consumer, partitions) in sample.unwrap_or_default() {
@@ -92,40 +83,6 @@ impl LagHistory {
             lag.samples.retain(|(at, _)| now - at <= RETENTION);
         }
     }
-}
-
-/// Samples until the task is aborted. Returns at once if no brokers are configured.
-pub(super) async fn sample<DB: Store>(context: Arc<ConsoleContext<DB>>) {
-    while context.kafka.is_some() {
-        let sample = measure(&context).await;
-        context.lag().record(now(), sample);
-        sleep(SAMPLE_INTERVAL).await;
-    }
-}
-
-async fn measure<DB: Store>(context: &ConsoleContext<DB>) -> Result<BTreeMap<String, PartitionLags>, String> {
-    let consumers = consumers::list(&context.pool).await.map_err(|error| error.to_string())?;
-    let (stats, error) = stats::progress(&context.pool, context.kafka.clone(), None)
-        .await
-        .map_err(|error| error.to_string())?;
-    let (mut sample, mut waiting) = (BTreeMap::<_, PartitionLags>::new(), BTreeMap::<_, Vec<_>>::new());
-    for (row, log) in stats.into_iter().flat_map(|stats| stats.progress) {
-        let (topic, partition) = (row.progress.partition.topic.to_string(), row.progress.partition.partition);
-        // Progress rows outlive subscriptions.
-        if consumers.iter().any(|consumer| consumer.name == row.consumer && consumer.topics.contains(&topic))
-        {
-            let lag = log.as_ref().and_then(|log| log.lag(&row));
-            if let Some((lag, log)) = lag.filter(|lag| *lag > 0).zip(log.and_then(|seen| seen.log)) {
-                let (next, updated_at) = (row.progress.next.max(log.low), row.updated_at);
-                let lagging =
-                    WaitingPartition { topic: topic.as_str().into(), partition, next, lag, updated_at };
-                waiting.entry(row.consumer.clone()).or_default().push(lagging);
-            }
-            sample.entry(row.consumer).or_default().insert((topic, partition), lag);
-        }
-    }
-    context.lag().waiting = waiting;
-    error.map_or(Ok(sample), Err)
 }
 
 #[cfg(test)]

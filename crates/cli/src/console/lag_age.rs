@@ -7,7 +7,8 @@ use tokio::time::sleep;
 
 use super::context::ConsoleContext;
 use super::format::now;
-use super::lag::{SAMPLE_INTERVAL, WaitingPartition};
+use super::lag::WaitingPartition;
+use super::lag_sampler::SAMPLE_INTERVAL;
 use handstamp_flow::TopicPartition;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::{Kafka, Sampler, Topics};

@@ -11,6 +11,7 @@ mod grouping;
 mod keys;
 mod lag;
 mod lag_age;
+mod lag_sampler;
 mod layout;
 mod letter;
 mod letters;
@@ -65,8 +66,10 @@ impl database::Command for Console {
         let mode = if token.is_some() { "changes require the token" } else { "read-only" };
         let (pool, kafka) = (pool.clone(), brokers.kafka()?);
         let context = Arc::new(ConsoleContext::new(pool, kafka, token));
-        let sampler =
-            tokio::spawn(join(lag::sample(Arc::clone(&context)), lag_age::sample(Arc::clone(&context))));
+        let sampler = tokio::spawn(join(
+            lag_sampler::sample(Arc::clone(&context)),
+            lag_age::sample(Arc::clone(&context)),
+        ));
         output::text(format_args!("http://{address} ({mode}); press Ctrl-C to stop"))?;
         let stopped = async {
             // Without a handler, the signal terminates the process.

@@ -1,7 +1,7 @@
 use clap::Args;
 use sqlx::Pool;
 
-use super::{document, origin, state};
+use super::format::{document, origin, state};
 use crate::error::CliError;
 use crate::printable::one_line;
 use crate::utc::utc;

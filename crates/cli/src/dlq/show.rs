@@ -1,15 +1,13 @@
 use clap::Args;
 use serde_json::{Value, json};
 use sqlx::Pool;
-use uuid::Uuid;
 
-use super::{document, origin, state};
+use super::format::{document, event_key, origin, state};
 use crate::details::Details;
 use crate::error::CliError;
 use crate::printable::{lossless, lossless_headers};
 use crate::utc::utc;
 use crate::{database, output};
-use handstamp_core::key::Kind;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter};
 use handstamp_inbox::store::replays::STOPPED;
@@ -68,18 +66,6 @@ fn page(letter: &DeadLetter, full: bool) -> String {
     details.field("error", &letter.error);
     details.field("event key", letter.event_key.as_deref().map_or_else(|| "none".to_owned(), event_key));
     details.finish(letter.message_key.as_deref(), &letter.headers, letter.payload.as_deref())
-}
-
-/// Formats a stored key like the `processed_messages` view: UUIDs and text as they are, other keys in hexadecimal.
-pub(crate) fn event_key(stored: &[u8]) -> String {
-    const UUID: u8 = Kind::Uuid as u8;
-    const TEXT: u8 = Kind::Text as u8;
-    let readable = match stored {
-        [UUID, uuid @ ..] => Uuid::from_slice(uuid).ok().map(|uuid| uuid.to_string()),
-        [TEXT, text @ ..] => str::from_utf8(text).ok().map(str::to_owned),
-        _ => None,
-    };
-    readable.unwrap_or_else(|| hex::encode(stored))
 }
 
 /// Returns the JSON summary with the message's keys, headers, payload and timestamp added.

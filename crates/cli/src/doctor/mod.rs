@@ -135,11 +135,11 @@ fn report(findings: &[Finding], all: bool) -> String {
         let (subject, meaning) = (Escaped(subject), Escaped(meaning));
         if *severity == Severity::Ok {
             if all {
-                lines.push(format!("{}  {subject}: {meaning}", output::painted(*severity)));
+                lines.push(format!("{}  {subject}: {meaning}", painted(*severity)));
             }
             continue;
         }
-        lines.push(format!("{}  {subject}", output::painted(*severity)));
+        lines.push(format!("{}  {subject}", painted(*severity)));
         lines.push(format!("         Impact: {meaning}."));
         lines.extend(remedy.iter().map(|remedy| format!("         Fix: {}.", Escaped(remedy))));
     }
@@ -148,6 +148,17 @@ fn report(findings: &[Finding], all: bool) -> String {
     let hint = if all { "" } else { " (--all shows them)" };
     lines.push(format!("checks: {dangers} failed, {warnings} with warnings, {passed} passed{hint}"));
     lines.join("\n")
+}
+
+/// Pads a severity to a fixed width, and colours it if colour is enabled.
+fn painted(severity: Severity) -> String {
+    let word = format!("{severity:<7}");
+    let colour = match severity {
+        Severity::Ok => 32,
+        Severity::Warning => 33,
+        Severity::Danger => 31,
+    };
+    if output::is_coloured() { format!("\u{1b}[{colour}m{word}\u{1b}[0m") } else { word }
 }
 
 fn count(findings: &[Finding], severity: Severity) -> usize {

@@ -1,7 +1,7 @@
 use clap::Args;
 use sqlx::Pool;
 
-use super::document;
+use super::format::document;
 use crate::error::CliError;
 use crate::printable::{one_line, printable};
 use crate::utc::utc;

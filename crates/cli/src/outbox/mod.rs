@@ -1,17 +1,14 @@
 mod discard;
+mod format;
 mod list;
 mod retry;
 mod selection;
 mod show;
 
 use clap::Subcommand;
-use serde_json::{Value, json};
 
 use super::database::Database;
 use super::error::CliError;
-use super::printable::lossless;
-use super::utc::utc;
-use handstamp_inbox::store::outbox_admin::OutboxEntry;
 
 /// Inspect, retry and drop events that have not reached their broker yet
 #[derive(Debug, Subcommand)]
@@ -31,27 +28,4 @@ impl Outbox {
             Self::Drop(discard) => database.run(discard).await,
         }
     }
-}
-
-fn not_found(id: i64) -> CliError {
-    CliError::failed(format!(
-        "there is no outbox event {id}; it may have been published or dropped. See `handstamp outbox list`"
-    ))
-}
-
-fn document(entry: &OutboxEntry) -> Value {
-    json!({
-        "id": entry.id,
-        "consumer": entry.consumer,
-        "destination": entry.destination,
-        "event_id": entry.event_id,
-        "topic": entry.topic,
-        "message_key": entry.key.as_deref().map(lossless),
-        "payload_bytes": entry.payload_bytes,
-        "state": entry.state(),
-        "blocked_by": entry.blocked_by,
-        "written_at": utc(entry.written_at),
-        "retry_at": entry.retry_at.map(utc),
-        "error": entry.error,
-    })
 }

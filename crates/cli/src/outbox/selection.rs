@@ -1,7 +1,7 @@
 use clap::Args;
 use sqlx::Pool;
 
-use super::not_found;
+use super::format::not_found;
 use crate::error::CliError;
 use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
 use handstamp_inbox::store::{Store, consumers};

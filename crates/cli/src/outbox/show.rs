@@ -2,7 +2,7 @@ use clap::Args;
 use serde_json::json;
 use sqlx::Pool;
 
-use super::{document, not_found};
+use super::format::{document, not_found};
 use crate::details::Details;
 use crate::error::CliError;
 use crate::printable::{lossless, lossless_headers};

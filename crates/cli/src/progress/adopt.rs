@@ -1,8 +1,7 @@
 use clap::Args;
 use sqlx::Pool;
 
-use super::change::Plan;
-use super::subject;
+use super::change::{Plan, subject};
 use crate::brokers::Brokers;
 use crate::database;
 use crate::error::CliError;

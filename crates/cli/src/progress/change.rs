@@ -6,9 +6,9 @@ use sqlx::Pool;
 use crate::error::CliError;
 use crate::output::{self, Told};
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::Consumer;
+use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::progress::{self, Progress, TrackedPartition};
-use handstamp_kafka::TopicLog;
+use handstamp_kafka::{Admin, Kafka, TopicLog};
 
 /// A consumer's new start offset for one partition.
 #[derive(Debug)]
@@ -148,4 +148,30 @@ impl Change {
             Some(_) => "unchanged".to_owned(),
         }
     }
+}
+
+/// Looks up a consumer, checks that it reads `topic`, and creates a client for its group.
+pub(super) async fn subject<DB: Store>(
+    pool: &Pool<DB>,
+    name: &str,
+    topic: &str,
+    kafka: &Kafka,
+) -> Result<(Consumer, Admin), CliError> {
+    let consumer = consumers::get(pool, name).await?;
+    if !consumer.topics.iter().any(|known| known == topic) {
+        let topics = match consumer.topics.join(", ") {
+            topics if topics.is_empty() => "none".to_owned(),
+            topics => topics,
+        };
+        return Err(CliError::failed(format!(
+            "consumer `{name}` does not read topic `{topic}` (registered topics: {topics}); a worker \
+             registers its topics at startup"
+        )));
+    }
+    let Some(group) = &consumer.group else {
+        let text = format!("consumer `{name}` has no Kafka group; start its worker once to register it");
+        return Err(CliError::failed(text));
+    };
+    let admin = Admin::new(kafka, group).map_err(CliError::failed)?;
+    Ok((consumer, admin))
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 pub use report::{
-    HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
+    HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning, relay_advice,
 };
 use state::State;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 
 use handstamp_core::escape::Escaped;
+use handstamp_core::sink::KAFKA;
 
 /// A snapshot of a worker's health. The probe routes return it as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -426,7 +427,7 @@ impl fmt::Display for Warning {
                 write!(f, "consumer {consumer}: {source}: {}", Escaped(error))
             }
             Self::OutboxDelayed { destination, events } => {
-                let advice = crate::outbox::relay_advice(destination);
+                let advice = relay_advice(destination);
                 write!(f, "{events} outbox event(s) for `{destination}` are delayed. {advice}")
             }
             Self::OutboxRefused { events } => {
@@ -453,4 +454,13 @@ impl fmt::Display for Warning {
 /// Serializes an `Arc<str>` without requiring serde's `rc` feature.
 fn text<S: Serializer>(text: &Arc<str>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(text)
+}
+
+/// Says what to check when events for `destination` are not being sent.
+pub fn relay_advice(destination: &str) -> String {
+    match destination {
+        KAFKA => "Check that a publishing worker with `.kafka(…)` or `handstamp relay` is running and can reach Kafka, or select \
+                  another broker with `Record::via`".to_owned(),
+        sink => format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker"),
+    }
 }

@@ -11,7 +11,7 @@ use tracing::debug;
 use uuid::Uuid;
 
 use super::{ConsumerScope, MaintenanceTask, Scopes};
-use crate::counters::MessageCounters;
+use crate::counters::{MessageCounters, PRUNE_INTERVAL};
 use crate::health::{Health, HealthReport, PartitionHealth, Problem, Warning};
 use crate::maintenance::heartbeat_written;
 use handstamp_core::error::BoxError;
@@ -21,7 +21,6 @@ use handstamp_inbox::store::{Store, audit};
 
 /// How long a shutdown waits for the last heartbeat.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-pub(crate) const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 /// The most characters stored of one error.
 const MAX_TEXT: usize = 2_000;
 

@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use super::NO_LETTER;
 use handstamp_core::message::{Arguments, Message};
 use handstamp_inbox::apply::{Consumer, DatabaseOf, Job, Origin};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::store::Connections;
 use handstamp_inbox::store::footprint::{Footprint, Row};
+
+/// An id that no dead letter has. Replaying it makes the transaction roll back after the handler has run.
+pub(super) const NO_LETTER: i64 = -1;
 
 /// Runs the messages as one batch, twice, and rolls both back. Returns `None` if a worker would not commit that batch.
 ///

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use futures_util::future::join;
 use sqlx::Pool;
 
+use batch::NO_LETTER;
 pub use report::{Fault, TortureError, Trial};
 
 use handstamp_core::message::{Arguments, Message, Provides};
@@ -24,8 +25,6 @@ use handstamp_inbox::store::{Connections, consumers};
 const MAX_CUTS: usize = 50;
 /// A poll count that disables cancellation.
 const NEVER: usize = usize::MAX;
-/// An id that no dead letter has. Replaying it makes the transaction roll back after the handler has run.
-const NO_LETTER: i64 = -1;
 
 /// An async closure that reads the state a handler changes.
 pub trait Look {

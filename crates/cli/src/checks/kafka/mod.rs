@@ -1,110 +1,18 @@
 //! Checks Kafka's brokers, topics, groups and offsets.
 
 mod broker;
+mod facts;
 mod group;
 mod reading;
 mod settings;
 mod topic;
 mod window;
 
-use std::collections::BTreeMap;
-
+pub(crate) use self::facts::{
+    BrokerFacts, GroupFacts, KafkaFacts, PartitionFacts, ReaderFacts, ReadingFacts, Settings, Size,
+    TopicFacts, WindowFacts,
+};
 use super::Finding;
-use handstamp_flow::start::{Identity, Row};
-use handstamp_flow::{NextOffset, Restarts};
-use handstamp_inbox::retention::Window;
-
-/// Raw Kafka settings by name.
-pub(crate) type Settings = BTreeMap<String, String>;
-
-/// The input to the Kafka checks.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct KafkaFacts {
-    pub(crate) brokers: Vec<BrokerFacts>,
-    pub(crate) topics: Vec<TopicFacts>,
-    pub(crate) groups: Vec<GroupFacts>,
-    pub(crate) readings: Vec<ReadingFacts>,
-    pub(crate) windows: Vec<WindowFacts>,
-    /// The subject and error of each failed lookup.
-    pub(crate) untold: Vec<(String, String)>,
-    /// The features built into librdkafka, separated by commas.
-    pub(crate) features: String,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct BrokerFacts {
-    pub(crate) id: i32,
-    /// The broker's settings, or the error from reading them.
-    pub(crate) settings: Result<Settings, String>,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct TopicFacts {
-    pub(crate) name: String,
-    /// `None` if the topic does not exist.
-    pub(crate) size: Option<Size>,
-    pub(crate) settings: Result<Settings, String>,
-    /// The size of the dead-letter topic, if it exists.
-    pub(crate) copies: Option<Size>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Size {
-    pub(crate) partitions: usize,
-    /// The lowest replica count of any partition.
-    pub(crate) replication: usize,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct GroupFacts {
-    pub(crate) name: String,
-    pub(crate) consumers: Vec<String>,
-    /// Kafka's name for the group's state, such as `Stable` or `Empty`.
-    pub(crate) state: String,
-    pub(crate) members: usize,
-}
-
-/// A topic that a group reads.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadingFacts {
-    pub(crate) group: String,
-    pub(crate) topic: String,
-    /// The cluster id and topic id that the brokers report.
-    pub(crate) identity: Identity,
-    pub(crate) readers: Vec<ReaderFacts>,
-    pub(crate) partitions: Vec<PartitionFacts>,
-}
-
-/// One of the consumers in a group.
-#[derive(Clone, Debug)]
-pub(crate) struct ReaderFacts {
-    pub(crate) consumer: String,
-    /// Whether the consumer has a progress row for any partition of the topic.
-    pub(crate) known: bool,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct PartitionFacts {
-    pub(crate) number: i32,
-    /// The progress rows, in the order of the readers.
-    pub(crate) rows: Vec<Option<Row>>,
-    /// The crash history of each row.
-    pub(crate) restarts: Vec<Restarts>,
-    /// The offset that the group has committed.
-    pub(crate) committed: Option<NextOffset>,
-    /// The first offset in the log.
-    pub(crate) low: i64,
-    /// The end offset, one past the last record.
-    pub(crate) high: i64,
-}
-
-/// The key retention of a topic's consumer. A `window` of `None` means unlimited.
-#[derive(Clone, Debug)]
-pub(crate) struct WindowFacts {
-    pub(crate) consumer: String,
-    pub(crate) topic: String,
-    pub(crate) window: Option<Window>,
-}
 
 /// Runs all Kafka checks.
 pub(crate) fn evaluate(facts: &KafkaFacts) -> Vec<Finding> {

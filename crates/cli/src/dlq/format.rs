@@ -1,0 +1,69 @@
+//! Formats dead letters for the commands and the console.
+
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::printable::one_line;
+use crate::utc::utc;
+use handstamp_core::key::Kind;
+use handstamp_inbox::store::dead_letters::DeadLetter;
+
+/// The most characters shown of a source's name or a message id.
+const ORIGIN_WIDTH: usize = 200;
+
+/// Formats a dead letter's position or source for display.
+pub(crate) fn origin(letter: &DeadLetter) -> String {
+    if let (Some(topic), Some(partition), Some(offset)) = (&letter.topic, letter.partition, letter.offset) {
+        return format!("{topic}[{partition}]@{offset}");
+    }
+    let parts = [&letter.source, &letter.message_id].into_iter().flatten();
+    parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
+}
+
+/// Returns a dead letter's state for display.
+pub(crate) fn state(letter: &DeadLetter) -> String {
+    match (letter.closed_at, letter.retry_at()) {
+        (Some(_), _) => letter.outcome.as_deref().unwrap_or("closed").to_owned(),
+        (None, Some(at)) => format!("will be retried at {}", utc(at)),
+        (None, None) if letter.replay_at.is_some() => "to be replayed".to_owned(),
+        (None, None) if letter.needs_operator() => "needs you".to_owned(),
+        (None, None) => "waits for an earlier message".to_owned(),
+    }
+}
+
+/// Formats a stored key like the `processed_messages` view: UUIDs and text as they are, other keys in hexadecimal.
+pub(crate) fn event_key(stored: &[u8]) -> String {
+    const UUID: u8 = Kind::Uuid as u8;
+    const TEXT: u8 = Kind::Text as u8;
+    let readable = match stored {
+        [UUID, uuid @ ..] => Uuid::from_slice(uuid).ok().map(|uuid| uuid.to_string()),
+        [TEXT, text @ ..] => str::from_utf8(text).ok().map(str::to_owned),
+        _ => None,
+    };
+    readable.unwrap_or_else(|| hex::encode(stored))
+}
+
+/// Returns a dead letter's summary as a JSON object.
+pub(crate) fn document(letter: &DeadLetter) -> Value {
+    json!({
+        "id": letter.id,
+        "consumer": letter.consumer,
+        "reason": letter.reason,
+        "error": letter.error,
+        "attempts": letter.attempts,
+        "topic": letter.topic,
+        "partition": letter.partition,
+        "offset": letter.offset,
+        "source": letter.source,
+        "message_id": letter.message_id,
+        "parked_at": utc(letter.parked_at),
+        "closed_at": letter.closed_at.map(utc),
+        "outcome": letter.outcome,
+        "replay_at": letter.replay_at.map(utc),
+        "retry_at": letter.retry_at().map(utc),
+        "needs_operator": letter.needs_operator(),
+        "replays": letter.replays,
+        "replay_error": letter.replay_error,
+        "relay_error": letter.relay_error,
+    })
+}
