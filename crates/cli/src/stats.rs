@@ -11,7 +11,7 @@ use super::progress::{Seen, look};
 use super::utc::utc;
 use super::{database, output};
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::failure::Failure;
+use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::retention::{self, Window, spelled};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer, ConsumerId};
@@ -71,8 +71,9 @@ pub(super) async fn progress<DB: Store>(
         let seen = kafka.map(|kafka| look(&kafka, &all, &rows));
         (rows, seen)
     });
-    let (rows, seen) =
-        asked.await.map_err(|panic| Failure::environment("asking Kafka", sqlx::Error::Io(panic.into())))?;
+    let (rows, seen) = asked.await.map_err(|panic| {
+        Failure::new(FailureKind::Environment, format!("cannot fetch offsets from Kafka: {panic}"))
+    })?;
     // As in `progress list`, report the database's offsets even if Kafka is down.
     let (seen, error) = match seen.transpose() {
         Ok(seen) => (seen, None),
