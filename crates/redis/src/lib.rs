@@ -4,6 +4,7 @@
 #![cfg(feature = "client")]
 
 mod entry;
+mod reply;
 mod session;
 mod source;
 

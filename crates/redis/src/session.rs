@@ -11,6 +11,7 @@ use redis::{
 use tokio::sync::Mutex;
 
 use crate::entry::{Entry, parse_id};
+use crate::reply::{BacklogReply, ReadReply};
 
 const SCRIPT: &str = include_str!("group.lua");
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -177,8 +178,6 @@ impl Session {
 
     /// Fills `reader.ready`. Returns the group's position, or `None` if another consumer has the lease.
     async fn read(&self, reader: &mut Reader, room: usize) -> Result<Option<String>, SourceError> {
-        type Reply = (Vec<Entry>, usize, u64, String, String, bool);
-
         if reader.cursor.is_empty()
             && reader.scanned.is_none_or(|scanned| scanned.elapsed() >= CLAIM_INTERVAL)
         {
@@ -187,8 +186,10 @@ impl Session {
         }
         let arguments =
             (self.demand.ordered, room, self.demand.max_bytes.max(1), &reader.cursor, reader.takes_over);
-        let reply: Option<Reply> = self.run("read", arguments).await.map_err(classify)?;
-        let Some((entries, claimed, lost, position, cursor, takes_over)) = reply else { return Ok(None) };
+        let reply: Option<ReadReply> = self.run("read", arguments).await.map_err(classify)?;
+        let Some(ReadReply { entries, claimed, lost, position, cursor, takes_over }) = reply else {
+            return Ok(None);
+        };
         (reader.cursor, reader.takes_over) = (cursor, takes_over);
         reader.ready =
             entries.into_iter().enumerate().map(|(index, entry)| (entry, index < claimed)).collect();
@@ -202,7 +203,7 @@ impl Session {
     /// The bookmark has the id after which to resume, and the id and fingerprint of an entry that must still exist. If
     /// that entry was trimmed, so were all before it.
     pub async fn backlog(&self) -> Result<Backlog, SourceError> {
-        let (unread, anchor, is_pending, fingerprint): (u64, String, bool, String) =
+        let BacklogReply { unread, anchor, is_pending, fingerprint } =
             self.run("backlog", None::<&str>).await.map_err(classify)?;
         let resume = match parse_id(&anchor).filter(|_| is_pending) {
             Some((time, 0)) => format!("{}-{}", time.saturating_sub(1), u64::MAX),
