@@ -2,7 +2,8 @@
 
 use maud::{Markup, Render, html};
 
-use crate::amounts::{count, duration};
+use crate::amounts::count;
+use handstamp_core::duration;
 use handstamp_inbox::store::consumers::Consumer;
 use handstamp_inbox::store::heartbeats::{HEARTBEAT_TIMEOUT, Heartbeat};
 
@@ -56,7 +57,7 @@ impl ConsumerState {
                     (None, true) => "shut down",
                     (None, false) => "went silent",
                 };
-                (Self::Stopped, format!("{event} {} ago", duration(*age)))
+                (Self::Stopped, format!("{event} {} ago", duration::approximate(*age)))
             }
         }
     }

@@ -13,7 +13,6 @@ mod database;
 mod details;
 mod dlq;
 mod doctor;
-mod duration;
 mod error;
 mod keys;
 mod migrate;

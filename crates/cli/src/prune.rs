@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use sqlx::Pool;
 
 use super::brokers::Brokers;
-use super::duration::parse_duration;
 use super::error::CliError;
 use super::utc::utc;
 use super::{database, output};
+use handstamp_core::duration;
 use handstamp_inbox::retention::{self, Horizon, Pass, SweepLease, Window};
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::days::{self, InboxLayout};
@@ -27,7 +27,7 @@ pub(super) struct Prune {
     /// Only this consumer
     consumer: Option<String>,
     /// Prune keys older than this, such as 30d or 48h; must be at least the consumer's `retention`
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     older_than: Option<Duration>,
     #[command(flatten)]
     brokers: Brokers,
@@ -114,8 +114,8 @@ async fn window<DB: Store>(
             "consumer `{}` retains keys for {}; pass --older-than {} or more, or first start a worker with \
              a shorter `retention`",
             consumer.name,
-            hours(recorded),
-            hours(recorded),
+            duration::argument(recorded.span()),
+            duration::argument(recorded.span()),
         ))),
         (_, None) if !is_named => Ok(None),
         (asked, recorded) => Ok(asked.or(recorded)),
@@ -230,7 +230,13 @@ fn is_by_day(consumer: &Consumer) -> bool {
 impl Pruned {
     fn cells(&self) -> [String; 5] {
         let before = self.before().unwrap_or_else(|| "none".to_owned());
-        [self.consumer.clone(), hours(self.window), before, self.keys.to_string(), self.held_back_by()]
+        [
+            self.consumer.clone(),
+            duration::argument(self.window.span()),
+            before,
+            self.keys.to_string(),
+            self.held_back_by(),
+        ]
     }
 
     fn before(&self) -> Option<String> {
@@ -270,10 +276,4 @@ impl Pruned {
 
 fn at(stamp: ProcessedAt) -> String {
     utc(stamp.unix())
-}
-
-/// Formats a window in the syntax of `--older-than`.
-fn hours(window: Window) -> String {
-    let hours = window.seconds().unsigned_abs().div_ceil(3600);
-    if hours.is_multiple_of(24) { format!("{}d", hours / 24) } else { format!("{hours}h") }
 }

@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::output;
 use crate::printable::one_line;
 use crate::utc::utc;
-use handstamp_inbox::retention::spelled;
+use handstamp_core::duration;
 use handstamp_inbox::store::queues::Queue;
 
 /// The most characters shown of a queue's name or warning.
@@ -30,7 +30,7 @@ pub(crate) fn document(queue: &Queue) -> Value {
 /// Formats how long the broker keeps a message.
 pub(crate) fn window(queue: &Queue) -> String {
     let window = queue.window_seconds.map(|seconds| Duration::from_secs(seconds.unsigned_abs()));
-    window.map_or_else(|| "no known limit".to_owned(), spelled)
+    window.map_or_else(|| "no known limit".to_owned(), duration::exact)
 }
 
 /// Prints consumers' queues and their warnings, if there are any.

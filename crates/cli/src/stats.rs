@@ -10,9 +10,10 @@ use super::error::CliError;
 use super::progress::{Seen, look};
 use super::utc::utc;
 use super::{database, output};
+use handstamp_core::duration;
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::retention::{self, Window, spelled};
+use handstamp_inbox::retention::{self, Window};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer, ConsumerId};
 use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
@@ -202,7 +203,7 @@ impl StatsReport {
         letters.extend((*retrying > 0).then(|| format!("{retrying} to be retried")));
         [
             self.consumer.clone(),
-            self.window().map_or_else(|| "unlimited".to_owned(), |window| spelled(window.span())),
+            self.window().map_or_else(|| "unlimited".to_owned(), |window| duration::exact(window.span())),
             if self.counted { keys.to_string() } else { format!("~{keys}") },
             time(self.oldest()),
             time(self.record.swept_at),

@@ -3,10 +3,10 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::duration::parse_duration;
 use super::error::CliError;
 use super::output;
-use handstamp_inbox::retention::{MARGIN, redelivery, sources, spelled, whole_days};
+use handstamp_core::duration;
+use handstamp_inbox::retention::{MARGIN, redelivery, sources};
 
 /// Calculate a handler's `retention` from redelivery time, processing delay and a margin
 ///
@@ -17,10 +17,10 @@ pub(super) struct Window {
     #[arg(long, value_name = "SOURCE|DURATION", num_args = 1.., required = true, value_parser = again)]
     redelivery: Vec<Redelivery>,
     /// 99th percentile of the delay between publishing and applying a message
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     p99: Option<Duration>,
     /// Safety margin for outages (default: 1d)
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     margin: Option<Duration>,
     /// Print JSON
     #[arg(long)]
@@ -65,10 +65,10 @@ impl Sum {
     fn told(&self) -> String {
         let Self { longest, p99, margin, total } = self;
         let mut lines = vec![
-            format!("longest redelivery  {} ({})", spelled(longest.span), longest.name),
-            format!("p99                 {}", spelled(*p99)),
-            format!("margin              {}", spelled(*margin)),
-            format!("retention = \"{}\"", whole_days(*total)),
+            format!("longest redelivery  {} ({})", duration::exact(longest.span), longest.name),
+            format!("p99                 {}", duration::exact(*p99)),
+            format!("margin              {}", duration::exact(*margin)),
+            format!("retention = \"{}\"", duration::whole_days(*total)),
         ];
         if longest.name == "kafka" {
             lines.push(
@@ -87,13 +87,13 @@ impl Sum {
             "longest_redelivery_seconds": longest.span.as_secs_f64(),
             "p99_seconds": p99.as_secs_f64(),
             "margin_seconds": margin.as_secs_f64(),
-            "retention": whole_days(*total),
+            "retention": duration::whole_days(*total),
         })
     }
 }
 
 fn again(text: &str) -> Result<Redelivery, String> {
-    let known = redelivery(text).or_else(|| parse_duration(text).ok());
+    let known = redelivery(text).or_else(|| duration::parse(text).ok());
     known.map(|span| Redelivery { name: text.to_owned(), span }).ok_or_else(|| {
         let known: Vec<_> = sources().collect();
         format!("expected a known source ({}) or a duration such as 30d or 48h", known.join(", "))
@@ -106,8 +106,8 @@ mod tests {
 
     fn retention(redelivery: &[&str], p99: Option<&str>, margin: Option<&str>) -> String {
         let redelivery = redelivery.iter().map(|text| again(text).unwrap()).collect();
-        let [p99, margin] = [p99, margin].map(|text| text.map(|text| parse_duration(text).unwrap()));
-        whole_days(Window { redelivery, p99, margin, json: false }.sum().unwrap().total)
+        let [p99, margin] = [p99, margin].map(|text| text.map(|text| duration::parse(text).unwrap()));
+        duration::whole_days(Window { redelivery, p99, margin, json: false }.sum().unwrap().total)
     }
 
     #[test]

@@ -8,6 +8,7 @@
     reason = "most items are public only to sibling crates"
 )]
 
+pub mod duration;
 pub mod error;
 pub mod escape;
 mod excerpt;

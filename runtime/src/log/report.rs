@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use handstamp_core::duration;
 use handstamp_ops::limiter::Limiter;
 use tracing::{error, info, warn};
 
 use handstamp_core::message::Position;
 use handstamp_flow::ReassignReason;
-use handstamp_inbox::apply::banner::human;
 use handstamp_kafka::{ClientError, LookupError};
 
 /// One client's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
@@ -32,7 +32,7 @@ impl Log {
             group = &*self.group,
             "no partitions yet: if a group member crashed, the broker waits for its session to expire ({}, \
              session.timeout.ms); set group_instance_id to rejoin without this delay",
-            human(session)
+            duration::compact(session)
         );
     }
 

@@ -1,10 +1,10 @@
 //! Compares a handler's options with what a queue offers.
 
+use handstamp_core::duration;
 use handstamp_core::source::{Demand, Terms};
 use handstamp_flow::{OnFailure, Order};
 use handstamp_inbox::apply::HandlerSpec;
 use handstamp_inbox::handler::{OnOutOfRange, Options, StartAt};
-use handstamp_inbox::retention::whole_days;
 
 /// A lower delivery limit leaves too few deliveries for a restart during a rescue.
 const MIN_DELIVERIES: u32 = 5;
@@ -69,7 +69,7 @@ pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
         (Some(retention), Some(window)) if retention < window => Err(format!(
             "the broker keeps messages for {window}, which is longer than the handler retains keys; set \
              `retention = \"{window}\"` or more",
-            window = whole_days(window)
+            window = duration::whole_days(window)
         )),
         _ => Ok(()),
     }

@@ -6,7 +6,8 @@ use super::Finding;
 use crate::queues::window;
 use crate::stats::StatsReport;
 use crate::utc::utc;
-use handstamp_inbox::retention::{Window, spelled};
+use handstamp_core::duration;
+use handstamp_inbox::retention::Window;
 use handstamp_inbox::store::consumers::in_shell;
 use handstamp_inbox::store::queues::{Queue, UNREAD_AFTER};
 
@@ -105,8 +106,11 @@ fn catch_up(subject: &str, queue: &Queue, keys: Option<Window>, now: i64) -> Fin
 fn retention(subject: &str, queue: &Queue, keys: Option<Window>) -> Finding {
     const CHECK: &str = "queue_window";
     let Some(keys) = keys else { return Finding::ok(CHECK, subject, "keys are retained indefinitely") };
-    let subject =
-        format!("{subject} (key retention: {}, broker retention: {})", spelled(keys.span()), window(queue));
+    let subject = format!(
+        "{subject} (key retention: {}, broker retention: {})",
+        duration::exact(keys.span()),
+        window(queue)
+    );
     match queue.window_seconds {
         Some(messages) if messages > keys.seconds() => Finding::danger(
             CHECK,

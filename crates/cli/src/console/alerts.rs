@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, Render, html};
 
-use super::format::{count, duration, prose, url};
+use super::format::{count, prose, url};
 use super::snapshot::ConsumerSnapshot;
 use crate::checks;
 use crate::consumer_state::ConsumerState;
 use crate::printable::one_line;
 use crate::queues::TEXT_WIDTH;
 use crate::utc::utc;
+use handstamp_core::duration;
 use handstamp_inbox::store::outbox_admin::Backlog;
 use handstamp_ops::health::relay_advice;
 
@@ -179,7 +180,8 @@ fn outbox(backlog: &Backlog, now: i64) -> Option<Alert> {
     }
     let age = now - outbox.oldest?;
     (age >= OUTBOX_DELAY).then(|| {
-        let advice = format!("The oldest is {} old. {}.", duration(age), relay_advice(destination));
+        let advice =
+            format!("The oldest is {} old. {}.", duration::approximate(age), relay_advice(destination));
         Alert::warning(format!("{name} has {}", count(outbox.pending, "unpublished event")), prose(&advice))
     })
 }

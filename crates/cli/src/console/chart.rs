@@ -2,8 +2,9 @@
 
 use maud::{Markup, html};
 
-use super::format::{duration, number};
+use super::format::number;
 use super::lag::ConsumerLag;
+use handstamp_core::duration;
 use handstamp_inbox::store::heartbeats::MessageCounts;
 
 /// The width and height of a plot in SVG units.
@@ -96,7 +97,7 @@ pub(super) fn lag(lag: &ConsumerLag, range: TimeRange, now: i64) -> Markup {
     let caption = html! {
         span {
             @if let Some(total) = lag.total() { (number(total)) " now" } @else { "unknown" }
-            @if let Some(age) = lag.age { ", oldest " (duration(age)) }
+            @if let Some(age) = lag.age { ", oldest " (duration::approximate(age)) }
             @if let Some(peak) = peak { ", peak " (number(peak)) }
         }
     };

@@ -7,11 +7,11 @@ use maud::{Markup, html};
 
 use super::access::Permission;
 use super::chart::{self, TimeRange};
-use super::format::{count, duration, number};
+use super::format::{count, number};
 use super::snapshot::ConsumerSnapshot;
 use crate::printable::one_line;
 use crate::queues::{TEXT_WIDTH, window};
-use handstamp_inbox::retention::spelled;
+use handstamp_core::duration;
 use handstamp_inbox::store::queues::Queue;
 
 #[derive(Default)]
@@ -38,8 +38,8 @@ pub(super) fn render(
                     @if let Some(group) = &consumer.group { "group " (group) " · " }
                     @if !stats.counted { "about " }
                     (count(stats.share.keys, "key")) ", retained "
-                    @if let Some(window) = stats.window() { "for " (spelled(window.span())) } @else { "indefinitely" }
-                    @if let Some(oldest) = stats.oldest() { ", oldest " (duration(now - oldest.unix())) }
+                    @if let Some(window) = stats.window() { "for " (duration::exact(window.span())) } @else { "indefinitely" }
+                    @if let Some(oldest) = stats.oldest() { ", oldest " (duration::approximate(now - oldest.unix())) }
                     @if stats.share.stored > 0 { " · " (count(stats.share.stored, "stored message")) " waiting" }
                 }
                 @if permission == Permission::Write {
@@ -71,7 +71,7 @@ fn queues(queues: &[Queue], now: i64) -> Markup {
                     td { (one_line(&queue.source, TEXT_WIDTH)) }
                     td { (window(queue)) }
                     @for time in [Some(queue.seen_at), queue.caught_up_at] {
-                        td { @if let Some(time) = time { (duration(now - time.unix())) " ago" } @else { "not yet" } }
+                        td { @if let Some(time) = time { (duration::approximate(now - time.unix())) " ago" } @else { "not yet" } }
                     }
                     td.number { @if let Some(messages) = queue.backlog { (number(messages)) } @else { "–" } }
                 } } }

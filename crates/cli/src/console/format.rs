@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use maud::{Markup, html};
 
-pub(super) use crate::amounts::{count, duration, number};
+pub(super) use crate::amounts::{count, number};
 use crate::dlq::event_key;
 use crate::printable::{one_line, printable};
 

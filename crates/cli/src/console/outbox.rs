@@ -5,10 +5,11 @@ use maud::html;
 use serde::Deserialize;
 
 use super::context::SharedContext;
-use super::format::{count, duration, now, prose, short_key};
+use super::format::{count, now, prose, short_key};
 use super::layout::Page;
 use super::letters::consumer_select;
 use crate::printable::one_line;
+use handstamp_core::duration;
 use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
 use handstamp_inbox::store::{Store, consumers};
 
@@ -59,7 +60,7 @@ pub(super) async fn show<DB: Store>(
                     td { (event.destination) }
                     td { (one_line(&event.topic, TEXT_WIDTH)) }
                     td { (short_key(event.key.as_deref())) }
-                    td { (duration(now() - event.written_at)) }
+                    td { (duration::approximate(now() - event.written_at)) }
                     td.wrap {
                         span.error[event.retry_at.is_some()] { (event.state()) }
                         @if let Some(error) = &event.error { ": " (prose(&one_line(error, TEXT_WIDTH))) }

@@ -9,11 +9,12 @@ use super::access::Permission;
 use super::actions::unlock_form;
 use super::chart::TimeRange;
 use super::context::SharedContext;
-use super::format::{count, duration, now, number, url};
+use super::format::{count, now, number, url};
 use super::layout::Page;
 use super::snapshot::{self, ConsumerSnapshot};
 use super::{alerts, consumer_card};
 use crate::utc::utc;
+use handstamp_core::duration;
 use handstamp_inbox::store::Store;
 
 #[derive(Default, Deserialize)]
@@ -83,7 +84,7 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
                 @let name = &snapshot.consumer.name;
                 td { a href={ "#consumer-" (snapshot.consumer.id.0) } { (name) } }
                 td { (snapshot.state) " " span.muted { (snapshot.reason) } }
-                td.number { @if let Some(age) = snapshot.lag.age { (duration(age)) } @else { "–" } }
+                td.number { @if let Some(age) = snapshot.lag.age { (duration::approximate(age)) } @else { "–" } }
                 (cell(snapshot.lag.total()))
                 (cell(snapshot.totals().map(|totals| totals.applied)))
                 (cell(snapshot.totals().map(|totals| totals.duplicates)))

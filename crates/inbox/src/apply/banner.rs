@@ -1,10 +1,9 @@
 //! The configuration summary that the worker logs at startup.
 
-use std::time::Duration;
-
 use crate::handler::{OnCollision, OnTombstone, Options, StartAt};
 use crate::store::Tables;
 use crate::store::consumers::Registration;
+use handstamp_core::duration;
 use handstamp_flow::Order;
 
 /// Returns the summary lines for one consumer.
@@ -34,7 +33,7 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
     let retention = match options.retention {
         _ if options.upsert => "not stored (`mode = upsert`)".to_owned(),
         None => format!("retained in {inbox} indefinitely"),
-        Some(retention) => format!("retained in {inbox} for at least {}", human(retention)),
+        Some(retention) => format!("retained in {inbox} for at least {}", duration::compact(retention)),
     };
     let collisions = match options.on_collision {
         OnCollision::Park => "a key reused with another payload is parked",
@@ -50,9 +49,9 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
             Some(limit) => format!(" (the worker stops at {limit} of {})", limit.saturating_mul(2)),
             None => String::new(),
         };
-        let retries = options
-            .retry_schedule()
-            .map(|schedule| format!(", and retried from there for {}", human(schedule.window.into())));
+        let retries = options.retry_schedule().map(|schedule| {
+            format!(", and retried from there for {}", duration::compact(schedule.window.into()))
+        });
         format!("parked in {}{copies}{limit}{}", tables.dead_letters, retries.unwrap_or_default())
     });
     let sources =
@@ -74,23 +73,9 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
             "  on error: database failures are retried; a failing message is tried {} times with backoff \
              (timeout {}), then {on_failure}; tombstones that the handler cannot accept are {tombstones}",
             options.attempts,
-            human(options.timeout),
+            duration::compact(options.timeout),
         ),
     ]
-}
-
-/// Formats a duration for display, such as `30 s`.
-pub fn human(span: Duration) -> String {
-    let milliseconds = span.as_millis();
-    match milliseconds {
-        0..1000 => format!("{milliseconds} ms"),
-        _ if !milliseconds.is_multiple_of(1000) => format!("{:.1} s", span.as_secs_f64()),
-        _ if milliseconds.is_multiple_of(86_400_000) => format!("{} d", milliseconds / 86_400_000),
-        _ if milliseconds.is_multiple_of(60_000) && milliseconds > 60_000 => {
-            format!("{} min", milliseconds / 60_000)
-        }
-        _ => format!("{} s", milliseconds / 1000),
-    }
 }
 
 #[cfg(test)]
@@ -130,20 +115,5 @@ mod tests {
             assert!(text.contains(fact), "{fact} is missing in:\n{text}");
         }
         assert!(lines.len() <= 5);
-    }
-
-    #[test]
-    fn spans_read_as_people_write_them() {
-        let spans = [
-            (250, "250 ms"),
-            (1500, "1.5 s"),
-            (30_000, "30 s"),
-            (60_000, "60 s"),
-            (300_000, "5 min"),
-            (1_209_600_000, "14 d"),
-        ];
-        for (milliseconds, text) in spans {
-            assert_eq!(human(Duration::from_millis(milliseconds)), text);
-        }
     }
 }

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::Window;
-use super::spelling::{spelled, whole_days};
+use handstamp_core::duration;
 pub use handstamp_core::partition::SourceRetention;
 
 /// The result of comparing a consumer's key retention with a topic's retention.
@@ -18,14 +18,15 @@ pub enum RetentionCheck {
 /// Checks that a consumer retains keys for at least as long as the topic retains records.
 #[must_use]
 pub fn evaluate(consumer: &str, topic: &str, window: Window, kept: SourceRetention<'_>) -> RetentionCheck {
-    let forgets = format!("consumer `{consumer}` prunes keys after {}", days(window.span()));
+    let forgets =
+        format!("consumer `{consumer}` prunes keys after {}", duration::days_or_hours(window.span()));
     let limits = "Redelivered records are still skipped by offset, as late duplicates, but an event that is \
          republished after its key was pruned is applied a second time";
     match kept {
         SourceRetention::For(span) if window.span() < span => RetentionCheck::Refusal(format!(
             "{forgets}, but topic `{topic}` keeps records for {kept} (retention.ms = {milliseconds}): set \
              `retention = \"{kept}\"` or more on the handler, or lower the topic's retention.ms",
-            kept = whole_days(span),
+            kept = duration::whole_days(span),
             milliseconds = span.as_millis(),
         )),
         SourceRetention::For(_) => RetentionCheck::Fine,
@@ -53,14 +54,9 @@ pub fn offsets_expire(kept: Duration) -> Option<String> {
             "Kafka deletes a group's offsets {} after its last member leaves (offsets.retention.minutes). \
              Consumers then resume from the database's progress, and cannot detect a restore from an old \
              backup; set it to a week or more",
-            spelled(kept)
+            duration::exact(kept)
         )
     })
-}
-
-fn days(span: Duration) -> String {
-    let hours = span.as_secs() / 3600;
-    if hours.is_multiple_of(24) { whole_days(span) } else { format!("{hours} hours") }
 }
 
 #[cfg(test)]

@@ -14,9 +14,9 @@ use super::{ConsumerScope, MaintenanceTask, Scopes};
 use crate::health::Health;
 use crate::limiter::Limiter;
 use crate::maintenance::SweepMetrics;
+use handstamp_core::duration;
 use handstamp_core::error::BoxError;
 use handstamp_core::partition::{Ends, TrackedPartition};
-use handstamp_inbox::apply::banner::human;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention::{Pass, SweepLease, SweepReport};
 use handstamp_inbox::store::consumers::{ConsumerId, in_shell};
@@ -188,7 +188,7 @@ impl<DB: Store> Sweeper<DB> {
 
     fn finished(&mut self, consumer: &'static str, report: &SweepReport, took: Duration) {
         let SweepReport { deleted, horizon, oldest, vanished, days_until, .. } = report;
-        let window = human(report.window.span());
+        let window = duration::compact(report.window.span());
         debug!(consumer, deleted, "pruned keys older than {window}");
         for stuck in horizon.stuck() {
             let topic = in_shell(&stuck.topic);

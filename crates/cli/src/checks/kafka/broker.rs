@@ -2,7 +2,8 @@ use std::time::Duration;
 
 use super::{BrokerFacts, Settings};
 use crate::checks::Finding;
-use handstamp_inbox::retention::{LONGEST_OUTAGE, spelled};
+use handstamp_core::duration;
+use handstamp_inbox::retention::LONGEST_OUTAGE;
 
 const OUTAGE_MINUTES: u64 = LONGEST_OUTAGE.as_secs() / 60;
 /// All compression codecs that Kafka supports.
@@ -42,7 +43,7 @@ fn auto_create(id: i32, settings: &Settings) -> Option<Finding> {
 fn offsets_retention(id: i32, settings: &Settings) -> Option<Finding> {
     const CHECK: &str = "offsets_retention";
     let minutes: u64 = settings.get("offsets.retention.minutes")?.parse().ok()?;
-    let time = spelled(Duration::from_secs(minutes.saturating_mul(60)));
+    let time = duration::exact(Duration::from_secs(minutes.saturating_mul(60)));
     let subject = format!("offsets.retention.minutes = {minutes} on broker {id}");
     let covered = format!(
         "Kafka deletes an empty group's offsets after {time}. Workers then resume from the database's \

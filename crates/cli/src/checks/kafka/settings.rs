@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::{Settings, Size, broker};
 use crate::checks::Finding;
-use handstamp_inbox::retention::spelled;
+use handstamp_core::duration;
 
 const HOUR_MS: i64 = 3_600_000;
 /// Three days: how long an outage can go unnoticed over a weekend.
@@ -83,7 +83,7 @@ impl Topic<'_> {
                 "records are retained indefinitely; the stored progress identifies processed offsets",
             ));
         };
-        let time = spelled(Duration::from_millis(long));
+        let time = duration::exact(Duration::from_millis(long));
         let again = format!(
             "records can be redelivered for {time}, so keys must be retained for longer (see `handstamp \
              window --redelivery \"{time}\"`)"
