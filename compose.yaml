@@ -22,7 +22,7 @@ services:
       KAFKA_CONTROLLER_QUORUM_VOTERS: 1@127.0.0.1:9093
       KAFKA_LOG_DIRS: /var/lib/kafka/data
     volumes:
-      - ${KAFKA_CONFIG:-./tests/provision/kafka/broker.properties}:/mnt/shared/config/server.properties:ro
+      - ${KAFKA_CONFIG:-./tests/scripts/provision/kafka/broker.properties}:/mnt/shared/config/server.properties:ro
     ports: ["127.0.0.1:${KAFKA_PORT:-29192}:${KAFKA_PORT:-29192}"]
     healthcheck:
       test: bash -c '</dev/tcp/127.0.0.1/${KAFKA_PORT:-29192}'

@@ -1,7 +1,7 @@
 # Build settings and step reporting, shared by .ci/run and .ci/full.
 # shellcheck shell=bash
 
-source tests/provision/openssl.sh
+source tests/scripts/provision/openssl.sh
 require_openssl
 
 # CI builds each target once, and neither debugs nor measures it.

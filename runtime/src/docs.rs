@@ -3,7 +3,7 @@
 /// Includes a page of `docs/` as a module.
 ///
 /// Pages define their link labels as file names. Markdown uses the first definition of a label, so the ones
-/// here take precedence in rustdoc. `tests/links` checks that none is missing.
+/// here take precedence in rustdoc. `tests/scripts/links` checks that none is missing.
 macro_rules! page {
     ($module:ident, $file:literal) => {
         #[doc = "[adopting]: crate::docs::adopting"]
@@ -113,7 +113,7 @@ page!(webhooks, "sources/webhooks.md");
 /// The regression cases are listed in the repository's `tests/cases.md`. See also [`verification`].
 pub mod cases {}
 
-// tests/brokers runs the doctests of these pages, which need broker clients.
+// tests/external/brokers runs the doctests of these pages, which need broker clients.
 #[cfg(not(doctest))]
 page!(pubsub, "sources/pubsub.md");
 #[cfg(not(doctest))]

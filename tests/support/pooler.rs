@@ -74,11 +74,11 @@ fn configuration(port: u16, users: &Path, settings: &[&str]) -> String {
 }
 
 async fn program(version: &'static str) -> Command {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/pgbouncer");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/pgbouncer");
     let run = move || std::process::Command::new(script).args(["program", version]).output();
-    let output = spawn_blocking(run).await.expect("no panic").expect("tests/pgbouncer can be run");
+    let output = spawn_blocking(run).await.expect("no panic").expect("tests/scripts/pgbouncer can be run");
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "tests/pgbouncer program {version}: {said}");
+    assert!(output.status.success(), "tests/scripts/pgbouncer program {version}: {said}");
     let words = String::from_utf8(output.stdout).expect("it prints text");
     let mut words = words.lines();
     let mut command = Command::new(words.next().expect("it prints a command"));

@@ -1,4 +1,4 @@
-//! The web console in headless Chromium, driven through `WebDriver`. `tests/browser` installs it and runs this.
+//! The web console in headless Chromium, driven through `WebDriver`. `tests/scripts/browser` installs it and runs this.
 
 use std::time::Duration;
 
@@ -102,7 +102,7 @@ fn port(said: &str) -> Option<u16> {
 }
 
 #[tokio::test]
-#[ignore = "needs chromedriver: tests/browser"]
+#[ignore = "needs chromedriver: tests/scripts/browser"]
 async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes() {
     let database = populated().await;
     let (page, browser) =

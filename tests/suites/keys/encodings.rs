@@ -1,4 +1,4 @@
-//! One event in the encodings of `tests/producers`, applied to a real inbox.
+//! One event in the encodings of `tests/external/producers`, applied to a real inbox.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,8 @@ handler!(hashed, Postgres, key = content_hash);
 handler!(hashed_string, Postgres, key = content_hash, format = json_string);
 
 fn sample(name: &str) -> Vec<u8> {
-    std::fs::read(format!("{}/producers/samples/{name}.bin", env!("CARGO_MANIFEST_DIR"))).expect(name)
+    std::fs::read(format!("{}/external/producers/samples/{name}.bin", env!("CARGO_MANIFEST_DIR")))
+        .expect(name)
 }
 
 fn message(id: &str, payload: impl AsRef<[u8]>) -> Message {
@@ -267,7 +268,7 @@ async fn a_cloud_event_is_the_same_in_every_content_mode() {
         Ok(())
     }
     let database = database().await;
-    let samples = include_str!("../../producers/samples/cloudevents.json");
+    let samples = include_str!("../../external/producers/samples/cloudevents.json");
     let mut outcomes = Vec::new();
     for samples in [samples, &samples.replace("deposit", "refund").replace(": 9007", ":  9007")] {
         for (headers, body) in

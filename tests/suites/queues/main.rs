@@ -1,4 +1,5 @@
-//! The queue driver on the in-memory source, and workers without a broker. `tests/brokers` has the real brokers.
+//! The queue driver on the in-memory source, and workers without a broker.
+//! `tests/external/brokers` has the real brokers.
 
 mod contention;
 mod embedding;

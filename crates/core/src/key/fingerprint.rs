@@ -138,8 +138,8 @@ mod tests {
                 )
             })
         };
-        let text = include_str!("../../../../tests/producers/samples/cloudevents_text.json");
-        let empty = include_str!("../../../../tests/producers/samples/cloudevents_empty.json");
+        let text = include_str!("../../../../tests/external/producers/samples/cloudevents_text.json");
+        let empty = include_str!("../../../../tests/external/producers/samples/cloudevents_empty.json");
         let unquoted =
             text.replacen(r#""\"<deposit note=\\\"caf\\u00e9\\\"/>\"""#, r#""<deposit note=\"café\"/>""#, 1);
         assert_ne!(unquoted, text);

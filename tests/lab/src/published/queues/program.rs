@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// Builds it with every client, unoptimised.
 pub fn for_kills() -> Result<PathBuf> {
-    // `--examples` enables the dev-dependencies' features, so this shares its artifacts with `tests/brokers/run`.
+    // `--examples` enables the dev-dependencies' features, so this shares artifacts with `tests/external/brokers/run`.
     build(&["--package=handstamp-brokers", "--all-features", "--examples"])
 }
 
