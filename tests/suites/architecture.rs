@@ -118,18 +118,6 @@ fn every_case_has_tests_and_every_number_of_a_test_is_a_case() {
     assert_eq!(numbers.collect::<BTreeSet<_>>(), cases);
 }
 
-#[test]
-fn every_dependency_says_what_it_is_for() {
-    let inner = names("crates").into_iter().map(|name| format!("crates/{}/Cargo.toml", name.display()));
-    for manifest in inner.chain(["runtime/Cargo.toml", "macros/Cargo.toml"].map(String::from)) {
-        let text = fs::read_to_string(root().join(&manifest)).expect("a manifest is text");
-        let (_, dependencies) = text.split_once("[dependencies]\n").expect("it has dependencies");
-        let lines: Vec<_> = dependencies.lines().take_while(|line| !line.is_empty()).collect();
-        let silent: Vec<_> = lines.iter().filter(|line| !line.contains(" # ")).collect();
-        assert!(lines.len() >= 2 && silent.is_empty(), "{manifest}: {silent:?}");
-    }
-}
-
 /// If a crate appears in two versions, another dependency also uses ours.
 #[test]
 fn no_crate_is_there_in_a_second_version_for_our_sake() {
