@@ -69,7 +69,7 @@ pub async fn run(sql: &'static str, connection: &mut Connection) -> sqlx::Result
 }
 
 #[allow(unused_imports, reason = "only one of the databases has handlers of its own")]
-pub(super) use handler;
+pub(crate) use handler;
 
 type Id = (EventId, ());
 

@@ -9,8 +9,8 @@ use handstamp_inbox::store::Connections;
 use handstamp_inbox::store::dead_letters::Reason;
 use handstamp_inbox::store::progress::{self, Save, Saved, Tracking};
 
+use super::both::handlers::{Commits, Credits};
 use super::faults::{blocked, blocked_beside, holding};
-use super::handlers::{Commits, Credits};
 use super::{Store, effects, execute, keys, new_database};
 use crate::messages::{Assigned, kind, message_at, run_alone};
 

@@ -6,7 +6,7 @@ use std::task::{Context, Waker};
 use handstamp::{BoxError, EventId, FailureKind, apply, idempotent};
 use sqlx::Connection as _;
 
-use super::handlers::record;
+use super::both::handlers::record;
 use super::{Connection, effects, new_database};
 use crate::messages::{kind, message};
 

@@ -6,7 +6,7 @@ use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::handlers::{Credits, Gate, Waits};
+use super::both::handlers::{Credits, Gate, Waits};
 use super::{Store, effects, execute, keys, new_database};
 use crate::database::{Database, PATIENCE, server};
 use crate::link::{Cut, Link};

@@ -2,7 +2,7 @@ use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, apply};
 use handstamp_inbox::apply::Consumer;
 
-use super::handlers::{handler, record, run};
+use super::both::handlers::{handler, record, run};
 use super::{Connection, effects, execute, keys, new_database};
 use crate::database::POOL;
 use crate::messages::{Assigned, kind, message, message_at};

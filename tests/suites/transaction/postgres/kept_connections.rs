@@ -9,7 +9,7 @@ use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 use tokio::time;
 
-use super::handlers::{handler, run};
+use super::both::handlers::{handler, run};
 use super::{Connection, effects, new_database};
 use crate::database::direct;
 use crate::messages::{message, run_alone};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use handstamp::{Disposition, EventId, FailureKind, State, apply, apply_with_state, idempotent};
 use sqlx::Connection as _;
 
+use super::both::handlers::record;
 use super::faults::{blocked, holding};
-use super::handlers::record;
 use super::{Connection, Store, effects, execute, new_database};
 use crate::database::Database;
 use crate::messages::{kind, message};

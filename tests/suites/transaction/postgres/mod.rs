@@ -6,94 +6,36 @@ use crate::database::Database;
 use crate::messages::event_header;
 
 mod ahead;
-#[path = "../both/application.rs"]
-mod application;
-#[path = "../both/batches.rs"]
-mod batches;
-#[path = "../both/blocked.rs"]
-mod blocked;
-#[path = "../both/bulk.rs"]
-mod bulk;
-#[path = "../both/calls.rs"]
-mod calls;
+#[path = "../both/mod.rs"]
+mod both;
 mod classification;
-#[path = "../both/collisions.rs"]
-mod collisions;
 mod days;
-#[path = "../both/delivery.rs"]
-mod delivery;
 mod dropped_begin;
-#[path = "../both/duplicates.rs"]
-mod duplicates;
 mod effects;
 mod effects_differential;
 mod embedding;
 mod faults;
 mod fitness;
-#[path = "../both/handlers.rs"]
-mod handlers;
-#[path = "../both/heartbeats.rs"]
-mod heartbeats;
 mod held_scan;
 mod hidden_errors;
-#[path = "../both/hooks.rs"]
-mod hooks;
 mod kept_connections;
-#[path = "../both/late.rs"]
-mod late;
 mod leases;
 mod lock_waits;
 mod migrations;
 mod orders;
-#[path = "../both/outbox.rs"]
-mod outbox;
-#[path = "../both/parking.rs"]
-mod parking;
-#[path = "../both/partitions.rs"]
-mod partitions;
-#[path = "../both/passes.rs"]
-mod passes;
 mod postponed;
 mod privileges;
-#[path = "../both/progress.rs"]
-mod progress;
-#[path = "../both/registry.rs"]
-mod registry;
 mod replay_locks;
-#[path = "../both/replays.rs"]
-mod replays;
 mod replication;
-#[path = "../both/repositories.rs"]
-mod repositories;
-#[path = "../both/results.rs"]
-mod results;
-#[path = "../both/retention.rs"]
-mod retention;
 mod round_trips;
 mod samples;
-#[path = "../both/schema.rs"]
-mod schema;
-#[path = "../both/sea_orm.rs"]
-mod sea_orm;
-#[path = "../both/sequence_model.rs"]
-mod sequence_model;
 mod settings;
 mod sharing;
 mod silence;
 mod snapshots;
-#[path = "../both/stats.rs"]
-mod stats;
 mod sweeps;
-#[path = "../both/testing.rs"]
-mod testing;
 mod timeouts;
 mod torture_batches;
-#[path = "../both/upgrades.rs"]
-mod upgrades;
-#[path = "../both/versions.rs"]
-mod versions;
-#[path = "../both/webhooks.rs"]
-mod webhooks;
 
 type Connection = sqlx::PgConnection;
 type Store = sqlx::Postgres;

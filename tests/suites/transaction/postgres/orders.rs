@@ -4,8 +4,8 @@ use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
 use handstamp_inbox::store::replays;
 
+use super::both::handlers::ByKey;
 use super::faults::{blocked, holding};
-use super::handlers::ByKey;
 use super::{effects, execute, new_database};
 use crate::messages::{Assigned, TOPIC, kind};
 

@@ -10,7 +10,7 @@ use handstamp_inbox::store::{consumers, days};
 use sqlx::{AssertSqlSafe, PgPool, Postgres};
 use uuid::Uuid;
 
-use super::handlers::Credits;
+use super::both::handlers::Credits;
 use super::{empty_database, execute};
 use crate::database::{Database, administer};
 use crate::messages::{Assigned, TOPIC, message_at};

@@ -5,7 +5,7 @@ use handstamp_tests::{PrivatePostgres, eventually};
 use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
 
-use super::handlers::Credits;
+use super::both::handlers::Credits;
 use crate::database::{PATIENCE, TABLES};
 use crate::messages::message;
 

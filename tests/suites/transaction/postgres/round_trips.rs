@@ -5,7 +5,7 @@ use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
-use super::handlers::{Credits, record};
+use super::both::handlers::{Credits, record};
 use super::{effects, execute, new_database};
 use crate::database::server;
 use crate::link::Link;

@@ -6,7 +6,7 @@ use handstamp_inbox::apply::{Consumer, Job};
 use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
-use super::handlers::handler;
+use super::both::handlers::handler;
 use super::{Connection, effects, new_database};
 use crate::database::server;
 use crate::messages::{message, run_alone};

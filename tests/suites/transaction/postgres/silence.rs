@@ -8,7 +8,7 @@ use std::time::Duration;
 use handstamp::{Disposition, FailureKind, apply};
 use tokio::time::{self, Instant, timeout};
 
-use super::handlers::Credits;
+use super::both::handlers::Credits;
 use super::{effects, new_database};
 use crate::database::{PATIENCE, server};
 use crate::link::{Cut, Link};

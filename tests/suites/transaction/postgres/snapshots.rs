@@ -9,7 +9,7 @@ use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
 use handstamp_inbox::store::{Connections, replays};
 use tokio::time::{sleep, timeout};
 
-use super::handlers::{Gate, record};
+use super::both::handlers::{Gate, record};
 use super::{Connection, new_database};
 use crate::database::PATIENCE;
 use crate::messages::{Assigned, TOPIC, run_alone};

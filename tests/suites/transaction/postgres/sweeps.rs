@@ -10,8 +10,8 @@ use handstamp_inbox::store::sweep::ProcessedAt;
 use sqlx::{Connection as _, PgPool};
 use tokio::time::timeout;
 
+use super::both::handlers::{Credits, Gate, Waits};
 use super::faults::{blocked, blocked_beside, holding, terminate};
-use super::handlers::{Credits, Gate, Waits};
 use super::{Store, effects, execute, keys, new_database, remember};
 use crate::database::{Database, PATIENCE, direct, server};
 use crate::link::{Cut, Link};

@@ -9,8 +9,8 @@ use handstamp_inbox::retention::{
 };
 use sqlx::{Connection as _, PgPool};
 
+use super::both::handlers::Credits;
 use super::faults::{blocked, holding};
-use super::handlers::Credits;
 use super::{Store, execute, keys, new_database, remember};
 use crate::database::Database;
 use crate::messages::Assigned;

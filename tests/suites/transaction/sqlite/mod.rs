@@ -5,69 +5,11 @@ use sqlx::AssertSqlSafe;
 use crate::database::Database;
 use crate::messages::event_header;
 
-#[path = "../both/application.rs"]
-mod application;
-#[path = "../both/batches.rs"]
-mod batches;
-#[path = "../both/blocked.rs"]
-mod blocked;
-#[path = "../both/bulk.rs"]
-mod bulk;
-#[path = "../both/calls.rs"]
-mod calls;
-#[path = "../both/collisions.rs"]
-mod collisions;
+#[path = "../both/mod.rs"]
+mod both;
 mod days;
-#[path = "../both/delivery.rs"]
-mod delivery;
-#[path = "../both/duplicates.rs"]
-mod duplicates;
-#[path = "../both/handlers.rs"]
-mod handlers;
-#[path = "../both/heartbeats.rs"]
-mod heartbeats;
-#[path = "../both/hooks.rs"]
-mod hooks;
 mod journal;
-#[path = "../both/late.rs"]
-mod late;
-#[path = "../both/outbox.rs"]
-mod outbox;
 mod own_rollbacks;
-#[path = "../both/parking.rs"]
-mod parking;
-#[path = "../both/partitions.rs"]
-mod partitions;
-#[path = "../both/passes.rs"]
-mod passes;
-#[path = "../both/progress.rs"]
-mod progress;
-#[path = "../both/registry.rs"]
-mod registry;
-#[path = "../both/replays.rs"]
-mod replays;
-#[path = "../both/repositories.rs"]
-mod repositories;
-#[path = "../both/results.rs"]
-mod results;
-#[path = "../both/retention.rs"]
-mod retention;
-#[path = "../both/schema.rs"]
-mod schema;
-#[path = "../both/sea_orm.rs"]
-mod sea_orm;
-#[path = "../both/sequence_model.rs"]
-mod sequence_model;
-#[path = "../both/stats.rs"]
-mod stats;
-#[path = "../both/testing.rs"]
-mod testing;
-#[path = "../both/upgrades.rs"]
-mod upgrades;
-#[path = "../both/versions.rs"]
-mod versions;
-#[path = "../both/webhooks.rs"]
-mod webhooks;
 
 type Connection = sqlx::SqliteConnection;
 type Store = sqlx::Sqlite;

@@ -4,7 +4,7 @@ use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, FailureKind, Handler};
 use handstamp_inbox::apply::Consumer;
 
-use super::handlers::{handler, record, run};
+use super::both::handlers::{handler, record, run};
 use super::{Connection, effects, execute, keys, new_database};
 use crate::messages::{Assigned, kind, message_at};
 
