@@ -13,6 +13,7 @@ mod introduce;
 mod pooler;
 mod process;
 mod project;
+mod proxy;
 mod raw_producer;
 mod record;
 mod replay;
@@ -25,11 +26,13 @@ use uuid::Uuid;
 pub use cluster::{KafkaCluster, ReplicaState};
 pub use database::TestDatabase;
 pub use eventually::eventually;
+pub use held::lease_next;
 pub use instance::{PrivateKafka, PrivatePostgres, PrivateRabbitMq};
 pub use introduce::introduce;
 pub use pooler::Pooler;
 pub use process::{ChildProcess, Signal, binary};
 pub use project::{Manifest, Project};
+pub use proxy::{AfterSilence, Cut, Proxy};
 pub use record::Record;
 pub use replay::replay_all;
 pub use services::{kafka_brokers, postgres_direct_url, postgres_url};
@@ -41,4 +44,3 @@ pub use worker::Running;
 pub fn unique(prefix: &str) -> String {
     format!("{prefix}_{}", Uuid::now_v7().simple())
 }
-pub use held::lease_next;

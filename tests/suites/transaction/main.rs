@@ -4,7 +4,6 @@
 #![allow(clippy::unwrap_used, reason = "a test that panics has failed")]
 
 mod database;
-mod link;
 mod messages;
 mod postgres;
 mod sqlite;

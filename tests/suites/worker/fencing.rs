@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::{Publisher, Record};
-use handstamp_tests::{PrivateKafka, Running, eventually, postgres_url};
+use handstamp_tests::{PrivateKafka, Proxy, Running, eventually, postgres_url};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -23,11 +23,11 @@ const RECOVERY: Duration = Duration::from_secs(40);
 
 #[tokio::test]
 async fn a_worker_that_was_told_of_no_brokers_finds_them_again() {
-    let (_kafka, link, scene) = behind_a_link().await;
+    let (_kafka, proxy, scene) = behind_a_proxy().await;
     let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
     scene.topic.produce(event("evt-0")).await;
     worker.until_done(1).await;
-    link.name_no_brokers().await;
+    proxy.name_no_brokers().await;
     // Of the test's own clients none has asked meanwhile.
     scene.topic.produce(event("evt-1")).await;
     eventually(RECOVERY, async || {
@@ -41,11 +41,11 @@ async fn a_worker_that_was_told_of_no_brokers_finds_them_again() {
 
 #[tokio::test]
 async fn a_worker_that_is_told_of_no_brokers_at_its_start_finds_them() {
-    let (_kafka, link, scene) = behind_a_link().await;
+    let (_kafka, proxy, scene) = behind_a_proxy().await;
     scene.topic.produce(event("evt-0")).await;
     let (worker, ()) = tokio::join!(
         async { Running::start(scene.worker().consume::<credit>(scene.topic.name())) },
-        link.name_no_brokers()
+        proxy.name_no_brokers()
     );
     eventually(RECOVERY, async || {
         let effects = scene.effects().await.len();
@@ -58,81 +58,58 @@ async fn a_worker_that_is_told_of_no_brokers_at_its_start_finds_them() {
 
 #[tokio::test]
 async fn a_publisher_that_was_told_of_no_brokers_finds_them_again() {
-    let (_kafka, link, scene) = behind_a_link().await;
+    let (_kafka, proxy, scene) = behind_a_proxy().await;
     let often = scene.kafka().property("topic.metadata.refresh.interval.ms", "500");
     let publisher = Publisher::new(&often).expect("a producer can be made");
     let record = Record::to(scene.topic.name()).payload("{}");
     publisher.publish(record.clone()).await.expect("a broker");
-    link.name_no_brokers().await;
+    proxy.name_no_brokers().await;
     let again = tokio::time::timeout(RECOVERY, publisher.publish(record)).await;
     again.expect("it does not wait for ever").expect("a broker");
     assert_eq!(scene.topic.read_all().await.len(), 2);
 }
 
-async fn behind_a_link() -> (PrivateKafka, Link, Scene) {
-    let link = Link::bind().await;
-    let kafka = PrivateKafka::with_properties(&link.property()).await;
-    link.lead_to(kafka.brokers());
-    let scene = Scene::on(&postgres_url(), &link.address(), 1).await;
-    (kafka, link, scene)
+async fn behind_a_proxy() -> (PrivateKafka, FencingProxy, Scene) {
+    let state = Arc::<State>::default();
+    let shared = Arc::clone(&state);
+    let proxy = Proxy::rewriting(move |client, server| forward(client, server, Arc::clone(&shared))).await;
+    let address = format!("127.0.0.1:{}", proxy.port());
+    let kafka = PrivateKafka::with_properties(&format!("advertised.listeners=PLAINTEXT://{address}")).await;
+    let (host, port) = kafka.brokers().rsplit_once(':').expect("a host and a port");
+    proxy.redirect_to(host, port.parse().expect("a port"));
+    let scene = Scene::on(&postgres_url(), &address, 1).await;
+    (kafka, FencingProxy { _proxy: proxy, state }, scene)
 }
 
-/// What clients take for the broker. Kafka itself names it as its address.
-struct Link {
-    listener: Mutex<Option<TcpListener>>,
-    port: u16,
+/// The address that the broker advertises to its clients.
+struct FencingProxy {
+    _proxy: Proxy,
     state: Arc<State>,
 }
 
 #[derive(Default)]
 struct State {
-    nameless: AtomicBool,
-    told: AtomicUsize,
+    is_fenced: AtomicBool,
+    empty_responses: AtomicUsize,
 }
 
-impl Link {
-    async fn bind() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let port = listener.local_addr().expect("it is bound").port();
-        Self { listener: Mutex::new(Some(listener)), port, state: Arc::default() }
-    }
-
-    fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
-    }
-
-    fn property(&self) -> String {
-        format!("advertised.listeners=PLAINTEXT://{}", self.address())
-    }
-
-    fn lead_to(&self, brokers: &str) {
-        let listener = self.listener.try_lock().ok().and_then(|mut listener| listener.take());
-        let listener = listener.expect("it leads nowhere yet");
-        let (brokers, state) = (brokers.to_owned(), Arc::clone(&self.state));
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let Ok(server) = TcpStream::connect(&brokers).await else { continue };
-                tokio::spawn(pass(client, server, Arc::clone(&state)));
-            }
-        });
-    }
-
+impl FencingProxy {
     /// Answers like a fenced cluster until a client has received that answer and requests stop.
     async fn name_no_brokers(&self) {
-        self.state.nameless.store(true, Ordering::SeqCst);
+        self.state.is_fenced.store(true, Ordering::SeqCst);
         eventually(SOON, async || {
-            ensure!(self.state.told.load(Ordering::SeqCst) > 0, "nobody asks");
+            ensure!(self.state.empty_responses.load(Ordering::SeqCst) > 0, "nobody asks");
             Ok(())
         })
         .await;
         // The state of the cluster itself, not a wait for anything: what was asked at once is answered so, too.
         sleep(Duration::from_secs(3)).await;
-        self.state.nameless.store(false, Ordering::SeqCst);
+        self.state.is_fenced.store(false, Ordering::SeqCst);
     }
 }
 
 /// Passes requests and answers on, one frame after the other.
-async fn pass(client: TcpStream, server: TcpStream, state: Arc<State>) {
+async fn forward(client: TcpStream, server: TcpStream, state: Arc<State>) {
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = server.into_split();
     let asked_for_metadata = Mutex::new(HashSet::new());
@@ -150,9 +127,9 @@ async fn pass(client: TcpStream, server: TcpStream, state: Arc<State>) {
         loop {
             let mut frame = read_frame(&mut from_server).await?;
             let is_metadata = asked_for_metadata.lock().await.remove(&frame[..4]);
-            if is_metadata && state.nameless.load(Ordering::SeqCst) {
+            if is_metadata && state.is_fenced.load(Ordering::SeqCst) {
                 frame = without_brokers(&frame);
-                state.told.fetch_add(1, Ordering::SeqCst);
+                state.empty_responses.fetch_add(1, Ordering::SeqCst);
             }
             write_frame(&mut to_client, &frame).await?;
         }

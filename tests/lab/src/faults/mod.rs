@@ -24,7 +24,6 @@ mod health;
 mod intruder;
 mod journal;
 mod ledger;
-mod link;
 mod load;
 mod member;
 mod mock;

@@ -1,11 +1,11 @@
 //! Failures that look like the database's and are the handler's, and the reverse.
 
 use handstamp::{EventId, FailureKind, apply, idempotent};
+use handstamp_tests::{Cut, Proxy};
 use sqlx::PgConnection;
 
 use super::new_database;
 use crate::database::server;
-use crate::link::{Cut, Link};
 use crate::messages::{kind, message};
 
 /// Runs its event id as SQL.
@@ -26,9 +26,9 @@ async fn a_missing_bind_parameter_is_a_handler_failure() {
 #[tokio::test]
 async fn a_timeout_on_a_silent_connection_costs_no_attempt() {
     let database = new_database().await;
-    let link = Link::to(&server()).await;
-    let pool = database.pool_as(|options| link.route(options)).await;
-    link.cut(Cut::Silent(b"UNANSWERED"));
+    let proxy = Proxy::to(&server()).await;
+    let pool = database.pool_as(|options| proxy.route(options)).await;
+    proxy.cut(Cut::Silent(b"UNANSWERED"));
     assert_eq!(
         kind(apply::<statement>(&pool, &message("select 'unanswered'")).await),
         FailureKind::Environment

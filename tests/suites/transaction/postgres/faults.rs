@@ -2,6 +2,7 @@ use handstamp::{Disposition, Failure, FailureKind, apply};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::Reason;
 use handstamp_inbox::store::progress::{self, TrackedPartition};
+use handstamp_tests::{Cut, Proxy};
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -9,7 +10,6 @@ use tokio::time::timeout;
 use super::both::handlers::{Credits, Gate, Waits};
 use super::{Store, effects, execute, keys, new_database};
 use crate::database::{Database, PATIENCE, server};
-use crate::link::{Cut, Link};
 use crate::messages::{Assigned, kind, message, message_at};
 
 /// Waits until a transaction of the inbox waits for a lock, and returns its backend's process id.
@@ -139,10 +139,10 @@ async fn a_lock_that_is_not_given_is_the_environment() {
 #[tokio::test]
 async fn a_commit_whose_answer_is_lost_is_unknown_and_run_again_is_a_duplicate() {
     let database = new_database().await;
-    let link = Link::to(&server()).await;
-    let pool = database.pool_as(|options| link.route(options)).await;
+    let proxy = Proxy::to(&server()).await;
+    let pool = database.pool_as(|options| proxy.route(options)).await;
     apply::<Credits>(&pool, &message("warm-up")).await.unwrap();
-    link.cut(Cut::Behind(b"COMMIT\0"));
+    proxy.cut(Cut::AFTER_COMMIT);
     assert_eq!(kind(apply::<Credits>(&pool, &message("evt-1")).await), FailureKind::CommitUnknown);
     assert_eq!(apply::<Credits>(&pool, &message("evt-1")).await.unwrap(), Disposition::Duplicate);
     assert_eq!(effects(&database).await, ["warm-up", "evt-1"]);
@@ -151,10 +151,10 @@ async fn a_commit_whose_answer_is_lost_is_unknown_and_run_again_is_a_duplicate()
 #[tokio::test]
 async fn a_commit_that_is_lost_on_its_way_is_unknown_and_run_again_is_applied() {
     let database = new_database().await;
-    let link = Link::to(&server()).await;
-    let pool = database.pool_as(|options| link.route(options)).await;
+    let proxy = Proxy::to(&server()).await;
+    let pool = database.pool_as(|options| proxy.route(options)).await;
     apply::<Credits>(&pool, &message("warm-up")).await.unwrap();
-    link.cut(Cut::Before(b"COMMIT\0"));
+    proxy.cut(Cut::BEFORE_COMMIT);
     assert_eq!(kind(apply::<Credits>(&pool, &message("evt-1")).await), FailureKind::CommitUnknown);
     assert_eq!(apply::<Credits>(&pool, &message("evt-1")).await.unwrap(), Disposition::Applied);
     assert_eq!(effects(&database).await, ["warm-up", "evt-1"]);

@@ -3,19 +3,19 @@ use std::future::pending;
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::Connections;
+use handstamp_tests::Proxy;
 use sqlx::postgres::PgPoolOptions;
 
 use super::both::handlers::{Credits, record};
 use super::{effects, execute, new_database};
 use crate::database::server;
-use crate::link::Link;
 use crate::messages::{Assigned, message_at, run_alone};
 
 #[tokio::test]
 async fn a_message_costs_three_round_trips_besides_its_handlers() {
     let database = new_database().await;
-    let link = Link::to(&server()).await;
-    let pool = database.pool_as(|options| link.route(options)).await;
+    let proxy = Proxy::to(&server()).await;
+    let pool = database.pool_as(|options| proxy.route(options)).await;
     let consumer = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&pool, &consumer).await;
     let connections = Connections::keeping(&pool);
@@ -38,11 +38,11 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
             origin: Origin::Log(vec![assigned.tracking(5.min(offset + 1))]),
             task: Task::Apply,
         };
-        let before = link.round_trips();
+        let before = proxy.round_trips();
         let message = message_at(event, offset);
         let done = run_alone(&consumer, &connections, &message, &job, pending()).await;
         assert_eq!(done.expect("the server answers"), expected);
-        costs.push(link.round_trips() - before);
+        costs.push(proxy.round_trips() - before);
     }
     assert_eq!(costs[2], 4, "one statement is the handler's");
     assert_eq!(costs[4], 5, "a duplicate is claimed again, and its payloads are compared");
@@ -56,8 +56,8 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
     let database = new_database().await;
     // A deferrable constraint costs one more.
     execute(&database, "DROP TABLE child").await;
-    let link = Link::to(&server()).await;
-    let pool = database.pool_as(|options| link.route(options)).await;
+    let proxy = Proxy::to(&server()).await;
+    let pool = database.pool_as(|options| proxy.route(options)).await;
     let consumer = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&pool, &consumer).await;
     let connections = Connections::keeping(&pool);
@@ -72,9 +72,9 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
             origin: Origin::Log(vec![assigned.tracking(first + SIZE)]),
             task: Task::Apply,
         };
-        let before = link.round_trips();
+        let before = proxy.round_trips();
         consumer.run(&connections, &messages, &job, Box::pin(pending())).await.expect("all are applied");
-        costs.push(link.round_trips() - before);
+        costs.push(proxy.round_trips() - before);
     }
     assert_eq!(costs[2], 3 + 50, "one statement of the handler for each message");
 }

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use handstamp::{Disposition, FailureKind, apply};
+use handstamp_tests::{Cut, Proxy};
 use tokio::time::{self, Instant, timeout};
 
 use super::both::handlers::Credits;
 use super::{effects, new_database};
 use crate::database::{PATIENCE, server};
-use crate::link::{Cut, Link};
 use crate::messages::{kind, message};
 
 /// How the job ended whose statement with these bytes was not answered, and how long that took.
@@ -19,17 +19,17 @@ use crate::messages::{kind, message};
 /// Run again it finds no trace of the first run, and a connection that answers.
 async fn silence_at(statement: &'static [u8]) -> (FailureKind, Duration) {
     let database = new_database().await;
-    let link = Link::to(&server()).await;
-    let pool = database.pool_as(|options| link.route(options)).await;
+    let proxy = Proxy::to(&server()).await;
+    let pool = database.pool_as(|options| proxy.route(options)).await;
     apply::<Credits>(&pool, &message("warm-up")).await.unwrap();
-    link.cut(Cut::Silent(statement));
+    proxy.cut(Cut::Silent(statement));
     let event = message("evt-1");
     let run = async {
         let failed = timeout(2 * PATIENCE, apply::<Credits>(&pool, &event)).await;
         (kind(failed.expect("it does not hang")), Instant::now())
     };
     let silence = async {
-        link.silenced().await;
+        proxy.silenced().await;
         time::pause();
         Instant::now()
     };

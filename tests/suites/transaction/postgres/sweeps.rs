@@ -7,6 +7,7 @@ use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::retention::{Sweep, now};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::sweep::ProcessedAt;
+use handstamp_tests::{Cut, Proxy};
 use sqlx::{Connection as _, PgPool};
 use tokio::time::timeout;
 
@@ -14,7 +15,6 @@ use super::both::handlers::{Credits, Gate, Waits};
 use super::faults::{blocked, blocked_beside, holding, terminate};
 use super::{Store, effects, execute, keys, new_database, remember};
 use crate::database::{Database, PATIENCE, direct, server};
-use crate::link::{Cut, Link};
 use crate::messages::{Assigned, kind, message_at};
 
 const CREDITS: ConsumerId = ConsumerId(1);
@@ -142,12 +142,12 @@ async fn a_key_that_is_made_younger_while_the_sweep_waits_for_it_is_kept() {
 #[tokio::test]
 async fn a_batch_whose_commit_is_lost_is_swept_by_the_next_call() {
     let database = new_database().await;
-    let link = Link::to(&server()).await;
-    let pool = database.pool_as(|options| link.route(options)).await;
+    let proxy = Proxy::to(&server()).await;
+    let pool = database.pool_as(|options| proxy.route(options)).await;
     let horizon = week_ago(&pool).await;
     remember(&database, CREDITS, 10, before(horizon)).await;
     let mut sweep = Sweep::new(&pool, CREDITS, horizon);
-    link.cut(Cut::Before(b"COMMIT\0"));
+    proxy.cut(Cut::BEFORE_COMMIT);
     assert_eq!(kind(sweep.next_batch().await), FailureKind::CommitUnknown);
     assert_eq!(keys(&database).await, 10);
     assert_eq!(sweep.next_batch().await.unwrap().deleted, 10);

@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use handstamp_tests::{PrivatePostgres, eventually};
+use handstamp_tests::{PrivatePostgres, Proxy, eventually};
 use tokio::time::sleep;
 
-use crate::faults::link::Link;
 use crate::faults::member::{PATIENCE, until_reading};
 use crate::faults::row::{Ask, Expects, Fault, Row};
 use crate::faults::stage::{Post, Setup, Stage};
@@ -28,7 +27,7 @@ const READ_ONLY_PERIOD: Duration = Duration::from_secs(3);
 /// Each promoted replica is the primary of the next round.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let mut primary = PrivatePostgres::primary().await;
-    let endpoint = Link::to(&primary.url().parse()?).await?;
+    let endpoint = Proxy::to(&primary.url().parse()?).await;
     let postgres = Some(endpoint.url(primary.url().parse()?));
     let setup = Setup { partitions: 4, postgres, ..Setup::default() }.session(6_000);
     let busy = trial.stage(setup.clone().rate(20)).await?;
@@ -37,7 +36,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let mut idle_members = vec![idle.enlist(&Post::dynamic("0"))];
     tokio::try_join!(until_reading(&mut busy_members), until_reading(&mut idle_members))?;
     while trial.wants(Fault::ReplicaPromotions) {
-        let replication = Link::to(&primary.url().parse()?).await?;
+        let replication = Proxy::to(&primary.url().parse()?).await;
         let replica = PrivatePostgres::replica_of(replication.port()).await;
         process_more(&busy, &idle).await?;
         replication.silence();

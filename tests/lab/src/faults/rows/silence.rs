@@ -3,8 +3,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
+use handstamp_tests::{AfterSilence, Proxy};
 
-use crate::faults::link::{Link, Old};
 use crate::faults::member::Member;
 use crate::faults::row::{Ask, Expects, Fault, Row};
 use crate::faults::stage::{Post, Setup};
@@ -25,7 +25,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let stage = trial.stage(Setup::default()).await?;
     let mut pairs = Vec::new();
     for name in ["0", "1", "2"] {
-        let link = Link::to(&stage.database.options()).await?;
+        let link = Proxy::to(&stage.database.options()).await;
         let post = Post::fixed(name).by_way_of(link.url(stage.database.options()));
         pairs.push((stage.enlist(&post), link));
     }
@@ -36,21 +36,21 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     closed
 }
 
-async fn silence(trial: &Trial, mut member: Member, link: Link, purpose: u64) -> Result<(Member, Link)> {
+async fn silence(trial: &Trial, mut member: Member, link: Proxy, purpose: u64) -> Result<(Member, Proxy)> {
     let mut random = trial.random(purpose);
     let longest = if trial.asked(Fault::SilentLinks) < 10 { 8_000 } else { 30_000 };
     while trial.wants(Fault::SilentLinks) {
         member.until_done(5).await?;
         trial.injected(Fault::SilentLinks);
         let span = Duration::from_millis(random.between(5_000, longest));
-        let old = random.pick(&[Old::Resumed, Old::HalfOpen]);
+        let old = random.pick(&[AfterSilence::Resumed, AfterSilence::HalfOpen]);
         let watching = async {
             tokio::time::sleep(SETTLED).await;
             let before = member.said().done;
             tokio::time::sleep(span.saturating_sub(SETTLED * 2)).await;
             member.said().done == before
         };
-        let ((), silent) = tokio::join!(link.be_silent(span, old), watching);
+        let ((), silent) = tokio::join!(link.silence_for(span, old), watching);
         // The worker reconnects without help.
         member.until_done(5).await?;
         if silent {

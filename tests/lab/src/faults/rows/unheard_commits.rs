@@ -3,9 +3,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
+use handstamp_tests::{Cut, Proxy};
 use tokio::time::sleep;
 
-use crate::faults::link::{Cut, Link};
 use crate::faults::row::{Ask, Expects, Fault, Row};
 use crate::faults::stage::{Post, Setup, Stage};
 use crate::faults::trial::Trial;
@@ -22,7 +22,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let stage = trial.stage(Setup::default()).await?;
     let (mut links, mut members) = (Vec::new(), Vec::new());
     for name in ["0", "1", "2"] {
-        let link = Link::to(&stage.database.options()).await?;
+        let link = Proxy::to(&stage.database.options()).await;
         let post = Post::fixed(name).by_way_of(link.url(stage.database.options()));
         let mut member = stage.enlist(&post);
         // A worker that cannot register does not start.
@@ -34,18 +34,18 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(stage, members).await
 }
 
-async fn cut(trial: &Trial, stage: &Stage, link: &Link, purpose: u64) -> Result<()> {
+async fn cut(trial: &Trial, stage: &Stage, link: &Proxy, purpose: u64) -> Result<()> {
     let mut random = trial.random(purpose);
     loop {
         let cuts =
-            [(Fault::CommitsDoneUnheard, Cut::BehindCommit), (Fault::CommitsUndone, Cut::BeforeCommit)];
+            [(Fault::CommitsDoneUnheard, Cut::AFTER_COMMIT), (Fault::CommitsUndone, Cut::BEFORE_COMMIT)];
         let wanted: Vec<_> = cuts.into_iter().filter(|(fault, _)| trial.wants(*fault)).collect();
         if wanted.is_empty() {
             return Ok(());
         }
         ensure!(stage.journal.until_applied(1).await, "the workers stopped applying records");
         let (fault, cut) = random.pick(&wanted);
-        if link.cut(cut, Duration::from_secs(5)).await {
+        if link.cut_within(cut, Duration::from_secs(5)).await {
             trial.injected(fault);
         }
         sleep(Duration::from_millis(random.below(60))).await;

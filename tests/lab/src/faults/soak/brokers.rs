@@ -3,10 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Result, bail};
-use handstamp_tests::{KafkaCluster, PrivateKafka};
+use handstamp_tests::{KafkaCluster, PrivateKafka, Proxy};
 
 use super::theme::Theme;
-use crate::faults::link::Link;
 
 /// One broker, or a cluster of three.
 pub enum Brokers {
@@ -18,7 +17,7 @@ pub enum Brokers {
 pub struct Cluster {
     pub kafka: KafkaCluster,
     /// In the order of [`KafkaCluster::BROKER_IDS`].
-    pub links: [Link; 3],
+    pub links: [Proxy; 3],
     faults: AtomicUsize,
 }
 
@@ -28,8 +27,8 @@ impl Brokers {
         if !matches!(theme, Theme::Cluster | Theme::UnreachableBroker | Theme::UncleanElections) {
             return Ok(Self::Single(PrivateKafka::launch().await));
         }
-        let links = [Link::listen().await?, Link::listen().await?, Link::listen().await?];
-        let kafka = KafkaCluster::launch_behind(links.each_ref().map(Link::port)).await;
+        let links = [Proxy::listen().await, Proxy::listen().await, Proxy::listen().await];
+        let kafka = KafkaCluster::launch_behind(links.each_ref().map(Proxy::port)).await;
         for (link, id) in links.iter().zip(KafkaCluster::BROKER_IDS) {
             link.redirect_to("127.0.0.1", kafka.proxied_port(id));
         }

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::{join_all, try_join_all};
-use handstamp_tests::{PrivateKafka, PrivatePostgres, Signal};
+use handstamp_tests::{AfterSilence, Cut, PrivateKafka, PrivatePostgres, Proxy, Signal};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::brokers::Brokers;
 use super::plan::{FaultKind, Plan, ScheduledFault, Wave};
 use super::slot::WorkerSlot;
-use crate::faults::link::{Cut, Link, Old};
 use crate::faults::member::Member;
 use crate::faults::rows::broker::answers;
 use crate::faults::stage::{Post, Stage};
@@ -26,7 +25,7 @@ pub struct Injector<'a> {
     postgres: &'a PrivatePostgres,
     brokers: &'a Brokers,
     slots: Vec<Mutex<WorkerSlot>>,
-    links: BTreeMap<usize, Link>,
+    links: BTreeMap<usize, Proxy>,
 }
 
 impl<'a> Injector<'a> {
@@ -41,7 +40,7 @@ impl<'a> Injector<'a> {
         for worker in 0..plan.workers {
             let mut post = Post::dynamic(format!("worker-{worker}")).through_brokers(brokers.for_workers());
             if plan.faults().any(|fault| fault.link() == Some(worker)) {
-                let link = Link::to(&stage.database.options()).await?;
+                let link = Proxy::to(&stage.database.options()).await;
                 post = post.by_way_of(link.url(stage.database.options()));
                 links.insert(worker, link);
             }
@@ -116,8 +115,12 @@ impl<'a> Injector<'a> {
                 postgres.resume().await;
             }
             FaultKind::TerminateBackends => hit = terminate_backends(stage, duration).await?,
-            FaultKind::SilenceLink(worker) => self.links[&worker].be_silent(duration, Old::Resumed).await,
-            FaultKind::HalfOpenLink(worker) => self.links[&worker].be_silent(duration, Old::HalfOpen).await,
+            FaultKind::SilenceLink(worker) => {
+                self.links[&worker].silence_for(duration, AfterSilence::Resumed).await;
+            }
+            FaultKind::HalfOpenLink(worker) => {
+                self.links[&worker].silence_for(duration, AfterSilence::HalfOpen).await;
+            }
             FaultKind::CutCommits(worker) => hit = cut_commits(&self.links[&worker], duration).await,
         }
         Ok(hit)
@@ -154,11 +157,11 @@ async fn terminate_backends(stage: &Stage, duration: Duration) -> Result<bool> {
     Ok(hit)
 }
 
-async fn cut_commits(link: &Link, duration: Duration) -> bool {
+async fn cut_commits(link: &Proxy, duration: Duration) -> bool {
     let (deadline, mut hit) = (Instant::now() + duration, false);
-    for cut in [Cut::BehindCommit, Cut::BeforeCommit].into_iter().cycle() {
+    for cut in [Cut::AFTER_COMMIT, Cut::BEFORE_COMMIT].into_iter().cycle() {
         let Some(remaining) = deadline.checked_duration_since(Instant::now()) else { break };
-        hit |= link.cut(cut, remaining).await;
+        hit |= link.cut_within(cut, remaining).await;
         sleep(REPEAT_INTERVAL).await;
     }
     hit

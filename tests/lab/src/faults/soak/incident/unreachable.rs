@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use handstamp_tests::KafkaCluster;
+use handstamp_tests::{AfterSilence, KafkaCluster};
 use tokio::time::sleep;
 
 use crate::faults::ledger::index;
-use crate::faults::link::Old;
 use crate::faults::soak::brokers::Cluster;
 use crate::faults::stage::Stage;
 
@@ -29,7 +28,11 @@ pub async fn inject(stage: &Stage, cluster: &Cluster, duration: Duration, silent
         .min_by_key(|(id, _)| led(*id, OFFSETS_TOPIC).len())
         .context("no broker leads a partition")?;
     let cut_off = async {
-        if silent { link.be_silent(duration, Old::Resumed).await } else { link.be_closed(duration).await }
+        if silent {
+            link.silence_for(duration, AfterSilence::Resumed).await;
+        } else {
+            link.close_for(duration).await;
+        }
     };
     let is_held_up = async {
         sleep(duration / 4).await;

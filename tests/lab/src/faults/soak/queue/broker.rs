@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
-use handstamp_tests::PrivateRabbitMq;
+use handstamp_tests::{PrivateRabbitMq, Proxy};
 
-use crate::faults::link::Link;
 use crate::published::queues::program;
 use crate::services;
 
@@ -48,8 +47,8 @@ impl Broker {
     }
 
     /// Returns a link to the server, and the variables that make a client use it.
-    pub async fn link(&self) -> Result<(Link, Vec<(&'static str, String)>)> {
-        let (link, mut server) = (Link::listen().await?, self.server.clone());
+    pub async fn link(&self) -> Result<(Proxy, Vec<(&'static str, String)>)> {
+        let (link, mut server) = (Proxy::listen().await, self.server.clone());
         let port = port(&server[0].1)?;
         link.redirect_to(HOST, port);
         server[0].1 = server[0].1.replace(&format!("{HOST}:{port}"), &format!("{HOST}:{}", link.port()));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::{join_all, select_all};
+use handstamp_tests::{AfterSilence, Proxy};
 use serde_json::json;
 use tokio::process::Command;
 use tokio::sync::Mutex;
@@ -17,7 +18,6 @@ use super::ledger::Ledger;
 use super::plan::{Fault, Handler};
 use super::supervisor::Supervisor;
 use super::{Broker, Plan};
-use crate::faults::link::{Link, Old};
 use crate::faults::soak::report::SeedReport;
 use crate::published::queues::fixture::QueueFixture;
 
@@ -50,7 +50,7 @@ impl<'a> Stage<'a> {
         let is_keyed = plan.handler == Handler::DefaultsKeyed;
         for number in 0..plan.workers {
             let (database, (broker_link, server)) = (ledger.database.options(), broker.link().await?);
-            let link = Link::to(&database).await?;
+            let link = Proxy::to(&database).await;
             let mut command =
                 queue.consumer(if is_keyed { "soak_by_key" } else { "soak" }, &link.url(database));
             command.envs(server).env("SOAK_OUTAGE_FILE", &outage_file).env("RUST_BACKTRACE", "0");
@@ -147,13 +147,16 @@ impl<'a> Stage<'a> {
             }
             Fault::DatabaseOutage => {
                 let outage =
-                    join_all(self.supervisors().map(|worker| worker.database_link.be_closed(OUTAGE)));
+                    join_all(self.supervisors().map(|worker| worker.database_link.close_for(OUTAGE)));
                 tokio::join!(outage, self.publish(BURST, 0)).1?;
             }
-            Fault::SilentConnection => self.workers[0].0.broker_link.be_silent(OUTAGE, Old::HalfOpen).await,
+            Fault::SilentConnection => {
+                self.workers[0].0.broker_link.silence_for(OUTAGE, AfterSilence::HalfOpen).await;
+            }
             Fault::SilentBroker => {
                 join_all(
-                    self.supervisors().map(|worker| worker.broker_link.be_silent(LONG_OUTAGE, Old::HalfOpen)),
+                    self.supervisors()
+                        .map(|worker| worker.broker_link.silence_for(LONG_OUTAGE, AfterSilence::HalfOpen)),
                 )
                 .await;
             }

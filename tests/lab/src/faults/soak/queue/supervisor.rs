@@ -8,18 +8,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use handstamp_tests::Proxy;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::faults::link::Link;
-
 const RESTART_DELAY: Duration = Duration::from_millis(200);
 
 pub struct Supervisor {
-    pub broker_link: Link,
-    pub database_link: Link,
+    pub broker_link: Proxy,
+    pub database_link: Proxy,
     log: PathBuf,
     kill: Notify,
     pub is_ready: AtomicBool,
@@ -27,7 +26,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(broker_link: Link, database_link: Link, log: PathBuf) -> Self {
+    pub fn new(broker_link: Proxy, database_link: Proxy, log: PathBuf) -> Self {
         let (kill, is_ready, deliveries) = Default::default();
         Self { broker_link, database_link, log, kill, is_ready, deliveries }
     }
