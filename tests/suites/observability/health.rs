@@ -3,9 +3,9 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use handstamp::{Health, PartitionState, Problem};
 use handstamp_tests::Running;
-use tokio::sync::OnceCell;
 use tower::ServiceExt as _;
 
+use crate::once::run_once;
 use crate::scene::{Scene, event};
 
 /// What a probe is answered.
@@ -41,16 +41,10 @@ async fn a_worker_is_ready_from_its_first_partition_to_its_end() {
 
 #[tokio::test]
 async fn a_refused_partition_makes_a_worker_unready_until_it_is_mended() {
-    refusal_is_seen().await;
+    run_once(refusal).await;
 }
 
-/// Runs once, however many tests need it.
-pub async fn refusal_is_seen() {
-    static RUN: OnceCell<()> = OnceCell::const_new();
-    RUN.get_or_init(refusal).await;
-}
-
-async fn refusal() {
+pub async fn refusal() {
     let scene = Scene::new().await;
     scene.topic.produce(event("a", "apply")).await;
     let mut running = Running::start(scene.worker());

@@ -3,6 +3,7 @@
 mod health;
 mod metric_values;
 mod no_broker;
+mod once;
 mod queues;
 mod rules;
 mod scene;

@@ -9,136 +9,108 @@ use handstamp::{Disposition, Kafka, Notice, Problem, Worker};
 use handstamp_ops::Intervals;
 use handstamp_ops::names::ALL;
 use handstamp_tests::{PrivateKafka, PrivatePostgres, Record, Running, TestTopic, kafka_brokers, unique};
-use tokio::sync::OnceCell;
 use uuid::Uuid;
 
+use crate::once::run_once;
 use crate::scene::{SECRET, SOON, Scene, Scrape, event, forgiving, recorder, seen};
 
 const HANDLER: (&str, &str) = ("consumer", "observed");
 
-/// Scenarios that run once, however many tests need them.
-macro_rules! once {
-    ($($once:ident plays $scene:ident;)*) => {$(
-        pub async fn $once() {
-            static PLAYED: OnceCell<()> = OnceCell::const_new();
-            PLAYED.get_or_init($scene).await;
-        }
-    )*};
-}
-
-once! {
-    dispositions_are_counted plays dispositions;
-    lag_is_measured plays lag;
-    late_duplicates_are_counted plays late;
-    going_back_is_counted plays went_back;
-    an_outage_is_counted plays outage;
-    rebuilding_is_counted plays rebuilt;
-    moving_is_counted plays moved;
-    upkeep_is_counted plays upkeep;
-    copies_are_counted plays copies;
-    days_are_told plays days;
-    publishing_is_counted plays published;
-    what_is_stored_is_counted plays stored;
-    webhooks_are_counted plays webhooks;
-    gaps_are_counted plays gap;
-    guards_are_reported plays guards;
-}
-
 #[tokio::test]
 async fn what_becomes_of_messages_is_counted_by_consumer_topic_and_cause() {
-    dispositions_are_counted().await;
+    run_once(dispositions).await;
 }
 
 #[tokio::test]
 async fn lag_and_what_is_held_are_those_of_a_handler_that_waits() {
-    lag_is_measured().await;
+    run_once(lag).await;
 }
 
 #[tokio::test]
 async fn keys_that_were_deleted_are_counted_as_late_duplicates() {
-    late_duplicates_are_counted().await;
+    run_once(late).await;
 }
 
 #[tokio::test]
 async fn a_database_that_went_back_is_counted() {
-    going_back_is_counted().await;
+    run_once(went_back).await;
 }
 
 #[tokio::test]
 async fn an_outage_of_the_database_is_counted_and_makes_the_worker_unready_but_not_dead() {
-    an_outage_is_counted().await;
+    run_once(outage).await;
 }
 
 #[tokio::test]
 async fn a_client_that_is_made_anew_is_counted() {
-    rebuilding_is_counted().await;
+    run_once(rebuilt).await;
 }
 
 #[tokio::test]
 async fn a_partition_that_is_asked_back_is_counted_and_whoever_stands_by_is_ready() {
-    moving_is_counted().await;
+    run_once(moved).await;
 }
 
 #[tokio::test]
 async fn what_is_forgotten_and_replayed_is_counted_and_keys_that_somebody_deletes_squeeze_the_window() {
-    upkeep_is_counted().await;
+    run_once(upkeep).await;
 }
 
 #[tokio::test]
 async fn copies_of_dead_letters_are_counted_and_those_that_are_refused() {
-    copies_are_counted().await;
+    run_once(copies).await;
 }
 
 #[tokio::test]
 async fn up_to_when_keys_can_be_stored_is_told() {
-    days_are_told().await;
+    run_once(days).await;
 }
 
 #[tokio::test]
 async fn what_handlers_publish_is_counted_and_what_waits_is_told() {
-    publishing_is_counted().await;
+    run_once(published).await;
 }
 
 #[tokio::test]
 async fn what_is_stored_is_told_until_it_is_worked() {
-    what_is_stored_is_counted().await;
+    run_once(stored).await;
 }
 
 #[tokio::test]
 async fn c31_webhooks_are_counted_by_what_becomes_of_them() {
-    webhooks_are_counted().await;
+    run_once(webhooks).await;
 }
 
 #[tokio::test]
 async fn c18_offsets_that_are_gone_from_the_log_are_counted() {
-    gaps_are_counted().await;
+    run_once(gap).await;
 }
 
 #[tokio::test]
 async fn unusable_values_and_an_open_circuit_breaker_are_reported() {
-    guards_are_reported().await;
+    run_once(guards).await;
 }
 
 #[tokio::test]
 async fn everything_that_is_listed_is_emitted_and_nothing_else() {
-    dispositions_are_counted().await;
-    lag_is_measured().await;
-    late_duplicates_are_counted().await;
-    going_back_is_counted().await;
-    an_outage_is_counted().await;
-    rebuilding_is_counted().await;
-    moving_is_counted().await;
-    upkeep_is_counted().await;
-    copies_are_counted().await;
-    days_are_told().await;
-    publishing_is_counted().await;
-    what_is_stored_is_counted().await;
-    webhooks_are_counted().await;
-    gaps_are_counted().await;
-    guards_are_reported().await;
+    run_once(dispositions).await;
+    run_once(lag).await;
+    run_once(late).await;
+    run_once(went_back).await;
+    run_once(outage).await;
+    run_once(rebuilt).await;
+    run_once(moved).await;
+    run_once(upkeep).await;
+    run_once(copies).await;
+    run_once(days).await;
+    run_once(published).await;
+    run_once(stored).await;
+    run_once(webhooks).await;
+    run_once(gap).await;
+    run_once(guards).await;
     unreachable().await;
-    crate::health::refusal_is_seen().await;
-    crate::queues::sources_are_measured().await;
+    run_once(crate::health::refusal).await;
+    run_once(crate::queues::sources).await;
     let listed: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();
     let ours = |name: &String| name.starts_with("handstamp");
     let emitted: BTreeSet<_> =
@@ -153,7 +125,7 @@ async fn everything_that_is_listed_is_emitted_and_nothing_else() {
     }
 }
 
-async fn dispositions() {
+pub async fn dispositions() {
     let scene = Scene::new().await;
     let mut records: Vec<_> = (0..20).map(|number| event(&format!("e{number}"), "apply")).collect();
     records.extend([
@@ -210,7 +182,7 @@ async fn dispositions() {
     running.stop().await.expect("a clean stop");
 }
 
-async fn lag() {
+pub async fn lag() {
     let scene = Scene::new().await;
     scene.gate.send_replace(false);
     // More than the worker holds: the rest is known from the end of the log alone.
@@ -275,7 +247,7 @@ async fn guards() {
     running.stop().await.expect("a clean stop");
 }
 
-async fn late() {
+pub async fn late() {
     let scene = Scene::new().await;
     scene.topic.produce_all(["a", "b"].map(|id| event(id, "apply"))).await;
     let mut running = Running::start(scene.worker());
@@ -313,7 +285,7 @@ async fn went_back() {
     running.stop().await.expect("a clean stop");
 }
 
-async fn outage() {
+pub async fn outage() {
     let postgres = PrivatePostgres::launch().await;
     let scene = Scene::on(postgres.url()).await;
     scene.topic.produce(event("a", "apply")).await;
@@ -384,7 +356,7 @@ async fn moved() {
     other.stop().await.expect("a clean stop");
 }
 
-async fn upkeep() {
+pub async fn upkeep() {
     const KEPT: (&str, &str) = ("consumer", "kept");
     let replays = |result| ("handstamp_replays_total", [KEPT, ("result", result)]);
     let scene = Scene::new().await;
@@ -481,7 +453,7 @@ async fn days() {
     running.stop().await.expect("a clean stop");
 }
 
-async fn published() {
+pub async fn published() {
     let (scene, invoices) = (Scene::new().await, TestTopic::create(1).await);
     let missing = unique("missing");
     scene.topic.produce_all([event("a", invoices.name()), event("b", &missing)]).await;
@@ -496,7 +468,7 @@ async fn published() {
     assert_eq!(invoices.read_all().await.len(), 1);
 }
 
-async fn stored() {
+pub async fn stored() {
     const STORED: (&str, &str) = ("consumer", "stored");
     let scene = Scene::new().await;
     scene.gate.send_replace(false);
@@ -510,7 +482,7 @@ async fn stored() {
     running.stop().await.expect("a clean stop");
 }
 
-async fn webhooks() {
+pub async fn webhooks() {
     let scene = Scene::new().await;
     let live = r#"{"id":"a","livemode":true}"#;
     for (body, secret) in [
@@ -554,7 +526,7 @@ async fn gap() {
     running.stop().await.expect("a clean stop");
 }
 
-async fn copies() {
+pub async fn copies() {
     let (missing, scene) = (Scene::new().await, Scene::new().await);
     let copies = TestTopic::named(&kafka_brokers(), &format!("{}.dlq", scene.topic.name()));
     copies.make(1).await;

@@ -9,8 +9,8 @@ use handstamp_inbox::store::pauses;
 use handstamp_ops::Intervals;
 use handstamp_tests::Running;
 use sqlx::PgConnection;
-use tokio::sync::OnceCell;
 
+use crate::once::run_once;
 use crate::scene::{Gate, Scene};
 
 /// Fails once, reports three lost messages, delivers one, and then none of its backlog.
@@ -64,15 +64,10 @@ async fn queued(State(gate): State<Gate>, conn: &mut PgConnection) -> Result<(),
 
 #[tokio::test]
 async fn held_and_lost_messages_and_failures_of_a_queue_are_counted() {
-    sources_are_measured().await;
+    run_once(sources).await;
 }
 
-pub async fn sources_are_measured() {
-    static PLAYED: OnceCell<()> = OnceCell::const_new();
-    PLAYED.get_or_init(play).await;
-}
-
-async fn play() {
+pub async fn sources() {
     let scene = Scene::new().await;
     scene.gate.send_replace(false);
     let source = Unreliable { name: scene.topic.name().to_owned(), receives: AtomicU8::new(0) };

@@ -8,6 +8,7 @@ use std::process::Command;
 use handstamp_ops::names::{ALL, Kind, Metric};
 use serde_json::Value;
 
+use crate::once::run_once;
 use crate::scene::{Scrape, Series, metric};
 
 /// What a rule or a panel asks for: `name{label="value", other=~"one|two"}`.
@@ -66,13 +67,13 @@ fn every_metric_is_on_the_board() {
 #[tokio::test]
 async fn rules_and_board_ask_for_series_that_a_worker_emits() {
     // Series of partitions, of maintenance and of copies appear with the first of these.
-    crate::metric_values::lag_is_measured().await;
-    crate::metric_values::upkeep_is_counted().await;
-    crate::metric_values::copies_are_counted().await;
-    crate::metric_values::publishing_is_counted().await;
-    crate::metric_values::what_is_stored_is_counted().await;
-    crate::metric_values::webhooks_are_counted().await;
-    crate::queues::sources_are_measured().await;
+    run_once(crate::metric_values::lag).await;
+    run_once(crate::metric_values::upkeep).await;
+    run_once(crate::metric_values::copies).await;
+    run_once(crate::metric_values::published).await;
+    run_once(crate::metric_values::stored).await;
+    run_once(crate::metric_values::webhooks).await;
+    run_once(crate::queues::sources).await;
     let scrape = Scrape::now();
     for (file, selectors) in files() {
         // Their tests have consumers and groups of their own.
@@ -101,10 +102,10 @@ async fn alerts_fire_on_what_workers_have_emitted() {
         "HandstampStoreErrors",
         "HandstampWindowSqueezed",
     ];
-    crate::metric_values::dispositions_are_counted().await;
-    crate::metric_values::late_duplicates_are_counted().await;
-    crate::metric_values::an_outage_is_counted().await;
-    crate::metric_values::upkeep_is_counted().await;
+    run_once(crate::metric_values::dispositions).await;
+    run_once(crate::metric_values::late).await;
+    run_once(crate::metric_values::outage).await;
+    run_once(crate::metric_values::upkeep).await;
     let counted = |series: &&Series| {
         ALL.iter().any(|listed| listed.name == series.name && listed.kind == Kind::Counter)
     };
