@@ -1,18 +1,24 @@
 //! Processes that tests start, freeze and kill.
 
 use std::env;
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::eventually;
+
+/// The timeout for a signalled process to exit and flush its output.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
+/// The number of output lines to report after an unexpected exit.
+const LAST_LINES: usize = 5;
 
 /// A signal for a [`ChildProcess`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,10 +118,52 @@ impl ChildProcess {
         self.wait(Duration::from_secs(10)).await;
     }
 
+    /// Sends SIGKILL and waits for the exit.
+    ///
+    /// # Errors
+    /// If the process had already exited for another reason.
+    pub async fn kill_running(&mut self) -> Result<()> {
+        self.signal(Signal::Kill);
+        self.wait_until_killed().await
+    }
+
+    /// Waits for the process to die of SIGKILL.
+    ///
+    /// # Errors
+    /// If it exits in any other way.
+    pub async fn wait_until_killed(&mut self) -> Result<()> {
+        let status = self.wait(EXIT_TIMEOUT).await;
+        ensure!(
+            status.signal() == Some(libc::SIGKILL),
+            "the process exited unexpectedly: {status}; last output:\n{}",
+            self.last_lines()
+        );
+        Ok(())
+    }
+
+    /// Sends SIGTERM and waits for the exit.
+    pub async fn stop(mut self) {
+        self.signal(Signal::Terminate);
+        self.wait(EXIT_TIMEOUT).await;
+    }
+
+    /// Returns the peak resident memory in MiB.
+    ///
+    /// # Errors
+    /// If the process has exited.
+    pub fn peak_mb(&self) -> Result<f64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.id()))?;
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+        let kibibytes: f64 =
+            peak.with_context(|| format!("the process exited; {}", self.describe_output()))?.parse()?;
+        Ok(kibibytes / 1024.0)
+    }
+
     /// Waits for the process to exit and for all of its output.
     pub async fn wait(&mut self, within: Duration) -> ExitStatus {
         let status = timeout(within, self.child.wait()).await;
-        let status = status.unwrap_or_else(|_| panic!("still running after {within:?}; {}", self.said()));
+        let status =
+            status.unwrap_or_else(|_| panic!("still running after {within:?}; {}", self.describe_output()));
         for reader in self.readers.drain(..) {
             reader.await.expect("output is text");
         }
@@ -125,7 +173,7 @@ impl ChildProcess {
     /// Waits until a line with `text` in it has been printed.
     pub async fn wait_for_line(&self, text: &str, within: Duration) {
         eventually(within, async || {
-            ensure!(self.output().contains(text), "no line with {text:?}; {}", self.said());
+            ensure!(self.output().contains(text), "no line with {text:?}; {}", self.describe_output());
             Ok(())
         })
         .await;
@@ -137,8 +185,18 @@ impl ChildProcess {
         self.output.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn said(&self) -> String {
-        format!("it said:\n{}", self.output())
+    /// Returns the end of the output.
+    #[must_use]
+    pub fn last_lines(&self) -> String {
+        let output = self.output();
+        let lines: Vec<_> = output.lines().collect();
+        lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
+    }
+
+    /// Returns the output with a heading, for an error message.
+    #[must_use]
+    pub fn describe_output(&self) -> String {
+        format!("output:\n{}", self.output())
     }
 }
 
@@ -173,8 +231,6 @@ pub fn binary(name: &str) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::process::ExitStatusExt;
-
     use super::*;
 
     const SOON: Duration = Duration::from_secs(10);
@@ -227,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[should_panic(expected = "it said:\nhello")]
+    #[should_panic(expected = "output:\nhello")]
     async fn a_line_that_never_comes_is_reported_with_what_came() {
         shell("echo hello; sleep 60").wait_for_line("goodbye", Duration::from_millis(500)).await;
     }

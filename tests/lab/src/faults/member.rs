@@ -1,12 +1,11 @@
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use handstamp_tests::{ChildProcess, Signal};
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -53,9 +52,6 @@ pub struct Said {
     pub reached: Option<String>,
 }
 
-/// The number of log lines to report after an unexpected exit.
-const LAST_LINES: usize = 5;
-
 /// The name of librdkafka's main thread, of which each client has one.
 const CLIENT_THREAD: &str = "rdk:main";
 /// A worker keeps one client for its group, and creates others only briefly for lookups.
@@ -100,11 +96,7 @@ impl Member {
         match timeout(PATIENCE, self.said.wait_for(wanted)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => {
-                bail!(
-                    "{} ended before {what}; last output:\n{}",
-                    self.post,
-                    last_lines(&self.process.output())
-                )
+                bail!("{} ended before {what}; last output:\n{}", self.post, self.process.last_lines())
             }
             Err(_) => bail!("{} is still not {what}", self.post),
         }
@@ -139,7 +131,7 @@ impl Member {
     pub async fn reap(mut self) -> (ExitStatus, String) {
         let status = self.process.wait(PATIENCE).await;
         self.journal.leave(self.number);
-        (status, last_lines(&self.process.output()))
+        (status, self.process.last_lines())
     }
 
     pub fn number(&self) -> ProcessNumber {
@@ -199,15 +191,9 @@ impl Member {
     }
 
     async fn killed(mut self) -> Result<()> {
-        let status = self.process.wait(PATIENCE).await;
+        let killed = self.process.wait_until_killed().await;
         self.journal.leave(self.number);
-        ensure!(
-            status.signal() == Some(libc::SIGKILL),
-            "{} exited unexpectedly: {status}; last output:\n{}",
-            self.post,
-            last_lines(&self.process.output())
-        );
-        Ok(())
+        killed.map_err(|error| anyhow!("{}: {error}", self.post))
     }
 
     /// Shuts it down gracefully, and returns how long that took.
@@ -240,11 +226,6 @@ impl Said {
             _ => {}
         }
     }
-}
-
-fn last_lines(output: &str) -> String {
-    let lines: Vec<_> = output.lines().collect();
-    lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
 }
 
 fn clients(process: u32) -> Result<usize> {

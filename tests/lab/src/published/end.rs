@@ -1,12 +1,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use handstamp_tests::ChildProcess;
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep};
 
 use super::books::Books;
 use super::group::Group;
-use super::member::Member;
+use super::launch::has_worked;
 
 /// The polling interval for the end of a run.
 const EVERY: Duration = Duration::from_secs(1);
@@ -54,13 +55,17 @@ impl End {
     /// Returns whether the run ends before the member finishes its first message.
     pub async fn reached_before_work(
         &mut self,
-        member: &Member,
+        member: &ChildProcess,
         books: &mut Books,
         progress: &ProgressBar,
     ) -> Result<bool> {
         let deadline = Instant::now() + PATIENCE;
-        while !member.has_worked() {
-            ensure!(Instant::now() < deadline, "no message within {PATIENCE:?}; {}", member.said());
+        while !has_worked(member) {
+            ensure!(
+                Instant::now() < deadline,
+                "no message within {PATIENCE:?}; {}",
+                member.describe_output()
+            );
             sleep(WORK_SEEN_EVERY).await;
             if self.reached(books, progress).await? {
                 return Ok(true);

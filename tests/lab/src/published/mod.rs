@@ -11,7 +11,7 @@ mod feed;
 mod group;
 mod inbox;
 mod kill;
-mod member;
+mod launch;
 mod output;
 pub mod queues;
 mod record;

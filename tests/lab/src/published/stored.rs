@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
+use handstamp_tests::ChildProcess;
 use sqlx::{Connection, PgConnection};
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +12,7 @@ use super::books::Books;
 use super::comparison::{Comparison, Sample, Target, per_second};
 use super::consumers::{Consumer, SPARE_CONNECTIONS};
 use super::feed::Feed;
-use super::member::{Launch, Member};
+use super::launch::{Launch, warm_up};
 use super::output::{Output, Progress};
 use crate::services;
 
@@ -137,10 +138,10 @@ impl Case {
         })
     }
 
-    async fn start(&mut self) -> Result<Member> {
+    async fn start(&mut self) -> Result<ChildProcess> {
         self.books.checkpoint().await?;
         let member = self.launch.start()?;
-        member.warm_up(&mut self.books).await?;
+        warm_up(&member, &mut self.books).await?;
         Ok(member)
     }
 

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::trial::{Recovery, Trial};
 use crate::published::books::Books;
-use crate::published::member::Member;
 use crate::published::queues::fixture::QueueFixture;
 
 const MIN_SHARE: u64 = 20;
@@ -92,7 +91,7 @@ impl QueuePlan<'_> {
 }
 
 impl QueueRun {
-    async fn start(&mut self) -> Result<Member> {
+    async fn start(&mut self) -> Result<ChildProcess> {
         let committed: HashSet<_> = self.books.events().await?.into_iter().collect();
         let (command, activity) =
             (self.queue.consumer(self.variant, &self.books.url()), self.activity.clone());
@@ -103,23 +102,23 @@ impl QueueRun {
                 activity.send_modify(|activity| activity.redelivered_after_commit += 1);
             }
         });
-        Ok(process.into())
+        Ok(process)
     }
 
     async fn kill_after(&mut self, calls: u64) -> Result<()> {
         let mut activity = self.activity.subscribe();
         let last_call = activity.borrow().calls + calls;
-        let member = self.start().await?;
+        let mut member = self.start().await?;
         while activity.borrow_and_update().calls < last_call {
             let changed = timeout(STALL_TIMEOUT, activity.changed()).await;
             ensure!(
                 changed.is_ok(),
                 "{} made no handler call for {STALL_TIMEOUT:?}; {}",
                 self.variant,
-                member.said()
+                member.describe_output()
             );
         }
-        member.kill().await
+        member.kill_running().await
     }
 
     /// Runs a consumer until the broker has nothing left to redeliver.
@@ -137,7 +136,7 @@ impl QueueRun {
                 changed.elapsed() < STALL_TIMEOUT,
                 "{} is stuck with {backlog} messages queued and {counts:?}; {}",
                 self.variant,
-                member.said()
+                member.describe_output()
             );
             if backlog == 0 && (counts.lost == 0 || changed.elapsed() > LOSS_TIMEOUT) {
                 // RabbitMQ counts unacknowledged messages only after their consumer has disconnected.

@@ -11,7 +11,7 @@ use super::super::books::{Books, Counts};
 use super::super::consumers::Consumer;
 use super::super::end::{End, QUIET};
 use super::super::feed::Feed;
-use super::super::member::Launch;
+use super::super::launch::Launch;
 
 /// A run's parameters.
 pub struct Plan {
@@ -70,7 +70,7 @@ impl Plan {
             {
                 break;
             }
-            member.kill().await?;
+            member.kill_running().await?;
             kills += 1;
             progress.set_message(format!("run {run}: {kills} kills"));
             member = launch.start()?;
@@ -80,7 +80,7 @@ impl Plan {
             "{}, run {run}: {}; {}",
             self.consumer.name(),
             end.not_reached().await?,
-            member.said()
+            member.describe_output()
         );
         let seconds = started.elapsed().saturating_sub(QUIET).as_secs_f64();
         member.stop().await;

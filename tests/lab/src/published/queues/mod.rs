@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use self::fixture::QueueFixture;
 use super::books::Books;
 use super::comparison::{Comparison, Sample, Target, per_second};
-use super::member::Member;
+use super::launch::warm_up;
 use super::output::{Output, Progress};
 use crate::services;
 
@@ -88,7 +88,7 @@ async fn measure_large(mut queue: QueueFixture) -> Result<f64> {
         queue.publish_padded(20, LARGE_BYTES).await?;
     }
     let (mut books, started) = (Books::open().await?, Instant::now());
-    let member = Member::from(ChildProcess::spawn(queue.consumer("default", &books.url())));
+    let member = ChildProcess::spawn(queue.consumer("default", &books.url()));
     while books.credited().await? < PUBLISH_CHUNK + LARGE_MESSAGES {
         ensure!(started.elapsed() < Duration::from_mins(5), "the worker did not finish the large messages");
         sleep(Duration::from_millis(200)).await;
@@ -103,8 +103,8 @@ async fn measure(queue: &mut QueueFixture, variant: &'static str, duration: Dura
     books.require_durability().await?;
     let backlog = queue.backlog().await?;
     ensure!(backlog > 0, "the backlog ran out; raise --messages");
-    let member = Member::from(ChildProcess::spawn(queue.consumer(variant, &books.url())));
-    member.warm_up(&mut books).await?;
+    let member = ChildProcess::spawn(queue.consumer(variant, &books.url()));
+    warm_up(&member, &mut books).await?;
     let (before, started) = (books.credited().await?, Instant::now());
     sleep(duration).await;
     let (applied, seconds) = (books.credited().await? - before, started.elapsed().as_secs_f64());

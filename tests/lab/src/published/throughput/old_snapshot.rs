@@ -12,7 +12,7 @@ use super::super::books::Books;
 use super::super::consumers::Consumer;
 use super::super::feed::Feed;
 use super::super::group::Group;
-use super::super::member::Launch;
+use super::super::launch::Launch;
 use super::super::output::{Output, Progress, Table};
 use super::trial::LANES;
 

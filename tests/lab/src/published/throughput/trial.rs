@@ -8,7 +8,7 @@ use super::super::books::Books;
 use super::super::consumers::{Consumer, Loop, Reading};
 use super::super::feed::Feed;
 use super::super::group::Group;
-use super::super::member::Launch;
+use super::super::launch::{Launch, until_finished};
 
 /// As many as there are partitions.
 pub const LANES: &str = "--lanes=6";
@@ -53,7 +53,8 @@ pub async fn run(consumer: Consumer, feed: &Feed, round: u64) -> Result<Trial> {
         options: options(consumer, messages),
     };
     let member = launch.start()?;
-    let reading = member.finished(Duration::from_mins(1) + SLOWEST * u32::try_from(messages)?).await?;
+    let reading =
+        until_finished(&member, Duration::from_mins(1) + SLOWEST * u32::try_from(messages)?).await?;
     let by_hand = consumer.by_hand();
     if by_hand.is_none_or(Loop::reads_kafka) {
         all_committed(&group, feed).await?;

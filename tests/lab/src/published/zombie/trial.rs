@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use handstamp_tests::ChildProcess;
 use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -11,7 +12,7 @@ use super::super::books::{Books, Counts};
 use super::super::consumers::Consumer;
 use super::super::end::{End, QUIET};
 use super::super::feed::Feed;
-use super::super::member::{Launch, Member};
+use super::super::launch::{Launch, count_evictions};
 
 /// A run's parameters.
 pub struct Plan {
@@ -75,12 +76,12 @@ impl Plan {
             "{}, run {run}: {}; {}",
             self.consumer.name(),
             end.not_reached().await?,
-            members.iter().map(Member::said).collect::<Vec<_>>().join("\n")
+            members.iter().map(ChildProcess::describe_output).collect::<Vec<_>>().join("\n")
         );
         let seconds = started.elapsed().saturating_sub(QUIET).as_secs_f64();
         let mut evictions = 0;
         for member in members {
-            evictions += member.evictions();
+            evictions += count_evictions(&member);
             member.stop().await;
         }
         let counts = books.audit(feed.ledger()).await?;

@@ -18,7 +18,7 @@ use super::trial::options;
 use crate::published::books::Books;
 use crate::published::consumers::{Consumer, Done};
 use crate::published::feed::{ACCOUNTS, Feed};
-use crate::published::member::Launch;
+use crate::published::launch::{Launch, until_finished, until_working};
 use crate::published::statistics::per_mille;
 
 /// Messages published before the clock starts, to open connections and prepare statements.
@@ -69,9 +69,9 @@ pub async fn measure(books: &mut Books, consumer: Consumer, load: Load, seconds:
         options,
     };
     let member = launch.start()?;
-    member.working(PATIENCE).await?;
+    until_working(&member, PATIENCE).await?;
     let sent = publisher::publish(feed.topic(), load, WARM_UP..messages).await?;
-    let reading = member.finished(PATIENCE).await?;
+    let reading = until_finished(&member, PATIENCE).await?;
     member.stop().await;
     feed.close().await;
     let applied = books.effects().await? - effects;

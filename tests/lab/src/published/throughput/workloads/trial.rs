@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
-use handstamp_tests::{Record, TestTopic, unique};
+use handstamp_tests::{ChildProcess, Record, TestTopic, unique};
 use sqlx::ConnectOptions as _;
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::workload::{Workload, draw};
 use crate::published::books::Books;
 use crate::published::consumers::Consumer;
-use crate::published::member::{Launch, Member};
+use crate::published::launch::{Launch, until_working};
 use crate::published::throughput::delay::through_proxy;
 
 /// Handler connections, over all processes.
@@ -70,7 +70,7 @@ impl Backlog {
         };
         let members = (0..processes).map(|_| launch.start()).collect::<Result<Vec<_>>>()?;
         for member in &members {
-            member.working(Duration::from_mins(1)).await?;
+            until_working(member, Duration::from_mins(1)).await?;
         }
         let (first, started) = (books.progress().await?, Instant::now());
         ensure!(first < self.records, "the backlog is too small to measure: raise --messages");
@@ -80,7 +80,7 @@ impl Backlog {
             last = books.progress().await?;
         }
         let rate = f64::from(u32::try_from(last - first)?) / started.elapsed().as_secs_f64();
-        join_all(members.into_iter().map(Member::stop)).await;
+        join_all(members.into_iter().map(ChildProcess::stop)).await;
         self.verify(&mut books).await?;
         Ok(rate)
     }
