@@ -18,7 +18,7 @@ fn every_mistake_is_reported_once_at_its_own_token() {
 /// Names are resolved and items are placed before anybody asks an attribute, and nothing can be added to what is said then. The words are
 /// explained in `docs::faq`.
 #[test]
-fn what_the_language_forbids_is_said_by_the_compiler_itself() {
+fn rustc_reports_language_errors() {
     cases().compile_fail("ui/language/*.rs");
 }
 

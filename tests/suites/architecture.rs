@@ -58,7 +58,7 @@ fn only_the_store_contains_sql() {
 
 /// Through `store::schema`, which puts the schema's name in.
 #[test]
-fn c23_no_statement_of_ours_is_for_one_schema_alone() {
+fn c23_no_statement_hard_codes_the_schema() {
     let around = ["sqlx::query(", "sqlx::query_as(", "sqlx::query_scalar(", "sqlx::raw_sql("];
     let folder = "crates/inbox/src/store/postgres";
     // Users' statements.
@@ -75,7 +75,7 @@ fn flow_does_no_io_and_reads_no_clock() {
 }
 
 #[test]
-fn only_the_entry_of_the_macros_names_the_compilers_tokens() {
+fn only_the_macro_entry_point_uses_proc_macro() {
     assert_confined(&["proc_macro::"], "macros/src", &["macros/src/lib.rs"]);
 }
 
@@ -88,7 +88,7 @@ fn unsafe_code_is_in_one_file() {
 }
 
 #[test]
-fn names_say_what_is_inside() {
+fn no_module_has_a_vague_name() {
     let vague = ["utils", "util", "helpers", "helper", "common", "manager"];
     let named = |path: &PathBuf| vague.iter().any(|name| path.file_stem().is_some_and(|stem| stem == *name));
     let files = ["crates", "runtime/src", "macros/src", "examples", "tests"].map(sources).concat();
@@ -104,7 +104,7 @@ fn both_databases_have_the_same_migrations() {
 }
 
 #[test]
-fn every_case_has_tests_and_every_number_of_a_test_is_a_case() {
+fn cases_and_numbered_tests_match() {
     let table = fs::read_to_string(root().join("tests/cases.md")).expect("a table is text");
     let rows = table.lines().filter_map(|line| line.strip_prefix("| c")?.split(' ').next());
     let cases: BTreeSet<_> = rows.map(str::to_owned).collect();
@@ -120,7 +120,7 @@ fn every_case_has_tests_and_every_number_of_a_test_is_a_case() {
 
 /// If a crate appears in two versions, another dependency also uses ours.
 #[test]
-fn no_crate_is_there_in_a_second_version_for_our_sake() {
+fn handstamp_causes_no_duplicate_dependency() {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut tree = Command::new(cargo);
     tree.args(["tree", "--locked", "--package", "handstamp", "--edges", "normal", "--duplicates"]);

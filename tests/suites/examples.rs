@@ -40,7 +40,7 @@ fn start(example: &str, kafka: &PrivateKafka, database: &TestDatabase) -> ChildP
 }
 
 #[tokio::test]
-async fn every_example_does_what_it_says() {
+async fn every_example_runs_as_documented() {
     let (kafka, database) = (PrivateKafka::launch().await, TestDatabase::new().await);
     for (example, ending, is_service) in ENDINGS {
         let mut process = start(example, &kafka, &database);
@@ -77,7 +77,7 @@ async fn the_quickstart_credits_each_deposit_once() {
 }
 
 #[test]
-fn no_example_is_left_out() {
+fn every_example_is_tested() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/examples");
     let files = fs::read_dir(folder).expect("it is there").map(|file| file.expect("it can be read").path());
     let mut names: Vec<_> =

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_database_is_gone_after_its_test_even_while_connections_are_open() {
+    async fn a_database_is_dropped_despite_open_connections() {
         let database = TestDatabase::new().await;
         let (name, server) = (database.name.clone(), database.server.clone());
         let _open = database.pool().acquire().await.expect("the database answers");

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_becomes_true_is_returned() {
+    async fn the_first_success_is_returned() {
         let mut asked = 0;
         let answer = eventually(Duration::from_secs(10), async || {
             asked += 1;
@@ -69,7 +69,7 @@ mod tests {
 
     #[tokio::test]
     #[should_panic(expected = "the balance is 3, not 5")]
-    async fn the_last_error_is_told() {
+    async fn the_last_error_is_reported() {
         eventually::<()>(Duration::from_millis(50), async || bail!("the balance is 3, not 5")).await;
     }
 

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_killed_postgres_comes_back_with_what_it_had_committed() {
+    async fn a_killed_postgres_keeps_committed_data() {
         let postgres = PrivatePostgres::launch().await;
         execute(&postgres, "CREATE TABLE account AS SELECT 1").await;
         postgres.kill().await;
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restored_postgres_has_forgotten_what_came_after_the_snapshot() {
+    async fn a_restored_postgres_loses_later_commits() {
         let postgres = PrivatePostgres::launch().await;
         execute(&postgres, "CREATE TABLE account AS SELECT 1").await;
         postgres.stop().await;
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_killed_kafka_comes_back_with_what_it_had_acknowledged() {
+    async fn a_killed_kafka_keeps_acknowledged_records() {
         let kafka = PrivateKafka::launch().await;
         let topic = TestTopic::on(kafka.brokers(), 1).await;
         topic.produce(Record::new("before").partition(0)).await;

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_output_is_there_once_the_process_has_ended() {
+    async fn output_is_complete_after_exit() {
         let mut process = shell("echo one; echo two >&2; exit 3");
         assert_eq!(process.wait(SOON).await.code(), Some(3));
         let mut lines: Vec<_> = process.output().lines().map(str::to_owned).collect();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_line_is_heard_before_the_process_has_been_waited_for() {
+    async fn the_callback_gets_every_line_before_wait_returns() {
         let mut command = Command::new("sh");
         command.args(["-c", "echo one; echo two; echo three >&2"]);
         let (heard, lines) = std::sync::mpsc::channel();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frozen_process_says_nothing_until_it_is_thawed() {
+    async fn a_frozen_process_is_silent_until_resumed() {
         let mut process = shell("trap 'echo got it; exit 0' TERM; echo ready; while :; do sleep 0.01; done");
         process.wait_for_line("ready", SOON).await;
         process.signal(Signal::Freeze);
@@ -284,7 +284,7 @@ mod tests {
 
     #[tokio::test]
     #[should_panic(expected = "output:\nhello")]
-    async fn a_line_that_never_comes_is_reported_with_what_came() {
+    async fn a_missing_line_is_reported_with_the_output() {
         shell("echo hello; sleep 60").wait_for_line("goodbye", Duration::from_millis(500)).await;
     }
 }

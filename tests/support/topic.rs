@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn deleted_records_are_gone_and_added_partitions_are_there() {
+    async fn records_can_be_deleted_and_partitions_added() {
         let topic = TestTopic::create(1).await;
         topic.produce_all(["a", "b", "c"].map(Record::new)).await;
         topic.delete_records_before(0, 2).await;

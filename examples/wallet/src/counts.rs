@@ -64,25 +64,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_applied_once_are_all_there() {
+    async fn events_applied_once_pass_the_audit() {
         let counts = counted_after("SELECT 1").await;
         assert_eq!(counts, Counts { events: 2, effects: 2, applied: 2, twice: 0, wrong_balances: 0 });
     }
 
     #[tokio::test]
-    async fn an_effect_that_is_not_there_is_missing() {
+    async fn an_absent_effect_counts_as_missing() {
         let counts = counted_after("DELETE FROM effects WHERE event = 'a'").await;
         assert_eq!((counts.missing(), counts.twice), (1, 0));
     }
 
     #[tokio::test]
-    async fn an_effect_too_many_is_seen_though_another_is_missing() {
+    async fn a_missing_effect_does_not_hide_a_duplicate() {
         let counts = counted_after("UPDATE effects SET event = 'b'").await;
         assert_eq!((counts.effects, counts.missing(), counts.twice), (2, 1, 1));
     }
 
     #[tokio::test]
-    async fn a_balance_without_an_event_behind_it_is_wrong() {
+    async fn a_balance_without_an_event_is_wrong() {
         assert_eq!(counted_after("UPDATE accounts SET balance = 5").await.wrong_balances, 2);
     }
 }

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_numbers_everywhere() {
+    fn a_seed_is_deterministic() {
         let mut random = Random::new(0);
         assert_eq!(random.next(), 0xE220_A839_7B1D_CDAF);
     }

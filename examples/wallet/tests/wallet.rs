@@ -21,7 +21,7 @@ fn verdict(output: &Output) -> Value {
 }
 
 #[test]
-fn killed_workers_lose_and_double_nothing() {
+fn killed_workers_apply_each_event_once() {
     let output = wallet(&["--events=1500", "--kills=2", "--max-pause=1500", "--json"], &[]);
     let verdict = verdict(&output);
     assert_eq!(output.status.code(), Some(0), "{verdict:#}");
@@ -45,14 +45,14 @@ fn without_an_inbox_duplicates_are_applied_and_the_run_fails() {
 }
 
 #[test]
-fn one_service_alone_is_bad_usage() {
+fn one_server_url_alone_is_a_usage_error() {
     let output = wallet(&[], &[("KAFKA_BROKERS", "localhost:9092")]);
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("DATABASE_URL is not"));
 }
 
 #[test]
-fn more_than_the_embedded_broker_keeps_is_bad_usage() {
+fn too_many_events_for_the_embedded_broker_is_a_usage_error() {
     let output = wallet(&["--events=1000000"], &[]);
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("up to 61440 are possible"));

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 #[test]
-fn inputs_that_fuzzing_kept_break_no_promise() {
+fn the_corpus_passes_every_target() {
     for Target { name, run } in TARGETS {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
         let inputs: Vec<_> = fs::read_dir(folder).expect("the target has a corpus").collect();
@@ -29,14 +29,14 @@ fn json() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn any_bytes_break_no_promise(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+    fn random_bytes_pass_every_target(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
         for Target { run, .. } in TARGETS {
             run(&bytes);
         }
     }
 
     #[test]
-    fn what_looks_like_json_breaks_no_promise(bytes in json()) {
+    fn json_like_input_passes_every_target(bytes in json()) {
         for Target { run, .. } in TARGETS {
             run(&bytes);
         }

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn experiments_that_documents_name_are_understood() {
+    fn documented_commands_parse() {
         let documents = concat!(
             include_str!("../../../docs/reference/benchmarks.md"),
             include_str!("../../../docs/reference/verification.md"),

@@ -21,14 +21,14 @@ fn broken(how: &str) -> Value {
 }
 
 #[test]
-fn effects_before_offsets_without_an_inbox_are_seen_to_be_applied_twice() {
+fn the_oracle_detects_duplicates_without_an_inbox() {
     let summary = broken("effects-first");
     assert!(summary["applied_twice"].as_u64() > Some(0), "{summary:#}");
     assert_eq!(summary["lost"], 0, "{summary:#}");
 }
 
 #[test]
-fn offsets_before_effects_are_seen_to_lose() {
+fn the_oracle_detects_losses_when_offsets_commit_first() {
     let summary = broken("offset-first");
     assert!(summary["lost"].as_u64() > Some(0), "{summary:#}");
 }

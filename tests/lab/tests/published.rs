@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 #[test]
-fn a_small_run_of_the_throughput_gives_its_ratios() {
+fn a_small_throughput_run_reports_its_ratios() {
     let output = Command::new(env!("CARGO_BIN_EXE_lab"))
         .args(["throughput", "--messages=4000", "--rounds=1", "--latency-seconds=0", "--json"])
         .arg("--only=seed_loop,adaptive,write_only,bulk")

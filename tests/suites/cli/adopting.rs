@@ -25,7 +25,7 @@ fn id(number: usize) -> String {
 }
 
 #[tokio::test]
-async fn a_table_of_ones_own_is_taken_over_with_the_groups_offsets_and_nothing_is_applied_twice() {
+async fn adopting_a_legacy_table_applies_nothing_twice() {
     let (database, topic, group) = (migrated().await, TestTopic::create(1).await, unique("wallet-service"));
     topic.produce_all((0..6).map(|number| Record::new("{}").header("event_id", id(number)))).await;
     // It had applied four events when it was stopped, and committed two.

@@ -7,7 +7,7 @@ fn row(run: &Run, words: &[&str]) -> bool {
 }
 
 #[tokio::test]
-async fn consumers_are_listed_with_what_they_are_known_by() {
+async fn consumers_are_listed_with_their_definitions() {
     let database = migrated().await;
     register(database.pool(), r#"header("event_id")"#, "wallet", "deposits").await.expect("it is new");
     let tool = Tool::on(&database.url());
@@ -26,7 +26,7 @@ async fn consumers_are_listed_with_what_they_are_known_by() {
 }
 
 #[tokio::test]
-async fn the_command_in_the_refusal_of_a_changed_key_accepts_it() {
+async fn the_suggested_command_accepts_a_changed_key() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     let changed = r#"(header("it's"), json("/id"))"#;
@@ -37,7 +37,7 @@ async fn the_command_in_the_refusal_of_a_changed_key_accepts_it() {
 }
 
 #[tokio::test]
-async fn the_command_in_the_refusal_of_another_owner_releases_the_name() {
+async fn the_suggested_command_releases_an_owned_name() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     sqlx::query("UPDATE handstamp.consumers SET handler = 'other::handler'")
@@ -52,7 +52,7 @@ async fn the_command_in_the_refusal_of_another_owner_releases_the_name() {
 }
 
 #[tokio::test]
-async fn a_renamed_consumer_keeps_what_it_is_known_by() {
+async fn a_renamed_consumer_keeps_its_definition() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     let tool = Tool::on(&database.url());
@@ -77,7 +77,7 @@ async fn a_paused_consumer_is_listed_with_its_reason_until_it_is_resumed() {
 }
 
 #[tokio::test]
-async fn a_name_that_is_taken_is_not_given_away() {
+async fn renaming_to_an_existing_name_is_refused() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     let run = Tool::on(&database.url()).run(["consumers", "rename", CONSUMER, CONSUMER]).await;
@@ -85,7 +85,7 @@ async fn a_name_that_is_taken_is_not_given_away() {
 }
 
 #[tokio::test]
-async fn what_a_command_changes_it_tells_in_a_document_where_asked_to() {
+async fn commands_report_changes_as_json() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     let tool = Tool::on(&database.url());

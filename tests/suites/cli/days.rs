@@ -49,7 +49,7 @@ async fn by_day(database: &TestDatabase) -> i64 {
 }
 
 #[tokio::test]
-async fn the_commands_in_the_refusals_move_the_keys_there_and_back() {
+async fn the_suggested_commands_move_keys_between_layouts() {
     let database = migrated().await;
     let (pool, tool) = (database.pool(), Tool::on(&database.url()));
     let keys = [made(20), made(1), made(1)];
@@ -81,7 +81,7 @@ async fn the_commands_in_the_refusals_move_the_keys_there_and_back() {
 }
 
 #[tokio::test]
-async fn keys_without_a_day_are_not_moved_and_the_consumer_goes_on_as_before() {
+async fn keys_without_a_day_abort_the_move() {
     let database = migrated().await;
     let (pool, tool) = (database.pool(), Tool::on(&database.url()));
     let old = Uuid::from_u128(0x6ba7_b810_9dad_41d1_80b4_00c0_4fd4_30c8);
@@ -95,7 +95,7 @@ async fn keys_without_a_day_are_not_moved_and_the_consumer_goes_on_as_before() {
 }
 
 #[tokio::test]
-async fn days_are_counted_written_down_and_forgotten_by_hand() {
+async fn daily_tables_are_counted_archived_and_pruned() {
     let database = migrated().await;
     let (pool, tool) = (database.pool(), Tool::on(&database.url()));
     for key in [made(20), made(20), made(12), made(0)] {

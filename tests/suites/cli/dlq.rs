@@ -19,7 +19,7 @@ fn keyless(payload: &[u8]) -> Message {
 }
 
 #[tokio::test]
-async fn a_dead_letter_is_shown_with_all_that_it_came_with() {
+async fn a_dead_letter_is_shown_in_full() {
     let database = migrated().await;
     let message = Message::builder()
         .key([0xff])
@@ -41,7 +41,7 @@ async fn a_dead_letter_is_shown_with_all_that_it_came_with() {
 }
 
 #[tokio::test]
-async fn a_scheduled_retry_is_told_apart_from_a_dead_letter_that_needs_an_operator() {
+async fn scheduled_retries_are_distinguished_from_dead_letters() {
     let database = migrated().await;
     park(database.pool(), Message::builder().header("event_id", "evt-7").build()).await;
     let tool = Tool::on(&database.url());
@@ -76,7 +76,7 @@ async fn no_byte_of_a_dead_letter_is_lost_in_json() {
 }
 
 #[tokio::test]
-async fn a_list_that_is_cut_says_so_and_begins_with_the_newest() {
+async fn a_truncated_list_is_marked_and_starts_with_the_newest() {
     let database = migrated().await;
     for payload in [b"a", b"b", b"c"] {
         park(database.pool(), keyless(payload)).await;
@@ -89,7 +89,7 @@ async fn a_list_that_is_cut_says_so_and_begins_with_the_newest() {
 }
 
 #[tokio::test]
-async fn closed_letters_are_listed_when_asked_for() {
+async fn closed_dead_letters_are_listed_on_request() {
     let database = migrated().await;
     park(database.pool(), keyless(b"a")).await;
     sqlx::query("UPDATE handstamp.dead_letters SET closed_at = now(), outcome = 'dropped'")
@@ -102,7 +102,7 @@ async fn closed_letters_are_listed_when_asked_for() {
 }
 
 #[tokio::test]
-async fn a_letter_that_is_not_there_is_refused_with_where_to_look() {
+async fn an_unknown_dead_letter_is_refused_with_a_hint() {
     let database = migrated().await;
     let run = Tool::on(&database.url()).run(["dlq", "show", "7"]).await;
     assert!(run.refused().contains("`handstamp dlq list`"), "{run:?}");

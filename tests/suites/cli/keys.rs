@@ -138,7 +138,7 @@ async fn audited(pool: &PgPool) -> Vec<(String, String, String)> {
 }
 
 #[tokio::test]
-async fn what_is_forgotten_is_recorded_with_the_reason_or_not_forgotten() {
+async fn forget_is_atomic_with_its_audit_entry() {
     let database = migrated().await;
     let pool = database.pool();
     apply::<credit>(pool, &message("evt-1", "good")).await.expect("it is applied");
@@ -165,7 +165,7 @@ async fn a_reason_is_needed() {
 }
 
 #[tokio::test]
-async fn a_key_is_read_as_the_consumers_definition_has_it() {
+async fn a_key_is_parsed_by_the_consumers_definition() {
     let database = migrated().await;
     register(database.pool(), r#"(header("doc"), uuid(header("id")))"#, "group", "topic").await.expect("new");
     let id = "0199aaaa-0000-7000-8000-0000000000ff";
@@ -186,7 +186,7 @@ async fn a_key_is_read_as_the_consumers_definition_has_it() {
 }
 
 #[tokio::test]
-async fn a_key_that_may_have_been_swept_is_not_called_new() {
+async fn a_possibly_pruned_key_is_not_reported_as_new() {
     let database = migrated().await;
     register(database.pool(), "message_key", "group", "topic").await.expect("it is new");
     let sweep =
@@ -198,7 +198,7 @@ async fn a_key_that_may_have_been_swept_is_not_called_new() {
 
 /// Otherwise the next sweep would treat the key as deleted externally.
 #[tokio::test]
-async fn a_sweep_is_told_of_the_oldest_key_if_that_is_forgotten() {
+async fn forgetting_the_oldest_key_updates_the_sweep_state() {
     let database = migrated().await;
     register(database.pool(), "message_key", "group", "topic").await.expect("it is new");
     let rows =

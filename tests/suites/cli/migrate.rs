@@ -12,7 +12,7 @@ async fn the_second_migration_changes_nothing() {
 }
 
 #[tokio::test]
-async fn c20_without_the_right_to_create_the_right_and_the_role_are_named() {
+async fn c20_a_missing_create_privilege_is_named_with_the_role() {
     let database = TestDatabase::new().await;
     let role = Role::create(&database).await;
     let run = role.tool().run(["migrate"]).await;
@@ -36,7 +36,7 @@ async fn c20_the_printed_sql_is_all_that_a_service_role_needs() {
 }
 
 #[tokio::test]
-async fn the_sql_for_a_database_of_an_older_version_has_what_is_new_alone() {
+async fn the_sql_for_an_older_schema_has_only_new_migrations() {
     let database = TestDatabase::new().await;
     let role = Role::create(&database).await;
     let (all, new) = (role.sql().await, role.sql_above("6").await);
@@ -54,7 +54,7 @@ async fn the_sql_for_a_database_of_an_older_version_has_what_is_new_alone() {
 }
 
 #[tokio::test]
-async fn a_sqlite_file_is_made_where_there_is_none() {
+async fn a_missing_sqlite_file_is_created() {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let tool = Tool::on(&format!("sqlite:{}", folder.path().join("inbox.db").display()));
     tool.run(["consumers", "list"]).await.refused();

@@ -21,7 +21,7 @@ const TEXTS: [&str; 8] = [
 const GROUPS: [&str; 4] = ["consumers", "dlq", "outbox", "progress"];
 
 #[tokio::test]
-async fn whatever_a_text_tells_people_to_run_is_a_command() {
+async fn every_documented_command_parses() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let files = TEXTS
         .iter()

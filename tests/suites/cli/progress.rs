@@ -37,7 +37,7 @@ async fn progress_is_listed_without_kafka() {
 }
 
 #[tokio::test]
-async fn progress_is_listed_with_what_kafka_says_beside_it() {
+async fn progress_is_listed_with_kafka_offsets() {
     let database = migrated().await;
     let (topic, group) = (TestTopic::create(1).await, unique("group"));
     topic.produce_all(["a", "b", "c"].map(Record::new)).await;
@@ -54,7 +54,7 @@ async fn progress_is_listed_with_what_kafka_says_beside_it() {
 }
 
 #[tokio::test]
-async fn a_row_of_another_topic_of_the_name_has_no_lag() {
+async fn progress_of_a_recreated_topic_has_no_lag() {
     let database = migrated().await;
     let topic = TestTopic::create(1).await;
     register(database.pool(), "position", "wallet", topic.name()).await.expect("it is new");
@@ -65,7 +65,7 @@ async fn a_row_of_another_topic_of_the_name_has_no_lag() {
 }
 
 #[tokio::test]
-async fn a_topic_that_is_gone_does_not_hide_the_others() {
+async fn a_deleted_topic_does_not_hide_the_others() {
     let database = migrated().await;
     let topic = unique("gone");
     register(database.pool(), "position", "wallet", &topic).await.expect("it is new");
@@ -75,7 +75,7 @@ async fn a_topic_that_is_gone_does_not_hide_the_others() {
 }
 
 #[tokio::test]
-async fn without_an_answer_from_kafka_the_databases_side_is_shown() {
+async fn database_progress_is_shown_when_kafka_is_down() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     row(database.pool(), "deposits", 7).await;

@@ -75,14 +75,14 @@ async fn c24_a_dry_run_prints_the_count_and_deletes_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_older_than_the_recorded_window_is_forgotten() {
+async fn keys_older_than_the_window_are_pruned() {
     let (database, tool) = with_window().await;
     let pruned = tool.json(["prune", "--json"]).await;
     assert_eq!((&pruned[0]["keys"], keys(&database).await), (&10.into(), 10), "{pruned}");
 }
 
 #[tokio::test]
-async fn a_span_shorter_than_the_recorded_window_is_refused_with_the_shortest_that_is_not() {
+async fn a_duration_below_the_window_is_refused_with_the_minimum() {
     let (database, tool) = with_window().await;
     let run = tool.run(["prune", CONSUMER, "--older-than", "167h"]).await;
     assert!(run.refused().contains("--older-than 7d"), "{run:?}");
@@ -92,7 +92,7 @@ async fn a_span_shorter_than_the_recorded_window_is_refused_with_the_shortest_th
 }
 
 #[tokio::test]
-async fn keys_that_are_remembered_for_ever_need_a_span() {
+async fn unlimited_retention_requires_a_duration() {
     let (database, tool) = scene().await;
     let run = tool.run(["prune", CONSUMER]).await;
     assert!(run.refused().contains("indefinitely"), "{run:?}");
@@ -104,7 +104,7 @@ async fn keys_that_are_remembered_for_ever_need_a_span() {
 }
 
 #[tokio::test]
-async fn what_holds_the_horizon_back_is_named() {
+async fn the_cause_of_a_delayed_cutoff_is_named() {
     let (database, tool) = with_window().await;
     with_progress(&database).await;
     let run = tool.run(["prune", CONSUMER]).await;
@@ -113,7 +113,7 @@ async fn what_holds_the_horizon_back_is_named() {
 }
 
 #[tokio::test]
-async fn keys_are_not_forgotten_by_two_at_the_same_time() {
+async fn concurrent_prunes_exclude_each_other() {
     let (database, tool) = with_window().await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
     let turn = SweepLease::take(database.pool(), id, &"worker".into(), false).await.expect("it answers");
@@ -124,7 +124,7 @@ async fn keys_are_not_forgotten_by_two_at_the_same_time() {
 }
 
 #[tokio::test]
-async fn progress_on_a_topic_that_nobody_reads_is_dropped_and_recorded() {
+async fn progress_of_an_unread_topic_is_dropped_and_audited() {
     let (database, tool) = with_window().await;
     let partition = with_progress(&database).await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;

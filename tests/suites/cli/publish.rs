@@ -5,7 +5,7 @@ use handstamp_tests::{TestTopic, kafka_brokers, unique};
 use crate::tool::Tool;
 
 #[tokio::test]
-async fn an_event_is_published_to_a_topic_that_is_made_for_it() {
+async fn publishing_creates_a_missing_topic() {
     let topic = TestTopic::named(&kafka_brokers(), &unique("topic"));
     let (tool, name) = (Tool::bare().and_kafka(), topic.name());
     let refused = tool.run(["publish", name, "{}"]).await;

@@ -11,7 +11,7 @@ async fn an_unreachable_database_is_named_and_says_what_to_check() {
 }
 
 #[tokio::test]
-async fn missing_tables_are_refused_with_the_command_that_makes_them() {
+async fn missing_tables_suggest_migrate() {
     let database = TestDatabase::new().await;
     let tool = Tool::on(&database.url());
     let run = tool.run(["progress", "list"]).await;
@@ -36,7 +36,7 @@ async fn an_unknown_consumer_is_refused_with_the_known_ones() {
 }
 
 #[tokio::test]
-async fn what_is_not_understood_is_told_from_what_cannot_be_done() {
+async fn usage_errors_exit_with_code_2() {
     for (tool, arguments) in [
         (Tool::bare(), ["dlq", "list"]),
         (Tool::on("mysql://somewhere/else"), ["dlq", "list"]),

@@ -13,7 +13,7 @@ async fn publishes(EventId(topic): EventId, inbox: &mut Inbox<Postgres>) -> sqlx
 }
 
 #[tokio::test]
-async fn what_handlers_published_that_no_worker_calls_is_sent() {
+async fn relay_sends_events_published_without_a_worker() {
     let (database, topic) = (migrated().await, TestTopic::create(1).await);
     let message = Message::builder().header("event_id", topic.name()).build();
     apply::<publishes>(database.pool(), &message).await.expect("it is applied");
@@ -26,7 +26,7 @@ async fn what_handlers_published_that_no_worker_calls_is_sent() {
 }
 
 #[tokio::test]
-async fn what_is_left_is_told() {
+async fn unsent_events_are_reported() {
     let database = migrated().await;
     let message = Message::builder().header("event_id", unique("missing")).build();
     apply::<publishes>(database.pool(), &message).await.expect("it is applied");

@@ -73,7 +73,7 @@ async fn dead_letters_are_replayed_by_a_worker_and_stay_open_while_they_fail() {
 }
 
 #[tokio::test]
-async fn a_replay_that_nobody_takes_says_so_and_stays_asked_for() {
+async fn a_replay_without_a_worker_stays_requested() {
     let database = migrated().await;
     let message = handstamp::Message::builder().payload("{}").build();
     handstamp::apply::<credit>(database.pool(), &message).await.expect("it is parked");
@@ -85,7 +85,7 @@ async fn a_replay_that_nobody_takes_says_so_and_stays_asked_for() {
 }
 
 #[tokio::test]
-async fn letters_are_dropped_when_that_is_confirmed_and_only_then() {
+async fn dropping_dead_letters_requires_confirmation() {
     let database = migrated().await;
     for payload in ["a", "b"] {
         let message = handstamp::Message::builder().payload(payload).build();
@@ -102,7 +102,7 @@ async fn letters_are_dropped_when_that_is_confirmed_and_only_then() {
 }
 
 #[tokio::test]
-async fn letters_have_to_be_named() {
+async fn a_selection_is_required() {
     let database = migrated().await;
     let tool = Tool::on(&database.url());
     for arguments in [["dlq", "replay"], ["dlq", "drop"]] {

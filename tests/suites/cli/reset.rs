@@ -86,7 +86,7 @@ async fn a_reset_without_yes_changes_nothing_and_says_so() {
 }
 
 #[tokio::test]
-async fn a_running_worker_goes_on_where_a_reset_says() {
+async fn a_running_worker_resumes_at_the_reset_offset() {
     let scene = Scene::new(5).await;
     let mut worker = scene.start();
     worker.until_done(5).await;
@@ -115,7 +115,7 @@ async fn a_reset_to_the_end_skips_what_kafka_would_still_deliver() {
 }
 
 #[tokio::test]
-async fn the_command_in_the_refusal_of_lost_records_lets_a_running_worker_go_on() {
+async fn the_suggested_reset_resumes_after_lost_records() {
     let scene = Scene::new(2).await;
     let mut worker = scene.start();
     worker.until_done(2).await;
@@ -131,7 +131,7 @@ async fn the_command_in_the_refusal_of_lost_records_lets_a_running_worker_go_on(
 }
 
 #[tokio::test]
-async fn the_command_in_the_refusal_of_unknown_progress_lets_a_running_worker_go_on() {
+async fn the_suggested_reset_resumes_after_unknown_progress() {
     let scene = Scene::new(4).await;
     scene.topic.commit_offset(&scene.group, 0, 3).await;
     let mut worker = scene.start();
@@ -143,7 +143,7 @@ async fn the_command_in_the_refusal_of_unknown_progress_lets_a_running_worker_go
 }
 
 #[tokio::test]
-async fn the_command_in_the_refusal_of_a_recreated_topic_reads_it_from_its_start() {
+async fn the_suggested_reset_rereads_a_recreated_topic() {
     let scene = Scene::new(2).await;
     let mut worker = scene.start();
     worker.until_done(2).await;
@@ -159,7 +159,7 @@ async fn the_command_in_the_refusal_of_a_recreated_topic_reads_it_from_its_start
 }
 
 #[tokio::test]
-async fn a_row_that_says_something_else_is_not_adopted_over_without_yes() {
+async fn adopting_over_existing_progress_requires_yes() {
     let scene = Scene::new(4).await;
     scene.topic.commit_offset(&scene.group, 0, 3).await;
     register(scene.database.pool(), r#"header("event_id")"#, &scene.group, scene.topic.name())
@@ -175,7 +175,7 @@ async fn a_row_that_says_something_else_is_not_adopted_over_without_yes() {
 }
 
 #[tokio::test]
-async fn an_offset_that_is_not_in_the_log_is_refused_with_those_that_are() {
+async fn an_out_of_range_offset_is_refused_with_the_range() {
     let scene = Scene::new(4).await;
     let topic = scene.topic.name();
     register(scene.database.pool(), "position", &scene.group, topic).await.expect("it is new");
@@ -185,7 +185,7 @@ async fn an_offset_that_is_not_in_the_log_is_refused_with_those_that_are() {
 
 /// Kafka says where the partitions end: all was read, so what is old may go, until there is one that nobody has read.
 #[tokio::test]
-async fn keys_go_by_what_kafka_says_was_read() {
+async fn prune_waits_for_partitions_that_kafka_reports() {
     let scene = Scene::new(2).await;
     let mut worker = scene.start();
     worker.until_done(2).await;

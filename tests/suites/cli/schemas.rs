@@ -72,7 +72,7 @@ async fn c23_two_installations_share_a_database_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn c21_where_the_tables_are_is_named_plainly_or_refused() {
+async fn c21_an_invalid_schema_name_is_refused() {
     let database = TestDatabase::new().await;
     let run = Tool::on(&database.url()).in_schema("My-Schema").run(["migrate"]).await;
     let text = run.refused();

@@ -12,7 +12,7 @@ use crate::role::execute;
 use crate::tool::{CONSUMER, Tool, migrated, register};
 
 #[tokio::test]
-async fn each_consumer_is_shown_with_what_it_remembers_and_has_given_up() {
+async fn key_and_dead_letter_counts_are_shown_per_consumer() {
     let database = migrated().await;
     let tool = Tool::on(&database.url());
     assert!(tool.run(["stats"]).await.done().contains("no consumer is registered"));
@@ -81,7 +81,7 @@ async fn an_estimate_is_marked_as_one() {
 }
 
 #[tokio::test]
-async fn lag_is_shown_where_kafka_is_asked() {
+async fn lag_is_shown_with_brokers() {
     let database = migrated().await;
     let (topic, group) = (TestTopic::create(2).await, unique("group"));
     topic.produce_all(["a", "b", "c"].map(|payload| Record::new(payload).partition(0))).await;
@@ -109,7 +109,7 @@ async fn lag_is_shown_where_kafka_is_asked() {
 }
 
 #[tokio::test]
-async fn a_file_is_counted_too() {
+async fn sqlite_is_counted() {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let url = format!("sqlite:{}", folder.path().join("inbox.db").display());
     let tool = Tool::on(&url);

@@ -133,7 +133,7 @@ async fn the_advice_for_a_row_without_an_anchor_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_broker_that_loses_the_end_of_its_log_rewinds_or_halts_each_consumer() {
+async fn log_truncation_rewinds_or_halts_each_consumer() {
     let kafka = PrivateKafka::launch().await;
     let scene = async || {
         let scene = Scene::new(kafka.brokers()).await;

@@ -15,7 +15,7 @@ async fn the_longest_redelivery_decides_and_no_database_is_needed() {
 }
 
 #[tokio::test]
-async fn a_source_that_is_not_known_is_not_understood() {
+async fn an_unknown_source_is_a_usage_error() {
     let tool = Tool::bare();
     let run = tool.run(["window", "--redelivery", "strype"]).await;
     assert!(run.code == 2 && run.stderr.contains("stripe, shopify"), "{run:?}");

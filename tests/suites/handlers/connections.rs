@@ -27,7 +27,7 @@ async fn inbox_sqlite(_: &mut Inbox<Sqlite>) -> anyhow::Result<()> {
 fn connection_of<H: handstamp::Handler<Access = A>, A>() {}
 
 #[test]
-fn the_connection_says_which_database_it_is() {
+fn the_connection_type_selects_the_database() {
     connection_of::<postgres, PgConnection>();
     connection_of::<sqlite, SqliteConnection>();
     connection_of::<inbox, Inbox<Postgres>>();

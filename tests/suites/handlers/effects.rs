@@ -15,7 +15,7 @@ fn credit_many(fx: &mut handstamp::Effects, ids: Vec<EventId>) -> Result<(), Box
 }
 
 #[test]
-fn a_handler_that_only_writes_is_a_plain_function() {
+fn an_effects_handler_is_a_plain_function() {
     let mut fx = Effects::new();
     credit(EventId("evt-1".into()), &mut fx).unwrap();
     credit_many(&mut fx, vec![]).unwrap();

@@ -41,7 +41,7 @@ async fn everything(_: &mut PgConnection) -> sqlx::Result<()> {
 }
 
 #[test]
-fn filters_mean_what_they_say() {
+fn filters_expand_as_written() {
     let function = r#"With(FilterFunction("large::is_large"))"#;
     assert_eq!(
         filters(),

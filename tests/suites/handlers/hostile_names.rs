@@ -71,6 +71,6 @@ mod own_types {
 }
 
 #[test]
-fn c36_names_of_the_callers_scope_change_nothing() {
+fn c36_the_expansion_is_hygienic() {
     assert_eq!(<handlers::credit as handstamp::Handler>::CONSUMER, "a");
 }

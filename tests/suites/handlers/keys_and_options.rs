@@ -104,7 +104,7 @@ async fn blocking(_: &mut PgConnection) -> sqlx::Result<()> {
 const DAY: u64 = 86_400_000;
 
 #[test]
-fn keys_and_options_mean_what_they_say() {
+fn keys_and_options_expand_as_written() {
     assert_eq!(
         keys(),
         [

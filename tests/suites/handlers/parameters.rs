@@ -68,7 +68,7 @@ async fn called_as_written(conn: &mut SqliteConnection) {
 }
 
 #[tokio::test]
-async fn c33_parameters_are_taken_as_they_are_written() {
+async fn c33_parameter_patterns_are_preserved() {
     let mut conn = SqliteConnection::connect("sqlite::memory:").await.expect("a database in memory");
     called_as_written(&mut conn).await;
     let credit = Json(Credit { account_id: 7, amount: 5 });

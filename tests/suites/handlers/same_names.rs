@@ -39,7 +39,7 @@ fn nested() -> &'static str {
 }
 
 #[test]
-fn c36_handlers_in_several_places_can_have_one_name() {
+fn c36_handlers_in_different_scopes_can_share_a_name() {
     assert_eq!(<a::handle as Handler>::CONSUMER, "a");
     assert_eq!(<b::handle as Handler>::CONSUMER, "b");
     assert_eq!(nested(), "nested");

@@ -64,35 +64,35 @@ fn shopify_deliveries() -> [Message; 4] {
 }
 
 #[test]
-fn c31_an_event_that_stripe_sends_again_is_a_duplicate() {
+fn c31_a_resent_stripe_event_is_a_duplicate() {
     let [first, again] = [stripe_event("evt_1A", "invoice.paid"), stripe_event("evt_1A", "invoice.paid")];
     assert_eq!(applied::<stripe>(&[first, again]), 1);
 }
 
 #[test]
-fn two_events_that_stripe_created_for_one_change_are_one_by_their_object() {
+fn stripe_events_for_one_change_share_an_object_key() {
     let events = [stripe_event("evt_1A", "invoice.paid"), stripe_event("evt_1B", "invoice.paid")];
     assert_eq!((applied::<stripe>(&events), applied::<stripe_object>(&events)), (2, 1));
 }
 
 #[test]
-fn what_happens_to_one_object_of_stripe_is_told_apart_by_its_type() {
+fn stripe_object_keys_include_the_event_type() {
     let events = [stripe_event("evt_1A", "invoice.created"), stripe_event("evt_1B", "invoice.paid")];
     assert_eq!(applied::<stripe_object>(&events), 2);
 }
 
 #[test]
-fn c32_deliveries_of_shopify_are_told_apart_by_the_webhooks_id() {
+fn c32_shopify_deliveries_are_keyed_by_webhook_id() {
     assert_eq!(applied::<shopify>(&shopify_deliveries()), 3);
 }
 
 #[test]
-fn c32_events_of_shopify_are_told_apart_by_topic_and_event_id() {
+fn c32_shopify_events_are_keyed_by_topic_and_event_id() {
     assert_eq!(applied::<shopify_event>(&shopify_deliveries()), 2);
 }
 
 #[test]
-fn c32_a_missing_id_of_shopify_is_told_and_no_other_header_taken_for_it() {
+fn c32_a_missing_shopify_id_has_no_fallback() {
     let message = Message::builder().header("X-Shopify-Event-Id", "E1").build();
     assert_eq!(
         reason(<shopify as Handler>::KEY, &message),
@@ -101,7 +101,7 @@ fn c32_a_missing_id_of_shopify_is_told_and_no_other_header_taken_for_it() {
 }
 
 #[test]
-fn c32_equal_ids_of_two_shops_are_two_events_where_the_shop_is_part_of_the_key() {
+fn c32_a_shop_in_the_key_separates_equal_ids() {
     let of = |shop: &str| {
         Message::builder().header("x-shopify-shop-domain", shop).header("x-shopify-webhook-id", "W1").build()
     };
@@ -110,7 +110,7 @@ fn c32_equal_ids_of_two_shops_are_two_events_where_the_shop_is_part_of_the_key()
 }
 
 #[test]
-fn a_redelivery_of_github_is_a_duplicate_however_a_relay_spells_it() {
+fn a_github_redelivery_is_a_duplicate_in_any_spelling() {
     let delivery = |name: &str, id: &str| Message::builder().header(name, id).build();
     let deliveries = [
         delivery("X-GitHub-Delivery", "72d3162e-cc78-11e3-81ab-4c9367dc0958"),
@@ -120,7 +120,7 @@ fn a_redelivery_of_github_is_a_duplicate_however_a_relay_spells_it() {
 }
 
 #[test]
-fn a_delivery_of_github_without_a_guid_is_told() {
+fn a_missing_github_guid_is_reported() {
     let message = Message::builder().header("X-GitHub-Delivery", "hello").build();
     assert_eq!(
         reason(<github as Handler>::KEY, &message),

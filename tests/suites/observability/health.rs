@@ -19,7 +19,7 @@ async fn probe(health: &Health, path: &str) -> (StatusCode, serde_json::Value) {
 }
 
 #[tokio::test]
-async fn a_worker_is_ready_from_its_first_partition_to_its_end() {
+async fn a_worker_is_ready_from_assignment_to_shutdown() {
     let scene = Scene::new().await;
     let worker = scene.worker();
     let health = worker.health();
@@ -40,7 +40,7 @@ async fn a_worker_is_ready_from_its_first_partition_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_refused_partition_makes_a_worker_unready_until_it_is_mended() {
+async fn a_halted_partition_makes_a_worker_unready_until_fixed() {
     run_once(refusal).await;
 }
 

@@ -17,72 +17,72 @@ use crate::scene::{SECRET, SOON, Scene, Scrape, event, forgiving, recorder, seen
 const HANDLER: (&str, &str) = ("consumer", "observed");
 
 #[tokio::test]
-async fn what_becomes_of_messages_is_counted_by_consumer_topic_and_cause() {
+async fn outcomes_are_counted_by_consumer_topic_and_cause() {
     run_once(dispositions).await;
 }
 
 #[tokio::test]
-async fn lag_and_what_is_held_are_those_of_a_handler_that_waits() {
+async fn lag_and_buffered_messages_are_measured() {
     run_once(lag).await;
 }
 
 #[tokio::test]
-async fn keys_that_were_deleted_are_counted_as_late_duplicates() {
+async fn late_duplicates_are_counted() {
     run_once(late).await;
 }
 
 #[tokio::test]
-async fn a_database_that_went_back_is_counted() {
+async fn lost_commits_are_counted() {
     run_once(went_back).await;
 }
 
 #[tokio::test]
-async fn an_outage_of_the_database_is_counted_and_makes_the_worker_unready_but_not_dead() {
+async fn a_database_outage_is_counted_and_affects_only_readiness() {
     run_once(outage).await;
 }
 
 #[tokio::test]
-async fn a_client_that_is_made_anew_is_counted() {
+async fn a_recreated_client_is_counted() {
     run_once(rebuilt).await;
 }
 
 #[tokio::test]
-async fn a_partition_that_is_asked_back_is_counted_and_whoever_stands_by_is_ready() {
+async fn a_revocation_is_counted_and_a_standby_is_ready() {
     run_once(moved).await;
 }
 
 #[tokio::test]
-async fn what_is_forgotten_and_replayed_is_counted_and_keys_that_somebody_deletes_squeeze_the_window() {
+async fn sweeps_replays_and_deleted_keys_are_counted() {
     run_once(upkeep).await;
 }
 
 #[tokio::test]
-async fn copies_of_dead_letters_are_counted_and_those_that_are_refused() {
+async fn sent_and_refused_dlq_copies_are_counted() {
     run_once(copies).await;
 }
 
 #[tokio::test]
-async fn up_to_when_keys_can_be_stored_is_told() {
+async fn the_last_daily_table_is_reported() {
     run_once(days).await;
 }
 
 #[tokio::test]
-async fn what_handlers_publish_is_counted_and_what_waits_is_told() {
+async fn published_and_pending_events_are_counted() {
     run_once(published).await;
 }
 
 #[tokio::test]
-async fn what_is_stored_is_told_until_it_is_worked() {
+async fn stored_messages_are_counted_until_processed() {
     run_once(stored).await;
 }
 
 #[tokio::test]
-async fn c31_webhooks_are_counted_by_what_becomes_of_them() {
+async fn c31_webhooks_are_counted_by_outcome() {
     run_once(webhooks).await;
 }
 
 #[tokio::test]
-async fn c18_offsets_that_are_gone_from_the_log_are_counted() {
+async fn c18_deleted_offsets_are_counted() {
     run_once(gap).await;
 }
 
@@ -92,7 +92,7 @@ async fn unusable_values_and_an_open_circuit_breaker_are_reported() {
 }
 
 #[tokio::test]
-async fn everything_that_is_listed_is_emitted_and_nothing_else() {
+async fn exactly_the_listed_metrics_are_emitted() {
     run_once(dispositions).await;
     run_once(lag).await;
     run_once(late).await;

@@ -25,7 +25,7 @@ impl Selector {
 }
 
 #[test]
-fn rules_their_tests_and_the_board_name_metrics_and_labels_that_there_are() {
+fn rules_and_dashboard_use_existing_metrics_and_labels() {
     for (file, selectors) in files() {
         assert!(selectors.len() > 5, "{file} hardly asks for anything: {selectors:?}");
         for selector in selectors {
@@ -38,7 +38,7 @@ fn rules_their_tests_and_the_board_name_metrics_and_labels_that_there_are() {
 }
 
 #[test]
-fn the_tests_of_the_rules_have_series_as_they_are_emitted() {
+fn rule_tests_use_the_emitted_labels() {
     for selector in selectors(&read("alerts.test.yml")) {
         let listed: BTreeSet<_> = selector.metric().expect("checked above").labels.iter().copied().collect();
         let given: BTreeSet<_> = selector.labels.iter().map(|(label, _)| &**label).collect();
@@ -58,14 +58,14 @@ fn every_alert_is_tested() {
 }
 
 #[test]
-fn every_metric_is_on_the_board() {
+fn every_metric_is_on_the_dashboard() {
     let board: BTreeSet<_> =
         selectors(&board()).iter().filter_map(Selector::metric).map(|it| it.name).collect();
     assert_eq!(board, ALL.iter().map(|listed| listed.name).collect());
 }
 
 #[tokio::test]
-async fn rules_and_board_ask_for_series_that_a_worker_emits() {
+async fn rules_and_dashboard_query_emitted_series() {
     // Series of partitions, of maintenance and of copies appear with the first of these.
     run_once(crate::metric_values::lag).await;
     run_once(crate::metric_values::upkeep).await;
@@ -95,7 +95,7 @@ async fn rules_and_board_ask_for_series_that_a_worker_emits() {
 
 /// Workers meet duplicates, a database outage and externally deleted keys. Alerts would fire if these persisted.
 #[tokio::test]
-async fn alerts_fire_on_what_workers_have_emitted() {
+async fn alerts_fire_on_emitted_metrics() {
     const ALERTS: [&str; 4] = [
         "HandstampDuplicatesAboveBaseline",
         "HandstampLateDuplicate",

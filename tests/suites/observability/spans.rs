@@ -3,7 +3,7 @@ use handstamp_tests::Running;
 use crate::scene::{Scene, event, logged};
 
 #[tokio::test]
-async fn what_a_handler_logs_is_in_the_span_of_its_run() {
+async fn handler_logs_are_in_the_handler_span() {
     let scene = Scene::new().await;
     scene.topic.produce(event("a", "apply")).await;
     let mut running = Running::start(scene.worker());

@@ -29,7 +29,7 @@ fn spans(scene: &Scene, name: &str) -> Vec<SpanData> {
 }
 
 #[tokio::test]
-async fn the_trace_of_a_message_goes_on_where_it_is_applied() {
+async fn a_handler_continues_its_messages_trace() {
     let scene = Scene::new().await;
     publish(&scene, 1).await;
     let mut running = Running::start(scene.worker());
@@ -46,7 +46,7 @@ async fn the_trace_of_a_message_goes_on_where_it_is_applied() {
 }
 
 #[tokio::test]
-async fn a_transaction_of_many_messages_has_links_to_their_traces() {
+async fn a_batch_links_to_its_messages_traces() {
     const EVENTS: usize = 10;
     let scene = Scene::new().await;
     publish(&scene, EVENTS).await;

@@ -10,7 +10,7 @@ use crate::scene::{SOON, Scene, ids, started, until_started};
 
 /// Partition 0 has traffic after the restore, partition 1 rests: both must be noticed.
 #[tokio::test]
-async fn a_database_restored_to_an_older_state_under_a_running_worker_loses_nothing() {
+async fn a_restore_under_a_running_worker_loses_nothing() {
     let postgres = PrivatePostgres::launch().await;
     let scene = Scene::with(TestTopic::create(2).await, TestDatabase::on(postgres.url()).await).await;
     let mut running = Running::start(scene.worker());
@@ -46,7 +46,7 @@ async fn a_database_restored_to_an_older_state_under_a_running_worker_loses_noth
 
 /// The incarnation is what `handstamp progress reset` raises.
 #[tokio::test]
-async fn progress_that_is_reset_under_a_running_worker_is_noticed_and_read_from_there() {
+async fn a_running_worker_follows_a_progress_reset() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..5)).await;
     let mut running = Running::start(scene.worker());

@@ -48,7 +48,7 @@ fn scene() -> impl Future<Output = Scene> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_that_have_to_wait_fill_no_memory() {
+async fn a_backlog_uses_bounded_memory() {
     let (scene, gate) = (scene().await, Gate::shut());
     // 200 MB; what may be held is 32 MiB, and half of that in the client.
     let (running, taken) = overwhelmed(&scene, &gate, 20_000, 10_000).await;
@@ -58,7 +58,7 @@ async fn records_that_have_to_wait_fill_no_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_that_had_to_wait_are_all_applied_once_and_in_order() {
+async fn a_backlog_is_applied_once_and_in_order() {
     let (scene, gate) = (scene().await, Gate::shut());
     let (mut running, _) = overwhelmed(&scene, &gate, 20_000, 100).await;
     gate.open_up();
@@ -79,7 +79,7 @@ async fn records_that_had_to_wait_are_all_applied_once_and_in_order() {
 
 /// Polling continues while nothing is fetched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handlers_that_wait_longer_than_a_poll_may_take_lose_no_partition() {
+async fn a_handler_slower_than_max_poll_interval_keeps_its_partition() {
     let (scene, gate) = (scene().await, Gate::shut());
     let (mut running, _) = overwhelmed(&scene, &gate, 6_000, 100).await;
     gate.open_up();

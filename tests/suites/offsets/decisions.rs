@@ -20,7 +20,7 @@ async fn reset(scene: &Scene, next: i64) {
 }
 
 #[tokio::test]
-async fn what_was_skipped_is_applied_when_the_operator_goes_back() {
+async fn a_rewind_applies_skipped_records() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..2)).await;
     let mut running = Running::start(scene.worker());
@@ -39,7 +39,7 @@ async fn what_was_skipped_is_applied_when_the_operator_goes_back() {
 }
 
 #[tokio::test]
-async fn what_was_there_before_a_consumer_began_at_the_end_is_applied_when_it_is_asked_for() {
+async fn a_rewind_applies_records_from_before_start_at_latest() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..3)).await;
     let worker = scene.builder(scene.kafka()).consume::<latecomer>(scene.topic.name());
@@ -55,7 +55,7 @@ async fn what_was_there_before_a_consumer_began_at_the_end_is_applied_when_it_is
 
 /// The group has offsets from before handstamp.
 #[tokio::test]
-async fn a_decision_about_one_partition_is_none_about_the_others() {
+async fn a_reset_affects_only_its_partition() {
     let scene = Scene::new(2).await;
     for partition in [0, 1] {
         scene.produce(partition, ids(&format!("p{partition}-"), 0..5)).await;
@@ -77,7 +77,7 @@ async fn a_decision_about_one_partition_is_none_about_the_others() {
 
 /// Others of its group have half of the partitions while the first worker begins.
 #[tokio::test]
-async fn a_consumer_begins_at_one_moment_in_all_partitions() {
+async fn a_consumer_starts_all_partitions_at_one_moment() {
     let scene = Scene::new(4).await;
     for partition in 0..4 {
         scene.produce(partition, ids(&format!("old{partition}-"), 0..3)).await;
@@ -98,7 +98,7 @@ async fn a_consumer_begins_at_one_moment_in_all_partitions() {
 
 /// A broker that lost the end of its log gives the offsets of what it lost to other records.
 #[tokio::test]
-async fn a_log_that_lost_its_end_is_not_gone_on_with_once_it_has_grown() {
+async fn a_truncated_log_stays_halted_after_it_regrows() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..2)).await;
     let mut running = Running::start(scene.worker());
@@ -122,7 +122,7 @@ async fn a_log_that_lost_its_end_is_not_gone_on_with_once_it_has_grown() {
 
 /// They had not got equally far when the log lost its end.
 #[tokio::test]
-async fn each_handler_of_a_group_goes_on_where_the_log_was_cut_off() {
+async fn each_handler_resumes_at_the_truncation_point() {
     let scene = Scene::new(1).await;
     let worker = || scene.worker().consume::<latecomer>(scene.topic.name());
     let mut running = Running::start(worker());
@@ -152,7 +152,7 @@ async fn each_handler_of_a_group_goes_on_where_the_log_was_cut_off() {
 }
 
 #[tokio::test]
-async fn where_nobody_saw_a_log_lose_its_end_everything_can_be_read_again() {
+async fn an_unobserved_truncation_allows_a_full_reread() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..2)).await;
     let mut running = Running::start(scene.worker());

@@ -48,7 +48,7 @@ async fn until_end(scene: &Scene, expected: i64) {
 }
 
 #[tokio::test]
-async fn lag_reaches_zero_behind_the_marker_of_a_committed_transaction() {
+async fn lag_reaches_zero_after_a_commit_marker() {
     let scene = Scene::new(1).await;
     let running = Running::start(scene.worker());
     run_transaction(&scene, ids("e", 0..3), true).await;
@@ -59,7 +59,7 @@ async fn lag_reaches_zero_behind_the_marker_of_a_committed_transaction() {
 }
 
 #[tokio::test]
-async fn lag_reaches_zero_behind_a_tail_of_aborted_records_that_are_not_applied() {
+async fn lag_reaches_zero_after_skipping_aborted_records() {
     let scene = Scene::new(1).await;
     let running = Running::start(scene.worker());
     run_transaction(&scene, ids("e", 0..3), true).await;
@@ -72,7 +72,7 @@ async fn lag_reaches_zero_behind_a_tail_of_aborted_records_that_are_not_applied(
 
 /// The worker never sees a record of this partition, only its position.
 #[tokio::test]
-async fn lag_reaches_zero_where_there_are_only_aborted_records() {
+async fn lag_reaches_zero_with_only_aborted_records() {
     let scene = Scene::new(1).await;
     run_transaction(&scene, ids("aborted", 0..2), false).await;
     let running = Running::start(scene.worker());
@@ -82,7 +82,7 @@ async fn lag_reaches_zero_where_there_are_only_aborted_records() {
 }
 
 #[tokio::test]
-async fn gaps_that_compaction_leaves_hold_nothing_up() {
+async fn compaction_gaps_do_not_block() {
     let compacting = [
         ("cleanup.policy", "compact"),
         ("segment.ms", "300"),

@@ -10,7 +10,7 @@ use crate::member::Member;
 use crate::scene::{SOON, Scene, ids, until_started};
 
 #[tokio::test]
-async fn member_that_stands_by_is_told() {
+async fn a_standby_member_is_reported() {
     let scene = Scene::new(1).await;
     let mut first = Running::start(scene.worker());
     until_started(&mut first, 1).await;
@@ -22,7 +22,7 @@ async fn member_that_stands_by_is_told() {
 
 /// To the group a process that died is one that does not answer.
 #[tokio::test]
-async fn start_that_waits_for_a_member_that_does_not_answer_says_so_and_then_goes_on() {
+async fn a_start_delayed_by_a_dead_member_is_reported() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..1)).await;
     let mut dead = Member::join(&scene, &[]).await;
@@ -38,7 +38,7 @@ async fn start_that_waits_for_a_member_that_does_not_answer_says_so_and_then_goe
 
 /// Its client is beyond repair then, and every commit of it would be refused.
 #[tokio::test]
-async fn worker_that_is_fenced_by_another_of_its_static_id_rebuilds_its_client_and_goes_on() {
+async fn a_fenced_static_member_recreates_its_client() {
     let scene = Scene::new(1).await;
     let kafka = scene.kafka().group_instance_id("the same");
     let builder = scene.builder(kafka).state(Gate::open());

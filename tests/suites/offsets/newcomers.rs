@@ -32,7 +32,7 @@ async fn until_queued(connection: &mut PgConnection, members: i64) {
 /// The partition moves while its first owner records the end it found. The second has found a later
 /// end, and must not start there.
 #[tokio::test]
-async fn two_members_that_find_different_ends_start_at_the_one_that_was_written_first() {
+async fn racing_members_start_at_the_first_saved_end_offset() {
     let scene = Scene::new(1).await;
     scene.execute(QUEUE).await;
     let mut queue = scene.connect().await;

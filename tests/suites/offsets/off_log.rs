@@ -50,7 +50,7 @@ async fn refusal(running: &mut Running) -> (i32, String) {
 }
 
 #[tokio::test]
-async fn c18_offset_that_has_fallen_off_the_log_stops_its_partition_and_says_what_is_gone() {
+async fn c18_a_deleted_offset_halts_its_partition_and_names_the_gap() {
     let scene = applied_by(worker).await;
     fall_off(&scene).await;
     let mut running = worker(&scene);
@@ -65,7 +65,7 @@ async fn c18_offset_that_has_fallen_off_the_log_stops_its_partition_and_says_wha
 }
 
 #[tokio::test]
-async fn c18_the_other_partitions_go_on() {
+async fn c18_other_partitions_continue() {
     let scene = applied_by(worker).await;
     fall_off(&scene).await;
     let mut running = worker(&scene);
@@ -75,7 +75,7 @@ async fn c18_the_other_partitions_go_on() {
 }
 
 #[tokio::test]
-async fn c18_offset_ahead_of_the_log_end_stops_its_partition() {
+async fn c18_an_offset_past_the_log_end_halts_its_partition() {
     let scene = applied_by(worker).await;
     scene.execute("UPDATE handstamp.progress SET next = 900 WHERE partition = 0").await;
     scene.topic.commit_offset(&scene.group, 0, 900).await;
@@ -88,7 +88,7 @@ async fn c18_offset_ahead_of_the_log_end_stops_its_partition() {
 }
 
 #[tokio::test]
-async fn c18_on_out_of_range_earliest_goes_on_at_the_start_of_the_log_and_tells_the_gap() {
+async fn c18_earliest_resumes_at_the_log_start_and_reports_the_gap() {
     let scene = applied_by(forgiving_worker).await;
     fall_off(&scene).await;
     let mut running = forgiving_worker(&scene);
@@ -104,7 +104,7 @@ async fn c18_on_out_of_range_earliest_goes_on_at_the_start_of_the_log_and_tells_
 
 /// Nothing comes behind it that would move an offset.
 #[tokio::test]
-async fn c18_gap_is_told_once_however_often_the_worker_starts() {
+async fn c18_a_gap_is_reported_once_across_restarts() {
     let scene = applied_by(forgiving_worker).await;
     scene.produce(0, ids("zero", 5..8)).await;
     scene.topic.delete_records_before(0, 8).await;
@@ -119,7 +119,7 @@ async fn c18_gap_is_told_once_however_often_the_worker_starts() {
 
 /// The worker was killed before it told Kafka what it had processed, and came back late.
 #[tokio::test]
-async fn c18_offset_of_kafka_alone_may_fall_off_the_log() {
+async fn c18_an_out_of_range_kafka_offset_alone_is_harmless() {
     let scene = applied_by(worker).await;
     scene.topic.commit_offset(&scene.group, 0, 2).await;
     scene.topic.delete_records_before(0, 5).await;
@@ -130,7 +130,7 @@ async fn c18_offset_of_kafka_alone_may_fall_off_the_log() {
 
 /// The broker deletes what a reader has yet to read, and librdkafka does not say where.
 #[tokio::test]
-async fn c18_log_that_is_cut_under_a_running_worker_stops_its_partition_and_the_others_go_on() {
+async fn c18_deletion_under_a_running_worker_halts_only_its_partition() {
     let scene = Scene::new(2).await;
     let kafka = scene
         .kafka()

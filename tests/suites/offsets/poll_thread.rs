@@ -8,7 +8,7 @@ use crate::log;
 use crate::scene::{SOON, Scene, ids};
 
 #[tokio::test]
-async fn a_panic_while_polling_ends_the_client_and_a_new_one_goes_on() {
+async fn a_poll_thread_panic_recreates_the_client() {
     // What it says of that at the start is looked at in passing: a broker of its own takes a while to start.
     let kafka = PrivateKafka::with_properties("offsets.retention.minutes=60").await;
     let topic = TestTopic::on(kafka.brokers(), 1).await;

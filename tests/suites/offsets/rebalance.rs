@@ -111,28 +111,28 @@ async fn every_message_is_handled_once(configure: Configure) {
 }
 
 #[tokio::test]
-async fn every_message_is_handled_once_when_members_come_and_go_under_range() {
+async fn range_rebalances_handle_each_message_once() {
     every_message_is_handled_once(range).await;
 }
 
 #[tokio::test]
-async fn every_message_is_handled_once_when_members_come_and_go_under_cooperative_sticky() {
+async fn cooperative_rebalances_handle_each_message_once() {
     every_message_is_handled_once(cooperative).await;
 }
 
 #[tokio::test]
-async fn every_message_is_handled_once_when_members_come_and_go_under_static_ids() {
+async fn static_member_restarts_handle_each_message_once() {
     every_message_is_handled_once(with_static_ids).await;
 }
 
 #[tokio::test]
-async fn every_message_is_handled_once_when_members_come_and_go_under_the_consumer_protocol() {
+async fn kip_848_rebalances_handle_each_message_once() {
     every_message_is_handled_once(by_the_broker).await;
 }
 
 /// A cooperative member keeps what it keeps: only what moves is interrupted.
 #[tokio::test]
-async fn cooperative_sticky_leaves_alone_what_does_not_move() {
+async fn cooperative_rebalances_keep_unmoved_partitions() {
     let mut group = Group::new(cooperative).await;
     let mut first = group.start("first");
     until_started(&mut first, PARTITIONS).await;

@@ -79,14 +79,14 @@ async fn c12_tombstone_is_parked_on_request() {
 }
 
 #[tokio::test]
-async fn c12_tombstone_reaches_a_handler_that_can_do_without_a_payload_once() {
+async fn c12_an_optional_payload_receives_a_tombstone_once() {
     let scene = Scene::new(1).await;
     run_changes::<taking>(&scene).await;
     assert_eq!(scene.applied_by("changes").await, ["d", "none", "u"]);
 }
 
 #[tokio::test]
-async fn c12_payload_of_no_bytes_is_no_tombstone_but_cannot_be_decoded() {
+async fn c12_an_empty_payload_is_a_decode_error() {
     let scene = Scene::new(1).await;
     run_changes::<taking>(&scene).await;
     assert_eq!(letters(&scene).await, [(2, "decode".to_owned())]);
@@ -126,7 +126,7 @@ async fn c14_zstd_is_read() {
 }
 
 #[tokio::test]
-async fn c05_headers_that_are_not_utf8_and_that_nobody_asked_for_do_not_matter() {
+async fn c05_unused_non_utf8_headers_are_ignored() {
     let scene = Scene::new(1).await;
     let record = event("evt-3")
         .header("trash_header", [0xc3, 0x28])
@@ -141,7 +141,7 @@ async fn c05_headers_that_are_not_utf8_and_that_nobody_asked_for_do_not_matter()
 }
 
 #[tokio::test]
-async fn c05_key_header_that_is_not_utf8_is_parked_and_the_partition_goes_on() {
+async fn c05_a_non_utf8_key_header_is_parked() {
     let scene = Scene::new(1).await;
     let unreadable = Record::new("{}").header("event_id", [0xc3, 0x28]).partition(0);
     scene.topic.produce_all([unreadable, event("evt-4").partition(0)]).await;

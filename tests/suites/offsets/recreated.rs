@@ -87,12 +87,12 @@ async fn recreated_while_stopped(new: usize) {
 }
 
 #[tokio::test]
-async fn c15_topic_recreated_with_a_log_beyond_the_old_offset_is_refused_and_read_whole_after_a_reset() {
+async fn c15_a_longer_recreated_topic_halts_until_reset() {
     recreated_while_stopped(10).await;
 }
 
 #[tokio::test]
-async fn c15_topic_recreated_with_a_log_below_the_old_offset_is_refused_and_read_whole_after_a_reset() {
+async fn c15_a_shorter_recreated_topic_halts_until_reset() {
     recreated_while_stopped(3).await;
 }
 
@@ -122,18 +122,18 @@ async fn recreated_while_running(refresh: &str, new: usize) {
 }
 
 #[tokio::test]
-async fn c15_topic_recreated_under_a_running_worker_is_refused_at_the_next_look() {
+async fn c15_the_periodic_check_detects_a_recreated_topic() {
     recreated_while_running("300000", 3).await;
 }
 
 #[tokio::test]
-async fn c15_topic_recreated_under_a_running_worker_whose_client_notices_is_refused() {
+async fn c15_the_client_detects_a_recreated_topic() {
     recreated_while_running("1000", 3).await;
 }
 
 /// Records beyond the old position are read until the next look, but nothing is skipped for good.
 #[tokio::test]
-async fn c15_topic_recreated_and_filled_beyond_the_old_position_is_read_whole_after_a_reset() {
+async fn c15_a_refilled_topic_is_read_in_full_after_a_reset() {
     recreated_while_running("300000", 10).await;
 }
 
@@ -144,7 +144,7 @@ async fn by_position(position: Position, Payload(id): Payload, conn: &mut PgConn
 
 /// A key made of the position alone would be that of the old topic's record.
 #[tokio::test]
-async fn c15_offsets_of_the_new_topic_are_not_taken_for_those_of_the_old_one() {
+async fn c15_new_offsets_are_not_mistaken_for_old_ones() {
     let scene = Scene::new(1).await;
     let worker = || scene.builder(scene.kafka()).consume::<by_position>(scene.topic.name());
     scene.topic.produce_all(["e0", "e1"].map(Record::new)).await;
@@ -164,7 +164,7 @@ async fn c15_offsets_of_the_new_topic_are_not_taken_for_those_of_the_old_one() {
 }
 
 #[tokio::test]
-async fn a_topic_that_was_deleted_holds_up_no_other_topic_of_its_group() {
+async fn a_deleted_topic_does_not_block_its_group() {
     let (scene, other) = (Scene::new(1).await, TestTopic::create(2).await);
     let mut running = with_other(&scene, &other);
     scene.produce(0, ids("e", 0..1)).await;

@@ -96,7 +96,7 @@ async fn a_stalled_partition_is_reported_and_recovered_by_a_new_client() {
 }
 
 #[tokio::test]
-async fn a_wait_behind_an_open_transaction_is_reported_as_such() {
+async fn a_wait_for_an_open_transaction_is_reported() {
     let scene = Scene::new(1).await;
     let transaction = scene.topic.open_transaction(0).await;
     scene.produce(0, ids("e", 0..5)).await;

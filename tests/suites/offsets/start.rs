@@ -32,7 +32,7 @@ async fn five_applied() -> Scene {
 }
 
 #[tokio::test]
-async fn offset_and_row_start_at_kafkas_when_it_is_lower_and_nothing_is_applied_twice() {
+async fn a_lower_kafka_offset_wins_and_nothing_is_applied_twice() {
     let scene = five_applied().await;
     scene.topic.commit_offset(&scene.group, 0, 2).await;
     let mut running = Running::start(scene.worker());
@@ -44,7 +44,7 @@ async fn offset_and_row_start_at_kafkas_when_it_is_lower_and_nothing_is_applied_
 }
 
 #[tokio::test]
-async fn offset_and_row_start_at_the_row_when_it_is_lower_and_the_operator_is_told() {
+async fn lower_database_progress_wins_and_is_reported() {
     let scene = five_applied().await;
     scene.execute("UPDATE handstamp.progress SET next = 2").await;
     let mut running = Running::start(scene.worker());
@@ -60,7 +60,7 @@ async fn offset_and_row_start_at_the_row_when_it_is_lower_and_the_operator_is_to
 }
 
 #[tokio::test]
-async fn row_without_an_offset_starts_at_the_row() {
+async fn progress_without_a_kafka_offset_is_used() {
     let scene = five_applied().await;
     scene.forget_group().await;
     assert_eq!(scene.topic.committed_offset(&scene.group, 0).await, None);
@@ -73,7 +73,7 @@ async fn row_without_an_offset_starts_at_the_row() {
 }
 
 #[tokio::test]
-async fn partition_that_was_added_starts_at_the_start_of_the_log() {
+async fn an_added_partition_starts_at_the_earliest_offset() {
     let scene = five_applied().await;
     scene.topic.create_partitions(2).await;
     scene.produce(1, ids("f", 0..4)).await;
@@ -87,7 +87,7 @@ async fn partition_that_was_added_starts_at_the_start_of_the_log() {
 
 /// Another consumer has read there, and what it applied is unknown.
 #[tokio::test]
-async fn partition_without_a_row_is_refused_where_kafka_has_an_offset() {
+async fn a_partition_with_an_offset_but_no_progress_halts() {
     let scene = five_applied().await;
     scene.topic.create_partitions(2).await;
     scene.topic.commit_offset(&scene.group, 1, 3).await;
@@ -98,13 +98,13 @@ async fn partition_without_a_row_is_refused_where_kafka_has_an_offset() {
 }
 
 #[tokio::test]
-async fn new_consumer_starts_at_the_start_of_the_log() {
+async fn a_new_consumer_starts_at_the_earliest_offset() {
     let scene = five_applied().await;
     assert_eq!(scene.applied().await, ids("e", 0..5));
 }
 
 #[tokio::test]
-async fn new_consumer_that_asks_for_the_latest_starts_at_the_end() {
+async fn start_at_latest_starts_at_the_end() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("before", 0..3)).await;
     let worker = scene.builder(scene.kafka()).consume::<latecomer>(scene.topic.name());
@@ -119,7 +119,7 @@ async fn new_consumer_that_asks_for_the_latest_starts_at_the_end() {
 /// Where it starts is persisted at once: a process that dies before its first record must not find
 /// another end.
 #[tokio::test]
-async fn the_end_that_a_new_consumer_starts_at_is_remembered_before_it_reads() {
+async fn the_latest_offset_is_saved_before_reading() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("before", 0..3)).await;
     let worker = || scene.builder(scene.kafka()).consume::<latecomer>(scene.topic.name());
@@ -136,7 +136,7 @@ async fn the_end_that_a_new_consumer_starts_at_is_remembered_before_it_reads() {
 }
 
 #[tokio::test]
-async fn offset_without_any_progress_is_refused_until_an_operator_says_where_to_go_on() {
+async fn an_offset_without_progress_halts_until_reset() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..5)).await;
     scene.topic.commit_offset(&scene.group, 0, 3).await;

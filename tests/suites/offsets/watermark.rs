@@ -123,7 +123,7 @@ async fn progress_and_committed_offset_never_pass_an_unfinished_record() {
 
 /// A handler that waits holds its own offset, however much has been fetched behind it.
 #[tokio::test]
-async fn offset_of_a_record_that_is_still_handled_is_not_passed() {
+async fn an_in_flight_record_is_not_committed() {
     let scene = Scene::new(1).await;
     scene.produce(0, ids("e", 0..10)).await;
     let gate = Gate::shut();
@@ -149,7 +149,7 @@ async fn needy(_: Payload, EventId(id): EventId, at: Position, conn: &mut PgConn
 
 /// A skipped record moves the watermark without a transaction of its own.
 #[tokio::test]
-async fn kafka_is_not_told_of_a_skipped_record_before_the_database_is() {
+async fn a_skipped_record_is_saved_before_its_offset_commit() {
     let scene = Scene::new(1).await;
     let mut running = Running::start(scene.builder(scene.kafka()).consume::<needy>(scene.topic.name()));
     scene.produce(0, ids("e", 0..3)).await;

@@ -95,7 +95,7 @@ async fn credit_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(),
 }
 
 #[tokio::test]
-async fn c19_many_messages_to_a_transaction_are_applied_once() {
+async fn c19_batches_are_applied_once() {
     let scene = scene().await;
     scene.topic.produce_all(resent(1_000)).await;
     let mut worker = Running::start(scene.worker().consume::<credit_all>(scene.topic.name()));
@@ -137,7 +137,7 @@ async fn c19_the_order_of_a_key_is_kept() {
 
 /// What other transactions on the same server connections see.
 #[tokio::test]
-async fn c19_no_timeout_of_a_transaction_is_seen_by_others() {
+async fn c19_timeouts_do_not_leak_to_other_clients() {
     let scene = scene().await;
     scene.topic.produce_all(resent(400)).await;
     let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
@@ -185,7 +185,7 @@ async fn late_or_credit(EventId(event): EventId, conn: &mut PgConnection) -> Res
 }
 
 #[tokio::test]
-async fn c19_two_services_take_turns_at_sweeping_and_replay_each_letter_once() {
+async fn c19_two_services_share_sweeps_and_replay_once() {
     let scene = scene().await;
     let late = |number: i32| event(&format!("late-{number:02}")).partition(number % 4);
     scene.topic.produce_all((0..40).map(late)).await;

@@ -32,7 +32,7 @@ fn assert_names_what_to_do(text: &str) {
 }
 
 #[tokio::test]
-async fn c19_a_version_that_does_not_follow_prepared_statements_is_refused() {
+async fn c19_a_version_without_prepared_statements_is_refused() {
     let settings = ["pool_mode = transaction", "default_pool_size = 3"];
     let text = refusal("1.18", &settings).await;
     assert_names_what_to_do(&text);
@@ -40,7 +40,7 @@ async fn c19_a_version_that_does_not_follow_prepared_statements_is_refused() {
 
 /// Server connections take turns, so that two clients do not meet on one at once.
 #[tokio::test]
-async fn c19_it_is_refused_whichever_server_connections_it_gives() {
+async fn c19_the_refusal_holds_on_any_server_connection() {
     let settings =
         ["pool_mode = transaction", "default_pool_size = 4", "server_round_robin = 1", "min_pool_size = 4"];
     let text = refusal("1.18", &settings).await;
@@ -48,21 +48,21 @@ async fn c19_it_is_refused_whichever_server_connections_it_gives() {
 }
 
 #[tokio::test]
-async fn c19_prepared_statements_that_are_switched_off_are_refused() {
+async fn c19_disabled_prepared_statements_are_refused() {
     let settings = ["pool_mode = transaction", "default_pool_size = 3", "max_prepared_statements = 0"];
     let text = refusal("1.24", &settings).await;
     assert_names_what_to_do(&text);
 }
 
 #[tokio::test]
-async fn c19_a_pooler_with_one_server_connection_that_does_not_follow_them_is_refused_too() {
+async fn c19_the_refusal_holds_with_one_server_connection() {
     let settings = ["pool_mode = transaction", "default_pool_size = 1", "max_prepared_statements = 0"];
     let text = refusal("1.24", &settings).await;
     assert_names_what_to_do(&text);
 }
 
 #[tokio::test]
-async fn c19_a_pooler_of_single_statements_is_refused() {
+async fn c19_statement_pooling_is_refused() {
     for version in ["1.18", "1.24"] {
         let text = refusal(version, &["pool_mode = statement", "default_pool_size = 3"]).await;
         assert!(text.contains("refuses transactions"), "{version}: {text}");
@@ -71,7 +71,7 @@ async fn c19_a_pooler_of_single_statements_is_refused() {
 }
 
 #[tokio::test]
-async fn c19_a_pooler_that_refuses_what_connections_say_first_is_named_with_the_setting() {
+async fn c19_a_rejected_startup_parameter_names_the_setting() {
     let settings = ["pool_mode = transaction", "ignore_startup_parameters ="];
     let scene = Scene::behind("1.24", &settings).await;
     let run = scene.worker().consume::<credit>(scene.topic.name()).with_graceful_shutdown(pending()).run();
@@ -83,7 +83,7 @@ async fn c19_a_pooler_that_refuses_what_connections_say_first_is_named_with_the_
 
 /// Whoever keeps a server connection for as long as it is connected may use any version.
 #[tokio::test]
-async fn c19_a_pooler_of_sessions_is_as_good_as_none() {
+async fn c19_session_pooling_works() {
     for version in ["1.18", "1.24"] {
         let settings = ["pool_mode = session", "default_pool_size = 20"];
         let scene = Scene::behind(version, &settings).await;

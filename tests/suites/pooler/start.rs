@@ -7,7 +7,7 @@ use crate::scene::{SOON, Scene, credit};
 
 /// Each holds one server connection for a moment and needs another one.
 #[tokio::test]
-async fn services_that_start_at_once_do_not_wait_for_each_other() {
+async fn concurrent_starts_do_not_block_each_other() {
     let settings = ["pool_mode = transaction", "default_pool_size = 2"];
     let scene = Scene::behind("1.24", &settings).await;
     scene.migrate().await;

@@ -82,7 +82,7 @@ async fn a_blocked_key_leaves_room_for_the_others() {
 }
 
 #[tokio::test]
-async fn a_filter_parks_what_it_cannot_understand() {
+async fn a_filter_parks_unreadable_messages() {
     let scene = Scene::new().await;
     let sns = r#"{"Type":"Notification","TopicArn":"t","MessageId":"1","Message":"{\"type\":\"paid\"}"}"#;
     for (id, payload) in [

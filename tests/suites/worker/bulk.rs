@@ -52,7 +52,7 @@ async fn record_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(),
 }
 
 #[tokio::test]
-async fn what_is_kept_back_behind_a_slow_message_is_applied_in_its_order() {
+async fn messages_delayed_by_a_slow_one_apply_in_order() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all(events(MANY)).await;
     let mut worker = Running::start(scene.worker().consume::<record_all>(scene.topic.name()));

@@ -12,7 +12,7 @@ use crate::scene::{SOON, Scene, event};
 use crate::stored::report;
 
 #[tokio::test]
-async fn a_message_that_ends_its_process_is_given_up_and_everything_else_is_applied_once() {
+async fn a_crashing_message_is_parked_and_the_rest_apply_once() {
     const EVENTS: usize = 30;
     let scene = Scene::new(3).await;
     let id = |number: usize| format!("evt-{number:02}");
@@ -51,7 +51,7 @@ async fn a_message_that_ends_its_process_is_given_up_and_everything_else_is_appl
 }
 
 #[tokio::test]
-async fn a_stored_message_that_three_workers_did_not_survive_is_given_up() {
+async fn a_stored_message_is_parked_after_three_crashes() {
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;
     scene.topic.produce(gated("slow-1")).await;

@@ -32,7 +32,7 @@ async fn a_duplicate_moves_the_offset_too() {
 }
 
 #[tokio::test]
-async fn a_kill_between_the_database_commit_and_the_offset_commit_is_a_duplicate_after_the_restart() {
+async fn a_kill_before_the_offset_commit_causes_a_duplicate() {
     let scene = Scene::new(1).await;
     let mut process = scene.process(&["--hang-after", "1"]);
     scene.topic.produce(event("evt-0")).await;
@@ -57,7 +57,7 @@ async fn a_kill_between_the_database_commit_and_the_offset_commit_is_a_duplicate
 }
 
 #[tokio::test]
-async fn of_two_consumers_racing_on_one_message_one_waits_and_then_skips() {
+async fn the_loser_of_a_race_waits_and_skips() {
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;
     scene.topic.produce(gated("evt-1")).await;
@@ -77,7 +77,7 @@ async fn of_two_consumers_racing_on_one_message_one_waits_and_then_skips() {
 }
 
 #[tokio::test]
-async fn what_was_applied_from_elsewhere_is_skipped_by_the_worker() {
+async fn the_worker_skips_directly_applied_messages() {
     let scene = Scene::new(1).await;
     let message = Message::builder().header("event_id", "evt-1").payload("{}").build();
     let applied = handstamp::apply::<credit>(scene.database.pool(), &message).await;

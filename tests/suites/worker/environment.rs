@@ -66,7 +66,7 @@ async fn run(how: &[String]) -> (Scene, Vec<Notice>, Vec<handstamp::Disposition>
 }
 
 #[tokio::test]
-async fn c22_errors_of_the_environment_are_retried_for_ever_and_never_an_attempt() {
+async fn c22_environment_errors_are_retried_without_costing_attempts() {
     let codes = ["40P01", "40001", "55P03", "57P01", "57P03", "08006", "53300"];
     let others = ["pool closed", "pool timed out", "connection reset"];
     let how: Vec<_> = codes.map(raise).into_iter().chain(others.map(str::to_owned)).collect();
@@ -83,7 +83,7 @@ async fn c22_errors_of_the_environment_are_retried_for_ever_and_never_an_attempt
 }
 
 #[tokio::test]
-async fn c22_errors_of_the_handlers_own_statements_are_attempts_and_then_parked() {
+async fn c22_statement_errors_cost_attempts_and_then_park() {
     let statements = [
         "CREATE TEMP TABLE t (i int4 UNIQUE) ON COMMIT DROP; INSERT INTO t VALUES (1), (1)",
         "SELECT 'too long'::text; CREATE TEMP TABLE s (t varchar(3)) ON COMMIT DROP; INSERT INTO s VALUES ('too long')",

@@ -22,7 +22,7 @@ use crate::scene::{SOON, Scene, event};
 const RECOVERY: Duration = Duration::from_secs(40);
 
 #[tokio::test]
-async fn a_worker_that_was_told_of_no_brokers_finds_them_again() {
+async fn a_worker_recovers_from_an_empty_broker_list() {
     let (_kafka, proxy, scene) = behind_a_proxy().await;
     let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
     scene.topic.produce(event("evt-0")).await;
@@ -40,7 +40,7 @@ async fn a_worker_that_was_told_of_no_brokers_finds_them_again() {
 }
 
 #[tokio::test]
-async fn a_worker_that_is_told_of_no_brokers_at_its_start_finds_them() {
+async fn a_starting_worker_recovers_from_an_empty_broker_list() {
     let (_kafka, proxy, scene) = behind_a_proxy().await;
     scene.topic.produce(event("evt-0")).await;
     let (worker, ()) = tokio::join!(
@@ -57,7 +57,7 @@ async fn a_worker_that_is_told_of_no_brokers_at_its_start_finds_them() {
 }
 
 #[tokio::test]
-async fn a_publisher_that_was_told_of_no_brokers_finds_them_again() {
+async fn a_publisher_recovers_from_an_empty_broker_list() {
     let (_kafka, proxy, scene) = behind_a_proxy().await;
     let often = scene.kafka().property("topic.metadata.refresh.interval.ms", "500");
     let publisher = Publisher::new(&often).expect("a producer can be made");

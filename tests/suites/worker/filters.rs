@@ -23,7 +23,7 @@ fn of(kind: &str, id: &str) -> Record {
 }
 
 #[tokio::test]
-async fn handlers_share_a_topic_and_what_none_is_for_moves_the_offset() {
+async fn handlers_share_a_topic_and_filtered_records_advance() {
     let scene = Scene::new(1).await;
     let records = [of("deposit", "evt-1"), of("refund", "evt-2"), of("deposit", "evt-3"), of("fee", "evt-4")];
     scene.topic.produce_all(records).await;
@@ -41,7 +41,7 @@ async fn handlers_share_a_topic_and_what_none_is_for_moves_the_offset() {
 }
 
 #[tokio::test]
-async fn a_topic_of_which_nothing_is_for_the_handler_is_passed_and_not_read_again() {
+async fn a_fully_filtered_topic_is_not_read_again() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all((0..50).map(|number| of("fee", &format!("evt-{number}")))).await;
     let mut worker = Running::start(scene.worker().consume::<deposit>(scene.topic.name()));
@@ -56,7 +56,7 @@ async fn a_topic_of_which_nothing_is_for_the_handler_is_passed_and_not_read_agai
 }
 
 #[tokio::test]
-async fn a_message_that_says_it_is_two_things_is_parked_and_the_partition_goes_on() {
+async fn an_ambiguous_filter_header_is_parked() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all([of("deposit", "evt-1").header("type", "refund"), of("deposit", "evt-2")]).await;
     let mut worker = Running::start(scene.worker().consume::<deposit>(scene.topic.name()));

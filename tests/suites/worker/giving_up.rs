@@ -32,7 +32,7 @@ async fn blocking(EventId(event): EventId, conn: &mut PgConnection) -> Result<()
 }
 
 #[tokio::test]
-async fn a_consumer_that_blocks_waits_for_the_message_and_keeps_the_order() {
+async fn on_failure_block_waits_and_keeps_the_order() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all([event("evt-1"), event("late-2"), event("evt-3")]).await;
     let mut worker = Running::start(scene.worker().consume::<blocking>(scene.topic.name()));
@@ -55,7 +55,7 @@ async fn stopping(EventId(event): EventId, conn: &mut PgConnection) -> Result<()
 }
 
 #[tokio::test]
-async fn a_consumer_that_stops_names_the_message_and_goes_on_with_it_after_the_next_start() {
+async fn on_failure_stop_names_the_message_and_resumes_at_it() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all([event("evt-1"), event("late-2"), event("never")]).await;
     let start = || Running::start(scene.worker().consume::<stopping>(scene.topic.name()));
@@ -79,7 +79,7 @@ async fn broken(EventId(_): EventId, _: &mut PgConnection) -> Result<(), BoxErro
 }
 
 #[tokio::test]
-async fn a_storm_of_poison_stops_the_worker_and_leaves_the_rest_of_the_topic_alone() {
+async fn the_park_limit_stops_the_worker_and_spares_the_topic() {
     let scene = Scene::new(2).await;
     scene.topic.produce_all(events(200)).await;
     let mut worker = Running::start(scene.worker().consume::<broken>(scene.topic.name()));
@@ -105,7 +105,7 @@ async fn patient(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result
 }
 
 #[tokio::test]
-async fn a_handler_that_asks_for_time_is_left_alone_for_that_long() {
+async fn a_requested_retry_delay_is_honoured() {
     let scene = Scene::new(1).await;
     scene.topic.produce(event("evt-1")).await;
     let mut worker = Running::start(scene.worker().consume::<patient>(scene.topic.name()));
@@ -123,7 +123,7 @@ async fn by_account(EventId(event): EventId, conn: &mut PgConnection) -> Result<
 }
 
 #[tokio::test]
-async fn what_was_parked_behind_a_message_is_applied_in_order_when_that_one_is_replayed() {
+async fn a_replay_applies_blocked_messages_in_order() {
     let scene = Scene::new(1).await;
     let of = |account: &str, id: &str| event(id).key(account);
     let records = [of("a", "late-1"), of("b", "evt-2"), of("a", "evt-3"), of("a", "evt-4"), of("b", "evt-5")];
@@ -157,7 +157,7 @@ async fn what_was_parked_behind_a_message_is_applied_in_order_when_that_one_is_r
 }
 
 #[tokio::test]
-async fn two_workers_replay_each_letter_once() {
+async fn two_workers_replay_each_dead_letter_once() {
     let scene = Scene::new(2).await;
     let late = |number| event(&format!("late-{number}")).partition(i32::from(number % 2 == 0));
     scene.topic.produce_all((0..40).map(late)).await;
@@ -182,7 +182,7 @@ async fn replayed(EventId(event): EventId, conn: &mut PgConnection) -> Result<()
 }
 
 #[tokio::test]
-async fn an_event_that_is_published_again_and_applied_closes_its_dead_letter_by_itself() {
+async fn an_applied_resend_closes_its_dead_letter() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all([event("late-1"), event("late-2")]).await;
     let mut worker = Running::start(scene.worker().consume::<replayed>(scene.topic.name()));

@@ -15,7 +15,7 @@ async fn send_receipt(EventId(event): EventId, conn: &mut PgConnection) -> sqlx:
 }
 
 #[tokio::test]
-async fn handlers_of_one_group_share_an_offset_which_is_that_of_the_slower_one() {
+async fn a_group_commits_its_slowest_handlers_offset() {
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;
     scene.topic.produce_all([event("evt-0"), gated("evt-1"), event("evt-2")]).await;
@@ -51,7 +51,7 @@ async fn c23_two_consumers_of_one_topic_and_one_database_both_apply_a_message() 
 }
 
 #[tokio::test]
-async fn a_consumer_that_must_stop_takes_the_others_of_its_worker_along_in_good_order() {
+async fn a_fatal_consumer_error_stops_the_others_gracefully() {
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;
     scene.topic.produce(gated("evt-0")).await;

@@ -60,27 +60,27 @@ async fn assert_parked(name: &str, error: &str) {
 }
 
 #[tokio::test]
-async fn a_failing_handler_is_rolled_back_and_retried_and_parked_and_the_partition_goes_on() {
+async fn a_failing_handler_is_rolled_back_retried_and_parked() {
     assert_parked("fails", "no such account").await;
 }
 
 #[tokio::test]
-async fn a_panicking_handler_is_parked_and_the_partition_goes_on() {
+async fn a_panic_parks_the_message() {
     assert_parked("panics", "panicked: index out of bounds").await;
 }
 
 #[tokio::test]
-async fn a_handler_over_its_timeout_is_parked_and_the_partition_goes_on() {
+async fn a_timeout_parks_the_message() {
     assert_parked("hangs", "timed out after 200ms").await;
 }
 
 #[tokio::test]
-async fn a_handler_that_swallows_a_database_error_is_caught_and_its_message_parked() {
+async fn a_swallowed_database_error_parks_the_message() {
     assert_parked("swallows", "swallowed a database error").await;
 }
 
 #[tokio::test]
-async fn what_fails_once_is_applied_once() {
+async fn a_transient_failure_is_applied_once() {
     let scene = Scene::new(1).await;
     let mut worker = run(&scene, "fails once").await;
     worker.until_done(2).await;
@@ -107,12 +107,12 @@ async fn assert_stopped(name: &str, how: &str, effects: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_by_itself_stops_its_consumer_and_the_message_is_listed() {
+async fn a_commit_in_the_handler_parks_and_stops_the_consumer() {
     assert_stopped("commits", "committed its inbox transaction", &["commits"]).await;
 }
 
 #[tokio::test]
-async fn a_handler_that_rolls_back_by_itself_stops_its_consumer_and_the_message_is_listed() {
+async fn a_rollback_in_the_handler_parks_and_stops_the_consumer() {
     assert_stopped("rolls back", "rolled back its inbox transaction", &[]).await;
 }
 

@@ -15,7 +15,7 @@ async fn execute(pool: &PgPool, sql: String) {
 }
 
 #[tokio::test]
-async fn c20_a_role_that_may_not_create_anything_consumes_with_the_printed_grants() {
+async fn c20_the_printed_grants_suffice_to_consume() {
     let scene = Scene::new(1).await;
     let (pool, role) = (scene.database.pool(), unique("app"));
     sqlx::raw_sql("DROP SCHEMA handstamp CASCADE").execute(pool).await.expect("the inbox goes");
@@ -36,7 +36,7 @@ async fn c20_a_role_that_may_not_create_anything_consumes_with_the_printed_grant
 }
 
 #[tokio::test]
-async fn c20_migrating_as_a_role_that_may_not_names_the_right_and_the_role() {
+async fn c20_an_unprivileged_migration_names_the_privilege_and_role() {
     let database = TestDatabase::new().await;
     let role = unique("app");
     execute(database.pool(), format!("CREATE ROLE {role} LOGIN")).await;
@@ -62,7 +62,7 @@ fn application() -> Migrator {
 }
 
 #[tokio::test]
-async fn c21_the_migrations_of_an_application_and_ours_do_not_know_each_other() {
+async fn c21_application_migrations_are_independent() {
     for ours_first in [false, true] {
         let database = TestDatabase::new().await;
         for _start in 0..2 {

@@ -65,7 +65,7 @@ async fn order_within_a_key_is_kept_across_retries() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_slow_does_not_hold_up_others() {
+async fn a_slow_key_does_not_block_others() {
     const OTHERS: usize = 30;
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;
@@ -84,7 +84,7 @@ async fn a_key_that_is_slow_does_not_hold_up_others() {
 }
 
 #[tokio::test]
-async fn a_kill_while_later_messages_are_done_loses_none_and_doubles_none() {
+async fn a_kill_after_out_of_order_commits_applies_each_once() {
     const OTHERS: usize = 30;
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;

@@ -36,7 +36,7 @@ async fn until_applied(scene: &Scene, count: usize) {
 }
 
 #[tokio::test]
-async fn a_database_stopped_for_twenty_seconds_under_load_loses_and_parks_nothing() {
+async fn a_database_outage_under_load_loses_and_parks_nothing() {
     let postgres = PrivatePostgres::launch().await;
     let scene = Scene::on(postgres.url(), &kafka_brokers(), 3).await;
     scene.topic.produce_all(events(LOAD)).await;
@@ -59,7 +59,7 @@ async fn a_database_stopped_for_twenty_seconds_under_load_loses_and_parks_nothin
 }
 
 #[tokio::test]
-async fn backends_terminated_again_and_again_lose_and_park_nothing() {
+async fn repeated_backend_terminations_lose_and_park_nothing() {
     let scene = Scene::new(3).await;
     scene.topic.produce_all(events(LOAD)).await;
     let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
@@ -82,7 +82,7 @@ async fn backends_terminated_again_and_again_lose_and_park_nothing() {
 }
 
 #[tokio::test]
-async fn a_broker_restarted_under_load_loses_and_doubles_nothing() {
+async fn a_broker_restart_under_load_applies_each_message_once() {
     let kafka = PrivateKafka::launch().await;
     let scene = Scene::on(&postgres_url(), kafka.brokers(), 3).await;
     scene.topic.produce_all(events(LOAD / 2)).await;

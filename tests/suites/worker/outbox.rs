@@ -54,7 +54,7 @@ async fn left(scene: &Scene) -> i64 {
 }
 
 #[tokio::test]
-async fn what_a_handler_publishes_is_in_kafka_if_it_commits_and_in_order() {
+async fn committed_events_reach_kafka_in_order() {
     let (scene, invoices) = (Scene::new(1).await, TestTopic::create(3).await);
     let sent = (0..40).map(|number| event(&format!("order-{number:02}")));
     scene.topic.produce_all(sent.chain([event("reject-1")])).await;
@@ -86,7 +86,7 @@ async fn two_relays_do_not_publish_an_event_twice() {
 }
 
 #[tokio::test]
-async fn c28_a_transaction_that_commits_late_is_not_missed_and_holds_up_nobody() {
+async fn c28_a_late_commit_is_relayed_and_blocks_nothing() {
     let (scene, invoices) = (Scene::new(1).await, TestTopic::create(1).await);
     let mut running = Running::start(worker(&scene, &invoices));
     scene.topic.produce(event("first")).await;
@@ -111,7 +111,7 @@ async fn c28_a_transaction_that_commits_late_is_not_missed_and_holds_up_nobody()
 }
 
 #[tokio::test]
-async fn what_a_topic_does_not_take_waits_and_so_does_what_follows_of_its_key() {
+async fn a_refused_event_waits_and_blocks_its_key() {
     let (scene, other) = (Scene::new(1).await, TestTopic::create(1).await);
     let missing = TestTopic::named(&kafka_brokers(), &unique("missing"));
     scene.topic.produce_all(events(3)).await;
@@ -139,7 +139,7 @@ async fn what_a_topic_does_not_take_waits_and_so_does_what_follows_of_its_key() 
 }
 
 #[tokio::test]
-async fn what_follows_a_refused_event_of_its_key_waits_for_as_long_as_it_is_there() {
+async fn a_key_stays_blocked_while_its_refused_event_exists() {
     let (scene, topic) = (Scene::new(1).await, TestTopic::create(1).await);
     let mut running = Running::start(worker(&scene, &topic));
     scene.topic.produce(event("first")).await;

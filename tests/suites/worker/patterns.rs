@@ -36,7 +36,7 @@ async fn applied(scene: &Scene, expected: &[&str]) {
 }
 
 #[tokio::test]
-async fn c17_a_pattern_reads_what_matches_also_what_is_made_later_and_no_dead_letters() {
+async fn c17_a_pattern_reads_new_topics_but_not_dlq_topics() {
     let scene = Scene::new(1).await;
     let orders = unique("orders");
     let (eu, us) = (topic(&format!("{orders}.eu")).await, topic(&format!("{orders}.us")).await);
@@ -60,7 +60,7 @@ async fn c17_a_pattern_reads_what_matches_also_what_is_made_later_and_no_dead_le
 }
 
 #[tokio::test]
-async fn c17_a_pattern_that_nothing_matches_waits_and_is_not_ready() {
+async fn c17_an_unmatched_pattern_waits_and_is_not_ready() {
     let scene = Scene::new(1).await;
     let orders = unique("orders");
     let worker = scene.worker().kafka(kafka(&scene)).consume::<credit>(format!("^{orders}"));
@@ -79,7 +79,7 @@ async fn c17_a_pattern_that_nothing_matches_waits_and_is_not_ready() {
 
 /// Two patterns match what is made, and nobody who makes a topic may stop others from being read.
 #[tokio::test]
-async fn c17_a_topic_that_keeps_records_for_too_long_is_left_out_until_it_does_not() {
+async fn c17_a_topic_is_skipped_while_its_retention_is_too_long() {
     let scene = Scene::new(1).await;
     let orders = unique("orders");
     let eu = topic(&format!("{orders}.eu")).await;
@@ -118,7 +118,7 @@ async fn c17_a_topic_that_keeps_records_for_too_long_is_left_out_until_it_does_n
 }
 
 #[tokio::test]
-async fn what_is_written_down_is_done_while_no_topic_matches() {
+async fn enqueued_messages_run_while_no_topic_matches() {
     let scene = Scene::new(1).await;
     let registered = scene.worker().consume::<order>(scene.topic.name()).consume_enqueued::<charge>();
     let registered = Running::start(registered);

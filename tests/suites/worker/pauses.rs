@@ -161,7 +161,7 @@ async fn dead_letters_that_will_be_retried_pause_nothing() {
 }
 
 #[tokio::test]
-async fn a_paused_handler_neither_holds_up_its_group_nor_misses_a_record() {
+async fn a_paused_handler_neither_blocks_its_group_nor_misses_a_record() {
     const RECORDS: usize = 10_500;
     let scene = Scene::new(1).await;
     let worker =

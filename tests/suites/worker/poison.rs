@@ -14,7 +14,7 @@ use crate::scene::{SOON, Scene, count, event, event_id, events};
 const NOT_TEXT: &[u8] = b"\xc3\x28";
 
 #[tokio::test]
-async fn a_message_without_a_key_is_parked_byte_for_byte_and_the_partition_goes_on() {
+async fn a_message_without_a_key_is_parked_verbatim() {
     let scene = Scene::new(1).await;
     let keyless = Record::new(b"\x00not json\xff")
         .key(b"k\x00\xff")
@@ -67,7 +67,7 @@ async fn a_dead_letter_is_copied_whole_to_the_dlq_topic() {
 }
 
 #[tokio::test]
-async fn a_missing_dlq_topic_is_told_and_stops_nothing() {
+async fn a_missing_dlq_topic_is_reported_and_stops_nothing() {
     let logs = Logs::capture();
     let scene = Scene::new(1).await;
     scene.topic.produce_all([Record::new("no key"), event("evt-1")]).await;
@@ -79,7 +79,7 @@ async fn a_missing_dlq_topic_is_told_and_stops_nothing() {
 }
 
 #[tokio::test]
-async fn c27_a_letter_that_its_topic_does_not_take_is_marked_and_holds_up_no_other() {
+async fn c27_a_refused_copy_is_marked_and_blocks_no_other() {
     let scene = Scene::new(3).await;
     let copies = TestTopic::named(&kafka_brokers(), &format!("{}.dlq", scene.topic.name()));
     copies.make(1).await;
@@ -109,7 +109,7 @@ async fn c27_a_letter_that_its_topic_does_not_take_is_marked_and_holds_up_no_oth
 }
 
 #[tokio::test]
-async fn c27_a_dead_letter_of_a_copy_has_the_headers_of_the_last_round_alone() {
+async fn c27_a_reparked_copy_has_only_the_latest_headers() {
     let scene = Scene::new(1).await;
     let copies = TestTopic::named(&kafka_brokers(), &format!("{}.dlq", scene.topic.name()));
     copies.make(1).await;
@@ -138,7 +138,7 @@ async fn c27_a_dead_letter_of_a_copy_has_the_headers_of_the_last_round_alone() {
 }
 
 #[tokio::test]
-async fn c27_a_missing_dlq_topic_is_told_before_anything_is_parked() {
+async fn c27_a_missing_dlq_topic_is_reported_before_any_parking() {
     let logs = Logs::capture();
     let scene = Scene::new(1).await;
     let worker = Running::start(scene.worker().copy_dead_letters().consume::<credit>(scene.topic.name()));
@@ -160,7 +160,7 @@ async fn with_headers(
 }
 
 #[tokio::test]
-async fn c05_a_header_that_is_not_utf_8_matters_only_where_it_is_the_key() {
+async fn c05_a_non_utf8_header_matters_only_as_the_key() {
     let scene = Scene::new(1).await;
     let payload = r#"{"account_id":7,"amount":5}"#;
     let trashed = Record::new(payload)

@@ -39,7 +39,7 @@ async fn an_event_published_again_under_its_id_is_applied_once() {
 }
 
 #[tokio::test]
-async fn an_event_that_is_not_acknowledged_names_its_id_and_what_to_do() {
+async fn an_unacknowledged_event_names_its_id_and_remedy() {
     let missing = unique("missing");
     let kafka = handstamp::Kafka::new(handstamp_tests::kafka_brokers())
         .property("topic.metadata.propagation.max.ms", "500")

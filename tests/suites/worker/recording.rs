@@ -15,7 +15,7 @@ fn credit(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxError> {
 }
 
 #[tokio::test]
-async fn a_backlog_is_applied_once_in_order_and_only_what_the_server_refuses_is_parked() {
+async fn a_backlog_applies_in_order_and_only_refused_statements_park() {
     let scene = Scene::new(1).await;
     backlog::produce(&scene).await;
     let worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));

@@ -51,7 +51,7 @@ async fn latest(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Resul
 }
 
 #[tokio::test]
-async fn a_pattern_whose_handler_would_skip_the_first_records_of_later_topics_is_refused() {
+async fn a_pattern_with_start_at_latest_is_refused() {
     let scene = Scene::new(1).await;
     let text = refusal(scene.worker().consume::<latest>("^orders")).await;
     assert!(text.contains("remove `start_at`, or name the topics"), "{text}");
@@ -106,7 +106,7 @@ async fn a_missing_topic_is_named() {
 
 /// The topic is made while the worker asks for it. A broker that has just started knows none, either.
 #[tokio::test]
-async fn a_topic_that_is_made_a_moment_later_is_waited_for() {
+async fn startup_waits_briefly_for_a_missing_topic() {
     let scene = Scene::new(1).await;
     let topic = TestTopic::named(&kafka_brokers(), &unique("topic"));
     let mut worker = Running::start(scene.worker().consume::<credit>(topic.name()));
@@ -170,7 +170,7 @@ async fn c23_two_handlers_of_one_name_in_one_worker_are_both_named() {
 }
 
 #[tokio::test]
-async fn c23_another_program_that_takes_a_consumers_name_is_refused_with_both_owners_named() {
+async fn c23_a_name_conflict_is_refused_with_both_owners() {
     let scene = Scene::new(1).await;
     let mut owner = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
     owner.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
@@ -191,7 +191,7 @@ async fn a_handler_given_one_topic_twice_is_refused() {
 }
 
 #[tokio::test]
-async fn the_start_says_in_a_few_lines_what_matters() {
+async fn the_startup_log_is_a_short_summary() {
     let logs = Logs::capture();
     let scene = Scene::new(1).await;
     let worker = scene.worker().copy_dead_letters().consume::<credit>(scene.topic.name());

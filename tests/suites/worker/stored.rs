@@ -64,7 +64,7 @@ fn of(account: &str, id: &str) -> Record {
 }
 
 #[tokio::test]
-async fn a_slow_handler_holds_up_neither_its_partition_nor_other_messages() {
+async fn a_slow_handler_blocks_neither_its_partition_nor_other_messages() {
     let scene = Scene::new(1).await;
     let mut gate = Gate::close(&scene).await;
     scene.topic.produce_all([gated("slow-1").key("a"), of("b", "evt-2"), of("a", "evt-3")]).await;
@@ -81,7 +81,7 @@ async fn a_slow_handler_holds_up_neither_its_partition_nor_other_messages() {
 }
 
 #[tokio::test]
-async fn stored_messages_of_one_key_are_worked_in_order_by_any_number_of_workers() {
+async fn concurrent_workers_keep_the_order_of_a_key() {
     let scene = Scene::new(3).await;
     let records = (0..120).map(|number| of(&format!("account-{}", number % 7), &format!("evt-{number:03}")));
     // Each is published again, and some are tried again.
@@ -109,7 +109,7 @@ async fn stored_messages_of_one_key_are_worked_in_order_by_any_number_of_workers
 }
 
 #[tokio::test]
-async fn a_stored_message_that_fails_is_a_dead_letter_and_what_follows_of_its_key_waits_for_it() {
+async fn a_failed_stored_message_is_parked_and_blocks_its_key() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all([of("a", "late-1"), of("a", "evt-2"), of("b", "evt-3")]).await;
     let mut worker = start(&scene);
@@ -128,7 +128,7 @@ async fn a_stored_message_that_fails_is_a_dead_letter_and_what_follows_of_its_ke
 }
 
 #[tokio::test]
-async fn the_letter_of_a_stored_event_that_is_published_again_and_applied_is_closed_by_itself() {
+async fn an_applied_resend_closes_a_stored_messages_dead_letter() {
     let scene = Scene::new(1).await;
     scene.topic.produce(of("a", "late-1")).await;
     let mut worker = start(&scene);
@@ -148,7 +148,7 @@ async fn the_letter_of_a_stored_event_that_is_published_again_and_applied_is_clo
 
 /// Another copy of an event may wait among them.
 #[tokio::test]
-async fn no_key_is_forgotten_that_is_younger_than_the_oldest_stored_message() {
+async fn the_oldest_stored_message_delays_the_cutoff() {
     let scene = Scene::new(1).await;
     let pool = scene.database.pool();
     sqlx::raw_sql(
@@ -201,7 +201,7 @@ async fn patient(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result
 }
 
 #[tokio::test]
-async fn a_stored_message_is_left_alone_for_as_long_as_its_handler_asks() {
+async fn a_stored_message_honours_a_requested_retry_delay() {
     let scene = Scene::new(1).await;
     // More than are worked at a time.
     scene.topic.produce_all((0..20).map(|number| event(&format!("busy-{number}")))).await;
@@ -238,7 +238,7 @@ async fn broken(EventId(_): EventId, _: &mut Inbox<Postgres>) -> Result<(), BoxE
 }
 
 #[tokio::test]
-async fn a_storm_of_poison_stops_the_worker_and_leaves_what_is_stored_alone() {
+async fn the_park_limit_stops_the_worker_and_spares_stored_messages() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all(events(100)).await;
     let mut worker = Running::start(scene.worker().consume::<broken>(scene.topic.name()));
@@ -269,7 +269,7 @@ pub async fn charge(Json(part): Json<String>, fx: &mut Effects) -> Result<(), Bo
 }
 
 #[tokio::test]
-async fn what_a_handler_asks_another_for_is_done_once_if_it_commits_and_only_then() {
+async fn an_enqueued_message_runs_once_and_only_after_commit() {
     let scene = Scene::new(1).await;
     let orders = [event("evt-1"), event("reject-2"), event("flaky-3"), event("evt-1")];
     scene.topic.produce_all(orders).await;
@@ -295,7 +295,7 @@ async fn pay_out(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxErr
 
 /// The process that called for it has died, and its lease is not over for long.
 #[tokio::test]
-async fn a_stored_message_that_waits_for_a_lease_holds_up_no_other() {
+async fn a_message_waiting_for_a_lease_blocks_no_other() {
     let scene = Scene::new(1).await;
     let mut worker = Running::start(scene.worker().consume::<pay_out>(scene.topic.name()));
     worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
@@ -316,7 +316,7 @@ async fn a_stored_message_that_waits_for_a_lease_holds_up_no_other() {
 }
 
 #[tokio::test]
-async fn a_handler_that_is_asked_for_and_registered_nowhere_is_named() {
+async fn an_unregistered_enqueue_target_is_named() {
     let scene = Scene::new(1).await;
     scene.topic.produce(event("evt-1")).await;
     let mut worker = Running::start(scene.worker().consume::<order>(scene.topic.name()));
@@ -335,7 +335,7 @@ async fn profile(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result
 }
 
 #[tokio::test]
-async fn an_event_whose_key_is_not_remembered_is_applied_whenever_it_is_published_and_a_record_once() {
+async fn without_an_inbox_resends_apply_but_redeliveries_do_not() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all([event("evt-1"), event("evt-2"), event("evt-1")]).await;
     let start = || Running::start(scene.worker().consume::<profile>(scene.topic.name()));

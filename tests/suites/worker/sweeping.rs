@@ -99,7 +99,7 @@ async fn swept(worker: &mut Running, keys: u64) -> Notice {
 }
 
 #[tokio::test]
-async fn a_group_reset_to_the_start_of_what_was_forgotten_applies_nothing_twice() {
+async fn a_rewind_over_pruned_keys_applies_nothing_twice() {
     let scene = Scene::new(1).await;
     scene.topic.produce_all(events(20)).await;
     let mut worker = Running::start(scene.forgetful());
@@ -125,7 +125,7 @@ async fn a_group_reset_to_the_start_of_what_was_forgotten_applies_nothing_twice(
 
 /// Two events with one key: one is applied, the other parked, and replayed when the window is long over.
 #[tokio::test]
-async fn a_key_is_remembered_for_as_long_as_a_dead_letter_has_it() {
+async fn a_dead_letter_retains_its_key() {
     let scene = Scene::new(1).await;
     let id = v7(Duration::ZERO);
     let mut worker = Running::start(scene.forgetful());
@@ -150,7 +150,7 @@ async fn a_key_is_remembered_for_as_long_as_a_dead_letter_has_it() {
 
 /// Kafka's log grows past a transaction that stays open, although consumers may not read there.
 #[tokio::test]
-async fn a_key_is_remembered_while_its_event_waits_behind_an_open_transaction() {
+async fn a_key_is_retained_while_an_open_transaction_delays_its_event() {
     let scene = Scene::new(1).await;
     let mut worker = Running::start(scene.forgetful());
     scene.topic.produce(event("evt-0")).await;
@@ -172,7 +172,7 @@ async fn a_key_is_remembered_while_its_event_waits_behind_an_open_transaction() 
 
 /// A producer sends an event again, under its id, when everybody has forgotten it.
 #[tokio::test]
-async fn an_event_published_again_after_its_key_was_forgotten_is_parked_as_late() {
+async fn a_resend_after_pruning_is_parked_as_late() {
     let scene = Scene::new(1).await;
     let id = v7(Duration::from_hours(10 * 24));
     scene.topic.produce(event(&id)).await;
@@ -192,7 +192,7 @@ async fn an_event_published_again_after_its_key_was_forgotten_is_parked_as_late(
 
 /// The same where messages are persisted first.
 #[tokio::test]
-async fn a_stored_event_published_again_after_its_key_was_forgotten_is_parked_as_late() {
+async fn a_stored_resend_after_pruning_is_parked_as_late() {
     let scene = Scene::new(1).await;
     let id = v7(Duration::from_hours(10 * 24));
     scene.topic.produce(event(&id)).await;
@@ -211,7 +211,7 @@ async fn a_stored_event_published_again_after_its_key_was_forgotten_is_parked_as
 
 /// The same where keys are kept by day, and days are persisted before they go.
 #[tokio::test]
-async fn keys_by_day_are_forgotten_with_their_day_and_what_comes_again_of_them_is_not_applied() {
+async fn events_of_a_dropped_day_are_not_applied_again() {
     let (scene, archive) = (Scene::new(1).await, tempfile::tempdir().expect("there is room"));
     let old: Vec<_> = [12, 11, 11].map(|days| v7(Duration::from_hours(days * 24))).into();
     let young = v7(Duration::ZERO);
@@ -245,7 +245,7 @@ async fn keys_by_day_are_forgotten_with_their_day_and_what_comes_again_of_them_i
 /// The worker was down for longer than the window. What waits for it is applied, and an event that was published
 /// again meanwhile is still known: its key is kept until the backlog is read, whatever the clock says.
 #[tokio::test]
-async fn a_backlog_older_than_the_window_is_applied_and_its_redeliveries_are_known() {
+async fn a_backlog_older_than_the_window_is_deduplicated() {
     let scene = Scene::new(1).await;
     scene.topic.produce(event(&event_id(0))).await;
     let mut worker = Running::start(scene.forgetful());
@@ -273,7 +273,7 @@ async fn a_backlog_older_than_the_window_is_applied_and_its_redeliveries_are_kno
 }
 
 #[tokio::test]
-async fn keys_that_somebody_deletes_are_missed_loudly() {
+async fn externally_deleted_keys_are_reported() {
     let (logs, scene) = (Logs::capture(), Scene::new(1).await);
     scene.topic.produce_all(events(3)).await;
     let mut worker = Running::start(scene.forgetful());
@@ -286,7 +286,7 @@ async fn keys_that_somebody_deletes_are_missed_loudly() {
 }
 
 #[tokio::test]
-async fn two_workers_take_turns_and_a_worker_that_stops_gives_its_turn_up() {
+async fn a_stopping_worker_releases_the_sweep_lease() {
     let scene = Scene::new(2).await;
     let first = Running::start(scene.forgetful());
     let mut second = Running::start(scene.forgetful());
@@ -321,7 +321,7 @@ async fn a_window_shorter_than_the_topics_retention_is_refused_at_start() {
 }
 
 #[tokio::test]
-async fn a_topic_that_keeps_records_for_ever_is_told_of_at_start() {
+async fn unlimited_topic_retention_is_reported_at_startup() {
     for (property, value, told) in
         [("retention.ms", "-1", "keeps records indefinitely"), ("cleanup.policy", "compact", "is compacted")]
     {

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unready_worker_answers_for_its_own_and_unassigned_partitions_only() {
+    fn an_unready_report_covers_own_and_unassigned_partitions() {
         let (mut reports, now) = (HealthReports::default(), Instant::now());
         reports.record(now, 0, true, vec![0]);
         reports.record(now, 1, false, vec![1]);

@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_dealt_with_twice_was_redelivered() {
+    fn a_record_processed_twice_counts_as_redelivered() {
         let journal = Journal::new(1);
         done(&journal, 1, 0, Ending::Applied);
         done(&journal, 1, 1, Ending::Applied);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_heard_once_no_offset_is_missing() {
+    fn reports_are_complete_once_no_offset_is_missing() {
         let journal = Journal::new(2);
         done(&journal, 1, 1, Ending::Applied);
         assert!(!journal.pages().heard(&[2, 0]));
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_taken_before_its_reader_let_go_is_a_takeover() {
+    fn reassignment_before_revocation_is_a_takeover() {
         let journal = Journal::new(2);
         for partition in 0..2 {
             journal.hear(1, "a", &Told::Started { partition, offset: 0 });
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_ends_when_another_process_goes_on() {
+    fn recovery_ends_when_another_process_resumes() {
         let journal = Journal::new(1);
         journal.hear(1, "a", &Told::Started { partition: 0, offset: 0 });
         journal.strike(1);
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unheard_commit_is_told_by_what_is_found_behind_it() {
+    fn a_later_report_reveals_an_unreported_commit() {
         let journal = Journal::new(1);
         for offset in 0..2 {
             let (kind, error) = ("CommitUnknown".to_owned(), "committing".to_owned());

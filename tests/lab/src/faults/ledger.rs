@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_in_the_log_once_all_before_them_are_acknowledged() {
+    fn records_are_logged_once_earlier_ones_are_acknowledged() {
         let ledger = Ledger::new(1, false);
         ledger.written(7, 0, 1);
         assert_eq!(ledger.ends(), [0]);

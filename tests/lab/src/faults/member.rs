@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_that_had_ended_by_itself_does_not_pass_for_killed() {
+    async fn an_exited_worker_does_not_count_as_killed() {
         let logs = tempfile::tempdir().expect("there is room");
         let mut member = member("exit 3", logs.path());
         member.until("over", |_| false).await.expect_err("it says nothing and ends");
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_that_ends_before_its_point_does_not_pass_for_one_that_never_gets_there() {
+    async fn an_exit_before_the_failpoint_is_an_error() {
         let logs = tempfile::tempdir().expect("there is room");
         let script = "echo refused >&2; exit 3";
         let error = member(script, logs.path()).die(PATIENCE).await.expect_err("it did not kill itself");
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_that_kills_itself_tells_where() {
+    async fn a_worker_reports_its_failpoint() {
         let logs = tempfile::tempdir().expect("there is room");
         let script = r#"echo '{"reached":{"point":"in-handler"}}'; kill -KILL $$"#;
         let died = member(script, logs.path()).die(PATIENCE).await.expect("it killed itself");

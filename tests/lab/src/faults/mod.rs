@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_row_without_end_fails() {
+    async fn a_scenario_that_times_out_fails() {
         let error = ended(pending(), Duration::ZERO).await.expect_err("it did not end");
         assert!(error.to_string().contains("timed out"), "{error}");
     }

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_that_nobody_meant_is_told() {
+    fn an_unexpected_halt_is_reported() {
         let mut openings = Openings::default();
         openings.mean(1, true);
         openings.refused(0, "gone");
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_was_read_first_where_it_was_after_the_last_look() {
+    fn the_first_start_offset_since_the_reset_is_recorded() {
         let mut openings = Openings::default();
         openings.read(0, 7);
         openings.forget(0);

@@ -230,36 +230,36 @@ mod tests {
     }
 
     #[test]
-    fn a_row_in_which_all_happened_and_nothing_broke_passes() {
+    fn a_scenario_with_all_faults_and_no_violation_passes() {
         assert!(!fails(|_| {}));
     }
 
     #[test]
-    fn a_row_that_saw_fewer_faults_than_asked_fails() {
+    fn a_scenario_with_too_few_faults_fails() {
         assert!(fails(|report| {
             report.faults.insert(Fault::Kills, Count { asked: 10, injected: 12, observed: 9 });
         }));
     }
 
     #[test]
-    fn duplicates_that_the_load_wrote_do_not_show_that_records_came_again() {
+    fn produced_duplicates_do_not_count_as_redeliveries() {
         assert!(fails(|report| (report.redeliveries, report.duplicates_skipped) = (0, 5)));
     }
 
     #[test]
-    fn a_row_in_which_no_partition_changed_hands_proves_nothing() {
+    fn a_scenario_without_its_takeover_fails() {
         assert!(fails(|report| report.takeovers = 0));
     }
 
     #[test]
-    fn a_record_that_comes_again_after_a_clean_end_fails_the_row() {
+    fn redelivery_after_a_graceful_shutdown_fails_the_scenario() {
         let clean = Expects { no_redelivery: true, ..Expects::default() };
         assert!(!fails_where(clean, |report| report.redeliveries = 0));
         assert!(fails_where(clean, |report| report.redeliveries = 1));
     }
 
     #[test]
-    fn a_broken_promise_fails_the_row() {
+    fn a_violation_fails_the_scenario() {
         assert!(fails(|report| report.verdict.lost = 1));
     }
 }

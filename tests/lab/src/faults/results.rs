@@ -117,29 +117,29 @@ mod tests {
     }
 
     #[test]
-    fn a_finished_row_is_taken_over_and_says_so() {
+    fn a_cached_result_is_reused_and_marked() {
         let row = found_by(origin()).expect("it was finished");
         assert!(row.to_string().contains("(from an earlier run)"), "{row}");
     }
 
     #[test]
-    fn a_row_of_another_build_does_not_pass_for_one_of_this() {
+    fn a_result_of_another_build_is_not_reused() {
         let written = SystemTime::now();
         assert!(found_by(Origin { build: Build { written, ..origin().build }, ..origin() }).is_none());
     }
 
     #[test]
-    fn a_row_of_another_seed_does_not_pass_for_one_of_this() {
+    fn a_result_of_another_seed_is_not_reused() {
         assert!(found_by(Origin { seed: 2, ..origin() }).is_none());
     }
 
     #[test]
-    fn a_row_of_another_size_does_not_pass_for_one_of_this() {
+    fn a_result_of_another_size_is_not_reused() {
         assert!(found_by(Origin { size: Size::Full, ..origin() }).is_none());
     }
 
     #[test]
-    fn a_row_of_broken_workers_does_not_pass_for_one_of_sound_ones() {
+    fn a_result_of_broken_workers_is_not_reused() {
         assert!(found_by(Origin { broken: Some(Broken::EffectsFirst), ..origin() }).is_none());
     }
 }

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_is_never_seen_is_not_tried_for_ever() {
+    fn attempts_at_an_unobserved_kind_are_bounded() {
         let tally = Tally::new(1, ["a"]);
         let tries = std::iter::from_fn(|| tally.next().inspect(|kind| tally.note(*kind, false))).count();
         assert_eq!(tries, 2);

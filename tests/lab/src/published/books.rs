@@ -222,17 +222,17 @@ mod tests {
     }
 
     #[test]
-    fn events_applied_once_each_are_neither_lost_nor_doubled() {
+    fn events_applied_once_are_neither_lost_nor_duplicated() {
         assert_eq!(count(["c", "a", "b"]), Counts { events: 3, duplicates: 0, lost: 0, unknown: 0 });
     }
 
     #[test]
-    fn every_effect_beyond_the_first_is_a_duplicate_though_another_event_is_lost() {
+    fn a_lost_event_does_not_hide_duplicates() {
         assert_eq!(count(["a", "a", "a", "b"]), Counts { events: 3, duplicates: 2, lost: 1, unknown: 0 });
     }
 
     #[test]
-    fn an_effect_of_no_event_hides_no_loss() {
+    fn a_foreign_effect_does_not_hide_a_loss() {
         assert_eq!(count(["a", "b", "d"]), Counts { events: 3, duplicates: 0, lost: 1, unknown: 1 });
     }
 }

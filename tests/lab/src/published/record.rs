@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_run_that_is_on_record_is_not_made_again() {
+    async fn a_recorded_run_is_not_repeated() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("runs.jsonl");
         let first = Record::open(Some(&path)).unwrap();

@@ -20,14 +20,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_is_one_of_the_figures() {
+    fn the_median_is_a_sample() {
         assert_eq!(median([5, 1, 9]), 5);
         assert_eq!(median(['d', 'a', 'b', 'e']), 'b');
         assert_eq!(median([0_u64; 0]), 0);
     }
 
     #[test]
-    fn percentiles_are_figures_that_were_measured() {
+    fn percentiles_are_samples() {
         let mut figures: Vec<u64> = (1..=1_000).rev().collect();
         assert_eq!([500, 990, 999, 1_000].map(|rank| per_mille(&mut figures, rank)), [500, 990, 999, 1_000]);
         assert_eq!(per_mille(&mut [7], 999), 7);

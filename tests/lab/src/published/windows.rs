@@ -315,21 +315,21 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_within_a_quarter_of_the_first_full_window_is_flat() {
+    fn growth_within_a_quarter_counts_as_flat() {
         assert_eq!(found(&[50, 100, 125, 90, 100], 1), 0);
         assert_eq!(found(&[50, 100, 126, 90, 100], 1), 1);
         assert_eq!(found(&[10, 100, 101, 150], 1), 1);
     }
 
     #[test]
-    fn a_run_that_shows_nothing_fails() {
+    fn an_inconclusive_run_fails() {
         assert_eq!(found(&[50, 100, 100], 0), 1, "nothing was forgotten");
         assert_eq!(found(&[50, 100], 1), 2, "there is nothing to compare");
         assert_eq!(found(&[], 1), 2);
     }
 
     #[test]
-    fn keys_are_of_their_version_and_day() {
+    fn keys_have_the_requested_version_and_day() {
         let at = ProcessedAt(200_000_000);
         for (kind, version) in [(Kind::UuidV4, 4), (Kind::UuidV7, 7), (Kind::UuidV7ByDay, 7)] {
             let keys = [key(kind, at, 5), key(kind, at, 5)];

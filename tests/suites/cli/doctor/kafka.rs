@@ -38,7 +38,7 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn a_topic_as_the_test_broker_makes_it_is_judged() {
+async fn a_default_topic_is_checked() {
     let scene = Scene::new(&[]).await;
     let findings = scene.findings().await;
     findings.assert("topic", "ok", &[scene.topic.name(), "partitions: 1"]);
@@ -52,7 +52,7 @@ async fn a_topic_as_the_test_broker_makes_it_is_judged() {
 }
 
 #[tokio::test]
-async fn settings_of_a_topic_are_found_with_the_command_that_changes_each() {
+async fn topic_settings_are_reported_with_their_fixes() {
     for (setting, value, check, severity) in [
         ("retention.ms", "60000", "retention", "danger"),
         ("retention.ms", "86400000", "retention", "warning"),
@@ -72,7 +72,7 @@ async fn settings_of_a_topic_are_found_with_the_command_that_changes_each() {
 }
 
 #[tokio::test]
-async fn a_window_shorter_than_the_topics_retention_is_a_danger_with_what_to_write() {
+async fn a_window_below_topic_retention_is_a_danger() {
     let scene = Scene::new(&[("retention.ms", "864000000")]).await;
     let id = consumers::get(scene.database.pool(), CONSUMER).await.expect("it is registered").id;
     let days = |days: u64| Window::new(Duration::from_hours(24 * days)).expect("it is long");
@@ -83,7 +83,7 @@ async fn a_window_shorter_than_the_topics_retention_is_a_danger_with_what_to_wri
 }
 
 #[tokio::test]
-async fn a_topic_that_is_gone_is_a_danger() {
+async fn a_deleted_topic_is_a_danger() {
     let database = migrated().await;
     let topic = unique("gone");
     register(database.pool(), KEY, "group", &topic).await.expect("it is new");
@@ -94,7 +94,7 @@ async fn a_topic_that_is_gone_is_a_danger() {
 }
 
 #[tokio::test]
-async fn a_topic_for_dead_letters_with_fewer_partitions_is_warned_of() {
+async fn a_dlq_topic_with_fewer_partitions_is_a_warning() {
     let scene = Scene::new(&[]).await;
     TestTopic::named(&kafka_brokers(), &format!("{}.dlq", scene.topic.name())).make(1).await;
     scene.findings().await.assert("dead_letter_topic", "ok", &["can be copied there"]);
@@ -103,7 +103,7 @@ async fn a_topic_for_dead_letters_with_fewer_partitions_is_warned_of() {
 }
 
 #[tokio::test]
-async fn offsets_that_the_database_does_not_explain_are_a_danger_until_they_are_adopted() {
+async fn offsets_without_progress_are_a_danger_until_adopted() {
     let scene = Scene::new(&[]).await;
     scene.topic.produce_all(["a", "b", "c"].map(Record::new)).await;
     scene.topic.commit_offset(&scene.group, 0, 1).await;
@@ -120,7 +120,7 @@ async fn offsets_that_the_database_does_not_explain_are_a_danger_until_they_are_
 }
 
 #[tokio::test]
-async fn starts_that_got_no_further_are_warned_of() {
+async fn restarts_without_progress_are_a_warning() {
     let scene = Scene::new(&[]).await;
     scene.topic.produce(Record::new("{}")).await;
     scene.topic.commit_offset(&scene.group, 0, 1).await;
@@ -130,7 +130,7 @@ async fn starts_that_got_no_further_are_warned_of() {
 }
 
 #[tokio::test]
-async fn a_topic_made_anew_is_a_danger() {
+async fn a_recreated_topic_is_a_danger() {
     let scene = Scene::new(&[]).await;
     scene.topic.produce(Record::new("a")).await;
     scene.topic.commit_offset(&scene.group, 0, 1).await;
@@ -164,7 +164,7 @@ async fn assert_group_is_reported(protocol: &str) {
 }
 
 #[tokio::test]
-async fn one_topic_is_looked_at_alone_even_if_nobody_reads_it() {
+async fn a_topic_without_consumers_can_be_checked() {
     let scene = Scene::new(&[]).await;
     let other = TestTopic::create(3).await;
     let findings = Findings::of(&scene.tool, ["--topic", other.name()]).await;
@@ -173,7 +173,7 @@ async fn one_topic_is_looked_at_alone_even_if_nobody_reads_it() {
 }
 
 #[tokio::test]
-async fn brokers_that_do_not_answer_are_a_danger_and_hide_nothing_of_the_database() {
+async fn unreachable_brokers_do_not_hide_database_findings() {
     let database = migrated().await;
     let tool = Tool::on(&database.url());
     let findings = Findings::of(&tool, ["--brokers", "127.0.0.1:1"]).await;
@@ -184,7 +184,7 @@ async fn brokers_that_do_not_answer_are_a_danger_and_hide_nothing_of_the_databas
 }
 
 #[tokio::test]
-async fn settings_of_a_broker_are_found() {
+async fn broker_settings_are_reported() {
     let properties = "auto.create.topics.enable=true;offsets.retention.minutes=60";
     let kafka = PrivateKafka::with_properties(properties).await;
     let database = migrated().await;

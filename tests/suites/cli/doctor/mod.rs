@@ -57,7 +57,7 @@ async fn scene() -> (TestDatabase, Tool) {
 }
 
 #[tokio::test]
-async fn the_worst_comes_first_with_its_remedy_and_what_is_well_is_only_counted() {
+async fn findings_are_sorted_by_severity_and_passes_are_counted() {
     let (database, tool) = scene().await;
     crate::role::execute(database.pool(), "ALTER TABLE handstamp.inbox SET UNLOGGED").await;
     let Run { code, stdout, stderr } = tool.run(["doctor"]).await;
@@ -73,14 +73,14 @@ async fn the_worst_comes_first_with_its_remedy_and_what_is_well_is_only_counted(
 }
 
 #[tokio::test]
-async fn nothing_in_danger_is_success() {
+async fn no_danger_exits_with_success() {
     let (_database, tool) = scene().await;
     let run = tool.run(["doctor"]).await;
     assert!(run.done().contains("checks: 0 failed"), "{run:?}");
 }
 
 #[tokio::test]
-async fn a_database_that_cannot_be_opened_is_refused_like_by_any_command() {
+async fn an_unreachable_database_is_an_error() {
     let run = Tool::on("postgres://nobody:secret@127.0.0.1:1/none").run(["doctor"]).await;
     assert!(run.refused().contains("cannot open PostgreSQL at 127.0.0.1:1"), "{run:?}");
     assert_eq!(Tool::bare().run(["doctor"]).await.code, 2);

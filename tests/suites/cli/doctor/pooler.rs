@@ -12,7 +12,7 @@ async fn assert_judged(version: &'static str, settings: &[&str], severity: &str,
 }
 
 #[tokio::test]
-async fn c19_a_pooler_of_transactions_is_noticed_by_where_statements_run() {
+async fn c19_transaction_pooling_is_detected() {
     for size in ["default_pool_size = 3", "default_pool_size = 1"] {
         assert_judged("1.24", &["pool_mode = transaction", size], "ok", "a pooler in transaction mode").await;
     }
@@ -26,7 +26,7 @@ async fn c19_a_pooler_of_transactions_is_noticed_by_where_statements_run() {
 }
 
 #[tokio::test]
-async fn c19_a_pooler_that_does_not_follow_prepared_statements_is_a_danger() {
+async fn c19_a_pooler_without_prepared_statements_is_a_danger() {
     let settings = ["pool_mode = transaction", "default_pool_size = 3"];
     assert_judged("1.18", &settings, "danger", "without support for prepared statements").await;
     let off = ["pool_mode = transaction", "default_pool_size = 3", "max_prepared_statements = 0"];
@@ -34,7 +34,7 @@ async fn c19_a_pooler_that_does_not_follow_prepared_statements_is_a_danger() {
 }
 
 #[tokio::test]
-async fn c19_a_pooler_of_single_statements_is_a_danger() {
+async fn c19_statement_pooling_is_a_danger() {
     assert_judged("1.24", &["pool_mode = statement", "default_pool_size = 3"], "danger", "in statement mode")
         .await;
 }

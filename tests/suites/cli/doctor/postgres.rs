@@ -19,7 +19,7 @@ async fn alter(connection: &mut PgConnection, statement: String) {
 }
 
 #[tokio::test]
-async fn settings_of_a_database_are_found_with_the_statement_that_undoes_each() {
+async fn database_settings_are_reported_with_their_fixes() {
     let (database, tool) = scene().await;
     let mut connection = database.connect_directly().await;
     let name: String = sqlx::query("SELECT current_database()::text")
@@ -48,7 +48,7 @@ async fn settings_of_a_database_are_found_with_the_statement_that_undoes_each() 
 }
 
 #[tokio::test]
-async fn a_setting_of_the_role_is_undone_at_the_role() {
+async fn the_fix_for_a_role_setting_alters_the_role() {
     let (database, _) = scene().await;
     let role = Role::create(&database).await;
     role.grant().await;
@@ -62,7 +62,7 @@ async fn a_setting_of_the_role_is_undone_at_the_role() {
 }
 
 #[tokio::test]
-async fn missing_tables_are_a_danger_until_they_are_made() {
+async fn missing_tables_are_a_danger_until_migrated() {
     let database = TestDatabase::new().await;
     let tool = Tool::on(&database.url());
     Findings::of(&tool, []).await.assert("schema", "danger", &["no inbox tables", "handstamp migrate"]);
@@ -73,7 +73,7 @@ async fn missing_tables_are_a_danger_until_they_are_made() {
 }
 
 #[tokio::test]
-async fn a_right_that_is_missing_is_named_with_its_grant() {
+async fn a_missing_privilege_is_reported_with_its_grant() {
     let (database, _) = scene().await;
     let role = Role::create(&database).await;
     let findings = Findings::of(&role.tool(), []).await;
@@ -98,13 +98,13 @@ async fn a_right_that_is_missing_is_named_with_its_grant() {
 }
 
 #[tokio::test]
-async fn a_superuser_is_warned_of() {
+async fn a_superuser_is_a_warning() {
     let (_database, tool) = scene().await;
     Findings::of(&tool, []).await.assert("superuser", "warning", &["migrate --print --role"]);
 }
 
 #[tokio::test]
-async fn policies_count_for_those_whom_they_hide_rows_from() {
+async fn policies_are_reported_only_for_affected_roles() {
     let (database, tool) = scene().await;
     let role = Role::create(&database).await;
     role.grant().await;
@@ -117,7 +117,7 @@ async fn policies_count_for_those_whom_they_hide_rows_from() {
 }
 
 #[tokio::test]
-async fn tables_that_a_crash_empties_or_that_nobody_vacuums_are_found() {
+async fn unlogged_and_unvacuumed_tables_are_reported() {
     let (database, tool) = scene().await;
     execute(database.pool(), "ALTER TABLE handstamp.inbox SET UNLOGGED").await;
     execute(database.pool(), "ALTER TABLE handstamp.progress SET (autovacuum_enabled = off)").await;
@@ -127,7 +127,7 @@ async fn tables_that_a_crash_empties_or_that_nobody_vacuums_are_found() {
 }
 
 #[tokio::test]
-async fn a_limit_of_connections_that_leaves_too_few_is_found() {
+async fn a_low_connection_limit_is_reported() {
     let (database, _) = scene().await;
     let role = Role::create(&database).await;
     role.grant().await;
@@ -156,7 +156,7 @@ async fn another_encoding_is_a_danger() {
 
 /// A server that is not shared may be spoiled.
 #[tokio::test]
-async fn a_server_that_loses_what_it_acknowledged_is_a_danger() {
+async fn a_server_without_durability_is_a_danger() {
     let flags = "-c fsync=off -c full_page_writes=off -c autovacuum=off -c zero_damaged_pages=on";
     let server = PrivatePostgres::with_flags(flags).await;
     let tool = Tool::on(server.url());

@@ -16,7 +16,7 @@ fn on(folder: &TempDir, more: &str) -> Tool {
 }
 
 #[tokio::test]
-async fn a_file_that_was_migrated_is_sound() {
+async fn a_migrated_file_is_healthy() {
     let (_folder, tool) = scene().await;
     let findings = Findings::of(&tool, []).await;
     for check in ["schema", "read_only", "journal_mode", "synchronous"] {
@@ -25,14 +25,14 @@ async fn a_file_that_was_migrated_is_sound() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_only_read_is_a_danger() {
+async fn a_read_only_file_is_a_danger() {
     let (folder, _) = scene().await;
     let findings = Findings::of(&on(&folder, "?mode=ro"), []).await;
     findings.assert("read_only", "danger", &["cannot apply messages"]);
 }
 
 #[tokio::test]
-async fn another_journal_is_warned_of() {
+async fn another_journal_mode_is_a_warning() {
     let (folder, tool) = scene().await;
     let url = format!("sqlite:{}", folder.path().join("inbox.db").display());
     let mut connection = <sqlx::SqliteConnection as sqlx::Connection>::connect(&url).await.expect("it opens");

@@ -49,7 +49,7 @@ async fn a_redelivered_batch_is_skipped() {
 }
 
 #[tokio::test]
-async fn only_what_is_new_in_a_batch_is_applied() {
+async fn only_new_messages_of_a_batch_are_applied() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &obeys()).await;
     assigned.run(&obeys(), &message_at("b", 0)).await.unwrap();
@@ -60,7 +60,7 @@ async fn only_what_is_new_in_a_batch_is_applied() {
 }
 
 #[tokio::test]
-async fn of_one_event_twice_in_a_batch_the_first_is_applied() {
+async fn the_first_in_batch_duplicate_is_applied() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &obeys()).await;
     let done = assigned.run_batch(&obeys(), events(["a", "b", "a"]), 3).await.unwrap();
@@ -69,7 +69,7 @@ async fn of_one_event_twice_in_a_batch_the_first_is_applied() {
 }
 
 #[tokio::test]
-async fn if_one_fails_nothing_of_the_batch_is_kept_and_it_is_named() {
+async fn a_failure_rolls_back_the_batch_and_names_the_message() {
     for (event, kind) in [("fail-1", FailureKind::Handler), ("reject-1", FailureKind::Rejected)] {
         let database = new_database().await;
         let assigned = Assigned::new(&database.pool, &obeys()).await;
@@ -83,7 +83,7 @@ async fn if_one_fails_nothing_of_the_batch_is_kept_and_it_is_named() {
 }
 
 #[tokio::test]
-async fn an_unreadable_message_is_parked_beside_the_others_without_its_key() {
+async fn an_unreadable_message_is_parked_without_claiming_its_key() {
     let database = new_database().await;
     let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
@@ -100,7 +100,7 @@ async fn an_unreadable_message_is_parked_beside_the_others_without_its_key() {
 }
 
 #[tokio::test]
-async fn an_unreadable_message_leaves_its_key_to_a_good_one_behind_it() {
+async fn an_unreadable_message_leaves_its_key_to_a_later_one() {
     let database = new_database().await;
     let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
@@ -128,7 +128,7 @@ async fn tombstones_in_a_batch_are_skipped_or_parked() {
 }
 
 #[tokio::test]
-async fn what_was_parked_before_is_not_applied_in_a_batch() {
+async fn a_batch_skips_parked_messages() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &obeys()).await;
     let (reason, error, attempts) = (Reason::Failed, "no".to_owned(), 3);
@@ -140,7 +140,7 @@ async fn what_was_parked_before_is_not_applied_in_a_batch() {
 }
 
 #[tokio::test]
-async fn late_duplicates_in_a_batch_are_skipped_and_not_remembered() {
+async fn late_duplicates_in_a_batch_are_skipped_and_not_stored() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &obeys()).await;
     assigned.run_batch(&obeys(), events(["a", "b"]), 2).await.unwrap();
@@ -152,7 +152,7 @@ async fn late_duplicates_in_a_batch_are_skipped_and_not_remembered() {
 }
 
 #[tokio::test]
-async fn every_message_of_a_batch_whose_handler_committed_is_listed() {
+async fn a_commit_in_the_handler_parks_the_whole_batch() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &obeys()).await;
     let failed = assigned.run_batch(&obeys(), events(["a", "commit-1", "b"]), 3).await;
@@ -184,7 +184,7 @@ async fn a_handler_sees_the_key_of_its_own_message() {
 }
 
 #[tokio::test]
-async fn a_batch_after_the_database_went_back_keeps_nothing() {
+async fn a_batch_rolls_back_after_lost_commits() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &obeys()).await;
     let assigned = Assigned { acknowledged: 5, ..assigned };
@@ -194,7 +194,7 @@ async fn a_batch_after_the_database_went_back_keeps_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn batches_that_race_for_the_same_events_wait_for_each_other_and_apply_each_once() {
+async fn racing_batches_apply_each_event_once() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &obeys()).await;
     for round in 0..10 {

@@ -36,7 +36,7 @@ fn only(id: i64) -> Selection {
 }
 
 #[tokio::test]
-async fn what_follows_a_parked_message_of_its_kafka_key_is_parked_behind_it_and_other_keys_go_on() {
+async fn a_parked_message_blocks_only_its_kafka_key() {
     let database = new_database().await;
     let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
@@ -60,7 +60,7 @@ async fn what_follows_a_parked_message_of_its_kafka_key_is_parked_behind_it_and_
 
 /// One message of a key with much traffic would stop the worker, and all other keys with it.
 #[tokio::test]
-async fn what_waits_behind_a_letter_tells_nothing_against_the_handler() {
+async fn blocked_messages_do_not_count_as_handler_failures() {
     let database = new_database().await;
     let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
@@ -70,7 +70,7 @@ async fn what_waits_behind_a_letter_tells_nothing_against_the_handler() {
 }
 
 #[tokio::test]
-async fn in_one_batch_what_follows_an_unreadable_message_waits_behind_it() {
+async fn an_unreadable_message_blocks_its_key_within_a_batch() {
     let database = new_database().await;
     execute(&database, "INSERT INTO effect (event) VALUES ('account')").await;
     let by_key = Consumer::of::<ByKey>(&());
@@ -83,7 +83,7 @@ async fn in_one_batch_what_follows_an_unreadable_message_waits_behind_it() {
 }
 
 #[tokio::test]
-async fn an_order_goes_on_when_the_last_of_its_letters_is_closed() {
+async fn a_key_resumes_when_its_last_dead_letter_closes() {
     let database = new_database().await;
     let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
@@ -106,7 +106,7 @@ async fn an_order_goes_on_when_the_last_of_its_letters_is_closed() {
 
 /// Its handler ended its transaction first, and the worker stopped; after the next deploy it fails as others do.
 #[tokio::test]
-async fn what_follows_a_message_that_was_listed_before_it_failed_waits_for_it() {
+async fn an_in_doubt_message_blocks_its_key() {
     let database = new_database().await;
     let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
@@ -125,7 +125,7 @@ async fn what_follows_a_message_that_was_listed_before_it_failed_waits_for_it() 
 }
 
 #[tokio::test]
-async fn a_consumer_that_blocks_parks_nothing_and_moves_past_nothing() {
+async fn on_failure_block_neither_parks_nor_advances() {
     let database = new_database().await;
     let blocks = Consumer::of::<Blocks>(&());
     let assigned = Assigned::new(&database.pool, &blocks).await;

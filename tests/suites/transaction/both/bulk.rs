@@ -19,7 +19,7 @@ fn events<const N: usize>(events: [&str; N]) -> impl Iterator<Item = Message> {
 }
 
 #[tokio::test]
-async fn it_is_called_once_with_all_of_them_in_order() {
+async fn the_handler_gets_the_batch_in_order() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &takes_many()).await;
     let done = assigned.run_batch(&takes_many(), events(["c", "a", "b"]), 3).await.unwrap();
@@ -30,7 +30,7 @@ async fn it_is_called_once_with_all_of_them_in_order() {
 }
 
 #[tokio::test]
-async fn it_is_given_each_event_once_and_none_that_was_applied() {
+async fn the_handler_gets_only_new_events() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &takes_many()).await;
     assigned.run(&takes_many(), &message_at("b", 0)).await.unwrap();
@@ -41,7 +41,7 @@ async fn it_is_given_each_event_once_and_none_that_was_applied() {
 }
 
 #[tokio::test]
-async fn it_is_not_called_for_duplicates_alone() {
+async fn the_handler_is_not_called_for_duplicates() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &takes_many()).await;
     assigned.run_batch(&takes_many(), events(["a", "b"]), 2).await.unwrap();
@@ -50,7 +50,7 @@ async fn it_is_not_called_for_duplicates_alone() {
 }
 
 #[tokio::test]
-async fn if_it_fails_nothing_is_kept() {
+async fn a_failure_rolls_back_the_batch() {
     for (event, kind) in [("fail-1", FailureKind::Handler), ("reject-1", FailureKind::Rejected)] {
         let database = new_database().await;
         let assigned = Assigned::new(&database.pool, &takes_many()).await;
@@ -63,7 +63,7 @@ async fn if_it_fails_nothing_is_kept() {
 }
 
 #[tokio::test]
-async fn a_message_that_it_rejects_alone_is_parked() {
+async fn a_single_rejected_message_is_parked() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &takes_many()).await;
     assert_eq!(assigned.run_batch(&takes_many(), events(["reject-1"]), 1).await.unwrap(), [Parked]);
@@ -73,7 +73,7 @@ async fn a_message_that_it_rejects_alone_is_parked() {
 }
 
 #[tokio::test]
-async fn it_is_given_what_can_be_read_and_the_rest_is_parked() {
+async fn unreadable_messages_are_parked_and_the_rest_are_handled() {
     let database = new_database().await;
     let decodes = Consumer::of::<DecodesMany>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
@@ -86,7 +86,7 @@ async fn it_is_given_what_can_be_read_and_the_rest_is_parked() {
 }
 
 #[tokio::test]
-async fn a_message_by_itself_is_one_of_one() {
+async fn a_single_message_is_a_batch_of_one() {
     let database = new_database().await;
     let pool = &database.pool;
     assert_eq!(handstamp::apply::<TakesMany>(pool, &crate::messages::message("a")).await.unwrap(), Applied);
@@ -95,7 +95,7 @@ async fn a_message_by_itself_is_one_of_one() {
 }
 
 #[tokio::test]
-async fn every_message_is_listed_if_it_ends_the_transaction() {
+async fn ending_the_transaction_parks_the_whole_batch() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &takes_many()).await;
     let failed = assigned.run_batch(&takes_many(), events(["a", "commit-1", "b"]), 3).await;

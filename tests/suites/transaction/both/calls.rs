@@ -36,7 +36,7 @@ async fn made(database: &Database<Store>) -> Lease {
 }
 
 #[tokio::test]
-async fn c29_a_lease_is_held_by_one_and_its_end_says_what_is_known() {
+async fn c29_a_lease_is_exclusive_and_records_the_call_outcome() {
     let database = new_database().await;
     Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await;
     let first = made(&database).await;

@@ -20,7 +20,7 @@ fn event_at(event: &str, payload: &str, offset: i64) -> Message {
 }
 
 #[tokio::test]
-async fn a_known_key_with_another_payload_is_parked_byte_for_byte_and_applied_once() {
+async fn a_collision_is_parked_verbatim() {
     let database = new_database().await;
     let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
@@ -41,7 +41,7 @@ async fn a_known_key_with_another_payload_is_parked_byte_for_byte_and_applied_on
 }
 
 #[tokio::test]
-async fn a_known_key_with_the_same_payload_is_a_duplicate_from_anywhere() {
+async fn an_equal_payload_is_a_duplicate_from_any_source() {
     let database = new_database().await;
     assert_eq!(apply::<Obeys>(&database.pool, &event("a", "5")).await.unwrap(), Applied);
     assert_eq!(apply::<Obeys>(&database.pool, &event("a", "5")).await.unwrap(), Duplicate);
@@ -49,7 +49,7 @@ async fn a_known_key_with_the_same_payload_is_a_duplicate_from_anywhere() {
 }
 
 #[tokio::test]
-async fn no_payload_is_another_than_an_empty_one() {
+async fn a_null_payload_differs_from_an_empty_one() {
     let database = new_database().await;
     let tombstone = Message::builder().header("event_id", "a").build();
     assert_eq!(apply::<Obeys>(&database.pool, &tombstone).await.unwrap(), Applied);
@@ -58,7 +58,7 @@ async fn no_payload_is_another_than_an_empty_one() {
 }
 
 #[tokio::test]
-async fn of_two_payloads_in_one_batch_the_first_is_applied_and_remembered() {
+async fn the_first_of_two_payloads_in_a_batch_wins() {
     let database = new_database().await;
     let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
@@ -73,7 +73,7 @@ async fn of_two_payloads_in_one_batch_the_first_is_applied_and_remembered() {
 }
 
 #[tokio::test]
-async fn the_payload_of_a_new_message_among_redelivered_ones_is_remembered() {
+async fn a_new_message_among_duplicates_stores_its_fingerprint() {
     let database = new_database().await;
     let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
@@ -85,7 +85,7 @@ async fn the_payload_of_a_new_message_among_redelivered_ones_is_remembered() {
 }
 
 #[tokio::test]
-async fn an_unreadable_payload_is_not_remembered_for_the_good_one_behind_it() {
+async fn an_unreadable_payload_stores_no_fingerprint() {
     let database = new_database().await;
     let decodes = Consumer::of::<Decodes>(&());
     let assigned = Assigned::new(&database.pool, &decodes).await;
@@ -97,7 +97,7 @@ async fn an_unreadable_payload_is_not_remembered_for_the_good_one_behind_it() {
 }
 
 #[tokio::test]
-async fn a_handler_of_many_messages_is_not_given_collisions() {
+async fn a_batch_handler_gets_no_collisions() {
     let database = new_database().await;
     let many = Consumer::of::<TakesMany>(&());
     let assigned = Assigned::new(&database.pool, &many).await;
@@ -107,7 +107,7 @@ async fn a_handler_of_many_messages_is_not_given_collisions() {
 }
 
 #[tokio::test]
-async fn collisions_are_skipped_or_not_looked_for_where_the_handler_says_so() {
+async fn on_collision_can_skip_or_disable_the_check() {
     let database = new_database().await;
     for (payload, skips, ignores) in [("5", Applied, Applied), ("6", Collision, Duplicate)] {
         let message = event("a", payload);
@@ -120,7 +120,7 @@ async fn collisions_are_skipped_or_not_looked_for_where_the_handler_says_so() {
 }
 
 #[tokio::test]
-async fn keys_that_were_remembered_without_their_payload_are_duplicates() {
+async fn keys_without_a_fingerprint_are_duplicates() {
     let database = new_database().await;
     apply::<Obeys>(&database.pool, &event("a", "5")).await.unwrap();
     execute(&database, "UPDATE {inbox} SET fingerprint = NULL").await;
@@ -128,7 +128,7 @@ async fn keys_that_were_remembered_without_their_payload_are_duplicates() {
 }
 
 #[tokio::test]
-async fn what_was_given_up_takes_no_part_in_collisions() {
+async fn parked_messages_cause_no_collisions() {
     let database = new_database().await;
     let obeys = Consumer::of::<Obeys>(&());
     let assigned = Assigned::new(&database.pool, &obeys).await;
@@ -138,7 +138,7 @@ async fn what_was_given_up_takes_no_part_in_collisions() {
 }
 
 #[tokio::test]
-async fn what_is_not_for_the_handler_leaves_nothing_behind() {
+async fn a_filtered_message_writes_nothing() {
     let database = new_database().await;
     let deposits = Consumer::of::<ForDeposits>(&());
     let assigned = Assigned::new(&database.pool, &deposits).await;
@@ -158,7 +158,7 @@ async fn what_is_not_for_the_handler_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn what_may_be_for_the_handler_or_not_is_parked() {
+async fn an_undecidable_filter_parks_the_message() {
     let database = new_database().await;
     let twice = Message::builder().header("type", "deposit").header("type", "refund").header("event_id", "a");
     assert_eq!(apply::<ForDeposits>(&database.pool, &twice.build()).await.unwrap(), Parked);
@@ -168,7 +168,7 @@ async fn what_may_be_for_the_handler_or_not_is_parked() {
 }
 
 #[tokio::test]
-async fn a_tombstone_of_another_type_is_filtered_and_not_called_a_tombstone() {
+async fn the_filter_runs_before_the_tombstone_check() {
     let database = new_database().await;
     let tombstone = |kind: &str| Message::builder().header("type", kind).header("event_id", "a").build();
     assert_eq!(apply::<ForDeposits>(&database.pool, &tombstone("refund")).await.unwrap(), Filtered);

@@ -68,7 +68,7 @@ async fn a_panic_is_a_failure_of_the_handler() {
 }
 
 #[tokio::test]
-async fn a_handler_out_of_time_is_rolled_back_and_the_pool_does_not_leak() {
+async fn a_timeout_rolls_back_and_leaks_no_connection() {
     let database = new_database().await;
     for _ in 0..=POOL {
         let failed = apply::<Dawdles>(&database.pool, &message("evt-1")).await;
@@ -78,7 +78,7 @@ async fn a_handler_out_of_time_is_rolled_back_and_the_pool_does_not_leak() {
 }
 
 #[tokio::test]
-async fn a_forgotten_nested_transaction_is_caught() {
+async fn a_leaked_nested_transaction_is_caught() {
     let database = new_database().await;
     for _ in 0..=POOL {
         let failed = apply::<ForgetsNested>(&database.pool, &message("evt-1")).await;
@@ -88,7 +88,7 @@ async fn a_forgotten_nested_transaction_is_caught() {
 }
 
 #[tokio::test]
-async fn a_dropped_nested_transaction_undoes_itself_alone() {
+async fn a_dropped_nested_transaction_undoes_only_itself() {
     let database = new_database().await;
     let applied = apply::<DropsNested>(&database.pool, &message("evt-1")).await;
     assert_eq!(applied.unwrap(), Disposition::Applied);
@@ -96,7 +96,7 @@ async fn a_dropped_nested_transaction_undoes_itself_alone() {
 }
 
 #[tokio::test]
-async fn a_constraint_that_fails_at_commit_is_the_handlers() {
+async fn a_deferred_constraint_violation_is_a_handler_failure() {
     let database = new_database().await;
     for _ in 0..=POOL {
         let failed = apply::<BreaksDeferred>(&database.pool, &message("evt-1")).await;
@@ -106,7 +106,7 @@ async fn a_constraint_that_fails_at_commit_is_the_handlers() {
 }
 
 #[tokio::test]
-async fn a_caller_that_goes_away_leaves_nothing_behind() {
+async fn a_dropped_future_rolls_back() {
     let database = new_database().await;
     let gate = Gate::new();
     for _ in 0..=POOL {
@@ -139,7 +139,7 @@ async fn cancelling_stops_the_handler_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_closed_pool_is_the_environment() {
+async fn a_closed_pool_is_an_environment_failure() {
     let database = new_database().await;
     database.pool.close().await;
     let failed = apply::<Credits>(&database.pool, &message("evt-1")).await;

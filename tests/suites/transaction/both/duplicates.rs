@@ -10,7 +10,7 @@ use crate::messages::{Assigned, message_at};
 const HOUR: Duration = Duration::from_hours(1);
 
 #[tokio::test]
-async fn a_duplicate_tells_why_it_came_and_how_long_ago_its_key_was_applied() {
+async fn a_duplicate_reports_its_cause_and_age() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
@@ -29,7 +29,7 @@ async fn a_duplicate_tells_why_it_came_and_how_long_ago_its_key_was_applied() {
 }
 
 #[tokio::test]
-async fn a_twin_in_the_same_transaction_was_published_again_and_has_no_age() {
+async fn an_in_batch_duplicate_is_a_resend_without_an_age() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;

@@ -47,7 +47,7 @@ async fn replay(database: &Database<Store>, consumer: &Consumer<Store>) -> Resul
 }
 
 #[tokio::test]
-async fn an_event_published_again_when_its_key_is_forgotten_is_parked_and_applied_if_somebody_says_so() {
+async fn a_late_event_is_parked_and_can_be_replayed() {
     let (parks, old) = (Consumer::of::<ParksLate>(&()), id(10));
     let (database, assigned) = forgotten(&parks, &[&old]).await;
     let new = id(0);
@@ -64,8 +64,7 @@ async fn an_event_published_again_when_its_key_is_forgotten_is_parked_and_applie
 }
 
 #[tokio::test]
-async fn events_whose_keys_are_remembered_are_duplicates_and_those_younger_than_what_is_forgotten_are_applied()
- {
+async fn retained_keys_deduplicate_and_recent_events_apply() {
     let parks = Consumer::of::<ParksLate>(&());
     let (database, assigned) = forgotten(&parks, &[&id(10)]).await;
     // Stored after what is forgotten, whenever it was published.
@@ -78,7 +77,7 @@ async fn events_whose_keys_are_remembered_are_duplicates_and_those_younger_than_
 }
 
 #[tokio::test]
-async fn while_nothing_is_forgotten_nothing_is_too_old() {
+async fn no_event_is_late_before_the_first_prune() {
     let (parks, old) = (Consumer::of::<ParksLate>(&()), id(1_000));
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &parks).await;
@@ -86,7 +85,7 @@ async fn while_nothing_is_forgotten_nothing_is_too_old() {
 }
 
 #[tokio::test]
-async fn who_skips_late_events_is_told_and_who_applies_them_applies_them() {
+async fn on_late_can_skip_or_apply() {
     let (skips, applies) = (Consumer::of::<SkipsLate>(&()), Consumer::of::<AppliesLate>(&()));
     let (one, other) = (id(10), id(11));
     let (database, assigned) = forgotten(&skips, &[&one, &other]).await;

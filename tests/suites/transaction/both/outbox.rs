@@ -22,7 +22,7 @@ async fn publishes(EventId(id): EventId, inbox: &mut Inbox<Store>) -> Result<(),
 }
 
 #[tokio::test]
-async fn what_is_published_commits_with_the_message_or_not_at_all() {
+async fn published_events_commit_with_the_message() {
     let database = new_database().await;
     assert!(apply::<publishes>(&database.pool, &message("fails")).await.is_err());
     assert_eq!(depth(&database.pool).await.unwrap(), Depth::default());
@@ -34,7 +34,7 @@ async fn what_is_published_commits_with_the_message_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn what_no_consumer_could_use_is_refused_where_it_is_published() {
+async fn an_invalid_event_is_refused_when_published() {
     let database = new_database().await;
     let empty = Message::builder().header("event_id", "empty").payload("{}").build();
     let error = apply::<publishes>(&database.pool, &empty).await.unwrap_err().to_string();

@@ -20,7 +20,7 @@ fn at(builder: MessageBuilder, offset: i64) -> Message {
 }
 
 #[tokio::test]
-async fn a_message_without_a_key_is_parked_byte_for_byte_and_the_partition_goes_on() {
+async fn a_message_without_a_key_is_parked_verbatim() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
@@ -55,7 +55,7 @@ async fn an_undecodable_message_is_parked_without_a_key_in_the_inbox() {
 }
 
 #[tokio::test]
-async fn a_rejected_message_is_parked_at_once_with_a_text_that_can_be_stored() {
+async fn a_rejected_message_is_parked_with_a_storable_error() {
     let database = new_database().await;
     let rejects = Consumer::of::<Rejects>(&());
     let assigned = Assigned::new(&database.pool, &rejects).await;
@@ -84,7 +84,7 @@ async fn a_message_that_kept_failing_is_parked_with_its_attempts() {
 }
 
 #[tokio::test]
-async fn a_redelivered_parked_message_adds_no_second_letter() {
+async fn a_redelivery_adds_no_second_dead_letter() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
@@ -95,7 +95,7 @@ async fn a_redelivered_parked_message_adds_no_second_letter() {
 }
 
 #[tokio::test]
-async fn parking_by_hand_is_told_apart_by_payload() {
+async fn direct_parking_distinguishes_payloads() {
     let database = new_database().await;
     for payload in ["5", "5", "6"] {
         let keyless = Message::builder().payload(payload).build();
@@ -116,7 +116,7 @@ async fn c12_a_tombstone_is_skipped_unless_the_handler_takes_it() {
 }
 
 #[tokio::test]
-async fn c12_a_tombstone_is_parked_where_the_handler_says_so() {
+async fn c12_on_tombstone_park_parks_a_tombstone() {
     let database = new_database().await;
     let parks = Consumer::of::<ParksTombstones>(&());
     let assigned = Assigned::new(&database.pool, &parks).await;
@@ -138,38 +138,38 @@ async fn ends_its_transaction(handler: &Consumer<Store>) -> (Database<Store>, As
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_by_itself_is_caught_and_its_message_listed() {
+async fn a_commit_in_the_handler_is_caught_and_parked() {
     let (database, assigned) = ends_its_transaction(&Consumer::of::<Commits>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
     drop(assigned);
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_and_then_fails_is_caught_as_well() {
+async fn a_commit_before_a_failure_is_caught() {
     let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndFails>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_and_then_takes_too_long_is_caught_as_well() {
+async fn a_commit_before_a_timeout_is_caught() {
     let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndDawdles>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_and_begins_and_then_meets_an_error_is_caught_as_well() {
+async fn a_commit_and_begin_before_an_error_is_caught() {
     let (database, _) = ends_its_transaction(&Consumer::of::<CommitsBeginsAndErrs>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_and_then_loses_another_connection_is_caught_as_well() {
+async fn a_commit_before_another_connection_fails_is_caught() {
     let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndLosesAnother>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_and_is_then_called_off_is_caught_as_well() {
+async fn a_commit_before_cancellation_is_caught() {
     let database = new_database().await;
     let gate = Gate::new();
     let handler = Consumer::of::<CommitsAndWaits>(&gate);
@@ -187,13 +187,13 @@ async fn a_handler_that_commits_and_is_then_called_off_is_caught_as_well() {
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_and_begins_again_is_caught_and_its_message_listed() {
+async fn a_commit_and_begin_is_caught_and_parked() {
     let (database, _) = ends_its_transaction(&Consumer::of::<CommitsAndBegins>(&())).await;
     assert_eq!(effects(&database).await, ["evt-1"]);
 }
 
 #[tokio::test]
-async fn a_handler_that_rolls_back_by_itself_is_caught_and_nothing_is_lost() {
+async fn a_rollback_in_the_handler_is_caught_and_loses_nothing() {
     let (database, assigned) = ends_its_transaction(&Consumer::of::<RollsBack>(&())).await;
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
     let again = assigned.run(&Consumer::of::<RollsBack>(&()), &message_at("evt-1", 0)).await;
@@ -202,7 +202,7 @@ async fn a_handler_that_rolls_back_by_itself_is_caught_and_nothing_is_lost() {
 }
 
 #[tokio::test]
-async fn letters_are_relayed_once() {
+async fn dead_letters_are_copied_once() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
@@ -218,7 +218,7 @@ async fn letters_are_relayed_once() {
 }
 
 #[tokio::test]
-async fn a_letter_is_shown_by_its_number() {
+async fn a_dead_letter_is_found_by_id() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &Message::builder().payload("5").build()).await.unwrap();
     let listed = letters(&database).await.remove(0);
@@ -230,7 +230,7 @@ async fn a_letter_is_shown_by_its_number() {
 }
 
 #[tokio::test]
-async fn letters_are_listed_by_consumer() {
+async fn dead_letters_are_listed_by_consumer() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &Message::builder().payload("5").build()).await.unwrap();
     let of = async |name| dead_letters::list(&database.pool, Some(name), false, 10).await.unwrap().len();

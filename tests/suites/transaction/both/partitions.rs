@@ -96,7 +96,7 @@ async fn a_redelivery_in_one_partition_says_nothing_about_another() {
 }
 
 #[tokio::test]
-async fn nothing_commits_if_any_row_went_back_or_was_replaced() {
+async fn nothing_commits_if_any_progress_row_is_stale() {
     let topic = Topic::new().await;
     let restored = Tracking { acknowledged: 7, ..topic.tracking(1, 8) };
     let mut replaced = topic.tracking(1, 8);

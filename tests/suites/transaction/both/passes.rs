@@ -85,7 +85,7 @@ async fn advance(assigned: &Assigned<Store>, next: i64) {
 }
 
 #[tokio::test]
-async fn a_pass_forgets_what_is_older_than_the_recorded_window_and_is_due_again_in_an_hour() {
+async fn a_pass_prunes_expired_keys_and_is_due_in_an_hour() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     let (old, young) = (days_ago(&database, 8).await, days_ago(&database, 6).await);
@@ -101,7 +101,7 @@ async fn a_pass_forgets_what_is_older_than_the_recorded_window_and_is_due_again_
 }
 
 #[tokio::test]
-async fn what_was_really_forgotten_is_recorded_with_each_batch_and_never_lowered() {
+async fn each_batch_records_a_monotonic_cutoff() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     assert_eq!(pass(&database, id).await.forgotten_before, None, "there was nothing to forget");
@@ -120,7 +120,7 @@ async fn what_was_really_forgotten_is_recorded_with_each_batch_and_never_lowered
 }
 
 #[tokio::test]
-async fn only_one_sweeps_at_a_time_and_who_falls_silent_is_replaced() {
+async fn the_sweep_lease_is_exclusive_and_expires() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     remember(&database, id, 10, days_ago(&database, 8).await).await;
@@ -135,7 +135,7 @@ async fn only_one_sweeps_at_a_time_and_who_falls_silent_is_replaced() {
 }
 
 #[tokio::test]
-async fn each_batch_prolongs_the_turn() {
+async fn each_batch_renews_the_lease() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     remember(&database, id, 10, days_ago(&database, 8).await).await;
@@ -146,7 +146,7 @@ async fn each_batch_prolongs_the_turn() {
 }
 
 #[tokio::test]
-async fn a_turn_that_is_given_up_is_free_at_once() {
+async fn a_released_lease_is_free_at_once() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     begin(&database, id, "first").await;
@@ -161,7 +161,7 @@ async fn a_turn_that_is_given_up_is_free_at_once() {
 }
 
 #[tokio::test]
-async fn nothing_is_forgotten_before_every_partition_was_read_to_its_end_once() {
+async fn nothing_is_pruned_until_every_partition_catches_up() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
     remember(&database, assigned.id, 10, days_ago(&database, 100).await).await;
@@ -177,7 +177,7 @@ async fn nothing_is_forgotten_before_every_partition_was_read_to_its_end_once() 
 
 /// The partition falls behind: whatever the clock says, keys of the window before that stay.
 #[tokio::test]
-async fn a_partition_that_falls_behind_keeps_the_keys_of_a_whole_window_before() {
+async fn a_lagging_partition_delays_the_cutoff() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 0).await;
@@ -191,7 +191,7 @@ async fn a_partition_that_falls_behind_keeps_the_keys_of_a_whole_window_before()
 }
 
 #[tokio::test]
-async fn a_mark_that_was_not_reached_is_not_replaced_by_a_later_one() {
+async fn an_unreached_mark_is_not_replaced() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 5).await;
@@ -211,7 +211,7 @@ async fn a_mark_that_was_not_reached_is_not_replaced_by_a_later_one() {
 }
 
 #[tokio::test]
-async fn a_topic_made_anew_has_to_be_read_to_its_end_again() {
+async fn a_recreated_topic_must_catch_up_again() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 0).await;
@@ -226,7 +226,7 @@ async fn a_topic_made_anew_has_to_be_read_to_its_end_again() {
 }
 
 #[tokio::test]
-async fn a_partition_that_is_behind_for_longer_than_the_window_is_named() {
+async fn a_partition_lagging_beyond_the_window_is_named() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 5).await;
@@ -238,7 +238,7 @@ async fn a_partition_that_is_behind_for_longer_than_the_window_is_named() {
 }
 
 #[tokio::test]
-async fn keys_that_somebody_else_deleted_are_missed_and_expired_ones_are_not() {
+async fn external_deletion_of_unexpired_keys_is_detected() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     let (old, young) = (days_ago(&database, 8).await, days_ago(&database, 6).await);
@@ -252,7 +252,7 @@ async fn keys_that_somebody_else_deleted_are_missed_and_expired_ones_are_not() {
 }
 
 #[tokio::test]
-async fn without_a_window_nothing_is_swept_any_more_and_what_was_forgotten_stays_known() {
+async fn removing_the_window_stops_sweeps_and_keeps_the_cutoff() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     remember(&database, id, 2, days_ago(&database, 8).await).await;
@@ -277,7 +277,7 @@ async fn expired_keys_are_counted_without_deleting_any() {
 }
 
 #[tokio::test]
-async fn a_partition_that_is_to_be_read_and_has_no_progress_yet_lets_nothing_be_forgotten() {
+async fn a_partition_without_progress_prevents_pruning() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 0).await;

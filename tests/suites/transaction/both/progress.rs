@@ -44,7 +44,7 @@ async fn duplicates_move_progress_as_well() {
 }
 
 #[tokio::test]
-async fn a_row_remembers_starts_that_got_no_further_until_it_is_reset() {
+async fn restarts_without_progress_are_counted_until_reset() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     let crashed = Some(Crashed { offset: Offset(9), times: 2 });
@@ -72,7 +72,7 @@ async fn progress_is_never_lowered() {
 
 /// If retained, it would count as applied once the row is reset to a recreated topic.
 #[tokio::test]
-async fn a_late_duplicate_is_skipped_and_not_remembered_again() {
+async fn a_late_duplicate_is_skipped_and_not_stored() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     assigned.run(&credits(), &message_at("evt-1", 0)).await.unwrap();
@@ -83,7 +83,7 @@ async fn a_late_duplicate_is_skipped_and_not_remembered_again() {
 }
 
 #[tokio::test]
-async fn what_was_passed_stays_passed_after_a_reset() {
+async fn processed_offsets_survive_a_reset() {
     let database = new_database().await;
     let mut assigned = Assigned::new(&database.pool, &credits()).await;
     assigned.run(&credits(), &message_at("evt-1", 0)).await.unwrap();
@@ -95,7 +95,7 @@ async fn what_was_passed_stays_passed_after_a_reset() {
 }
 
 #[tokio::test]
-async fn what_a_reset_skipped_is_new_after_the_next_and_nothing_else_is() {
+async fn only_skipped_offsets_are_new_after_a_rewind() {
     let database = new_database().await;
     let mut assigned = Assigned::new(&database.pool, &credits()).await;
     let event = |offset: i64| message_at(&format!("evt-{offset}"), offset);
@@ -118,7 +118,7 @@ async fn what_a_reset_skipped_is_new_after_the_next_and_nothing_else_is() {
 }
 
 #[tokio::test]
-async fn a_database_that_went_back_in_time_is_noticed_and_nothing_is_written() {
+async fn lost_commits_are_detected_and_nothing_is_written() {
     let database = new_database().await;
     let mut assigned = Assigned::new(&database.pool, &credits()).await;
     assigned.run(&credits(), &message_at("evt-1", 4)).await.unwrap();
@@ -130,7 +130,7 @@ async fn a_database_that_went_back_in_time_is_noticed_and_nothing_is_written() {
 }
 
 #[tokio::test]
-async fn what_began_before_a_reset_writes_nothing() {
+async fn a_job_from_before_a_reset_writes_nothing() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     progress::reset(&database.pool, "Credits", &assigned.partition, 0).await.unwrap();
@@ -139,7 +139,7 @@ async fn what_began_before_a_reset_writes_nothing() {
 }
 
 #[tokio::test]
-async fn c15_the_progress_of_another_topic_of_the_name_is_not_written() {
+async fn c15_progress_of_a_recreated_topic_is_not_written() {
     let database = new_database().await;
     let mut assigned = Assigned::new(&database.pool, &credits()).await;
     let recreated = TrackedPartition { topic_id: Uuid::from_u128(2), ..(*assigned.partition).clone() };
@@ -149,7 +149,7 @@ async fn c15_the_progress_of_another_topic_of_the_name_is_not_written() {
 }
 
 #[tokio::test]
-async fn a_row_that_is_there_is_not_made_again() {
+async fn existing_progress_is_not_recreated() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     assigned.run(&credits(), &message_at("evt-1", 6)).await.unwrap();
@@ -158,7 +158,7 @@ async fn a_row_that_is_there_is_not_made_again() {
 }
 
 #[tokio::test]
-async fn a_reset_raises_the_incarnation_and_keeps_what_was_passed() {
+async fn a_reset_raises_the_incarnation_and_keeps_processed_offsets() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     assigned.run(&credits(), &message_at("evt-1", 6)).await.unwrap();
@@ -169,7 +169,7 @@ async fn a_reset_raises_the_incarnation_and_keeps_what_was_passed() {
 
 /// A broker that lost the end of its log gives the offsets of what it lost to other records.
 #[tokio::test]
-async fn a_letter_of_a_record_that_the_log_has_lost_makes_way_for_the_next_one_there() {
+async fn a_truncated_records_dead_letter_frees_its_offset() {
     let database = new_database().await;
     let credits = credits();
     let keyless = |payload: &str, offset| {
@@ -189,7 +189,7 @@ async fn a_letter_of_a_record_that_the_log_has_lost_makes_way_for_the_next_one_t
 }
 
 #[tokio::test]
-async fn c15_a_reset_to_another_topic_forgets_what_was_passed() {
+async fn c15_a_reset_to_another_topic_clears_processed_offsets() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     assigned.run(&credits(), &message_at("evt-1", 6)).await.unwrap();
@@ -249,7 +249,7 @@ async fn a_message_applied_by_another_member_is_not_parked() {
 }
 
 #[tokio::test]
-async fn a_consumer_that_the_database_does_not_know_is_not_run() {
+async fn an_unregistered_consumer_is_not_run() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     execute(&database, "UPDATE {consumers} SET key_definition = 'another'").await;

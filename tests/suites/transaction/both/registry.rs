@@ -24,7 +24,7 @@ async fn consumers_are_numbered_from_one_without_gaps() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn racing_registrations_get_numbers_of_their_own() {
+async fn racing_registrations_get_distinct_ids() {
     let database = new_database().await;
     let racers = (0..16).map(|racer| {
         let pool = database.pool.clone();
@@ -42,7 +42,7 @@ async fn racing_registrations_get_numbers_of_their_own() {
 }
 
 #[tokio::test]
-async fn a_deploy_updates_what_is_remembered() {
+async fn a_deploy_updates_the_registration() {
     let database = new_database().await;
     consumers::register(&database.pool, &CREDITS).await.unwrap();
     let deploy =
@@ -84,7 +84,7 @@ async fn c23_another_owner_is_refused_until_the_name_is_released() {
 }
 
 #[tokio::test]
-async fn a_name_is_not_given_twice() {
+async fn consumer_names_are_unique() {
     let database = new_database().await;
     consumers::register(&database.pool, &CREDITS).await.unwrap();
     let audit = Registration { name: "Audit", handler: "wallet::audit", ..CREDITS };
@@ -102,7 +102,7 @@ async fn an_unknown_consumer_is_named_with_those_that_exist() {
 }
 
 #[tokio::test]
-async fn applying_by_hand_registers_the_consumer() {
+async fn apply_registers_the_consumer() {
     let database = new_database().await;
     assert_eq!(apply::<Credits>(&database.pool, &message("evt-1")).await.unwrap(), Disposition::Applied);
     let known = consumers::list(&database.pool).await.unwrap().remove(0);
@@ -110,7 +110,7 @@ async fn applying_by_hand_registers_the_consumer() {
 }
 
 #[tokio::test]
-async fn applying_by_hand_with_a_changed_key_is_refused() {
+async fn apply_refuses_a_changed_key() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &message("evt-1")).await.unwrap();
     consumers::accept_key(&database.pool, "Credits", "position").await.unwrap();

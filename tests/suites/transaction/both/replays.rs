@@ -61,7 +61,7 @@ async fn replay(
 }
 
 #[tokio::test]
-async fn a_letter_holds_its_message_as_it_came() {
+async fn a_dead_letter_stores_its_message_verbatim() {
     let (database, _, assigned) = parked(0..0).await;
     let message = Message::builder()
         .key([0, 0xff])
@@ -82,7 +82,7 @@ async fn a_letter_holds_its_message_as_it_came() {
 }
 
 #[tokio::test]
-async fn c26_a_letter_is_applied_and_closed_at_once_and_never_again() {
+async fn c26_a_replay_applies_and_closes_atomically() {
     let (database, by_key, assigned) = parked(0..1).await;
     open_account(&database).await;
     let letter = letters(&database).await.remove(0);
@@ -99,7 +99,7 @@ async fn c26_a_letter_is_applied_and_closed_at_once_and_never_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c26_a_letter_whose_event_was_sent_again_and_applied_is_closed_by_two_replays_at_once() {
+async fn c26_concurrent_replays_close_an_already_applied_event() {
     let (database, by_key, _) = parked(0..1).await;
     open_account(&database).await;
     let resent = Message::builder().header("event_id", "evt-0").payload("{}").build();
@@ -116,7 +116,7 @@ async fn c26_a_letter_whose_event_was_sent_again_and_applied_is_closed_by_two_re
 }
 
 #[tokio::test]
-async fn c26_a_letter_that_fails_again_stays_open_with_nothing_written() {
+async fn c26_a_failed_replay_stays_open_and_writes_nothing() {
     let (database, by_key, _) = parked(0..1).await;
     let letter = letters(&database).await.remove(0);
     let failure = replay(&database, &by_key, &letter).await.unwrap_err();
@@ -129,7 +129,7 @@ async fn c26_a_letter_that_fails_again_stays_open_with_nothing_written() {
 }
 
 #[tokio::test]
-async fn a_letter_that_was_dropped_meanwhile_is_not_applied() {
+async fn a_dropped_dead_letter_is_not_replayed() {
     let (database, by_key, _) = parked(0..1).await;
     open_account(&database).await;
     let letter = letters(&database).await.remove(0);
@@ -141,7 +141,7 @@ async fn a_letter_that_was_dropped_meanwhile_is_not_applied() {
 }
 
 #[tokio::test]
-async fn a_letter_that_cannot_be_read_or_comes_with_another_payload_stays_open_and_alone() {
+async fn an_unreadable_or_colliding_replay_stays_open() {
     let (database, by_key, assigned) = parked(0..0).await;
     open_account(&database).await;
     let keyless = Message::builder().payload("{}").position(Position::new(TOPIC, 0, 0)).build();
@@ -158,7 +158,7 @@ async fn a_letter_that_cannot_be_read_or_comes_with_another_payload_stays_open_a
 }
 
 #[tokio::test]
-async fn a_replay_whose_handler_ends_its_transaction_adds_no_letter_and_closes_none() {
+async fn an_in_doubt_replay_adds_and_closes_no_dead_letter() {
     let database = new_database().await;
     let commits = Consumer::of::<CommitsAndFails>(&());
     let assigned = Assigned::new(&database.pool, &commits).await;
@@ -170,7 +170,7 @@ async fn a_replay_whose_handler_ends_its_transaction_adds_no_letter_and_closes_n
 }
 
 #[tokio::test]
-async fn requests_are_taken_in_order_and_one_that_fails_calls_off_those_behind_it() {
+async fn replays_run_in_order_and_a_failure_cancels_later_ones() {
     let (database, by_key, assigned) = parked(0..1).await;
     for offset in 1..3 {
         assert_eq!(assigned.run(&by_key, &event(offset)).await.unwrap(), Parked);
@@ -210,7 +210,7 @@ async fn requests_are_taken_in_order_and_one_that_fails_calls_off_those_behind_i
 
 /// A busy key would never be free again: something is always parked between the request and the last replay.
 #[tokio::test]
-async fn what_is_parked_behind_a_letter_after_its_replay_was_asked_for_goes_on_with_it() {
+async fn newly_blocked_messages_join_a_requested_replay() {
     let (database, by_key, assigned) = parked(0..1).await;
     let plan = replays::request(&database.pool, &Selection::default()).await.unwrap();
     assert_eq!(plan.letters.len(), 1);
@@ -227,7 +227,7 @@ async fn what_is_parked_behind_a_letter_after_its_replay_was_asked_for_goes_on_w
 }
 
 #[tokio::test]
-async fn what_is_parked_behind_a_letter_that_is_dropped_waits_for_an_operator() {
+async fn messages_blocked_by_a_dropped_one_wait_for_an_operator() {
     let (database, by_key, assigned) = parked(0..1).await;
     assert_eq!(assigned.run(&by_key, &event(1)).await.unwrap(), Parked);
     let first = letters(&database).await[0].id;
@@ -237,7 +237,7 @@ async fn what_is_parked_behind_a_letter_that_is_dropped_waits_for_an_operator() 
 }
 
 #[tokio::test]
-async fn a_letter_that_nobody_gives_back_is_counted_until_somebody_says_how_it_ended() {
+async fn abandoned_leases_are_counted_until_an_outcome_is_recorded() {
     let (database, _, assigned) = parked(0..1).await;
     let selection = Selection::default();
     replays::request(&database.pool, &selection).await.unwrap();
@@ -256,7 +256,7 @@ async fn a_letter_that_nobody_gives_back_is_counted_until_somebody_says_how_it_e
 }
 
 #[tokio::test]
-async fn a_message_that_comes_again_after_its_letter_was_closed_has_an_open_one_again() {
+async fn a_dropped_message_can_be_parked_again() {
     let (database, by_key, _) = parked(0..0).await;
     let message = Message::builder().header("event_id", "evt-1").payload("{}").build();
     let task = Task::Park { reason: Reason::Failed, error: "there is no account".into(), attempts: 5 };
@@ -271,7 +271,7 @@ async fn a_message_that_comes_again_after_its_letter_was_closed_has_an_open_one_
 }
 
 #[tokio::test]
-async fn what_operators_do_is_on_record() {
+async fn operator_actions_are_audited() {
     let (database, _, _) = parked(0..1).await;
     let selection = Selection { consumer: Some("ByKey".into()), ..Selection::default() };
     replays::request(&database.pool, &selection).await.unwrap();
@@ -307,7 +307,7 @@ fn resent(event: &str, payload: &str, offset: i64) -> Message {
 }
 
 #[tokio::test]
-async fn an_event_that_is_published_again_and_applied_closes_its_letter() {
+async fn an_applied_resend_closes_its_dead_letter() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
@@ -337,7 +337,7 @@ async fn an_event_that_is_published_again_and_applied_closes_its_letter() {
 
 /// A key that is about to be forgotten may be gone before the letter is run, which would apply it again.
 #[tokio::test]
-async fn a_letter_whose_key_was_applied_long_ago_is_left_to_operators() {
+async fn a_dead_letter_of_a_long_applied_key_stays_open() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;

@@ -33,7 +33,7 @@ async fn said(database: &Database<Store>, event: &str) -> Option<(String, u32)> 
 }
 
 #[tokio::test]
-async fn whoever_hands_in_a_message_again_is_told_what_its_handler_has_said() {
+async fn a_resubmitted_message_returns_the_stored_result() {
     let database = new_database().await;
     assert_eq!(said(&database, "a").await, None, "nobody has run yet");
     for _ in 0..2 {
@@ -59,7 +59,7 @@ async fn says_and_forgets(inbox: &mut Inbox<Store>) -> Result<(), BoxError> {
 }
 
 #[tokio::test]
-async fn a_result_is_that_of_one_message_whose_key_is_remembered() {
+async fn a_result_belongs_to_one_retained_key() {
     let database = new_database().await;
     let refused = apply::<says_of_many>(&database.pool, &message("a")).await.unwrap_err();
     assert!(refused.to_string().contains("takes a batch of messages"), "{refused}");
@@ -69,7 +69,7 @@ async fn a_result_is_that_of_one_message_whose_key_is_remembered() {
 }
 
 #[tokio::test]
-async fn a_result_is_forgotten_with_the_key_of_its_message() {
+async fn a_result_is_pruned_with_its_key() {
     const DAYS: i32 = 8 * 86_400;
     let database = new_database().await;
     apply::<says>(&database.pool, &message("old")).await.unwrap();

@@ -56,7 +56,7 @@ async fn expired_keys_are_deleted_in_batches() {
 }
 
 #[tokio::test]
-async fn recent_keys_in_between_do_not_make_batches_smaller() {
+async fn interleaved_recent_keys_do_not_shrink_batches() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     for _ in 0..5 {
@@ -69,7 +69,7 @@ async fn recent_keys_in_between_do_not_make_batches_smaller() {
 }
 
 #[tokio::test]
-async fn a_key_stamped_at_the_horizon_is_kept_and_one_stamped_before_is_not() {
+async fn the_cutoff_is_exclusive() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     for seconds in [-1, 0, 1] {
@@ -90,7 +90,7 @@ async fn keys_of_other_consumers_are_kept() {
 }
 
 #[tokio::test]
-async fn a_pass_goes_on_where_there_is_nothing_to_delete_for_long() {
+async fn a_pass_continues_through_long_runs_of_recent_keys() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     remember(&database, AUDIT, 100_000, from(horizon, -1)).await;
@@ -100,7 +100,7 @@ async fn a_pass_goes_on_where_there_is_nothing_to_delete_for_long() {
 }
 
 #[tokio::test]
-async fn a_key_stays_while_an_open_dead_letter_has_it() {
+async fn an_open_dead_letter_retains_its_key() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     for event in ["a", "b"] {
@@ -119,7 +119,7 @@ async fn a_key_stays_while_an_open_dead_letter_has_it() {
 }
 
 #[tokio::test]
-async fn a_new_pass_deletes_what_one_that_was_given_up_has_left() {
+async fn a_new_pass_finishes_an_abandoned_one() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     remember(&database, CREDITS, 25, from(horizon, -1)).await;
@@ -130,7 +130,7 @@ async fn a_new_pass_deletes_what_one_that_was_given_up_has_left() {
 }
 
 #[tokio::test]
-async fn two_passes_at_the_same_time_delete_every_key_once() {
+async fn concurrent_passes_delete_each_key_once() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     remember(&database, CREDITS, 2_500, from(horizon, -1)).await;
@@ -141,7 +141,7 @@ async fn two_passes_at_the_same_time_delete_every_key_once() {
 }
 
 #[tokio::test]
-async fn a_finished_pass_tells_the_oldest_key_that_is_remembered() {
+async fn a_finished_pass_reports_the_oldest_key() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     remember(&database, AUDIT, 1, from(horizon, 1)).await;
@@ -153,7 +153,7 @@ async fn a_finished_pass_tells_the_oldest_key_that_is_remembered() {
 }
 
 #[tokio::test]
-async fn a_pass_that_leaves_nothing_tells_no_oldest_key() {
+async fn an_emptied_inbox_has_no_oldest_key() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     remember(&database, CREDITS, 10, from(horizon, -1)).await;
@@ -162,7 +162,7 @@ async fn a_pass_that_leaves_nothing_tells_no_oldest_key() {
 }
 
 #[tokio::test]
-async fn a_swept_key_delivered_again_is_a_late_duplicate_and_not_remembered() {
+async fn a_redelivered_pruned_key_is_a_late_duplicate() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
@@ -177,7 +177,7 @@ async fn a_swept_key_delivered_again_is_a_late_duplicate_and_not_remembered() {
 }
 
 #[tokio::test]
-async fn the_clock_is_the_one_that_stamps_keys() {
+async fn sweeps_and_claims_use_the_same_clock() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &message("before")).await.unwrap();
     let now = now(&database.pool).await.unwrap().0;

@@ -5,7 +5,7 @@ use super::{Store, empty_database, execute, new_database, versions};
 use crate::messages::kind;
 
 #[tokio::test]
-async fn a_database_without_the_tables_is_refused_with_the_command_that_makes_them() {
+async fn an_unmigrated_database_suggests_migrate() {
     let database = empty_database().await;
     let failure = require_migrated(&database.pool).await.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Configuration);
@@ -37,14 +37,14 @@ async fn c21_a_newer_schema_is_accepted() {
 }
 
 #[tokio::test]
-async fn a_migration_that_was_changed_afterwards_is_refused() {
+async fn a_modified_migration_is_refused() {
     let database = new_database().await;
     execute(&database, "UPDATE {migrations} SET checksum = substr(checksum, 2)").await;
     assert_eq!(kind(migrate(&database.pool).await), FailureKind::Configuration);
 }
 
 #[tokio::test]
-async fn tables_made_by_other_means_are_taken_as_they_are() {
+async fn externally_created_tables_are_accepted() {
     let database = new_database().await;
     execute(&database, "UPDATE {migrations} SET checksum = NULL").await;
     migrate(&database.pool).await.unwrap();

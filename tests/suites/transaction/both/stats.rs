@@ -14,7 +14,7 @@ const AUDIT: ConsumerId = ConsumerId(2);
 const PAGES: u32 = 2_000;
 
 #[tokio::test]
-async fn nothing_is_counted_where_nothing_is() {
+async fn an_empty_inbox_counts_zero() {
     let database = new_database().await;
     let census = inbox_stats(&database.pool, PAGES).await.unwrap();
     assert!(census.counted && census.shares.is_empty(), "{census:?}");

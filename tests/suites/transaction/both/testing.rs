@@ -60,7 +60,7 @@ fn events() -> [Message; 2] {
 }
 
 #[tokio::test]
-async fn a_handler_that_writes_through_its_connection_alone_is_safe_and_applied_once() {
+async fn a_transactional_handler_passes() {
     let database = new_database().await;
     let trials = torture::<sound>(&database.pool, &events(), async || effects(&database).await).await;
     assert!(trials.unwrap() > 10, "it is called off at its awaits");
@@ -68,7 +68,7 @@ async fn a_handler_that_writes_through_its_connection_alone_is_safe_and_applied_
 }
 
 #[tokio::test]
-async fn a_call_to_another_service_is_found_by_what_a_rollback_leaves() {
+async fn an_external_call_is_detected() {
     let (database, calls) = (new_database().await, std::sync::Arc::new(AtomicUsize::new(0)));
     let look = async || calls.load(Ordering::Relaxed);
     let error = torture_with_state::<calls_out>(&database.pool, &calls, &events(), look).await.unwrap_err();
@@ -79,7 +79,7 @@ async fn a_call_to_another_service_is_found_by_what_a_rollback_leaves() {
 }
 
 #[tokio::test]
-async fn a_handler_that_remembers_outside_the_database_is_found_by_what_it_does_not_do() {
+async fn state_outside_the_database_is_detected() {
     let (database, calls) = (new_database().await, std::sync::Arc::new(AtomicUsize::new(0)));
     let look = async || effects(&database).await;
     let error =
@@ -89,7 +89,7 @@ async fn a_handler_that_remembers_outside_the_database_is_found_by_what_it_does_
 }
 
 #[tokio::test]
-async fn a_handler_that_commits_is_told_so_and_tried_no_further() {
+async fn a_commit_in_the_handler_ends_the_trials() {
     let database = new_database().await;
     let look = async || effects(&database).await;
     let error = torture::<ends_it>(&database.pool, &events(), look).await.unwrap_err();
@@ -98,7 +98,7 @@ async fn a_handler_that_commits_is_told_so_and_tried_no_further() {
 }
 
 #[tokio::test]
-async fn an_upsert_that_is_none_is_found_when_it_is_called_twice() {
+async fn a_non_idempotent_upsert_is_detected() {
     let database = new_database().await;
     let look = async || effects(&database).await;
     let error = torture::<adds>(&database.pool, &events()[..1], look).await.unwrap_err();
@@ -112,7 +112,7 @@ async fn expires(EventId(event): EventId, conn: &mut Connection) -> sqlx::Result
 }
 
 #[tokio::test]
-async fn time_goes_by_for_what_a_worker_has_read_and_keys_expire() {
+async fn advancing_time_expires_keys() {
     const WEEK: Duration = Duration::from_hours(7 * 24);
     let database = new_database().await;
     let handler = Consumer::of::<expires>(&());

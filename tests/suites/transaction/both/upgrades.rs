@@ -67,7 +67,7 @@ async fn tables_of(version: usize) -> Database<Store> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_of_every_earlier_version_are_upgraded_under_a_program_that_works_on_and_lose_nothing() {
+async fn every_earlier_schema_upgrades_under_load_without_loss() {
     for version in 1..migrations().len() {
         let database = tables_of(version).await;
         for pair in 0..3 {
@@ -121,7 +121,7 @@ async fn check(database: &Database<Store>, version: usize, pairs: i64) {
 
 /// Else the statements would not be those of the versions.
 #[tokio::test]
-async fn the_last_version_is_that_of_the_program() {
+async fn the_last_migration_is_the_current_version() {
     let database = new_database().await;
     assert_eq!(super::versions(&database).await.len(), migrations().len());
 }

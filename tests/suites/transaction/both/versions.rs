@@ -73,7 +73,7 @@ async fn open_letters(database: &Database<Store>) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn c30_of_two_events_with_one_time_the_later_wins_and_an_older_one_is_told() {
+async fn c30_the_later_of_equal_times_wins_and_older_is_stale() {
     let database = new_database().await;
     let deliver = async |name: &str, created: i64| {
         apply::<latest>(&database.pool, &event(name, "sub_1", created)).await.unwrap()
@@ -87,7 +87,7 @@ async fn c30_of_two_events_with_one_time_the_later_wins_and_an_older_one_is_told
 }
 
 #[tokio::test]
-async fn c30_an_old_event_is_told_from_a_newer_one_without_an_inbox_as_well() {
+async fn c30_stale_events_are_detected_without_an_inbox() {
     let database = new_database().await;
     let deliver = async |name: &str, version: i64| {
         apply::<replaced>(&database.pool, &event(name, "1", version)).await.unwrap()
@@ -100,7 +100,7 @@ async fn c30_an_old_event_is_told_from_a_newer_one_without_an_inbox_as_well() {
 }
 
 #[tokio::test]
-async fn c30_two_events_that_say_what_one_version_is_are_a_conflict() {
+async fn c30_two_events_with_one_version_conflict() {
     let database = new_database().await;
     let deliver = async |name: &str, id: &str, version: &str| {
         apply::<versioned>(&database.pool, &event(name, id, version)).await.unwrap()
@@ -121,7 +121,7 @@ async fn c30_two_events_that_say_what_one_version_is_are_a_conflict() {
 }
 
 #[tokio::test]
-async fn c30_versions_that_are_applied_at_the_same_time_end_at_the_highest() {
+async fn c30_concurrent_versions_end_at_the_highest() {
     let database = new_database().await;
     apply::<versioned>(&database.pool, &event("0", "1", 0)).await.unwrap();
     let deliver = async |version: i64| {
@@ -136,7 +136,7 @@ async fn c30_versions_that_are_applied_at_the_same_time_end_at_the_highest() {
 }
 
 #[tokio::test]
-async fn what_waits_for_its_turn_counts_as_given_up_once_ten_thousand_do() {
+async fn early_messages_count_as_parked_beyond_ten_thousand() {
     let database = new_database().await;
     let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
@@ -152,7 +152,7 @@ async fn what_waits_for_its_turn_counts_as_given_up_once_ten_thousand_do() {
 }
 
 #[tokio::test]
-async fn what_comes_before_its_turn_waits_and_is_applied_in_order() {
+async fn early_messages_wait_and_apply_in_order() {
     let database = new_database().await;
     let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
@@ -172,7 +172,7 @@ async fn what_comes_before_its_turn_waits_and_is_applied_in_order() {
 }
 
 #[tokio::test]
-async fn a_sequence_waits_for_what_failed_and_goes_on_without_what_is_dropped() {
+async fn a_sequence_waits_for_failed_and_skips_dropped_versions() {
     let database = new_database().await;
     let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
@@ -189,7 +189,7 @@ async fn a_sequence_waits_for_what_failed_and_goes_on_without_what_is_dropped() 
 }
 
 #[tokio::test]
-async fn a_sequence_goes_on_without_an_event_that_has_no_key_once_its_letter_is_dropped() {
+async fn dropping_a_keyless_event_resumes_its_sequence() {
     let database = new_database().await;
     let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;
@@ -210,7 +210,7 @@ async fn a_sequence_goes_on_without_an_event_that_has_no_key_once_its_letter_is_
 }
 
 #[tokio::test]
-async fn whoever_applies_by_hand_keeps_what_comes_before_its_turn() {
+async fn apply_refuses_early_messages_without_parking() {
     let database = new_database().await;
     let early = apply::<counted>(&database.pool, &event("2", "account", 2)).await.unwrap_err();
     assert_eq!(early.kind(), FailureKind::Cancelled, "{early}");
@@ -225,7 +225,7 @@ async fn whoever_applies_by_hand_keeps_what_comes_before_its_turn() {
 }
 
 #[tokio::test]
-async fn dropping_what_came_too_early_skips_nothing_before_it() {
+async fn dropping_an_early_message_skips_no_earlier_version() {
     let database = new_database().await;
     let counted = Consumer::of::<counted>(&());
     let assigned = Assigned::new(&database.pool, &counted).await;

@@ -59,7 +59,7 @@ async fn letters(database: &Database<Store>) -> usize {
 }
 
 #[tokio::test]
-async fn c31_a_webhook_that_meets_no_database_is_asked_for_again_and_applied_once() {
+async fn c31_a_webhook_is_retried_after_an_outage_and_applied_once() {
     let database = new_database().await;
     let away = Pool::<Store>::connect_lazy_with((*database.pool.connect_options()).clone());
     away.close().await;
@@ -73,7 +73,7 @@ async fn c31_a_webhook_that_meets_no_database_is_asked_for_again_and_applied_onc
 }
 
 #[tokio::test]
-async fn c31_of_two_deliveries_at_a_time_one_is_applied() {
+async fn c31_concurrent_deliveries_apply_once() {
     let database = new_database().await;
     let app = app(&database.pool);
     deliver(&app, "first").await;
@@ -85,7 +85,7 @@ async fn c31_of_two_deliveries_at_a_time_one_is_applied() {
 }
 
 #[tokio::test]
-async fn c31_what_can_never_be_applied_is_a_dead_letter_and_not_sent_again() {
+async fn c31_a_rejected_webhook_is_parked_and_acknowledged() {
     let database = new_database().await;
     let app = app(&database.pool);
     for _ in 0..2 {
@@ -95,7 +95,7 @@ async fn c31_what_can_never_be_applied_is_a_dead_letter_and_not_sent_again() {
 }
 
 #[tokio::test]
-async fn c31_a_webhook_is_a_duplicate_of_what_came_by_kafka() {
+async fn c31_a_webhook_deduplicates_against_kafka() {
     let database = new_database().await;
     let message = Message::builder().header("event_id", "a").payload(BODY).build();
     assert_eq!(apply::<Obeys>(&database.pool, &message).await.unwrap(), Disposition::Applied);
@@ -103,7 +103,7 @@ async fn c31_a_webhook_is_a_duplicate_of_what_came_by_kafka() {
 }
 
 #[tokio::test]
-async fn a_webhook_whose_handler_fails_is_asked_for_again_without_a_word_about_why() {
+async fn a_failure_requests_a_retry_without_leaking_the_error() {
     let database = new_database().await;
     let (status, said) = deliver(&app(&database.pool), "fail-a").await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR);
@@ -112,7 +112,7 @@ async fn a_webhook_whose_handler_fails_is_asked_for_again_without_a_word_about_w
 }
 
 #[tokio::test]
-async fn what_its_sender_has_not_signed_never_touches_the_inbox() {
+async fn an_unsigned_webhook_never_reaches_the_inbox() {
     let database = new_database().await;
     let app = app(&database.pool);
     let unsigned = Request::post("/obeys").header("event_id", "a").body(Body::from(BODY)).unwrap();
@@ -124,7 +124,7 @@ async fn what_its_sender_has_not_signed_never_touches_the_inbox() {
 }
 
 #[tokio::test]
-async fn a_webhook_that_cannot_be_read_is_refused_and_nothing_of_it_is_stored() {
+async fn an_unreadable_webhook_is_refused_and_not_stored() {
     let database = new_database().await;
     let app = app(&database.pool);
     let headers = [("x-event-id", "a"), ("x-kind", "deposit")];
@@ -138,7 +138,7 @@ async fn a_webhook_that_cannot_be_read_is_refused_and_nothing_of_it_is_stored() 
 }
 
 #[tokio::test]
-async fn c32_headers_of_a_webhook_are_found_in_any_letter_case() {
+async fn c32_webhook_headers_are_case_insensitive() {
     let database = new_database().await;
     let app = app(&database.pool);
     let deposit = signed("/hooked", &[("X-EVENT-ID", "a"), ("x-kind", "deposit")], BODY);

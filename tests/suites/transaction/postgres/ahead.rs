@@ -49,7 +49,7 @@ async fn save(assigned: &Assigned<Store>) -> Saved {
 }
 
 #[tokio::test]
-async fn what_is_applied_out_of_turn_leaves_the_row_below_it() {
+async fn an_out_of_order_commit_does_not_advance_the_watermark() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     assert_eq!(run_ahead(&assigned, Task::Apply).await.unwrap(), Disposition::Applied);
@@ -60,7 +60,7 @@ async fn what_is_applied_out_of_turn_leaves_the_row_below_it() {
 }
 
 #[tokio::test]
-async fn what_is_parked_out_of_turn_is_not_run_again_even_after_a_reset() {
+async fn an_out_of_order_dead_letter_is_not_rerun_after_a_reset() {
     let database = new_database().await;
     let mut assigned = Assigned::new(&database.pool, &credits()).await;
     assert_eq!(run_ahead(&assigned, park()).await.unwrap(), Disposition::Parked);
@@ -72,7 +72,7 @@ async fn what_is_parked_out_of_turn_is_not_run_again_even_after_a_reset() {
 }
 
 #[tokio::test]
-async fn what_was_applied_out_of_turn_and_is_forgotten_is_late() {
+async fn a_pruned_out_of_order_message_is_a_late_duplicate() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     run_ahead(&assigned, Task::Apply).await.unwrap();
@@ -82,7 +82,7 @@ async fn what_was_applied_out_of_turn_and_is_forgotten_is_late() {
 }
 
 #[tokio::test]
-async fn a_database_that_lost_what_was_applied_out_of_turn_went_back_in_time() {
+async fn a_lost_out_of_order_commit_is_detected() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     let ahead = OutOfOrderOffsets { relied: offsets(5, 6), added: Offsets::default() };
@@ -96,7 +96,7 @@ async fn a_database_that_lost_what_was_applied_out_of_turn_went_back_in_time() {
 }
 
 #[tokio::test]
-async fn a_handler_is_not_called_on_a_database_that_lost_what_was_applied_out_of_turn() {
+async fn no_handler_runs_after_a_lost_out_of_order_commit() {
     let database = new_database().await;
     let commits = Consumer::of::<Commits>(&());
     let assigned = Assigned::new(&database.pool, &commits).await;
@@ -112,7 +112,7 @@ async fn a_handler_is_not_called_on_a_database_that_lost_what_was_applied_out_of
 
 /// As `a_message_is_not_applied_while_it_is_parked`, where the row is not raised by parking.
 #[tokio::test]
-async fn a_message_is_not_applied_while_it_is_parked_out_of_turn() {
+async fn a_message_being_parked_out_of_order_is_not_applied() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &credits()).await;
     let holder = holding(&database, "SELECT FROM handstamp.progress FOR UPDATE").await;

@@ -103,7 +103,7 @@ async fn stored(database: &Database<Postgres>) -> i64 {
 }
 
 #[tokio::test]
-async fn c25_an_event_is_a_duplicate_however_many_midnights_lie_between() {
+async fn c25_duplicates_are_found_across_days() {
     let database = new_database().await;
     // Made just before midnight, some days ago, and stamped since.
     let midnight = now() / DAY * DAY - 3 * DAY;
@@ -123,7 +123,7 @@ async fn c25_an_event_is_a_duplicate_however_many_midnights_lie_between() {
 }
 
 #[tokio::test]
-async fn c25_days_that_nobody_has_made_are_made_when_a_key_needs_them() {
+async fn c25_missing_daily_tables_are_created_on_demand() {
     let database = new_database().await;
     let assigned = dated(&database).await;
     let consumer = Consumer::of::<Dated>(&());
@@ -176,7 +176,7 @@ async fn a_key_without_a_day_is_parked() {
 }
 
 #[tokio::test]
-async fn a_pass_forgets_days_whose_keys_were_all_stamped_before_the_horizon_and_makes_days_ahead() {
+async fn a_pass_drops_expired_days_and_creates_future_ones() {
     let database = new_database().await;
     let id = dated(&database).await.id;
     let today = Day::of(now());
@@ -200,7 +200,7 @@ async fn a_pass_forgets_days_whose_keys_were_all_stamped_before_the_horizon_and_
 
 /// What is forgotten is still judged.
 #[tokio::test]
-async fn an_event_of_a_forgotten_day_is_parked_as_late_when_it_is_published_again() {
+async fn a_resend_from_a_dropped_day_is_parked_as_late() {
     let database = new_database().await;
     let assigned = dated(&database).await;
     let consumer = Consumer::of::<Dated>(&());
@@ -215,7 +215,7 @@ async fn an_event_of_a_forgotten_day_is_parked_as_late_when_it_is_published_agai
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c25_days_go_under_load_without_an_error_and_storing_hardly_waits() {
+async fn c25_dropping_days_under_load_barely_delays_claims() {
     let database = Arc::new(new_database().await);
     let id = dated(&database).await.id;
     for days in [8, 9] {
@@ -251,7 +251,7 @@ async fn c25_days_go_under_load_without_an_error_and_storing_hardly_waits() {
 }
 
 #[tokio::test]
-async fn a_role_with_the_granted_rights_alone_makes_and_drops_days() {
+async fn the_granted_privileges_suffice_for_daily_tables() {
     let database = new_database().await;
     let id = dated(&database).await.id;
     let role = format!("worker_{}", Uuid::now_v7().simple());
@@ -276,7 +276,7 @@ async fn a_role_with_the_granted_rights_alone_makes_and_drops_days() {
 }
 
 #[tokio::test]
-async fn a_consumer_whose_keys_are_in_the_other_table_is_refused_until_they_are_moved() {
+async fn a_changed_layout_is_refused_until_keys_are_moved() {
     let database = new_database().await;
     let key = made_at(now() - DAY);
     apply::<InOneTable>(&database.pool, &message(key)).await.unwrap();
@@ -296,7 +296,7 @@ async fn a_consumer_whose_keys_are_in_the_other_table_is_refused_until_they_are_
 }
 
 #[tokio::test]
-async fn days_are_written_down_before_they_go() {
+async fn days_are_archived_before_they_are_dropped() {
     let database = new_database().await;
     let id = dated(&database).await.id;
     let (folder, key) = (tempfile::tempdir().unwrap(), made_at(now() - 9 * DAY));

@@ -60,7 +60,7 @@ fn recording() -> Consumer<super::Store> {
 }
 
 #[tokio::test]
-async fn statements_of_all_messages_are_run_in_the_order_recorded() {
+async fn statements_run_in_recorded_order() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
     let done = assigned.run_batch(&recording(), events(["c", "a", "b"]), 3).await.unwrap();
@@ -70,7 +70,7 @@ async fn statements_of_all_messages_are_run_in_the_order_recorded() {
 }
 
 #[tokio::test]
-async fn a_handler_is_told_which_message_it_is_called_for() {
+async fn a_handler_sees_its_own_message() {
     let database = new_database().await;
     let told = Consumer::of::<told>(&());
     let assigned = Assigned::new(&database.pool, &told).await;
@@ -79,7 +79,7 @@ async fn a_handler_is_told_which_message_it_is_called_for() {
 }
 
 #[tokio::test]
-async fn what_is_said_about_a_message_is_kept_for_that_one() {
+async fn a_result_is_stored_for_its_own_message() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
     assigned.run_batch(&recording(), events(["say-a", "b", "say-c"]), 3).await.unwrap();
@@ -93,7 +93,7 @@ async fn what_is_said_about_a_message_is_kept_for_that_one() {
 }
 
 #[tokio::test]
-async fn one_message_and_many_do_the_same() {
+async fn single_messages_and_batches_have_equal_effects() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
     assert_eq!(assigned.run(&recording(), &message_at("a", 0)).await.unwrap(), Applied);
@@ -101,7 +101,7 @@ async fn one_message_and_many_do_the_same() {
 }
 
 #[tokio::test]
-async fn statements_of_many_messages_reach_the_server_together() {
+async fn a_batchs_statements_are_sent_together() {
     let database = new_database().await;
     execute(&database, "ALTER TABLE effect ADD sent timestamptz DEFAULT statement_timestamp()").await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
@@ -124,7 +124,7 @@ async fn duplicates_record_nothing() {
 }
 
 #[tokio::test]
-async fn if_the_handler_or_a_statement_fails_nothing_is_kept() {
+async fn a_failed_handler_or_statement_rolls_back() {
     for event in ["fail", "panic", "violate", "nobody"] {
         for neighbours in [&[][..], &["a", "b"]] {
             let database = new_database().await;
@@ -140,7 +140,7 @@ async fn if_the_handler_or_a_statement_fails_nothing_is_kept() {
 }
 
 #[tokio::test]
-async fn an_update_of_no_row_is_told_as_what_it_is() {
+async fn an_update_of_no_row_is_reported() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
     let alone = assigned.run_batch(&recording(), events(["nobody"]), 1).await;
@@ -152,7 +152,7 @@ async fn an_update_of_no_row_is_told_as_what_it_is() {
 }
 
 #[tokio::test]
-async fn a_message_that_it_rejects_is_parked() {
+async fn a_rejected_message_is_parked() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
     assert_eq!(assigned.run(&recording(), &message_at("reject", 0)).await.unwrap(), Parked);
@@ -177,7 +177,7 @@ async fn a_recorded_commit_is_caught() {
 }
 
 #[tokio::test]
-async fn a_handler_of_many_messages_records_as_well() {
+async fn a_batch_handler_can_record_effects() {
     let database = new_database().await;
     let handler = Consumer::of::<records_many>(&());
     let assigned = Assigned::new(&database.pool, &handler).await;
@@ -187,7 +187,7 @@ async fn a_handler_of_many_messages_records_as_well() {
 }
 
 #[tokio::test]
-async fn messages_that_are_called_off_write_nothing() {
+async fn cancelled_messages_write_nothing() {
     let database = new_database().await;
     let handler = recording();
     let assigned = Assigned::new(&database.pool, &handler).await;
@@ -234,7 +234,7 @@ fn records_all(EventId(id): EventId, fx: &mut Effects) -> Result<(), BoxError> {
 }
 
 #[tokio::test]
-async fn statements_mean_the_same_together_and_alone() {
+async fn batching_does_not_change_a_statements_meaning() {
     let mut found = Vec::new();
     for batch in [1, 4] {
         let database = new_database().await;

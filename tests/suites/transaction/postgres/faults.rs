@@ -52,7 +52,7 @@ fn spawn(database: &Database<Store>, event: &'static str) -> JoinHandle<Result<D
 }
 
 #[tokio::test]
-async fn the_second_of_two_members_waits_and_skips() {
+async fn the_second_worker_waits_and_skips() {
     let database = new_database().await;
     let gate = Gate::new();
     let waits = Consumer::of::<Waits>(&gate);
@@ -71,7 +71,7 @@ async fn the_second_of_two_members_waits_and_skips() {
 }
 
 #[tokio::test]
-async fn a_backend_that_dies_while_claiming_is_the_environment() {
+async fn a_disconnect_in_the_claim_is_an_environment_failure() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &message("warm-up")).await.unwrap();
     let holder = holding(&database, "LOCK TABLE handstamp.inbox").await;
@@ -83,7 +83,7 @@ async fn a_backend_that_dies_while_claiming_is_the_environment() {
 }
 
 #[tokio::test]
-async fn a_backend_that_dies_in_the_handler_is_the_environment() {
+async fn a_disconnect_in_the_handler_is_an_environment_failure() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &message("warm-up")).await.unwrap();
     let holder = holding(&database, "LOCK TABLE effect").await;
@@ -96,7 +96,7 @@ async fn a_backend_that_dies_in_the_handler_is_the_environment() {
 }
 
 #[tokio::test]
-async fn a_backend_that_dies_at_the_guard_is_the_environment() {
+async fn a_disconnect_in_the_guard_is_an_environment_failure() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
@@ -112,7 +112,7 @@ async fn a_backend_that_dies_at_the_guard_is_the_environment() {
 }
 
 #[tokio::test]
-async fn it_is_told_whether_the_database_failed_in_the_handler() {
+async fn a_failure_says_whether_it_occurred_in_the_handler() {
     for (lock, in_handler) in [("LOCK TABLE handstamp.inbox", false), ("LOCK TABLE effect", true)] {
         let database = new_database().await;
         let credits = Consumer::of::<Credits>(&());
@@ -127,7 +127,7 @@ async fn it_is_told_whether_the_database_failed_in_the_handler() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_not_given_is_the_environment() {
+async fn a_lock_timeout_is_an_environment_failure() {
     let mut database = new_database().await;
     apply::<Credits>(&database.pool, &message("warm-up")).await.unwrap();
     let _holder = holding(&database, "LOCK TABLE handstamp.inbox").await;
@@ -137,7 +137,7 @@ async fn a_lock_that_is_not_given_is_the_environment() {
 }
 
 #[tokio::test]
-async fn a_commit_whose_answer_is_lost_is_unknown_and_run_again_is_a_duplicate() {
+async fn a_lost_commit_response_is_unknown_then_a_duplicate() {
     let database = new_database().await;
     let proxy = Proxy::to(&server()).await;
     let pool = database.pool_as(|options| proxy.route(options)).await;
@@ -149,7 +149,7 @@ async fn a_commit_whose_answer_is_lost_is_unknown_and_run_again_is_a_duplicate()
 }
 
 #[tokio::test]
-async fn a_commit_that_is_lost_on_its_way_is_unknown_and_run_again_is_applied() {
+async fn a_lost_commit_request_is_unknown_then_applied() {
     let database = new_database().await;
     let proxy = Proxy::to(&server()).await;
     let pool = database.pool_as(|options| proxy.route(options)).await;
@@ -221,7 +221,7 @@ async fn a_message_is_not_applied_while_it_is_parked() {
 }
 
 #[tokio::test]
-async fn a_partition_of_another_incarnation_is_not_written_by_parking() {
+async fn parking_does_not_write_another_incarnation() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let mut assigned = Assigned::new(&database.pool, &credits).await;

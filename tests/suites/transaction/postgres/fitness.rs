@@ -7,7 +7,7 @@ use super::empty_database;
 use crate::database::{administer, server};
 
 #[tokio::test]
-async fn the_server_of_these_tests_is_fit() {
+async fn the_test_server_passes_the_checks() {
     let database = empty_database().await;
     for _ in 0..3 {
         examine(&database.pool).await.unwrap();
@@ -15,7 +15,7 @@ async fn the_server_of_these_tests_is_fit() {
 }
 
 #[tokio::test]
-async fn a_database_that_cannot_hold_any_text_is_refused() {
+async fn a_non_utf8_database_is_refused() {
     let name = format!("transaction_{}", Uuid::now_v7().simple());
     administer(format!("CREATE DATABASE {name} ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")).await;
     let pool = PgPool::connect_with(server().database(&name)).await.unwrap();

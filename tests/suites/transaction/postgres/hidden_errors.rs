@@ -45,7 +45,7 @@ async fn a_swallowed_database_error_is_caught_and_nothing_is_lost() {
 }
 
 #[tokio::test]
-async fn a_swallowed_database_error_in_a_batch_leaves_nothing_of_any_message() {
+async fn a_swallowed_error_rolls_back_the_whole_batch() {
     let database = new_database().await;
     let swallows = Consumer::of::<SwallowsSome>(&());
     let assigned = Assigned::new(&database.pool, &swallows).await;
@@ -58,14 +58,14 @@ async fn a_swallowed_database_error_in_a_batch_leaves_nothing_of_any_message() {
 }
 
 #[tokio::test]
-async fn a_lost_connection_is_not_the_messages_fault_however_the_handler_words_it() {
+async fn a_wrapped_connection_error_is_an_environment_failure() {
     let database = new_database().await;
     let failed = apply::<SaysNothing>(&database.pool, &message("evt-1")).await;
     assert_eq!(kind(failed), FailureKind::Environment);
 }
 
 #[tokio::test]
-async fn c22_a_deadlock_at_commit_is_the_environment() {
+async fn c22_a_deadlock_at_commit_is_an_environment_failure() {
     let database = new_database().await;
     at_commit(&database, "RAISE EXCEPTION 'Verklemmung entdeckt' USING ERRCODE = '40P01'").await;
     let failed = apply::<FailsAtCommit>(&database.pool, &message("evt-1")).await;

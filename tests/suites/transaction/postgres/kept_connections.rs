@@ -25,7 +25,7 @@ handler!(ReadsAll, Options::new(), |(): (), conn| {
 
 /// Its statement was prepared for other columns, and is refused on this connection from then on.
 #[tokio::test]
-async fn a_table_that_gets_a_column_costs_a_connection_and_no_message() {
+async fn adding_a_column_reconnects_and_fails_no_message() {
     let database = new_database().await;
     let pool = PgPoolOptions::new().max_connections(1);
     let pool = pool.connect_with(direct().database(database.name())).await.unwrap();
@@ -46,7 +46,7 @@ async fn pass(time: Duration) {
 
 /// What is never idle would never come back to its pool, which alone can close it.
 #[tokio::test]
-async fn a_connection_that_is_always_busy_is_closed_all_the_same_when_it_is_too_old_for_its_pool() {
+async fn a_busy_connection_is_closed_at_its_max_lifetime() {
     let database = new_database().await;
     // Too old whenever the pool sees it.
     let pool = PgPoolOptions::new().max_lifetime(Duration::from_millis(1));

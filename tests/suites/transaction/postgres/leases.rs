@@ -217,7 +217,7 @@ async fn die(pool: &PgPool, payments: &Payments, client: Client, event: &'static
 }
 
 #[tokio::test]
-async fn a_call_is_made_once_and_what_it_records_commits_with_the_message() {
+async fn a_call_runs_once_and_its_effects_commit_with_the_message() {
     let (database, payments, client) = scene().await;
     for expected in [Applied, Duplicate, Duplicate] {
         assert_eq!(retry(&database.pool, client, "a").await.unwrap(), expected);
@@ -236,7 +236,7 @@ async fn leases(database: &Database<Postgres>) -> i64 {
 }
 
 #[tokio::test]
-async fn c29_a_call_whose_process_died_is_made_again_with_its_key_once_the_lease_is_over() {
+async fn c29_a_crashed_call_is_retried_with_its_key_after_the_lease() {
     let (database, payments, client) = scene().await;
     die(&database.pool, &payments, client, "a").await;
     let waits = retry(&database.pool, client, "a").await.unwrap_err();
@@ -249,7 +249,7 @@ async fn c29_a_call_whose_process_died_is_made_again_with_its_key_once_the_lease
 }
 
 #[tokio::test]
-async fn c29_without_idempotency_keys_somebody_finds_out() {
+async fn c29_an_unknown_outcome_without_a_key_needs_an_operator() {
     let (database, payments, client) = scene().await;
     die(&database.pool, &payments, client, "a").await;
     tokio::time::sleep(Duration::from_millis(2_100)).await;
@@ -277,7 +277,7 @@ async fn c29_without_idempotency_keys_somebody_finds_out() {
 
 /// The last try that was allowed has called, and its answer was lost: the letter says `failed`.
 #[tokio::test]
-async fn c29_who_replays_a_whole_consumer_has_decided_nothing_about_its_calls_and_drops_none_that_is_made() {
+async fn c29_bulk_replays_and_drops_leave_unresolved_calls_alone() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::ActsAndFails);
     let first = apply_with_state::<parks>(&database.pool, &client, &message("a")).await;
@@ -310,7 +310,7 @@ async fn c29_who_replays_a_whole_consumer_has_decided_nothing_about_its_calls_an
 }
 
 #[tokio::test]
-async fn who_drops_the_letter_of_a_call_has_dealt_with_it_and_a_resent_event_is_not_called_for() {
+async fn a_dropped_call_is_not_repeated_for_a_resend() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::ActsAndFails);
     let event = message("a");
@@ -325,7 +325,7 @@ async fn who_drops_the_letter_of_a_call_has_dealt_with_it_and_a_resent_event_is_
 }
 
 #[tokio::test]
-async fn c29_a_call_that_takes_long_keeps_its_lease() {
+async fn c29_a_slow_call_renews_its_lease() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::Slow);
     let pool = database.pool.clone();
@@ -358,7 +358,7 @@ async fn a_call_that_a_newer_version_overtakes_leaves_nothing_open() {
 
 /// Others may reach the database, take the lease once it is over, and call as well.
 #[tokio::test]
-async fn c29_who_cannot_renew_the_lease_gives_the_call_up_before_another_makes_it() {
+async fn c29_a_failed_renewal_cancels_the_call_before_a_takeover() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::Slow);
     let pool = database.pool.clone();
@@ -371,7 +371,7 @@ async fn c29_who_cannot_renew_the_lease_gives_the_call_up_before_another_makes_i
 }
 
 #[tokio::test]
-async fn c29_a_consumer_whose_calls_are_open_keeps_its_name_and_its_key() {
+async fn c29_open_calls_prevent_renames_and_key_changes() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::Slow);
     let pool = database.pool.clone();
@@ -390,7 +390,7 @@ async fn c29_a_consumer_whose_calls_are_open_keeps_its_name_and_its_key() {
 }
 
 #[tokio::test]
-async fn c29_who_lost_the_lease_writes_nothing() {
+async fn c29_a_worker_that_lost_the_lease_writes_nothing() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::Slow);
     let pool = database.pool.clone();
@@ -405,7 +405,7 @@ async fn c29_who_lost_the_lease_writes_nothing() {
 }
 
 #[tokio::test]
-async fn c29_a_call_that_failed_holds_up_nothing() {
+async fn c29_a_failed_call_blocks_nothing() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::Refuses);
     let refused = apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap_err();
@@ -416,7 +416,7 @@ async fn c29_a_call_that_failed_holds_up_nothing() {
 }
 
 #[tokio::test]
-async fn what_can_never_be_called_for_is_a_dead_letter() {
+async fn a_rejected_call_is_parked() {
     let (database, payments, client) = scene().await;
     assert_eq!(retry(&database.pool, client, "never").await.unwrap(), Parked);
     assert_eq!(
@@ -426,7 +426,7 @@ async fn what_can_never_be_called_for_is_a_dead_letter() {
 }
 
 #[tokio::test]
-async fn a_message_that_was_applied_since_it_was_judged_is_not_called_for() {
+async fn a_message_applied_after_its_check_causes_no_call() {
     let (database, payments, client) = scene().await;
     retry(&database.pool, client, "first").await.unwrap();
     let calls = (0..8).map(|_| {
@@ -451,7 +451,7 @@ async fn a_message_that_was_applied_since_it_was_judged_is_not_called_for() {
 }
 
 #[tokio::test]
-async fn a_handler_says_that_its_call_may_have_worked() {
+async fn a_handler_can_report_an_unknown_outcome() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::ActsAndFails);
     let failed = apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap_err();
@@ -462,7 +462,7 @@ async fn a_handler_says_that_its_call_may_have_worked() {
 }
 
 #[tokio::test]
-async fn a_provider_that_confirms_a_call_spares_the_next() {
+async fn a_confirmed_call_is_not_repeated() {
     let (database, payments, client) = scene().await;
     die(&database.pool, &payments, client, "a").await;
     assert!(!confirm_call(&database.pool, "charges:b").await.unwrap());
@@ -479,7 +479,7 @@ async fn a_provider_that_confirms_a_call_spares_the_next() {
 }
 
 #[tokio::test]
-async fn a_database_that_fails_behind_a_call_is_waited_for() {
+async fn a_database_outage_after_a_call_is_waited_out() {
     let (database, payments, client) = scene().await;
     payments.is(Mood::Slow);
     let pool = database.pool.clone();
@@ -496,7 +496,7 @@ async fn a_database_that_fails_behind_a_call_is_waited_for() {
 }
 
 #[tokio::test]
-async fn c29_who_can_ask_the_provider_calls_again_only_for_what_was_not_done() {
+async fn c29_a_check_repeats_only_calls_that_did_not_happen() {
     let (database, payments, client) = scene().await;
     let look_up = async |event| apply_with_state::<looks_up>(&database.pool, &client, &message(event)).await;
     let said = async |event| {

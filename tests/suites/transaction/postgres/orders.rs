@@ -16,7 +16,7 @@ fn event(event: &str, offset: i64) -> Message {
 
 /// The claim sees that the order waits; before the dead letter is written, the order continues.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_is_not_parked_behind_a_letter_that_is_closed_meanwhile() {
+async fn a_concurrently_closed_dead_letter_does_not_block() {
     let database = new_database().await;
     let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
@@ -41,7 +41,7 @@ async fn a_message_is_not_parked_behind_a_letter_that_is_closed_meanwhile() {
 
 /// The dead letter is closed while another is about to be parked behind it: the order continues waiting.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_order_does_not_go_on_past_a_letter_that_is_parked_meanwhile() {
+async fn a_concurrently_parked_message_blocks_its_key() {
     let database = new_database().await;
     let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;

@@ -77,7 +77,7 @@ async fn c20_the_printed_sql_is_all_that_a_service_needs() {
 }
 
 #[tokio::test]
-async fn c20_a_role_that_may_not_create_is_told_which_right_it_lacks() {
+async fn c20_a_missing_create_privilege_is_named() {
     let service = Service::new().await;
     let failure = migrate(&service.pool).await.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Configuration);
@@ -90,7 +90,7 @@ async fn c20_a_role_that_may_not_create_is_told_which_right_it_lacks() {
 }
 
 #[tokio::test]
-async fn c20_create_on_a_schema_that_is_there_is_enough_to_migrate() {
+async fn c20_create_on_an_existing_schema_suffices_to_migrate() {
     let service = Service::new().await;
     let grant =
         format!("CREATE SCHEMA handstamp; GRANT CREATE, USAGE ON SCHEMA handstamp TO {}", service.role);
@@ -116,7 +116,7 @@ async fn c21_the_applications_migration_table_is_left_alone() {
 }
 
 #[tokio::test]
-async fn c20_who_may_not_make_tables_for_days_is_told_before_any_is_needed() {
+async fn c20_missing_daily_table_privileges_are_reported_early() {
     let service = Service::new().await;
     let sql = migration_sql::<Postgres>(&service.role, 0);
     sqlx::raw_sql(AssertSqlSafe(sql)).execute(&service.database().pool).await.unwrap();

@@ -75,7 +75,7 @@ async fn a_lock_wait_ends_before_the_roles_statement_timeout() {
 }
 
 #[tokio::test]
-async fn the_roles_longer_limits_do_not() {
+async fn the_roles_longer_limits_are_overridden() {
     let longer = [
         ("statement_timeout", "1min"),
         ("lock_timeout", "1h"),
@@ -86,7 +86,7 @@ async fn the_roles_longer_limits_do_not() {
 }
 
 #[tokio::test]
-async fn c19_nothing_is_set_for_longer_than_the_transaction() {
+async fn c19_settings_do_not_outlive_the_transaction() {
     let database = new_database().await;
     let pool = PgPoolOptions::new().max_connections(1);
     let pool = pool.connect_with(server().database(database.name())).await.unwrap();
@@ -103,7 +103,7 @@ handler!(LowersCommit, Options::new(), |(EventId(_), ()): (EventId, ()), conn| {
 });
 
 #[tokio::test]
-async fn an_asynchronous_commit_that_a_handler_leaves_behind_is_raised_for_the_next() {
+async fn a_leaked_asynchronous_commit_setting_is_raised() {
     let database = new_database().await;
     let pool = database.pool_as(|options| options).await;
     apply::<LowersCommit>(&pool, &message("evt-1")).await.unwrap();

@@ -47,14 +47,14 @@ fn assert_about(took: Duration, limit: Duration) {
 }
 
 #[tokio::test]
-async fn a_begin_without_an_answer_is_the_environment_after_five_seconds() {
+async fn an_unanswered_begin_fails_after_five_seconds() {
     let (kind, took) = Box::pin(silence_at(b"BEGIN")).await;
     assert_eq!(kind, FailureKind::Environment);
     assert_about(took, Duration::from_secs(5));
 }
 
 #[tokio::test]
-async fn a_claim_without_an_answer_is_the_environment_after_ten_seconds() {
+async fn an_unanswered_claim_fails_after_ten_seconds() {
     // The first statement that carries the key.
     let (kind, took) = Box::pin(silence_at(b"evt-1")).await;
     assert_eq!(kind, FailureKind::Environment);
@@ -62,7 +62,7 @@ async fn a_claim_without_an_answer_is_the_environment_after_ten_seconds() {
 }
 
 #[tokio::test]
-async fn a_commit_without_an_answer_is_unknown_after_thirty_seconds() {
+async fn an_unanswered_commit_is_unknown_after_thirty_seconds() {
     let (kind, took) = Box::pin(silence_at(b"COMMIT\0")).await;
     assert_eq!(kind, FailureKind::CommitUnknown);
     assert_about(took, Duration::from_secs(30));

@@ -126,7 +126,7 @@ async fn a_key_that_two_sweeps_have_found_is_deleted_by_one() {
 
 /// An operator may give a key a younger stamp: what was found is looked at again.
 #[tokio::test]
-async fn a_key_that_is_made_younger_while_the_sweep_waits_for_it_is_kept() {
+async fn a_key_refreshed_during_a_sweep_is_kept() {
     let database = new_database().await;
     let horizon = week_ago(&database.pool).await;
     remember(&database, CREDITS, 1, before(horizon)).await;

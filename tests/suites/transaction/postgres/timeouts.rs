@@ -41,7 +41,7 @@ async fn sweep(pool: &PgPool, database: &Database<Store>, who: &str) -> (Option<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c24_a_statement_timeout_makes_batches_smaller_and_one_pass_leaves_nothing_expired() {
+async fn c24_a_statement_timeout_shrinks_batches_and_the_pass_completes() {
     let mut database = new_database().await;
     let id = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
     let window = Window::new(Duration::from_hours(7 * 24)).unwrap();
@@ -76,7 +76,7 @@ async fn c24_a_statement_timeout_makes_batches_smaller_and_one_pass_leaves_nothi
 
 /// It looks for as long as it takes to read a row; whoever has the turn waits that long.
 #[tokio::test]
-async fn a_pass_is_not_lost_to_somebody_who_looks_whose_turn_it_is() {
+async fn a_lease_check_does_not_end_a_running_pass() {
     let database = new_database().await;
     let id = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
     let window = Window::new(Duration::from_hours(7 * 24)).unwrap();

@@ -23,7 +23,7 @@ impl Handler for Dated {
 }
 
 #[tokio::test]
-async fn keys_by_day_are_refused_where_there_are_no_partitions() {
+async fn daily_tables_are_refused() {
     let database = new_database().await;
     let failure = apply::<Dated>(&database.pool, &message(&Uuid::now_v7().to_string())).await.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Configuration);

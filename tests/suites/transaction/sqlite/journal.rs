@@ -8,7 +8,7 @@ use tokio::time::sleep;
 /// SQLite itself waits for a lock, but not to change the mode: that fails at once where another connection
 /// writes, as several processes do that start together on a new file.
 #[tokio::test]
-async fn a_first_start_waits_for_others_that_write_before_it_changes_the_mode() {
+async fn the_journal_mode_change_waits_for_writers() {
     let folder = tempfile::tempdir().unwrap();
     let file = SqliteConnectOptions::new().filename(folder.path().join("inbox.db")).create_if_missing(true);
     let mut other = SqliteConnection::connect_with(&file).await.unwrap();

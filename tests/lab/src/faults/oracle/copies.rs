@@ -87,13 +87,13 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_with_another_payload_is_another_letter() {
+    fn a_copy_with_another_payload_does_not_match() {
         assert_eq!(Letter::of_copy(copy("a")), Letter::of_copy(copy("a")));
         assert_ne!(Letter::of_copy(copy("a")), Letter::of_copy(copy("b")));
     }
 
     #[test]
-    fn a_record_that_does_not_tell_where_its_letter_stood_is_no_copy() {
+    fn a_record_without_origin_headers_is_not_a_copy() {
         assert_eq!(Letter::of_copy(Record::new("a").header("handstamp_partition", "3")), None);
     }
 }

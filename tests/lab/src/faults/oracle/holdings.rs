@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_done_right_is_not_blamed() {
+    fn correct_effects_pass() {
         assert_eq!(judged(|_| {}), Verdict::default());
     }
 
@@ -257,13 +257,13 @@ mod tests {
     }
 
     #[test]
-    fn a_poison_record_without_letter_is_missed() {
+    fn a_poison_record_without_a_dead_letter_is_missing() {
         let verdict = judged(|holdings| holdings.letters.clear());
         assert_eq!(verdict, Verdict { unparked: 1, ..Verdict::default() });
     }
 
     #[test]
-    fn an_event_with_which_processes_ended_is_not_lost_and_is_counted() {
+    fn an_event_parked_after_crashes_is_counted_but_not_lost() {
         let verdict = judged(|holdings| {
             holdings.effects.pop();
             holdings.balances.insert(1, 10);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_which_one_record_of_two_was_deleted_is_missed() {
+    fn an_event_with_a_surviving_record_is_missing() {
         let verdict = judged_by(&without(3), |holdings| {
             holdings.effects.remove(0);
             holdings.balances.insert(1, 10);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_effect_that_its_record_does_not_ask_for_is_foreign() {
+    fn an_effect_that_differs_from_its_record_is_foreign() {
         let foreign: [fn(&mut Effect); 5] = [
             |effect| effect.position = 3,
             |effect| effect.position = 9,
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn effects_that_changed_places_are_out_of_order() {
+    fn swapped_effects_are_out_of_order() {
         let verdict = judged(|holdings| holdings.effects.reverse());
         assert_eq!(verdict, Verdict { out_of_order: 1, ..Verdict::default() });
     }
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn where_keys_have_an_order_only_effects_of_one_account_can_be_out_of_it() {
+    fn key_order_is_checked_per_account() {
         let reversed = |accounts: [i64; 2]| {
             let mut holdings = holdings();
             for (effect, account) in holdings.effects.iter_mut().zip(accounts) {
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_of_an_applied_event_is_dead_and_applied() {
+    fn an_open_dead_letter_of_an_applied_event_is_reported() {
         let verdict = judged(|holdings| holdings.letters.push((0, 2)));
         assert_eq!(verdict, Verdict { dead_and_applied: 1, wrongly_dead: 1, ..Verdict::default() });
     }
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_whose_handler_ends_the_transaction_is_applied_and_listed_once() {
+    fn an_in_doubt_event_is_applied_and_parked_once() {
         assert_eq!(listed(&[(0, 0)]), Verdict::default());
         assert_eq!(listed(&[]), Verdict { unparked: 1, ..Verdict::default() });
         assert_eq!(listed(&[(0, 0), (0, 3)]), Verdict { wrongly_dead: 1, ..Verdict::default() });

@@ -133,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn each_broken_promise_is_a_breach() {
+    fn each_violation_is_reported() {
         for verdict in each_broken_once() {
             assert_eq!(verdict.breaches(), 1, "{verdict:?}");
         }
     }
 
     #[test]
-    fn no_breach_is_lost_when_verdicts_are_added_up() {
+    fn adding_verdicts_keeps_every_violation() {
         for verdict in each_broken_once() {
             let mut sum = verdict.clone();
             sum += verdict.clone();

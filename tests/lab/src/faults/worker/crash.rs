@@ -43,7 +43,7 @@ mod tests {
     const CRASH: &str = "CRASH_OF_A_TEST";
 
     #[test]
-    fn a_crash_leaves_its_place_in_the_log() {
+    fn a_crash_logs_its_backtrace() {
         if env::var_os(CRASH).is_some() {
             super::tell_where();
             // SAFETY: it is meant to crash, by the second: the handler continues behind a signal that was only sent.
@@ -54,7 +54,7 @@ mod tests {
         }
         let program = env::current_exe().expect("failed to find the current executable");
         let mut command = Command::new(program);
-        command.args(["a_crash_leaves_its_place_in_the_log", "--nocapture"]).env(CRASH, "1");
+        command.args(["a_crash_logs_its_backtrace", "--nocapture"]).env(CRASH, "1");
         let output = command.output().expect("it starts");
         assert!(!output.status.success());
         let log = String::from_utf8_lossy(&output.stderr);

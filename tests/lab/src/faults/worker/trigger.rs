@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_process_is_given_is_what_it_reads() {
+    fn a_trigger_round_trips_through_its_variable() {
         for trigger in [
             Trigger::crash(Point::CommitSent, 3),
             Trigger::freeze(Point::InHandler, 1),

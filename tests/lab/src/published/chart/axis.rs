@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn twice_the_value_stands_twice_as_high() {
+    fn the_scale_is_linear() {
         let axis = Axis::up_to(50.0);
         assert!((axis.height(40.0) - 2.0 * axis.height(20.0)).abs() < 1e-9);
         assert!(axis.height(0.0).abs() < 1e-9);

@@ -161,13 +161,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_stands_above_the_dots_it_would_touch_and_below_those_it_would_not() {
+    fn labels_do_not_overlap_dots() {
         let axis = Axis::up_to(200.0);
         assert_eq!(y(axis, clear_of_dots(axis, 22.0, &[162.0, 30.0, 22.0])), y(axis, 30.0));
     }
 
     #[test]
-    fn numbers_are_written_for_people() {
+    fn numbers_are_formatted_readably() {
         assert_eq!([0.5, 1.5, 1.999].map(number), ["0.5", "1.5", "2"]);
         assert_eq!(
             [0.0, 5.0, 118.1, 3_648.0, 100_000.0].map(number),

@@ -106,14 +106,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_with_parentheses_in_its_name_is_read() {
+    fn a_process_name_with_parentheses_is_parsed() {
         let line = "7 (a ) b) S 3 7 7 0 -1 4194560 1 2 3 4 50 6 700 8 20 0 1 0 99 1 1";
         let stat = Stat { program: "a ) b".to_owned(), parent: 3, ticks: 56, ticks_of_ended: 708 };
         assert_eq!(Stat::parse(line), Some(stat));
     }
 
     #[test]
-    fn a_process_sees_what_it_uses() {
+    fn a_process_measures_its_own_usage() {
         let meter = Meter { postmaster: None };
         let before = meter.used();
         while meter.used().since(before).consumer_ms == 0 {}

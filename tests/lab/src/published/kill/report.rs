@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_others_double_and_lose_is_a_result() {
+    fn baseline_duplicates_and_losses_do_not_fail_the_experiment() {
         assert_eq!(failings("a2", ASKED, 2_881, 63), 0);
     }
 

@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_has_one_schedule_and_another_run_another() {
+    fn each_run_has_its_own_deterministic_schedule() {
         assert_eq!(pauses(1, 1, 20), pauses(1, 1, 20));
         assert_ne!(pauses(1, 1, 20), pauses(1, 2, 20));
     }

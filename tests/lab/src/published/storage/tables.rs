@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_make_up_all_rows() {
+    fn batches_cover_all_rows() {
         assert_eq!(batches(12_000).collect::<Vec<_>>(), [5_000, 5_000, 2_000]);
     }
 }

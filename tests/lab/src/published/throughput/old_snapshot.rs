@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ends_of_a_course_are_its_first_minute_and_its_last() {
+    fn the_first_and_last_minutes_are_compared() {
         let seconds = |range: std::ops::RangeInclusive<u64>, rate: u64, before: u64| {
             let start = *range.start();
             range.map(move |second| (Duration::from_secs(second), before + (second - start) * rate))

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn every_claim_is_of_variants_that_are_run() {
+    fn every_target_names_existing_variants() {
         let run = |name: &str| VARIANTS.iter().any(|variant| variant.name == name);
         for claim in &CLAIMS {
             assert!(run(claim.of) && run(claim.to) && claim.limit.is_none_or(run), "{}", claim.name);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variant_is_compared_with_the_other_of_the_same_round() {
+    fn ratios_compare_samples_of_one_round() {
         // Both were slow in the first round, and the third failed on one side.
         let summaries = [
             summary("adaptive", &[(1, 100), (2, 1_000), (3, 9_000)]),
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_run_has_no_ratio() {
+    fn a_skipped_variant_has_no_ratio() {
         let summaries = [summary("adaptive", &[(1, 1_000)]), summary("seed_loop", &[])];
         assert_eq!(ratio(&summaries, "adaptive", "seed_loop"), None);
         assert_eq!(ratio(&summaries, "adaptive", "raw"), None);

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn stalls_that_evict_nobody_show_nothing() {
+    fn stalls_without_evictions_are_inconclusive() {
         assert_eq!(failings("b", true, 9, 9), 1);
     }
 

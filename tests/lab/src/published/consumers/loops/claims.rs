@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_that_is_there_twice_is_claimed_once() {
+    fn an_in_batch_duplicate_is_claimed_once() {
         let credits =
             ["a", "b", "a", "c"].map(|event| Credit { event: event.to_owned(), ..Credit::default() });
         let claimed = among(&credits, ["a", "c"].into_iter());
