@@ -52,8 +52,8 @@ fn handlers(root: &str, option: &str) -> String {
 
 #[track_caller]
 fn assert_compiles(manifest: Manifest<'_>, source: &str) {
-    if let Err(said) = Project::new(manifest, source).check() {
-        panic!("{manifest:?} does not compile, or not without warnings:\n{said}");
+    if let Err(printed) = Project::new(manifest, source).check() {
+        panic!("{manifest:?} does not compile, or not without warnings:\n{printed}");
     }
 }
 

@@ -31,8 +31,8 @@ fn start(example: &str, kafka: &PrivateKafka, database: &TestDatabase) -> ChildP
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let text = fs::read_to_string(root.join(format!("examples/examples/{example}.rs"))).expect("it is there");
     let mut head = text.lines().take_while(|line| line.starts_with("//!"));
-    let told = head.find_map(|line| line.split_once("cargo "));
-    let (_, arguments) = told.unwrap_or_else(|| panic!("{example} does not say how it is run"));
+    let reported = head.find_map(|line| line.split_once("cargo "));
+    let (_, arguments) = reported.unwrap_or_else(|| panic!("{example} does not say how it is run"));
     assert_eq!(arguments.trim_end_matches('`'), format!("run --example {example}"));
     let mut command = Command::new(binary(&format!("examples/{example}")));
     command.env("DATABASE_URL", database.url()).env("KAFKA_BROKERS", kafka.brokers());

@@ -60,28 +60,28 @@ impl ChildProcess {
     #[must_use]
     pub fn spawn(command: Command) -> Self {
         let output = Arc::default();
-        let said = keeping(Arc::clone(&output));
-        Self::start(command, output, said)
+        let on_stdout = append_to(Arc::clone(&output));
+        Self::start(command, output, on_stdout)
     }
 
-    /// Starts the process, and passes each line of standard output to `hear` instead of keeping it. `hear` is dropped
+    /// Starts the process, and passes each line of standard output to `on_line` instead of keeping it. `on_line` is dropped
     /// at the end of the output.
     #[must_use]
-    pub fn spawn_heard(command: Command, hear: impl FnMut(&str) + Send + 'static) -> Self {
-        Self::start(command, Arc::default(), hear)
+    pub fn spawn_with_callback(command: Command, on_line: impl FnMut(&str) + Send + 'static) -> Self {
+        Self::start(command, Arc::default(), on_line)
     }
 
     fn start(
         mut command: Command,
         output: Arc<Mutex<String>>,
-        said: impl FnMut(&str) + Send + 'static,
+        on_stdout: impl FnMut(&str) + Send + 'static,
     ) -> Self {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child =
             command.spawn().unwrap_or_else(|error| panic!("cannot start {:?}: {error}", command.as_std()));
         let mut readers = Vec::new();
-        readers.extend(child.stdout.take().map(|pipe| read(pipe, said)));
-        readers.extend(child.stderr.take().map(|pipe| read(pipe, keeping(Arc::clone(&output)))));
+        readers.extend(child.stdout.take().map(|pipe| read(pipe, on_stdout)));
+        readers.extend(child.stderr.take().map(|pipe| read(pipe, append_to(Arc::clone(&output)))));
         Self { child, output, readers }
     }
 
@@ -202,17 +202,17 @@ impl ChildProcess {
 
 fn read(
     pipe: impl AsyncRead + Send + Unpin + 'static,
-    mut hear: impl FnMut(&str) + Send + 'static,
+    mut on_line: impl FnMut(&str) + Send + 'static,
 ) -> JoinHandle<()> {
     tokio::spawn(async move {
         let mut lines = BufReader::new(pipe).lines();
         while let Some(line) = lines.next_line().await.expect("output is text") {
-            hear(&line);
+            on_line(&line);
         }
     })
 }
 
-fn keeping(output: Arc<Mutex<String>>) -> impl FnMut(&str) + Send + 'static {
+fn append_to(output: Arc<Mutex<String>>) -> impl FnMut(&str) + Send + 'static {
     move |line| {
         let mut output = output.lock().unwrap_or_else(PoisonError::into_inner);
         output.push_str(line);
@@ -254,9 +254,9 @@ mod tests {
     async fn the_callback_gets_every_line_before_wait_returns() {
         let mut command = Command::new("sh");
         command.args(["-c", "echo one; echo two; echo three >&2"]);
-        let (heard, lines) = std::sync::mpsc::channel();
-        let mut process = ChildProcess::spawn_heard(command, move |line| {
-            heard.send(line.to_owned()).expect("the test listens");
+        let (sender, lines) = std::sync::mpsc::channel();
+        let mut process = ChildProcess::spawn_with_callback(command, move |line| {
+            sender.send(line.to_owned()).expect("the test listens");
         });
         process.wait(SOON).await;
         assert_eq!(lines.iter().collect::<Vec<_>>(), ["one", "two"]);

@@ -1,5 +1,5 @@
 //! Runs on the Citus cluster at `CITUS_URL`. Start it with `tests/citus`.
 
+mod fixture;
 mod layouts;
 mod refusals;
-mod scene;

@@ -4,7 +4,9 @@ use handstamp::{FailureKind, Kafka, Worker, WorkerError, apply, idempotent};
 use handstamp_tests::{Running, TestTopic, kafka_brokers, unique};
 use sqlx::{PgConnection, PgPool};
 
-use crate::scene::{BY_KEY, CONSUMER, LOCAL, Scene, citus_finding, cli, credit, message, start_worker};
+use crate::fixture::{
+    BY_KEY, CONSUMER, CitusFixture, LOCAL, citus_finding, cli, credit, message, start_worker,
+};
 
 #[idempotent(consumer = "dated", key = uuid(header("event_id")), retention = "8 days", inbox = by_day)]
 async fn dated(conn: &mut PgConnection) -> sqlx::Result<()> {
@@ -36,60 +38,63 @@ async fn unsafe_layouts_are_refused() {
         ("SELECT create_reference_table('citus_suite.inbox')", "not distributed by `key`"),
         ("SELECT create_reference_table('citus_suite.relay_leases')", "manages citus_suite.relay_leases"),
     ] {
-        let scene = Scene::new(layout).await;
-        let failure = refused(&scene.url, subject).await;
+        let fixture = CitusFixture::new(layout).await;
+        let failure = refused(&fixture.url, subject).await;
         assert!(failure.contains(subject), "{layout}: {failure}");
-        assert_eq!(scene.effects().await, 0, "{layout}");
-        scene.finish().await;
+        assert_eq!(fixture.effects().await, 0, "{layout}");
+        fixture.finish().await;
     }
 }
 
 #[tokio::test]
 async fn a_distributed_schema_is_refused() {
-    let scene = Scene::new("SELECT citus_schema_distribute('citus_suite')").await;
-    let failure = refused(&scene.url, "distributes the schema").await;
+    let fixture = CitusFixture::new("SELECT citus_schema_distribute('citus_suite')").await;
+    let failure = refused(&fixture.url, "distributes the schema").await;
     assert!(
         failure.contains("`handstamp doctor`") || failure.contains("distributes the schema"),
         "{failure}"
     );
-    scene.finish().await;
+    fixture.finish().await;
 }
 
 #[tokio::test]
 async fn unsafe_settings_are_refused_for_a_registered_consumer() {
-    let scene = Scene::new(BY_KEY).await;
-    apply::<credit>(&scene.pool, &message("first")).await.unwrap();
-    let separator = if scene.url.contains('?') { '&' } else { '?' };
+    let fixture = CitusFixture::new(BY_KEY).await;
+    apply::<credit>(&fixture.pool, &message("first")).await.unwrap();
+    let separator = if fixture.url.contains('?') { '&' } else { '?' };
     for (name, value) in
         [("citus.propagate_set_commands", "local"), ("citus.task_assignment_policy", "round-robin")]
     {
-        let failure = refused(&format!("{}{separator}options=-c%20{name}%3D{value}", scene.url), name).await;
+        let failure =
+            refused(&format!("{}{separator}options=-c%20{name}%3D{value}", fixture.url), name).await;
         assert!(failure.contains(name), "{failure}");
     }
-    assert_eq!((scene.effects().await, scene.keys().await), (1, 1));
-    scene.finish().await;
+    assert_eq!((fixture.effects().await, fixture.keys().await), (1, 1));
+    fixture.finish().await;
 }
 
 #[tokio::test]
 async fn daily_tables_are_refused() {
     const SUBJECT: &str = "`inbox = by_day` does not work on Citus";
     for layout in [LOCAL, BY_KEY] {
-        let (scene, topic) = (Scene::new(layout).await, TestTopic::create(1).await);
-        let builder = Worker::builder(scene.pool.clone()).kafka(Kafka::new(kafka_brokers()));
+        let (fixture, topic) = (CitusFixture::new(layout).await, TestTopic::create(1).await);
+        let builder = Worker::builder(fixture.pool.clone()).kafka(Kafka::new(kafka_brokers()));
         let worker = Running::start(builder.group(unique("group")).consume::<dated>(topic.name()));
         assert_stops(worker, SUBJECT).await;
         let failure =
-            apply::<dated>(&scene.pool, &message(&uuid::Uuid::now_v7().to_string())).await.unwrap_err();
+            apply::<dated>(&fixture.pool, &message(&uuid::Uuid::now_v7().to_string())).await.unwrap_err();
         assert!(
             failure.kind() == FailureKind::Configuration && failure.to_string().contains(SUBJECT),
             "{failure}"
         );
 
-        apply::<credit>(&scene.pool, &message("a")).await.unwrap();
-        let moved = cli(&scene.url, &["consumers", "move", CONSUMER, "--by-day"]).await;
+        apply::<credit>(&fixture.pool, &message("a")).await.unwrap();
+        let moved = cli(&fixture.url, &["consumers", "move", CONSUMER, "--by-day"]).await;
         assert!(String::from_utf8_lossy(&moved.stderr).contains(SUBJECT), "{moved:?}");
-        scene.execute("UPDATE citus_suite.consumers SET key_definition = key_definition || ', by day'").await;
-        assert_eq!(citus_finding(&scene.url).await["subject"], SUBJECT);
-        scene.finish().await;
+        fixture
+            .execute("UPDATE citus_suite.consumers SET key_definition = key_definition || ', by day'")
+            .await;
+        assert_eq!(citus_finding(&fixture.url).await["subject"], SUBJECT);
+        fixture.finish().await;
     }
 }

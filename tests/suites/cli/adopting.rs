@@ -5,7 +5,7 @@ use handstamp::{Kafka, Notice, Worker};
 use handstamp_tests::{Record, Running, TestTopic, kafka_brokers, unique};
 use sqlx::AssertSqlSafe;
 
-use crate::tool::{Tool, migrated};
+use crate::runner::{CliRunner, migrated};
 
 const PAGE: &str = include_str!("../../../docs/operations/adopting.md");
 
@@ -50,10 +50,10 @@ async fn adopting_a_legacy_table_applies_nothing_twice() {
         PAGE.split("```sql").nth(1).and_then(|rest| rest.split("```").next()).expect("the page has SQL");
     let copied = sqlx::query(AssertSqlSafe(sql)).execute(pool).await.expect("it runs as written");
     assert_eq!(copied.rows_affected(), 4);
-    let tool = Tool::on(&database.url()).and_kafka();
-    tool.paste(&reason, "handstamp progress adopt", "").await.done();
+    let cli = CliRunner::on(&database.url()).and_kafka();
+    cli.paste(&reason, "handstamp progress adopt", "").await.done();
     let done = worker.until_done(4).await;
-    worker.stop().await.expect("it stops in order");
+    worker.stop().await.expect("a clean stop");
     let became: Vec<_> = done.iter().map(|(position, disposition)| (position.offset, *disposition)).collect();
     assert_eq!(became, [(2, Duplicate), (3, Duplicate), (4, Applied), (5, Applied)]);
 }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use handstamp_tests::eventually;
 use sqlx::{AssertSqlSafe, Database, Pool, Postgres, Sqlite};
 
-use crate::tool::{Tool, migrated};
+use crate::runner::{CliRunner, migrated};
 
 /// Expands the items in a module per database, with `Db` as its type.
 macro_rules! on_both {
@@ -28,7 +28,7 @@ pub(crate) use on_both;
 
 pub struct Fixture<DB: Database> {
     pub pool: Pool<DB>,
-    pub tool: Tool,
+    pub cli: CliRunner,
     pub url: String,
     _storage: Box<dyn Any>,
 }
@@ -37,7 +37,7 @@ impl Fixture<Postgres> {
     pub async fn new() -> Self {
         let database = migrated().await;
         let (pool, url) = (database.pool().clone(), database.url());
-        Self { pool, tool: Tool::on(&url), url, _storage: Box::new(database) }
+        Self { pool, cli: CliRunner::on(&url), url, _storage: Box::new(database) }
     }
 
     /// Runs SQL in which `LONG_AGO` stands for a timestamp.
@@ -51,10 +51,10 @@ impl Fixture<Sqlite> {
     pub async fn new() -> Self {
         let directory = tempfile::tempdir().expect("create a directory");
         let url = format!("sqlite:{}", directory.path().join("inbox.db").display());
-        let tool = Tool::on(&url);
-        tool.run(["migrate"]).await.done();
+        let cli = CliRunner::on(&url);
+        cli.run(["migrate"]).await.done();
         let pool = Pool::connect(&url).await.expect("open the database");
-        Self { pool, tool, url, _storage: Box::new(directory) }
+        Self { pool, cli, url, _storage: Box::new(directory) }
     }
 
     pub async fn execute(&self, sql: &str) {

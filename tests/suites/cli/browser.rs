@@ -96,8 +96,8 @@ impl Browser {
     }
 }
 
-fn port(said: &str) -> Option<u16> {
-    let (_, rest) = said.split_once("successfully on port ")?;
+fn port(printed: &str) -> Option<u16> {
+    let (_, rest) = printed.split_once("successfully on port ")?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 

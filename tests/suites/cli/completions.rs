@@ -1,11 +1,11 @@
 use tokio::process::Command;
 
-use crate::tool::{BINARY, Tool};
+use crate::runner::{BINARY, CliRunner};
 
 #[tokio::test]
 async fn scripts_do_not_depend_on_the_database_url() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
-        let run = Tool::on("unsupported:canary").run(["completions", shell]).await;
+        let run = CliRunner::on("unsupported:canary").run(["completions", shell]).await;
         assert!(run.done().contains("outbox") && !run.done().contains("canary"), "{shell}");
     }
 }

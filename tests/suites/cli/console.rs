@@ -6,7 +6,7 @@ use sqlx::{ConnectOptions, PgConnection};
 
 use crate::console_server::ConsoleServer;
 use crate::role::execute;
-use crate::tool::{Tool, credit, migrated, register};
+use crate::runner::{CliRunner, credit, migrated, register};
 
 #[idempotent(consumer = "strict", key = header("event_id"), on_failure = stop)]
 async fn strict(conn: &mut PgConnection) -> Result<(), BoxError> {
@@ -70,7 +70,7 @@ async fn the_overview_follows_a_worker_that_runs_stops_halts_and_recovers() {
     let worker = start();
     let page = console.wait_for("/", &["Halted 1 partition halted", "[0] halted", "out of range"]).await;
     let page = page.replace("<code>", "`").replace("</code>", "`");
-    Tool::on(&database.url()).and_kafka().paste(&page, "handstamp progress reset", "--yes").await.done();
+    CliRunner::on(&database.url()).and_kafka().paste(&page, "handstamp progress reset", "--yes").await.done();
     console.wait_for("/", &["No problems found", "4 applied 1 duplicate"]).await;
     worker.stop().await.unwrap();
     console.stop().await;
@@ -129,7 +129,7 @@ async fn pages_show_escaped_and_bounded_data_and_no_password() {
 async fn an_empty_sqlite_database_is_named() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("sqlite:{}", directory.path().join("inbox.db").display());
-    Tool::on(&url).run(["migrate"]).await.done();
+    CliRunner::on(&url).run(["migrate"]).await.done();
     let console = ConsoleServer::start(&url, &[]).await;
     console.wait_for("/", &["SQLite", "inbox.db", "No consumers yet"]).await;
     console.stop().await;

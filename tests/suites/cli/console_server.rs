@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use crate::tool::BINARY;
+use crate::runner::BINARY;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 

@@ -11,7 +11,7 @@ use sqlx::PgConnection;
 use uuid::{NoContext, Timestamp, Uuid};
 
 use crate::role::execute;
-use crate::tool::{CONSUMER, Tool, migrated};
+use crate::runner::{CONSUMER, CliRunner, migrated};
 
 mod before {
     use super::*;
@@ -51,24 +51,24 @@ async fn by_day(database: &TestDatabase) -> i64 {
 #[tokio::test]
 async fn the_suggested_commands_move_keys_between_layouts() {
     let database = migrated().await;
-    let (pool, tool) = (database.pool(), Tool::on(&database.url()));
+    let (pool, cli) = (database.pool(), CliRunner::on(&database.url()));
     let keys = [made(20), made(1), made(1)];
     for key in keys {
         assert_eq!(apply::<before::credit>(pool, &message(key)).await.expect("it is new"), Applied);
     }
     let refusal = apply::<after::credit>(pool, &message(keys[0])).await.expect_err("its keys are elsewhere");
     assert_eq!(refusal.kind(), FailureKind::Configuration);
-    let moved = tool.paste(&refusal.to_string(), "handstamp consumers move", "").await;
+    let moved = cli.paste(&refusal.to_string(), "handstamp consumers move", "").await;
     assert!(moved.done().contains("3 key(s)"), "{moved:?}");
     assert_eq!(by_day(&database).await, 3);
     for key in keys {
         assert_eq!(apply::<after::credit>(pool, &message(key)).await.expect("it is known"), Duplicate);
     }
-    let seen = tool.json(["seen", CONSUMER, &keys[1].to_string(), "--json"]).await;
+    let seen = cli.json(["seen", CONSUMER, &keys[1].to_string(), "--json"]).await;
     assert_eq!(seen["remembered"], true, "{seen}");
 
     let refusal = apply::<before::credit>(pool, &message(keys[0])).await.expect_err("its keys are elsewhere");
-    let moved = tool.paste(&refusal.to_string(), "handstamp consumers move", "").await;
+    let moved = cli.paste(&refusal.to_string(), "handstamp consumers move", "").await;
     assert!(moved.done().contains("3 key(s)"), "{moved:?}");
     assert_eq!(by_day(&database).await, 0);
     assert_eq!(apply::<before::credit>(pool, &message(keys[2])).await.expect("it is known"), Duplicate);
@@ -83,12 +83,12 @@ async fn the_suggested_commands_move_keys_between_layouts() {
 #[tokio::test]
 async fn keys_without_a_day_abort_the_move() {
     let database = migrated().await;
-    let (pool, tool) = (database.pool(), Tool::on(&database.url()));
+    let (pool, cli) = (database.pool(), CliRunner::on(&database.url()));
     let old = Uuid::from_u128(0x6ba7_b810_9dad_41d1_80b4_00c0_4fd4_30c8);
     for key in [old, made(1)] {
         apply::<before::credit>(pool, &message(key)).await.expect("it is new");
     }
-    let run = tool.run(["consumers", "move", CONSUMER, "--by-day"]).await;
+    let run = cli.run(["consumers", "move", CONSUMER, "--by-day"]).await;
     assert!(run.refused().contains("not version 7 UUIDs"), "{run:?}");
     assert_eq!(by_day(&database).await, 0);
     assert_eq!(apply::<before::credit>(pool, &message(old)).await.expect("it is known"), Duplicate);
@@ -97,7 +97,7 @@ async fn keys_without_a_day_abort_the_move() {
 #[tokio::test]
 async fn daily_tables_are_counted_archived_and_pruned() {
     let database = migrated().await;
-    let (pool, tool) = (database.pool(), Tool::on(&database.url()));
+    let (pool, cli) = (database.pool(), CliRunner::on(&database.url()));
     for key in [made(20), made(20), made(12), made(0)] {
         apply::<after::credit>(pool, &message(key)).await.expect("it is new");
     }
@@ -107,15 +107,15 @@ async fn daily_tables_are_counted_archived_and_pruned() {
     execute(pool, "UPDATE handstamp.inbox_by_day SET at = at - 10 * 86400").await;
     // Delivered late, so that its day stays.
     apply::<after::credit>(pool, &message(made(12))).await.expect("it is new");
-    let counted = tool.json(["prune", CONSUMER, "--dry-run", "--json"]).await;
+    let counted = cli.json(["prune", CONSUMER, "--dry-run", "--json"]).await;
     assert_eq!((&counted[0]["keys"], by_day(&database).await), (&2.into(), 5), "{counted}");
-    let unwritten = tool.run(["prune", CONSUMER]).await;
+    let unwritten = cli.run(["prune", CONSUMER]).await;
     assert!(unwritten.refused().contains("--archive-in FOLDER"), "{unwritten:?}");
     let archive = tempfile::tempdir().expect("there is room");
     let folder = archive.path().to_str().expect("it is text");
-    let pruned = tool.json(["prune", CONSUMER, "--archive-in", folder, "--json"]).await;
+    let pruned = cli.json(["prune", CONSUMER, "--archive-in", folder, "--json"]).await;
     assert_eq!((&pruned[0]["keys"], by_day(&database).await), (&2.into(), 3), "{pruned}");
     assert_eq!(std::fs::read_dir(archive.path()).expect("it is there").count(), 1);
-    let stats = tool.json(["stats", "--json"]).await;
+    let stats = cli.json(["stats", "--json"]).await;
     assert!(stats.to_string().contains(CONSUMER), "{stats}");
 }

@@ -193,7 +193,7 @@ on_both! {
         let (fixture, topic, missing) = (registered().await, TestTopic::create(1).await, unique("missing"));
         write(&fixture, "kafka", &missing, 100_000, "n").await;
         write(&fixture, "kafka", topic.name(), 100, "n").await;
-        let run = crate::tool::Tool::on(&fixture.url).and_kafka().run(["relay", "--once"]).await;
+        let run = crate::runner::CliRunner::on(&fixture.url).and_kafka().run(["relay", "--once"]).await;
         assert!(run.stderr.contains("100000 event(s) are left"), "{run:?}");
         assert_eq!(topic.read_all().await.len(), 100);
     }

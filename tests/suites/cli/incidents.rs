@@ -11,7 +11,7 @@ use sqlx::PgConnection;
 
 use crate::console_server::ConsoleServer;
 use crate::role::execute;
-use crate::tool::{Tool, credit, migrated};
+use crate::runner::{CliRunner, credit, migrated};
 
 #[idempotent(consumer = "orders", key = header("event_id"))]
 async fn order(connection: &mut PgConnection) -> Result<(), BoxError> {
@@ -19,9 +19,9 @@ async fn order(connection: &mut PgConnection) -> Result<(), BoxError> {
     Err("the tax service is down".into())
 }
 
-async fn doctor_fails_with(tool: &Tool, phrases: &[&str]) {
+async fn doctor_fails_with(cli: &CliRunner, phrases: &[&str]) {
     eventually(Duration::from_mins(1), async || {
-        let run = tool.run(["doctor"]).await;
+        let run = cli.run(["doctor"]).await;
         ensure!(run.code == 1 && phrases.iter().all(|phrase| run.stdout.contains(phrase)), "{run:?}");
         Ok(())
     })
@@ -37,11 +37,11 @@ async fn an_open_breaker_and_then_a_dead_worker_are_reported() {
         .await;
     let builder = Worker::builder(database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
     let worker = Running::start(builder.group(&*unique("group")).consume::<order>(topic.name()));
-    let (tool, console) = (
-        Tool::on(&database.url()),
+    let (cli, console) = (
+        CliRunner::on(&database.url()),
         ConsoleServer::start(&database.url(), &["--brokers", &kafka_brokers()]).await,
     );
-    doctor_fails_with(&tool, &["`orders` is degraded", "messages fail: the tax service is down"]).await;
+    doctor_fails_with(&cli, &["`orders` is degraded", "messages fail: the tax service is down"]).await;
     console
         .wait_for(
             "/",
@@ -50,14 +50,14 @@ async fn an_open_breaker_and_then_a_dead_worker_are_reported() {
         .await;
 
     worker.stop().await.unwrap();
-    assert!(tool.run(["doctor"]).await.done().contains("shut down"));
+    assert!(cli.run(["doctor"]).await.done().contains("shut down"));
     execute(database.pool(), "UPDATE handstamp.heartbeats SET seen_at = seen_at - 600").await;
     execute(database.pool(), "UPDATE handstamp.progress SET updated_at = now() - interval '1 hour'").await;
-    doctor_fails_with(&tool, &["shut down 10 min ago"]).await;
+    doctor_fails_with(&cli, &["shut down 10 min ago"]).await;
     execute(database.pool(), "UPDATE handstamp.heartbeats SET status = '{}', seen_at = seen_at - 40").await;
-    doctor_fails_with(&tool, &["`orders` has no running worker", "went silent", "2 dead letters"]).await;
-    assert!(tool.run(["dlq", "replay", "orders", "--dry-run"]).await.done().contains("would replay 2"));
-    assert!(tool.run(["dlq", "replay", "order"]).await.refused().contains("registered consumers: orders"));
+    doctor_fails_with(&cli, &["`orders` has no running worker", "went silent", "2 dead letters"]).await;
+    assert!(cli.run(["dlq", "replay", "orders", "--dry-run"]).await.done().contains("would replay 2"));
+    assert!(cli.run(["dlq", "replay", "order"]).await.refused().contains("registered consumers: orders"));
     console.stop().await;
 }
 
@@ -87,7 +87,11 @@ async fn the_console_shows_webhooks_and_the_applications_events() {
     let console = ConsoleServer::start(&database.url(), &[]).await;
     console.wait_for("/", &["2 applied 1 duplicate", "(application) has 1 unpublished event"]).await;
     assert!(
-        Tool::on(&database.url()).run(["outbox", "list", "(application)"]).await.done().contains("orders")
+        CliRunner::on(&database.url())
+            .run(["outbox", "list", "(application)"])
+            .await
+            .done()
+            .contains("orders")
     );
     console.stop().await;
 }

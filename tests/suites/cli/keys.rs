@@ -6,7 +6,7 @@ use sqlx::sqlite::SqlitePool;
 use sqlx::{PgConnection, PgPool, SqliteConnection};
 
 use crate::role::execute;
-use crate::tool::{CONSUMER, Tool, migrated, register};
+use crate::runner::{CONSUMER, CliRunner, migrated, register};
 
 #[idempotent(consumer = "cli-credits", key = header("event_id"))]
 async fn credit(Payload(payload): Payload, conn: &mut PgConnection) -> Result<(), BoxError> {
@@ -32,63 +32,63 @@ fn message(id: &str, payload: &str) -> Message {
 trait Deliver: AsyncFn(&str, &str) -> Disposition {}
 impl<F: AsyncFn(&str, &str) -> Disposition> Deliver for F {}
 
-async fn a_key_is_seen_with_what_became_of_its_message(tool: &Tool, deliver: impl Deliver) {
+async fn a_key_is_seen_with_what_became_of_its_message(cli: &CliRunner, deliver: impl Deliver) {
     assert_eq!(deliver("evt-1", "good").await, Applied);
-    let seen = tool.run(["seen", CONSUMER, "evt-1"]).await;
+    let seen = cli.run(["seen", CONSUMER, "evt-1"]).await;
     assert!(seen.done().contains("processed key evt-1 at 20"), "{seen:?}");
-    let document = tool.json(["seen", CONSUMER, "evt-1", "--json"]).await;
+    let document = cli.json(["seen", CONSUMER, "evt-1", "--json"]).await;
     assert_eq!(document["remembered"], true, "{document}");
     assert_eq!(document["stored"], "026576742d31", "{document}");
 
-    let seen = tool.run(["seen", CONSUMER, "evt-2"]).await;
+    let seen = cli.run(["seen", CONSUMER, "evt-2"]).await;
     assert!(seen.refused().contains("does not contain key evt-2: it was never applied"), "{seen:?}");
     assert_eq!(deliver("evt-2", "bad").await, Parked);
-    let seen = tool.run(["seen", CONSUMER, "evt-2"]).await;
+    let seen = cli.run(["seen", CONSUMER, "evt-2"]).await;
     assert!(seen.stdout.contains("dead letter 1 (rejected), from apply"), "{seen:?}");
     assert!(seen.refused().contains("is a dead letter; see `handstamp dlq show 1`"), "{seen:?}");
-    let seen = tool.run(["seen", CONSUMER, "evt-2", "--json"]).await;
+    let seen = cli.run(["seen", CONSUMER, "evt-2", "--json"]).await;
     let document: serde_json::Value = serde_json::from_str(&seen.stdout).expect("a document");
     assert_eq!((seen.code, &document["remembered"]), (1, &false.into()), "{document}");
     assert_eq!(document["dead_letters"][0]["reason"], "rejected", "{document}");
 }
 
-async fn a_key_that_is_forgotten_is_applied_again(tool: &Tool, deliver: impl Deliver) {
+async fn a_key_that_is_forgotten_is_applied_again(cli: &CliRunner, deliver: impl Deliver) {
     assert_eq!(deliver("evt-1", "good").await, Applied);
     assert_eq!(deliver("evt-3", "good").await, Applied);
     let forget = ["forget", CONSUMER, "evt-1", "--reason", "applied by a broken release"];
-    let shown = tool.run(forget).await;
+    let shown = cli.run(forget).await;
     assert!(shown.done().contains("would delete key") && shown.done().contains("--yes"), "{shown:?}");
     assert_eq!(deliver("evt-1", "good").await, Duplicate);
 
-    let document = tool.json(["forget", CONSUMER, "evt-1", "--reason", "x", "--json"]).await;
+    let document = cli.json(["forget", CONSUMER, "evt-1", "--reason", "x", "--json"]).await;
     assert_eq!((&document["key"], &document["forgotten"]), (&"evt-1".into(), &false.into()), "{document}");
     let yes = ["forget", CONSUMER, "evt-1", "--reason", "applied by a broken release", "--yes"];
-    assert!(tool.run(yes).await.done().contains("deleted key evt-1"));
-    tool.run(["seen", CONSUMER, "evt-1"]).await.refused();
-    tool.run(["seen", CONSUMER, "evt-3"]).await.done();
-    let again = tool.run(yes).await;
+    assert!(cli.run(yes).await.done().contains("deleted key evt-1"));
+    cli.run(["seen", CONSUMER, "evt-1"]).await.refused();
+    cli.run(["seen", CONSUMER, "evt-3"]).await.done();
+    let again = cli.run(yes).await;
     assert!(again.refused().contains("does not contain key evt-1"), "{again:?}");
     assert_eq!(deliver("evt-1", "good").await, Applied);
 }
 
-async fn a_key_with_an_open_dead_letter_is_kept(tool: &Tool, deliver: impl Deliver) {
+async fn a_key_with_an_open_dead_letter_is_kept(cli: &CliRunner, deliver: impl Deliver) {
     assert_eq!(deliver("evt-1", "good").await, Applied);
     assert_eq!(deliver("evt-1", "another").await, Parked, "it collides");
     let forget = ["forget", CONSUMER, "evt-1", "--reason", "x", "--yes"];
-    let run = tool.run(forget).await;
+    let run = cli.run(forget).await;
     assert!(run.refused().contains("dlq replay 1") && run.refused().contains("dlq drop 1"), "{run:?}");
-    tool.run(["seen", CONSUMER, "evt-1"]).await.done();
-    tool.run(["dlq", "drop", "1", "--yes"]).await.done();
-    tool.run(forget).await.done();
+    cli.run(["seen", CONSUMER, "evt-1"]).await.done();
+    cli.run(["dlq", "drop", "1", "--yes"]).await.done();
+    cli.run(forget).await.done();
 }
 
-async fn file() -> (tempfile::TempDir, SqlitePool, Tool) {
+async fn file() -> (tempfile::TempDir, SqlitePool, CliRunner) {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let url = format!("sqlite:{}", folder.path().join("inbox.db").display());
-    let tool = Tool::on(&url);
-    tool.run(["migrate"]).await.done();
+    let cli = CliRunner::on(&url);
+    cli.run(["migrate"]).await.done();
     let pool = SqlitePool::connect(&url).await.expect("it opens");
-    (folder, pool, tool)
+    (folder, pool, cli)
 }
 
 /// Runs the stories on both databases.
@@ -103,7 +103,7 @@ macro_rules! on_both {
                         let message = super::message(id, payload);
                         super::apply::<super::credit>(database.pool(), &message).await.expect("it is dealt with")
                     };
-                    super::$story(&super::Tool::on(&database.url()), deliver).await;
+                    super::$story(&super::CliRunner::on(&database.url()), deliver).await;
                 }
             )+
         }
@@ -112,12 +112,12 @@ macro_rules! on_both {
             $(
                 #[tokio::test]
                 async fn $story() {
-                    let (_folder, pool, tool) = super::file().await;
+                    let (_folder, pool, cli) = super::file().await;
                     let deliver = async |id: &str, payload: &str| {
                         let message = super::message(id, payload);
                         super::apply::<super::credit_file>(&pool, &message).await.expect("it is dealt with")
                     };
-                    super::$story(&tool, deliver).await;
+                    super::$story(&cli, deliver).await;
                 }
             )+
         }
@@ -142,14 +142,14 @@ async fn forget_is_atomic_with_its_audit_entry() {
     let database = migrated().await;
     let pool = database.pool();
     apply::<credit>(pool, &message("evt-1", "good")).await.expect("it is applied");
-    let tool = Tool::on(&database.url());
+    let cli = CliRunner::on(&database.url());
     let forget = ["forget", CONSUMER, "evt-1", "--reason", "ticket 17", "--yes"];
     execute(pool, "ALTER TABLE handstamp.audit RENAME TO elsewhere").await;
-    assert!(tool.run(forget).await.refused().contains("writing the audit log"));
+    assert!(cli.run(forget).await.refused().contains("writing the audit log"));
     execute(pool, "ALTER TABLE handstamp.elsewhere RENAME TO audit").await;
-    tool.run(["seen", CONSUMER, "evt-1"]).await.done();
+    cli.run(["seen", CONSUMER, "evt-1"]).await.done();
 
-    tool.run(forget).await.done();
+    cli.run(forget).await.done();
     let audited = audited(pool).await;
     let [(action, consumer, details)] = &audited[..] else { panic!("{audited:?}") };
     assert_eq!((action.as_str(), consumer.as_str()), ("forget", CONSUMER));
@@ -159,9 +159,9 @@ async fn forget_is_atomic_with_its_audit_entry() {
 #[tokio::test]
 async fn a_reason_is_needed() {
     let database = migrated().await;
-    let tool = Tool::on(&database.url());
-    assert_eq!(tool.run(["forget", CONSUMER, "evt-1", "--yes"]).await.code, 2);
-    assert_eq!(tool.run(["forget", CONSUMER, "evt-1", "--yes", "--reason", ""]).await.code, 2);
+    let cli = CliRunner::on(&database.url());
+    assert_eq!(cli.run(["forget", CONSUMER, "evt-1", "--yes"]).await.code, 2);
+    assert_eq!(cli.run(["forget", CONSUMER, "evt-1", "--yes", "--reason", ""]).await.code, 2);
 }
 
 #[tokio::test]
@@ -173,15 +173,15 @@ async fn a_key_is_parsed_by_the_consumers_definition() {
     let stored = format!("0402000000{:02x}612f620100000010{}", 3, id.replace('-', ""));
     let insert = format!("INSERT INTO handstamp.inbox (at, consumer, key) VALUES (1, 1, '\\x{stored}')");
     execute(database.pool(), insert).await;
-    let tool = Tool::on(&database.url());
-    let seen = tool.run(["seen", CONSUMER, &format!("a~1b/{}", id.to_uppercase())]).await;
+    let cli = CliRunner::on(&database.url());
+    let seen = cli.run(["seen", CONSUMER, &format!("a~1b/{}", id.to_uppercase())]).await;
     assert!(seen.done().contains("2020-01-01T00:00:01Z"), "{seen:?}");
-    tool.run(["seen", CONSUMER, &stored, "--as", "stored"]).await.done();
+    cli.run(["seen", CONSUMER, &stored, "--as", "stored"]).await.done();
 
-    let wrong = tool.run(["seen", CONSUMER, id]).await;
+    let wrong = cli.run(["seen", CONSUMER, id]).await;
     assert_eq!(wrong.code, 2, "{wrong:?}");
     assert!(wrong.stderr.contains("1 parts instead of 2") && wrong.stderr.contains("--as"), "{wrong:?}");
-    let nobody = tool.run(["seen", "nobody", id]).await;
+    let nobody = cli.run(["seen", "nobody", id]).await;
     assert!(nobody.refused().contains("no consumer `nobody`"), "{nobody:?}");
 }
 
@@ -192,7 +192,7 @@ async fn a_possibly_pruned_key_is_not_reported_as_new() {
     let sweep =
         "INSERT INTO handstamp.sweeps (consumer, window_seconds, forgotten_before) VALUES (1, 86400, 60)";
     execute(database.pool(), sweep).await;
-    let seen = Tool::on(&database.url()).run(["seen", CONSUMER, "evt-1"]).await;
+    let seen = CliRunner::on(&database.url()).run(["seen", CONSUMER, "evt-1"]).await;
     assert!(seen.refused().contains("before 2020-01-01T00:01:00Z and pruned"), "{seen:?}");
 }
 
@@ -206,9 +206,9 @@ async fn forgetting_the_oldest_key_updates_the_sweep_state() {
                 INSERT INTO handstamp.sweeps (consumer, window_seconds, oldest, swept_at, sweeper)
                 VALUES (1, 86400, 60, 70, 'worker')";
     execute(database.pool(), rows).await;
-    let tool = Tool::on(&database.url());
+    let cli = CliRunner::on(&database.url());
     for (key, left) in [("b", Some(60)), ("a", None)] {
-        tool.run(["forget", CONSUMER, key, "--reason", "x", "--yes"]).await.done();
+        cli.run(["forget", CONSUMER, key, "--reason", "x", "--yes"]).await.done();
         let record: (Option<i32>, Option<i32>, String) =
             sqlx::query_as("SELECT oldest, swept_at, sweeper FROM handstamp.sweeps")
                 .fetch_one(database.pool())

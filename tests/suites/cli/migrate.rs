@@ -1,21 +1,21 @@
 use handstamp_tests::TestDatabase;
 
 use crate::role::{Role, execute};
-use crate::tool::Tool;
+use crate::runner::CliRunner;
 
 #[tokio::test]
 async fn the_second_migration_changes_nothing() {
     let database = TestDatabase::new().await;
-    let tool = Tool::on(&database.url());
-    assert!(tool.run(["migrate"]).await.done().contains("migrated the"));
-    assert!(tool.run(["migrate"]).await.done().contains("already up to date"));
+    let cli = CliRunner::on(&database.url());
+    assert!(cli.run(["migrate"]).await.done().contains("migrated the"));
+    assert!(cli.run(["migrate"]).await.done().contains("already up to date"));
 }
 
 #[tokio::test]
 async fn c20_a_missing_create_privilege_is_named_with_the_role() {
     let database = TestDatabase::new().await;
     let role = Role::create(&database).await;
-    let run = role.tool().run(["migrate"]).await;
+    let run = role.cli().run(["migrate"]).await;
     let text = run.refused();
     assert!(text.contains("CREATE on database") && text.contains(&role.name), "{text}");
     assert!(text.contains("`handstamp migrate --print --role NAME`"), "{text}");
@@ -27,11 +27,11 @@ async fn c20_the_printed_sql_is_all_that_a_service_role_needs() {
     let database = TestDatabase::new().await;
     let role = Role::create(&database).await;
     execute(database.pool(), role.sql().await).await;
-    let tool = role.tool();
-    assert!(tool.run(["migrate"]).await.done().contains("already up to date"));
-    tool.run(["consumers", "list"]).await.done();
-    tool.run(["progress", "list"]).await.done();
-    tool.run(["dlq", "list"]).await.done();
+    let cli = role.cli();
+    assert!(cli.run(["migrate"]).await.done().contains("already up to date"));
+    cli.run(["consumers", "list"]).await.done();
+    cli.run(["progress", "list"]).await.done();
+    cli.run(["dlq", "list"]).await.done();
     role.drop().await;
 }
 
@@ -43,32 +43,32 @@ async fn the_sql_for_an_older_schema_has_only_new_migrations() {
     let new_part = new.strip_prefix("-- no-transaction\n").expect("the directive for sqlx");
     let old = all.strip_suffix(new_part).expect("the same up to there");
     execute(database.pool(), old.to_owned()).await;
-    let owner = Tool::on(&database.url());
+    let owner = CliRunner::on(&database.url());
     assert!(owner.run(["consumers", "list"]).await.refused().contains("the inbox tables are at version 6"));
     assert!(
-        role.tool().run(["consumers", "list"]).await.refused().contains("have their owner run the GRANTs")
+        role.cli().run(["consumers", "list"]).await.refused().contains("have their owner run the GRANTs")
     );
     execute(database.pool(), new).await;
-    assert!(role.tool().run(["migrate"]).await.done().contains("already up to date"));
+    assert!(role.cli().run(["migrate"]).await.done().contains("already up to date"));
     role.drop().await;
 }
 
 #[tokio::test]
 async fn a_missing_sqlite_file_is_created() {
     let folder = tempfile::tempdir().expect("a folder can be made");
-    let tool = Tool::on(&format!("sqlite:{}", folder.path().join("inbox.db").display()));
-    tool.run(["consumers", "list"]).await.refused();
-    tool.run(["migrate"]).await.done();
-    assert!(tool.run(["consumers", "list"]).await.done().contains("no consumer"));
-    assert!(tool.run(["progress", "list"]).await.done().contains("no stored offsets"));
-    assert!(tool.run(["dlq", "list"]).await.done().contains("no open dead letters"));
+    let cli = CliRunner::on(&format!("sqlite:{}", folder.path().join("inbox.db").display()));
+    cli.run(["consumers", "list"]).await.refused();
+    cli.run(["migrate"]).await.done();
+    assert!(cli.run(["consumers", "list"]).await.done().contains("no consumer"));
+    assert!(cli.run(["progress", "list"]).await.done().contains("no stored offsets"));
+    assert!(cli.run(["dlq", "list"]).await.done().contains("no open dead letters"));
 }
 
 #[tokio::test]
 async fn the_printed_sql_is_an_sqlx_migration() {
     let (database, folder) = (TestDatabase::new().await, tempfile::tempdir().expect("a folder"));
     let migrator = async |dialect| {
-        let sql = Tool::bare().run(["migrate", "--print", dialect]).await;
+        let sql = CliRunner::bare().run(["migrate", "--print", dialect]).await;
         std::fs::write(folder.path().join("0001_handstamp.sql"), sql.done()).expect("a file");
         sqlx::migrate::Migrator::new(folder.path()).await.expect("a migration")
     };

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use sqlx::{Postgres, Sqlite, SqlitePool};
 
 use crate::role::execute;
-use crate::tool::{Tool, migrated};
+use crate::runner::{CliRunner, migrated};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -44,52 +44,52 @@ fn message(topic: &str) -> Message {
     Message::builder().header("event_id", topic).build()
 }
 
-async fn published_to(topic: &str) -> (TestDatabase, Tool) {
+async fn published_to(topic: &str) -> (TestDatabase, CliRunner) {
     let database = migrated().await;
     apply::<on_postgres>(database.pool(), &message(topic)).await.expect("apply the message");
-    let tool = Tool::on(&database.url());
-    (database, tool)
+    let cli = CliRunner::on(&database.url());
+    (database, cli)
 }
 
-async fn states(tool: &Tool) -> Value {
-    let events = tool.json(["outbox", "list", "--json"]).await;
+async fn states(cli: &CliRunner) -> Value {
+    let events = cli.json(["outbox", "list", "--json"]).await;
     events.as_array().expect("an array").iter().map(|event| event["state"].clone()).collect()
 }
 
 async fn find_and_drop_the_refused_event(url: &str, topic: &TestTopic) {
-    let (tool, relay) = (Tool::on(url), Tool::on(url).and_kafka());
+    let (cli, relay) = (CliRunner::on(url), CliRunner::on(url).and_kafka());
     eventually(TIMEOUT, async || {
         relay.run(["relay", "--once"]).await;
-        let states = states(&tool).await;
+        let states = states(&cli).await;
         ensure!(states == json!(["refused", "blocked"]), "{states}");
         Ok(())
     })
     .await;
-    assert!(tool.run(["outbox", "list", "--limit", "1"]).await.done().contains("and more"));
-    assert!(!tool.run(["outbox", "list", "--refused"]).await.done().contains("blocked"));
-    assert_eq!(tool.json(["outbox", "list", "--topic", "other", "--json"]).await, json!([]));
-    assert!(tool.run(["outbox", "show", "2"]).await.done().contains("blocked by   event 1"));
-    let event = tool.json(["outbox", "show", "1", "--json"]).await;
+    assert!(cli.run(["outbox", "list", "--limit", "1"]).await.done().contains("and more"));
+    assert!(!cli.run(["outbox", "list", "--refused"]).await.done().contains("blocked"));
+    assert_eq!(cli.json(["outbox", "list", "--topic", "other", "--json"]).await, json!([]));
+    assert!(cli.run(["outbox", "show", "2"]).await.done().contains("blocked by   event 1"));
+    let event = cli.json(["outbox", "show", "1", "--json"]).await;
     assert_eq!(event["payload"]["text"], "x".repeat(50_000));
     assert_eq!(event["headers"], json!([{ "name": { "text": "trace" }, "value": { "text": "7" } }]));
     assert!(event["error"].is_string());
 
-    assert!(tool.run(["stats"]).await.done().contains("2 (1 refused)"));
+    assert!(cli.run(["stats"]).await.done().contains("2 (1 refused)"));
     let counts = json!({ "pending": 2, "refused": 1, "blocked": 1, "oldest": event["written_at"] });
-    assert_eq!(tool.json(["stats", "--json"]).await[0]["outbox"], counts);
-    assert!(tool.run(["doctor"]).await.stdout.contains("2 pending, 1 refused, 1 blocked"));
+    assert_eq!(cli.json(["stats", "--json"]).await[0]["outbox"], counts);
+    assert!(cli.run(["doctor"]).await.stdout.contains("2 pending, 1 refused, 1 blocked"));
 
-    assert_eq!(tool.json(["outbox", "retry", "1", "2", "--json"]).await["events"], json!([1]));
-    let preview = tool.json(["outbox", "drop", "--topic", topic.name(), "--all", "--json"]).await;
+    assert_eq!(cli.json(["outbox", "retry", "1", "2", "--json"]).await["events"], json!([1]));
+    let preview = cli.json(["outbox", "drop", "--topic", topic.name(), "--all", "--json"]).await;
     assert_eq!(preview, json!({ "dropped": false, "events": [1, 2] }));
-    assert_eq!(states(&tool).await, json!(["refused", "blocked"]));
+    assert_eq!(states(&cli).await, json!(["refused", "blocked"]));
 
-    let dropped = tool.run(["outbox", "drop", "--topic", topic.name(), "--yes"]).await;
+    let dropped = cli.run(["outbox", "drop", "--topic", topic.name(), "--yes"]).await;
     assert_eq!(dropped.done(), "dropped 1 event(s): 1\n");
     relay.run(["relay", "--once"]).await.done();
     let payloads: Vec<_> = topic.read_all().await.into_iter().filter_map(|record| record.payload).collect();
     assert_eq!(payloads, [&b"other"[..], b"second"]);
-    assert_eq!(tool.run(["outbox", "list"]).await.done(), "the outbox is empty\n");
+    assert_eq!(cli.run(["outbox", "list"]).await.done(), "the outbox is empty\n");
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn dropping_a_refused_event_unblocks_its_key_on_postgres() {
 async fn dropping_a_refused_event_unblocks_its_key_on_sqlite() {
     let (topic, directory) = (small_topic().await, tempfile::tempdir().expect("create a directory"));
     let url = format!("sqlite:{}", directory.path().join("inbox.db").display());
-    Tool::on(&url).run(["migrate"]).await.done();
+    CliRunner::on(&url).run(["migrate"]).await.done();
     let pool = SqlitePool::connect(&url).await.expect("open the database");
     apply::<on_sqlite>(&pool, &message(topic.name())).await.expect("apply the message");
     find_and_drop_the_refused_event(&url, &topic).await;
@@ -114,7 +114,7 @@ async fn dropping_a_refused_event_unblocks_its_key_on_sqlite() {
 
 #[tokio::test]
 async fn an_invalid_selection_drops_nothing() {
-    let (_database, tool) = published_to("invoices").await;
+    let (_database, cli) = published_to("invoices").await;
     for (arguments, code, error) in [
         ("", 2, "required"),
         ("--all", 2, "required"),
@@ -122,15 +122,15 @@ async fn an_invalid_selection_drops_nothing() {
         ("1 9", 1, "there is no outbox event 9"),
         ("--consumer nobody --all", 1, "there is no consumer"),
     ] {
-        let run = tool.shell(&format!("handstamp outbox drop --yes {arguments}")).await;
+        let run = cli.shell(&format!("handstamp outbox drop --yes {arguments}")).await;
         assert!(run.code == code && run.stderr.contains(error), "{arguments}: {run:?}");
     }
-    assert_eq!(states(&tool).await, json!(["queued", "queued", "queued"]));
+    assert_eq!(states(&cli).await, json!(["queued", "queued", "queued"]));
 }
 
 #[tokio::test]
 async fn an_event_that_a_relay_is_publishing_is_not_reported_as_dropped() {
-    let (database, tool) = published_to("invoices").await;
+    let (database, cli) = published_to("invoices").await;
     let held = Held::next(database.pool(), "kafka", &Round::default())
         .await
         .expect("read the outbox")
@@ -145,23 +145,23 @@ async fn an_event_that_a_relay_is_publishing_is_not_reported_as_dropped() {
         let sent = [(held.events[0].shard, held.events[0].id)];
         held.done(&sent, &[]).await.expect("finish the pass");
     };
-    let (dropped, ()) = tokio::join!(tool.json(["outbox", "drop", "1", "2", "--yes", "--json"]), relay);
+    let (dropped, ()) = tokio::join!(cli.json(["outbox", "drop", "1", "2", "--yes", "--json"]), relay);
     assert_eq!(dropped["events"], json!([2]));
 }
 
 #[tokio::test]
 async fn doctor_warns_about_events_that_no_relay_sends() {
-    let (database, tool) = published_to("invoices").await;
-    assert!(!tool.run(["doctor"]).await.stdout.contains("3 pending"));
+    let (database, cli) = published_to("invoices").await;
+    assert!(!cli.run(["doctor"]).await.stdout.contains("3 pending"));
     execute(database.pool(), "UPDATE handstamp.outbox SET written_at = now() - interval '1 hour'").await;
-    let run = tool.run(["doctor"]).await;
+    let run = cli.run(["doctor"]).await;
     assert!(run.stdout.contains("3 pending") && run.stdout.contains("handstamp relay"), "{run:?}");
 }
 
 #[tokio::test]
 async fn health_warns_until_the_refused_event_is_dropped() {
     let (input, output) = (TestTopic::create(1).await, small_topic().await);
-    let (database, tool) = published_to(output.name()).await;
+    let (database, cli) = published_to(output.name()).await;
     let worker = Worker::builder(database.pool().clone())
         .kafka(Kafka::new(kafka_brokers()))
         .group(unique("group"))
@@ -180,7 +180,7 @@ async fn health_warns_until_the_refused_event_is_dropped() {
         warnings_at(json!({ "pending": 2, "refused": 1 })).await,
         [Warning::OutboxRefused { events: 1 }]
     );
-    tool.run(["outbox", "drop", "1", "--yes"]).await.done();
+    cli.run(["outbox", "drop", "1", "--yes"]).await.done();
     assert_eq!(warnings_at(json!({ "pending": 0, "refused": 0 })).await, []);
     worker.stop().await.expect("stop the worker");
 }

@@ -6,7 +6,7 @@ use handstamp_tests::{Record, TestTopic, unique};
 use serde_json::json;
 use sqlx::PgPool;
 
-use crate::tool::{CONSUMER, Tool, migrated, register};
+use crate::runner::{CONSUMER, CliRunner, migrated, register};
 
 /// A row for partition 0 that says `next`, of a topic id that no topic has.
 async fn row(pool: &PgPool, topic: &str, next: i64) {
@@ -26,13 +26,13 @@ async fn progress_is_listed_without_kafka() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     row(database.pool(), "deposits", 7).await;
-    let tool = Tool::on(&database.url());
-    let listed = tool.run(["progress", "list", CONSUMER]).await;
+    let cli = CliRunner::on(&database.url());
+    let listed = cli.run(["progress", "list", CONSUMER]).await;
     let line = listed.done().lines().last().expect("a row").to_owned();
     assert!(line.contains("deposits"), "{line}");
     // Not just any 7: the line ends with a time.
     assert!(line.split_whitespace().any(|cell| cell == "7"), "{line}");
-    let document = tool.json(["progress", "list", "--json"]).await;
+    let document = cli.json(["progress", "list", "--json"]).await;
     assert_eq!((&document[0]["next"], &document[0]["kafka"]), (&json!(7), &json!(null)));
 }
 
@@ -43,13 +43,13 @@ async fn progress_is_listed_with_kafka_offsets() {
     topic.produce_all(["a", "b", "c"].map(Record::new)).await;
     topic.commit_offset(&group, 0, 1).await;
     register(database.pool(), "position", &group, topic.name()).await.expect("it is new");
-    let tool = Tool::on(&database.url()).and_kafka();
-    tool.run(["progress", "adopt", CONSUMER, "--topic", topic.name()]).await.done();
-    let document = tool.json(["progress", "list", "--json"]).await;
+    let cli = CliRunner::on(&database.url()).and_kafka();
+    cli.run(["progress", "adopt", CONSUMER, "--topic", topic.name()]).await.done();
+    let document = cli.json(["progress", "list", "--json"]).await;
     let log = json!({ "low": 0, "high": 3 });
     let kafka = json!({ "committed": 1, "log": log, "same_topic": true, "lag": 2, "behind_transaction": 0 });
     assert_eq!((&document[0]["next"], &document[0]["kafka"]), (&json!(1), &kafka));
-    let listed = tool.run(["progress", "list"]).await;
+    let listed = cli.run(["progress", "list"]).await;
     assert!(listed.done().contains("0..3"), "{listed:?}");
 }
 
@@ -59,7 +59,7 @@ async fn progress_of_a_recreated_topic_has_no_lag() {
     let topic = TestTopic::create(1).await;
     register(database.pool(), "position", "wallet", topic.name()).await.expect("it is new");
     row(database.pool(), topic.name(), 7).await;
-    let document = Tool::on(&database.url()).and_kafka().json(["progress", "list", "--json"]).await;
+    let document = CliRunner::on(&database.url()).and_kafka().json(["progress", "list", "--json"]).await;
     assert_eq!(document[0]["kafka"]["same_topic"], json!(false));
     assert_eq!(document[0]["kafka"]["lag"], json!(null));
 }
@@ -70,7 +70,7 @@ async fn a_deleted_topic_does_not_hide_the_others() {
     let topic = unique("gone");
     register(database.pool(), "position", "wallet", &topic).await.expect("it is new");
     row(database.pool(), &topic, 7).await;
-    let listed = Tool::on(&database.url()).and_kafka().run(["progress", "list"]).await;
+    let listed = CliRunner::on(&database.url()).and_kafka().run(["progress", "list"]).await;
     assert!(listed.done().contains("no such partition"), "{listed:?}");
 }
 
@@ -79,7 +79,7 @@ async fn database_progress_is_shown_when_kafka_is_down() {
     let database = migrated().await;
     register(database.pool(), "position", "wallet", "deposits").await.expect("it is new");
     row(database.pool(), "deposits", 7).await;
-    let run = Tool::on(&database.url()).run(["progress", "list", "--brokers", "127.0.0.1:1"]).await;
+    let run = CliRunner::on(&database.url()).run(["progress", "list", "--brokers", "127.0.0.1:1"]).await;
     assert!(run.stdout.contains("deposits"), "{run:?}");
     assert!(run.refused().contains("no broker answered at 127.0.0.1:1"), "{run:?}");
 }

@@ -9,13 +9,13 @@ use sqlx::AssertSqlSafe;
 use std::time::Duration;
 use uuid::Uuid;
 
-use crate::tool::{CONSUMER, Tool, migrated, register};
+use crate::runner::{CONSUMER, CliRunner, migrated, register};
 
 const WEEK: Duration = Duration::from_hours(7 * 24);
 const TOPIC: &str = "deposits";
 
 /// A consumer with a window of a week, ten keys of nine days, ten of three, and no partitions.
-async fn scene() -> (TestDatabase, Tool) {
+async fn fixture() -> (TestDatabase, CliRunner) {
     let database = migrated().await;
     register(database.pool(), r#"header("event_id")"#, "group", TOPIC).await.expect("it is new");
     for days in [9, 3] {
@@ -30,15 +30,15 @@ async fn scene() -> (TestDatabase, Tool) {
         )
         .await;
     }
-    let tool = Tool::on(&database.url());
-    (database, tool)
+    let cli = CliRunner::on(&database.url());
+    (database, cli)
 }
 
-async fn with_window() -> (TestDatabase, Tool) {
-    let (database, tool) = scene().await;
+async fn with_window() -> (TestDatabase, CliRunner) {
+    let (database, cli) = fixture().await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
     declare(database.pool(), id, Some(Window::new(WEEK).expect("it is long"))).await.expect("it is recorded");
-    (database, tool)
+    (database, cli)
 }
 
 /// Progress on the topic; how far it was read is not known.
@@ -65,86 +65,86 @@ async fn keys(database: &TestDatabase) -> i64 {
 
 #[tokio::test]
 async fn c24_a_dry_run_prints_the_count_and_deletes_nothing() {
-    let (database, tool) = with_window().await;
-    let pruned = tool.json(["prune", CONSUMER, "--dry-run", "--json"]).await;
+    let (database, cli) = with_window().await;
+    let pruned = cli.json(["prune", CONSUMER, "--dry-run", "--json"]).await;
     assert_eq!((&pruned[0]["keys"], &pruned[0]["dry_run"]), (&10.into(), &true.into()), "{pruned}");
     assert_eq!(pruned[0]["window_seconds"], 7 * 86_400);
     assert_eq!(keys(&database).await, 20);
-    let run = tool.run(["prune", "--dry-run"]).await;
+    let run = cli.run(["prune", "--dry-run"]).await;
     assert!(run.done().contains("would prune") && run.done().contains("7d"), "{run:?}");
 }
 
 #[tokio::test]
 async fn keys_older_than_the_window_are_pruned() {
-    let (database, tool) = with_window().await;
-    let pruned = tool.json(["prune", "--json"]).await;
+    let (database, cli) = with_window().await;
+    let pruned = cli.json(["prune", "--json"]).await;
     assert_eq!((&pruned[0]["keys"], keys(&database).await), (&10.into(), 10), "{pruned}");
 }
 
 #[tokio::test]
 async fn a_duration_below_the_window_is_refused_with_the_minimum() {
-    let (database, tool) = with_window().await;
-    let run = tool.run(["prune", CONSUMER, "--older-than", "167h"]).await;
+    let (database, cli) = with_window().await;
+    let run = cli.run(["prune", CONSUMER, "--older-than", "167h"]).await;
     assert!(run.refused().contains("--older-than 7d"), "{run:?}");
     assert_eq!(keys(&database).await, 20);
-    let pruned = tool.json(["prune", CONSUMER, "--older-than", "10d", "--json"]).await;
+    let pruned = cli.json(["prune", CONSUMER, "--older-than", "10d", "--json"]).await;
     assert_eq!(pruned[0]["keys"], 0, "{pruned}");
 }
 
 #[tokio::test]
 async fn unlimited_retention_requires_a_duration() {
-    let (database, tool) = scene().await;
-    let run = tool.run(["prune", CONSUMER]).await;
+    let (database, cli) = fixture().await;
+    let run = cli.run(["prune", CONSUMER]).await;
     assert!(run.refused().contains("indefinitely"), "{run:?}");
-    assert!(tool.run(["prune"]).await.done().contains("no consumer has a retention"));
-    assert!(tool.run(["prune", "--older-than", "8d"]).await.done().contains("no consumer has a retention"));
+    assert!(cli.run(["prune"]).await.done().contains("no consumer has a retention"));
+    assert!(cli.run(["prune", "--older-than", "8d"]).await.done().contains("no consumer has a retention"));
     assert_eq!(keys(&database).await, 20);
-    tool.run(["prune", CONSUMER, "--older-than", "8d"]).await.done();
+    cli.run(["prune", CONSUMER, "--older-than", "8d"]).await.done();
     assert_eq!(keys(&database).await, 10);
 }
 
 #[tokio::test]
 async fn the_cause_of_a_delayed_cutoff_is_named() {
-    let (database, tool) = with_window().await;
+    let (database, cli) = with_window().await;
     with_progress(&database).await;
-    let run = tool.run(["prune", CONSUMER]).await;
+    let run = cli.run(["prune", CONSUMER]).await;
     assert!(run.done().contains("deposits[0], not known to have caught up"), "{run:?}");
     assert_eq!(keys(&database).await, 20);
 }
 
 #[tokio::test]
 async fn concurrent_prunes_exclude_each_other() {
-    let (database, tool) = with_window().await;
+    let (database, cli) = with_window().await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
     let turn = SweepLease::take(database.pool(), id, &"worker".into(), false).await.expect("it answers");
     turn.expect("nobody else has it");
-    let run = tool.run(["prune", CONSUMER]).await;
+    let run = cli.run(["prune", CONSUMER]).await;
     assert!(run.refused().contains("another process is pruning"), "{run:?}");
     assert_eq!(keys(&database).await, 20);
 }
 
 #[tokio::test]
 async fn progress_of_an_unread_topic_is_dropped_and_audited() {
-    let (database, tool) = with_window().await;
+    let (database, cli) = with_window().await;
     let partition = with_progress(&database).await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
     let turn = SweepLease::take(database.pool(), id, &"worker".into(), false).await.expect("it answers");
     turn.expect("nobody has it").mark(&[LogEnd { partition, end: 9 }]).await.expect("it is marked");
     execute(&database, "UPDATE handstamp.sweeps SET sweeper = NULL").await;
     let drop = ["progress", "drop", CONSUMER, "--topic", TOPIC, "--yes"];
-    let run = tool.run(drop).await;
+    let run = cli.run(drop).await;
     assert!(run.refused().contains("a worker updated the offsets"), "{run:?}");
 
     execute(&database, "UPDATE handstamp.progress SET updated_at = now() - interval '6 minutes'").await;
-    let run = tool.run(["progress", "drop", CONSUMER, "--topic", TOPIC]).await;
-    let said = run.done();
+    let run = cli.run(["progress", "drop", CONSUMER, "--topic", TOPIC]).await;
+    let printed = run.done();
     assert!(
-        said.contains("1 partition(s)") && said.contains("a second time") && said.contains("--yes"),
+        printed.contains("1 partition(s)") && printed.contains("a second time") && printed.contains("--yes"),
         "{run:?}"
     );
     assert_eq!(progress::list(database.pool()).await.expect("it is listed").len(), 1);
 
-    assert!(tool.run(drop).await.done().contains("1 partition(s)"));
+    assert!(cli.run(drop).await.done().contains("1 partition(s)"));
     assert_eq!(progress::list(database.pool()).await.expect("it is listed"), []);
     let audit: (String, String) = sqlx::query_as("SELECT action, details FROM handstamp.audit")
         .fetch_one(database.pool())
@@ -152,6 +152,6 @@ async fn progress_of_an_unread_topic_is_dropped_and_audited() {
         .expect("it is recorded");
     assert_eq!(audit.0, "progress drop");
     assert!(audit.1.contains(TOPIC), "{audit:?}");
-    assert_eq!(tool.json(["prune", "--json"]).await[0]["keys"], 10);
-    assert!(tool.run(drop).await.refused().contains("no stored offsets"));
+    assert_eq!(cli.json(["prune", "--json"]).await[0]["keys"], 10);
+    assert!(cli.run(drop).await.refused().contains("no stored offsets"));
 }

@@ -2,16 +2,16 @@
 
 use handstamp_tests::{TestTopic, kafka_brokers, unique};
 
-use crate::tool::Tool;
+use crate::runner::CliRunner;
 
 #[tokio::test]
 async fn publishing_creates_a_missing_topic() {
     let topic = TestTopic::named(&kafka_brokers(), &unique("topic"));
-    let (tool, name) = (Tool::bare().and_kafka(), topic.name());
-    let refused = tool.run(["publish", name, "{}"]).await;
+    let (cli, name) = (CliRunner::bare().and_kafka(), topic.name());
+    let refused = cli.run(["publish", name, "{}"]).await;
     assert!(refused.refused().contains(&format!("topic `{name}` does not exist")), "{refused:?}");
     for _ in 0..2 {
-        let published = tool.run(["publish", name, "{}", "--event-id", "evt-1", "--create", "1"]).await;
+        let published = cli.run(["publish", name, "{}", "--event-id", "evt-1", "--create", "1"]).await;
         assert!(published.done().contains("published evt-1"), "{published:?}");
     }
     assert_eq!(topic.end_offset(0).await, 2);

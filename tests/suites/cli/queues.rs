@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both, until};
 use crate::console_server::ConsoleServer;
-use crate::tool::Tool;
+use crate::runner::CliRunner;
 
 /// Needs quoting in a shell, and escaping in HTML.
 const QUEUE: &str = "memory:<new deposits>";
@@ -21,9 +21,9 @@ fn event(id: &str, payload: &str) -> Message {
 }
 
 /// Returns the checks of queues and stale topics that did not pass.
-async fn findings(tool: &Tool) -> Vec<String> {
+async fn findings(cli: &CliRunner) -> Vec<String> {
     let all: Vec<serde_json::Value> =
-        serde_json::from_str(&tool.run(["doctor", "--json"]).await.stdout).expect("JSON");
+        serde_json::from_str(&cli.run(["doctor", "--json"]).await.stdout).expect("JSON");
     let checks = all
         .iter()
         .filter(|finding| finding["severity"] != "ok")
@@ -54,7 +54,7 @@ on_both! {
     async fn commands_and_the_console_show_the_queue() {
         let fixture = Fixture::<Db>::new().await;
         read_queue(&fixture).await;
-        let tool = Tool::on(&fixture.url).and_kafka();
+        let cli = CliRunner::on(&fixture.url).and_kafka();
         for (command, expected) in [
             ("stats", WARNING),
             ("progress list", "4 days"),
@@ -65,37 +65,37 @@ on_both! {
             ("doctor --all", "broker retention: 4 days"),
             ("doctor --topic 'memory:<new deposits>'", WARNING),
         ] {
-            let run = tool.shell(&format!("handstamp {command}")).await;
+            let run = cli.shell(&format!("handstamp {command}")).await;
             assert!(run.stdout.contains(QUEUE) && run.stdout.contains(expected), "{command}: {run:?}");
             assert!(!["offsets", "topic `", "--brokers"].iter().any(|text| run.stdout.contains(text)), "{run:?}");
         }
-        let queue = &tool.json(["stats", "--json"]).await[0]["queues"][0];
+        let queue = &cli.json(["stats", "--json"]).await[0]["queues"][0];
         assert_eq!(queue["window_seconds"], 4 * 86_400);
-        assert_eq!(tool.json(["progress", "list", "--json"]).await[0]["queue"], *queue);
-        assert_eq!(tool.json(["dlq", "list", "--topic", "other", "--json"]).await, json!([]));
+        assert_eq!(cli.json(["progress", "list", "--json"]).await[0]["queue"], *queue);
+        assert_eq!(cli.json(["dlq", "list", "--topic", "other", "--json"]).await, json!([]));
         let console = ConsoleServer::start(&fixture.url, &[]).await;
         let page = console.wait_for("/", &["memory:&lt;new deposits&gt; 4 days", WARNING]).await;
         assert!(!page.contains(QUEUE) && !page.contains("--brokers"));
         console.stop().await;
 
-        assert_eq!(findings(&tool).await, ["queue_settings"]);
+        assert_eq!(findings(&cli).await, ["queue_settings"]);
         fixture.execute("UPDATE handstamp.queues SET window_seconds = 31 * 86400, caught_up_at = 0").await;
-        assert_eq!(findings(&tool).await, ["queue_window", "queue", "queue_settings"]);
+        assert_eq!(findings(&cli).await, ["queue_window", "queue", "queue_settings"]);
     }
 
     #[tokio::test]
     async fn dropping_an_unread_queue_resumes_pruning() {
         let fixture = Fixture::<Db>::new().await;
         read_queue(&fixture).await;
-        let tool = &fixture.tool;
-        let early = tool.run(["progress", "drop", "wallet", "--topic", QUEUE, "--yes"]).await;
+        let cli = &fixture.cli;
+        let early = cli.run(["progress", "drop", "wallet", "--topic", QUEUE, "--yes"]).await;
         assert!(early.refused().contains("recently read"));
         fixture.execute("UPDATE handstamp.queues SET seen_at = 9, caught_up_at = 9").await;
         fixture.execute("UPDATE handstamp.inbox SET at = 5").await;
-        let advice = tool.run(["doctor"]).await.stdout;
+        let advice = cli.run(["doctor"]).await.stdout;
         for (confirmation, keys) in [("", 0), ("--yes", 1)] {
-            tool.paste(&advice, "handstamp progress drop", confirmation).await.done();
-            assert_eq!(tool.json(["prune", "--dry-run", "--json"]).await[0]["keys"], keys);
+            cli.paste(&advice, "handstamp progress drop", confirmation).await.done();
+            assert_eq!(cli.json(["prune", "--dry-run", "--json"]).await[0]["keys"], keys);
         }
     }
 
@@ -108,14 +108,14 @@ on_both! {
         worker.until_done(1).await;
         worker.stop().await.unwrap();
         read_queue(&fixture).await;
-        let tool = Tool::on(&fixture.url).and_kafka();
-        assert_eq!(findings(&tool).await, ["queue_settings"]);
+        let cli = CliRunner::on(&fixture.url).and_kafka();
+        assert_eq!(findings(&cli).await, ["queue_settings"]);
 
         fixture.execute("UPDATE handstamp.progress SET updated_at = LONG_AGO").await;
-        tool.paste(&tool.run(["doctor"]).await.stdout, "handstamp progress drop", "--yes").await.done();
-        assert_eq!(tool.json(["consumers", "list", "--json"]).await[0]["group"], json!(null));
+        cli.paste(&cli.run(["doctor"]).await.stdout, "handstamp progress drop", "--yes").await.done();
+        assert_eq!(cli.json(["consumers", "list", "--json"]).await[0]["group"], json!(null));
         for command in ["doctor --all", "prune --dry-run"] {
-            let run = tool.run_with(command.split(' ')).await;
+            let run = cli.run_with(command.split(' ')).await;
             assert!(run.stdout.contains(QUEUE) && !run.stdout.contains(topic.name()), "{run:?}");
         }
     }
@@ -128,7 +128,7 @@ on_both! {
         }
         assert_eq!(apply::<credit>(&fixture.pool, &event("a", "2")).await.unwrap(), Disposition::Parked);
         fixture.execute("UPDATE handstamp.inbox SET at = 5").await;
-        assert_eq!(fixture.tool.json(["prune", "--dry-run", "--json"]).await[0]["keys"], 1);
-        assert_eq!(fixture.tool.json(["prune", "--json"]).await[0]["keys"], 1);
+        assert_eq!(fixture.cli.json(["prune", "--dry-run", "--json"]).await[0]["keys"], 1);
+        assert_eq!(fixture.cli.json(["prune", "--json"]).await[0]["keys"], 1);
     }
 }

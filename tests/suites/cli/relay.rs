@@ -4,7 +4,7 @@ use handstamp::{EventId, Inbox, Message, Record, apply, idempotent};
 use handstamp_tests::{TestTopic, unique};
 use sqlx::Postgres;
 
-use crate::tool::{Tool, migrated};
+use crate::runner::{CliRunner, migrated};
 
 /// Publishes to the topic that its event is called after.
 #[idempotent(consumer = "cli-publishes", key = header("event_id"))]
@@ -17,9 +17,9 @@ async fn relay_sends_events_published_without_a_worker() {
     let (database, topic) = (migrated().await, TestTopic::create(1).await);
     let message = Message::builder().header("event_id", topic.name()).build();
     apply::<publishes>(database.pool(), &message).await.expect("it is applied");
-    let tool = Tool::on(&database.url()).and_kafka();
+    let cli = CliRunner::on(&database.url()).and_kafka();
     for _ in 0..2 {
-        let run = tool.run(["relay", "--once"]).await;
+        let run = cli.run(["relay", "--once"]).await;
         assert_eq!((run.code, &*run.stderr), (0, ""));
     }
     assert_eq!(topic.read_all().await.len(), 1);
@@ -30,7 +30,7 @@ async fn unsent_events_are_reported() {
     let database = migrated().await;
     let message = Message::builder().header("event_id", unique("missing")).build();
     apply::<publishes>(database.pool(), &message).await.expect("it is applied");
-    let run = Tool::on(&database.url()).and_kafka().run(["relay", "--once"]).await;
+    let run = CliRunner::on(&database.url()).and_kafka().run(["relay", "--once"]).await;
     assert_eq!(run.code, 1, "{run:?}");
     assert!(run.stderr.contains("1 event(s) are left"), "{run:?}");
 }

@@ -3,7 +3,7 @@ use handstamp_tests::{Record, Running, TestTopic, kafka_brokers, unique};
 use serde_json::json;
 use sqlx::PgConnection;
 
-use crate::tool::{Tool, migrated};
+use crate::runner::{CliRunner, migrated};
 
 /// Fails until there is a table `accounts`.
 #[idempotent(consumer = "cli-replays", key = header("event_id"), attempts = 1, order = key)]
@@ -27,9 +27,9 @@ async fn dead_letters_are_replayed_by_a_worker_and_stay_open_while_they_fail() {
         .consume::<credit>(topic.name());
     let mut worker = Running::start(worker);
     worker.until_done(4).await;
-    let tool = Tool::on(&database.url());
+    let cli = CliRunner::on(&database.url());
 
-    let listed = tool.json(["dlq", "list", "--json"]).await;
+    let listed = cli.json(["dlq", "list", "--json"]).await;
     let id = |offset: i64| {
         let letters = listed.as_array().expect("a list");
         let letter = letters.iter().find(|letter| letter["offset"] == json!(offset)).expect("all are parked");
@@ -38,38 +38,38 @@ async fn dead_letters_are_replayed_by_a_worker_and_stay_open_while_they_fail() {
     // Of one account.
     let (first, third) = (id(0), id(2));
 
-    let planned = tool.json(["dlq", "replay", &first, "--dry-run", "--json"]).await;
+    let planned = cli.json(["dlq", "replay", &first, "--dry-run", "--json"]).await;
     assert_eq!(
         planned["letters"].to_string(),
         format!("[{first},{third}]"),
         "what waits for it goes with it"
     );
-    let behind = tool.run(["dlq", "replay", &third, "--dry-run"]).await;
+    let behind = cli.run(["dlq", "replay", &third, "--dry-run"]).await;
     let why = format!("{third} is blocked by dead letter {first}");
     assert!(behind.done().contains(&why), "{behind:?}");
-    let behind = tool.run(["dlq", "replay", &third]).await;
+    let behind = cli.run(["dlq", "replay", &third]).await;
     assert!(behind.code == 1 && behind.stdout.contains(&why), "{behind:?}");
-    assert_eq!(tool.json(["dlq", "list", "--json"]).await, listed, "nothing is asked for");
+    assert_eq!(cli.json(["dlq", "list", "--json"]).await, listed, "nothing is asked for");
 
-    let failed = tool.run(["dlq", "replay", &first]).await;
+    let failed = cli.run(["dlq", "replay", &first]).await;
     assert_eq!(failed.code, 1, "{failed:?}");
-    let told = format!(
+    let reported = format!(
         "2 dead letter(s) failed again and stay open (see `handstamp dlq show`); first failure: dead letter {first}:"
     );
-    assert!(failed.stderr.contains(&told) && failed.stderr.contains("accounts"), "{failed:?}");
-    assert!(tool.run(["dlq", "show", &first]).await.done().contains("failed 1 time(s), last error:"));
+    assert!(failed.stderr.contains(&reported) && failed.stderr.contains("accounts"), "{failed:?}");
+    assert!(cli.run(["dlq", "show", &first]).await.done().contains("failed 1 time(s), last error:"));
 
     sqlx::query("CREATE TABLE accounts (event text)").execute(database.pool()).await.expect("it can be made");
-    let replayed = tool.run(["dlq", "replay", "--consumer", "cli-replays", "--reason", "failed"]).await;
+    let replayed = cli.run(["dlq", "replay", "--consumer", "cli-replays", "--reason", "failed"]).await;
     assert!(replayed.done().contains("replayed 4, already applied 0, failed 0"), "{replayed:?}");
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     let events: Vec<String> = sqlx::query_scalar("SELECT event FROM accounts ORDER BY event")
         .fetch_all(database.pool())
         .await
         .expect("the server answers");
     assert_eq!(events, ["e-1", "e-2", "e-3", "e-4"]);
-    assert!(tool.run(["dlq", "list"]).await.done().contains("no open dead letters"));
-    assert!(tool.run(["dlq", "list", "--all"]).await.done().contains("replayed"));
+    assert!(cli.run(["dlq", "list"]).await.done().contains("no open dead letters"));
+    assert!(cli.run(["dlq", "list", "--all"]).await.done().contains("replayed"));
 }
 
 #[tokio::test]
@@ -77,11 +77,11 @@ async fn a_replay_without_a_worker_stays_requested() {
     let database = migrated().await;
     let message = handstamp::Message::builder().payload("{}").build();
     handstamp::apply::<credit>(database.pool(), &message).await.expect("it is parked");
-    let tool = Tool::on(&database.url());
-    let waited = tool.run(["dlq", "replay", "1", "--patience", "1"]).await;
+    let cli = CliRunner::on(&database.url());
+    let waited = cli.run(["dlq", "replay", "1", "--patience", "1"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
     assert!(waited.stderr.contains("1 of 1 replay(s) are still scheduled after 1 s"), "{waited:?}");
-    assert!(tool.run(["dlq", "list"]).await.done().contains("to be replayed"));
+    assert!(cli.run(["dlq", "list"]).await.done().contains("to be replayed"));
 }
 
 #[tokio::test]
@@ -91,26 +91,26 @@ async fn dropping_dead_letters_requires_confirmation() {
         let message = handstamp::Message::builder().payload(payload).build();
         handstamp::apply::<credit>(database.pool(), &message).await.expect("it is parked");
     }
-    let tool = Tool::on(&database.url());
-    let shown = tool.run(["dlq", "drop", "--consumer", "cli-replays"]).await;
+    let cli = CliRunner::on(&database.url());
+    let shown = cli.run(["dlq", "drop", "--consumer", "cli-replays"]).await;
     assert!(shown.done().contains("would drop 2 dead letter(s): 1, 2."), "{shown:?}");
-    assert!(tool.run(["dlq", "drop", "2", "--yes"]).await.done().contains("dropped 1 dead letter(s): 2."));
-    assert_eq!(tool.json(["dlq", "list", "--json"]).await[0]["id"], json!(1));
-    assert_eq!(tool.json(["dlq", "list", "--json"]).await.get(1), None);
-    let none = tool.run(["dlq", "drop", "2", "--yes"]).await;
+    assert!(cli.run(["dlq", "drop", "2", "--yes"]).await.done().contains("dropped 1 dead letter(s): 2."));
+    assert_eq!(cli.json(["dlq", "list", "--json"]).await[0]["id"], json!(1));
+    assert_eq!(cli.json(["dlq", "list", "--json"]).await.get(1), None);
+    let none = cli.run(["dlq", "drop", "2", "--yes"]).await;
     assert!(none.done().contains("no open dead letters match"), "{none:?}");
 }
 
 #[tokio::test]
 async fn a_selection_is_required() {
     let database = migrated().await;
-    let tool = Tool::on(&database.url());
+    let cli = CliRunner::on(&database.url());
     for arguments in [["dlq", "replay"], ["dlq", "drop"]] {
-        let run = tool.run(arguments).await;
+        let run = cli.run(arguments).await;
         assert!(run.code == 2 && run.stderr.contains("specify dead letter IDs"), "{run:?}");
     }
-    let unknown = tool.run(["dlq", "replay", "--consumer", "nobody"]).await;
+    let unknown = cli.run(["dlq", "replay", "--consumer", "nobody"]).await;
     assert!(unknown.refused().contains("nobody"), "{unknown:?}");
-    let absent = tool.run(["dlq", "drop", "9", "--yes"]).await;
+    let absent = cli.run(["dlq", "drop", "9", "--yes"]).await;
     assert!(absent.refused().contains("there is no dead letter 9"), "{absent:?}");
 }

@@ -3,7 +3,7 @@
 use handstamp_tests::{TestDatabase, unique};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgPool};
 
-use crate::tool::Tool;
+use crate::runner::CliRunner;
 
 /// A role that may log in and nothing else. Roles belong to the whole server, so each has its own name.
 pub struct Role<'a> {
@@ -26,7 +26,7 @@ impl<'a> Role<'a> {
     /// The same for a database that has migrations up to this version.
     pub async fn sql_above(&self, version: &str) -> String {
         let arguments = ["migrate", "--print", "--role", &self.name, "--above", version];
-        Tool::bare().run(arguments).await.done().to_owned()
+        CliRunner::bare().run(arguments).await.done().to_owned()
     }
 
     /// Gives it what services need, in a database with the tables.
@@ -36,9 +36,9 @@ impl<'a> Role<'a> {
         execute(self.database.pool(), &sql[grants..]).await;
     }
 
-    pub fn tool(&self) -> Tool {
+    pub fn cli(&self) -> CliRunner {
         let options = self.database.options().username(&self.name).password("stamp");
-        Tool::on(options.to_url_lossy().as_str())
+        CliRunner::on(options.to_url_lossy().as_str())
     }
 
     pub async fn drop(self) {

@@ -8,7 +8,7 @@ use handstamp_tests::{
 use tokio::process::Command;
 
 use crate::role::execute;
-use crate::tool::Tool;
+use crate::runner::CliRunner;
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -38,11 +38,11 @@ async fn c23_two_installations_share_a_database_and_nothing_else() {
     topic.produce(Record::new("{}")).await;
     // The same consumer's name twice: in one schema the second would be refused.
     for schema in ["billing", "shop"] {
-        let tool = Tool::on(&database.url()).and_kafka().in_schema(schema);
-        assert!(tool.run(["migrate"]).await.done().contains("migrated the"));
+        let cli = CliRunner::on(&database.url()).and_kafka().in_schema(schema);
+        assert!(cli.run(["migrate"]).await.done().contains("migrated the"));
         let mut worker = worker(&database, &topic, schema);
         eventually(SOON, async || {
-            let letters = tool.json(["dlq", "list", "--json"]).await;
+            let letters = cli.json(["dlq", "list", "--json"]).await;
             anyhow::ensure!(letters.as_array().is_some_and(|letters| letters.len() == 1), "{letters}");
             Ok(())
         })
@@ -50,7 +50,7 @@ async fn c23_two_installations_share_a_database_and_nothing_else() {
         worker.signal(Signal::Terminate);
         assert!(worker.wait(SOON).await.success(), "{}", worker.output());
         assert!(worker.output().contains(&format!("{schema}.inbox")), "{}", worker.output());
-        let findings = tool.json(["doctor", "--json"]).await;
+        let findings = cli.json(["doctor", "--json"]).await;
         assert!(findings.to_string().contains("up to date"), "{findings:#}");
     }
     assert_eq!(count(&database, "SELECT count(*) FROM effects WHERE event = 'evt-1'").await, 2);
@@ -60,10 +60,10 @@ async fn c23_two_installations_share_a_database_and_nothing_else() {
     assert_eq!(count(&database, "SELECT count(*) FROM pg_namespace WHERE nspname = 'handstamp'").await, 0);
     // Forgotten in one, and still known in the other.
     let seen = async |schema| {
-        let tool = Tool::on(&database.url()).in_schema(schema);
-        tool.run(["seen", "credits", "evt-1"]).await.code
+        let cli = CliRunner::on(&database.url()).in_schema(schema);
+        cli.run(["seen", "credits", "evt-1"]).await.code
     };
-    Tool::on(&database.url())
+    CliRunner::on(&database.url())
         .in_schema("shop")
         .run(["forget", "credits", "evt-1", "--reason", "a test", "--yes"])
         .await
@@ -74,10 +74,10 @@ async fn c23_two_installations_share_a_database_and_nothing_else() {
 #[tokio::test]
 async fn c21_an_invalid_schema_name_is_refused() {
     let database = TestDatabase::new().await;
-    let run = Tool::on(&database.url()).in_schema("My-Schema").run(["migrate"]).await;
+    let run = CliRunner::on(&database.url()).in_schema("My-Schema").run(["migrate"]).await;
     let text = run.refused();
     assert!(text.contains("HANDSTAMP_SCHEMA is `My-Schema`"), "{text}");
-    let sql = Tool::bare().in_schema("billing").run(["migrate", "--print", "--role", "handstamp"]).await;
+    let sql = CliRunner::bare().in_schema("billing").run(["migrate", "--print", "--role", "handstamp"]).await;
     let sql = sql.done();
     assert!(
         sql.contains("CREATE TABLE billing.inbox") && sql.contains(r#"ON SCHEMA billing TO "handstamp""#),

@@ -8,7 +8,7 @@ use handstamp_inbox::store::dead_letters;
 use handstamp_tests::{Record, Running, TestDatabase, TestTopic, kafka_brokers};
 use sqlx::PgConnection;
 
-use crate::tool::{CONSUMER, Tool, credit, migrated};
+use crate::runner::{CONSUMER, CliRunner, credit, migrated};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -37,19 +37,19 @@ fn is_closed(notice: &Notice) -> bool {
 #[tokio::test]
 async fn set_version_skips_a_gap_and_adopts_an_existing_entity() {
     let (database, topic) = (migrated().await, TestTopic::create(1).await);
-    let (tool, mut worker) = (Tool::on(&database.url()), start::<ledger>(&database, &topic));
+    let (cli, mut worker) = (CliRunner::on(&database.url()), start::<ledger>(&database, &topic));
     topic.produce_all([event(7, 1), event(7, 3), event(7, 4)]).await;
     assert_eq!(worker.until_done(3).await[2].1, Parked);
     let letters = dead_letters::list(database.pool(), None, false, 9).await.unwrap();
     let paste =
-        async |letter: usize, more| tool.paste(&letters[letter].error, "handstamp set-version", more).await;
+        async |letter: usize, more| cli.paste(&letters[letter].error, "handstamp set-version", more).await;
     assert!(paste(0, "--yes").await.refused().contains("would skip version 3"));
     assert!(paste(1, "").await.done().starts_with("would set"));
     assert!(paste(1, "--yes").await.done().contains("from version 1 to version 2"));
     worker.next(SOON, is_closed).await;
     worker.next(SOON, is_closed).await;
 
-    tool.run([
+    cli.run([
         "set-version",
         CONSUMER,
         "8",
@@ -78,7 +78,7 @@ async fn removing_sequence_is_refused_until_early_events_are_scheduled() {
     worker.until_done(1).await;
     worker.stop().await.unwrap();
     let error = start::<credit>(&database, &topic).ended().await.unwrap_err().to_string();
-    Tool::on(&database.url()).paste(&error, "handstamp dlq replay", "").await.done();
+    CliRunner::on(&database.url()).paste(&error, "handstamp dlq replay", "").await.done();
     let mut worker = start::<credit>(&database, &topic);
     worker.next(SOON, is_closed).await;
     worker.stop().await.unwrap();

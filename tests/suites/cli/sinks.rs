@@ -106,7 +106,7 @@ on_both! {
             worker.stop().await.unwrap();
         }
         assert_eq!(sink.received(250).await, payloads);
-        assert_eq!(fixture.tool.json(["outbox", "list", "--json"]).await, json!([]));
+        assert_eq!(fixture.cli.json(["outbox", "list", "--json"]).await, json!([]));
     }
 
     #[tokio::test]
@@ -128,21 +128,21 @@ on_both! {
         let events = [["billing", "a", "bad 1"], ["billing", "a", "2"], ["billing", "b", "bad 3"], ["billing", "c", "4"]];
         let (fixture, sink) = (published(&events).await, MockSink::default());
         apply::<order>(&fixture.pool, &request(&[["other", "a", "5"], ["kafka", "a", "6"]])).await.unwrap();
-        let (tool, worker) = (&fixture.tool, Running::start(worker(&fixture).publish_to("billing", sink.clone())));
+        let (cli, worker) = (&fixture.cli, Running::start(worker(&fixture).publish_to("billing", sink.clone())));
         assert_eq!(sink.received(1).await, ["4"]);
-        let counts = &tool.json(["stats", "--json"]).await[0]["outbox"];
+        let counts = &cli.json(["stats", "--json"]).await[0]["outbox"];
         assert_eq!([&counts["refused"], &counts["blocked"]], [2, 1]);
-        let first = tool.json(["outbox", "list", "--via", "billing", "--json"]).await[0]["id"].to_string();
-        let shown = tool.run(["outbox", "show", &first]).await;
+        let first = cli.json(["outbox", "list", "--via", "billing", "--json"]).await[0]["id"].to_string();
+        let shown = cli.run(["outbox", "show", &first]).await;
         assert!(["billing", "too large", "bad 1"].iter().all(|text| shown.done().contains(text)), "{shown:?}");
 
-        tool.run(["outbox", "drop", &first, "--yes"]).await.done();
+        cli.run(["outbox", "drop", &first, "--yes"]).await.done();
         assert_eq!(sink.received(2).await, ["4", "2"]);
-        assert!(tool.run(["outbox", "retry", "--via", "billing"]).await.done().contains("1 event(s)"));
+        assert!(cli.run(["outbox", "retry", "--via", "billing"]).await.done().contains("1 event(s)"));
         sink.broker().accepts_all = true;
         assert_eq!(sink.received(3).await, ["4", "2", "bad 3"]);
         worker.stop().await.unwrap();
-        assert_eq!(tool.json(["stats", "--json"]).await[0]["outbox"]["pending"], 2);
+        assert_eq!(cli.json(["stats", "--json"]).await[0]["outbox"]["pending"], 2);
     }
 
     #[tokio::test]
@@ -157,7 +157,7 @@ on_both! {
         assert!(matches!(next().await, Err(NotHeld::Busy)), "an expired holder cannot release its successor's lease");
 
         let [sent, unsent] = [0, 1].map(|index| held.events[index].id);
-        let dropping = fixture.tool.json(["outbox", "drop", "--via", "billing", "--all", "--yes", "--json"]);
+        let dropping = fixture.cli.json(["outbox", "drop", "--via", "billing", "--all", "--yes", "--json"]);
         let (dropped, ()) = tokio::join!(dropping, async {
             tokio::time::sleep(Duration::from_secs(2)).await;
             held.done(&[(0, sent)], &[]).await.unwrap();
@@ -177,7 +177,7 @@ on_both! {
         let delayed = |name: &str| Warning::OutboxDelayed { destination: name.into(), events: 1 };
         assert_eq!(health.report().warnings, ["audit", "kafka", "typo"].map(delayed));
         assert_eq!(health.report().outbox.unwrap().pending, 3);
-        let doctor = fixture.tool.run(["doctor"]).await.stdout;
+        let doctor = fixture.cli.run(["doctor"]).await.stdout;
         assert!(doctor.contains(r#"publish_to("typo""#) && doctor.contains("handstamp relay"), "{doctor}");
         let console = ConsoleServer::start(&fixture.url, &[]).await;
         console.wait_for("/", &["typo"]).await;

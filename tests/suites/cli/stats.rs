@@ -9,13 +9,13 @@ use serde_json::json;
 use sqlx::{Connection as _, SqliteConnection};
 
 use crate::role::execute;
-use crate::tool::{CONSUMER, Tool, migrated, register};
+use crate::runner::{CONSUMER, CliRunner, migrated, register};
 
 #[tokio::test]
 async fn key_and_dead_letter_counts_are_shown_per_consumer() {
     let database = migrated().await;
-    let tool = Tool::on(&database.url());
-    assert!(tool.run(["stats"]).await.done().contains("no consumer is registered"));
+    let cli = CliRunner::on(&database.url());
+    assert!(cli.run(["stats"]).await.done().contains("no consumer is registered"));
     register(database.pool(), "message_key", "group", "topic").await.expect("it is new");
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
     let week = Window::new(Duration::from_hours(7 * 24)).expect("it is long");
@@ -31,7 +31,7 @@ async fn key_and_dead_letter_counts_are_shown_per_consumer() {
                         ('\x02', 1, 1, false, now(), now() + interval '1 hour', 'b', 'cli-credits:b'),
                         ('\x03', 1, 1, true, now(), now(), 'c', 'cli-credits:c')";
     execute(database.pool(), rows).await;
-    let document = tool.json(["stats", "--json"]).await;
+    let document = cli.json(["stats", "--json"]).await;
     let expected = json!([{
         "queues": [],
         "consumer": CONSUMER,
@@ -50,7 +50,7 @@ async fn key_and_dead_letter_counts_are_shown_per_consumer() {
         "progress": [],
     }]);
     assert_eq!(document, expected);
-    let shown = tool.run(["stats", CONSUMER]).await;
+    let shown = cli.run(["stats", CONSUMER]).await;
     let mut lines = shown.done().lines().rev();
     let call = lines.next().expect("a call");
     assert!(call.contains("`cli-credits:a` started at 2020-01-01T00:03:00Z"), "{call}");
@@ -58,7 +58,7 @@ async fn key_and_dead_letter_counts_are_shown_per_consumer() {
     for cell in [CONSUMER, "7 days", "2", "2020-01-01T00:01:00Z", "2020-01-01T00:02:00Z", "failed 1"] {
         assert!(line.contains(cell), "no {cell} in {line}");
     }
-    assert!(tool.run(["stats", "nobody"]).await.refused().contains("no consumer `nobody`"));
+    assert!(cli.run(["stats", "nobody"]).await.refused().contains("no consumer `nobody`"));
 }
 
 #[tokio::test]
@@ -71,10 +71,10 @@ async fn an_estimate_is_marked_as_one() {
                 SELECT 60, 1, '\\x02'::bytea || convert_to(n::text, 'UTF8') FROM generate_series(1, 60000) n;
                 INSERT INTO handstamp.sweeps (consumer, oldest) VALUES (1, 59)";
     execute(database.pool(), rows).await;
-    let tool = Tool::on(&database.url());
-    let shown = tool.run(["stats"]).await;
+    let cli = CliRunner::on(&database.url());
+    let shown = cli.run(["stats"]).await;
     assert!(shown.done().contains(" ~") && shown.done().contains("an estimate"), "{shown:?}");
-    let document = tool.json(["stats", "--json"]).await;
+    let document = cli.json(["stats", "--json"]).await;
     assert_eq!(document[0]["keys_are_counted"], false, "{document}");
     // The last sweep came by all of them.
     assert_eq!(document[0]["oldest"], "2020-01-01T00:00:59Z", "{document}");
@@ -89,16 +89,16 @@ async fn lag_is_shown_with_brokers() {
     topic.commit_offset(&group, 0, 1).await;
     topic.commit_offset(&group, 1, 1).await;
     register(database.pool(), "message_key", &group, topic.name()).await.expect("it is new");
-    let tool = Tool::on(&database.url()).and_kafka();
-    tool.run(["progress", "adopt", CONSUMER, "--topic", topic.name()]).await.done();
-    let document = tool.json(["stats", "--json"]).await;
+    let cli = CliRunner::on(&database.url()).and_kafka();
+    cli.run(["progress", "adopt", CONSUMER, "--topic", topic.name()]).await.done();
+    let document = cli.json(["stats", "--json"]).await;
     let lag = |partition: usize| document[0]["progress"][partition]["lag"].clone();
     assert_eq!((lag(0), lag(1)), (json!(2), json!(1)), "{document}");
-    let shown = tool.run(["stats"]).await;
+    let shown = cli.run(["stats"]).await;
     let line = shown.done().lines().last().expect("a row").to_owned();
     assert_eq!(line.split_whitespace().last(), Some("3"), "{line}");
 
-    let database = Tool::on(&database.url());
+    let database = CliRunner::on(&database.url());
     let without = database.json(["stats", "--json"]).await;
     assert_eq!(without[0]["progress"][0]["lag"], json!(null), "{without}");
     let silent = database.run(["stats", "--brokers", "127.0.0.1:1"]).await;
@@ -112,13 +112,13 @@ async fn lag_is_shown_with_brokers() {
 async fn sqlite_is_counted() {
     let folder = tempfile::tempdir().expect("a folder can be made");
     let url = format!("sqlite:{}", folder.path().join("inbox.db").display());
-    let tool = Tool::on(&url);
-    tool.run(["migrate"]).await.done();
+    let cli = CliRunner::on(&url);
+    cli.run(["migrate"]).await.done();
     let mut connection = SqliteConnection::connect(&url).await.expect("it opens");
     let rows = "INSERT INTO handstamp_consumers (id, name, key_definition, handler) VALUES (1, 'a', 'message_key', 'a');
                 INSERT INTO handstamp_inbox (at, consumer, key) VALUES (60, 1, X'0261')";
     sqlx::raw_sql(rows).execute(&mut connection).await.expect("they are written");
-    let document = tool.json(["stats", "--json"]).await;
+    let document = cli.json(["stats", "--json"]).await;
     assert_eq!(
         (&document[0]["keys"], &document[0]["keys_are_counted"]),
         (&json!(1), &json!(true)),

@@ -7,7 +7,7 @@ use handstamp::{Handler, Kafka, Notice, Text, Worker, idempotent};
 use handstamp_tests::{PrivateKafka, Record, Running, TestDatabase, TestTopic, eventually, kafka_brokers};
 use sqlx::PgConnection;
 
-use crate::tool::{Tool, migrated};
+use crate::runner::{CliRunner, migrated};
 
 const SOON: Duration = Duration::from_secs(90);
 
@@ -27,22 +27,22 @@ async fn upserting(event: Text, conn: &mut PgConnection) -> sqlx::Result<()> {
 }
 
 /// Events 0 to 99 survive, 100 to 199 are applied and then lost, and 200 to 349 take the offsets from 100 on.
-struct Scene {
+struct TruncationFixture {
     database: TestDatabase,
     topic: TestTopic,
     brokers: String,
 }
 
-impl Scene {
+impl TruncationFixture {
     async fn new(brokers: &str) -> Self {
-        let scene = Self {
+        let fixture = Self {
             database: migrated().await,
             topic: TestTopic::on(brokers, 1).await,
             brokers: brokers.to_owned(),
         };
-        scene.execute("CREATE TABLE effects (event int4)").await;
-        scene.produce(0..100).await;
-        scene
+        fixture.execute("CREATE TABLE effects (event int4)").await;
+        fixture.produce(0..100).await;
+        fixture
     }
 
     async fn execute(&self, sql: &'static str) {
@@ -78,80 +78,80 @@ impl Scene {
         let Notice::PartitionRefused { reason, .. } = halted else { unreachable!() };
         assert!(reason.contains(cause), "{reason}");
         self.until_applied_once(200).await;
-        let (tool, more) = (Tool::on(&self.database.url()), format!("--brokers {} --yes", self.brokers));
-        tool.paste(&reason.replace("OFFSET", "100"), "handstamp progress reset", &more).await.done();
+        let (cli, more) = (CliRunner::on(&self.database.url()), format!("--brokers {} --yes", self.brokers));
+        cli.paste(&reason.replace("OFFSET", "100"), "handstamp progress reset", &more).await.done();
     }
 
     /// Replaces the log without a new leader epoch, as a broker restored from a backup does.
     async fn restored<H: Handler<Arguments = (Text, ()), Access = PgConnection>>(
         regrown: Range<i32>,
     ) -> Self {
-        let scene = Self::new(&kafka_brokers()).await;
-        scene.produce(100..200).await;
-        let worker = scene.start::<H>();
-        scene.until_applied_once(200).await;
+        let fixture = Self::new(&kafka_brokers()).await;
+        fixture.produce(100..200).await;
+        let worker = fixture.start::<H>();
+        fixture.until_applied_once(200).await;
         worker.stop().await.expect("a clean stop");
-        scene.topic.recreate(1).await;
+        fixture.topic.recreate(1).await;
         // A restored topic would keep its id.
-        scene
+        fixture
             .execute("UPDATE handstamp.progress SET topic_id = '00000000-0000-0000-0000-000000000000'")
             .await;
-        scene.produce(0..100).await;
-        scene.produce(regrown).await;
-        scene
+        fixture.produce(0..100).await;
+        fixture.produce(regrown).await;
+        fixture
     }
 }
 
 #[tokio::test]
 async fn a_restored_log_is_read_again_however_far_it_has_regrown() {
     for regrown in [230, 350] {
-        let scene = Scene::restored::<keyed>(200..regrown).await;
-        let worker = scene.start::<keyed>();
-        scene.until_applied_once(regrown).await;
+        let fixture = TruncationFixture::restored::<keyed>(200..regrown).await;
+        let worker = fixture.start::<keyed>();
+        fixture.until_applied_once(regrown).await;
         worker.stop().await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_restored_log_halts_a_consumer_with_pruned_keys() {
-    let scene = Scene::restored::<keyed>(200..350).await;
-    scene.execute("DELETE FROM handstamp.inbox; DELETE FROM handstamp.sweeps; INSERT INTO handstamp.sweeps (consumer, forgotten_before) VALUES (1, 1)").await;
-    let mut worker = scene.start::<keyed>();
-    scene.follow_advice(&mut worker, "pruned").await;
-    scene.until_applied_once(350).await;
+    let fixture = TruncationFixture::restored::<keyed>(200..350).await;
+    fixture.execute("DELETE FROM handstamp.inbox; DELETE FROM handstamp.sweeps; INSERT INTO handstamp.sweeps (consumer, forgotten_before) VALUES (1, 1)").await;
+    let mut worker = fixture.start::<keyed>();
+    fixture.follow_advice(&mut worker, "pruned").await;
+    fixture.until_applied_once(350).await;
     worker.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn the_advice_for_a_row_without_an_anchor_loses_nothing() {
-    let scene = Scene::restored::<keyed>(200..230).await;
-    scene.execute("UPDATE handstamp.progress SET anchor = NULL, log_end = 130").await;
-    let mut worker = scene.start::<keyed>();
-    scene.follow_advice(&mut worker, "--to 0`").await;
-    scene.until_applied_once(230).await;
+    let fixture = TruncationFixture::restored::<keyed>(200..230).await;
+    fixture.execute("UPDATE handstamp.progress SET anchor = NULL, log_end = 130").await;
+    let mut worker = fixture.start::<keyed>();
+    fixture.follow_advice(&mut worker, "--to 0`").await;
+    fixture.until_applied_once(230).await;
     worker.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn log_truncation_rewinds_or_halts_each_consumer() {
     let kafka = PrivateKafka::launch().await;
-    let scene = async || {
-        let scene = Scene::new(kafka.brokers()).await;
-        let segment = kafka.first_segment(scene.topic.name());
+    let fixture = async || {
+        let fixture = TruncationFixture::new(kafka.brokers()).await;
+        let segment = kafka.first_segment(fixture.topic.name());
         let length = segment.metadata().unwrap().len();
-        scene.produce(100..200).await;
-        (scene, segment, length)
+        fixture.produce(100..200).await;
+        (fixture, segment, length)
     };
-    let all = [scene().await, scene().await, scene().await, scene().await];
-    let scenes @ [running, stopped, by_position, upsert] = all.each_ref().map(|(scene, ..)| scene);
+    let all = [fixture().await, fixture().await, fixture().await, fixture().await];
+    let fixtures @ [running, stopped, by_position, upsert] = all.each_ref().map(|(fixture, ..)| fixture);
     let mut workers = vec![
         by_position.start::<positional>(),
         upsert.start::<upserting>(),
         running.start::<keyed>(),
         stopped.start::<keyed>(),
     ];
-    for scene in scenes {
-        scene.until_applied_once(200).await;
+    for fixture in fixtures {
+        fixture.until_applied_once(200).await;
     }
     workers.pop().unwrap().stop().await.unwrap();
     kafka.kill().await;
@@ -159,8 +159,8 @@ async fn log_truncation_rewinds_or_halts_each_consumer() {
         std::fs::File::options().write(true).open(segment).unwrap().set_len(*length).unwrap();
     }
     kafka.start().await;
-    for scene in scenes {
-        scene.produce(200..350).await;
+    for fixture in fixtures {
+        fixture.produce(200..350).await;
     }
 
     workers.push(stopped.start::<keyed>());
@@ -172,8 +172,8 @@ async fn log_truncation_rewinds_or_halts_each_consumer() {
         .await;
     by_position.follow_advice(&mut workers[0], "--to 100`").await;
     upsert.follow_advice(&mut workers[1], "`mode = upsert`").await;
-    for scene in scenes {
-        scene.until_applied_once(350).await;
+    for fixture in fixtures {
+        fixture.until_applied_once(350).await;
     }
     for worker in workers {
         worker.stop().await.unwrap();
@@ -182,21 +182,21 @@ async fn log_truncation_rewinds_or_halts_each_consumer() {
 
 #[tokio::test]
 async fn position_keys_need_the_exact_offset_of_a_restored_log() {
-    let scene = Scene::restored::<positional>(200..350).await;
-    let mut worker = scene.start::<positional>();
+    let fixture = TruncationFixture::restored::<positional>(200..350).await;
+    let mut worker = fixture.start::<positional>();
     worker.next(SOON, |notice| matches!(notice, Notice::PartitionRefused { .. })).await;
     worker.stop().await.unwrap();
-    let to_start = ["progress", "reset", "ledger", "--topic", scene.topic.name(), "--to-start", "--yes"];
+    let to_start = ["progress", "reset", "ledger", "--topic", fixture.topic.name(), "--to-start", "--yes"];
     assert!(
-        Tool::on(&scene.database.url())
+        CliRunner::on(&fixture.database.url())
             .and_kafka()
             .run(to_start)
             .await
             .refused()
             .contains("truncation offset")
     );
-    let mut worker = scene.start::<positional>();
-    scene.follow_advice(&mut worker, "--to OFFSET`").await;
-    scene.until_applied_once(350).await;
+    let mut worker = fixture.start::<positional>();
+    fixture.follow_advice(&mut worker, "--to OFFSET`").await;
+    fixture.until_applied_once(350).await;
     worker.stop().await.unwrap();
 }

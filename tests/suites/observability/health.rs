@@ -5,8 +5,8 @@ use handstamp::{Health, PartitionState, Problem};
 use handstamp_tests::Running;
 use tower::ServiceExt as _;
 
+use crate::fixture::{MetricsFixture, event};
 use crate::once::run_once;
-use crate::scene::{Scene, event};
 
 /// What a probe is answered.
 async fn probe(health: &Health, path: &str) -> (StatusCode, serde_json::Value) {
@@ -20,18 +20,18 @@ async fn probe(health: &Health, path: &str) -> (StatusCode, serde_json::Value) {
 
 #[tokio::test]
 async fn a_worker_is_ready_from_assignment_to_shutdown() {
-    let scene = Scene::new().await;
-    let worker = scene.worker();
+    let fixture = MetricsFixture::new().await;
+    let worker = fixture.worker();
     let health = worker.health();
     assert_eq!(health.report().problems, [Problem::NotStarted]);
     assert_eq!(probe(&health, "/readyz").await.0, StatusCode::SERVICE_UNAVAILABLE);
     let mut running = Running::start(worker);
-    scene.topic.produce(event("a", "apply")).await;
+    fixture.topic.produce(event("a", "apply")).await;
     running.until_done(1).await;
     let (status, body) = probe(&health, "/readyz").await;
     assert_eq!(status, StatusCode::OK, "{body}");
     assert_eq!(body["partitions"][0]["state"], "reading", "{body}");
-    assert_eq!(body["partitions"][0]["topic"], scene.topic.name(), "{body}");
+    assert_eq!(body["partitions"][0]["topic"], fixture.topic.name(), "{body}");
     assert_eq!(probe(&health, "/livez").await.0, StatusCode::OK);
     running.stop().await.expect("a clean stop");
     let (status, body) = probe(&health, "/livez").await;
@@ -45,16 +45,16 @@ async fn a_halted_partition_makes_a_worker_unready_until_fixed() {
 }
 
 pub async fn refusal() {
-    let scene = Scene::new().await;
-    scene.topic.produce(event("a", "apply")).await;
-    let mut running = Running::start(scene.worker());
+    let fixture = MetricsFixture::new().await;
+    fixture.topic.produce(event("a", "apply")).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(1).await;
     running.stop().await.expect("a clean stop");
-    scene.execute("UPDATE handstamp.progress SET cluster = 'another ' || cluster").await;
-    let worker = scene.worker();
+    fixture.execute("UPDATE handstamp.progress SET cluster = 'another ' || cluster").await;
+    let worker = fixture.worker();
     let health = worker.health();
     let running = Running::start(worker);
-    scene
+    fixture
         .until_that(|_| {
             let problems = health.report().problems;
             ensure!(matches!(&problems[..], [Problem::Refused { .. }]), "{problems:?}");
@@ -63,37 +63,37 @@ pub async fn refusal() {
         .await;
     let (status, body) = probe(&health, "/readyz").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{body}");
-    assert_eq!(body["problems"][0]["topic"], scene.topic.name(), "{body}");
+    assert_eq!(body["problems"][0]["topic"], fixture.topic.name(), "{body}");
     assert!(
         body["problems"][0]["reason"].as_str().is_some_and(|reason| reason.contains("cluster")),
         "{body}"
     );
     assert_eq!(health.report().partitions[0].state, PartitionState::Refused);
     assert_eq!(probe(&health, "/livez").await.0, StatusCode::OK, "a restart would not help");
-    scene
+    fixture
         .until(&[
             ("handstamp_partition_refusals_total", &[], 1.0),
             ("handstamp_partitions", &[("state", "refused")], 1.0),
             ("handstamp_partitions", &[("state", "reading")], 0.0),
         ])
         .await;
-    scene.execute("UPDATE handstamp.progress SET cluster = replace(cluster, 'another ', '')").await;
-    scene
+    fixture.execute("UPDATE handstamp.progress SET cluster = replace(cluster, 'another ', '')").await;
+    fixture
         .until_that(|_| {
             ensure!(health.is_ready(), "{health:?}");
             Ok(())
         })
         .await;
     assert_eq!(probe(&health, "/readyz").await.0, StatusCode::OK);
-    scene.until(&[("handstamp_partitions", &[("state", "refused")], 0.0)]).await;
+    fixture.until(&[("handstamp_partitions", &[("state", "refused")], 0.0)]).await;
     running.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn a_worker_that_does_not_start_is_not_live_and_says_why() {
-    let scene = Scene::new().await;
-    scene.execute("DROP SCHEMA handstamp CASCADE").await;
-    let worker = scene.worker();
+    let fixture = MetricsFixture::new().await;
+    fixture.execute("DROP SCHEMA handstamp CASCADE").await;
+    let worker = fixture.worker();
     let health = worker.health();
     let error = worker.run().await.expect_err("there is no inbox");
     assert_eq!(health.report().problems, [Problem::Ended { error: Some(error.to_string()) }]);
@@ -102,15 +102,15 @@ async fn a_worker_that_does_not_start_is_not_live_and_says_why() {
 
 #[tokio::test]
 async fn a_worker_whose_future_is_dropped_is_not_live() {
-    let scene = Scene::new().await;
-    let worker = scene.worker();
+    let fixture = MetricsFixture::new().await;
+    let worker = fixture.worker();
     let health = worker.health();
     drop(worker.run());
     assert!(health.is_live(), "it was never polled, so it has not run");
-    let worker = scene.worker();
+    let worker = fixture.worker();
     let health = worker.health();
     let task = tokio::spawn(worker.run());
-    scene
+    fixture
         .until_that(|_| {
             ensure!(health.is_ready(), "{health:?}");
             Ok(())

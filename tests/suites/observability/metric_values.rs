@@ -11,8 +11,8 @@ use handstamp_ops::names::ALL;
 use handstamp_tests::{PrivateKafka, PrivatePostgres, Record, Running, TestTopic, kafka_brokers, unique};
 use uuid::Uuid;
 
+use crate::fixture::{MetricsFixture, SECRET, SOON, Scrape, event, forgiving, recorder, seen};
 use crate::once::run_once;
-use crate::scene::{SECRET, SOON, Scene, Scrape, event, forgiving, recorder, seen};
 
 const HANDLER: (&str, &str) = ("consumer", "observed");
 
@@ -33,7 +33,7 @@ async fn late_duplicates_are_counted() {
 
 #[tokio::test]
 async fn lost_commits_are_counted() {
-    run_once(went_back).await;
+    run_once(lost_commits).await;
 }
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn a_revocation_is_counted_and_a_standby_is_ready() {
 
 #[tokio::test]
 async fn sweeps_replays_and_deleted_keys_are_counted() {
-    run_once(upkeep).await;
+    run_once(maintenance).await;
 }
 
 #[tokio::test]
@@ -96,11 +96,11 @@ async fn exactly_the_listed_metrics_are_emitted() {
     run_once(dispositions).await;
     run_once(lag).await;
     run_once(late).await;
-    run_once(went_back).await;
+    run_once(lost_commits).await;
     run_once(outage).await;
     run_once(rebuilt).await;
     run_once(moved).await;
-    run_once(upkeep).await;
+    run_once(maintenance).await;
     run_once(copies).await;
     run_once(days).await;
     run_once(published).await;
@@ -114,7 +114,7 @@ async fn exactly_the_listed_metrics_are_emitted() {
     let listed: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();
     let ours = |name: &String| name.starts_with("handstamp");
     let emitted: BTreeSet<_> =
-        Scrape::now().0.iter().map(crate::scene::Series::metric).filter(ours).collect();
+        Scrape::now().0.iter().map(crate::fixture::Series::metric).filter(ours).collect();
     assert_eq!(emitted, listed, "emitted on the left, listed on the right");
     // A series that only ever stands at zero says that nobody counts.
     let seen = seen().lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -126,7 +126,7 @@ async fn exactly_the_listed_metrics_are_emitted() {
 }
 
 pub async fn dispositions() {
-    let scene = Scene::new().await;
+    let fixture = MetricsFixture::new().await;
     let mut records: Vec<_> = (0..20).map(|number| event(&format!("e{number}"), "apply")).collect();
     records.extend([
         event("e0", "apply"),
@@ -140,13 +140,13 @@ pub async fn dispositions() {
     ]);
     records.extend((20..40).map(|number| event(&format!("e{number}"), "apply")));
     let count = records.len();
-    scene.topic.produce_all(records).await;
-    let mut running = Running::start(scene.worker());
+    fixture.topic.produce_all(records).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(count).await;
     let labelled = |name, value| [HANDLER, (name, value)];
     let end = count.try_into().expect("a few");
     running.until_committed(0, end).await;
-    scene
+    fixture
         .until(&[
             ("handstamp_messages_total", &labelled("disposition", "applied"), 41.0),
             ("handstamp_messages_total", &labelled("disposition", "duplicate"), 1.0),
@@ -176,20 +176,20 @@ pub async fn dispositions() {
         "handstamp_handler_duration_seconds_sum",
         "handstamp_commit_duration_seconds_sum",
     ] {
-        scene.until_some(series, &[HANDLER]).await;
+        fixture.until_some(series, &[HANDLER]).await;
     }
-    scene.until_some("handstamp_offset_commits_total", &[("result", "ok")]).await;
+    fixture.until_some("handstamp_offset_commits_total", &[("result", "ok")]).await;
     running.stop().await.expect("a clean stop");
 }
 
 pub async fn lag() {
-    let scene = Scene::new().await;
-    scene.gate.send_replace(false);
+    let fixture = MetricsFixture::new().await;
+    fixture.gate.send_replace(false);
     // More than the worker holds: the rest is known from the end of the log alone.
-    scene.topic.produce_all((0..12_000).map(|number| event(&number.to_string(), "wait"))).await;
-    let running = Running::start(scene.worker());
+    fixture.topic.produce_all((0..12_000).map(|number| event(&number.to_string(), "wait"))).await;
+    let running = Running::start(fixture.worker());
     let partition = [("partition", "0")];
-    scene
+    fixture
         .until(&[
             ("handstamp_lag_offsets", &partition, 12_000.0),
             ("handstamp_running_transactions", &[], 1.0),
@@ -198,10 +198,10 @@ pub async fn lag() {
             ("handstamp_partitions", &[("state", "refused")], 0.0),
         ])
         .await;
-    scene.until_some("handstamp_held_messages", &[]).await;
-    scene.until_some("handstamp_held_bytes", &[]).await;
-    scene.gate.send_replace(true);
-    scene
+    fixture.until_some("handstamp_held_messages", &[]).await;
+    fixture.until_some("handstamp_held_bytes", &[]).await;
+    fixture.gate.send_replace(true);
+    fixture
         .until(&[
             ("handstamp_lag_offsets", &partition, 0.0),
             ("handstamp_partitions", &[("state", "reading")], 1.0),
@@ -215,29 +215,30 @@ pub async fn lag() {
 }
 
 async fn unreachable() {
-    let (scene, kafka) = (Scene::new().await, PrivateKafka::launch().await);
+    let (fixture, kafka) = (MetricsFixture::new().await, PrivateKafka::launch().await);
     let topic = TestTopic::on(kafka.brokers(), 1).await;
-    let worker = Worker::builder(scene.pool.clone()).kafka(Kafka::new(kafka.brokers())).group(&*scene.group);
+    let worker =
+        Worker::builder(fixture.pool.clone()).kafka(Kafka::new(kafka.brokers())).group(&*fixture.group);
     let intervals =
         Intervals { inspect: Duration::from_secs(1), idle: Duration::from_secs(1), ..Intervals::default() };
     let mut running = Running::with_intervals(worker.consume::<forgiving>(topic.name()), intervals);
     running.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
     kafka.pause().await;
-    scene.until_some("handstamp_unreachable_partitions", &[]).await;
+    fixture.until_some("handstamp_unreachable_partitions", &[]).await;
     kafka.resume().await;
     running.stop().await.expect("a clean stop");
 }
 
 async fn guards() {
     const GUARDED: (&str, &str) = ("consumer", "guarded");
-    let scene = Scene::new().await;
-    scene.gate.send_replace(false);
-    scene.topic.produce(event("misspelt", "APPLY")).await;
-    scene.topic.produce_all((0..10).map(|number| event(&number.to_string(), "apply"))).await;
-    let running = Running::start(scene.guarded());
-    scene.until(&[("handstamp_circuit_open", &[GUARDED], 1.0)]).await;
-    scene.gate.send_replace(true);
-    scene
+    let fixture = MetricsFixture::new().await;
+    fixture.gate.send_replace(false);
+    fixture.topic.produce(event("misspelt", "APPLY")).await;
+    fixture.topic.produce_all((0..10).map(|number| event(&number.to_string(), "apply"))).await;
+    let running = Running::start(fixture.guarded());
+    fixture.until(&[("handstamp_circuit_open", &[GUARDED], 1.0)]).await;
+    fixture.gate.send_replace(true);
+    fixture
         .until(&[
             ("handstamp_circuit_open", &[GUARDED], 0.0),
             ("handstamp_unusable_values_total", &[GUARDED, ("option", "when")], 1.0),
@@ -248,30 +249,30 @@ async fn guards() {
 }
 
 pub async fn late() {
-    let scene = Scene::new().await;
-    scene.topic.produce_all(["a", "b"].map(|id| event(id, "apply"))).await;
-    let mut running = Running::start(scene.worker());
+    let fixture = MetricsFixture::new().await;
+    fixture.topic.produce_all(["a", "b"].map(|id| event(id, "apply"))).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(2).await;
     running.until_committed(0, 2).await;
     running.stop().await.expect("a clean stop");
-    scene.execute("DELETE FROM handstamp.inbox").await;
-    scene.topic.commit_offset(&scene.group, 0, 0).await;
-    let mut running = Running::start(scene.worker());
+    fixture.execute("DELETE FROM handstamp.inbox").await;
+    fixture.topic.commit_offset(&fixture.group, 0, 0).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(2).await;
     let late = [HANDLER, ("disposition", "late_duplicate")];
-    scene.until(&[("handstamp_messages_total", &late, 2.0)]).await;
+    fixture.until(&[("handstamp_messages_total", &late, 2.0)]).await;
     running.stop().await.expect("a clean stop");
 }
 
-async fn went_back() {
-    let scene = Scene::new().await;
-    scene.topic.produce_all(["a", "b"].map(|id| event(id, "apply"))).await;
-    let mut running = Running::start(scene.worker());
+async fn lost_commits() {
+    let fixture = MetricsFixture::new().await;
+    fixture.topic.produce_all(["a", "b"].map(|id| event(id, "apply"))).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(2).await;
     running.until_committed(0, 2).await;
-    scene.execute("UPDATE handstamp.progress SET next = 0, passed = 0").await;
-    scene.topic.produce(event("c", "apply")).await;
-    scene
+    fixture.execute("UPDATE handstamp.progress SET next = 0, passed = 0").await;
+    fixture.topic.produce(event("c", "apply")).await;
+    fixture
         .until(&[
             ("handstamp_partition_reassignments_total", &[("reason", "went_back")], 1.0),
             ("handstamp_partition_reassignments_total", &[("reason", "superseded")], 0.0),
@@ -287,32 +288,32 @@ async fn went_back() {
 
 pub async fn outage() {
     let postgres = PrivatePostgres::launch().await;
-    let scene = Scene::on(postgres.url()).await;
-    scene.topic.produce(event("a", "apply")).await;
-    let worker = scene.worker();
+    let fixture = MetricsFixture::on(postgres.url()).await;
+    fixture.topic.produce(event("a", "apply")).await;
+    let worker = fixture.worker();
     let health = worker.health();
     let mut running = Running::start(worker);
     running.until_done(1).await;
     assert!(health.is_ready(), "{health:?}");
     postgres.stop().await;
     // While nothing comes, the worker looks from time to time whether its progress is still there.
-    scene.until_some("handstamp_progress_save_failures_total", &[]).await;
-    scene.topic.produce(event("b", "apply")).await;
-    scene.until_some("handstamp_failures_total", &[HANDLER, ("kind", "environment")]).await;
-    scene
+    fixture.until_some("handstamp_progress_save_failures_total", &[]).await;
+    fixture.topic.produce(event("b", "apply")).await;
+    fixture.until_some("handstamp_failures_total", &[HANDLER, ("kind", "environment")]).await;
+    fixture
         .until_that(|_| {
             let report = health.report();
-            let told = report.problems.iter().any(|problem| matches!(problem, Problem::Database { .. }));
-            anyhow::ensure!(told && !report.ready && report.live, "{report:?}");
+            let reported = report.problems.iter().any(|problem| matches!(problem, Problem::Database { .. }));
+            anyhow::ensure!(reported && !report.ready && report.live, "{report:?}");
             Ok(())
         })
         .await;
     // The group gives us another partition, whose start nobody can look up.
-    scene.topic.create_partitions(2).await;
-    scene.until_some("handstamp_start_lookup_failures_total", &[]).await;
+    fixture.topic.create_partitions(2).await;
+    fixture.until_some("handstamp_start_lookup_failures_total", &[]).await;
     postgres.start().await;
     running.until_done(1).await;
-    scene
+    fixture
         .until_that(|_| {
             anyhow::ensure!(health.is_ready(), "{health:?}");
             Ok(())
@@ -323,27 +324,27 @@ pub async fn outage() {
 }
 
 async fn rebuilt() {
-    let scene = Scene::new().await;
-    let worker = || scene.worker_with(|kafka| kafka.group_instance_id("the same"));
+    let fixture = MetricsFixture::new().await;
+    let worker = || fixture.worker_with(|kafka| kafka.group_instance_id("the same"));
     let mut first = Running::start(worker());
     first.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
     let second = Running::start(worker());
-    scene.until_some("handstamp_client_rebuilds_total", &[]).await;
-    scene.until_some("handstamp_rebalances_total", &[("event", "lost")]).await;
+    fixture.until_some("handstamp_client_rebuilds_total", &[]).await;
+    fixture.until_some("handstamp_rebalances_total", &[("event", "lost")]).await;
     first.stop().await.expect("a clean stop");
     second.stop().await.expect("a clean stop");
 }
 
 async fn moved() {
-    let scene = Scene::new().await;
-    let (one, other) = (scene.worker(), scene.worker());
+    let fixture = MetricsFixture::new().await;
+    let (one, other) = (fixture.worker(), fixture.worker());
     let healths = [one.health(), other.health()];
     let mut one = Running::start(one);
     one.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
-    scene.until(&[("handstamp_rebalances_total", &[("event", "revoked")], 0.0)]).await;
+    fixture.until(&[("handstamp_rebalances_total", &[("event", "revoked")], 0.0)]).await;
     let other = Running::start(other);
-    scene.until_some("handstamp_rebalances_total", &[("event", "revoked")]).await;
-    scene
+    fixture.until_some("handstamp_rebalances_total", &[("event", "revoked")]).await;
+    fixture
         .until_that(|_| {
             let reports = healths.each_ref().map(handstamp::Health::report);
             let partitions: usize = reports.iter().map(|report| report.partitions.len()).sum();
@@ -356,93 +357,93 @@ async fn moved() {
     other.stop().await.expect("a clean stop");
 }
 
-pub async fn upkeep() {
+pub async fn maintenance() {
     const KEPT: (&str, &str) = ("consumer", "kept");
     let replays = |result| ("handstamp_replays_total", [KEPT, ("result", result)]);
-    let scene = Scene::new().await;
-    scene.gate.send_replace(false);
-    scene.topic.produce(event("a", "apply")).await;
-    let mut running = Running::start(scene.upkeep());
+    let fixture = MetricsFixture::new().await;
+    fixture.gate.send_replace(false);
+    fixture.topic.produce(event("a", "apply")).await;
+    let mut running = Running::start(fixture.maintenance());
     running.until_done(1).await;
     let ((name, failed), (_, closed)) = (replays("failed"), replays("closed"));
-    scene.replay().await;
-    scene.until(&[(name, &failed, 1.0), (name, &closed, 0.0)]).await;
-    scene.gate.send_replace(true);
-    scene.replay().await;
-    scene.until(&[(name, &failed, 1.0), (name, &closed, 1.0)]).await;
+    fixture.replay().await;
+    fixture.until(&[(name, &failed, 1.0), (name, &closed, 0.0)]).await;
+    fixture.gate.send_replace(true);
+    fixture.replay().await;
+    fixture.until(&[(name, &failed, 1.0), (name, &closed, 1.0)]).await;
 
     let duplicates = |cause| ("handstamp_duplicates_total", [KEPT, ("cause", cause)]);
     let ((name, redelivery), (_, republish), (_, replay)) =
         (duplicates("redelivery"), duplicates("republish"), duplicates("replay"));
-    scene.topic.produce(event("a", "apply")).await;
+    fixture.topic.produce(event("a", "apply")).await;
     running.until_done(1).await;
-    scene.until(&[(name, &republish, 1.0), (name, &redelivery, 0.0), (name, &replay, 0.0)]).await;
-    scene.execute("UPDATE handstamp.inbox SET at = at - 60").await;
+    fixture.until(&[(name, &republish, 1.0), (name, &redelivery, 0.0), (name, &replay, 0.0)]).await;
+    fixture.execute("UPDATE handstamp.inbox SET at = at - 60").await;
     running.stop().await.expect("a clean stop");
-    scene.topic.commit_offset(&scene.group, 0, 1).await;
-    let mut running = Running::start(scene.upkeep());
+    fixture.topic.commit_offset(&fixture.group, 0, 1).await;
+    let mut running = Running::start(fixture.maintenance());
     running.until_done(1).await;
-    scene.until(&[(name, &republish, 1.0), (name, &redelivery, 1.0), (name, &replay, 0.0)]).await;
-    scene.until_some("handstamp_duplicate_age_seconds_sum", &[KEPT]).await;
-    scene.gate.send_replace(false);
-    scene.topic.produce(event("late", "apply")).await;
+    fixture.until(&[(name, &republish, 1.0), (name, &redelivery, 1.0), (name, &replay, 0.0)]).await;
+    fixture.until_some("handstamp_duplicate_age_seconds_sum", &[KEPT]).await;
+    fixture.gate.send_replace(false);
+    fixture.topic.produce(event("late", "apply")).await;
     running.until_done(1).await;
-    scene.gate.send_replace(true);
-    scene.topic.produce(event("late", "apply")).await;
+    fixture.gate.send_replace(true);
+    fixture.topic.produce(event("late", "apply")).await;
     running.until_done(1).await;
-    scene.replay().await;
-    scene.until(&[(name, &republish, 1.0), (name, &redelivery, 1.0), (name, &replay, 1.0)]).await;
+    fixture.replay().await;
+    fixture.until(&[(name, &republish, 1.0), (name, &redelivery, 1.0), (name, &replay, 1.0)]).await;
 
     let days = |days: i32| f64::from(days * 86_400);
-    scene.until(&[("handstamp_window_seconds", &[KEPT], days(8))]).await;
-    let stamped = || async { scene.until_some("handstamp_oldest_key_timestamp_seconds", &[KEPT]).await };
+    fixture.until(&[("handstamp_window_seconds", &[KEPT], days(8))]).await;
+    let stamped = || async { fixture.until_some("handstamp_oldest_key_timestamp_seconds", &[KEPT]).await };
     stamped().await;
     running.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    scene.until(&[("handstamp_squeezed_sweeps_total", &[KEPT], 0.0)]).await;
+    fixture.until(&[("handstamp_squeezed_sweeps_total", &[KEPT], 0.0)]).await;
     for aged in [
         "UPDATE handstamp.inbox SET at = at - 9 * 86400",
         "UPDATE handstamp.sweeps SET oldest = oldest - 9 * 86400",
     ] {
-        scene.execute(aged).await;
+        fixture.execute(aged).await;
     }
-    scene
+    fixture
         .until(&[
             ("handstamp_forgotten_keys_total", &[KEPT], 2.0),
             ("handstamp_oldest_key_timestamp_seconds", &[KEPT], 0.0),
         ])
         .await;
 
-    scene.topic.produce(event("b", "apply")).await;
+    fixture.topic.produce(event("b", "apply")).await;
     running.until_done(1).await;
     stamped().await;
-    scene.execute("DELETE FROM handstamp.inbox").await;
-    scene.until_some("handstamp_squeezed_sweeps_total", &[KEPT]).await;
+    fixture.execute("DELETE FROM handstamp.inbox").await;
+    fixture.until_some("handstamp_squeezed_sweeps_total", &[KEPT]).await;
     let sweeps = |result| [KEPT, ("result", result)];
-    scene.until_some("handstamp_sweeps_total", &sweeps("complete")).await;
+    fixture.until_some("handstamp_sweeps_total", &sweeps("complete")).await;
     let call =
         "INSERT INTO handstamp.leases (effect, consumer, open_calls, called_at, event_key, idempotency_key)
                 SELECT 'a', id, 1, now(), 'a', 'kept:a' FROM handstamp.consumers WHERE name = 'kept'";
-    scene.execute(call).await;
-    scene.until(&[("handstamp_abandoned_calls", &[KEPT], 1.0)]).await;
+    fixture.execute(call).await;
+    fixture.until(&[("handstamp_abandoned_calls", &[KEPT], 1.0)]).await;
     let ended = "INSERT INTO handstamp.dead_letters (consumer, reason, error, attempts, event_key, source, headers, retrying_since)
                  SELECT id, 'failed', '', 5, 'a', 'direct', '', now() - interval '2 days' FROM handstamp.consumers WHERE name = 'kept'";
-    scene.execute(ended).await;
-    scene.until(&[("handstamp_unretried_dead_letters", &[KEPT], 1.0)]).await;
-    scene.execute("ALTER TABLE handstamp.sweeps RENAME TO elsewhere").await;
-    scene.until_some("handstamp_sweeps_total", &sweeps("failed")).await;
-    scene.execute("ALTER TABLE handstamp.elsewhere RENAME TO sweeps").await;
+    fixture.execute(ended).await;
+    fixture.until(&[("handstamp_unretried_dead_letters", &[KEPT], 1.0)]).await;
+    fixture.execute("ALTER TABLE handstamp.sweeps RENAME TO elsewhere").await;
+    fixture.until_some("handstamp_sweeps_total", &sweeps("failed")).await;
+    fixture.execute("ALTER TABLE handstamp.elsewhere RENAME TO sweeps").await;
     running.stop().await.expect("a clean stop");
 }
 
 async fn days() {
     const DATED: (&str, &str) = ("consumer", "dated");
-    let scene = Scene::new().await;
-    scene.topic.produce(event(&Uuid::now_v7().to_string(), "apply")).await;
-    let mut running = Running::start(scene.by_day());
+    let fixture = MetricsFixture::new().await;
+    fixture.topic.produce(event(&Uuid::now_v7().to_string(), "apply")).await;
+    let mut running = Running::start(fixture.by_day());
     running.until_done(1).await;
-    scene
+    fixture
         .until_that(|scrape| {
-            let until = scrape.of(&scene, "handstamp_last_day_timestamp_seconds", &[DATED])?;
+            let until = scrape.of(&fixture, "handstamp_last_day_timestamp_seconds", &[DATED])?;
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs_f64();
             let days = (until - now) / 86_400.0;
             // Three whole ones and what is left of today.
@@ -454,36 +455,36 @@ async fn days() {
 }
 
 pub async fn published() {
-    let (scene, invoices) = (Scene::new().await, TestTopic::create(1).await);
+    let (fixture, invoices) = (MetricsFixture::new().await, TestTopic::create(1).await);
     let missing = unique("missing");
-    scene.topic.produce_all([event("a", invoices.name()), event("b", &missing)]).await;
-    let mut running = Running::start(scene.publishing());
+    fixture.topic.produce_all([event("a", invoices.name()), event("b", &missing)]).await;
+    let mut running = Running::start(fixture.publishing());
     running.until_done(2).await;
     for result in ["sent", "refused"] {
-        scene.until_some("handstamp_published_events_total", &[("result", result)]).await;
+        fixture.until_some("handstamp_published_events_total", &[("result", result)]).await;
     }
-    scene.until_some("handstamp_outbox_waiting_events", &[]).await;
-    scene.until_some("handstamp_outbox_oldest_timestamp_seconds", &[]).await;
+    fixture.until_some("handstamp_outbox_waiting_events", &[]).await;
+    fixture.until_some("handstamp_outbox_oldest_timestamp_seconds", &[]).await;
     running.stop().await.expect("a clean stop");
     assert_eq!(invoices.read_all().await.len(), 1);
 }
 
 pub async fn stored() {
     const STORED: (&str, &str) = ("consumer", "stored");
-    let scene = Scene::new().await;
-    scene.gate.send_replace(false);
-    scene.topic.produce_all([event("a", "apply"), event("b", "apply")]).await;
-    let mut running = Running::start(scene.storing());
+    let fixture = MetricsFixture::new().await;
+    fixture.gate.send_replace(false);
+    fixture.topic.produce_all([event("a", "apply"), event("b", "apply")]).await;
+    let mut running = Running::start(fixture.storing());
     running.until_done(2).await;
-    scene.until(&[("handstamp_stored_messages", &[STORED], 2.0)]).await;
-    scene.until_some("handstamp_stored_oldest_timestamp_seconds", &[STORED]).await;
-    scene.gate.send_replace(true);
-    scene.until(&[("handstamp_stored_messages", &[STORED], 0.0)]).await;
+    fixture.until(&[("handstamp_stored_messages", &[STORED], 2.0)]).await;
+    fixture.until_some("handstamp_stored_oldest_timestamp_seconds", &[STORED]).await;
+    fixture.gate.send_replace(true);
+    fixture.until(&[("handstamp_stored_messages", &[STORED], 0.0)]).await;
     running.stop().await.expect("a clean stop");
 }
 
 pub async fn webhooks() {
-    let scene = Scene::new().await;
+    let fixture = MetricsFixture::new().await;
     let live = r#"{"id":"a","livemode":true}"#;
     for (body, secret) in [
         (live, SECRET),
@@ -493,7 +494,7 @@ pub async fn webhooks() {
         (r#"{"id":"fail","livemode":true}"#, SECRET),
         (live, "another"),
     ] {
-        scene.hook(body, secret).await;
+        fixture.hook(body, secret).await;
     }
     let labelled = |result| [("consumer", "hooked"), ("result", result)];
     for (result, requests) in [
@@ -504,36 +505,36 @@ pub async fn webhooks() {
         ("failed", 1.0),
         ("refused", 1.0),
     ] {
-        scene.until(&[("handstamp_webhooks_total", &labelled(result), requests)]).await;
+        fixture.until(&[("handstamp_webhooks_total", &labelled(result), requests)]).await;
     }
     for (result, requests) in [("valid", 5.0), ("invalid", 1.0), ("expired", 0.0)] {
-        scene.until(&[("handstamp_webhook_verifications_total", &labelled(result), requests)]).await;
+        fixture.until(&[("handstamp_webhook_verifications_total", &labelled(result), requests)]).await;
     }
 }
 
 async fn gap() {
-    let scene = Scene::new().await;
+    let fixture = MetricsFixture::new().await;
     let events = |numbers: Range<u8>| numbers.map(|number| event(&number.to_string(), "apply"));
-    scene.topic.produce_all(events(0..5)).await;
-    let mut running = Running::start(scene.forgiving());
+    fixture.topic.produce_all(events(0..5)).await;
+    let mut running = Running::start(fixture.forgiving());
     running.until_done(5).await;
     running.stop().await.expect("a clean stop");
-    scene.topic.produce_all(events(5..9)).await;
-    scene.topic.delete_records_before(0, 8).await;
-    let mut running = Running::start(scene.forgiving());
+    fixture.topic.produce_all(events(5..9)).await;
+    fixture.topic.delete_records_before(0, 8).await;
+    let mut running = Running::start(fixture.forgiving());
     running.until_done(1).await;
-    scene.until(&[("handstamp_gone_offsets_total", &[], 3.0)]).await;
+    fixture.until(&[("handstamp_gone_offsets_total", &[], 3.0)]).await;
     running.stop().await.expect("a clean stop");
 }
 
 pub async fn copies() {
-    let (missing, scene) = (Scene::new().await, Scene::new().await);
-    let copies = TestTopic::named(&kafka_brokers(), &format!("{}.dlq", scene.topic.name()));
+    let (missing, fixture) = (MetricsFixture::new().await, MetricsFixture::new().await);
+    let copies = TestTopic::named(&kafka_brokers(), &format!("{}.dlq", fixture.topic.name()));
     copies.make(1).await;
-    for (scene, result) in [(missing, "refused"), (scene, "copied")] {
-        scene.topic.produce(event("a", "reject")).await;
-        let running = Running::start(scene.worker().copy_dead_letters());
-        scene.until_some("handstamp_dead_letter_copies_total", &[("result", result)]).await;
+    for (fixture, result) in [(missing, "refused"), (fixture, "copied")] {
+        fixture.topic.produce(event("a", "reject")).await;
+        let running = Running::start(fixture.worker().copy_dead_letters());
+        fixture.until_some("handstamp_dead_letter_copies_total", &[("result", result)]).await;
         running.stop().await.expect("a clean stop");
     }
     assert_eq!(copies.read_all().await.len(), 1);

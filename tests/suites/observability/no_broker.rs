@@ -4,7 +4,7 @@ use handstamp::{BoxError, Disposition, Message, State, Worker, apply_with_state,
 use handstamp_tests::Running;
 use sqlx::PgConnection;
 
-use crate::scene::{Gate, Scene, logged};
+use crate::fixture::{Gate, MetricsFixture, logged};
 
 #[idempotent(consumer = "brokerless", key = header("event_id"))]
 #[expect(clippy::unused_async, reason = "handlers must be async")]
@@ -18,17 +18,17 @@ async fn brokerless(State(gate): State<Gate>, _: &mut PgConnection) -> Result<()
 
 #[tokio::test]
 async fn a_replay_is_counted_and_runs_in_a_span() {
-    let scene = Scene::new().await;
-    scene.gate.send_replace(false);
+    let fixture = MetricsFixture::new().await;
+    fixture.gate.send_replace(false);
     let message = Message::builder().header("event_id", "a").payload("{}").build();
-    let parked = apply_with_state::<brokerless>(&scene.pool, &scene.gate.subscribe(), &message).await;
+    let parked = apply_with_state::<brokerless>(&fixture.pool, &fixture.gate.subscribe(), &message).await;
     assert_eq!(parked.unwrap(), Disposition::Parked);
 
-    scene.gate.send_replace(true);
-    scene.replay().await;
-    let worker = Worker::builder(scene.pool.clone()).state(scene.gate.subscribe());
+    fixture.gate.send_replace(true);
+    fixture.replay().await;
+    let worker = Worker::builder(fixture.pool.clone()).state(fixture.gate.subscribe());
     let running = Running::start(worker.consume_enqueued::<brokerless>());
-    scene
+    fixture
         .until(&[("handstamp_replays_total", &[("consumer", "brokerless"), ("result", "closed")], 1.0)])
         .await;
     running.stop().await.unwrap();

@@ -10,8 +10,8 @@ use handstamp_ops::Intervals;
 use handstamp_tests::Running;
 use sqlx::PgConnection;
 
+use crate::fixture::{Gate, MetricsFixture};
 use crate::once::run_once;
-use crate::scene::{Gate, Scene};
 
 /// Fails once, reports three lost messages, delivers one, and then none of its backlog.
 struct Unreliable {
@@ -68,10 +68,10 @@ async fn held_and_lost_messages_and_failures_of_a_queue_are_counted() {
 }
 
 pub async fn sources() {
-    let scene = Scene::new().await;
-    scene.gate.send_replace(false);
-    let source = Unreliable { name: scene.topic.name().to_owned(), receives: AtomicU8::new(0) };
-    let worker = Worker::builder(scene.pool.clone()).state(scene.gate.subscribe());
+    let fixture = MetricsFixture::new().await;
+    fixture.gate.send_replace(false);
+    let source = Unreliable { name: fixture.topic.name().to_owned(), receives: AtomicU8::new(0) };
+    let worker = Worker::builder(fixture.pool.clone()).state(fixture.gate.subscribe());
     let short = Duration::from_millis(250);
     let intervals = Intervals {
         inspect: short,
@@ -81,27 +81,27 @@ pub async fn sources() {
         ..Intervals::default()
     };
     let running = Running::with_intervals(worker.consume_from::<queued>(source), intervals);
-    let labels = [("consumer", "queued"), ("source", scene.topic.name())];
-    scene
+    let labels = [("consumer", "queued"), ("source", fixture.topic.name())];
+    fixture
         .until(&[
             ("handstamp_source_failures_total", &labels, 1.0),
             ("handstamp_source_lost_messages_total", &labels, 3.0),
             ("handstamp_source_held_messages", &labels, 1.0),
             ("handstamp_source_backlog_messages", &labels, 5.0),
             ("handstamp_source_stalled", &labels, 0.0),
-            ("handstamp_no_progress", &[("consumer", "queued"), ("topic", scene.topic.name())], 1.0),
+            ("handstamp_no_progress", &[("consumer", "queued"), ("topic", fixture.topic.name())], 1.0),
         ])
         .await;
-    scene.gate.send_replace(true);
-    scene
+    fixture.gate.send_replace(true);
+    fixture
         .until(&[
-            ("handstamp_messages_total", &[("topic", scene.topic.name()), ("disposition", "applied")], 1.0),
+            ("handstamp_messages_total", &[("topic", fixture.topic.name()), ("disposition", "applied")], 1.0),
             ("handstamp_source_held_messages", &labels, 0.0),
             ("handstamp_source_stalled", &labels, 1.0),
         ])
         .await;
-    scene.until_some("handstamp_heartbeat_timestamp_seconds", &labels[..1]).await;
-    pauses::set(&scene.pool, "queued", Some("a test")).await.expect("a pause");
-    scene.until_some("handstamp_consumer_paused", &labels[..1]).await;
+    fixture.until_some("handstamp_heartbeat_timestamp_seconds", &labels[..1]).await;
+    pauses::set(&fixture.pool, "queued", Some("a test")).await.expect("a pause");
+    fixture.until_some("handstamp_consumer_paused", &labels[..1]).await;
     running.stop().await.expect("a clean stop");
 }

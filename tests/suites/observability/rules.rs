@@ -8,8 +8,8 @@ use std::process::Command;
 use handstamp_ops::names::{ALL, Kind, Metric};
 use serde_json::Value;
 
+use crate::fixture::{Scrape, Series, metric};
 use crate::once::run_once;
-use crate::scene::{Scrape, Series, metric};
 
 /// What a rule or a panel asks for: `name{label="value", other=~"one|two"}`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,16 +59,16 @@ fn every_alert_is_tested() {
 
 #[test]
 fn every_metric_is_on_the_dashboard() {
-    let board: BTreeSet<_> =
-        selectors(&board()).iter().filter_map(Selector::metric).map(|it| it.name).collect();
-    assert_eq!(board, ALL.iter().map(|listed| listed.name).collect());
+    let dashboard: BTreeSet<_> =
+        selectors(&dashboard()).iter().filter_map(Selector::metric).map(|it| it.name).collect();
+    assert_eq!(dashboard, ALL.iter().map(|listed| listed.name).collect());
 }
 
 #[tokio::test]
 async fn rules_and_dashboard_query_emitted_series() {
     // Series of partitions, of maintenance and of copies appear with the first of these.
     run_once(crate::metric_values::lag).await;
-    run_once(crate::metric_values::upkeep).await;
+    run_once(crate::metric_values::maintenance).await;
     run_once(crate::metric_values::copies).await;
     run_once(crate::metric_values::published).await;
     run_once(crate::metric_values::stored).await;
@@ -105,7 +105,7 @@ async fn alerts_fire_on_emitted_metrics() {
     run_once(crate::metric_values::dispositions).await;
     run_once(crate::metric_values::late).await;
     run_once(crate::metric_values::outage).await;
-    run_once(crate::metric_values::upkeep).await;
+    run_once(crate::metric_values::maintenance).await;
     let counted = |series: &&Series| {
         ALL.iter().any(|listed| listed.name == series.name && listed.kind == Kind::Counter)
     };
@@ -129,16 +129,16 @@ async fn alerts_fire_on_emitted_metrics() {
     let file = folder.path().join("run.yml");
     fs::write(&file, test).expect("it can be written");
     let output = Command::new(path("check")).arg(&file).output().expect("bash is there");
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    print!("{said}");
-    assert!(output.status.success(), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    print!("{printed}");
+    assert!(output.status.success(), "{printed}");
 }
 
 fn files() -> [(&'static str, BTreeSet<Selector>); 3] {
     [
         ("alerts.yml", selectors(&read("alerts.yml"))),
         ("alerts.test.yml", selectors(&read("alerts.test.yml"))),
-        ("dashboard.json", selectors(&board())),
+        ("dashboard.json", selectors(&dashboard())),
     ]
 }
 
@@ -154,7 +154,7 @@ fn read(file: &str) -> String {
 }
 
 /// Everything that the dashboard queries.
-fn board() -> String {
+fn dashboard() -> String {
     fn collect(value: &Value, queries: &mut Vec<String>) {
         match value {
             Value::Object(members) => {

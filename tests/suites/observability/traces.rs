@@ -6,37 +6,37 @@ use opentelemetry::trace::TraceId;
 use opentelemetry_sdk::trace::SpanData;
 use tracing::{Instrument as _, info_span};
 
-use crate::scene::{SOON, Scene, traced};
+use crate::fixture::{MetricsFixture, SOON, traced};
 
 /// Publishes `events` one after the other, each in a span and so a trace of its own.
-async fn publish(scene: &Scene, events: usize) {
+async fn publish(fixture: &MetricsFixture, events: usize) {
     let publisher = Publisher::new(&Kafka::new(kafka_brokers())).expect("a publisher");
     for _ in 0..events {
-        let record = handstamp::Record::to(scene.topic.name()).payload(r#"{"what":"apply"}"#);
-        let span = info_span!("order", topic = scene.topic.name());
+        let record = handstamp::Record::to(fixture.topic.name()).payload(r#"{"what":"apply"}"#);
+        let span = info_span!("order", topic = fixture.topic.name());
         publisher.publish(record).instrument(span).await.expect("it is acknowledged");
     }
 }
 
-/// The spans of a name that have to do with the scene's topic, in the order in which they ended.
-fn spans(scene: &Scene, name: &str) -> Vec<SpanData> {
+/// The spans of a name that have to do with the fixture's topic, in the order in which they ended.
+fn spans(fixture: &MetricsFixture, name: &str) -> Vec<SpanData> {
     let ended = traced().get_finished_spans().expect("spans are kept");
     let ours = |span: &SpanData| {
         let topic = span.attributes.iter().find(|attribute| attribute.key.as_str() == "topic");
-        span.name == name && topic.is_some_and(|topic| topic.value.as_str() == scene.topic.name())
+        span.name == name && topic.is_some_and(|topic| topic.value.as_str() == fixture.topic.name())
     };
     ended.into_iter().filter(ours).collect()
 }
 
 #[tokio::test]
 async fn a_handler_continues_its_messages_trace() {
-    let scene = Scene::new().await;
-    publish(&scene, 1).await;
-    let mut running = Running::start(scene.worker());
+    let fixture = MetricsFixture::new().await;
+    publish(&fixture, 1).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(1).await;
     running.stop().await.expect("a clean stop");
     eventually(SOON, async || {
-        let (published, applied) = (spans(&scene, "order"), spans(&scene, "handstamp.apply"));
+        let (published, applied) = (spans(&fixture, "order"), spans(&fixture, "handstamp.apply"));
         let (published, applied) = published.first().zip(applied.first()).context("no spans yet")?;
         ensure!(applied.span_context.trace_id() == published.span_context.trace_id(), "{applied:#?}");
         ensure!(applied.parent_span_id == published.span_context.span_id(), "{applied:#?}");
@@ -48,16 +48,16 @@ async fn a_handler_continues_its_messages_trace() {
 #[tokio::test]
 async fn a_batch_links_to_its_messages_traces() {
     const EVENTS: usize = 10;
-    let scene = Scene::new().await;
-    publish(&scene, EVENTS).await;
-    let mut running = Running::start(scene.worker());
+    let fixture = MetricsFixture::new().await;
+    publish(&fixture, EVENTS).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(EVENTS).await;
     running.stop().await.expect("a clean stop");
     eventually(SOON, async || {
         let published: Vec<TraceId> =
-            spans(&scene, "order").iter().map(|span| span.span_context.trace_id()).collect();
+            spans(&fixture, "order").iter().map(|span| span.span_context.trace_id()).collect();
         ensure!(published.len() == EVENTS, "{published:?}");
-        let applied = spans(&scene, "handstamp.apply");
+        let applied = spans(&fixture, "handstamp.apply");
         let many = applied.iter().max_by_key(|span| span.links.len()).context("no spans yet")?;
         let linked: Vec<TraceId> = many.links.iter().map(|link| link.span_context.trace_id()).collect();
         ensure!(linked.len() > 1, "{applied:#?}");
@@ -70,15 +70,15 @@ async fn a_batch_links_to_its_messages_traces() {
 
 #[tokio::test]
 async fn spans_carry_messaging_attributes() {
-    let scene = Scene::new().await;
-    publish(&scene, 10).await;
-    let mut running = Running::start(scene.worker());
+    let fixture = MetricsFixture::new().await;
+    publish(&fixture, 10).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(10).await;
-    publish(&scene, 1).await;
+    publish(&fixture, 1).await;
     running.until_done(1).await;
     running.stop().await.expect("a clean stop");
 
-    let applied = spans(&scene, "handstamp.apply");
+    let applied = spans(&fixture, "handstamp.apply");
     let single = applied.last().expect("a span");
     let batch = applied.iter().max_by_key(|span| span.links.len()).expect("a span");
     let size = i64::try_from(batch.links.len()).expect("a small batch");
@@ -92,8 +92,8 @@ async fn spans_carry_messaging_attributes() {
             KeyValue::new("messaging.system", "kafka"),
             KeyValue::new("messaging.operation.name", "process"),
             KeyValue::new("messaging.operation.type", "process"),
-            KeyValue::new("messaging.consumer.group.name", scene.group.clone()),
-            KeyValue::new("messaging.destination.name", scene.topic.name().to_owned()),
+            KeyValue::new("messaging.consumer.group.name", fixture.group.clone()),
+            KeyValue::new("messaging.destination.name", fixture.topic.name().to_owned()),
             KeyValue::new("messaging.destination.partition.id", "0"),
             last,
         ];

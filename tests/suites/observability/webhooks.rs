@@ -7,7 +7,7 @@ use sha2::Sha256;
 use sqlx::PgConnection;
 use tracing::{Instrument as _, info_span};
 
-use crate::scene::{SECRET, Scene, logged, traced};
+use crate::fixture::{MetricsFixture, SECRET, logged, traced};
 
 #[idempotent(consumer = "traced-webhook", key = json("/id"))]
 async fn logs(_: &mut PgConnection) -> sqlx::Result<()> {
@@ -20,17 +20,17 @@ async fn logs(_: &mut PgConnection) -> sqlx::Result<()> {
 async fn each_webhook_event_has_a_span_in_the_senders_trace() {
     const TRACE: &str = "0199aaaa0199aaaa0199aaaa0199aaaa";
     const PARENT: &str = "0199bbbb0199bbbb";
-    let (scene, body) = (Scene::new().await, r#"[{"id":1},{"id":2}]"#);
+    let (fixture, body) = (MetricsFixture::new().await, r#"[{"id":1},{"id":2}]"#);
     let mac = Hmac::<Sha256>::new_from_slice(SECRET.as_bytes()).unwrap().chain_update(body);
     let request = Request::post("/")
         .header("X-Hub-Signature-256", format!("sha256={}", hex::encode(mac.finalize().into_bytes())))
         .header("traceparent", format!("00-{TRACE}-{PARENT}-01"));
-    let endpoint = webhook::<logs>(&scene.pool, Signature::github(SECRET));
+    let endpoint = webhook::<logs>(&fixture.pool, Signature::github(SECRET));
     endpoint.call(request.body(Body::from(body)).unwrap(), ()).instrument(info_span!("http_request")).await;
 
     let lines = logged("inside the webhook's handler");
     assert!(lines[0].contains("http_request:handstamp.apply"), "{lines:?}");
-    handstamp_tests::eventually(crate::scene::SOON, async || {
+    handstamp_tests::eventually(crate::fixture::SOON, async || {
         let mut spans = traced().get_finished_spans()?;
         spans.retain(|span| {
             span.span_context.trace_id().to_string() == TRACE && span.name == "handstamp.apply"
@@ -44,9 +44,9 @@ async fn each_webhook_event_has_a_span_in_the_senders_trace() {
 
 #[tokio::test]
 async fn an_empty_webhook_secret_is_logged_at_startup_and_401s_at_a_limited_rate() {
-    let scene = Scene::new().await;
+    let fixture = MetricsFixture::new().await;
     let count = |text| logged(text).iter().filter(|line| line.contains("traced-webhook")).count();
-    let endpoint = webhook::<logs>(&scene.pool, Signature::github(""));
+    let endpoint = webhook::<logs>(&fixture.pool, Signature::github(""));
     assert_eq!(count("every webhook request will get a 401: a webhook signing secret is empty"), 1);
     for _ in 0..5 {
         let response = endpoint.clone().call(Request::new(Body::empty()), ()).await;

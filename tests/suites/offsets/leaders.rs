@@ -10,9 +10,9 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
+use crate::fixture::{OffsetsFixture, SOON, event, ids};
 use crate::ledger::{Gate, ledger};
 use crate::log;
-use crate::scene::{SOON, Scene, event, ids};
 
 const TOPIC: &str = "events";
 const PARTITIONS: i32 = 12;
@@ -20,19 +20,19 @@ const PARTITIONS: i32 = 12;
 /// Three brokers. Broker `n` leads every third partition, starting with `n - 1`.
 struct Cluster {
     mock: MockCluster<'static, DefaultProducerContext>,
-    scene: Scene,
+    fixture: OffsetsFixture,
 }
 
 impl Cluster {
     async fn new() -> Self {
-        let (scene, mock) = (Scene::new(1).await, MockCluster::new(3).expect("a mock cluster"));
+        let (fixture, mock) = (OffsetsFixture::new(1).await, MockCluster::new(3).expect("a mock cluster"));
         mock.create_topic(TOPIC, PARTITIONS, 3).expect("a topic");
         for partition in 0..PARTITIONS {
             mock.partition_leader(TOPIC, partition, Some(partition % 3 + 1)).expect("a leader");
         }
-        mock.coordinator(rdkafka::mocking::MockCoordinator::Group(scene.group.clone()), 1)
+        mock.coordinator(rdkafka::mocking::MockCoordinator::Group(fixture.group.clone()), 1)
             .expect("a coordinator");
-        Self { mock, scene }
+        Self { mock, fixture }
     }
 
     /// Writes one event to each partition.
@@ -46,7 +46,7 @@ impl Cluster {
 
     fn start(&self) -> (Running, handstamp::Health) {
         let kafka = Kafka::new(self.mock.bootstrap_servers());
-        let builder = self.scene.builder(kafka).state(Gate::open()).consume::<ledger>(TOPIC);
+        let builder = self.fixture.builder(kafka).state(Gate::open()).consume::<ledger>(TOPIC);
         let (health, second) = (builder.health(), Duration::from_secs(1));
         let intervals = Intervals { inspect: second / 2, idle: 2 * second, ..Intervals::default() };
         (Running::with_intervals(builder, intervals), health)
@@ -66,14 +66,14 @@ async fn records_of_a_new_leader_wait_until_the_log_is_checked() {
         cluster.mock.partition_leader(TOPIC, partition, Some((partition + 1) % 3 + 1)).unwrap();
     }
     cluster.produce("b").await;
-    log::says(&cluster.scene.group, "waits until its log can be checked for truncation", SOON).await;
-    assert_eq!(cluster.scene.applied().await, ids("a", 0..12));
+    log::says(&cluster.fixture.group, "waits until its log can be checked for truncation", SOON).await;
+    assert_eq!(cluster.fixture.applied().await, ids("a", 0..12));
 
     cluster.mock.clear_request_errors(RDKafkaApiKey::ListOffsets);
     worker.until_done(12).await;
     let starts = worker.heard().iter().filter(|notice| matches!(notice, Notice::PartitionStarted { .. }));
     assert_eq!(starts.count(), 12, "an intact log needs no restart");
-    assert_eq!(cluster.scene.applied().await, [ids("a", 0..12), ids("b", 0..12)].concat());
+    assert_eq!(cluster.fixture.applied().await, [ids("a", 0..12), ids("b", 0..12)].concat());
 }
 
 #[tokio::test]

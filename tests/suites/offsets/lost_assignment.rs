@@ -6,24 +6,25 @@ use handstamp::{Kafka, Notice};
 use handstamp_tests::{PrivateKafka, Running, TestDatabase, TestTopic};
 use tokio::time::sleep;
 
+use crate::fixture::{OffsetsFixture, SOON, started, until_started};
 use crate::ledger::{Gate, ledger};
-use crate::scene::{SOON, Scene, started, until_started};
 
 /// The heartbeat interval, which librdkafka also uses as a heartbeat's timeout.
 const HEARTBEAT: Duration = Duration::from_secs(4);
 const PROPERTIES: &str = "group.consumer.heartbeat.interval.ms=4000;group.consumer.session.timeout.ms=45000";
 
-async fn private_scene(partitions: i32) -> (PrivateKafka, Scene) {
+async fn private_fixture(partitions: i32) -> (PrivateKafka, OffsetsFixture) {
     let kafka = PrivateKafka::with_properties(PROPERTIES).await;
-    let scene =
-        Scene::with(TestTopic::on(kafka.brokers(), partitions).await, TestDatabase::new().await).await;
+    let fixture =
+        OffsetsFixture::with(TestTopic::on(kafka.brokers(), partitions).await, TestDatabase::new().await)
+            .await;
     let brokers = kafka.brokers().to_owned();
-    (kafka, Scene { brokers, ..scene })
+    (kafka, OffsetsFixture { brokers, ..fixture })
 }
 
-fn start(scene: &Scene, gate: Gate) -> Running {
-    let builder = scene.builder(Kafka::new(&scene.brokers).property("group.protocol", "consumer"));
-    Running::start(builder.state(gate).consume::<ledger>(scene.topic.name()))
+fn start(fixture: &OffsetsFixture, gate: Gate) -> Running {
+    let builder = fixture.builder(Kafka::new(&fixture.brokers).property("group.protocol", "consumer"));
+    Running::start(builder.state(gate).consume::<ledger>(fixture.topic.name()))
 }
 
 async fn stop(workers: impl IntoIterator<Item = Running>) {
@@ -40,44 +41,44 @@ async fn freeze(kafka: &PrivateKafka) {
 }
 
 /// Publishes one event to each partition.
-async fn produce_round(scene: &Scene, partitions: i32, round: usize) {
+async fn produce_round(fixture: &OffsetsFixture, partitions: i32, round: usize) {
     for partition in 0..partitions {
-        scene.produce(partition, [format!("{round}-{partition}")]).await;
+        fixture.produce(partition, [format!("{round}-{partition}")]).await;
     }
 }
 
 #[tokio::test]
 async fn a_worker_releases_a_partition_whose_revocation_it_missed() {
-    let (kafka, scene) = private_scene(2).await;
-    let mut first = start(&scene, Gate::open());
+    let (kafka, fixture) = private_fixture(2).await;
+    let mut first = start(&fixture, Gate::open());
     until_started(&mut first, 2).await;
     // The second worker joins, and the broker freezes, before the first worker's next heartbeat.
-    let mut second = start(&scene, Gate::open());
+    let mut second = start(&fixture, Gate::open());
     sleep(HEARTBEAT / 2).await;
     freeze(&kafka).await;
 
     second.next(SOON * 2, |notice| started(notice).is_some()).await;
-    produce_round(&scene, 2, 0).await;
-    scene.until_at(0, 1).await;
-    scene.until_at(1, 1).await;
-    assert_eq!(scene.applied().await.len(), 2);
+    produce_round(&fixture, 2, 0).await;
+    fixture.until_at(0, 1).await;
+    fixture.until_at(1, 1).await;
+    assert_eq!(fixture.applied().await.len(), 2);
     stop([first, second]).await;
 }
 
 /// A member without partitions always asks for its assignment, so the third worker must miss its second partition.
 #[tokio::test]
 async fn a_worker_reads_a_partition_whose_assignment_it_missed() {
-    let (kafka, scene) = private_scene(6).await;
+    let (kafka, fixture) = private_fixture(6).await;
     let gate = Gate::shut();
-    let mut slow = start(&scene, gate.clone());
+    let mut slow = start(&fixture, gate.clone());
     until_started(&mut slow, 6).await;
-    let mut second = start(&scene, Gate::open());
+    let mut second = start(&fixture, Gate::open());
     until_started(&mut second, 3).await;
     for _ in 0..3 {
         slow.next(SOON, |notice| matches!(notice, Notice::PartitionEnded { .. })).await;
     }
-    produce_round(&scene, 6, 0).await;
-    let mut third = start(&scene, Gate::open());
+    produce_round(&fixture, 6, 0).await;
+    let mut third = start(&fixture, Gate::open());
     until_started(&mut third, 1).await;
     gate.open_up();
     slow.next(SOON, |notice| matches!(notice, Notice::PartitionEnded { .. })).await;
@@ -85,18 +86,18 @@ async fn a_worker_reads_a_partition_whose_assignment_it_missed() {
     freeze(&kafka).await;
 
     third.next(SOON * 2, |notice| started(notice).is_some()).await;
-    produce_round(&scene, 6, 1).await;
+    produce_round(&fixture, 6, 1).await;
     for partition in 0..6 {
-        scene.until_at(partition, 2).await;
+        fixture.until_at(partition, 2).await;
     }
-    assert_eq!(scene.applied().await.len(), 12);
+    assert_eq!(fixture.applied().await.len(), 12);
     stop([slow, second, third]).await;
 }
 
 #[tokio::test]
 async fn a_worker_that_missed_nothing_keeps_its_client() {
-    let (kafka, scene) = private_scene(2).await;
-    let mut worker = start(&scene, Gate::open());
+    let (kafka, fixture) = private_fixture(2).await;
+    let mut worker = start(&fixture, Gate::open());
     until_started(&mut worker, 2).await;
     freeze(&kafka).await;
     // Long enough for the worker to act on a difference.

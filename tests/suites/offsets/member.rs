@@ -10,9 +10,9 @@ use rdkafka::error::KafkaResult;
 use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{Offset, TopicPartitionList};
 
-use crate::scene::{SOON, Scene};
+use crate::fixture::{OffsetsFixture, SOON};
 
-/// A member of the scene's group that is no worker: it polls, and leaves alone what it is given.
+/// A member of the fixture's group that is no worker: it polls, and leaves alone what it is given.
 pub struct Member {
     /// There until it is dropped.
     consumer: Option<Arc<BaseConsumer>>,
@@ -23,10 +23,10 @@ pub struct Member {
 
 impl Member {
     /// Joins, and waits until it has partitions.
-    pub async fn join(scene: &Scene, properties: &[(&str, &str)]) -> Self {
-        let mut config = scene.client();
+    pub async fn join(fixture: &OffsetsFixture, properties: &[(&str, &str)]) -> Self {
+        let mut config = fixture.client();
         config
-            .set("group.id", &scene.group)
+            .set("group.id", &fixture.group)
             .set("enable.auto.commit", "false")
             .set("session.timeout.ms", "6000")
             .set("heartbeat.interval.ms", "200");
@@ -34,7 +34,7 @@ impl Member {
             config.set(*property, *value);
         }
         let consumer: BaseConsumer = config.create().expect("a consumer can be made");
-        consumer.subscribe(&[scene.topic.name()]).expect("a topic can be subscribed to");
+        consumer.subscribe(&[fixture.topic.name()]).expect("a topic can be subscribed to");
         let (consumer, polling) = (Arc::new(consumer), Arc::new(AtomicBool::new(true)));
         let partitions = Arc::default();
         let thread = thread::spawn({
@@ -63,7 +63,7 @@ impl Member {
     }
 
     /// Polls no more: it is still alive, and answers no rebalance.
-    pub fn fall_silent(&mut self) {
+    pub fn go_silent(&mut self) {
         self.polling.store(false, Ordering::Release);
         self.thread.take().map(JoinHandle::join).transpose().expect("no panic");
     }
@@ -71,7 +71,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.fall_silent();
+        self.go_silent();
         // It leaves its group at once, and may then wait indefinitely for an answer to a rebalance that it had not
         // heard of (seen in librdkafka 2.12.1).
         let consumer = self.consumer.take();

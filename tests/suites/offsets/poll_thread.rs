@@ -4,18 +4,20 @@
 use handstamp::Notice;
 use handstamp_tests::{PrivateKafka, Running, TestDatabase, TestTopic};
 
+use crate::fixture::{OffsetsFixture, SOON, ids};
 use crate::log;
-use crate::scene::{SOON, Scene, ids};
 
 #[tokio::test]
 async fn a_poll_thread_panic_recreates_the_client() {
     // What it says of that at the start is looked at in passing: a broker of its own takes a while to start.
     let kafka = PrivateKafka::with_properties("offsets.retention.minutes=60").await;
     let topic = TestTopic::on(kafka.brokers(), 1).await;
-    let scene =
-        Scene { brokers: kafka.brokers().to_owned(), ..Scene::with(topic, TestDatabase::new().await).await };
-    let mut running = Running::start(scene.worker());
-    scene.produce(0, ids("e", 0..3)).await;
+    let fixture = OffsetsFixture {
+        brokers: kafka.brokers().to_owned(),
+        ..OffsetsFixture::with(topic, TestDatabase::new().await).await
+    };
+    let mut running = Running::start(fixture.worker());
+    fixture.produce(0, ids("e", 0..3)).await;
     running.until_done(3).await;
     log::says(kafka.brokers(), "deletes a group's offsets 1 hour after", SOON).await;
 
@@ -29,8 +31,8 @@ async fn a_poll_thread_panic_recreates_the_client() {
         matches!(&rebuilt, Notice::ClientRebuilt { error, .. } if error.contains("panicked")),
         "{rebuilt:?}"
     );
-    scene.produce(0, ids("f", 0..3)).await;
-    scene.until_at(0, 6).await;
+    fixture.produce(0, ids("f", 0..3)).await;
+    fixture.until_at(0, 6).await;
     running.stop().await.expect("a clean stop");
-    assert_eq!(scene.applied().await, [ids("e", 0..3), ids("f", 0..3)].concat());
+    assert_eq!(fixture.applied().await, [ids("e", 0..3), ids("f", 0..3)].concat());
 }

@@ -6,32 +6,32 @@ use anyhow::ensure;
 use handstamp::{Disposition, Kafka, Notice};
 use handstamp_tests::{Running, eventually};
 
+use crate::fixture::{OffsetsFixture, SOON, event, ids, started, until_started};
 use crate::ledger::{Gate, ledger};
-use crate::scene::{SOON, Scene, event, ids, started, until_started};
 
 const PARTITIONS: usize = 4;
 
-type Configure = fn(&Scene, &'static str) -> Kafka;
+type Configure = fn(&OffsetsFixture, &'static str) -> Kafka;
 
-fn range(scene: &Scene, _: &'static str) -> Kafka {
-    scene.kafka()
+fn range(fixture: &OffsetsFixture, _: &'static str) -> Kafka {
+    fixture.kafka()
 }
 
-fn cooperative(scene: &Scene, _: &'static str) -> Kafka {
-    scene.kafka().property("partition.assignment.strategy", "cooperative-sticky")
+fn cooperative(fixture: &OffsetsFixture, _: &'static str) -> Kafka {
+    fixture.kafka().property("partition.assignment.strategy", "cooperative-sticky")
 }
 
-fn with_static_ids(scene: &Scene, member: &'static str) -> Kafka {
-    scene.kafka().group_instance_id(member)
+fn with_static_ids(fixture: &OffsetsFixture, member: &'static str) -> Kafka {
+    fixture.kafka().group_instance_id(member)
 }
 
 /// The broker has the timeouts here, and refuses them from clients.
-fn by_the_broker(scene: &Scene, _: &'static str) -> Kafka {
-    Kafka::new(&scene.brokers).property("group.protocol", "consumer")
+fn by_the_broker(fixture: &OffsetsFixture, _: &'static str) -> Kafka {
+    Kafka::new(&fixture.brokers).property("group.protocol", "consumer")
 }
 
 struct Group {
-    scene: Scene,
+    fixture: OffsetsFixture,
     configure: Configure,
     written: usize,
     heard: Vec<Notice>,
@@ -39,14 +39,14 @@ struct Group {
 
 impl Group {
     async fn new(configure: Configure) -> Self {
-        let scene = Scene::new(i32::try_from(PARTITIONS).expect("a few")).await;
-        Self { scene, configure, written: 0, heard: Vec::new() }
+        let fixture = OffsetsFixture::new(i32::try_from(PARTITIONS).expect("a few")).await;
+        Self { fixture, configure, written: 0, heard: Vec::new() }
     }
 
     fn start(&self, member: &'static str) -> Running {
-        let kafka = (self.configure)(&self.scene, member);
-        let builder = self.scene.builder(kafka).state(Gate::slow());
-        Running::start(builder.consume::<ledger>(self.scene.topic.name()))
+        let kafka = (self.configure)(&self.fixture, member);
+        let builder = self.fixture.builder(kafka).state(Gate::slow());
+        Running::start(builder.consume::<ledger>(self.fixture.topic.name()))
     }
 
     /// Some events for every partition, so that handlers are busy.
@@ -57,7 +57,7 @@ impl Group {
             .iter()
             .enumerate()
             .map(|(number, id)| event(id).partition(i32::try_from(number % PARTITIONS).expect("a few")));
-        self.scene.topic.produce_all(records).await;
+        self.fixture.topic.produce_all(records).await;
     }
 
     async fn leave(&mut self, mut member: Running) {
@@ -69,7 +69,7 @@ impl Group {
     async fn until_all_applied(&self) {
         // The handlers are slow on purpose, and more so on a busy machine.
         eventually(5 * SOON, async || {
-            let distinct: BTreeSet<_> = self.scene.applied().await.into_iter().collect();
+            let distinct: BTreeSet<_> = self.fixture.applied().await.into_iter().collect();
             ensure!(distinct.len() == self.written, "{} of {}", distinct.len(), self.written);
             Ok(())
         })
@@ -78,7 +78,7 @@ impl Group {
 }
 
 /// Three members join and leave while the handlers of each are busy.
-async fn members_come_and_go(configure: Configure) -> Group {
+async fn rebalance_repeatedly(configure: Configure) -> Group {
     let mut group = Group::new(configure).await;
     group.produce().await;
     let mut first = group.start("first");
@@ -99,35 +99,35 @@ async fn members_come_and_go(configure: Configure) -> Group {
 }
 
 /// Lost, doubled or redelivered: each would be another count.
-async fn every_message_is_handled_once(configure: Configure) {
-    let group = members_come_and_go(configure).await;
+async fn assert_handled_once(configure: Configure) {
+    let group = rebalance_repeatedly(configure).await;
     let handled = group.heard.iter().filter_map(|notice| match notice {
         Notice::Done { disposition, .. } => Some(*disposition),
         _ => None,
     });
     let handled: Vec<_> = handled.collect();
     assert_eq!(handled, vec![Disposition::Applied; group.written]);
-    assert_eq!(group.scene.applied().await, ids("e", 0..group.written));
+    assert_eq!(group.fixture.applied().await, ids("e", 0..group.written));
 }
 
 #[tokio::test]
 async fn range_rebalances_handle_each_message_once() {
-    every_message_is_handled_once(range).await;
+    assert_handled_once(range).await;
 }
 
 #[tokio::test]
 async fn cooperative_rebalances_handle_each_message_once() {
-    every_message_is_handled_once(cooperative).await;
+    assert_handled_once(cooperative).await;
 }
 
 #[tokio::test]
 async fn static_member_restarts_handle_each_message_once() {
-    every_message_is_handled_once(with_static_ids).await;
+    assert_handled_once(with_static_ids).await;
 }
 
 #[tokio::test]
 async fn kip_848_rebalances_handle_each_message_once() {
-    every_message_is_handled_once(by_the_broker).await;
+    assert_handled_once(by_the_broker).await;
 }
 
 /// A cooperative member keeps what it keeps: only what moves is interrupted.

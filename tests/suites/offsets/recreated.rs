@@ -7,13 +7,13 @@ use handstamp_tests::{Record, Running, TestTopic, eventually};
 use sqlx::PgConnection;
 use uuid::Uuid;
 
+use crate::fixture::{OffsetsFixture, SOON, event, ids, refused, started};
 use crate::ledger::{Gate, ledger, write};
-use crate::scene::{SOON, Scene, event, ids, refused, started};
 
-/// A worker that reads another topic beside the scene's.
-fn with_other(scene: &Scene, other: &TestTopic) -> Running {
-    let builder = scene.builder(scene.kafka()).state(Gate::open());
-    Running::start(builder.consume::<ledger>(scene.topic.name()).consume::<ledger>(other.name()))
+/// A worker that reads another topic beside the fixture's.
+fn with_other(fixture: &OffsetsFixture, other: &TestTopic) -> Running {
+    let builder = fixture.builder(fixture.kafka()).state(Gate::open());
+    Running::start(builder.consume::<ledger>(fixture.topic.name()).consume::<ledger>(other.name()))
 }
 
 async fn produce(topic: &TestTopic, ids: &[String]) {
@@ -39,51 +39,51 @@ fn topic_ids(reason: &str) -> Vec<Uuid> {
 }
 
 /// As `handstamp progress reset --to-start` does.
-async fn reset_to_start(scene: &Scene, consumer: &str, actual: Uuid) {
+async fn reset_to_start(fixture: &OffsetsFixture, consumer: &str, actual: Uuid) {
     let cluster: String = sqlx::query_scalar("SELECT DISTINCT cluster FROM handstamp.progress")
-        .fetch_one(scene.pool())
+        .fetch_one(fixture.pool())
         .await
         .expect("there is a row");
     let partition = TrackedPartition {
-        topic: scene.topic.name().into(),
+        topic: fixture.topic.name().into(),
         partition: 0,
         cluster: cluster.into(),
         topic_id: actual,
         incarnation: 1,
     };
-    progress::reset(scene.pool(), consumer, &partition, 0).await.expect("the progress can be reset");
+    progress::reset(fixture.pool(), consumer, &partition, 0).await.expect("the progress can be reset");
 }
 
 /// Five events of the old topic are applied, then the topic is recreated with `new` events while no
 /// worker runs.
 async fn recreated_while_stopped(new: usize) {
-    let (scene, other) = (Scene::new(1).await, TestTopic::create(1).await);
-    scene.produce(0, ids("e", 0..5)).await;
-    let mut running = with_other(&scene, &other);
+    let (fixture, other) = (OffsetsFixture::new(1).await, TestTopic::create(1).await);
+    fixture.produce(0, ids("e", 0..5)).await;
+    let mut running = with_other(&fixture, &other);
     running.until_done(5).await;
     running.stop().await.expect("a clean stop");
-    scene.until_at(0, 5).await;
+    fixture.until_at(0, 5).await;
 
-    scene.topic.recreate(1).await;
-    produce(&scene.topic, &ids("f", 0..new)).await;
-    let mut running = with_other(&scene, &other);
+    fixture.topic.recreate(1).await;
+    produce(&fixture.topic, &ids("f", 0..new)).await;
+    let mut running = with_other(&fixture, &other);
     let reason = refusal(&mut running).await;
     assert!(reason.contains("the topic was recreated"), "{reason}");
-    let command = format!("`handstamp progress reset ledger --topic {} --to-start`", scene.topic.name());
+    let command = format!("`handstamp progress reset ledger --topic {} --to-start`", fixture.topic.name());
     assert!(reason.contains(&command), "{reason}");
-    let ids_told = topic_ids(&reason);
-    assert!(ids_told.len() == 2 && ids_told[0] != ids_told[1], "{reason}");
+    let reported_ids = topic_ids(&reason);
+    assert!(reported_ids.len() == 2 && reported_ids[0] != reported_ids[1], "{reason}");
 
     produce(&other, &ids("other", 0..1)).await;
     running.next(SOON, |notice| is_done_on(notice, &other)).await;
-    assert_eq!(scene.applied().await, [ids("e", 0..5), ids("other", 0..1)].concat());
-    assert_eq!(scene.progress(0).await, Some(5));
+    assert_eq!(fixture.applied().await, [ids("e", 0..5), ids("other", 0..1)].concat());
+    assert_eq!(fixture.progress(0).await, Some(5));
 
-    reset_to_start(&scene, "ledger", ids_told[1]).await;
+    reset_to_start(&fixture, "ledger", reported_ids[1]).await;
     running.until_done(new).await;
-    scene.until_at(0, i64::try_from(new).expect("a few")).await;
+    fixture.until_at(0, i64::try_from(new).expect("a few")).await;
     running.stop().await.expect("a clean stop");
-    assert_eq!(scene.applied().await, [ids("e", 0..5), ids("f", 0..new), ids("other", 0..1)].concat());
+    assert_eq!(fixture.applied().await, [ids("e", 0..5), ids("f", 0..new), ids("other", 0..1)].concat());
 }
 
 #[tokio::test]
@@ -98,27 +98,27 @@ async fn c15_a_shorter_recreated_topic_halts_until_reset() {
 
 /// The client itself would continue at its old position, and its committed offset would be taken.
 async fn recreated_while_running(refresh: &str, new: usize) {
-    let (scene, other) = (Scene::new(1).await, TestTopic::create(1).await);
-    scene.produce(0, ids("e", 0..5)).await;
-    let kafka = scene.kafka().property("topic.metadata.refresh.interval.ms", refresh);
-    let builder = scene.builder(kafka).state(Gate::open());
-    let builder = builder.consume::<ledger>(scene.topic.name()).consume::<ledger>(other.name());
+    let (fixture, other) = (OffsetsFixture::new(1).await, TestTopic::create(1).await);
+    fixture.produce(0, ids("e", 0..5)).await;
+    let kafka = fixture.kafka().property("topic.metadata.refresh.interval.ms", refresh);
+    let builder = fixture.builder(kafka).state(Gate::open());
+    let builder = builder.consume::<ledger>(fixture.topic.name()).consume::<ledger>(other.name());
     let mut running = Running::start(builder);
     running.until_done(5).await;
-    scene.until_at(0, 5).await;
+    fixture.until_at(0, 5).await;
 
-    scene.topic.recreate(1).await;
-    produce(&scene.topic, &ids("f", 0..new)).await;
+    fixture.topic.recreate(1).await;
+    produce(&fixture.topic, &ids("f", 0..new)).await;
     let reason = refusal(&mut running).await;
     assert!(reason.contains("the topic was recreated"), "{reason}");
     produce(&other, &ids("other", 0..1)).await;
     running.next(SOON, |notice| is_done_on(notice, &other)).await;
 
-    reset_to_start(&scene, "ledger", topic_ids(&reason)[1]).await;
+    reset_to_start(&fixture, "ledger", topic_ids(&reason)[1]).await;
     running.next(SOON, |notice| started(notice) == Some((0, 0))).await;
-    scene.until_at(0, i64::try_from(new).expect("a few")).await;
+    fixture.until_at(0, i64::try_from(new).expect("a few")).await;
     running.stop().await.expect("a clean stop");
-    assert_eq!(scene.applied().await, [ids("e", 0..5), ids("f", 0..new), ids("other", 0..1)].concat());
+    assert_eq!(fixture.applied().await, [ids("e", 0..5), ids("f", 0..new), ids("other", 0..1)].concat());
 }
 
 #[tokio::test]
@@ -145,39 +145,39 @@ async fn by_position(position: Position, Payload(id): Payload, conn: &mut PgConn
 /// A key made of the position alone would be that of the old topic's record.
 #[tokio::test]
 async fn c15_new_offsets_are_not_mistaken_for_old_ones() {
-    let scene = Scene::new(1).await;
-    let worker = || scene.builder(scene.kafka()).consume::<by_position>(scene.topic.name());
-    scene.topic.produce_all(["e0", "e1"].map(Record::new)).await;
+    let fixture = OffsetsFixture::new(1).await;
+    let worker = || fixture.builder(fixture.kafka()).consume::<by_position>(fixture.topic.name());
+    fixture.topic.produce_all(["e0", "e1"].map(Record::new)).await;
     let mut running = Running::start(worker());
     running.until_done(2).await;
     running.stop().await.expect("a clean stop");
 
-    scene.topic.recreate(1).await;
-    let topic = TestTopic::named(&scene.brokers, scene.topic.name());
+    fixture.topic.recreate(1).await;
+    let topic = TestTopic::named(&fixture.brokers, fixture.topic.name());
     topic.produce_all(["f0", "f1"].map(Record::new)).await;
     let mut running = Running::start(worker());
     let reason = refusal(&mut running).await;
-    reset_to_start(&scene, "by-position", topic_ids(&reason)[1]).await;
+    reset_to_start(&fixture, "by-position", topic_ids(&reason)[1]).await;
     running.until_done(2).await;
     running.stop().await.expect("a clean stop");
-    assert_eq!(scene.applied_by("by-position").await, ["e0", "e1", "f0", "f1"]);
+    assert_eq!(fixture.applied_by("by-position").await, ["e0", "e1", "f0", "f1"]);
 }
 
 #[tokio::test]
 async fn a_deleted_topic_does_not_block_its_group() {
-    let (scene, other) = (Scene::new(1).await, TestTopic::create(2).await);
-    let mut running = with_other(&scene, &other);
-    scene.produce(0, ids("e", 0..1)).await;
+    let (fixture, other) = (OffsetsFixture::new(1).await, TestTopic::create(2).await);
+    let mut running = with_other(&fixture, &other);
+    fixture.produce(0, ids("e", 0..1)).await;
     running.until_done(1).await;
-    scene.topic.delete().await;
+    fixture.topic.delete().await;
     // It joins, so that every partition of the other topic is reopened.
-    let builder = scene.builder(scene.kafka()).state(Gate::open());
+    let builder = fixture.builder(fixture.kafka()).state(Gate::open());
     let mut joined = Running::start(builder.consume::<ledger>(other.name()));
     joined.next(SOON, |notice| started(notice).is_some()).await;
     let both = (0..2).map(|partition| event(&format!("other{partition}")).partition(partition));
     other.produce_all(both).await;
     eventually(SOON, async || {
-        let applied = scene.applied().await;
+        let applied = fixture.applied().await;
         ensure!(applied == ["e000000", "other0", "other1"], "applied: {applied:?}");
         Ok(())
     })
@@ -188,18 +188,18 @@ async fn a_deleted_topic_does_not_block_its_group() {
 
 #[tokio::test]
 async fn a_topic_id_is_stored_when_the_brokers_first_report_one() {
-    let scene = Scene::new(1).await;
+    let fixture = OffsetsFixture::new(1).await;
     for round in 0..2 {
-        scene
+        fixture
             .execute("UPDATE handstamp.progress SET topic_id = '00000000-0000-0000-0000-000000000000'")
             .await;
-        scene.produce(0, ids("e", round..round + 1)).await;
-        let mut running = Running::start(scene.worker());
+        fixture.produce(0, ids("e", round..round + 1)).await;
+        let mut running = Running::start(fixture.worker());
         running.until_done(1).await;
         running.stop().await.expect("a clean stop");
     }
-    scene.topic.recreate(1).await;
-    let mut running = Running::start(scene.worker());
+    fixture.topic.recreate(1).await;
+    let mut running = Running::start(fixture.worker());
     running
         .next(SOON, |notice| {
             refused(notice).is_some_and(|(_, reason)| reason.contains("the topic was recreated"))

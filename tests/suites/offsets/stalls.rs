@@ -9,22 +9,24 @@ use handstamp_tests::{Running, binary, eventually};
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
+use crate::fixture::{OffsetsFixture, SOON, ids, until_started};
 use crate::ledger::{Gate, ledger};
-use crate::scene::{SOON, Scene, ids, until_started};
 
 /// Reads a backlog large enough to hold back both partitions, then lets a second member join and leave.
 async fn backlog_then_rebalance(properties: &[(&str, &str)]) {
     const BACKLOG: usize = 12_000;
-    let scene = Scene::new(2).await;
+    let fixture = OffsetsFixture::new(2).await;
     let kafka = properties
         .iter()
-        .fold(Kafka::new(&scene.brokers), |kafka, (name, value)| kafka.property(*name, *value));
+        .fold(Kafka::new(&fixture.brokers), |kafka, (name, value)| kafka.property(*name, *value));
     let gate = Gate::shut();
     let start = || {
-        Running::start(scene.builder(kafka.clone()).state(gate.clone()).consume::<ledger>(scene.topic.name()))
+        Running::start(
+            fixture.builder(kafka.clone()).state(gate.clone()).consume::<ledger>(fixture.topic.name()),
+        )
     };
-    scene.produce(0, ids("a", 0..BACKLOG)).await;
-    scene.produce(1, ids("b", 0..BACKLOG)).await;
+    fixture.produce(0, ids("a", 0..BACKLOG)).await;
+    fixture.produce(1, ids("b", 0..BACKLOG)).await;
     let mut first = start();
     until_started(&mut first, 2).await;
     // A handler this slow lets the worker's buffers fill.
@@ -35,14 +37,14 @@ async fn backlog_then_rebalance(properties: &[(&str, &str)]) {
     let mut second = start();
     until_started(&mut second, 1).await;
     second.stop().await.expect("a clean stop");
-    scene.produce(0, ids("a", BACKLOG..BACKLOG + 5)).await;
-    scene.produce(1, ids("b", BACKLOG..BACKLOG + 5)).await;
+    fixture.produce(0, ids("a", BACKLOG..BACKLOG + 5)).await;
+    fixture.produce(1, ids("b", BACKLOG..BACKLOG + 5)).await;
     for partition in [0, 1] {
-        scene.until_at(partition, 12_005).await;
+        fixture.until_at(partition, 12_005).await;
     }
     assert!(!first.heard().iter().any(|notice| matches!(notice, Notice::ClientRebuilt { .. })));
     first.stop().await.expect("a clean stop");
-    assert_eq!(scene.applied().await, [ids("a", 0..BACKLOG + 5), ids("b", 0..BACKLOG + 5)].concat());
+    assert_eq!(fixture.applied().await, [ids("a", 0..BACKLOG + 5), ids("b", 0..BACKLOG + 5)].concat());
 }
 
 #[tokio::test]
@@ -66,14 +68,14 @@ fn impatient() -> Intervals {
 
 #[tokio::test]
 async fn a_stalled_partition_is_reported_and_recovered_by_a_new_client() {
-    let (scene, cluster) = (Scene::new(1).await, MockCluster::new(1).unwrap());
+    let (fixture, cluster) = (OffsetsFixture::new(1).await, MockCluster::new(1).unwrap());
     cluster.create_topic("events", 1, 1).unwrap();
     let kafka = Kafka::new(cluster.bootstrap_servers());
     Publisher::new(&kafka).unwrap().publish(Record::to("events").event_id("e").payload("{}")).await.unwrap();
     // After this one error the first client fetches nothing for five minutes.
     cluster.request_errors(RDKafkaApiKey::Fetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN]);
     let kafka = kafka.property("fetch.error.backoff.ms", "300000").property("session.timeout.ms", "6000");
-    let builder = scene.builder(kafka).state(Gate::open()).consume::<ledger>("events");
+    let builder = fixture.builder(kafka).state(Gate::open()).consume::<ledger>("events");
     let health = builder.health();
     let mut running = Running::with_intervals(builder, impatient());
     eventually(SOON, async || {
@@ -97,10 +99,10 @@ async fn a_stalled_partition_is_reported_and_recovered_by_a_new_client() {
 
 #[tokio::test]
 async fn a_wait_for_an_open_transaction_is_reported() {
-    let scene = Scene::new(1).await;
-    let transaction = scene.topic.open_transaction(0).await;
-    scene.produce(0, ids("e", 0..5)).await;
-    let builder = scene.worker();
+    let fixture = OffsetsFixture::new(1).await;
+    let transaction = fixture.topic.open_transaction(0).await;
+    fixture.produce(0, ids("e", 0..5)).await;
+    let builder = fixture.worker();
     let health = builder.health();
     let mut running = Running::with_intervals(builder, impatient());
     eventually(SOON, async || {
@@ -113,7 +115,7 @@ async fn a_wait_for_an_open_transaction_is_reported() {
     })
     .await;
     let mut list = tokio::process::Command::new(binary("handstamp"));
-    list.args(["progress", "list", "--database", &scene.database.url(), "--brokers", &scene.brokers]);
+    list.args(["progress", "list", "--database", &fixture.database.url(), "--brokers", &fixture.brokers]);
     let table = String::from_utf8(list.output().await.unwrap().stdout).unwrap();
     assert!(table.contains("an open transaction") && table.trim_end().ends_with(" 6"), "{table}");
     transaction.abort().await;

@@ -12,9 +12,9 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use sqlx::PgConnection;
 use tokio::task::spawn_blocking;
 
+use crate::fixture::{OffsetsFixture, SOON, ids, until_started};
 use crate::ledger::{Gate, audit, ledger, write};
 use crate::member::Member;
-use crate::scene::{SOON, Scene, ids, until_started};
 
 const PARTITIONS: i32 = 3;
 const EACH: usize = 60;
@@ -35,10 +35,10 @@ struct Sample {
 }
 
 impl Sampler {
-    fn start(scene: &Scene) -> Self {
-        let mut config = scene.client();
-        config.set("group.id", &scene.group).set("enable.auto.commit", "false");
-        let (topic, options) = (scene.topic.name().to_owned(), scene.database.options());
+    fn start(fixture: &OffsetsFixture) -> Self {
+        let mut config = fixture.client();
+        config.set("group.id", &fixture.group).set("enable.auto.commit", "false");
+        let (topic, options) = (fixture.topic.name().to_owned(), fixture.database.options());
         let end = Arc::new(AtomicBool::new(false));
         let ended = Arc::clone(&end);
         let thread = thread::spawn(move || {
@@ -87,16 +87,17 @@ async fn stored(pool: &sqlx::PgPool) -> Vec<(i32, i64, i64)> {
 
 /// Samples a run of slow handlers from its first record to its last.
 async fn samples_of_a_run() -> Vec<Sample> {
-    let scene = Scene::new(PARTITIONS).await;
+    let fixture = OffsetsFixture::new(PARTITIONS).await;
     for partition in 0..PARTITIONS {
-        scene.produce(partition, ids(&format!("p{partition}-"), 0..EACH)).await;
+        fixture.produce(partition, ids(&format!("p{partition}-"), 0..EACH)).await;
     }
-    let looking = Sampler::start(&scene);
-    let builder = scene.builder(scene.kafka()).state(Gate::slow()).consume::<ledger>(scene.topic.name());
+    let looking = Sampler::start(&fixture);
+    let builder =
+        fixture.builder(fixture.kafka()).state(Gate::slow()).consume::<ledger>(fixture.topic.name());
     let mut running = Running::start(builder);
     running.until_done(EACH * usize::try_from(PARTITIONS).expect("a few")).await;
     for partition in 0..PARTITIONS {
-        scene.until_at(partition, i64::try_from(EACH).expect("a few")).await;
+        fixture.until_at(partition, i64::try_from(EACH).expect("a few")).await;
     }
     running.stop().await.expect("a clean stop");
     let samples = looking.stop();
@@ -124,21 +125,21 @@ async fn progress_and_committed_offset_never_pass_an_unfinished_record() {
 /// A handler that waits holds its own offset, however much has been fetched behind it.
 #[tokio::test]
 async fn an_in_flight_record_is_not_committed() {
-    let scene = Scene::new(1).await;
-    scene.produce(0, ids("e", 0..10)).await;
+    let fixture = OffsetsFixture::new(1).await;
+    fixture.produce(0, ids("e", 0..10)).await;
     let gate = Gate::shut();
     // A lane takes one record alone first, and what is behind it together.
     gate.admit(1);
-    let mut running = Running::start(scene.gated(&gate));
+    let mut running = Running::start(fixture.gated(&gate));
     running.until_done(1).await;
-    scene.until_at(0, 1).await;
+    fixture.until_at(0, 1).await;
     // Committed again without having moved: a later round has nothing else to say either.
     running.until_committed(0, 1).await;
     running.until_committed(0, 1).await;
-    assert_eq!(scene.progress(0).await, Some(1));
-    assert_eq!(scene.topic.committed_offset(&scene.group, 0).await, Some(1));
+    assert_eq!(fixture.progress(0).await, Some(1));
+    assert_eq!(fixture.topic.committed_offset(&fixture.group, 0).await, Some(1));
     gate.open_up();
-    scene.until_at(0, 10).await;
+    fixture.until_at(0, 10).await;
     running.stop().await.expect("a clean stop");
 }
 
@@ -150,39 +151,39 @@ async fn needy(_: Payload, EventId(id): EventId, at: Position, conn: &mut PgConn
 /// A skipped record moves the watermark without a transaction of its own.
 #[tokio::test]
 async fn a_skipped_record_is_saved_before_its_offset_commit() {
-    let scene = Scene::new(1).await;
-    let mut running = Running::start(scene.builder(scene.kafka()).consume::<needy>(scene.topic.name()));
-    scene.produce(0, ids("e", 0..3)).await;
+    let fixture = OffsetsFixture::new(1).await;
+    let mut running = Running::start(fixture.builder(fixture.kafka()).consume::<needy>(fixture.topic.name()));
+    fixture.produce(0, ids("e", 0..3)).await;
     running.until_done(3).await;
-    scene.until_at(0, 3).await;
+    fixture.until_at(0, 3).await;
 
-    let mut holder = scene.pool().begin().await.expect("a transaction begins");
+    let mut holder = fixture.pool().begin().await.expect("a transaction begins");
     sqlx::query("SELECT FROM handstamp.progress FOR UPDATE")
         .execute(&mut *holder)
         .await
         .expect("the row can be locked");
-    scene.topic.produce_all((0..3).map(|_| Record::tombstone().partition(0))).await;
+    fixture.topic.produce_all((0..3).map(|_| Record::tombstone().partition(0))).await;
     running.until_done(3).await;
     // Rounds in which it would have been told.
     running.until_committed(0, 3).await;
     running.until_committed(0, 3).await;
-    assert_eq!(scene.topic.committed_offset(&scene.group, 0).await, Some(3));
+    assert_eq!(fixture.topic.committed_offset(&fixture.group, 0).await, Some(3));
     holder.rollback().await.expect("the row can be unlocked");
-    scene.until_at(0, 6).await;
+    fixture.until_at(0, 6).await;
     running.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn committed_offset_waits_for_the_slowest_handler_of_the_group() {
-    let scene = Scene::new(1).await;
-    scene.produce(0, ids("e", 0..10)).await;
+    let fixture = OffsetsFixture::new(1).await;
+    fixture.produce(0, ids("e", 0..10)).await;
     let gate = Gate::shut();
     gate.admit(1);
-    let mut running = Running::start(scene.gated(&gate).consume::<audit>(scene.topic.name()));
+    let mut running = Running::start(fixture.gated(&gate).consume::<audit>(fixture.topic.name()));
     running.until_done(11).await;
-    assert_eq!(scene.applied_by("audit").await, ids("e", 0..10));
+    assert_eq!(fixture.applied_by("audit").await, ids("e", 0..10));
     eventually(SOON, async || {
-        let committed = scene.topic.committed_offset(&scene.group, 0).await;
+        let committed = fixture.topic.committed_offset(&fixture.group, 0).await;
         ensure!(committed == Some(1), "{committed:?} is committed");
         Ok(())
     })
@@ -196,26 +197,26 @@ async fn committed_offset_waits_for_the_slowest_handler_of_the_group() {
 /// A broker takes any member's word for any partition of the group.
 #[tokio::test]
 async fn offset_that_another_member_moved_back_is_committed_again() {
-    let scene = Scene::new(2).await;
-    scene.produce(0, ids("zero", 0..5)).await;
-    scene.produce(1, ids("one", 0..5)).await;
-    let mut running = Running::start(scene.worker());
+    let fixture = OffsetsFixture::new(2).await;
+    fixture.produce(0, ids("zero", 0..5)).await;
+    fixture.produce(1, ids("one", 0..5)).await;
+    let mut running = Running::start(fixture.worker());
     running.until_done(10).await;
     for partition in [0, 1] {
-        scene.until_at(partition, 5).await;
+        fixture.until_at(partition, 5).await;
     }
-    let other = Member::join(&scene, &[]).await;
+    let other = Member::join(&fixture, &[]).await;
     until_started(&mut running, 1).await;
     let theirs = i32::from(other.partitions() == [0]);
     eventually(SOON, async || {
         // The worker commits once when it starts to read, which may come in between.
-        other.commit(scene.topic.name(), theirs, 1, CommitMode::Sync)?;
-        let committed = scene.topic.committed_offset(&scene.group, theirs).await;
+        other.commit(fixture.topic.name(), theirs, 1, CommitMode::Sync)?;
+        let committed = fixture.topic.committed_offset(&fixture.group, theirs).await;
         ensure!(committed == Some(1), "{committed:?} is committed");
         Ok(())
     })
     .await;
-    scene.until_at(theirs, 5).await;
+    fixture.until_at(theirs, 5).await;
     spawn_blocking(move || drop(other)).await.expect("no panic");
     running.stop().await.expect("a clean stop");
 }

@@ -9,15 +9,15 @@ use handstamp::{BoxError, Disposition, EventId, Inbox, Notice, idempotent};
 use handstamp_tests::{Record, Running, eventually, replay_all};
 use sqlx::{PgConnection, Postgres};
 
-use crate::scene::{SOON, Scene, credit, event, event_id};
+use crate::fixture::{PoolerFixture, SOON, credit, event, event_id};
 
 /// Fewer than the two services have handlers.
 const SMALL: [&str; 2] = ["pool_mode = transaction", "default_pool_size = 2"];
 
-async fn scene() -> Scene {
-    let scene = Scene::behind("1.24", &SMALL).await;
+async fn fixture() -> PoolerFixture {
+    let fixture = PoolerFixture::behind("1.24", &SMALL).await;
     // Through the pooler, by all of a deployment at once.
-    let pool = scene.pool();
+    let pool = fixture.pool();
     let migrate = || handstamp::migrate(&pool);
     let (one, two, three) = tokio::join!(migrate(), migrate(), migrate());
     for done in [one, two, three] {
@@ -27,7 +27,7 @@ async fn scene() -> Scene {
         .execute(&pool)
         .await
         .expect("a table can be made");
-    scene
+    fixture
 }
 
 /// Events `0..count`, each tenth of which is redelivered, in other partitions.
@@ -66,18 +66,18 @@ fn done_by(worker: &mut Running) -> Vec<((i32, i64), Disposition)> {
 
 #[tokio::test]
 async fn c19_two_services_apply_a_topic_with_duplicates_once() {
-    let scene = scene().await;
-    let start = || Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = fixture().await;
+    let start = || Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     let mut workers = [start(), start()];
     for worker in &mut workers {
         worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
     }
-    scene.topic.produce_all(resent(1_000)).await;
+    fixture.topic.produce_all(resent(1_000)).await;
     let (applied, duplicates) = until_both_have_done(&mut workers, 1_100).await;
     for worker in workers {
-        worker.stop().await.expect("a good end");
+        worker.stop().await.expect("a clean stop");
     }
-    let mut effects = scene.effects().await;
+    let mut effects = fixture.effects().await;
     effects.sort();
     assert_eq!(effects, (0..1_000).map(event_id).collect::<Vec<_>>());
     assert_eq!(applied, 1_000);
@@ -96,12 +96,12 @@ async fn credit_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(),
 
 #[tokio::test]
 async fn c19_batches_are_applied_once() {
-    let scene = scene().await;
-    scene.topic.produce_all(resent(1_000)).await;
-    let mut worker = Running::start(scene.worker().consume::<credit_all>(scene.topic.name()));
+    let fixture = fixture().await;
+    fixture.topic.produce_all(resent(1_000)).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit_all>(fixture.topic.name()));
     worker.until_done(1_100).await;
-    worker.stop().await.expect("a good end");
-    let mut effects = scene.effects().await;
+    worker.stop().await.expect("a clean stop");
+    let mut effects = fixture.effects().await;
     effects.sort();
     assert_eq!(effects, (0..1_000).map(event_id).collect::<Vec<_>>());
 }
@@ -116,17 +116,17 @@ async fn credit_by_key(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> 
 #[tokio::test]
 async fn c19_the_order_of_a_key_is_kept() {
     const KEYS: usize = 8;
-    let scene = scene().await;
+    let fixture = fixture().await;
     let of = |number: usize| {
         let key = number % KEYS;
         let partition = i32::try_from(key % 4).expect("few");
         event(&event_id(number)).key(key.to_string()).partition(partition)
     };
-    scene.topic.produce_all((0..320).map(of)).await;
-    let mut worker = Running::start(scene.worker().consume::<credit_by_key>(scene.topic.name()));
+    fixture.topic.produce_all((0..320).map(of)).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit_by_key>(fixture.topic.name()));
     worker.until_done(320).await;
-    worker.stop().await.expect("a good end");
-    let effects = scene.effects().await;
+    worker.stop().await.expect("a clean stop");
+    let effects = fixture.effects().await;
     assert_eq!(effects.len(), 320);
     for key in 0..KEYS {
         let sent: Vec<_> = (0..320).filter(|number| number % KEYS == key).map(event_id).collect();
@@ -138,10 +138,10 @@ async fn c19_the_order_of_a_key_is_kept() {
 /// What other transactions on the same server connections see.
 #[tokio::test]
 async fn c19_timeouts_do_not_leak_to_other_clients() {
-    let scene = scene().await;
-    scene.topic.produce_all(resent(400)).await;
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
-    let others = scene.pool();
+    let fixture = fixture().await;
+    fixture.topic.produce_all(resent(400)).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
+    let others = fixture.pool();
     let mut looks = 0;
     let mut backends = BTreeSet::new();
     let look = async {
@@ -162,12 +162,12 @@ async fn c19_timeouts_do_not_leak_to_other_clients() {
         () = look => {}
         _ = worker.until_done(440) => {}
     }
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     assert!(looks >= 10 && !backends.is_empty(), "{looks} looks at {backends:?}");
     let served: Vec<i32> = sqlx::query_scalar(
         "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
     )
-    .fetch_all(&mut scene.database.connect_directly().await)
+    .fetch_all(&mut fixture.database.connect_directly().await)
     .await
     .expect("the server answers");
     assert!(served.len() <= 2, "more server connections than the pooler may have: {served:?}");
@@ -186,12 +186,12 @@ async fn late_or_credit(EventId(event): EventId, conn: &mut PgConnection) -> Res
 
 #[tokio::test]
 async fn c19_two_services_share_sweeps_and_replay_once() {
-    let scene = scene().await;
+    let fixture = fixture().await;
     let late = |number: i32| event(&format!("late-{number:02}")).partition(number % 4);
-    scene.topic.produce_all((0..40).map(late)).await;
+    fixture.topic.produce_all((0..40).map(late)).await;
     let start = || {
-        let worker = scene.worker().sweep_every(Duration::ZERO);
-        Running::start(worker.consume::<late_or_credit>(scene.topic.name()))
+        let worker = fixture.worker().sweep_every(Duration::ZERO);
+        Running::start(worker.consume::<late_or_credit>(fixture.topic.name()))
     };
     let mut one = start();
     one.until_done(40).await;
@@ -200,12 +200,12 @@ async fn c19_two_services_share_sweeps_and_replay_once() {
     one.next(SOON, swept).await;
     two.next(SOON, swept).await;
 
-    let pool = scene.pool();
+    let pool = fixture.pool();
     sqlx::query("CREATE TABLE accounts ()").execute(&pool).await.expect("it can be made");
     replay_all(&pool, "pooled-keeper", 40, SOON).await;
-    one.stop().await.expect("a good end");
-    two.stop().await.expect("a good end");
-    let mut effects = scene.effects().await;
+    one.stop().await.expect("a clean stop");
+    two.stop().await.expect("a clean stop");
+    let mut effects = fixture.effects().await;
     effects.sort();
     assert_eq!(effects, (0..40).map(|number| format!("late-{number:02}")).collect::<Vec<_>>());
 }

@@ -3,7 +3,7 @@
 use handstamp::{FailureKind, Message, apply, idempotent};
 use sqlx::PgConnection;
 
-use crate::scene::Scene;
+use crate::fixture::PoolerFixture;
 
 #[idempotent(consumer = "hurried", key = header("event_id"), timeout = "1 second")]
 async fn hurried(conn: &mut PgConnection) -> sqlx::Result<()> {
@@ -12,11 +12,11 @@ async fn hurried(conn: &mut PgConnection) -> sqlx::Result<()> {
 
 #[tokio::test]
 async fn a_timeout_in_a_statement_that_cannot_be_probed_costs_no_attempt() {
-    let scene = Scene::behind("1.24", &["pool_mode = transaction", "default_pool_size = 1"]).await;
-    scene.migrate().await;
-    let mut holder = scene.database.connect_directly().await;
+    let fixture = PoolerFixture::behind("1.24", &["pool_mode = transaction", "default_pool_size = 1"]).await;
+    fixture.migrate().await;
+    let mut holder = fixture.database.connect_directly().await;
     sqlx::raw_sql("BEGIN; LOCK effects").execute(&mut holder).await.unwrap();
     let message = Message::builder().header("event_id", "evt").build();
-    let failure = apply::<hurried>(&scene.pool(), &message).await.unwrap_err();
+    let failure = apply::<hurried>(&fixture.pool(), &message).await.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Environment, "{failure}");
 }

@@ -2,7 +2,7 @@
 //! does all that it does without; one that could run wrong statements is refused at start.
 
 mod few_connections;
+mod fixture;
 mod lock_waits;
 mod refusals;
-mod scene;
 mod start;

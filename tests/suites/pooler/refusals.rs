@@ -6,20 +6,21 @@ use handstamp::{Notice, WorkerError};
 use handstamp_tests::Running;
 use tokio::time::timeout;
 
-use crate::scene::{SOON, Scene, credit, event};
+use crate::fixture::{PoolerFixture, SOON, credit, event};
 
 /// What a worker says instead of starting; nothing was applied then.
 async fn refusal(version: &'static str, settings: &[&str]) -> String {
-    let scene = Scene::behind(version, settings).await;
-    scene.migrate().await;
-    scene.topic.produce(event("evt-1")).await;
-    let run = scene.worker().consume::<credit>(scene.topic.name()).with_graceful_shutdown(pending()).run();
+    let fixture = PoolerFixture::behind(version, settings).await;
+    fixture.migrate().await;
+    fixture.topic.produce(event("evt-1")).await;
+    let run =
+        fixture.worker().consume::<credit>(fixture.topic.name()).with_graceful_shutdown(pending()).run();
     let refused = timeout(SOON, run).await.expect("it does not start");
     let text = match refused.expect_err("it does not start") {
         WorkerError::Configuration(text) => text,
-        other => panic!("not what has to be changed: {other:?}; the pooler: {}", scene.pooler.log()),
+        other => panic!("not what has to be changed: {other:?}; the pooler: {}", fixture.pooler.log()),
     };
-    assert_eq!(scene.effects().await, [""; 0]);
+    assert_eq!(fixture.effects().await, [""; 0]);
     text
 }
 
@@ -73,8 +74,9 @@ async fn c19_statement_pooling_is_refused() {
 #[tokio::test]
 async fn c19_a_rejected_startup_parameter_names_the_setting() {
     let settings = ["pool_mode = transaction", "ignore_startup_parameters ="];
-    let scene = Scene::behind("1.24", &settings).await;
-    let run = scene.worker().consume::<credit>(scene.topic.name()).with_graceful_shutdown(pending()).run();
+    let fixture = PoolerFixture::behind("1.24", &settings).await;
+    let run =
+        fixture.worker().consume::<credit>(fixture.topic.name()).with_graceful_shutdown(pending()).run();
     let refused = timeout(SOON, run).await.expect("it does not start");
     let text = refused.expect_err("it does not start").to_string();
     assert!(text.contains("unsupported startup parameter: extra_float_digits"), "{text}");
@@ -86,13 +88,13 @@ async fn c19_a_rejected_startup_parameter_names_the_setting() {
 async fn c19_session_pooling_works() {
     for version in ["1.18", "1.24"] {
         let settings = ["pool_mode = session", "default_pool_size = 20"];
-        let scene = Scene::behind(version, &settings).await;
-        scene.migrate().await;
-        scene.topic.produce_all([event("evt-1"), event("evt-1")]).await;
-        let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+        let fixture = PoolerFixture::behind(version, &settings).await;
+        fixture.migrate().await;
+        fixture.topic.produce_all([event("evt-1"), event("evt-1")]).await;
+        let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
         worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
         worker.until_done(2).await;
-        worker.stop().await.expect("a good end");
-        assert_eq!(scene.effects().await, ["evt-1"], "{version}");
+        worker.stop().await.expect("a clean stop");
+        assert_eq!(fixture.effects().await, ["evt-1"], "{version}");
     }
 }

@@ -4,7 +4,7 @@ use handstamp::{BoxError, EventId, Inbox, Json, Message, Notice, idempotent};
 use handstamp_tests::Running;
 use sqlx::Postgres;
 
-use crate::scene::{Scene, record};
+use crate::fixture::{QueueFixture, record};
 
 const ACCOUNTS: usize = 20;
 const EVENTS: usize = 1_500;
@@ -24,18 +24,18 @@ async fn transfer(
 
 #[tokio::test]
 async fn keys_that_share_rows_apply_once_and_in_order() {
-    let scene = Scene::new().await;
-    scene.execute("CREATE TABLE accounts AS SELECT generate_series(0, 19) AS id, 0 AS balance").await;
+    let fixture = QueueFixture::new().await;
+    fixture.execute("CREATE TABLE accounts AS SELECT generate_series(0, 19) AS id, 0 AS balance").await;
     let mut published = Vec::new();
     for number in 0..EVENTS {
         let (key, one, other) = (format!("{:02}", number % 30), number * 7 % ACCOUNTS, number / 3 % ACCOUNTS);
         let (id, accounts) =
             (format!("{key}-{number:04}"), format!("{:?}", [one.min(other), one.max(other)]));
-        scene.queue.publish(&Message::builder().header("event_id", &id).key(key).payload(accounts).build());
+        fixture.queue.publish(&Message::builder().header("event_id", &id).key(key).payload(accounts).build());
         published.push(id);
     }
-    let mut worker = Running::start(scene.worker().consume_from::<transfer>(scene.queue.source()));
-    let mut effects = scene.effects(EVENTS).await;
+    let mut worker = Running::start(fixture.worker().consume_from::<transfer>(fixture.queue.source()));
+    let mut effects = fixture.effects(EVENTS).await;
     let failure = worker.heard().iter().find(|notice| matches!(notice, Notice::Failed { .. }));
     assert!(failure.is_none(), "{failure:?}");
     worker.stop().await.unwrap();
@@ -45,5 +45,5 @@ async fn keys_that_share_rows_apply_once_and_in_order() {
     published.sort();
     assert_eq!(effects, published);
     let total = sqlx::query_scalar::<_, i64>("SELECT sum(balance) FROM accounts");
-    assert_eq!(total.fetch_one(scene.pool()).await.unwrap(), 3_000);
+    assert_eq!(total.fetch_one(fixture.pool()).await.unwrap(), 3_000);
 }

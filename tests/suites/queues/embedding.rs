@@ -11,7 +11,7 @@ use handstamp_tests::Running;
 use sqlx::{PgConnection, Postgres};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::scene::{Scene, handler, until};
+use crate::fixture::{QueueFixture, handler, until};
 
 struct Topics(mpsc::UnboundedSender<String>);
 
@@ -26,13 +26,13 @@ impl Sink for Topics {
 
 #[tokio::test]
 async fn a_worker_without_handlers_sends_what_the_last_request_published() {
-    let (scene, (sent, mut topics), (stop, stopping)) =
-        (Scene::new().await, mpsc::unbounded_channel(), oneshot::channel());
-    let mut worker = scene
+    let (fixture, (sent, mut topics), (stop, stopping)) =
+        (QueueFixture::new().await, mpsc::unbounded_channel(), oneshot::channel());
+    let mut worker = fixture
         .worker()
         .publish_to("sink", Topics(sent))
         .with_graceful_shutdown(async { stopping.await.unwrap() });
-    let (outbox, health, pool) = (worker.outbox(), worker.health(), scene.pool().clone());
+    let (outbox, health, pool) = (worker.outbox(), worker.health(), fixture.pool().clone());
     let running = tokio::spawn(worker.run_with(|shutdown| async move {
         let mut connection = pool.acquire().await?;
         outbox.publish(&mut *connection, Record::to("first").via("sink")).await?;
@@ -53,8 +53,8 @@ handler!(stops, key = header("event_id"), on_failure = stop);
 
 #[tokio::test]
 async fn a_failure_of_either_side_stops_the_other() {
-    let (scene, (stopped, was_stopped)) = (Scene::new().await, oneshot::channel());
-    let worker = scene.worker().consume_from::<stops>(scene.queue.source());
+    let (fixture, (stopped, was_stopped)) = (QueueFixture::new().await, oneshot::channel());
+    let worker = fixture.worker().consume_from::<stops>(fixture.queue.source());
     let health = worker.health();
     let ended = worker.run_with(|_| async move {
         while !health.is_serving() {
@@ -64,8 +64,8 @@ async fn a_failure_of_either_side_stops_the_other() {
     });
     assert_eq!(ended.await.unwrap_err().to_string(), "the server failed: the listener broke");
 
-    scene.publish("bad", "a");
-    let ended = scene.worker().consume_from::<stops>(scene.queue.source()).run_with(|shutdown| async {
+    fixture.publish("bad", "a");
+    let ended = fixture.worker().consume_from::<stops>(fixture.queue.source()).run_with(|shutdown| async {
         shutdown.await;
         stopped.send(()).map_err(|()| "nobody listens")
     });
@@ -75,15 +75,15 @@ async fn a_failure_of_either_side_stops_the_other() {
 
 #[tokio::test]
 async fn an_unhealthy_consumer_leaves_the_process_in_service() {
-    let scene = Scene::new().await;
-    (0..50).for_each(|number| scene.publish(&format!("down-{number}"), "key"));
-    let builder = scene.worker().consume_from::<plain>(scene.queue.source());
+    let fixture = QueueFixture::new().await;
+    (0..50).for_each(|number| fixture.publish(&format!("down-{number}"), "key"));
+    let builder = fixture.worker().consume_from::<plain>(fixture.queue.source());
     let health = builder.health();
     assert!(!health.is_serving());
     let worker = Running::start(builder);
     until(async || format!("{:?}", health.report().warnings).contains("a dependency is down")).await;
     assert!(health.is_serving() && !health.is_ready());
-    pauses::set(scene.pool(), "events", Some("maintenance")).await.unwrap();
+    pauses::set(fixture.pool(), "events", Some("maintenance")).await.unwrap();
     until(async || format!("{:?}", health.report().problems).contains("maintenance")).await;
     assert!(health.is_serving());
     worker.stop().await.unwrap();
@@ -103,17 +103,17 @@ async fn slow(State(counts): State<Concurrency>, connection: &mut PgConnection) 
 #[tokio::test]
 async fn handlers_leave_connections_to_the_application() {
     for (limit, expected) in [(Some(4), 2), (None, 3)] {
-        let (scene, counts) = (Scene::new().await, Concurrency::default());
-        (0..20).for_each(|number| scene.publish(&number.to_string(), &number.to_string()));
-        let pool = sqlx::PgPool::connect_lazy_with((*scene.pool().connect_options()).clone());
+        let (fixture, counts) = (QueueFixture::new().await, Concurrency::default());
+        (0..20).for_each(|number| fixture.publish(&number.to_string(), &number.to_string()));
+        let pool = sqlx::PgPool::connect_lazy_with((*fixture.pool().connect_options()).clone());
         let worker = handstamp::Worker::builder(pool)
             .state(Arc::clone(&counts))
-            .consume_from::<slow>(scene.queue.source());
+            .consume_from::<slow>(fixture.queue.source());
         let worker = if let Some(limit) = limit { worker.max_connections(limit) } else { worker };
         let worker = worker.run_with(|_| std::future::pending::<Result<(), BoxError>>());
         tokio::select! {
             ended = worker => panic!("{ended:?}"),
-            () = until(async || scene.queue.is_empty()) => {}
+            () = until(async || fixture.queue.is_empty()) => {}
         }
         assert_eq!(counts[1].load(Ordering::SeqCst), expected);
     }
@@ -128,29 +128,29 @@ handler!(audited, key = header("event_id"), around = audit);
 
 #[tokio::test]
 async fn a_replay_runs_the_hook() {
-    let scene = Scene::new().await;
-    scene.publish("bad", "a");
-    let worker = Running::start(scene.worker().consume_from::<audited>(scene.queue.source()));
-    until(async || scene.dead_letters().await.len() == 1).await;
-    scene.fix_and_replay().await;
-    assert_eq!(scene.effects(2).await, ["hook", "bad"]);
+    let fixture = QueueFixture::new().await;
+    fixture.publish("bad", "a");
+    let worker = Running::start(fixture.worker().consume_from::<audited>(fixture.queue.source()));
+    until(async || fixture.dead_letters().await.len() == 1).await;
+    fixture.fix_and_replay().await;
+    assert_eq!(fixture.effects(2).await, ["hook", "bad"]);
     worker.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn the_outbox_works_while_startup_waits_for_another_broker() {
-    let (scene, (sent, mut topics)) = (Scene::new().await, mpsc::unbounded_channel());
-    let worker = scene.worker().kafka(handstamp::Kafka::new("127.0.0.1:1")).consume::<plain>("events");
+    let (fixture, (sent, mut topics)) = (QueueFixture::new().await, mpsc::unbounded_channel());
+    let worker = fixture.worker().kafka(handstamp::Kafka::new("127.0.0.1:1")).consume::<plain>("events");
     let mut worker =
         worker.state(Concurrency::default()).consume_enqueued::<slow>().publish_to("sink", Topics(sent));
     let (outbox, health) = (worker.outbox(), worker.health());
     let request = async {
         until(async || health.is_serving()).await;
-        let mut transaction = scene.pool().begin().await.unwrap();
+        let mut transaction = fixture.pool().begin().await.unwrap();
         outbox.enqueue(&mut transaction, "slow", &0).await.unwrap();
         outbox.publish(&mut transaction, Record::to("mail").via("sink")).await.unwrap();
         transaction.commit().await.unwrap();
-        tokio::time::timeout(crate::scene::SOON, topics.recv()).await
+        tokio::time::timeout(crate::fixture::SOON, topics.recv()).await
     };
     tokio::select! {
         ended = worker.run_with(|_| std::future::pending::<Result<(), BoxError>>()) => panic!("{ended:?}"),

@@ -3,11 +3,11 @@
 
 mod contention;
 mod embedding;
+mod fixture;
 mod no_broker;
 mod options;
 mod readers;
 mod rescue;
-mod scene;
 mod storing;
 
 use std::time::Duration;

@@ -11,7 +11,7 @@ use handstamp_ops::Intervals;
 use handstamp_tests::Running;
 use sqlx::{PgConnection, Postgres};
 
-use crate::scene::{Scene, handler, until};
+use crate::fixture::{QueueFixture, handler, until};
 
 handler!(plain, key = header("event_id"));
 handler!(latest, key = header("event_id"), start_at = latest);
@@ -83,28 +83,28 @@ async fn a_queue_has_one_consumer_until_that_is_released() {
     async fn second(conn: &mut PgConnection) -> sqlx::Result<()> {
         sqlx::query("SELECT 1").execute(conn).await.map(drop)
     }
-    let scene = Scene::new().await;
-    start_and_stop(scene.worker().consume_from::<plain>(scene.queue.source())).await.unwrap();
-    let rival = || scene.worker().consume_from::<second>(scene.queue.source());
+    let fixture = QueueFixture::new().await;
+    start_and_stop(fixture.worker().consume_from::<plain>(fixture.queue.source())).await.unwrap();
+    let rival = || fixture.worker().consume_from::<second>(fixture.queue.source());
     assert!(refusal(rival()).await.contains("`events` already reads memory:events"));
-    consumers::release(scene.pool(), "events").await.unwrap();
+    consumers::release(fixture.pool(), "events").await.unwrap();
     start_and_stop(rival()).await.unwrap();
 }
 
 #[tokio::test]
 async fn another_handler_on_another_queue_cannot_take_a_name() {
-    let scene = Scene::new().await;
-    start_and_stop(scene.worker().consume_from::<plain>(scene.queue.source())).await.unwrap();
-    let rival = scene.worker().consume_from::<latest>(MemoryQueue::new("refunds").source());
+    let fixture = QueueFixture::new().await;
+    start_and_stop(fixture.worker().consume_from::<plain>(fixture.queue.source())).await.unwrap();
+    let rival = fixture.worker().consume_from::<latest>(MemoryQueue::new("refunds").source());
     assert!(refusal(rival).await.contains("uses the same name"));
 }
 
 #[tokio::test]
 async fn a_renamed_consumer_resumes_in_its_group_and_skips_nothing() {
-    let (scene, source) = (Scene::new().await, Silent::default());
-    start_and_stop(scene.worker().consume_from::<latest>(source.clone())).await.unwrap();
-    consumers::rename(scene.pool(), "events", "other").await.unwrap();
-    start_and_stop(scene.worker().consume_from::<other>(source.clone())).await.unwrap();
+    let (fixture, source) = (QueueFixture::new().await, Silent::default());
+    start_and_stop(fixture.worker().consume_from::<latest>(source.clone())).await.unwrap();
+    consumers::rename(fixture.pool(), "events", "other").await.unwrap();
+    start_and_stop(fixture.worker().consume_from::<other>(source.clone())).await.unwrap();
     let demands = source.demands.lock().unwrap();
     let resumed = demands
         .iter()
@@ -114,8 +114,8 @@ async fn a_renamed_consumer_resumes_in_its_group_and_skips_nothing() {
 
 #[tokio::test]
 async fn a_backlog_without_deliveries_is_not_ready_and_reconnects() {
-    let (scene, source, short) = (Scene::new().await, Silent::default(), Duration::from_millis(250));
-    let worker = scene.worker().consume_from::<plain>(source.clone());
+    let (fixture, source, short) = (QueueFixture::new().await, Silent::default(), Duration::from_millis(250));
+    let worker = fixture.worker().consume_from::<plain>(source.clone());
     let (health, intervals) =
         (worker.health(), Intervals { backlog: short, retrying: 4 * short, ..Intervals::default() });
     let worker = Running::with_intervals(worker, intervals);

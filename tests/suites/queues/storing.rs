@@ -7,22 +7,22 @@ use handstamp_inbox::apply::{Consumer, Job, Origin, QueueOrigin};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
 use handstamp_inbox::store::{Connections, consumers};
 
-use crate::scene::{Scene, handler};
+use crate::fixture::{QueueFixture, handler};
 
 handler!(stored, key = header("event_id"), mode = stored);
 
 /// Stores one batch, and returns all stored messages, oldest first.
-async fn store(scene: &Scene, messages: &[Message]) -> Vec<DeadLetter> {
+async fn store(fixture: &QueueFixture, messages: &[Message]) -> Vec<DeadLetter> {
     let consumer = Consumer::of::<stored>(&());
-    consumers::register(scene.pool(), &consumer.registration(None, &[])).await.expect("a registration");
+    consumers::register(fixture.pool(), &consumer.registration(None, &[])).await.expect("a registration");
     let job = Job {
         origin: Origin::Queue(QueueOrigin { name: "events".into(), units: Vec::new() }),
         ..Job::direct()
     };
-    let (connections, messages) = (Connections::of(scene.pool()), Vec::from_iter(messages));
+    let (connections, messages) = (Connections::of(fixture.pool()), Vec::from_iter(messages));
     consumer.run(&connections, &messages, &job, Box::pin(pending())).await.expect("a stored batch");
     let selection = Selection { reason: Some("stored".into()), ..Selection::default() };
-    dead_letters::select(scene.pool(), &selection, 100).await.expect("the rows").into_iter().rev().collect()
+    dead_letters::select(fixture.pool(), &selection, 100).await.expect("the rows").into_iter().rev().collect()
 }
 
 fn event(id: &str) -> Message {
@@ -38,7 +38,7 @@ async fn a_batch_is_stored_whole() {
     let full = Message::builder().id("m\0").key([0, 255]).payload(b"\0\xff").null_header("x").timestamp(7);
     let sent = [(full, "1"), (Message::builder(), "2"), (Message::builder().key("").payload(""), "3")]
         .map(|(message, id)| message.header("event_id", id).build());
-    let rows = store(&Scene::new().await, &sent).await;
+    let rows = store(&QueueFixture::new().await, &sent).await;
     assert_eq!(rows.len(), 3);
     for (row, sent) in rows.iter().zip(&sent) {
         let kept = row.message();
@@ -51,18 +51,18 @@ async fn a_batch_is_stored_whole() {
 
 #[tokio::test]
 async fn repeats_and_dead_letters_leave_the_rest_of_a_batch_in_order() {
-    let (scene, keyless) = (Scene::new().await, Message::builder().payload("{}").build());
+    let (fixture, keyless) = (QueueFixture::new().await, Message::builder().payload("{}").build());
     let batch = [event("a"), event("b"), keyless, event("c"), event("c"), event("a"), event("d")];
-    assert_eq!(ids(&store(&scene, &batch).await), ["a", "b", "c", "d"]);
-    assert_eq!(scene.dead_letters().await.len(), 1);
+    assert_eq!(ids(&store(&fixture, &batch).await), ["a", "b", "c", "d"]);
+    assert_eq!(fixture.dead_letters().await.len(), 1);
 }
 
 #[tokio::test]
 async fn a_resent_message_that_was_dropped_keeps_its_place_in_the_batch() {
-    let scene = Scene::new().await;
-    store(&scene, &[event("b")]).await;
-    scene
+    let fixture = QueueFixture::new().await;
+    store(&fixture, &[event("b")]).await;
+    fixture
         .execute("UPDATE handstamp.dead_letters SET closed_at = now(), outcome = 'dropped', replay_at = NULL")
         .await;
-    assert_eq!(ids(&store(&scene, &["a", "b", "c"].map(event)).await), ["a", "b", "c"]);
+    assert_eq!(ids(&store(&fixture, &["a", "b", "c"].map(event)).await), ["a", "b", "c"]);
 }

@@ -13,7 +13,7 @@ use uuid::Uuid;
 pub const POOL: u32 = 4;
 
 /// How long a test waits for what must happen before it fails.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub const TABLES: &str = "CREATE TABLE effect (event text NOT NULL);
     CREATE TABLE parent (id integer PRIMARY KEY);

@@ -6,8 +6,8 @@ use handstamp::{BoxError, EventId, Notice, idempotent};
 use handstamp_tests::Running;
 use sqlx::PgConnection;
 
-use crate::backlog::{self, POISON, applied_but_for_the_poison};
-use crate::scene::{Scene, event_id, events};
+use crate::backlog::{self, POISON, applied_except_poison};
+use crate::fixture::{WorkerFixture, event_id, events};
 
 #[idempotent(consumer = "bulk-credits", key = header("event_id"), attempts = 2)]
 async fn credit_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(), BoxError> {
@@ -23,15 +23,15 @@ async fn credit_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(),
 
 #[tokio::test]
 async fn a_backlog_is_applied_once_in_few_calls_and_only_the_poison_is_parked() {
-    let scene = Scene::new(1).await;
-    backlog::produce(&scene).await;
-    let worker = Running::start(scene.worker().consume::<credit_all>(scene.topic.name()));
-    let mut effects = applied_but_for_the_poison(&scene, worker).await;
+    let fixture = WorkerFixture::new(1).await;
+    backlog::produce(&fixture).await;
+    let worker = Running::start(fixture.worker().consume::<credit_all>(fixture.topic.name()));
+    let mut effects = applied_except_poison(&fixture, worker).await;
     effects.sort();
     let mut expected = backlog::expected();
     expected.sort();
     assert_eq!(effects, expected);
-    assert!(scene.attempts().await.into_iter().max() > Some(50), "it was called for few at a time");
+    assert!(fixture.attempts().await.into_iter().max() > Some(50), "it was called for few at a time");
 }
 
 /// More than is held in memory of one partition.
@@ -53,15 +53,15 @@ async fn record_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(),
 
 #[tokio::test]
 async fn messages_delayed_by_a_slow_one_apply_in_order() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all(events(MANY)).await;
-    let mut worker = Running::start(scene.worker().consume::<record_all>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all(events(MANY)).await;
+    let mut worker = Running::start(fixture.worker().consume::<record_all>(fixture.topic.name()));
     worker.until_done(MANY).await;
     // One that delivers nothing any more would be read again after a while.
     let started =
         worker.heard().iter().filter(|notice| matches!(notice, Notice::PartitionStarted { .. })).count();
     assert_eq!(started, 1);
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     let expected: Vec<_> = (0..MANY).map(event_id).collect();
-    assert!(scene.effects().await == expected, "something was lost, applied twice or out of order");
+    assert!(fixture.effects().await == expected, "something was lost, applied twice or out of order");
 }

@@ -11,7 +11,7 @@ use handstamp_tests::{Running, eventually};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
-use crate::scene::{SOON, Scene, event};
+use crate::fixture::{SOON, WorkerFixture, event};
 
 /// How many calls are running.
 type Calls = Arc<AtomicUsize>;
@@ -44,29 +44,29 @@ async fn queued(event: EventId, calls: State<Calls>, conn: &mut PgConnection) ->
 
 #[tokio::test]
 async fn suspects_of_two_groups_run_apart_from_each_other_and_from_a_queue() {
-    let (scene, queue) = (Scene::new(1).await, MemoryQueue::new("orders"));
+    let (fixture, queue) = (WorkerFixture::new(1).await, MemoryQueue::new("orders"));
     let start = || {
-        let (topic, worker) = (scene.topic.name(), Worker::builder(scene.database.pool().clone()));
-        let worker = worker.kafka(scene.kafka()).state(Calls::default());
-        let worker = worker.group(format!("{}-1", scene.group)).consume::<first>(topic);
-        let worker = worker.group(format!("{}-2", scene.group)).consume::<second>(topic);
+        let (topic, worker) = (fixture.topic.name(), Worker::builder(fixture.database.pool().clone()));
+        let worker = worker.kafka(fixture.kafka()).state(Calls::default());
+        let worker = worker.group(format!("{}-1", fixture.group)).consume::<first>(topic);
+        let worker = worker.group(format!("{}-2", fixture.group)).consume::<second>(topic);
         Running::start(worker.consume_from::<queued>(queue.source()))
     };
-    scene.topic.produce(event("before")).await;
+    fixture.topic.produce(event("before")).await;
     let mut worker = start();
     worker.until_done(2).await;
     worker.stop().await.unwrap();
 
-    scene.topic.produce(event("suspect")).await;
+    fixture.topic.produce(event("suspect")).await;
     let crashed = "UPDATE handstamp.progress SET crashed = 1, crashes = 1";
-    sqlx::query(crashed).execute(scene.database.pool()).await.unwrap();
+    sqlx::query(crashed).execute(fixture.database.pool()).await.unwrap();
     for number in 0..1_000 {
         queue.publish(&Message::builder().header("event_id", format!("queued-{number}")).build());
     }
     let _worker = start();
     let beside = eventually(2 * SOON, async || {
         let beside = sqlx::query_scalar::<_, i64>("SELECT attempt FROM effects WHERE event = 'suspect'");
-        let beside = beside.fetch_all(scene.database.pool()).await?;
+        let beside = beside.fetch_all(fixture.database.pool()).await?;
         ensure!(beside.len() == 2);
         Ok(beside)
     })

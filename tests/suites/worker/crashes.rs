@@ -7,26 +7,26 @@ use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::replays;
 use handstamp_tests::{Record, Running, Signal, eventually};
 
+use crate::fixture::{SOON, WorkerFixture, event};
 use crate::gate::{Gate, gated};
-use crate::scene::{SOON, Scene, event};
 use crate::stored::report;
 
 #[tokio::test]
 async fn a_crashing_message_is_parked_and_the_rest_apply_once() {
     const EVENTS: usize = 30;
-    let scene = Scene::new(3).await;
+    let fixture = WorkerFixture::new(3).await;
     let id = |number: usize| format!("evt-{number:02}");
     let on = |number: usize, record: Record| record.partition(i32::try_from(number % 3).expect("small"));
     let records = (0..EVENTS).map(|number| match number {
         10 => on(number, Record::new(r#"{"crash":true}"#).header("event_id", "lethal")),
         _ => on(number, event(&id(number))),
     });
-    scene.topic.produce_all(records).await;
+    fixture.topic.produce_all(records).await;
     let mut ends = 0;
     loop {
-        let mut worker = scene.process(&[]);
+        let mut worker = fixture.process(&[]);
         let all = eventually(Duration::from_mins(1), async || {
-            let (applied, parked) = (scene.effects().await.len(), scene.dead_letters().await.len());
+            let (applied, parked) = (fixture.effects().await.len(), fixture.dead_letters().await.len());
             anyhow::ensure!(applied + parked == EVENTS, "{applied} applied, {parked} parked");
             Ok(())
         });
@@ -41,10 +41,10 @@ async fn a_crashing_message_is_parked_and_the_rest_apply_once() {
         ends += 1;
         assert!(ends <= 8, "it ends again and again");
     }
-    let letters = scene.dead_letters().await;
+    let letters = fixture.dead_letters().await;
     assert_eq!((letters.len(), &*letters[0].reason, letters[0].attempts), (1, "crashed", 3));
     assert!(letters[0].error.contains("the worker crashed 3 times"), "{}", letters[0].error);
-    let mut effects = scene.effects().await;
+    let mut effects = fixture.effects().await;
     effects.sort();
     let others = (0..EVENTS).filter(|number| *number != 10).map(id);
     assert_eq!(effects, others.collect::<Vec<_>>());
@@ -52,31 +52,31 @@ async fn a_crashing_message_is_parked_and_the_rest_apply_once() {
 
 #[tokio::test]
 async fn a_stored_message_is_parked_after_three_crashes() {
-    let scene = Scene::new(1).await;
-    let mut gate = Gate::close(&scene).await;
-    scene.topic.produce(gated("slow-1")).await;
-    let start = || Running::start(scene.worker().consume::<report>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce(gated("slow-1")).await;
+    let start = || Running::start(fixture.worker().consume::<report>(fixture.topic.name()));
     let mut worker = start();
     assert_eq!(worker.until_done(1).await[0].1, Stored);
     gate.wait_for_handlers(1).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     // As three processes leave it that ended with it.
     let taken = "UPDATE handstamp.dead_letters SET taken = 3, replay_at = now()";
-    assert_eq!(sqlx::query(taken).execute(&mut scene.connect().await).await.unwrap().rows_affected(), 1);
+    assert_eq!(sqlx::query(taken).execute(&mut fixture.connect().await).await.unwrap().rows_affected(), 1);
     let worker = start();
     eventually(SOON, async || {
-        let reason = scene.dead_letters().await.pop().map(|letter| letter.reason);
+        let reason = fixture.dead_letters().await.pop().map(|letter| letter.reason);
         anyhow::ensure!(reason.as_deref() == Some("crashed"), "it is {reason:?}");
         Ok(())
     })
     .await;
     // The handler has been fixed.
     gate.open().await;
-    replays::request(scene.database.pool(), &Selection::default()).await.expect("the server answers");
+    replays::request(fixture.database.pool(), &Selection::default()).await.expect("the server answers");
     eventually(SOON, async || {
-        anyhow::ensure!(scene.effects().await == ["slow-1"], "it is not applied");
+        anyhow::ensure!(fixture.effects().await == ["slow-1"], "it is not applied");
         Ok(())
     })
     .await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
 }

@@ -9,7 +9,7 @@ use handstamp_tests::{Running, eventually};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
-use crate::scene::{SOON, Scene, event_id, events};
+use crate::fixture::{SOON, WorkerFixture, event_id, events};
 
 /// When the service was first called.
 type Service = Arc<OnceLock<Instant>>;
@@ -35,9 +35,9 @@ async fn stored(event: EventId, service: State<Service>, conn: &mut PgConnection
 async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access = PgConnection>>(
     partitions: i32,
 ) -> usize {
-    let scene = Scene::new(partitions).await;
-    scene.topic.produce_all(events(240)).await;
-    let builder = scene.worker().state(Service::default()).consume::<H>(scene.topic.name());
+    let fixture = WorkerFixture::new(partitions).await;
+    fixture.topic.produce_all(events(240)).await;
+    let builder = fixture.worker().state(Service::default()).consume::<H>(fixture.topic.name());
     let (health, worker) = (builder.health(), Running::start(builder));
     eventually(SOON, async || {
         ensure!(health.report().problems == [Problem::CircuitOpen { consumer: "dependent" }], "{health:?}");
@@ -45,16 +45,16 @@ async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access
     })
     .await;
     eventually(3 * SOON, async || {
-        ensure!(health.is_ready() && scene.effects().await.len() >= 240, "{health:?}");
+        ensure!(health.is_ready() && fixture.effects().await.len() >= 240, "{health:?}");
         Ok(())
     })
     .await;
     worker.stop().await.expect("a clean stop");
-    let (mut effects, mut expected) = (scene.effects().await, (0..240).map(event_id).collect::<Vec<_>>());
+    let (mut effects, mut expected) = (fixture.effects().await, (0..240).map(event_id).collect::<Vec<_>>());
     effects.sort();
     expected.sort();
     assert_eq!(effects, expected);
-    scene.dead_letters().await.len()
+    fixture.dead_letters().await.len()
 }
 
 #[tokio::test]
@@ -79,16 +79,16 @@ async fn constrained(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::
 
 #[tokio::test]
 async fn constraint_violations_in_a_row_do_not_open_the_breaker() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let constraint = "ALTER TABLE effects ADD CHECK (event !~ '^evt-[0-4]$')";
-    sqlx::query(constraint).execute(scene.database.pool()).await.unwrap();
-    scene.topic.produce_all(events(25)).await;
-    let builder = scene.worker().consume::<constrained>(scene.topic.name());
+    sqlx::query(constraint).execute(fixture.database.pool()).await.unwrap();
+    fixture.topic.produce_all(events(25)).await;
+    let builder = fixture.worker().consume::<constrained>(fixture.topic.name());
     let (health, _worker) = (builder.health(), Running::start(builder));
     eventually(SOON, async || {
         let problems = health.report().problems;
         assert!(!problems.contains(&Problem::CircuitOpen { consumer: "constrained" }));
-        ensure!(scene.effects().await.len() == 20, "{problems:?}");
+        ensure!(fixture.effects().await.len() == 20, "{problems:?}");
         Ok(())
     })
     .await;

@@ -10,7 +10,7 @@ use handstamp_tests::{Record, Running};
 use sqlx::{AssertSqlSafe, Postgres};
 
 use crate::credit::write_effect;
-use crate::scene::Scene;
+use crate::fixture::WorkerFixture;
 
 /// How often each event was tried, whatever became of it.
 #[derive(Clone, Default)]
@@ -51,18 +51,18 @@ fn raise(code: &str) -> String {
     format!("DO $$ BEGIN RAISE 'Verklemmung entdeckt' USING ERRCODE = '{code}'; END $$")
 }
 
-async fn run(how: &[String]) -> (Scene, Vec<Notice>, Vec<handstamp::Disposition>) {
-    let scene = Scene::new(i32::try_from(how.len()).expect("a few")).await;
+async fn run(how: &[String]) -> (WorkerFixture, Vec<Notice>, Vec<handstamp::Disposition>) {
+    let fixture = WorkerFixture::new(i32::try_from(how.len()).expect("a few")).await;
     let records = how.iter().zip(0..).map(|(how, partition)| {
         Record::new(&**how).header("event_id", format!("evt-{partition}")).partition(partition)
     });
-    scene.topic.produce_all(records).await;
-    let worker = scene.worker().state(Tries::default()).consume::<fail_for_a_while>(scene.topic.name());
+    fixture.topic.produce_all(records).await;
+    let worker = fixture.worker().state(Tries::default()).consume::<fail_for_a_while>(fixture.topic.name());
     let mut worker = Running::start(worker);
     let done = worker.until_done(how.len()).await;
     let heard = worker.heard().to_vec();
-    worker.stop().await.expect("a good end");
-    (scene, heard, done.into_iter().map(|(_, disposition)| disposition).collect())
+    worker.stop().await.expect("a clean stop");
+    (fixture, heard, done.into_iter().map(|(_, disposition)| disposition).collect())
 }
 
 #[tokio::test]
@@ -70,16 +70,16 @@ async fn c22_environment_errors_are_retried_without_costing_attempts() {
     let codes = ["40P01", "40001", "55P03", "57P01", "57P03", "08006", "53300"];
     let others = ["pool closed", "pool timed out", "connection reset"];
     let how: Vec<_> = codes.map(raise).into_iter().chain(others.map(str::to_owned)).collect();
-    let (scene, heard, done) = run(&how).await;
+    let (fixture, heard, done) = run(&how).await;
     assert!(done.iter().all(|disposition| *disposition == Applied), "{done:?}");
     for notice in &heard {
         if let Notice::Failed { kind, error, .. } = notice {
             assert_eq!(*kind, FailureKind::Environment, "{error}");
         }
     }
-    assert_eq!(scene.effects().await.len(), how.len());
-    assert_eq!(scene.attempts().await, [1], "no try counts as an attempt");
-    assert_eq!(scene.dead_letters().await.len(), 0);
+    assert_eq!(fixture.effects().await.len(), how.len());
+    assert_eq!(fixture.attempts().await, [1], "no try counts as an attempt");
+    assert_eq!(fixture.dead_letters().await.len(), 0);
 }
 
 #[tokio::test]
@@ -89,12 +89,12 @@ async fn c22_statement_errors_cost_attempts_and_then_park() {
         "SELECT 'too long'::text; CREATE TEMP TABLE s (t varchar(3)) ON COMMIT DROP; INSERT INTO s VALUES ('too long')",
         "SELECT FROM no_such_table",
     ];
-    let (scene, _, done) = run(&statements.map(str::to_owned)).await;
+    let (fixture, _, done) = run(&statements.map(str::to_owned)).await;
     assert!(done.iter().all(|disposition| *disposition == Parked), "{done:?}");
-    let letters = scene.dead_letters().await;
+    let letters = fixture.dead_letters().await;
     assert_eq!(letters.len(), 3);
     for letter in letters {
         assert_eq!((&*letter.reason, letter.attempts), ("failed", 2), "{}", letter.error);
     }
-    assert_eq!(scene.effects().await.len(), 0);
+    assert_eq!(fixture.effects().await.len(), 0);
 }

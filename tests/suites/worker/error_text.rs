@@ -7,8 +7,8 @@ use handstamp_tests::{Record, Running};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
+use crate::fixture::WorkerFixture;
 use crate::logs::Logs;
-use crate::scene::Scene;
 
 #[test]
 fn main_prints_errors_as_messages() {
@@ -29,8 +29,8 @@ async fn divides(EventId(id): EventId, connection: &mut PgConnection) -> anyhow:
 #[tokio::test]
 async fn database_errors_give_the_sqlstate_instead_of_a_source_line() {
     const CAUSE: &str = "error returned from database: division by zero (SQLSTATE 22012)";
-    let scene = Scene::new(1).await;
-    let pool = scene.database.pool();
+    let fixture = WorkerFixture::new(1).await;
+    let pool = fixture.database.pool();
     let error = sqlx::query("SELECT 1 / 0").execute(pool).await.expect_err("the query fails");
     assert_eq!(Failure::environment("dividing", error).to_string(), format!("dividing: {CAUSE}"));
     let message = Message::builder().header("event_id", "evt-1").payload("{}").build();
@@ -45,13 +45,13 @@ async fn paths(EventId(id): EventId, connection: &mut PgConnection) -> sqlx::Res
 
 #[tokio::test]
 async fn a_dead_letter_shows_the_parts_of_a_key_unescaped() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     for amount in [1, 2] {
         let payload = format!(r#"{{"source": "/orders/eu", "id": "a1", "amount": {amount}}}"#);
         let message = Message::builder().payload(payload).build();
-        apply::<paths>(scene.database.pool(), &message).await.expect("process the message");
+        apply::<paths>(fixture.database.pool(), &message).await.expect("process the message");
     }
-    let error = scene.dead_letters().await.remove(0).error;
+    let error = fixture.dead_letters().await.remove(0).error;
     assert!(error.starts_with(r#"key ("/orders/eu", "a1") was already applied"#), "{error}");
 }
 
@@ -68,11 +68,11 @@ async fn misspelt(connection: &mut PgConnection) -> Result<(), Wrapped> {
 async fn a_wrapped_error_keeps_its_cause_and_the_log_names_the_message() {
     const CHAIN: &str =
         r#"database error: error returned from database: column "blance" does not exist (SQLSTATE 42703)"#;
-    let (logs, scene) = (Logs::capture(), Scene::new(1).await);
-    scene.topic.produce(Record::new("{}").header("event_id", "evt-7")).await;
-    let mut worker = Running::start(scene.worker().consume::<misspelt>(scene.topic.name()));
+    let (logs, fixture) = (Logs::capture(), WorkerFixture::new(1).await);
+    fixture.topic.produce(Record::new("{}").header("event_id", "evt-7")).await;
+    let mut worker = Running::start(fixture.worker().consume::<misspelt>(fixture.topic.name()));
     worker.until_done(1).await;
-    let letter = scene.dead_letters().await.remove(0);
+    let letter = fixture.dead_letters().await.remove(0);
     assert_eq!(letter.error, CHAIN);
     let (failed, parked) =
         (logs.with("a message failed").remove(0), logs.with("a message was parked").remove(0));

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use handstamp_tests::{Record, eventually};
 use sqlx::{Connection, PgConnection};
 
-use crate::scene::Scene;
+use crate::fixture::WorkerFixture;
 
 const GATE: i64 = 7;
 
@@ -13,8 +13,8 @@ pub struct Gate(PgConnection);
 
 impl Gate {
     /// Closes it. There is one in each database.
-    pub async fn close(scene: &Scene) -> Self {
-        let mut connection = scene.connect().await;
+    pub async fn close(fixture: &WorkerFixture) -> Self {
+        let mut connection = fixture.connect().await;
         sqlx::query("SELECT pg_advisory_lock($1)").bind(GATE).execute(&mut connection).await.expect("a lock");
         Self(connection)
     }

@@ -8,7 +8,7 @@ use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, PgPool, Postgres};
 
 use crate::credit::credit;
-use crate::scene::{Scene, event};
+use crate::fixture::{WorkerFixture, event};
 
 async fn execute(pool: &PgPool, sql: String) {
     sqlx::raw_sql(AssertSqlSafe(sql)).execute(pool).await.expect("the statements run");
@@ -16,20 +16,20 @@ async fn execute(pool: &PgPool, sql: String) {
 
 #[tokio::test]
 async fn c20_the_printed_grants_suffice_to_consume() {
-    let scene = Scene::new(1).await;
-    let (pool, role) = (scene.database.pool(), unique("app"));
+    let fixture = WorkerFixture::new(1).await;
+    let (pool, role) = (fixture.database.pool(), unique("app"));
     sqlx::raw_sql("DROP SCHEMA handstamp CASCADE").execute(pool).await.expect("the inbox goes");
     execute(pool, format!("CREATE ROLE {role} LOGIN; GRANT INSERT, SELECT ON effects TO {role}; GRANT USAGE ON effects_id_seq TO {role}")).await;
     execute(pool, handstamp::migration_sql::<Postgres>(&role, 0)).await;
-    let app = PgPoolOptions::new().connect_lazy_with(scene.database.options().username(&role));
-    scene.topic.produce_all([event("evt-1"), Record::new("no key")]).await;
-    let worker = Worker::builder(app.clone()).kafka(scene.kafka()).group(&*scene.group);
-    let mut worker = Running::start(worker.consume::<credit>(scene.topic.name()));
+    let app = PgPoolOptions::new().connect_lazy_with(fixture.database.options().username(&role));
+    fixture.topic.produce_all([event("evt-1"), Record::new("no key")]).await;
+    let worker = Worker::builder(app.clone()).kafka(fixture.kafka()).group(&*fixture.group);
+    let mut worker = Running::start(worker.consume::<credit>(fixture.topic.name()));
     worker.until_done(2).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     let again = handstamp::migrate(&app).await;
     app.close().await;
-    let (effects, letters) = (scene.effects().await, scene.dead_letters().await.len());
+    let (effects, letters) = (fixture.effects().await, fixture.dead_letters().await.len());
     execute(pool, format!("DROP OWNED BY {role}; DROP ROLE {role}")).await;
     again.expect("without anything to do it needs no right");
     assert_eq!((effects, letters), (vec!["evt-1".to_owned()], 1));
@@ -92,16 +92,16 @@ async fn c21_two_processes_that_migrate_at_once_both_succeed() {
 
 #[tokio::test]
 async fn readers_find_applied_messages_in_a_view() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce(event("evt-1")).await;
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce(event("evt-1")).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     assert_eq!(worker.until_done(1).await[0].1, Applied);
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     let found: (String, String, bool) = sqlx::query_as(
         "SELECT consumer, message_id, abs(extract(epoch FROM now() - processed_at)) < 60
          FROM handstamp.processed_messages",
     )
-    .fetch_one(scene.database.pool())
+    .fetch_one(fixture.database.pool())
     .await
     .expect("the view is there");
     assert_eq!(found, ("credits".to_owned(), "evt-1".to_owned(), true));

@@ -9,7 +9,7 @@ use handstamp::{Disposition, Message, State, Worker, apply, idempotent};
 use handstamp_tests::Running;
 use sqlx::{PgConnection, PgPool};
 
-use crate::scene::{Scene, event_id, events};
+use crate::fixture::{WorkerFixture, event_id, events};
 
 /// Loses updates under READ COMMITTED.
 async fn read_then_write(conn: &mut PgConnection) -> sqlx::Result<()> {
@@ -34,63 +34,64 @@ async fn independent(State(calls): State<Arc<AtomicUsize>>, conn: &mut PgConnect
     sqlx::query("SELECT pg_sleep(0.005)").execute(conn).await.map(drop)
 }
 
-async fn scene_with(messages: usize) -> Scene {
-    let scene = Scene::new(6).await;
+async fn fixture_with(messages: usize) -> WorkerFixture {
+    let fixture = WorkerFixture::new(6).await;
     sqlx::raw_sql("CREATE TABLE account AS SELECT 0 AS balance")
-        .execute(scene.database.pool())
+        .execute(fixture.database.pool())
         .await
         .expect("the table is created");
-    scene.topic.produce_all(events(messages)).await;
-    scene
+    fixture.topic.produce_all(events(messages)).await;
+    fixture
 }
 
-async fn balance(scene: &Scene) -> i32 {
+async fn balance(fixture: &WorkerFixture) -> i32 {
     sqlx::query_scalar("SELECT balance FROM account")
-        .fetch_one(scene.database.pool())
+        .fetch_one(fixture.database.pool())
         .await
         .expect("the server answers")
 }
 
 #[tokio::test]
 async fn a_database_that_defaults_to_serializable_loses_no_update() {
-    let scene = scene_with(60).await;
-    let options = scene.database.options().options([("default_transaction_isolation", "serializable")]);
+    let fixture = fixture_with(60).await;
+    let options = fixture.database.options().options([("default_transaction_isolation", "serializable")]);
     let worker = Worker::builder(PgPool::connect_with(options).await.unwrap())
-        .kafka(scene.kafka())
-        .group(&*scene.group);
-    Running::start(worker.consume::<by_default>(scene.topic.name())).until_done(60).await;
-    assert_eq!(balance(&scene).await, 60);
+        .kafka(fixture.kafka())
+        .group(&*fixture.group);
+    Running::start(worker.consume::<by_default>(fixture.topic.name())).until_done(60).await;
+    assert_eq!(balance(&fixture).await, 60);
 }
 
 #[tokio::test]
 async fn the_option_raises_the_level() {
-    let scene = scene_with(60).await;
-    Running::start(scene.worker().consume::<by_option>(scene.topic.name())).until_done(60).await;
-    assert_eq!(balance(&scene).await, 60);
+    let fixture = fixture_with(60).await;
+    Running::start(fixture.worker().consume::<by_option>(fixture.topic.name())).until_done(60).await;
+    assert_eq!(balance(&fixture).await, 60);
 }
 
 #[tokio::test]
 async fn apply_retries_serialization_failures_and_finds_concurrent_duplicates() {
-    let scene = scene_with(0).await;
+    let fixture = fixture_with(0).await;
     let messages =
         [0, 0, 1, 1, 2, 2].map(|number| Message::builder().header("event_id", event_id(number)).build());
     let results =
-        join_all(messages.iter().map(|message| apply::<by_option>(scene.database.pool(), message))).await;
+        join_all(messages.iter().map(|message| apply::<by_option>(fixture.database.pool(), message))).await;
     let duplicates =
         results.into_iter().map(Result::unwrap).filter(|result| *result == Disposition::Duplicate).count();
-    assert_eq!((balance(&scene).await, duplicates), (3, 3));
+    assert_eq!((balance(&fixture).await, duplicates), (3, 3));
 }
 
 #[tokio::test]
 async fn the_inbox_does_not_make_independent_messages_conflict() {
-    let (scene, calls) = (scene_with(60).await, Arc::new(AtomicUsize::new(0)));
-    let mut worker =
-        Running::start(scene.worker().state(Arc::clone(&calls)).consume::<independent>(scene.topic.name()));
+    let (fixture, calls) = (fixture_with(60).await, Arc::new(AtomicUsize::new(0)));
+    let mut worker = Running::start(
+        fixture.worker().state(Arc::clone(&calls)).consume::<independent>(fixture.topic.name()),
+    );
     worker.until_done(60).await;
     // The planner learns that the tables are small.
-    sqlx::raw_sql("VACUUM ANALYZE handstamp.progress").execute(scene.database.pool()).await.unwrap();
+    sqlx::raw_sql("VACUUM ANALYZE handstamp.progress").execute(fixture.database.pool()).await.unwrap();
     calls.store(0, Ordering::Relaxed);
-    scene.topic.produce_all(events(360).skip(60)).await;
+    fixture.topic.produce_all(events(360).skip(60)).await;
     worker.until_done(300).await;
     assert!((300..345).contains(&calls.load(Ordering::Relaxed)), "{calls:?} calls");
 }

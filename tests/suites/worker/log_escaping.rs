@@ -6,8 +6,8 @@ use handstamp_inbox::store::replays;
 use handstamp_tests::{Record, Running};
 use sqlx::PgConnection;
 
+use crate::fixture::{SOON, WorkerFixture};
 use crate::logs::Logs;
-use crate::scene::{SOON, Scene};
 
 #[idempotent(consumer = "echo-parks", key = header("event_id"), attempts = 2)]
 async fn parks(Text(payload): Text, connection: &mut PgConnection) -> Result<(), BoxError> {
@@ -21,11 +21,11 @@ async fn stops(Text(payload): Text, connection: &mut PgConnection) -> Result<(),
     Err(payload.into())
 }
 
-async fn scene() -> Scene {
-    let scene = Scene::new(1).await;
+async fn fixture() -> WorkerFixture {
+    let fixture = WorkerFixture::new(1).await;
     let payload = format!("bad\r\nFORGED\u{202e}{}", "x".repeat(100_000));
-    scene.topic.produce(Record::new(payload).header("event_id", "a")).await;
-    scene
+    fixture.topic.produce(Record::new(payload).header("event_id", "a")).await;
+    fixture
 }
 
 #[track_caller]
@@ -36,10 +36,10 @@ fn assert_safe(line: &str) {
 
 #[tokio::test]
 async fn failures_dead_letters_and_replays_each_log_one_bounded_line() {
-    let (scene, logs) = (scene().await, Logs::capture());
-    let mut worker = Running::start(scene.worker().consume::<parks>(scene.topic.name()));
+    let (fixture, logs) = (fixture().await, Logs::capture());
+    let mut worker = Running::start(fixture.worker().consume::<parks>(fixture.topic.name()));
     worker.until_done(1).await;
-    replays::request(scene.database.pool(), &Selection::default()).await.expect("schedule the replay");
+    replays::request(fixture.database.pool(), &Selection::default()).await.expect("schedule the replay");
     worker.next(SOON, |notice| matches!(notice, Notice::Replayed { .. })).await;
     worker.stop().await.expect("stop the worker");
     let lines = logs.with("FORGED");
@@ -51,7 +51,7 @@ async fn failures_dead_letters_and_replays_each_log_one_bounded_line() {
 
 #[tokio::test]
 async fn the_error_of_a_stopped_worker_is_one_bounded_line() {
-    let scene = scene().await;
-    let mut worker = Running::start(scene.worker().consume::<stops>(scene.topic.name()));
+    let fixture = fixture().await;
+    let mut worker = Running::start(fixture.worker().consume::<stops>(fixture.topic.name()));
     assert_safe(&worker.ended().await.expect_err("the handler fails").to_string());
 }

@@ -11,7 +11,7 @@ use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sqlx::{PgConnection, Postgres};
 
-use crate::scene::{SOON, Scene, event};
+use crate::fixture::{SOON, WorkerFixture, event};
 
 type IsFixed = Arc<AtomicBool>;
 
@@ -46,16 +46,17 @@ async fn is_unready_until_fixed(builder: WorkerBuilder<Postgres, IsFixed>, is_fi
 
 #[tokio::test]
 async fn a_blocked_partition_is_a_problem() {
-    let (scene, is_fixed) = (Scene::new(1).await, IsFixed::default());
-    scene.topic.produce(event("bad")).await;
-    let builder = scene.worker().state(Arc::clone(&is_fixed)).consume::<blocking>(scene.topic.name());
+    let (fixture, is_fixed) = (WorkerFixture::new(1).await, IsFixed::default());
+    fixture.topic.produce(event("bad")).await;
+    let builder = fixture.worker().state(Arc::clone(&is_fixed)).consume::<blocking>(fixture.topic.name());
     is_unready_until_fixed(builder, &is_fixed).await;
 }
 
 #[tokio::test]
 async fn a_blocked_queue_is_a_problem() {
-    let (scene, is_fixed, queue) = (Scene::new(1).await, IsFixed::default(), MemoryQueue::new("orders"));
+    let (fixture, is_fixed, queue) =
+        (WorkerFixture::new(1).await, IsFixed::default(), MemoryQueue::new("orders"));
     queue.publish(&Message::builder().header("event_id", "bad").build());
-    let builder = scene.worker().state(Arc::clone(&is_fixed)).consume_from::<blocking>(queue.source());
+    let builder = fixture.worker().state(Arc::clone(&is_fixed)).consume_from::<blocking>(queue.source());
     is_unready_until_fixed(builder, &is_fixed).await;
 }

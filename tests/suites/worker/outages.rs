@@ -8,27 +8,27 @@ use handstamp_tests::{PrivateKafka, PrivatePostgres, Running, eventually, kafka_
 use tokio::time::sleep;
 
 use crate::credit::credit;
+use crate::fixture::{SOON, WorkerFixture, event, event_id, events};
 use crate::gate::{Gate, gated};
-use crate::scene::{SOON, Scene, event, event_id, events};
 
 /// How many messages are applied while a server stops.
 const LOAD: usize = 1_000;
 
 /// Every event was applied once, at the first attempt, and none was given up.
-async fn assert_nothing_lost_or_doubled_or_parked(scene: &Scene, count: usize) {
-    let mut effects = scene.effects().await;
+async fn assert_applied_once(fixture: &WorkerFixture, count: usize) {
+    let mut effects = fixture.effects().await;
     effects.sort();
     let mut expected: Vec<_> = (0..count).map(event_id).collect();
     expected.sort();
     assert_eq!(effects, expected);
-    assert_eq!(scene.attempts().await, [1], "an outage is no attempt");
-    assert_eq!(scene.dead_letters().await.len(), 0);
+    assert_eq!(fixture.attempts().await, [1], "an outage is no attempt");
+    assert_eq!(fixture.dead_letters().await.len(), 0);
 }
 
 /// Waits until every event has its effect: a `Done` can be lost with the partition.
-async fn until_applied(scene: &Scene, count: usize) {
+async fn until_applied(fixture: &WorkerFixture, count: usize) {
     eventually(Duration::from_mins(1), async || {
-        let effects = scene.effects().await.len();
+        let effects = fixture.effects().await.len();
         ensure!(effects >= count, "{effects} of {count}");
         Ok(())
     })
@@ -38,9 +38,9 @@ async fn until_applied(scene: &Scene, count: usize) {
 #[tokio::test]
 async fn a_database_outage_under_load_loses_and_parks_nothing() {
     let postgres = PrivatePostgres::launch().await;
-    let scene = Scene::on(postgres.url(), &kafka_brokers(), 3).await;
-    scene.topic.produce_all(events(LOAD)).await;
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::on(postgres.url(), &kafka_brokers(), 3).await;
+    fixture.topic.produce_all(events(LOAD)).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     worker.until_done(LOAD / 10).await;
     postgres.stop().await;
     let failed = |notice: &Notice| matches!(notice, Notice::Failed { .. });
@@ -48,21 +48,21 @@ async fn a_database_outage_under_load_loses_and_parks_nothing() {
     // The outage itself, not a wait for anything.
     sleep(Duration::from_secs(20)).await;
     postgres.start().await;
-    until_applied(&scene, LOAD).await;
+    until_applied(&fixture, LOAD).await;
     let blamed = worker
         .heard()
         .iter()
         .find(|notice| matches!(notice, Notice::Failed { kind: FailureKind::Handler, .. }));
     assert!(blamed.is_none(), "{blamed:?}");
-    worker.stop().await.expect("a good end");
-    assert_nothing_lost_or_doubled_or_parked(&scene, LOAD).await;
+    worker.stop().await.expect("a clean stop");
+    assert_applied_once(&fixture, LOAD).await;
 }
 
 #[tokio::test]
 async fn repeated_backend_terminations_lose_and_park_nothing() {
-    let scene = Scene::new(3).await;
-    scene.topic.produce_all(events(LOAD)).await;
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::new(3).await;
+    fixture.topic.produce_all(events(LOAD)).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     let mut cut_short = 0;
     for _lap in 0..40 {
         worker.until_done(LOAD / 50).await;
@@ -70,49 +70,49 @@ async fn repeated_backend_terminations_lose_and_park_nothing() {
             "SELECT count(*) FILTER (WHERE pg_terminate_backend(pid) AND backend_xid IS NOT NULL)
              FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
         )
-        .fetch_one(&mut scene.connect().await)
+        .fetch_one(&mut fixture.connect().await)
         .await
         .expect("a superuser may");
         cut_short += hit;
     }
     assert!(cut_short >= 10, "only {cut_short} transactions were open when their backend was terminated");
-    until_applied(&scene, LOAD).await;
-    worker.stop().await.expect("a good end");
-    assert_nothing_lost_or_doubled_or_parked(&scene, LOAD).await;
+    until_applied(&fixture, LOAD).await;
+    worker.stop().await.expect("a clean stop");
+    assert_applied_once(&fixture, LOAD).await;
 }
 
 #[tokio::test]
 async fn a_broker_restart_under_load_applies_each_message_once() {
     let kafka = PrivateKafka::launch().await;
-    let scene = Scene::on(&postgres_url(), kafka.brokers(), 3).await;
-    scene.topic.produce_all(events(LOAD / 2)).await;
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::on(&postgres_url(), kafka.brokers(), 3).await;
+    fixture.topic.produce_all(events(LOAD / 2)).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     worker.until_done(LOAD / 10).await;
     kafka.kill().await;
     kafka.start().await;
-    scene.topic.has_partitions(3).await;
-    scene.topic.produce_all(events(LOAD).skip(LOAD / 2)).await;
-    until_applied(&scene, LOAD).await;
-    worker.stop().await.expect("a good end");
-    assert_nothing_lost_or_doubled_or_parked(&scene, LOAD).await;
+    fixture.topic.has_partitions(3).await;
+    fixture.topic.produce_all(events(LOAD).skip(LOAD / 2)).await;
+    until_applied(&fixture, LOAD).await;
+    worker.stop().await.expect("a clean stop");
+    assert_applied_once(&fixture, LOAD).await;
 }
 
 #[tokio::test]
 async fn a_failed_offset_commit_is_not_fatal_and_the_next_one_replaces_it() {
     let kafka = PrivateKafka::launch().await;
-    let scene = Scene::on(&postgres_url(), kafka.brokers(), 1).await;
-    let mut gate = Gate::close(&scene).await;
-    scene.topic.produce_all([gated("evt-0"), event("evt-1")]).await;
-    let patient = scene.kafka().property("session.timeout.ms", "30000");
-    let mut worker = Running::start(scene.worker().kafka(patient).consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::on(&postgres_url(), kafka.brokers(), 1).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce_all([gated("evt-0"), event("evt-1")]).await;
+    let patient = fixture.kafka().property("session.timeout.ms", "30000");
+    let mut worker = Running::start(fixture.worker().kafka(patient).consume::<credit>(fixture.topic.name()));
     gate.wait_for_handlers(1).await;
     kafka.pause().await;
     gate.open().await;
     let failed = |notice: &Notice| matches!(notice, Notice::OffsetsCommitted { error: Some(_), .. });
     worker.next(SOON, failed).await;
-    assert_eq!(scene.effects().await, ["evt-0", "evt-1"], "it goes on without Kafka");
+    assert_eq!(fixture.effects().await, ["evt-0", "evt-1"], "it goes on without Kafka");
     kafka.resume().await;
     worker.until_committed(0, 2).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.committed(0).await, Some(2));
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.committed(0).await, Some(2));
 }

@@ -9,7 +9,7 @@ use handstamp::{BoxError, EventId, Inbox, State, WorkerBuilder, idempotent, reje
 use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers, unique};
 use sqlx::{Connection as _, Postgres};
 
-use crate::scene::{SOON, Scene, count, event, events};
+use crate::fixture::{SOON, WorkerFixture, count, event, events};
 
 /// Two invoices for each order, of one customer.
 #[idempotent(consumer = "invoices", key = header("event_id"))]
@@ -25,8 +25,8 @@ async fn invoice(
     if order.starts_with("reject") { Err(reject("no").into()) } else { Ok(()) }
 }
 
-fn worker(scene: &Scene, topic: &TestTopic) -> WorkerBuilder<Postgres, Arc<str>> {
-    scene.worker().state(Arc::from(topic.name())).consume::<invoice>(scene.topic.name())
+fn worker(fixture: &WorkerFixture, topic: &TestTopic) -> WorkerBuilder<Postgres, Arc<str>> {
+    fixture.worker().state(Arc::from(topic.name())).consume::<invoice>(fixture.topic.name())
 }
 
 fn text(bytes: Option<&Vec<u8>>) -> String {
@@ -48,17 +48,17 @@ async fn read(topic: &TestTopic, count: usize) -> Vec<Record> {
     topic.read_all().await
 }
 
-async fn left(scene: &Scene) -> i64 {
+async fn left(fixture: &WorkerFixture) -> i64 {
     let left = sqlx::query_scalar("SELECT count(*) FROM handstamp.outbox");
-    left.fetch_one(&mut scene.connect().await).await.expect("the server answers")
+    left.fetch_one(&mut fixture.connect().await).await.expect("the server answers")
 }
 
 #[tokio::test]
 async fn committed_events_reach_kafka_in_order() {
-    let (scene, invoices) = (Scene::new(1).await, TestTopic::create(3).await);
+    let (fixture, invoices) = (WorkerFixture::new(1).await, TestTopic::create(3).await);
     let sent = (0..40).map(|number| event(&format!("order-{number:02}")));
-    scene.topic.produce_all(sent.chain([event("reject-1")])).await;
-    let mut running = Running::start(worker(&scene, &invoices));
+    fixture.topic.produce_all(sent.chain([event("reject-1")])).await;
+    let mut running = Running::start(worker(&fixture, &invoices));
     let done = running.until_done(41).await;
     assert_eq!((count(&done, Applied), count(&done, Parked)), (40, 1));
     let published = read(&invoices, 80).await;
@@ -70,38 +70,39 @@ async fn committed_events_reach_kafka_in_order() {
     let ids: std::collections::BTreeSet<_> =
         published.iter().map(|invoice| invoice.headers[0].clone()).collect();
     assert!(ids.len() == 80 && ids.iter().all(|(name, _)| name == b"event_id"), "{ids:?}");
-    assert_eq!(left(&scene).await, 0);
+    assert_eq!(left(&fixture).await, 0);
 }
 
 #[tokio::test]
 async fn two_relays_do_not_publish_an_event_twice() {
-    let (scene, invoices) = (Scene::new(4).await, TestTopic::create(1).await);
-    scene.topic.produce_all(events(200)).await;
-    let (one, other) = (Running::start(worker(&scene, &invoices)), Running::start(worker(&scene, &invoices)));
+    let (fixture, invoices) = (WorkerFixture::new(4).await, TestTopic::create(1).await);
+    fixture.topic.produce_all(events(200)).await;
+    let (one, other) =
+        (Running::start(worker(&fixture, &invoices)), Running::start(worker(&fixture, &invoices)));
     let published = read(&invoices, 400).await;
     one.stop().await.expect("a clean stop");
     other.stop().await.expect("a clean stop");
-    assert_eq!((published.len(), left(&scene).await), (400, 0));
+    assert_eq!((published.len(), left(&fixture).await), (400, 0));
     assert_eq!(invoices.read_all().await.len(), 400);
 }
 
 #[tokio::test]
 async fn c28_a_late_commit_is_relayed_and_blocks_nothing() {
-    let (scene, invoices) = (Scene::new(1).await, TestTopic::create(1).await);
-    let mut running = Running::start(worker(&scene, &invoices));
-    scene.topic.produce(event("first")).await;
+    let (fixture, invoices) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
+    let mut running = Running::start(worker(&fixture, &invoices));
+    fixture.topic.produce(event("first")).await;
     running.until_done(1).await;
     // The next events come before and after one whose transaction is still open.
-    let mut late = scene.connect().await;
+    let mut late = fixture.connect().await;
     let mut open = late.begin().await.expect("a transaction");
     let write = "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, payload, headers)
                  SELECT 7, id, 'late', $1, 'late', '' FROM handstamp.consumers";
     sqlx::query(write).bind(invoices.name()).execute(&mut *open).await.expect("it is written");
-    let mut never = scene.connect().await;
+    let mut never = fixture.connect().await;
     let mut undone = never.begin().await.expect("a transaction");
     sqlx::query(write).bind(invoices.name()).execute(&mut *undone).await.expect("it is written");
     undone.rollback().await.expect("it is undone");
-    scene.topic.produce(event("second")).await;
+    fixture.topic.produce(event("second")).await;
     running.until_done(1).await;
     assert_eq!(orders(&read(&invoices, 4).await), ["first", "first", "second", "second"]);
     open.commit().await.expect("it is committed");
@@ -112,16 +113,16 @@ async fn c28_a_late_commit_is_relayed_and_blocks_nothing() {
 
 #[tokio::test]
 async fn a_refused_event_waits_and_blocks_its_key() {
-    let (scene, other) = (Scene::new(1).await, TestTopic::create(1).await);
+    let (fixture, other) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
     let missing = TestTopic::named(&kafka_brokers(), &unique("missing"));
-    scene.topic.produce_all(events(3)).await;
-    let mut running = Running::start(worker(&scene, &missing));
+    fixture.topic.produce_all(events(3)).await;
+    let mut running = Running::start(worker(&fixture, &missing));
     running.until_done(3).await;
     eventually(SOON, async || {
         let error: Option<String> = sqlx::query_scalar(
             "SELECT error FROM handstamp.outbox WHERE error IS NOT NULL ORDER BY id LIMIT 1",
         )
-        .fetch_optional(&mut scene.connect().await)
+        .fetch_optional(&mut fixture.connect().await)
         .await?;
         anyhow::ensure!(error.is_some_and(|error| error.contains("does not exist: create it")));
         Ok(())
@@ -130,7 +131,7 @@ async fn a_refused_event_waits_and_blocks_its_key() {
     // Others continue.
     let write = "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, payload, headers)
                  SELECT shard, consumer, 'other', $1, 'other', '' FROM handstamp.outbox LIMIT 1";
-    sqlx::query(write).bind(other.name()).execute(&mut scene.connect().await).await.expect("it is written");
+    sqlx::query(write).bind(other.name()).execute(&mut fixture.connect().await).await.expect("it is written");
     assert_eq!(orders(&read(&other, 1).await), ["other"]);
     missing.make(1).await;
     let published = read(&missing, 6).await;
@@ -140,16 +141,16 @@ async fn a_refused_event_waits_and_blocks_its_key() {
 
 #[tokio::test]
 async fn a_key_stays_blocked_while_its_refused_event_exists() {
-    let (scene, topic) = (Scene::new(1).await, TestTopic::create(1).await);
-    let mut running = Running::start(worker(&scene, &topic));
-    scene.topic.produce(event("first")).await;
+    let (fixture, topic) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
+    let mut running = Running::start(worker(&fixture, &topic));
+    fixture.topic.produce(event("first")).await;
     running.until_done(1).await;
     // Larger than the client sends.
     let write = "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
                  SELECT 7, c.id, e.name, $1, e.key::bytea, e.payload::bytea, ''
                  FROM handstamp.consumers c, (VALUES ('large', 'a', repeat('x', 2000000)), ('behind', 'a', 'behind'),
                                                      ('other', 'b', 'other')) AS e (name, key, payload)";
-    let mut connection = scene.connect().await;
+    let mut connection = fixture.connect().await;
     sqlx::query(write).bind(topic.name()).execute(&mut connection).await.expect("it is written");
     assert_eq!(orders(&read(&topic, 3).await), ["first", "first", "other"]);
     // Longer than it takes until the large one is tried again.
@@ -163,21 +164,21 @@ async fn a_key_stays_blocked_while_its_refused_event_exists() {
 }
 
 /// Starts a relay, and waits until it has sent its first two events to `topic`.
-async fn warm_relay(scene: &Scene, topic: &TestTopic) -> Running {
-    let running = Running::start(worker(scene, topic));
-    scene.topic.produce(event("first")).await;
+async fn warm_relay(fixture: &WorkerFixture, topic: &TestTopic) -> Running {
+    let running = Running::start(worker(fixture, topic));
+    fixture.topic.produce(event("first")).await;
     read(topic, 2).await;
     running
 }
 
 /// Writes events of these sizes to the outbox in one transaction. Each payload begins with its index.
-async fn write_events(scene: &Scene, topic: &TestTopic, keys: i32, sizes: &[i32]) {
+async fn write_events(fixture: &WorkerFixture, topic: &TestTopic, keys: i32, sizes: &[i32]) {
     let write =
         "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
                  SELECT 7, id, 'e' || n, $1, (n % $2)::text::bytea, rpad((n - 1)::text, size)::bytea, ''
                  FROM handstamp.consumers, unnest($3::int4[]) WITH ORDINALITY AS event (size, n) ORDER BY n";
     let write = sqlx::query(write).bind(topic.name()).bind(keys).bind(sizes);
-    write.execute(scene.database.pool()).await.expect("they are written");
+    write.execute(fixture.database.pool()).await.expect("they are written");
 }
 
 /// Waits for `count` of those events and returns their indexes, in order of first delivery. The relay repeats events
@@ -197,9 +198,10 @@ async fn indexes(topic: &TestTopic, count: usize) -> Vec<usize> {
 #[tokio::test]
 async fn a_burst_of_small_events_reaches_a_topic_with_a_low_size_limit_in_order() {
     for (limit, keys) in [("65536", 400), ("10000", 3)] {
-        let (scene, topic) = (Scene::new(1).await, TestTopic::with(1, &[("max.message.bytes", limit)]).await);
-        let running = warm_relay(&scene, &topic).await;
-        write_events(&scene, &topic, keys, &[4_000; 400]).await;
+        let (fixture, topic) =
+            (WorkerFixture::new(1).await, TestTopic::with(1, &[("max.message.bytes", limit)]).await);
+        let running = warm_relay(&fixture, &topic).await;
+        write_events(&fixture, &topic, keys, &[4_000; 400]).await;
         assert_eq!(indexes(&topic, 400).await, (0..400).collect::<Vec<_>>(), "limit {limit}");
         running.stop().await.expect("a clean stop");
     }
@@ -207,10 +209,10 @@ async fn a_burst_of_small_events_reaches_a_topic_with_a_low_size_limit_in_order(
 
 #[tokio::test]
 async fn events_are_delivered_after_the_size_limit_is_lowered() {
-    let (scene, topic) = (Scene::new(1).await, TestTopic::create(1).await);
-    let running = warm_relay(&scene, &topic).await;
+    let (fixture, topic) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
+    let running = warm_relay(&fixture, &topic).await;
     topic.configure("max.message.bytes", "3000").await;
-    write_events(&scene, &topic, 200, &[2_000; 200]).await;
+    write_events(&fixture, &topic, 200, &[2_000; 200]).await;
     let mut delivered = indexes(&topic, 200).await;
     delivered.sort_unstable();
     assert_eq!(delivered, (0..200).collect::<Vec<_>>());
@@ -219,9 +221,10 @@ async fn events_are_delivered_after_the_size_limit_is_lowered() {
 
 #[tokio::test]
 async fn an_oversized_event_blocks_only_its_key_until_the_topic_accepts_it() {
-    let (scene, topic) = (Scene::new(1).await, TestTopic::with(1, &[("max.message.bytes", "65536")]).await);
-    let running = warm_relay(&scene, &topic).await;
-    write_events(&scene, &topic, 2, &[100_000, 10, 10, 10, 9_000_000]).await;
+    let (fixture, topic) =
+        (WorkerFixture::new(1).await, TestTopic::with(1, &[("max.message.bytes", "65536")]).await);
+    let running = warm_relay(&fixture, &topic).await;
+    write_events(&fixture, &topic, 2, &[100_000, 10, 10, 10, 9_000_000]).await;
     assert_eq!(indexes(&topic, 2).await, [1, 3]);
     topic.configure("max.message.bytes", "10000000").await;
     assert_eq!(indexes(&topic, 5).await, [1, 3, 0, 2, 4]);

@@ -6,7 +6,7 @@ use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers, uni
 use sqlx::PgConnection;
 
 use crate::credit::{credit, write_effect};
-use crate::scene::{SOON, Scene, event};
+use crate::fixture::{SOON, WorkerFixture, event};
 use crate::stored::{charge, order};
 
 #[idempotent(consumer = "week-old", key = header("event_id"), retention = "8 days")]
@@ -21,13 +21,13 @@ async fn topic(name: &str) -> TestTopic {
 }
 
 /// New topics are found within a second.
-fn kafka(scene: &Scene) -> Kafka {
-    scene.kafka().property("topic.metadata.refresh.interval.ms", "1000")
+fn kafka(fixture: &WorkerFixture) -> Kafka {
+    fixture.kafka().property("topic.metadata.refresh.interval.ms", "1000")
 }
 
-async fn applied(scene: &Scene, expected: &[&str]) {
+async fn applied(fixture: &WorkerFixture, expected: &[&str]) {
     eventually(SOON, async || {
-        let mut effects = scene.effects().await;
+        let mut effects = fixture.effects().await;
         effects.sort();
         ensure!(effects == expected, "{effects:?}");
         Ok(())
@@ -37,7 +37,7 @@ async fn applied(scene: &Scene, expected: &[&str]) {
 
 #[tokio::test]
 async fn c17_a_pattern_reads_new_topics_but_not_dlq_topics() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let orders = unique("orders");
     let (eu, us) = (topic(&format!("{orders}.eu")).await, topic(&format!("{orders}.us")).await);
     let (letters, old) = (topic(&format!("{orders}.eu.dlq")).await, topic(&format!("{orders}-old")).await);
@@ -45,25 +45,25 @@ async fn c17_a_pattern_reads_new_topics_but_not_dlq_topics() {
     us.produce(event("us")).await;
     old.produce(event("old")).await;
     let pattern = format!(r"^{orders}\..*");
-    let worker = scene.worker().kafka(kafka(&scene)).copy_dead_letters().consume::<credit>(pattern);
+    let worker = fixture.worker().kafka(kafka(&fixture)).copy_dead_letters().consume::<credit>(pattern);
     let worker = Running::start(worker);
-    applied(&scene, &["eu", "us"]).await;
+    applied(&fixture, &["eu", "us"]).await;
     eventually(SOON, async || {
         ensure!(letters.end_offset(0).await == 1, "its dead letter is not copied");
         Ok(())
     })
     .await;
     topic(&format!("{orders}.uk")).await.produce(event("uk")).await;
-    applied(&scene, &["eu", "uk", "us"]).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!((letters.end_offset(0).await, scene.dead_letters().await.len()), (1, 1));
+    applied(&fixture, &["eu", "uk", "us"]).await;
+    worker.stop().await.expect("a clean stop");
+    assert_eq!((letters.end_offset(0).await, fixture.dead_letters().await.len()), (1, 1));
 }
 
 #[tokio::test]
 async fn c17_an_unmatched_pattern_waits_and_is_not_ready() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let orders = unique("orders");
-    let worker = scene.worker().kafka(kafka(&scene)).consume::<credit>(format!("^{orders}"));
+    let worker = fixture.worker().kafka(kafka(&fixture)).consume::<credit>(format!("^{orders}"));
     let health = worker.health();
     let worker = Running::start(worker);
     eventually(SOON, async || {
@@ -73,25 +73,25 @@ async fn c17_an_unmatched_pattern_waits_and_is_not_ready() {
     })
     .await;
     topic(&orders).await.produce(event("first")).await;
-    applied(&scene, &["first"]).await;
-    worker.stop().await.expect("a good end");
+    applied(&fixture, &["first"]).await;
+    worker.stop().await.expect("a clean stop");
 }
 
 /// Two patterns match what is made, and nobody who makes a topic may stop others from being read.
 #[tokio::test]
 async fn c17_a_topic_is_skipped_while_its_retention_is_too_long() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let orders = unique("orders");
     let eu = topic(&format!("{orders}.eu")).await;
     let worker = || {
-        let worker = scene.worker().kafka(kafka(&scene)).consume::<for_a_week>(format!("^{orders}"));
+        let worker = fixture.worker().kafka(kafka(&fixture)).consume::<for_a_week>(format!("^{orders}"));
         worker.consume::<for_a_week>(format!(r"^{orders}\."))
     };
     let first = worker();
     let health = first.health();
     let first = Running::start(first);
     eu.produce(event("eu-1")).await;
-    applied(&scene, &["eu-1"]).await;
+    applied(&fixture, &["eu-1"]).await;
 
     let us = topic(&format!("{orders}.us")).await;
     us.configure("retention.ms", "864000000").await;
@@ -106,38 +106,39 @@ async fn c17_a_topic_is_skipped_while_its_retention_is_too_long() {
     })
     .await;
     eu.produce(event("eu-2")).await;
-    applied(&scene, &["eu-1", "eu-2"]).await;
-    first.stop().await.expect("a good end");
+    applied(&fixture, &["eu-1", "eu-2"]).await;
+    first.stop().await.expect("a clean stop");
 
     let second = Running::start(worker());
     eu.produce(event("eu-3")).await;
-    applied(&scene, &["eu-1", "eu-2", "eu-3"]).await;
+    applied(&fixture, &["eu-1", "eu-2", "eu-3"]).await;
     us.configure("retention.ms", "86400000").await;
-    applied(&scene, &["eu-1", "eu-2", "eu-3", "us"]).await;
-    second.stop().await.expect("a good end");
+    applied(&fixture, &["eu-1", "eu-2", "eu-3", "us"]).await;
+    second.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn enqueued_messages_run_while_no_topic_matches() {
-    let scene = Scene::new(1).await;
-    let registered = scene.worker().consume::<order>(scene.topic.name()).consume_enqueued::<charge>();
+    let fixture = WorkerFixture::new(1).await;
+    let registered = fixture.worker().consume::<order>(fixture.topic.name()).consume_enqueued::<charge>();
     let registered = Running::start(registered);
     eventually(SOON, async || {
-        let consumers = handstamp_inbox::store::consumers::list(scene.database.pool()).await?;
+        let consumers = handstamp_inbox::store::consumers::list(fixture.database.pool()).await?;
         ensure!(consumers.len() == 2, "{consumers:?}");
         Ok(())
     })
     .await;
-    registered.stop().await.expect("a good end");
-    scene.topic.produce(event("evt-1")).await;
-    let mut worker = Running::start(scene.worker().consume::<order>(scene.topic.name()));
+    registered.stop().await.expect("a clean stop");
+    fixture.topic.produce(event("evt-1")).await;
+    let mut worker = Running::start(fixture.worker().consume::<order>(fixture.topic.name()));
     worker.until_done(1).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await, [""; 0]);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, [""; 0]);
 
     let nothing = format!("^{}", unique("nothing"));
-    let worker = scene.worker().kafka(kafka(&scene)).consume::<credit>(nothing).consume_enqueued::<charge>();
+    let worker =
+        fixture.worker().kafka(kafka(&fixture)).consume::<credit>(nothing).consume_enqueued::<charge>();
     let worker = Running::start(worker);
-    applied(&scene, &["evt-1, part 0", "evt-1, part 1"]).await;
-    worker.stop().await.expect("a good end");
+    applied(&fixture, &["evt-1, part 0", "evt-1, part 1"]).await;
+    worker.stop().await.expect("a clean stop");
 }

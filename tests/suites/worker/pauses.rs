@@ -11,7 +11,7 @@ use handstamp_tests::{Record, Running, eventually};
 use sqlx::{PgConnection, Postgres};
 
 use crate::credit::write_effect;
-use crate::scene::{SOON, Scene};
+use crate::fixture::{SOON, WorkerFixture};
 
 #[derive(serde::Deserialize)]
 enum Order {
@@ -50,32 +50,32 @@ fn start(builder: WorkerBuilder<Postgres, ()>) -> (Health, Running) {
     (builder.health(), Running::with_intervals(builder, intervals))
 }
 
-async fn until_paused(scene: &Scene, health: &Health) {
+async fn until_paused(fixture: &WorkerFixture, health: &Health) {
     eventually(SOON, async || {
         let problems = health.report().problems;
         ensure!(matches!(problems[..], [Problem::Paused { consumer: "orders", .. }]), "{problems:?}");
-        ensure!(pauses::list(scene.database.pool()).await?.len() == 1);
+        ensure!(pauses::list(fixture.database.pool()).await?.len() == 1);
         Ok(())
     })
     .await;
 }
 
-async fn count(scene: &Scene, event: &str) -> usize {
-    scene.effects().await.iter().filter(|effect| *effect == event).count()
+async fn count(fixture: &WorkerFixture, event: &str) -> usize {
+    fixture.effects().await.iter().filter(|effect| *effect == event).count()
 }
 
-async fn until_counted(scene: &Scene, event: &str, expected: usize) {
+async fn until_counted(fixture: &WorkerFixture, event: &str, expected: usize) {
     eventually(5 * SOON, async || {
-        ensure!(count(scene, event).await == expected);
+        ensure!(count(fixture, event).await == expected);
         Ok(())
     })
     .await;
 }
 
-async fn resume(scene: &Scene, health: &Health) {
-    assert_eq!(count(scene, "good").await, 0);
-    assert!(pauses::set(scene.database.pool(), "orders", None).await.expect("the consumer exists"));
-    until_counted(scene, "good", 1).await;
+async fn resume(fixture: &WorkerFixture, health: &Health) {
+    assert_eq!(count(fixture, "good").await, 0);
+    assert!(pauses::set(fixture.database.pool(), "orders", None).await.expect("the consumer exists"));
+    until_counted(fixture, "good", 1).await;
     eventually(SOON, async || {
         ensure!(health.is_ready(), "{health:?}");
         Ok(())
@@ -85,51 +85,51 @@ async fn resume(scene: &Scene, health: &Health) {
 
 #[tokio::test]
 async fn the_default_park_limit_pauses_one_consumer_across_a_restart() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
     let worker = || {
-        let worker = Worker::builder(scene.database.pool().clone()).kafka(scene.kafka());
-        let worker = worker.group(format!("{}-1", scene.group)).consume::<orders>(scene.topic.name());
-        start(worker.group(format!("{}-2", scene.group)).consume::<audit>(scene.topic.name()))
+        let worker = Worker::builder(fixture.database.pool().clone()).kafka(fixture.kafka());
+        let worker = worker.group(format!("{}-1", fixture.group)).consume::<orders>(fixture.topic.name());
+        start(worker.group(format!("{}-2", fixture.group)).consume::<audit>(fixture.topic.name()))
     };
     let (health, first) = worker();
-    until_paused(&scene, &health).await;
-    scene.topic.produce(record("good", KNOWN)).await;
-    until_counted(&scene, "audited", 101).await;
+    until_paused(&fixture, &health).await;
+    fixture.topic.produce(record("good", KNOWN)).await;
+    until_counted(&fixture, "audited", 101).await;
     first.stop().await.expect("a pause is no error");
 
     let (health, mut second) = worker();
-    scene.topic.produce(record("later", KNOWN)).await;
-    until_counted(&scene, "audited", 102).await;
-    until_paused(&scene, &health).await;
-    resume(&scene, &health).await;
+    fixture.topic.produce(record("later", KNOWN)).await;
+    until_counted(&fixture, "audited", 102).await;
+    until_paused(&fixture, &health).await;
+    resume(&fixture, &health).await;
     assert!(!second.heard().iter().any(|notice| matches!(notice, handstamp::Notice::ClientRebuilt { .. })));
 }
 
 #[tokio::test]
 async fn a_paused_queue_keeps_its_messages_in_the_broker() {
-    let (scene, queue) = (Scene::new(1).await, MemoryQueue::new("orders"));
+    let (fixture, queue) = (WorkerFixture::new(1).await, MemoryQueue::new("orders"));
     let publish = |id: &str, payload| {
         queue.publish(&Message::builder().header("event_id", id).payload(payload).build());
     };
     (0..100).for_each(|number| publish(&format!("new-{number}"), NEW_VARIANT));
-    let (health, _worker) = start(scene.worker().consume_from::<orders>(queue.source()));
-    until_paused(&scene, &health).await;
+    let (health, _worker) = start(fixture.worker().consume_from::<orders>(queue.source()));
+    until_paused(&fixture, &health).await;
     publish("good", KNOWN);
-    let (other, _other) = start(scene.worker().consume_from::<orders>(queue.source()));
-    until_paused(&scene, &other).await;
+    let (other, _other) = start(fixture.worker().consume_from::<orders>(queue.source()));
+    until_paused(&fixture, &other).await;
     assert_eq!((queue.len(), other.report().queues[0].held), (1, 0));
-    resume(&scene, &health).await;
+    resume(&fixture, &health).await;
 }
 
 #[tokio::test]
 async fn stored_messages_pause_too() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
-    let (health, _worker) = start(scene.worker().consume::<stored>(scene.topic.name()));
-    until_paused(&scene, &health).await;
-    scene.topic.produce(record("good", KNOWN)).await;
-    resume(&scene, &health).await;
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
+    let (health, _worker) = start(fixture.worker().consume::<stored>(fixture.topic.name()));
+    until_paused(&fixture, &health).await;
+    fixture.topic.produce(record("good", KNOWN)).await;
+    resume(&fixture, &health).await;
 }
 
 #[idempotent(consumer = "children", key = header("event_id"), attempts = 1, retry_for = "1 hour")]
@@ -140,41 +140,41 @@ async fn children(conn: &mut PgConnection) -> sqlx::Result<()> {
 
 #[tokio::test]
 async fn dead_letters_that_will_be_retried_pause_nothing() {
-    let (scene, queue) = (Scene::new(1).await, MemoryQueue::new("children"));
-    scene.topic.produce_all((0..110).map(|number| record(&format!("logged-{number}"), KNOWN))).await;
+    let (fixture, queue) = (WorkerFixture::new(1).await, MemoryQueue::new("children"));
+    fixture.topic.produce_all((0..110).map(|number| record(&format!("logged-{number}"), KNOWN))).await;
     for number in 0..110 {
         queue.publish(&Message::builder().header("event_id", format!("queued-{number}")).build());
     }
     let _worker = start(
-        scene.worker().consume::<children>(scene.topic.name()).consume_from::<children>(queue.source()),
+        fixture.worker().consume::<children>(fixture.topic.name()).consume_from::<children>(queue.source()),
     );
     eventually(SOON, async || {
         let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM handstamp.dead_letters");
-        ensure!(count.fetch_one(scene.database.pool()).await? == 220);
+        ensure!(count.fetch_one(fixture.database.pool()).await? == 220);
         Ok(())
     })
     .await;
-    let mut connection = scene.database.pool().acquire().await.expect("a connection");
+    let mut connection = fixture.database.pool().acquire().await.expect("a connection");
     write_effect(&mut connection, "parent", 1).await.expect("the parent arrives");
     drop(connection);
-    until_counted(&scene, "child", 220).await;
+    until_counted(&fixture, "child", 220).await;
 }
 
 #[tokio::test]
 async fn a_paused_handler_neither_blocks_its_group_nor_misses_a_record() {
     const RECORDS: usize = 10_500;
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let worker =
-        Worker::builder(scene.database.pool().clone()).kafka(scene.kafka()).group(scene.group.clone());
+        Worker::builder(fixture.database.pool().clone()).kafka(fixture.kafka()).group(fixture.group.clone());
     let (health, _worker) =
-        start(worker.consume::<orders>(scene.topic.name()).consume::<audit>(scene.topic.name()));
-    scene.topic.produce(record("first", KNOWN)).await;
-    until_counted(&scene, "first", 1).await;
-    pauses::set(scene.database.pool(), "orders", Some("a test")).await.expect("the consumer exists");
-    until_paused(&scene, &health).await;
-    scene.topic.produce_all((1..RECORDS).map(|number| record(&format!("order-{number}"), KNOWN))).await;
-    scene.topic.produce(record("good", KNOWN)).await;
-    until_counted(&scene, "audited", RECORDS + 1).await;
-    resume(&scene, &health).await;
-    assert_eq!(scene.effects().await.len(), 2 * (RECORDS + 1));
+        start(worker.consume::<orders>(fixture.topic.name()).consume::<audit>(fixture.topic.name()));
+    fixture.topic.produce(record("first", KNOWN)).await;
+    until_counted(&fixture, "first", 1).await;
+    pauses::set(fixture.database.pool(), "orders", Some("a test")).await.expect("the consumer exists");
+    until_paused(&fixture, &health).await;
+    fixture.topic.produce_all((1..RECORDS).map(|number| record(&format!("order-{number}"), KNOWN))).await;
+    fixture.topic.produce(record("good", KNOWN)).await;
+    until_counted(&fixture, "audited", RECORDS + 1).await;
+    resume(&fixture, &health).await;
+    assert_eq!(fixture.effects().await.len(), 2 * (RECORDS + 1));
 }

@@ -6,36 +6,36 @@ use handstamp_tests::{Running, unique};
 use uuid::{Uuid, Version};
 
 use crate::credit::credit;
-use crate::scene::{Scene, count};
+use crate::fixture::{WorkerFixture, count};
 
 #[tokio::test]
 async fn a_published_event_carries_a_new_id_and_the_key_of_its_entity() {
-    let scene = Scene::new(1).await;
-    let publisher = Publisher::new(&scene.kafka()).expect("a producer can be made");
-    let record = Record::to(scene.topic.name()).key("account-7").header("type", "deposit");
+    let fixture = WorkerFixture::new(1).await;
+    let publisher = Publisher::new(&fixture.kafka()).expect("a producer can be made");
+    let record = Record::to(fixture.topic.name()).key("account-7").header("type", "deposit");
     let id = publisher.publish(record.json(&serde_json::json!({})).expect("JSON")).await.expect("a broker");
     let version = id.parse::<Uuid>().expect("a UUID").get_version();
     assert_eq!(version, Some(Version::SortRand));
     let sent = handstamp_tests::Record::new("{}").key("account-7").partition(0);
     let sent = sent.header("event_id", id).header("type", "deposit");
-    assert_eq!(scene.topic.read_all().await, [sent]);
+    assert_eq!(fixture.topic.read_all().await, [sent]);
 }
 
 #[tokio::test]
 async fn an_event_published_again_under_its_id_is_applied_once() {
-    let scene = Scene::new(3).await;
-    let publisher = Publisher::new(&scene.kafka()).expect("a producer can be made");
-    let record = Record::to(scene.topic.name()).payload("{}");
+    let fixture = WorkerFixture::new(3).await;
+    let publisher = Publisher::new(&fixture.kafka()).expect("a producer can be made");
+    let record = Record::to(fixture.topic.name()).payload("{}");
     let id = publisher.publish(record.clone().key("account-7")).await.expect("a broker");
     for key in ["account-7", "account-8", "account-9"] {
         let again = record.clone().key(key).event_id(&id);
         assert_eq!(publisher.publish(again).await.expect("a broker"), id);
     }
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     let done = worker.until_done(4).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     assert_eq!((count(&done, Applied), count(&done, Duplicate)), (1, 3));
-    assert_eq!(scene.effects().await, [id]);
+    assert_eq!(fixture.effects().await, [id]);
 }
 
 #[tokio::test]
@@ -54,9 +54,9 @@ async fn an_unacknowledged_event_names_its_id_and_remedy() {
 
 #[tokio::test]
 async fn keys_are_hashed_with_crc32_unless_the_java_partitioner_is_chosen() {
-    let scene = Scene::new(7).await;
-    let default = Publisher::new(&scene.kafka()).unwrap();
-    let java = Publisher::new(&scene.kafka().partitioner(Partitioner::Java)).unwrap();
+    let fixture = WorkerFixture::new(7).await;
+    let default = Publisher::new(&fixture.kafka()).unwrap();
+    let java = Publisher::new(&fixture.kafka().partitioner(Partitioner::Java)).unwrap();
     // Each key with its CRC32 modulo 7, and the result of the Java client's `Utils.murmur2`.
     for (key, crc32, murmur2) in [
         ("21", 6, -973_932_308),
@@ -65,9 +65,9 @@ async fn keys_are_hashed_with_crc32_unless_the_java_partitioner_is_chosen() {
         ("abc", 5, 479_470_107),
     ] {
         for (publisher, partition) in [(&default, crc32), (&java, (murmur2 & i32::MAX) % 7)] {
-            let before = scene.topic.end_offset(partition).await;
-            publisher.publish(Record::to(scene.topic.name()).key(key)).await.unwrap();
-            assert_eq!(scene.topic.end_offset(partition).await, before + 1, "{key}");
+            let before = fixture.topic.end_offset(partition).await;
+            publisher.publish(Record::to(fixture.topic.name()).key(key)).await.unwrap();
+            assert_eq!(fixture.topic.end_offset(partition).await, before + 1, "{key}");
         }
     }
 }

@@ -12,8 +12,8 @@ use sqlx::{PgConnection, Postgres};
 use tokio::time::timeout;
 
 use crate::credit::{credit, write_effect};
+use crate::fixture::{SOON, WorkerFixture, event};
 use crate::logs::Logs;
-use crate::scene::{SOON, Scene, event};
 
 /// Another handler that says it is `credits`.
 #[idempotent(consumer = "credits", key = header("event_id"))]
@@ -30,17 +30,17 @@ async fn refusal<S: Send + 'static>(worker: WorkerBuilder<Postgres, S>) -> Strin
 
 #[tokio::test]
 async fn a_worker_without_a_source_says_which_call_is_missing() {
-    let scene = Scene::new(1).await;
-    let worker = Worker::builder(scene.database.pool().clone()).consume::<credit>(scene.topic.name());
+    let fixture = WorkerFixture::new(1).await;
+    let worker = Worker::builder(fixture.database.pool().clone()).consume::<credit>(fixture.topic.name());
     assert_eq!(refusal(worker).await, "the worker has no source: call `.kafka(Kafka::from_env()?)`");
 }
 
 #[tokio::test]
 async fn c17_a_pattern_without_its_caret_is_refused_with_the_corrected_one() {
-    let scene = Scene::new(1).await;
-    let text = refusal(scene.worker().consume::<credit>(r"orders\..*")).await;
+    let fixture = WorkerFixture::new(1).await;
+    let text = refusal(fixture.worker().consume::<credit>(r"orders\..*")).await;
     assert!(text.contains(r"write `^orders\..*`") && text.contains("credit"), "{text}");
-    let text = refusal(scene.worker().consume::<credit>("^(")).await;
+    let text = refusal(fixture.worker().consume::<credit>("^(")).await;
     assert!(text.contains("`^(` is not a valid topic pattern"), "{text}");
 }
 
@@ -52,22 +52,22 @@ async fn latest(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Resul
 
 #[tokio::test]
 async fn a_pattern_with_start_at_latest_is_refused() {
-    let scene = Scene::new(1).await;
-    let text = refusal(scene.worker().consume::<latest>("^orders")).await;
+    let fixture = WorkerFixture::new(1).await;
+    let text = refusal(fixture.worker().consume::<latest>("^orders")).await;
     assert!(text.contains("remove `start_at`, or name the topics"), "{text}");
 }
 
 #[tokio::test]
 async fn a_worker_without_handlers_says_which_call_is_missing() {
-    let scene = Scene::new(1).await;
-    let refusal = refusal(scene.worker()).await;
+    let fixture = WorkerFixture::new(1).await;
+    let refusal = refusal(fixture.worker()).await;
     assert_eq!(refusal, "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`");
 }
 
 #[tokio::test]
 async fn an_unreachable_broker_is_named() {
-    let scene = Scene::new(1).await;
-    let worker = scene.worker().kafka(Kafka::new("127.0.0.1:1")).consume::<credit>(scene.topic.name());
+    let fixture = WorkerFixture::new(1).await;
+    let worker = fixture.worker().kafka(Kafka::new("127.0.0.1:1")).consume::<credit>(fixture.topic.name());
     let refusal = refusal(worker).await;
     assert!(refusal.contains("no broker answered at 127.0.0.1:1 within 10 s"), "{refusal}");
     assert!(refusal.contains("Connection refused") && refusal.contains("check the address"), "{refusal}");
@@ -97,9 +97,9 @@ async fn a_database_without_the_inbox_says_how_to_migrate() {
 
 #[tokio::test]
 async fn a_missing_topic_is_named() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let missing = unique("missing");
-    let refusal = refusal(scene.worker().consume::<credit>(&*missing)).await;
+    let refusal = refusal(fixture.worker().consume::<credit>(&*missing)).await;
     assert!(refusal.contains(&format!("topic `{missing}` does not exist")), "{refusal}");
     assert!(refusal.contains("create it first"), "{refusal}");
 }
@@ -107,9 +107,9 @@ async fn a_missing_topic_is_named() {
 /// The topic is made while the worker asks for it. A broker that has just started knows none, either.
 #[tokio::test]
 async fn startup_waits_briefly_for_a_missing_topic() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let topic = TestTopic::named(&kafka_brokers(), &unique("topic"));
-    let mut worker = Running::start(scene.worker().consume::<credit>(topic.name()));
+    let mut worker = Running::start(fixture.worker().consume::<credit>(topic.name()));
     // The database is asked first, Kafka at once after that; to make a topic takes longer.
     eventually(SOON, async || {
         let asked: bool = sqlx::query_scalar(
@@ -117,7 +117,7 @@ async fn startup_waits_briefly_for_a_missing_topic() {
                             WHERE datname = current_database() AND state = 'idle'
                               AND query LIKE '%handstamp.migrations%')",
         )
-        .fetch_one(&mut scene.connect().await)
+        .fetch_one(&mut fixture.connect().await)
         .await?;
         ensure!(asked, "the worker has not looked at the database yet");
         Ok(())
@@ -126,33 +126,33 @@ async fn startup_waits_briefly_for_a_missing_topic() {
     topic.make(1).await;
     topic.produce(event("evt-1")).await;
     worker.until_done(1).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await, ["evt-1"]);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, ["evt-1"]);
 }
 
 #[tokio::test]
 async fn auto_commit_cannot_be_switched_on() {
-    let scene = Scene::new(1).await;
-    let kafka = scene.kafka().property("enable.auto.commit", "true");
-    let refusal = refusal(scene.worker().kafka(kafka).consume::<credit>(scene.topic.name())).await;
+    let fixture = WorkerFixture::new(1).await;
+    let kafka = fixture.kafka().property("enable.auto.commit", "true");
+    let refusal = refusal(fixture.worker().kafka(kafka).consume::<credit>(fixture.topic.name())).await;
     assert!(refusal.contains("`enable.auto.commit` cannot be set"), "{refusal}");
     assert!(refusal.contains("the worker commits offsets after the database"), "{refusal}");
 }
 
 #[tokio::test]
 async fn an_unknown_property_is_named() {
-    let scene = Scene::new(1).await;
-    let kafka = scene.kafka().property("fetch.wait.max.msec", "10");
-    let refusal = refusal(scene.worker().kafka(kafka).consume::<credit>(scene.topic.name())).await;
+    let fixture = WorkerFixture::new(1).await;
+    let kafka = fixture.kafka().property("fetch.wait.max.msec", "10");
+    let refusal = refusal(fixture.worker().kafka(kafka).consume::<credit>(fixture.topic.name())).await;
     assert!(refusal.contains("librdkafka refused the configuration"), "{refusal}");
     assert!(refusal.contains("fetch.wait.max.msec"), "{refusal}");
 }
 
 #[tokio::test]
 async fn a_pool_that_is_too_small_says_how_large_it_must_be() {
-    let scene = Scene::new(1).await;
-    let pool = PgPoolOptions::new().max_connections(2).connect_lazy_with(scene.database.options());
-    let worker = Worker::builder(pool).kafka(scene.kafka()).consume::<credit>(scene.topic.name());
+    let fixture = WorkerFixture::new(1).await;
+    let pool = PgPoolOptions::new().max_connections(2).connect_lazy_with(fixture.database.options());
+    let worker = Worker::builder(pool).kafka(fixture.kafka()).consume::<credit>(fixture.topic.name());
     let refusal = refusal(worker).await;
     assert!(refusal.contains("the pool has 2 connections"), "{refusal}");
     assert!(refusal.contains("needs at least 3"), "{refusal}");
@@ -161,8 +161,9 @@ async fn a_pool_that_is_too_small_says_how_large_it_must_be() {
 
 #[tokio::test]
 async fn c23_two_handlers_of_one_name_in_one_worker_are_both_named() {
-    let scene = Scene::new(1).await;
-    let worker = scene.worker().consume::<credit>(scene.topic.name()).consume::<impostor>(scene.topic.name());
+    let fixture = WorkerFixture::new(1).await;
+    let worker =
+        fixture.worker().consume::<credit>(fixture.topic.name()).consume::<impostor>(fixture.topic.name());
     let refusal = refusal(worker).await;
     assert!(refusal.contains("`worker::credit::credit` and `worker::refusals::impostor`"), "{refusal}");
     assert!(refusal.contains("both set consumer = \"credits\""), "{refusal}");
@@ -171,12 +172,12 @@ async fn c23_two_handlers_of_one_name_in_one_worker_are_both_named() {
 
 #[tokio::test]
 async fn c23_a_name_conflict_is_refused_with_both_owners() {
-    let scene = Scene::new(1).await;
-    let mut owner = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    let mut owner = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     owner.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
-    let other = scene.worker().group(unique("group")).consume::<impostor>(scene.topic.name());
+    let other = fixture.worker().group(unique("group")).consume::<impostor>(fixture.topic.name());
     let refusal = refusal(other).await;
-    owner.stop().await.expect("a good end");
+    owner.stop().await.expect("a clean stop");
     assert!(refusal.contains("worker::credit::credit"), "{refusal}");
     assert!(refusal.contains("worker::refusals::impostor"), "{refusal}");
     assert!(refusal.contains("handstamp consumers release credits"), "{refusal}");
@@ -184,28 +185,29 @@ async fn c23_a_name_conflict_is_refused_with_both_owners() {
 
 #[tokio::test]
 async fn a_handler_given_one_topic_twice_is_refused() {
-    let scene = Scene::new(1).await;
-    let worker = scene.worker().consume::<credit>(scene.topic.name()).consume::<credit>(scene.topic.name());
+    let fixture = WorkerFixture::new(1).await;
+    let worker =
+        fixture.worker().consume::<credit>(fixture.topic.name()).consume::<credit>(fixture.topic.name());
     let refusal = refusal(worker).await;
-    assert!(refusal.contains(&format!("subscribes to topic `{}` twice", scene.topic.name())), "{refusal}");
+    assert!(refusal.contains(&format!("subscribes to topic `{}` twice", fixture.topic.name())), "{refusal}");
 }
 
 #[tokio::test]
 async fn the_startup_log_is_a_short_summary() {
     let logs = Logs::capture();
-    let scene = Scene::new(1).await;
-    let worker = scene.worker().copy_dead_letters().consume::<credit>(scene.topic.name());
+    let fixture = WorkerFixture::new(1).await;
+    let worker = fixture.worker().copy_dead_letters().consume::<credit>(fixture.topic.name());
     let mut worker = Running::start(worker);
     worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     let lines = logs.with("");
     let start: Vec<_> = lines.iter().take_while(|line| !line.contains("reading")).collect();
-    let said = |fact: &str| start.iter().any(|line| line.contains(fact));
+    let printed = |fact: &str| start.iter().any(|line| line.contains(fact));
     for fact in [
         "consumer credits",
-        scene.topic.name(),
+        fixture.topic.name(),
         "worker::credit::credit",
-        &scene.group,
+        &fixture.group,
         r#"key: header("event_id")"#,
         "retained in handstamp.inbox",
         "order: by partition",
@@ -215,7 +217,7 @@ async fn the_startup_log_is_a_short_summary() {
         "handstamp.dead_letters",
         "<topic>.dlq",
     ] {
-        assert!(said(fact), "nothing says {fact}: {start:#?}");
+        assert!(printed(fact), "nothing says {fact}: {start:#?}");
     }
     assert!(start.len() <= 5, "{start:#?}");
 }

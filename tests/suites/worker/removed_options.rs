@@ -9,7 +9,7 @@ use handstamp_tests::{Running, eventually};
 use sqlx::PgConnection;
 
 use crate::credit::credit;
-use crate::scene::{SOON, Scene, event};
+use crate::fixture::{SOON, WorkerFixture, event};
 
 #[idempotent(consumer = "credits", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, attempts = 1)]
 #[expect(clippy::unused_async, reason = "handlers are async")]
@@ -25,20 +25,20 @@ async fn postponed(_: &mut PgConnection) -> Result<(), BoxError> {
 
 #[tokio::test]
 async fn removing_effect_is_refused_while_a_call_is_unanswered() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce(event("evt-1")).await;
-    let mut worker = Running::start(scene.worker().consume::<unanswered>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce(event("evt-1")).await;
+    let mut worker = Running::start(fixture.worker().consume::<unanswered>(fixture.topic.name()));
     worker.until_done(1).await;
     worker.stop().await.unwrap();
-    assert_eq!(scene.dead_letters().await[0].reason, "unknown");
+    assert_eq!(fixture.dead_letters().await[0].reason, "unknown");
 
-    let start = || Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let start = || Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     let error = start().ended().await.unwrap_err();
     assert!(
         matches!(&error, WorkerError::Configuration(text) if text.contains("`effect = lease")),
         "{error}"
     );
-    replays::drop_letters(scene.database.pool(), &Selection::default()).await.unwrap();
+    replays::drop_letters(fixture.database.pool(), &Selection::default()).await.unwrap();
     let mut worker = start();
     worker.until_committed(0, 1).await;
     worker.stop().await.unwrap();
@@ -46,21 +46,21 @@ async fn removing_effect_is_refused_while_a_call_is_unanswered() {
 
 #[tokio::test]
 async fn stored_messages_are_applied_first_after_stored_mode_is_removed() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all(["evt-1", "evt-2"].map(|id| event(id).key("account"))).await;
-    let mut worker = Running::start(scene.worker().consume::<postponed>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all(["evt-1", "evt-2"].map(|id| event(id).key("account"))).await;
+    let mut worker = Running::start(fixture.worker().consume::<postponed>(fixture.topic.name()));
     worker.until_done(2).await;
     worker.stop().await.unwrap();
     let due_soon = "UPDATE handstamp.dead_letters SET replay_at = now() + interval '5 s'";
-    sqlx::query(due_soon).execute(scene.database.pool()).await.unwrap();
+    sqlx::query(due_soon).execute(fixture.database.pool()).await.unwrap();
 
-    scene.topic.produce(event("evt-3").key("account")).await;
-    let worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    fixture.topic.produce(event("evt-3").key("account")).await;
+    let worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     eventually(SOON, async || {
-        anyhow::ensure!(scene.effects().await.len() == 3, "not all applied");
+        anyhow::ensure!(fixture.effects().await.len() == 3, "not all applied");
         Ok(())
     })
     .await;
     worker.stop().await.unwrap();
-    assert_eq!(scene.effects().await, ["evt-1", "evt-2", "evt-3"]);
+    assert_eq!(fixture.effects().await, ["evt-1", "evt-2", "evt-3"]);
 }

@@ -12,7 +12,7 @@ use handstamp_tests::{Running, eventually};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
-use crate::scene::{SOON, Scene, event};
+use crate::fixture::{SOON, WorkerFixture, event};
 
 type IsUp = Arc<AtomicBool>;
 
@@ -50,29 +50,29 @@ trait Calls: Handler<Arguments = (EventId, (State<IsUp>, ())), Access = PgConnec
 impl<H: Handler<Arguments = (EventId, (State<IsUp>, ())), Access = PgConnection>> Calls for H {}
 
 /// Starts a worker while the service is down, on two events with one message key.
-async fn outage<H: Calls>() -> (Scene, IsUp, Running) {
-    let (scene, is_up) = (Scene::new(1).await, IsUp::default());
-    scene.topic.produce_all(["call", "later"].map(|id| event(id).key("account"))).await;
-    let worker = start::<H>(&scene, &is_up);
-    (scene, is_up, worker)
+async fn outage<H: Calls>() -> (WorkerFixture, IsUp, Running) {
+    let (fixture, is_up) = (WorkerFixture::new(1).await, IsUp::default());
+    fixture.topic.produce_all(["call", "later"].map(|id| event(id).key("account"))).await;
+    let worker = start::<H>(&fixture, &is_up);
+    (fixture, is_up, worker)
 }
 
-fn start<H: Calls>(scene: &Scene, is_up: &IsUp) -> Running {
-    Running::start(scene.worker().state(Arc::clone(is_up)).consume::<H>(scene.topic.name()))
+fn start<H: Calls>(fixture: &WorkerFixture, is_up: &IsUp) -> Running {
+    Running::start(fixture.worker().state(Arc::clone(is_up)).consume::<H>(fixture.topic.name()))
 }
 
-async fn failed_letter(scene: &Scene, condition: impl Fn(&DeadLetter) -> bool) -> DeadLetter {
+async fn failed_dead_letter(fixture: &WorkerFixture, condition: impl Fn(&DeadLetter) -> bool) -> DeadLetter {
     eventually(SOON, async || {
-        let letters = scene.dead_letters().await;
+        let letters = fixture.dead_letters().await;
         let found = letters.iter().find(|letter| letter.reason == "failed" && condition(letter));
         found.cloned().ok_or_else(|| anyhow::anyhow!("{letters:?}"))
     })
     .await
 }
 
-async fn until_applied(scene: &Scene, expected: &[&str]) {
+async fn until_applied(fixture: &WorkerFixture, expected: &[&str]) {
     eventually(SOON, async || {
-        let (effects, letters) = (scene.effects().await, scene.dead_letters().await);
+        let (effects, letters) = (fixture.effects().await, fixture.dead_letters().await);
         ensure!(
             effects == expected && letters.iter().all(|letter| letter.closed_at.is_some()),
             "{effects:?} {letters:?}"
@@ -83,12 +83,12 @@ async fn until_applied(scene: &Scene, expected: &[&str]) {
 }
 
 async fn recovers_after_a_restart<H: Calls>(expected: [&str; 2]) {
-    let (scene, is_up, worker) = outage::<H>().await;
-    failed_letter(&scene, |letter| letter.replays > 0 && letter.retry_at().is_some()).await;
+    let (fixture, is_up, worker) = outage::<H>().await;
+    failed_dead_letter(&fixture, |letter| letter.replays > 0 && letter.retry_at().is_some()).await;
     worker.stop().await.expect("a clean stop");
     is_up.store(true, Ordering::Relaxed);
-    let _worker = start::<H>(&scene, &is_up);
-    until_applied(&scene, &expected).await;
+    let _worker = start::<H>(&fixture, &is_up);
+    until_applied(&fixture, &expected).await;
 }
 
 #[tokio::test]
@@ -108,38 +108,38 @@ async fn a_stored_message_is_retried_in_order() {
 
 #[tokio::test]
 async fn a_queue_whose_every_key_is_blocked_recovers_without_a_new_key() {
-    let (scene, is_up, queue) = (Scene::new(1).await, IsUp::default(), MemoryQueue::new("orders"));
+    let (fixture, is_up, queue) = (WorkerFixture::new(1).await, IsUp::default(), MemoryQueue::new("orders"));
     for id in ["call", "later"] {
         queue.publish(&Message::builder().header("event_id", id).key("account").build());
     }
     let _worker =
-        Running::start(scene.worker().state(Arc::clone(&is_up)).consume_from::<by_key>(queue.source()));
-    failed_letter(&scene, |_| queue.is_empty()).await;
+        Running::start(fixture.worker().state(Arc::clone(&is_up)).consume_from::<by_key>(queue.source()));
+    failed_dead_letter(&fixture, |_| queue.is_empty()).await;
     is_up.store(true, Ordering::Relaxed);
-    until_applied(&scene, &["call", "later"]).await;
+    until_applied(&fixture, &["call", "later"]).await;
 }
 
 #[tokio::test]
 async fn explicit_attempts_and_off_are_final() {
-    for (scene, _, _worker) in [outage::<counted>().await, outage::<disabled>().await] {
-        let letter = failed_letter(&scene, |_| true).await;
+    for (fixture, _, _worker) in [outage::<counted>().await, outage::<disabled>().await] {
+        let letter = failed_dead_letter(&fixture, |_| true).await;
         assert!(letter.needs_operator() && letter.replays == 0, "{letter:?}");
     }
 }
 
 #[tokio::test]
 async fn after_the_schedule_a_dead_letter_needs_an_operator_or_a_resend() {
-    let (scene, is_up, _worker) = outage::<briefly>().await;
-    assert!(failed_letter(&scene, DeadLetter::needs_operator).await.replays > 0);
+    let (fixture, is_up, _worker) = outage::<briefly>().await;
+    assert!(failed_dead_letter(&fixture, DeadLetter::needs_operator).await.replays > 0);
     is_up.store(true, Ordering::Relaxed);
-    scene.topic.produce(event("call").key("account")).await;
-    until_applied(&scene, &["later", "call"]).await;
+    fixture.topic.produce(event("call").key("account")).await;
+    until_applied(&fixture, &["later", "call"]).await;
 }
 
 #[tokio::test]
 async fn a_replay_that_fails_is_reported_and_a_cancel_ends_the_retries() {
-    let (scene, _, _worker) = outage::<calls>().await;
-    let (id, pool) = (failed_letter(&scene, |_| true).await.id, scene.database.pool());
+    let (fixture, _, _worker) = outage::<calls>().await;
+    let (id, pool) = (failed_dead_letter(&fixture, |_| true).await.id, fixture.database.pool());
     let selection = Selection { letters: vec![id], ..Selection::default() };
     replays::request(pool, &selection).await.unwrap();
     eventually(SOON, async || {
@@ -147,34 +147,34 @@ async fn a_replay_that_fails_is_reported_and_a_cancel_ends_the_retries() {
         Ok(())
     })
     .await;
-    failed_letter(&scene, |letter| letter.retry_at().is_some()).await;
+    failed_dead_letter(&fixture, |letter| letter.retry_at().is_some()).await;
     assert_eq!(replays::cancel(pool, &selection).await.unwrap(), [id]);
-    assert!(failed_letter(&scene, |_| true).await.needs_operator());
+    assert!(failed_dead_letter(&fixture, |_| true).await.needs_operator());
 }
 
 #[tokio::test]
 async fn one_success_after_a_long_outage_brings_the_other_retries_forward() {
-    let (scene, is_up, worker) = outage::<calls>().await;
-    scene.topic.produce(event("call-too")).await;
-    failed_letter(&scene, |letter| letter.offset == Some(2) && letter.replays > 0).await;
+    let (fixture, is_up, worker) = outage::<calls>().await;
+    fixture.topic.produce(event("call-too")).await;
+    failed_dead_letter(&fixture, |letter| letter.offset == Some(2) && letter.replays > 0).await;
     worker.stop().await.unwrap();
     let hours_later =
         "UPDATE handstamp.dead_letters SET retrying_since = now() - interval '4 hours', taken = 0,
                            replay_at = now() + \"offset\" * interval '30 minutes'";
-    sqlx::query(hours_later).execute(scene.database.pool()).await.unwrap();
+    sqlx::query(hours_later).execute(fixture.database.pool()).await.unwrap();
     is_up.store(true, Ordering::Relaxed);
-    let _worker = start::<calls>(&scene, &is_up);
-    until_applied(&scene, &["later", "call", "call-too"]).await;
+    let _worker = start::<calls>(&fixture, &is_up);
+    until_applied(&fixture, &["later", "call", "call-too"]).await;
 }
 
 #[tokio::test]
 async fn a_schedule_that_an_older_worker_dropped_is_resumed() {
-    let (scene, is_up, worker) = outage::<calls>().await;
-    failed_letter(&scene, |letter| letter.retry_at().is_some()).await;
+    let (fixture, is_up, worker) = outage::<calls>().await;
+    failed_dead_letter(&fixture, |letter| letter.retry_at().is_some()).await;
     worker.stop().await.expect("a clean stop");
     let failed = "UPDATE handstamp.dead_letters SET replay_at = NULL, replays = 1, replay_error = '503'";
-    sqlx::query(failed).execute(scene.database.pool()).await.unwrap();
+    sqlx::query(failed).execute(fixture.database.pool()).await.unwrap();
     is_up.store(true, Ordering::Relaxed);
-    let _worker = start::<calls>(&scene, &is_up);
-    until_applied(&scene, &["later", "call"]).await;
+    let _worker = start::<calls>(&fixture, &is_up);
+    until_applied(&fixture, &["later", "call"]).await;
 }

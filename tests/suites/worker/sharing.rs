@@ -5,8 +5,8 @@ use handstamp_tests::{Record, Running};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
+use crate::fixture::{WorkerFixture, event};
 use crate::gate::Gate;
-use crate::scene::{Scene, event};
 
 const PARTITIONS: i32 = 24;
 
@@ -34,47 +34,50 @@ fn record(partition: i32, offset: i32) -> Record {
 }
 
 /// Produces one record to each partition.
-async fn round(scene: &Scene, offset: i32) {
-    scene.topic.produce_all((0..PARTITIONS).map(|partition| record(partition, offset))).await;
+async fn round(fixture: &WorkerFixture, offset: i32) {
+    fixture.topic.produce_all((0..PARTITIONS).map(|partition| record(partition, offset))).await;
 }
 
 #[tokio::test]
 async fn a_slow_statement_releases_the_other_partitions_of_its_transaction() {
-    let scene = Scene::new(PARTITIONS).await;
-    let mut worker = Running::start(scene.worker().max_connections(4).consume::<sleeper>(scene.topic.name()));
+    let fixture = WorkerFixture::new(PARTITIONS).await;
+    let mut worker =
+        Running::start(fixture.worker().max_connections(4).consume::<sleeper>(fixture.topic.name()));
     for offset in 0..4 {
-        round(&scene, offset).await;
+        round(&fixture, offset).await;
         worker.until_done(if offset < 3 { 24 } else { 23 }).await;
     }
     let shared = "SELECT count(*) > count(DISTINCT xmin::text) FROM effects";
-    assert!(sqlx::query_scalar::<_, bool>(shared).fetch_one(scene.database.pool()).await.unwrap());
-    assert_eq!(scene.effects().await.len(), 95);
+    assert!(sqlx::query_scalar::<_, bool>(shared).fetch_one(fixture.database.pool()).await.unwrap());
+    assert_eq!(fixture.effects().await.len(), 95);
 }
 
 #[tokio::test]
 async fn stored_messages_keep_their_own_positions() {
-    let scene = Scene::new(PARTITIONS).await;
-    let gate = Gate::close(&scene).await;
+    let fixture = WorkerFixture::new(PARTITIONS).await;
+    let gate = Gate::close(&fixture).await;
     // No two partitions have the same number of records, so a transaction stores different offsets of each.
     let records = (0..PARTITIONS).flat_map(|partition| (0..=partition).map(move |n| record(partition, n)));
-    scene.topic.produce_all(records).await;
-    let mut worker = Running::start(scene.worker().max_connections(4).consume::<later>(scene.topic.name()));
+    fixture.topic.produce_all(records).await;
+    let mut worker =
+        Running::start(fixture.worker().max_connections(4).consume::<later>(fixture.topic.name()));
     worker.until_done(300).await;
-    scene.topic.produce_all((0..PARTITIONS).map(|partition| record(partition, partition + 1))).await;
+    fixture.topic.produce_all((0..PARTITIONS).map(|partition| record(partition, partition + 1))).await;
     worker.until_done(24).await;
     let placed = r#"SELECT count(*) FROM handstamp.dead_letters
                     WHERE position(convert_to(partition || '-' || "offset", 'UTF8') IN headers) > 0"#;
-    assert_eq!(sqlx::query_scalar::<_, i64>(placed).fetch_one(scene.database.pool()).await.unwrap(), 324);
+    assert_eq!(sqlx::query_scalar::<_, i64>(placed).fetch_one(fixture.database.pool()).await.unwrap(), 324);
     gate.open().await;
 }
 
 #[tokio::test]
 async fn a_batch_handler_receives_one_partition_per_call() {
-    let scene = Scene::new(PARTITIONS).await;
-    let mut worker = Running::start(scene.worker().max_connections(4).consume::<whole>(scene.topic.name()));
+    let fixture = WorkerFixture::new(PARTITIONS).await;
+    let mut worker =
+        Running::start(fixture.worker().max_connections(4).consume::<whole>(fixture.topic.name()));
     for offset in 0..4 {
-        round(&scene, offset).await;
+        round(&fixture, offset).await;
         worker.until_done(24).await;
     }
-    assert_eq!(scene.effects().await, ["one partition"; 96]);
+    assert_eq!(fixture.effects().await, ["one partition"; 96]);
 }

@@ -6,26 +6,26 @@ use handstamp::Disposition::Applied;
 use handstamp_tests::{Running, Signal};
 
 use crate::credit::credit;
+use crate::fixture::{SOON, WorkerFixture, count, event_id, events};
 use crate::gate::{Gate, gated};
 use crate::logs::Logs;
-use crate::scene::{SOON, Scene, count, event_id, events};
 
 #[tokio::test]
 async fn a_clean_shutdown_under_load_redelivers_nothing() {
-    let scene = Scene::new(3).await;
-    scene.topic.produce_all(events(600)).await;
-    let mut first = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::new(3).await;
+    fixture.topic.produce_all(events(600)).await;
+    let mut first = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     first.until_done(100).await;
     let stopping = Instant::now();
-    first.stop().await.expect("a good end");
+    first.stop().await.expect("a clean stop");
     assert!(stopping.elapsed() < Duration::from_secs(10), "the drain took {:?}", stopping.elapsed());
-    let before = scene.effects().await.len();
+    let before = fixture.effects().await.len();
     assert!(before < 600, "it was not under load any more");
-    let mut second = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let mut second = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     let done = second.until_done(600 - before).await;
-    second.stop().await.expect("a good end");
+    second.stop().await.expect("a clean stop");
     assert_eq!(count(&done, Applied), done.len());
-    let mut effects = scene.effects().await;
+    let mut effects = fixture.effects().await;
     effects.sort();
     let mut expected: Vec<_> = (0..600).map(event_id).collect();
     expected.sort();
@@ -35,58 +35,58 @@ async fn a_clean_shutdown_under_load_redelivers_nothing() {
 #[tokio::test]
 async fn a_drain_waits_for_the_running_handler_and_commits_it() {
     let logs = Logs::capture();
-    let scene = Scene::new(1).await;
-    let mut gate = Gate::close(&scene).await;
-    scene.topic.produce(gated("evt-1")).await;
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce(gated("evt-1")).await;
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     gate.wait_for_handlers(1).await;
     worker.ask_to_stop();
     logs.wait_for("shutting down: finishing running handlers").await;
     gate.open().await;
-    worker.ended().await.expect("a good end");
-    assert_eq!(scene.effects().await, ["evt-1"]);
-    assert_eq!(scene.committed(0).await, Some(1));
+    worker.ended().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, ["evt-1"]);
+    assert_eq!(fixture.committed(0).await, Some(1));
 }
 
 #[tokio::test]
 async fn a_handler_that_outlasts_the_drain_is_rolled_back_and_delivered_again() {
-    let scene = Scene::new(1).await;
-    let mut gate = Gate::close(&scene).await;
-    scene.topic.produce(gated("evt-1")).await;
+    let fixture = WorkerFixture::new(1).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce(gated("evt-1")).await;
     // A quarter of it is what a drain may take.
-    let kafka = scene.kafka().property("max.poll.interval.ms", "2000");
-    let first = Running::start(scene.worker().kafka(kafka).consume::<credit>(scene.topic.name()));
+    let kafka = fixture.kafka().property("max.poll.interval.ms", "2000");
+    let first = Running::start(fixture.worker().kafka(kafka).consume::<credit>(fixture.topic.name()));
     gate.wait_for_handlers(1).await;
-    first.stop().await.expect("a good end");
+    first.stop().await.expect("a clean stop");
     gate.open().await;
-    let mut second = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
+    let mut second = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     assert_eq!(second.until_done(1).await[0].1, Applied);
-    second.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await, ["evt-1"]);
-    assert_eq!(scene.attempts().await, [1]);
+    second.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, ["evt-1"]);
+    assert_eq!(fixture.attempts().await, [1]);
 }
 
 #[tokio::test]
 async fn sigterm_drains_and_exits_with_success() {
-    let scene = Scene::new(1).await;
-    let mut gate = Gate::close(&scene).await;
-    scene.topic.produce(gated("evt-1")).await;
-    let mut process = scene.process(&[]);
+    let fixture = WorkerFixture::new(1).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce(gated("evt-1")).await;
+    let mut process = fixture.process(&[]);
     gate.wait_for_handlers(1).await;
     process.signal(Signal::Terminate);
     process.wait_for_line("shutting down: finishing running handlers", SOON).await;
     gate.open().await;
     assert!(process.wait(SOON).await.success(), "{}", process.output());
-    assert_eq!(scene.effects().await, ["evt-1"]);
-    assert_eq!(scene.committed(0).await, Some(1));
+    assert_eq!(fixture.effects().await, ["evt-1"]);
+    assert_eq!(fixture.committed(0).await, Some(1));
 }
 
 #[tokio::test]
 async fn sigterm_logs_no_warning() {
     const SHUTDOWN: &str = "shutting down: finishing running handlers";
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all(events(2)).await;
-    let mut process = scene.process(&[]);
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all(events(2)).await;
+    let mut process = fixture.process(&[]);
     process.wait_for_line("done 1 Applied", SOON).await;
     // Startup may warn about the test servers' settings.
     let startup = process.output().lines().count();

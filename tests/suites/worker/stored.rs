@@ -14,8 +14,8 @@ use handstamp_tests::{Record, Running, eventually};
 use sqlx::Postgres;
 
 use crate::credit::write_effect;
+use crate::fixture::{SOON, WorkerFixture, count, event, events};
 use crate::gate::{Gate, gated};
-use crate::scene::{SOON, Scene, count, event, events};
 
 /// Waits at the gate, if it is closed.
 #[idempotent(
@@ -39,24 +39,24 @@ pub async fn report(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Res
     Ok(write_effect(inbox, &event, attempt).await?)
 }
 
-fn start(scene: &Scene) -> Running {
-    Running::start(scene.worker().consume::<report>(scene.topic.name()))
+fn start(fixture: &WorkerFixture) -> Running {
+    Running::start(fixture.worker().consume::<report>(fixture.topic.name()))
 }
 
 /// Waits for so many effects; they are returned in their order.
-async fn effects(scene: &Scene, count: usize) -> Vec<String> {
+async fn effects(fixture: &WorkerFixture, count: usize) -> Vec<String> {
     eventually(SOON, async || {
-        let there = scene.effects().await.len();
+        let there = fixture.effects().await.len();
         anyhow::ensure!(there >= count, "{there} of {count} are there");
         Ok(())
     })
     .await;
-    scene.effects().await
+    fixture.effects().await
 }
 
-async fn stored(scene: &Scene) -> i64 {
+async fn stored(fixture: &WorkerFixture) -> i64 {
     let stored = sqlx::query_scalar("SELECT count(*) FROM handstamp.dead_letters WHERE reason = 'stored'");
-    stored.fetch_one(&mut scene.connect().await).await.expect("the server answers")
+    stored.fetch_one(&mut fixture.connect().await).await.expect("the server answers")
 }
 
 fn of(account: &str, id: &str) -> Record {
@@ -65,39 +65,39 @@ fn of(account: &str, id: &str) -> Record {
 
 #[tokio::test]
 async fn a_slow_handler_blocks_neither_its_partition_nor_other_messages() {
-    let scene = Scene::new(1).await;
-    let mut gate = Gate::close(&scene).await;
-    scene.topic.produce_all([gated("slow-1").key("a"), of("b", "evt-2"), of("a", "evt-3")]).await;
-    let mut worker = start(&scene);
+    let fixture = WorkerFixture::new(1).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce_all([gated("slow-1").key("a"), of("b", "evt-2"), of("a", "evt-3")]).await;
+    let mut worker = start(&fixture);
     assert_eq!(count(&worker.until_done(3).await, Stored), 3);
     // The offset does not wait for the handler, and what has another message key does not either.
     worker.until_committed(0, 3).await;
     gate.wait_for_handlers(1).await;
-    assert_eq!(effects(&scene, 1).await, ["evt-2"]);
+    assert_eq!(effects(&fixture, 1).await, ["evt-2"]);
     gate.open().await;
-    assert_eq!(effects(&scene, 3).await, ["evt-2", "slow-1", "evt-3"]);
-    worker.stop().await.expect("a good end");
-    assert_eq!((stored(&scene).await, scene.dead_letters().await.len()), (0, 0));
+    assert_eq!(effects(&fixture, 3).await, ["evt-2", "slow-1", "evt-3"]);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!((stored(&fixture).await, fixture.dead_letters().await.len()), (0, 0));
 }
 
 #[tokio::test]
 async fn concurrent_workers_keep_the_order_of_a_key() {
-    let scene = Scene::new(3).await;
+    let fixture = WorkerFixture::new(3).await;
     let records = (0..120).map(|number| of(&format!("account-{}", number % 7), &format!("evt-{number:03}")));
     // Each is published again, and some are tried again.
     let flaky = (0..7).map(|account| of(&format!("account-{account}"), &format!("flaky-{account}")));
-    scene.topic.produce_all(records.clone().chain(flaky).chain(records)).await;
-    let (one, two) = (start(&scene), start(&scene));
-    let effects = effects(&scene, 127).await;
+    fixture.topic.produce_all(records.clone().chain(flaky).chain(records)).await;
+    let (one, two) = (start(&fixture), start(&fixture));
+    let effects = effects(&fixture, 127).await;
     eventually(SOON, async || {
-        let left = stored(&scene).await;
+        let left = stored(&fixture).await;
         anyhow::ensure!(left == 0, "{left} are stored");
         Ok(())
     })
     .await;
-    one.stop().await.expect("a good end");
-    two.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await.len(), 127, "each is applied once");
+    one.stop().await.expect("a clean stop");
+    two.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await.len(), 127, "each is applied once");
     for account in 0..7 {
         let own: Vec<_> = effects
             .iter()
@@ -110,47 +110,48 @@ async fn concurrent_workers_keep_the_order_of_a_key() {
 
 #[tokio::test]
 async fn a_failed_stored_message_is_parked_and_blocks_its_key() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all([of("a", "late-1"), of("a", "evt-2"), of("b", "evt-3")]).await;
-    let mut worker = start(&scene);
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all([of("a", "late-1"), of("a", "evt-2"), of("b", "evt-3")]).await;
+    let mut worker = start(&fixture);
     let given_up = |notice: &Notice| matches!(notice, Notice::Replayed { error: Some(_), .. });
     worker.next(SOON, given_up).await;
-    assert_eq!(effects(&scene, 1).await, ["evt-3"]);
-    let letters = scene.dead_letters().await;
+    assert_eq!(effects(&fixture, 1).await, ["evt-3"]);
+    let letters = fixture.dead_letters().await;
     assert_eq!(letters.len(), 1, "{letters:?}");
     assert_eq!((&*letters[0].reason, &*letters[0].error), ("rejected", "there is no account"));
 
-    sqlx::query("CREATE TABLE accounts ()").execute(scene.database.pool()).await.expect("it can be made");
+    sqlx::query("CREATE TABLE accounts ()").execute(fixture.database.pool()).await.expect("it can be made");
     let first = Selection { letters: vec![letters[0].id], ..Selection::default() };
-    replays::request(scene.database.pool(), &first).await.expect("it is asked for");
-    assert_eq!(effects(&scene, 3).await, ["evt-3", "late-1", "evt-2"]);
-    worker.stop().await.expect("a good end");
+    replays::request(fixture.database.pool(), &first).await.expect("it is asked for");
+    assert_eq!(effects(&fixture, 3).await, ["evt-3", "late-1", "evt-2"]);
+    worker.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn an_applied_resend_closes_a_stored_messages_dead_letter() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce(of("a", "late-1")).await;
-    let mut worker = start(&scene);
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce(of("a", "late-1")).await;
+    let mut worker = start(&fixture);
     worker.next(SOON, |notice| matches!(notice, Notice::Replayed { error: Some(_), .. })).await;
-    sqlx::query("CREATE TABLE accounts ()").execute(scene.database.pool()).await.expect("it can be made");
-    scene.topic.produce(of("b", "late-1")).await;
-    assert_eq!(effects(&scene, 1).await, ["late-1"]);
+    sqlx::query("CREATE TABLE accounts ()").execute(fixture.database.pool()).await.expect("it can be made");
+    fixture.topic.produce(of("b", "late-1")).await;
+    assert_eq!(effects(&fixture, 1).await, ["late-1"]);
     eventually(SOON, async || {
-        let outcomes: Vec<_> = scene.dead_letters().await.into_iter().map(|letter| letter.outcome).collect();
+        let outcomes: Vec<_> =
+            fixture.dead_letters().await.into_iter().map(|letter| letter.outcome).collect();
         anyhow::ensure!(outcomes == [Some("applied_elsewhere".to_owned())], "{outcomes:?}");
         Ok(())
     })
     .await;
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await, ["late-1"]);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, ["late-1"]);
 }
 
 /// Another copy of an event may wait among them.
 #[tokio::test]
 async fn the_oldest_stored_message_delays_the_cutoff() {
-    let scene = Scene::new(1).await;
-    let pool = scene.database.pool();
+    let fixture = WorkerFixture::new(1).await;
+    let pool = fixture.database.pool();
     sqlx::raw_sql(
         "INSERT INTO handstamp.consumers (id, name, key_definition, handler) VALUES (1, 'reports', 'key', 'handler');
          INSERT INTO handstamp.dead_letters (consumer, reason, error, attempts, headers, parked_at, replay_at)
@@ -178,16 +179,16 @@ async fn failing(EventId(_): EventId, _: &mut Inbox<Postgres>) -> Result<(), Box
 
 #[tokio::test]
 async fn a_stop_does_not_wait_for_further_attempts_of_a_stored_message() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce(event("evt-1")).await;
-    let mut worker = Running::start(scene.worker().consume::<failing>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce(event("evt-1")).await;
+    let mut worker = Running::start(fixture.worker().consume::<failing>(fixture.topic.name()));
     worker.until_committed(0, 1).await;
     // It is in its first attempt, or waits for the second.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let asked = tokio::time::Instant::now();
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
-    assert_eq!((stored(&scene).await, scene.dead_letters().await.len()), (1, 0));
+    assert_eq!((stored(&fixture).await, fixture.dead_letters().await.len()), (1, 0));
 }
 
 /// Asks for more time than a worker waits for one message.
@@ -202,33 +203,33 @@ async fn patient(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result
 
 #[tokio::test]
 async fn a_stored_message_honours_a_requested_retry_delay() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     // More than are worked at a time.
-    scene.topic.produce_all((0..20).map(|number| event(&format!("busy-{number}")))).await;
-    scene.topic.produce(event("evt-1")).await;
-    let mut worker = Running::start(scene.worker().consume::<patient>(scene.topic.name()));
-    assert_eq!(effects(&scene, 1).await, ["evt-1"]);
+    fixture.topic.produce_all((0..20).map(|number| event(&format!("busy-{number}")))).await;
+    fixture.topic.produce(event("evt-1")).await;
+    let mut worker = Running::start(fixture.worker().consume::<patient>(fixture.topic.name()));
+    assert_eq!(effects(&fixture, 1).await, ["evt-1"]);
     for attempt in 1..3 {
         let waiting = "SELECT count(*) FROM handstamp.dead_letters
                        WHERE reason = 'stored' AND error = 'busy the ' || $1 || '. time' AND attempts = $1
                          AND replay_at > now() + interval '50 minutes'";
         eventually(SOON, async || {
             let count = sqlx::query_scalar(waiting).bind(attempt);
-            let count: i64 = count.fetch_one(&mut scene.connect().await).await?;
+            let count: i64 = count.fetch_one(&mut fixture.connect().await).await?;
             anyhow::ensure!(count == 20, "{count} wait after attempt {attempt}");
             Ok(())
         })
         .await;
         let later = "UPDATE handstamp.dead_letters SET replay_at = now()";
-        sqlx::query(later).execute(scene.database.pool()).await.expect("an hour goes by");
+        sqlx::query(later).execute(fixture.database.pool()).await.expect("an hour goes by");
     }
     for _ in 0..20 {
         worker.next(SOON, |notice| matches!(notice, Notice::Replayed { error: Some(_), .. })).await;
     }
-    let letters = scene.dead_letters().await;
+    let letters = fixture.dead_letters().await;
     assert!(letters.iter().all(|letter| letter.error == "busy the 3. time"), "{letters:?}");
     assert_eq!(letters.len(), 20);
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
 }
 
 #[idempotent(consumer = "broken-reports", key = header("event_id"), mode = stored, park_limit = 20)]
@@ -239,12 +240,12 @@ async fn broken(EventId(_): EventId, _: &mut Inbox<Postgres>) -> Result<(), BoxE
 
 #[tokio::test]
 async fn the_park_limit_stops_the_worker_and_spares_stored_messages() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all(events(100)).await;
-    let mut worker = Running::start(scene.worker().consume::<broken>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all(events(100)).await;
+    let mut worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
     let error = worker.ended().await.expect_err("it stops");
     assert!(matches!(error, WorkerError::TooManyParked { limit: 20, .. }), "{error}");
-    let letters = scene.dead_letters().await.len();
+    let letters = fixture.dead_letters().await.len();
     assert!((20..30).contains(&letters), "{letters}");
 }
 
@@ -270,16 +271,16 @@ pub async fn charge(Json(part): Json<String>, fx: &mut Effects) -> Result<(), Bo
 
 #[tokio::test]
 async fn an_enqueued_message_runs_once_and_only_after_commit() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let orders = [event("evt-1"), event("reject-2"), event("flaky-3"), event("evt-1")];
-    scene.topic.produce_all(orders).await;
-    let worker = scene.worker().consume::<order>(scene.topic.name()).consume_enqueued::<charge>();
+    fixture.topic.produce_all(orders).await;
+    let worker = fixture.worker().consume::<order>(fixture.topic.name()).consume_enqueued::<charge>();
     let mut worker = Running::start(worker);
     worker.until_done(4).await;
-    let mut done = effects(&scene, 4).await;
+    let mut done = effects(&fixture, 4).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!((scene.effects().await.len(), stored(&scene).await), (4, 0));
+    worker.stop().await.expect("a clean stop");
+    assert_eq!((fixture.effects().await.len(), stored(&fixture).await), (4, 0));
     done.sort();
     assert_eq!(done, ["evt-1, part 0", "evt-1, part 1", "flaky-3, part 0", "flaky-3, part 1"]);
 }
@@ -296,8 +297,8 @@ async fn pay_out(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxErr
 /// The process that called for it has died, and its lease is not over for long.
 #[tokio::test]
 async fn a_message_waiting_for_a_lease_blocks_no_other() {
-    let scene = Scene::new(1).await;
-    let mut worker = Running::start(scene.worker().consume::<pay_out>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    let mut worker = Running::start(fixture.worker().consume::<pay_out>(fixture.topic.name()));
     worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
     sqlx::query(
         "INSERT INTO handstamp.leases
@@ -305,23 +306,23 @@ async fn a_message_waiting_for_a_lease_blocks_no_other() {
          SELECT sha256('payouts:evt-1'), id, '\\x02'::bytea || 'evt-1'::bytea, 'payouts:evt-1', 1, 1, now(), now() + interval '1 hour'
          FROM handstamp.consumers WHERE name = 'payouts'",
     )
-    .execute(scene.database.pool())
+    .execute(fixture.database.pool())
     .await
     .expect("it is registered");
-    scene.topic.produce_all([event("evt-1"), event("evt-2"), event("evt-3")]).await;
-    let mut done = effects(&scene, 2).await;
-    worker.stop().await.expect("a good end");
+    fixture.topic.produce_all([event("evt-1"), event("evt-2"), event("evt-3")]).await;
+    let mut done = effects(&fixture, 2).await;
+    worker.stop().await.expect("a clean stop");
     done.sort();
-    assert_eq!((done, stored(&scene).await), (vec!["evt-2".to_owned(), "evt-3".to_owned()], 1));
+    assert_eq!((done, stored(&fixture).await), (vec!["evt-2".to_owned(), "evt-3".to_owned()], 1));
 }
 
 #[tokio::test]
 async fn an_unregistered_enqueue_target_is_named() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce(event("evt-1")).await;
-    let mut worker = Running::start(scene.worker().consume::<order>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce(event("evt-1")).await;
+    let mut worker = Running::start(fixture.worker().consume::<order>(fixture.topic.name()));
     let failed = worker.next(SOON, |notice| matches!(notice, Notice::Failed { .. })).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     assert!(
         format!("{failed:?}").contains("there is no consumer `charges`; registered consumers: orders"),
         "{failed:?}"
@@ -336,20 +337,20 @@ async fn profile(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result
 
 #[tokio::test]
 async fn without_an_inbox_resends_apply_but_redeliveries_do_not() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all([event("evt-1"), event("evt-2"), event("evt-1")]).await;
-    let start = || Running::start(scene.worker().consume::<profile>(scene.topic.name()));
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all([event("evt-1"), event("evt-2"), event("evt-1")]).await;
+    let start = || Running::start(fixture.worker().consume::<profile>(fixture.topic.name()));
     let mut worker = start();
     assert_eq!(count(&worker.until_done(3).await, Applied), 3);
     worker.until_committed(0, 3).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!((scene.effects().await.len(), scene.remembered().await), (3, 0));
+    worker.stop().await.expect("a clean stop");
+    assert_eq!((fixture.effects().await.len(), fixture.retained().await), (3, 0));
     // Delivered again, its records are known by their places.
-    scene.topic.commit_offset(&scene.group, 0, 0).await;
-    scene.topic.produce(event("evt-3")).await;
+    fixture.topic.commit_offset(&fixture.group, 0, 0).await;
+    fixture.topic.produce(event("evt-3")).await;
     let mut worker = start();
     let done = worker.until_done(4).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
     assert_eq!((count(&done, LateDuplicate), count(&done, Applied)), (3, 1));
-    assert_eq!(scene.effects().await, ["evt-1", "evt-2", "evt-1", "evt-3"]);
+    assert_eq!(fixture.effects().await, ["evt-1", "evt-2", "evt-1", "evt-3"]);
 }

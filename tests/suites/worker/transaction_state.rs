@@ -4,8 +4,8 @@ use handstamp::{BoxError, Effects, Inbox, Json, idempotent};
 use handstamp_tests::{Record, Running};
 use sqlx::{AssertSqlSafe, Postgres};
 
+use crate::fixture::{WorkerFixture, event_id};
 use crate::logs::Logs;
-use crate::scene::{Scene, event_id};
 
 const STORE_RESULT: &str = "store a result";
 
@@ -31,21 +31,21 @@ fn recorded(Json(statements): Json<Vec<String>>, effects: &mut Effects) -> Resul
 }
 
 /// Produces 100 messages, each with the statements that `of` returns for its number.
-async fn scene_with(setup: &str, of: impl Fn(usize) -> Vec<&'static str>) -> Scene {
-    let scene = Scene::new(1).await;
-    sqlx::raw_sql(AssertSqlSafe(setup)).execute(scene.database.pool()).await.expect("the setup runs");
+async fn fixture_with(setup: &str, of: impl Fn(usize) -> Vec<&'static str>) -> WorkerFixture {
+    let fixture = WorkerFixture::new(1).await;
+    sqlx::raw_sql(AssertSqlSafe(setup)).execute(fixture.database.pool()).await.expect("the setup runs");
     let record = |number| {
         Record::new(serde_json::json!(of(number)).to_string()).header("event_id", &*event_id(number))
     };
-    scene.topic.produce_all((0..100).map(record)).await;
-    scene
+    fixture.topic.produce_all((0..100).map(record)).await;
+    fixture
 }
 
-async fn run(scene: &Scene) -> Vec<String> {
-    let mut worker = Running::start(scene.worker().consume::<script>(scene.topic.name()));
+async fn run(fixture: &WorkerFixture) -> Vec<String> {
+    let mut worker = Running::start(fixture.worker().consume::<script>(fixture.topic.name()));
     worker.until_done(100).await;
     worker.stop().await.expect("a graceful shutdown");
-    scene.effects().await
+    fixture.effects().await
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn a_staging_table_is_empty_for_each_message() {
         "CREATE TEMP TABLE staged (event text) ON COMMIT DROP",
     ] {
         let copy = "INSERT INTO staged VALUES ('x'); INSERT INTO effects (event, attempt) SELECT event, 1 FROM staged";
-        assert_eq!(run(&scene_with("", |_| vec![create, copy]).await).await.len(), 100);
+        assert_eq!(run(&fixture_with("", |_| vec![create, copy]).await).await.len(), 100);
     }
 }
 
@@ -71,24 +71,24 @@ fn every_other_has_a_tenant(number: usize) -> Vec<&'static str> {
 
 #[tokio::test]
 async fn a_search_path_does_not_reach_the_next_message() {
-    assert_eq!(run(&scene_with(TENANT, every_other_has_a_tenant).await).await.len(), 50);
+    assert_eq!(run(&fixture_with(TENANT, every_other_has_a_tenant).await).await.len(), 50);
 }
 
 #[tokio::test]
 async fn a_recorded_search_path_does_not_reach_the_next_message() {
-    let scene = scene_with(TENANT, every_other_has_a_tenant).await;
-    Running::start(scene.worker().consume::<recorded>(scene.topic.name())).until_done(100).await;
-    assert_eq!(scene.effects().await.len(), 50);
+    let fixture = fixture_with(TENANT, every_other_has_a_tenant).await;
+    Running::start(fixture.worker().consume::<recorded>(fixture.topic.name())).until_done(100).await;
+    assert_eq!(fixture.effects().await.len(), 50);
 }
 
 #[tokio::test]
 async fn a_time_zone_is_noticed_even_if_a_later_message_sets_it_back() {
-    let scene = scene_with("", |number| match number {
+    let fixture = fixture_with("", |number| match number {
         25 => vec!["SET LOCAL TIME ZONE 'Asia/Tokyo'"],
         26 => vec!["INSERT INTO effects (event, attempt) VALUES (current_setting('TimeZone'), 1)"],
         _ => vec!["SET LOCAL TIME ZONE 'UTC'"],
     });
-    assert_eq!(run(&scene.await).await, ["UTC"]);
+    assert_eq!(run(&fixture.await).await, ["UTC"]);
 }
 
 /// `pg_read_all_settings` is a role that every server has, with no privileges on the inbox.
@@ -101,14 +101,14 @@ const INSERT_ROLE: &str = "INSERT INTO effects (event, attempt) VALUES (current_
 
 #[tokio::test]
 async fn a_narrow_role_holds_for_its_message_and_its_deferred_triggers_only() {
-    let scene = scene_with(NARROW_ROLE, |number| [SET_ROLE, INSERT_ROLE][number % 2..].to_vec()).await;
-    assert_eq!(run(&scene).await, ["pg_read_all_settings", "none"].repeat(50));
+    let fixture = fixture_with(NARROW_ROLE, |number| [SET_ROLE, INSERT_ROLE][number % 2..].to_vec()).await;
+    assert_eq!(run(&fixture).await, ["pg_read_all_settings", "none"].repeat(50));
 }
 
 #[tokio::test]
 async fn a_narrow_role_can_write_through_the_inbox_and_is_kept() {
-    let scene = scene_with(NARROW_ROLE, |_| vec![SET_ROLE, STORE_RESULT, INSERT_ROLE]).await;
-    assert_eq!(run(&scene).await, ["pg_read_all_settings"; 100]);
+    let fixture = fixture_with(NARROW_ROLE, |_| vec![SET_ROLE, STORE_RESULT, INSERT_ROLE]).await;
+    assert_eq!(run(&fixture).await, ["pg_read_all_settings"; 100]);
 }
 
 #[tokio::test]
@@ -116,16 +116,16 @@ async fn policies_that_read_custom_settings_are_named_at_startup() {
     let logs = Logs::capture();
     let setup = "CREATE FUNCTION actor() RETURNS text LANGUAGE sql AS $$ SELECT current_setting('app.actor', true) $$;
                  CREATE POLICY own ON effects USING (event = current_setting('app.tenant')) WITH CHECK (event = actor())";
-    run(&scene_with(setup, |_| Vec::new()).await).await;
+    run(&fixture_with(setup, |_| Vec::new()).await).await;
     assert_eq!(logs.with("row-security policies read app.actor, app.tenant,").len(), 1);
     assert_eq!(logs.with("its own transaction"), [""; 0], "a handler without state keeps its batches");
 }
 
 #[tokio::test]
 async fn a_narrow_role_set_without_local_does_not_stay_on_the_connection() {
-    let scene = scene_with(NARROW_ROLE, |number| {
+    let fixture = fixture_with(NARROW_ROLE, |number| {
         ["SET ROLE pg_read_all_settings", INSERT_ROLE][number % 2..].to_vec()
     })
     .await;
-    assert_eq!(run(&scene).await, ["pg_read_all_settings", "none"].repeat(50));
+    assert_eq!(run(&fixture).await, ["pg_read_all_settings", "none"].repeat(50));
 }

@@ -80,7 +80,7 @@ impl Member {
     ) -> Self {
         let (saying, said) = watch::channel(Said::default());
         let (heard, name) = (Arc::clone(journal), post.to_owned());
-        let process = ChildProcess::spawn_heard(command, move |line| {
+        let process = ChildProcess::spawn_with_callback(command, move |line| {
             // A killed process may leave a partial line.
             let Ok(told) = serde_json::from_str::<Told>(line) else { return };
             heard.hear(number, &name, &told);

@@ -9,15 +9,15 @@ mod sqlite;
 use handstamp_tests::TestDatabase;
 use serde_json::Value;
 
-use crate::tool::{Run, Tool, migrated};
+use crate::runner::{CliRunner, Run, migrated};
 
 /// What was found, as `--json` prints it.
 struct Findings(Vec<Value>);
 
 impl Findings {
     /// All that the doctor has to say, whether something is in danger or not.
-    async fn of<const N: usize>(tool: &Tool, more: [&str; N]) -> Self {
-        let run = tool.run_with(["doctor", "--json"].into_iter().chain(more)).await;
+    async fn of<const N: usize>(cli: &CliRunner, more: [&str; N]) -> Self {
+        let run = cli.run_with(["doctor", "--json"].into_iter().chain(more)).await;
         let findings: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_else(|_| panic!("{run:?}"));
         let is_in_danger = findings.iter().any(|finding| finding["severity"] == "danger");
         assert_eq!(run.code, i32::from(is_in_danger), "{run:?}");
@@ -50,17 +50,17 @@ impl Findings {
     }
 }
 
-async fn scene() -> (TestDatabase, Tool) {
+async fn fixture() -> (TestDatabase, CliRunner) {
     let database = migrated().await;
-    let tool = Tool::on(&database.url());
-    (database, tool)
+    let cli = CliRunner::on(&database.url());
+    (database, cli)
 }
 
 #[tokio::test]
 async fn findings_are_sorted_by_severity_and_passes_are_counted() {
-    let (database, tool) = scene().await;
+    let (database, cli) = fixture().await;
     crate::role::execute(database.pool(), "ALTER TABLE handstamp.inbox SET UNLOGGED").await;
-    let Run { code, stdout, stderr } = tool.run(["doctor"]).await;
+    let Run { code, stdout, stderr } = cli.run(["doctor"]).await;
     assert_eq!(code, 1, "{stdout}");
     assert!(stdout.starts_with("danger   handstamp.inbox is unlogged\n"), "{stdout}");
     assert!(stdout.contains("Fix: Run `ALTER TABLE handstamp.inbox SET LOGGED`"), "{stdout}");
@@ -68,20 +68,20 @@ async fn findings_are_sorted_by_severity_and_passes_are_counted() {
     assert!(stderr.contains("1 check failed"), "{stderr}");
     // Nobody looks at it on a terminal.
     assert!(!stdout.contains('\u{1b}'), "{stdout}");
-    let all = tool.run(["doctor", "--all"]).await;
+    let all = cli.run(["doctor", "--all"]).await;
     assert!(all.stdout.contains("a COMMIT is durable"), "{all:?}");
 }
 
 #[tokio::test]
 async fn no_danger_exits_with_success() {
-    let (_database, tool) = scene().await;
-    let run = tool.run(["doctor"]).await;
+    let (_database, cli) = fixture().await;
+    let run = cli.run(["doctor"]).await;
     assert!(run.done().contains("checks: 0 failed"), "{run:?}");
 }
 
 #[tokio::test]
 async fn an_unreachable_database_is_an_error() {
-    let run = Tool::on("postgres://nobody:secret@127.0.0.1:1/none").run(["doctor"]).await;
+    let run = CliRunner::on("postgres://nobody:secret@127.0.0.1:1/none").run(["doctor"]).await;
     assert!(run.refused().contains("cannot open PostgreSQL at 127.0.0.1:1"), "{run:?}");
-    assert_eq!(Tool::bare().run(["doctor"]).await.code, 2);
+    assert_eq!(CliRunner::bare().run(["doctor"]).await.code, 2);
 }

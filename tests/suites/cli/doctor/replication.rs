@@ -1,18 +1,18 @@
 use anyhow::ensure;
 use handstamp_tests::{PrivatePostgres, TestDatabase, eventually};
 
-use super::{Findings, scene};
+use super::{Findings, fixture};
 use crate::role::{Role, execute};
-use crate::tool::register;
+use crate::runner::register;
 
 #[tokio::test]
 async fn an_unprivileged_role_is_warned_of_an_asynchronous_standby() {
     let primary = PrivatePostgres::primary().await;
     let database = TestDatabase::on(primary.url()).await;
-    let tool = Role::create(&database).await.tool();
+    let cli = Role::create(&database).await.cli();
     let until_warned = async |expected| {
         eventually(std::time::Duration::from_mins(1), async || {
-            ensure!(Findings::of(&tool, []).await.has("asynchronous_standby") == expected);
+            ensure!(Findings::of(&cli, []).await.has("asynchronous_standby") == expected);
             Ok(())
         })
         .await;
@@ -29,11 +29,11 @@ async fn an_unprivileged_role_is_warned_of_an_asynchronous_standby() {
 
 #[tokio::test]
 async fn a_publication_is_reported_once_it_includes_daily_tables() {
-    let (database, tool) = scene().await;
+    let (database, cli) = fixture().await;
     register(database.pool(), "position", "group", "topic").await.unwrap();
     execute(database.pool(), "CREATE PUBLICATION everything FOR ALL TABLES; CREATE PUBLICATION nothing")
         .await;
-    assert!(!Findings::of(&tool, []).await.has("publication"));
+    assert!(!Findings::of(&cli, []).await.has("publication"));
     execute(database.pool(), "SELECT handstamp.make_day(id, current_date) FROM handstamp.consumers").await;
-    Findings::of(&tool, []).await.assert("publication", "warning", &["everything", "--one-table"]);
+    Findings::of(&cli, []).await.assert("publication", "warning", &["everything", "--one-table"]);
 }

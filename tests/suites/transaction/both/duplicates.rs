@@ -33,7 +33,7 @@ async fn an_in_batch_duplicate_is_a_resend_without_an_age() {
     let database = new_database().await;
     let credits = Consumer::of::<Credits>(&());
     let assigned = Assigned::new(&database.pool, &credits).await;
-    let twins = [message_at("evt-1", 0), message_at("evt-1", 1)];
-    let done = assigned.run_whole(&credits, twins, 2).await.unwrap();
+    let in_batch_duplicates = [message_at("evt-1", 0), message_at("evt-1", 1)];
+    let done = assigned.run_whole(&credits, in_batch_duplicates, 2).await.unwrap();
     assert_eq!(done.duplicates, [Duplicate { cause: Cause::Republish, age: None }]);
 }

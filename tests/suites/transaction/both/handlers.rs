@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::Connection;
-use crate::database::PATIENCE;
+use crate::database::WAIT_TIMEOUT;
 
 #[derive(Debug, Deserialize)]
 pub struct Deposit {
@@ -29,7 +29,7 @@ impl Gate {
     }
 
     pub async fn wait_until_entered(&self) {
-        let entered = timeout(PATIENCE, self.entered.acquire()).await;
+        let entered = timeout(WAIT_TIMEOUT, self.entered.acquire()).await;
         entered.expect("a handler enters the gate").expect("it is open").forget();
     }
 

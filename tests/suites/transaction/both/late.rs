@@ -25,7 +25,7 @@ fn id(days: u64) -> String {
 }
 
 /// A database with a window of a week, which has forgotten the keys of these events, applied nine days ago.
-async fn forgotten(consumer: &Consumer<Store>, ids: &[&str]) -> (Database<Store>, Assigned<Store>) {
+async fn pruned_keys(consumer: &Consumer<Store>, ids: &[&str]) -> (Database<Store>, Assigned<Store>) {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, consumer).await;
     declare(&database.pool, assigned.id, Some(week())).await.unwrap();
@@ -49,7 +49,7 @@ async fn replay(database: &Database<Store>, consumer: &Consumer<Store>) -> Resul
 #[tokio::test]
 async fn a_late_event_is_parked_and_can_be_replayed() {
     let (parks, old) = (Consumer::of::<ParksLate>(&()), id(10));
-    let (database, assigned) = forgotten(&parks, &[&old]).await;
+    let (database, assigned) = pruned_keys(&parks, &[&old]).await;
     let new = id(0);
     let again = [message_at(&new, 1), message_at(&old, 2), message_at(&new, 3)];
     assert_eq!(assigned.run_batch(&parks, again, 4).await.unwrap(), [Applied, Parked, Duplicate]);
@@ -66,7 +66,7 @@ async fn a_late_event_is_parked_and_can_be_replayed() {
 #[tokio::test]
 async fn retained_keys_deduplicate_and_recent_events_apply() {
     let parks = Consumer::of::<ParksLate>(&());
-    let (database, assigned) = forgotten(&parks, &[&id(10)]).await;
+    let (database, assigned) = pruned_keys(&parks, &[&id(10)]).await;
     // Stored after what is forgotten, whenever it was published.
     let waited = id(8);
     assert_eq!(assigned.run(&parks, &message_at(&waited, 1)).await.unwrap(), Applied);
@@ -88,13 +88,13 @@ async fn no_event_is_late_before_the_first_prune() {
 async fn on_late_can_skip_or_apply() {
     let (skips, applies) = (Consumer::of::<SkipsLate>(&()), Consumer::of::<AppliesLate>(&()));
     let (one, other) = (id(10), id(11));
-    let (database, assigned) = forgotten(&skips, &[&one, &other]).await;
+    let (database, assigned) = pruned_keys(&skips, &[&one, &other]).await;
     let again = [message_at(&one, 2), message_at(&id(0), 3), message_at(&other, 4)];
     assert_eq!(assigned.run_batch(&skips, again, 5).await.unwrap(), [Expired, Applied, Expired]);
     assert_eq!((effects(&database).await.len(), assigned.progress().await.next), (3, 5));
     assert_eq!(keys(&database).await, 1, "what is skipped leaves no key, to be skipped again");
 
-    let (database, assigned) = forgotten(&applies, &[&one]).await;
+    let (database, assigned) = pruned_keys(&applies, &[&one]).await;
     assert_eq!(assigned.run(&applies, &message_at(&one, 1)).await.unwrap(), Applied);
     assert_eq!(effects(&database).await.len(), 2);
 }
@@ -108,7 +108,7 @@ async fn dated(EventId(id): EventId, conn: &mut Connection) -> sqlx::Result<()> 
 async fn an_unusable_event_time_is_reported_and_parked_once_keys_are_pruned() {
     let consumer = Consumer::of::<dated>(&());
     // This event has no time either, but no key had been pruned when it was applied.
-    let (_database, assigned) = forgotten(&consumer, &["first"]).await;
+    let (_database, assigned) = pruned_keys(&consumer, &["first"]).await;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().to_string();
     let times = [&*now, "1700000000", "null", r#""2023-11-14T22:13:20""#, r#""2999-01-01T00:00:00""#];
     let messages = (1..).zip(times).map(|(offset, at): (i64, _)| {
@@ -124,6 +124,6 @@ async fn an_unusable_event_time_is_reported_and_parked_once_keys_are_pruned() {
 #[tokio::test]
 async fn apply_also_parks_late_events() {
     let old = id(10);
-    let (database, _) = forgotten(&Consumer::of::<ParksLate>(&()), &[&old]).await;
+    let (database, _) = pruned_keys(&Consumer::of::<ParksLate>(&()), &[&old]).await;
     assert_eq!(apply::<ParksLate>(&database.pool, &message_at(&old, 0)).await.unwrap(), Parked);
 }

@@ -32,6 +32,6 @@ mod versions;
 mod webhooks;
 
 use super::{
-    Connection, MIGRATIONS, Store, effects, empty_database, execute, in_dialect, keys, new_database,
-    payloads, remember, stamps, versions,
+    Connection, MIGRATIONS, Store, effects, empty_database, execute, in_dialect, insert_keys, keys,
+    new_database, payloads, processed_times, versions,
 };

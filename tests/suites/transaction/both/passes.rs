@@ -14,7 +14,7 @@ use handstamp_inbox::store::retention::LogEnd;
 use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::handlers::Credits;
-use super::{Store, execute, keys, new_database, remember, stamps};
+use super::{Store, execute, insert_keys, keys, new_database, processed_times};
 use crate::database::Database;
 use crate::messages::Assigned;
 
@@ -56,7 +56,7 @@ async fn finish(mut pass: Pass<Store>) -> SweepReport {
     loop {
         match pass.next_batch(SweepThrottle::default()).await.unwrap() {
             Step::Committed => {}
-            Step::Finished(figures) => return figures,
+            Step::Finished(numbers) => return numbers,
             other => panic!("{other:?}"),
         }
     }
@@ -89,14 +89,14 @@ async fn a_pass_prunes_expired_keys_and_is_due_in_an_hour() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     let (old, young) = (days_ago(&database, 8).await, days_ago(&database, 6).await);
-    remember(&database, id, 25, old).await;
-    remember(&database, id, 5, young).await;
-    let figures = finish(begin(&database, id, "a").await).await;
-    assert_eq!((figures.deleted, figures.oldest, figures.window), (25, Some(young), week()));
-    assert_eq!(stamps(&database).await, [young; 5]);
+    insert_keys(&database, id, 25, old).await;
+    insert_keys(&database, id, 5, young).await;
+    let numbers = finish(begin(&database, id, "a").await).await;
+    assert_eq!((numbers.deleted, numbers.oldest, numbers.window), (25, Some(young), week()));
+    assert_eq!(processed_times(&database).await, [young; 5]);
     let record = record(&database.pool, id).await.unwrap().unwrap();
-    assert_eq!((record.oldest, record.swept_at), (Some(young), Some(figures.at)));
-    assert_eq!((record.sweeper, record.due), (None, figures.at.0 + 3600));
+    assert_eq!((record.oldest, record.swept_at), (Some(young), Some(numbers.at)));
+    assert_eq!((record.sweeper, record.due), (None, numbers.at.0 + 3600));
     assert_eq!(take(&database, id, "b").await.unwrap_err(), LeaseRefusal::NotDue);
 }
 
@@ -106,7 +106,7 @@ async fn each_batch_records_a_monotonic_cutoff() {
     let id = without_partitions(&database).await;
     assert_eq!(pass(&database, id).await.forgotten_before, None, "there was nothing to forget");
     let old = days_ago(&database, 20).await;
-    remember(&database, id, 3, old).await;
+    insert_keys(&database, id, 3, old).await;
     let mut begun = {
         execute(&database, "UPDATE {sweeps} SET due = 0").await;
         begin(&database, id, "a").await
@@ -115,7 +115,7 @@ async fn each_batch_records_a_monotonic_cutoff() {
     let recorded = record(&database.pool, id).await.unwrap().unwrap();
     assert_eq!(recorded.forgotten_before, Some(old.before(-1)), "the pass is not over, its batch is");
     finish(begun).await;
-    remember(&database, id, 3, days_ago(&database, 30).await).await;
+    insert_keys(&database, id, 3, days_ago(&database, 30).await).await;
     assert_eq!(pass(&database, id).await.forgotten_before, Some(old.before(-1)));
 }
 
@@ -123,7 +123,7 @@ async fn each_batch_records_a_monotonic_cutoff() {
 async fn the_sweep_lease_is_exclusive_and_expires() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
-    remember(&database, id, 10, days_ago(&database, 8).await).await;
+    insert_keys(&database, id, 10, days_ago(&database, 8).await).await;
     let mut first = begin(&database, id, "first").await;
     assert_eq!(take(&database, id, "second").await.unwrap_err(), LeaseRefusal::HeldElsewhere);
     // As if two minutes had passed.
@@ -138,7 +138,7 @@ async fn the_sweep_lease_is_exclusive_and_expires() {
 async fn each_batch_renews_the_lease() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
-    remember(&database, id, 10, days_ago(&database, 8).await).await;
+    insert_keys(&database, id, 10, days_ago(&database, 8).await).await;
     let mut first = begin(&database, id, "first").await;
     execute(&database, "UPDATE {sweeps} SET held_until = held_until - 120").await;
     assert_eq!(first.next_batch(SweepThrottle::default()).await.unwrap(), Step::Committed);
@@ -164,11 +164,11 @@ async fn a_released_lease_is_free_at_once() {
 async fn nothing_is_pruned_until_every_partition_catches_up() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
-    remember(&database, assigned.id, 10, days_ago(&database, 100).await).await;
+    insert_keys(&database, assigned.id, 10, days_ago(&database, 100).await).await;
     mark(&database, &assigned, 5).await;
-    let figures = pass(&database, assigned.id).await;
-    assert_eq!((figures.deleted, figures.horizon.is_open()), (0, false));
-    assert_eq!(figures.horizon.slowest().map(|slowest| slowest.partition), Some(0));
+    let numbers = pass(&database, assigned.id).await;
+    assert_eq!((numbers.deleted, numbers.horizon.is_open()), (0, false));
+    assert_eq!(numbers.horizon.slowest().map(|slowest| slowest.partition), Some(0));
 
     advance(&assigned, 5).await;
     mark(&database, &assigned, 9).await;
@@ -184,10 +184,10 @@ async fn a_lagging_partition_delays_the_cutoff() {
     execute(&database, &format!("UPDATE {{caught_up}} SET caught_up_at = caught_up_at - {}", 5 * DAY)).await;
     mark(&database, &assigned, 1).await;
     let (kept, gone) = (days_ago(&database, 11).await, days_ago(&database, 13).await);
-    remember(&database, assigned.id, 1, kept).await;
-    remember(&database, assigned.id, 1, gone).await;
+    insert_keys(&database, assigned.id, 1, kept).await;
+    insert_keys(&database, assigned.id, 1, gone).await;
     pass(&database, assigned.id).await;
-    assert_eq!(stamps(&database).await, [kept]);
+    assert_eq!(processed_times(&database).await, [kept]);
 }
 
 #[tokio::test]
@@ -232,8 +232,8 @@ async fn a_partition_lagging_beyond_the_window_is_named() {
     mark(&database, &assigned, 5).await;
     assert_eq!(pass(&database, assigned.id).await.horizon.stuck(), []);
     execute(&database, &format!("UPDATE {{caught_up}} SET mark_at = mark_at - {}", 8 * DAY)).await;
-    let figures = pass(&database, assigned.id).await;
-    let stuck: Vec<_> = figures.horizon.stuck().iter().map(|stuck| stuck.partition).collect();
+    let numbers = pass(&database, assigned.id).await;
+    let stuck: Vec<_> = numbers.horizon.stuck().iter().map(|stuck| stuck.partition).collect();
     assert_eq!(stuck, [0]);
 }
 
@@ -242,9 +242,9 @@ async fn external_deletion_of_unexpired_keys_is_detected() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
     let (old, young) = (days_ago(&database, 8).await, days_ago(&database, 6).await);
-    remember(&database, id, 2, old).await;
-    remember(&database, id, 2, young).await;
-    remember(&database, id, 2, days_ago(&database, 1).await).await;
+    insert_keys(&database, id, 2, old).await;
+    insert_keys(&database, id, 2, young).await;
+    insert_keys(&database, id, 2, days_ago(&database, 1).await).await;
     assert_eq!(pass(&database, id).await.vanished, None);
     execute(&database, &format!("DELETE FROM {{inbox}} WHERE at = {}", young.0)).await;
     assert_eq!(pass(&database, id).await.vanished, Some(young));
@@ -255,23 +255,23 @@ async fn external_deletion_of_unexpired_keys_is_detected() {
 async fn removing_the_window_stops_sweeps_and_keeps_the_cutoff() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
-    remember(&database, id, 2, days_ago(&database, 8).await).await;
-    let forgotten = pass(&database, id).await.forgotten_before;
+    insert_keys(&database, id, 2, days_ago(&database, 8).await).await;
+    let pruned_keys = pass(&database, id).await.forgotten_before;
     declare(&database.pool, id, None).await.unwrap();
     execute(&database, "UPDATE {sweeps} SET due = 0").await;
     assert_eq!(take(&database, id, "a").await.unwrap_err(), LeaseRefusal::Disabled);
     let record = record(&database.pool, id).await.unwrap().unwrap();
-    assert_eq!((record.window, record.forgotten_before), (None, forgotten));
-    assert!(forgotten.is_some());
+    assert_eq!((record.window, record.forgotten_before), (None, pruned_keys));
+    assert!(pruned_keys.is_some());
 }
 
 #[tokio::test]
 async fn expired_keys_are_counted_without_deleting_any() {
     let database = new_database().await;
     let id = without_partitions(&database).await;
-    remember(&database, ConsumerId(99), 70_000, days_ago(&database, 8).await).await;
-    remember(&database, id, 12_000, days_ago(&database, 8).await).await;
-    remember(&database, id, 5, days_ago(&database, 6).await).await;
+    insert_keys(&database, ConsumerId(99), 70_000, days_ago(&database, 8).await).await;
+    insert_keys(&database, id, 12_000, days_ago(&database, 8).await).await;
+    insert_keys(&database, id, 5, days_ago(&database, 6).await).await;
     assert_eq!(count(&database.pool, id, days_ago(&database, 7).await).await.unwrap(), 12_000);
     assert_eq!(keys(&database).await, 82_005);
 }
@@ -281,12 +281,12 @@ async fn a_partition_without_progress_prevents_pruning() {
     let database = new_database().await;
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 0).await;
-    remember(&database, assigned.id, 10, days_ago(&database, 8).await).await;
+    insert_keys(&database, assigned.id, 10, days_ago(&database, 8).await).await;
     let mut turn = take(&database, assigned.id, "pass").await.expect("it is our turn");
     let mut new = (*assigned.partition).clone();
     new.partition = 1;
     turn.hold_back_for([new]);
-    let figures = finish(turn.begin(None, None).await.unwrap().expect("there is a window")).await;
-    assert_eq!(figures.deleted, 0);
-    assert_eq!(figures.horizon.slowest().map(|slowest| slowest.partition), Some(1));
+    let numbers = finish(turn.begin(None, None).await.unwrap().expect("there is a window")).await;
+    assert_eq!(numbers.deleted, 0);
+    assert_eq!(numbers.horizon.slowest().map(|slowest| slowest.partition), Some(1));
 }

@@ -28,21 +28,21 @@ async fn says_of_many(ids: Vec<EventId>, inbox: &mut Inbox<Store>) -> Result<(),
     Ok(inbox.store_result(&ids.len()).await?)
 }
 
-async fn said(database: &Database<Store>, event: &str) -> Option<(String, u32)> {
+async fn printed(database: &Database<Store>, event: &str) -> Option<(String, u32)> {
     stored_result::<says, _>(&database.pool, &message(event)).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_resubmitted_message_returns_the_stored_result() {
     let database = new_database().await;
-    assert_eq!(said(&database, "a").await, None, "nobody has run yet");
+    assert_eq!(printed(&database, "a").await, None, "nobody has run yet");
     for _ in 0..2 {
         apply::<says>(&database.pool, &message("a")).await.unwrap();
-        assert_eq!(said(&database, "a").await, Some(("a".to_owned(), 1)));
+        assert_eq!(printed(&database, "a").await, Some(("a".to_owned(), 1)));
     }
     apply::<says>(&database.pool, &message("silent")).await.unwrap();
     apply::<says>(&database.pool, &message("fails")).await.unwrap_err();
-    assert_eq!((said(&database, "silent").await, said(&database, "fails").await), (None, None));
+    assert_eq!((printed(&database, "silent").await, printed(&database, "fails").await), (None, None));
     let other_payload = Message::builder().header("event_id", "a").payload("another event's").build();
     assert_eq!(apply::<says>(&database.pool, &other_payload).await.unwrap(), Disposition::Parked);
     let anothers = stored_result::<says, (String, u32)>(&database.pool, &other_payload).await.unwrap();
@@ -86,6 +86,6 @@ async fn a_result_is_pruned_with_its_key() {
     assert_eq!(pass.finish(false).await.unwrap().expect("it is our turn").deleted, 1);
     let named = NamedKey { stored: b"\x02named", name: "named", hex: "" };
     forget(&database.pool, "says", named, "a test").await.unwrap();
-    assert_eq!((said(&database, "old").await, said(&database, "named").await), (None, None));
-    assert!(said(&database, "young").await.is_some());
+    assert_eq!((printed(&database, "old").await, printed(&database, "named").await), (None, None));
+    assert!(printed(&database, "young").await.is_some());
 }

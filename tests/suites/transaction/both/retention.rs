@@ -7,7 +7,7 @@ use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::handlers::Credits;
-use super::{Store, effects, execute, keys, new_database, remember, stamps};
+use super::{Store, effects, execute, insert_keys, keys, new_database, processed_times};
 use crate::database::Database;
 use crate::messages::{Assigned, message, message_at};
 
@@ -48,8 +48,8 @@ fn deleted(batches: &[Batch]) -> Vec<u64> {
 async fn expired_keys_are_deleted_in_batches() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
-    remember(&database, CREDITS, 25_000, from(horizon, -1)).await;
-    remember(&database, CREDITS, 100, from(horizon, 60)).await;
+    insert_keys(&database, CREDITS, 25_000, from(horizon, -1)).await;
+    insert_keys(&database, CREDITS, 100, from(horizon, 60)).await;
     let batches = pass(Sweep::new(&database.pool, CREDITS, horizon)).await;
     assert_eq!(deleted(&batches), [10_000, 10_000, 5_000, 0]);
     assert_eq!(keys(&database).await, 100);
@@ -60,8 +60,8 @@ async fn interleaved_recent_keys_do_not_shrink_batches() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     for _ in 0..5 {
-        remember(&database, CREDITS, 20, from(horizon, 60)).await;
-        remember(&database, CREDITS, 50, from(horizon, -1)).await;
+        insert_keys(&database, CREDITS, 20, from(horizon, 60)).await;
+        insert_keys(&database, CREDITS, 50, from(horizon, -1)).await;
     }
     let batches = pass(Sweep::new(&database.pool, CREDITS, horizon).batches_of(at_a_time(100))).await;
     assert_eq!(deleted(&batches), [100, 100, 50, 0]);
@@ -73,18 +73,18 @@ async fn the_cutoff_is_exclusive() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
     for seconds in [-1, 0, 1] {
-        remember(&database, CREDITS, 1, from(horizon, seconds)).await;
+        insert_keys(&database, CREDITS, 1, from(horizon, seconds)).await;
     }
     pass(Sweep::new(&database.pool, CREDITS, horizon)).await;
-    assert_eq!(stamps(&database).await, [from(horizon, 0), from(horizon, 1)]);
+    assert_eq!(processed_times(&database).await, [from(horizon, 0), from(horizon, 1)]);
 }
 
 #[tokio::test]
 async fn keys_of_other_consumers_are_kept() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
-    remember(&database, CREDITS, 10, from(horizon, -1)).await;
-    remember(&database, AUDIT, 20, from(horizon, -1)).await;
+    insert_keys(&database, CREDITS, 10, from(horizon, -1)).await;
+    insert_keys(&database, AUDIT, 20, from(horizon, -1)).await;
     assert_eq!(deleted(&pass(Sweep::new(&database.pool, CREDITS, horizon)).await), [10, 0]);
     assert_eq!(keys(&database).await, 20);
 }
@@ -93,8 +93,8 @@ async fn keys_of_other_consumers_are_kept() {
 async fn a_pass_continues_through_long_runs_of_recent_keys() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
-    remember(&database, AUDIT, 100_000, from(horizon, -1)).await;
-    remember(&database, CREDITS, 1, from(horizon, -1)).await;
+    insert_keys(&database, AUDIT, 100_000, from(horizon, -1)).await;
+    insert_keys(&database, CREDITS, 1, from(horizon, -1)).await;
     let batches = pass(Sweep::new(&database.pool, CREDITS, horizon)).await;
     assert_eq!(deleted(&batches), [0, 1, 0]);
 }
@@ -122,7 +122,7 @@ async fn an_open_dead_letter_retains_its_key() {
 async fn a_new_pass_finishes_an_abandoned_one() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
-    remember(&database, CREDITS, 25, from(horizon, -1)).await;
+    insert_keys(&database, CREDITS, 25, from(horizon, -1)).await;
     let sweep = || Sweep::new(&database.pool, CREDITS, horizon).batches_of(at_a_time(10));
     sweep().next_batch().await.unwrap();
     assert_eq!(keys(&database).await, 15);
@@ -133,7 +133,7 @@ async fn a_new_pass_finishes_an_abandoned_one() {
 async fn concurrent_passes_delete_each_key_once() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
-    remember(&database, CREDITS, 2_500, from(horizon, -1)).await;
+    insert_keys(&database, CREDITS, 2_500, from(horizon, -1)).await;
     let sweep = || pass(Sweep::new(&database.pool, CREDITS, horizon).batches_of(at_a_time(100)));
     let (one, other) = tokio::join!(sweep(), sweep());
     assert_eq!(deleted(&[one, other].concat()).iter().sum::<u64>(), 2_500);
@@ -144,9 +144,9 @@ async fn concurrent_passes_delete_each_key_once() {
 async fn a_finished_pass_reports_the_oldest_key() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
-    remember(&database, AUDIT, 1, from(horizon, 1)).await;
+    insert_keys(&database, AUDIT, 1, from(horizon, 1)).await;
     for seconds in [-9, 7, -9, 5, -9, 6] {
-        remember(&database, CREDITS, 10, from(horizon, seconds)).await;
+        insert_keys(&database, CREDITS, 10, from(horizon, seconds)).await;
     }
     let batches = pass(Sweep::new(&database.pool, CREDITS, horizon).batches_of(at_a_time(10))).await;
     assert_eq!(batches.last().unwrap().oldest, Some(from(horizon, 5)));
@@ -156,7 +156,7 @@ async fn a_finished_pass_reports_the_oldest_key() {
 async fn an_emptied_inbox_has_no_oldest_key() {
     let database = new_database().await;
     let horizon = week_ago(&database).await;
-    remember(&database, CREDITS, 10, from(horizon, -1)).await;
+    insert_keys(&database, CREDITS, 10, from(horizon, -1)).await;
     let batches = pass(Sweep::new(&database.pool, CREDITS, horizon)).await;
     assert_eq!(batches.last().unwrap().oldest, None);
 }
@@ -182,7 +182,10 @@ async fn sweeps_and_claims_use_the_same_clock() {
     apply::<Credits>(&database.pool, &message("before")).await.unwrap();
     let now = now(&database.pool).await.unwrap().0;
     apply::<Credits>(&database.pool, &message("after")).await.unwrap();
-    let stamps = stamps(&database).await;
+    let processed_times = processed_times(&database).await;
     // A stamp is rounded to the nearest second.
-    assert!((stamps[0].0 - 1..=stamps[1].0).contains(&now), "{now} is not within {stamps:?}");
+    assert!(
+        (processed_times[0].0 - 1..=processed_times[1].0).contains(&now),
+        "{now} is not within {processed_times:?}"
+    );
 }

@@ -97,7 +97,7 @@ impl Model {
         self.work().await;
     }
 
-    async fn drop_letter(&mut self, letter: &DeadLetter) {
+    async fn drop_dead_letter(&mut self, letter: &DeadLetter) {
         let selection = Selection { letters: vec![letter.id], ..Selection::default() };
         replays::drop_letters(&self.database.pool, &selection).await.unwrap();
         if self.open().await.iter().all(|other| other.payload != letter.payload) {
@@ -129,7 +129,7 @@ impl Model {
             self.deliver(version, id, REASONS.get(rng.random_range(0..4 * REASONS.len())).copied()).await;
             let open = self.open().await;
             match (rng.random_range(0..5), open.get(rng.random_range(0..=open.len()))) {
-                (0, Some(letter)) => self.drop_letter(letter).await,
+                (0, Some(letter)) => self.drop_dead_letter(letter).await,
                 (1, Some(letter)) => self.replay(std::slice::from_ref(letter)).await,
                 (2, _) => self.work().await,
                 _ => {}
@@ -138,7 +138,7 @@ impl Model {
         // The operator drops the messages that can never be applied, and replays the rest.
         for letter in self.open().await {
             if letter.event_key.is_none() || letter.reason == "collision" {
-                self.drop_letter(&letter).await;
+                self.drop_dead_letter(&letter).await;
             }
         }
         self.replay(&self.open().await).await;

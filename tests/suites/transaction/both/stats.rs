@@ -6,7 +6,7 @@ use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
 use handstamp_inbox::store::replays::drop_letters;
 use handstamp_inbox::store::sweep::ProcessedAt;
 
-use super::{execute, in_dialect, new_database, remember};
+use super::{execute, in_dialect, insert_keys, new_database};
 
 const CREDITS: ConsumerId = ConsumerId(1);
 const AUDIT: ConsumerId = ConsumerId(2);
@@ -16,20 +16,20 @@ const PAGES: u32 = 2_000;
 #[tokio::test]
 async fn an_empty_inbox_counts_zero() {
     let database = new_database().await;
-    let census = inbox_stats(&database.pool, PAGES).await.unwrap();
-    assert!(census.counted && census.shares.is_empty(), "{census:?}");
+    let table_counts = inbox_stats(&database.pool, PAGES).await.unwrap();
+    assert!(table_counts.counted && table_counts.shares.is_empty(), "{table_counts:?}");
 }
 
 #[tokio::test]
 async fn keys_are_counted_for_each_consumer_with_the_oldest() {
     let database = new_database().await;
     for (consumer, count, at) in [(CREDITS, 30, 500), (CREDITS, 3, 400), (AUDIT, 2, 100)] {
-        remember(&database, consumer, count, ProcessedAt(at)).await;
+        insert_keys(&database, consumer, count, ProcessedAt(at)).await;
     }
-    let census = inbox_stats(&database.pool, PAGES).await.unwrap();
-    assert!(census.counted);
+    let table_counts = inbox_stats(&database.pool, PAGES).await.unwrap();
+    assert!(table_counts.counted);
     let share = |consumer| {
-        let ConsumerStats { keys, oldest, .. } = census.shares[&consumer];
+        let ConsumerStats { keys, oldest, .. } = table_counts.shares[&consumer];
         (keys, oldest)
     };
     assert_eq!(share(CREDITS), (33, Some(ProcessedAt(400))));
@@ -56,8 +56,8 @@ async fn dead_letters_are_counted_by_reason_while_they_are_open() {
     let blocked = "INSERT INTO {blocked} (consumer, order_key) VALUES (2, <key>), (2, <bytes>)";
     execute(&database, &in_dialect(blocked, "evt")).await;
 
-    let census = inbox_stats(&database.pool, PAGES).await.unwrap();
+    let table_counts = inbox_stats(&database.pool, PAGES).await.unwrap();
     let letters = [("failed".to_owned(), 2), ("key".to_owned(), 1)].into();
-    assert_eq!(census.shares[&CREDITS], ConsumerStats { letters, ..ConsumerStats::default() });
-    assert_eq!(census.shares[&AUDIT], ConsumerStats { blocked: 2, ..ConsumerStats::default() });
+    assert_eq!(table_counts.shares[&CREDITS], ConsumerStats { letters, ..ConsumerStats::default() });
+    assert_eq!(table_counts.shares[&AUDIT], ConsumerStats { blocked: 2, ..ConsumerStats::default() });
 }

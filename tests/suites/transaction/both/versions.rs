@@ -67,7 +67,7 @@ async fn replay_due(
     }
 }
 
-async fn open_letters(database: &Database<Store>) -> Vec<(String, String)> {
+async fn open_dead_letters(database: &Database<Store>) -> Vec<(String, String)> {
     let letters = dead_letters::list(&database.pool, None, false, 99).await.unwrap();
     letters.into_iter().rev().map(|letter| (letter.reason, letter.error)).collect()
 }
@@ -115,7 +115,7 @@ async fn c30_two_events_with_one_version_conflict() {
         assert_eq!(deliver(name, "1", version).await, Parked, "{version}");
     }
     assert_eq!(effects(&database).await, ["a", "b", "e", "f"]);
-    let letters = open_letters(&database).await;
+    let letters = open_dead_letters(&database).await;
     assert!(letters.iter().all(|(reason, _)| reason == Reason::Version.as_str()), "{letters:?}");
     assert!(letters[0].1.contains("another event was already applied as version 6"), "{letters:?}");
 }
@@ -168,7 +168,7 @@ async fn early_messages_wait_and_apply_in_order() {
     assert_eq!(assigned.run(&counted, &event_at("4", 4, 5)).await.unwrap(), Applied);
     replay_due(&database, &counted, assigned.id).await;
     assert_eq!(effects(&database).await, ["1", "2", "3", "4", "5"]);
-    assert_eq!(open_letters(&database).await, []);
+    assert_eq!(open_dead_letters(&database).await, []);
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn dropping_a_keyless_event_resumes_its_sequence() {
     assert_eq!(replays::drop_letters(&database.pool, &unkeyed).await.unwrap().len(), 1);
     replay_due(&database, &counted, assigned.id).await;
     assert_eq!(effects(&database).await, ["2", "4"]);
-    assert_eq!(open_letters(&database).await, []);
+    assert_eq!(open_dead_letters(&database).await, []);
 }
 
 #[tokio::test]
@@ -221,7 +221,7 @@ async fn apply_refuses_early_messages_without_parking() {
             Applied
         );
     }
-    assert_eq!(open_letters(&database).await, []);
+    assert_eq!(open_dead_letters(&database).await, []);
 }
 
 #[tokio::test]
@@ -258,7 +258,7 @@ async fn a_sequence_gap_names_the_entity_and_the_missing_version() {
     let events = [event_at("a", 3, 0), event_at("b", 1, 1)];
     assert_eq!(assigned.run_batch(&consumer, events, 2).await.unwrap(), [Parked, Applied]);
     assert_eq!(assigned.run(&consumer, &event_at("c", 5, 2)).await.unwrap(), Parked);
-    let letters = open_letters(&database).await;
+    let letters = open_dead_letters(&database).await;
     for (index, version) in [(0, 3), (1, 5)] {
         let text = format!(r#"version {version} of entity "account" is waiting for version 2"#);
         assert!(letters[index].1.contains(&text), "{letters:?}");

@@ -50,8 +50,8 @@ async fn deliver(app: &Router, event: &str) -> (StatusCode, String) {
     answer(app, signed("/obeys", &[("event_id", event)], BODY)).await
 }
 
-fn ok(said: &str) -> (StatusCode, String) {
-    (StatusCode::OK, said.to_owned())
+fn ok(printed: &str) -> (StatusCode, String) {
+    (StatusCode::OK, printed.to_owned())
 }
 
 async fn letters(database: &Database<Store>) -> usize {
@@ -78,9 +78,9 @@ async fn c31_concurrent_deliveries_apply_once() {
     let app = app(&database.pool);
     deliver(&app, "first").await;
     let (one, other) = tokio::join!(deliver(&app, "a"), deliver(&app, "a"));
-    let mut said = [one, other];
-    said.sort();
-    assert_eq!(said, [ok("applied"), ok("duplicate")]);
+    let mut printed = [one, other];
+    printed.sort();
+    assert_eq!(printed, [ok("applied"), ok("duplicate")]);
     assert_eq!(effects(&database).await, ["first", "a"]);
 }
 
@@ -105,9 +105,9 @@ async fn c31_a_webhook_deduplicates_against_kafka() {
 #[tokio::test]
 async fn a_failure_requests_a_retry_without_leaking_the_error() {
     let database = new_database().await;
-    let (status, said) = deliver(&app(&database.pool), "fail-a").await;
+    let (status, printed) = deliver(&app(&database.pool), "fail-a").await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR);
-    assert_eq!(said, "processing failed; retry the request");
+    assert_eq!(printed, "processing failed; retry the request");
     assert_eq!((keys(&database).await, letters(&database).await), (0, 0));
 }
 
@@ -128,10 +128,10 @@ async fn an_unreadable_webhook_is_refused_and_not_stored() {
     let database = new_database().await;
     let app = app(&database.pool);
     let headers = [("x-event-id", "a"), ("x-kind", "deposit")];
-    let (status, said) = answer(&app, signed("/hooked", &headers[1..], BODY)).await;
-    assert_eq!((status, &*said), (StatusCode::BAD_REQUEST, r#"header("X-Event-Id"): missing"#));
-    let (status, said) = answer(&app, signed("/hooked", &headers, r#"{"amount": "five"}"#)).await;
-    assert_eq!(status, StatusCode::BAD_REQUEST, "{said}");
+    let (status, printed) = answer(&app, signed("/hooked", &headers[1..], BODY)).await;
+    assert_eq!((status, &*printed), (StatusCode::BAD_REQUEST, r#"header("X-Event-Id"): missing"#));
+    let (status, printed) = answer(&app, signed("/hooked", &headers, r#"{"amount": "five"}"#)).await;
+    assert_eq!(status, StatusCode::BAD_REQUEST, "{printed}");
     let long = format!(r#"{{"amount": 5, "note": "{}"}}"#, "x".repeat(100));
     assert_eq!(answer(&app, signed("/hooked", &headers, &long)).await.0, StatusCode::PAYLOAD_TOO_LARGE);
     assert_eq!((keys(&database).await, letters(&database).await), (0, 0));

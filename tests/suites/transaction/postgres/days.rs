@@ -186,16 +186,16 @@ async fn a_pass_drops_expired_days_and_creates_future_ones() {
     execute(&database, "UPDATE handstamp.inbox_by_day SET at = at - 9 * 86400 WHERE true").await;
     // Delivered late: its day is old, and it has just been stamped.
     apply::<Dated>(&database.pool, &message(made_at(now() - 10 * DAY))).await.unwrap();
-    let figures = pass(&database, id).await;
-    assert_eq!(figures.deleted, 2, "those of 20 and 9 days ago");
+    let numbers = pass(&database, id).await;
+    assert_eq!(numbers.deleted, 2, "those of 20 and 9 days ago");
     let left: Vec<_> = [-10, -1, 0, 1, 2, 3].map(|days| today.plus(days)).into();
     assert_eq!(days(&database.pool, id).await, left);
-    assert_eq!(figures.days_until, Some(today.plus(3)));
+    assert_eq!(numbers.days_until, Some(today.plus(3)));
     assert_eq!(stored(&database).await, 3);
     let record = record(&database.pool, id).await.unwrap().unwrap();
-    assert_eq!(record.forgotten_before, figures.forgotten_before);
+    assert_eq!(record.forgotten_before, numbers.forgotten_before);
     assert!(record.forgotten_before.is_some() && record.sweeper.is_none(), "{record:?}");
-    assert_eq!(figures.vanished, None);
+    assert_eq!(numbers.vanished, None);
 }
 
 /// What is forgotten is still judged.

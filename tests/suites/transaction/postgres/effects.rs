@@ -45,7 +45,7 @@ fn records_many(ids: Vec<EventId>, fx: &mut Effects) -> Result<(), BoxError> {
 }
 
 #[idempotent(consumer = "told", key = header("event_id"))]
-fn told(_: EventId, fx: &mut Effects) -> Result<(), BoxError> {
+fn reported(_: EventId, fx: &mut Effects) -> Result<(), BoxError> {
     let call = fx.call().clone();
     fx.execute(INSERT, (format!("{} {}", call.idempotency_key, call.attempt),));
     Ok(())
@@ -72,9 +72,9 @@ async fn statements_run_in_recorded_order() {
 #[tokio::test]
 async fn a_handler_sees_its_own_message() {
     let database = new_database().await;
-    let told = Consumer::of::<told>(&());
-    let assigned = Assigned::new(&database.pool, &told).await;
-    assigned.run_batch(&told, events(["a", "b"]), 2).await.unwrap();
+    let reported = Consumer::of::<reported>(&());
+    let assigned = Assigned::new(&database.pool, &reported).await;
+    assigned.run_batch(&reported, events(["a", "b"]), 2).await.unwrap();
     assert_eq!(effects(&database).await, ["told:a 1", "told:b 1"]);
 }
 
@@ -83,10 +83,10 @@ async fn a_result_is_stored_for_its_own_message() {
     let database = new_database().await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
     assigned.run_batch(&recording(), events(["say-a", "b", "say-c"]), 3).await.unwrap();
-    for (event, said) in [("say-a", Some("say-a")), ("b", None), ("say-c", Some("say-c"))] {
+    for (event, printed) in [("say-a", Some("say-a")), ("b", None), ("say-c", Some("say-c"))] {
         let found: Option<String> =
             stored_result::<records, _>(&database.pool, &message_at(event, 0)).await.unwrap();
-        assert_eq!(found.as_deref(), said);
+        assert_eq!(found.as_deref(), printed);
     }
     let ids = sqlx::query_scalar("SELECT count(DISTINCT event_id) FROM handstamp.outbox");
     assert_eq!(ids.fetch_one(&database.pool).await.ok(), Some(2_i64), "each has an id of its own message's");
@@ -199,8 +199,8 @@ async fn cancelled_messages_write_nothing() {
     };
     let message = message_at("a", 0);
     let connections = handstamp_inbox::store::Connections::of(&database.pool);
-    let called_off = Box::pin(std::future::ready(()));
-    let ended = Consumer::run(&handler, &connections, &[&message], &job, called_off).await;
+    let cancelled_run = Box::pin(std::future::ready(()));
+    let ended = Consumer::run(&handler, &connections, &[&message], &job, cancelled_run).await;
     assert_eq!(ended.expect_err("it was called off").failure.kind(), FailureKind::Cancelled);
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
 }

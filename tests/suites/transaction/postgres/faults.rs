@@ -9,16 +9,16 @@ use tokio::time::timeout;
 
 use super::both::handlers::{Credits, Gate, Waits};
 use super::{Store, effects, execute, keys, new_database};
-use crate::database::{Database, PATIENCE, server};
+use crate::database::{Database, WAIT_TIMEOUT, server};
 use crate::messages::{Assigned, kind, message, message_at};
 
 /// Waits until a transaction of the inbox waits for a lock, and returns its backend's process id.
 pub(super) async fn blocked(database: &Database<Store>) -> i32 {
-    blocked_beside(database, 0).await
+    blocked_except(database, 0).await
 }
 
 /// The same of another backend than this one.
-pub(super) async fn blocked_beside(database: &Database<Store>, backend: i32) -> i32 {
+pub(super) async fn blocked_except(database: &Database<Store>, backend: i32) -> i32 {
     let look = async {
         loop {
             let waiting = sqlx::query_scalar(
@@ -31,7 +31,7 @@ pub(super) async fn blocked_beside(database: &Database<Store>, backend: i32) -> 
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, look).await.expect("a backend waits for a lock")
+    timeout(WAIT_TIMEOUT, look).await.expect("a backend waits for a lock")
 }
 
 /// Another session's transaction, which holds its statement's locks.
@@ -208,7 +208,7 @@ async fn a_message_is_not_applied_while_it_is_parked() {
         let zombie = blocked(&database).await;
         let run = assigned.run(&credits, &message);
         let release = async {
-            blocked_beside(&database, zombie).await;
+            blocked_except(&database, zombie).await;
             holder.close().await.unwrap();
         };
         tokio::join!(run, release).0

@@ -21,12 +21,12 @@ use sqlx::{PgPool, Postgres};
 use tokio::sync::Semaphore;
 
 use super::{effects, new_database};
-use crate::database::{Database, PATIENCE};
+use crate::database::{Database, WAIT_TIMEOUT};
 use crate::messages::{message, run_alone};
 
 /// What a payment provider does with a charge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Mood {
+enum SinkBehaviour {
     #[default]
     Works,
     /// It refuses, and charges nothing.
@@ -42,7 +42,7 @@ enum Mood {
 struct Payments {
     /// How often each idempotency key was charged, and how often it was asked for.
     charges: Arc<Mutex<BTreeMap<String, (usize, usize)>>>,
-    mood: Arc<Mutex<Mood>>,
+    behaviour: Arc<Mutex<SinkBehaviour>>,
     entered: Arc<Semaphore>,
     go: Arc<Semaphore>,
 }
@@ -51,14 +51,14 @@ impl Payments {
     fn new() -> Self {
         Self {
             charges: Arc::default(),
-            mood: Arc::default(),
+            behaviour: Arc::default(),
             entered: Semaphore::new(0).into(),
             go: Semaphore::new(0).into(),
         }
     }
 
-    fn is(&self, mood: Mood) {
-        *self.mood.lock().unwrap() = mood;
+    fn is(&self, behaviour: SinkBehaviour) {
+        *self.behaviour.lock().unwrap() = behaviour;
     }
 
     /// How often this event was charged, and asked for.
@@ -77,20 +77,20 @@ impl Payments {
 }
 
 async fn charge(Provider(payments): Provider<Payments>, Body(key): Body<String>) -> StatusCode {
-    let mood = *payments.mood.lock().unwrap();
+    let behaviour = *payments.behaviour.lock().unwrap();
     {
         let mut charges = payments.charges.lock().unwrap();
         let (acted, asked) = charges.entry(key).or_default();
         *asked += 1;
-        if mood != Mood::Refuses {
+        if behaviour != SinkBehaviour::Refuses {
             *acted = 1;
         }
     }
-    match mood {
-        Mood::Works => StatusCode::OK,
-        Mood::Refuses => StatusCode::PAYMENT_REQUIRED,
-        Mood::ActsAndFails => StatusCode::GATEWAY_TIMEOUT,
-        Mood::Slow => {
+    match behaviour {
+        SinkBehaviour::Works => StatusCode::OK,
+        SinkBehaviour::Refuses => StatusCode::PAYMENT_REQUIRED,
+        SinkBehaviour::ActsAndFails => StatusCode::GATEWAY_TIMEOUT,
+        SinkBehaviour::Slow => {
             payments.entered.add_permits(1);
             payments.go.acquire().await.unwrap().forget();
             StatusCode::OK
@@ -101,8 +101,8 @@ async fn charge(Provider(payments): Provider<Payments>, Body(key): Body<String>)
 /// Whether a key was charged.
 async fn found(Provider(payments): Provider<Payments>, Body(key): Body<String>) -> StatusCode {
     let was_charged = payments.charges.lock().unwrap().get(&key).is_some_and(|(acted, _)| *acted > 0);
-    match *payments.mood.lock().unwrap() {
-        Mood::Refuses => StatusCode::SERVICE_UNAVAILABLE,
+    match *payments.behaviour.lock().unwrap() {
+        SinkBehaviour::Refuses => StatusCode::SERVICE_UNAVAILABLE,
         _ if was_charged => StatusCode::OK,
         _ => StatusCode::NOT_FOUND,
     }
@@ -195,7 +195,7 @@ async fn quotes(State(client): State<Client>, fx: &mut Effects) -> Result<(), Bo
     client.charge(&fx.call().idempotency_key).await.map(drop)
 }
 
-async fn scene() -> (Database<Postgres>, Payments, Client) {
+async fn fixture() -> (Database<Postgres>, Payments, Client) {
     let payments = Payments::new();
     let client = payments.serve().await;
     (new_database().await, payments, client)
@@ -207,18 +207,18 @@ async fn retry(pool: &PgPool, client: Client, event: &str) -> Result<Disposition
 
 /// A process that calls and is never heard of again.
 async fn die(pool: &PgPool, payments: &Payments, client: Client, event: &'static str) {
-    payments.is(Mood::Slow);
+    payments.is(SinkBehaviour::Slow);
     let pool = pool.clone();
     let call = tokio::spawn(async move { retry(&pool, client, event).await });
     payments.entered.acquire().await.unwrap().forget();
     call.abort();
     assert!(call.await.unwrap_err().is_cancelled());
-    payments.is(Mood::Works);
+    payments.is(SinkBehaviour::Works);
 }
 
 #[tokio::test]
 async fn a_call_runs_once_and_its_effects_commit_with_the_message() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     for expected in [Applied, Duplicate, Duplicate] {
         assert_eq!(retry(&database.pool, client, "a").await.unwrap(), expected);
     }
@@ -227,7 +227,7 @@ async fn a_call_runs_once_and_its_effects_commit_with_the_message() {
     assert_eq!(leases(&database).await, 0);
 }
 
-async fn letters_of(database: &Database<Postgres>) -> usize {
+async fn dead_letters_of(database: &Database<Postgres>) -> usize {
     dead_letters::list(&database.pool, None, false, 9).await.unwrap().len()
 }
 
@@ -237,7 +237,7 @@ async fn leases(database: &Database<Postgres>) -> i64 {
 
 #[tokio::test]
 async fn c29_a_crashed_call_is_retried_with_its_key_after_the_lease() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     die(&database.pool, &payments, client, "a").await;
     let waits = retry(&database.pool, client, "a").await.unwrap_err();
     assert_eq!(waits.kind(), FailureKind::Cancelled, "{waits}");
@@ -250,7 +250,7 @@ async fn c29_a_crashed_call_is_retried_with_its_key_after_the_lease() {
 
 #[tokio::test]
 async fn c29_an_unknown_outcome_without_a_key_needs_an_operator() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     die(&database.pool, &payments, client, "a").await;
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     let parked = apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap();
@@ -272,14 +272,14 @@ async fn c29_an_unknown_outcome_without_a_key_needs_an_operator() {
     replays::request(&database.pool, &unknown).await.unwrap();
     assert_eq!(run().await.unwrap(), Applied);
     assert_eq!(effects(&database).await, ["a again"]);
-    assert_eq!(letters_of(&database).await, 0);
+    assert_eq!(dead_letters_of(&database).await, 0);
 }
 
 /// The last try that was allowed has called, and its answer was lost: the letter says `failed`.
 #[tokio::test]
 async fn c29_bulk_replays_and_drops_leave_unresolved_calls_alone() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::ActsAndFails);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::ActsAndFails);
     let first = apply_with_state::<parks>(&database.pool, &client, &message("a")).await;
     first.unwrap_err();
     assert_eq!(apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap(), Parked);
@@ -295,24 +295,24 @@ async fn c29_bulk_replays_and_drops_leave_unresolved_calls_alone() {
     let undecided = run().await.unwrap_err();
     assert_eq!((undecided.kind(), payments.charged("a")), (FailureKind::Rejected, (1, 1)), "{undecided}");
 
-    payments.is(Mood::Slow);
+    payments.is(SinkBehaviour::Slow);
     let named = Selection { letters: vec![letter.id], ..Selection::default() };
     replays::request(&database.pool, &named).await.unwrap();
-    let drop_meanwhile = async {
+    let drop_concurrently = async {
         payments.entered.acquire().await.unwrap().forget();
         let dropped = replays::drop_letters(&database.pool, &named).await;
         payments.go.add_permits(1);
         dropped
     };
-    let (ran, dropped) = tokio::join!(run(), drop_meanwhile);
+    let (ran, dropped) = tokio::join!(run(), drop_concurrently);
     assert!(dropped.unwrap_err().to_string().contains("has an external call in progress"));
-    assert_eq!((ran.unwrap(), letters_of(&database).await), (Applied, 0));
+    assert_eq!((ran.unwrap(), dead_letters_of(&database).await), (Applied, 0));
 }
 
 #[tokio::test]
 async fn a_dropped_call_is_not_repeated_for_a_resend() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::ActsAndFails);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::ActsAndFails);
     let event = message("a");
     let again = || apply_with_state::<parks>(&database.pool, &client, &event);
     again().await.unwrap_err();
@@ -326,8 +326,8 @@ async fn a_dropped_call_is_not_repeated_for_a_resend() {
 
 #[tokio::test]
 async fn c29_a_slow_call_renews_its_lease() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::Slow);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::Slow);
     let pool = database.pool.clone();
     let slow = tokio::spawn(async move { retry(&pool, client, "a").await });
     payments.entered.acquire().await.unwrap().forget();
@@ -341,15 +341,15 @@ async fn c29_a_slow_call_renews_its_lease() {
 
 #[tokio::test]
 async fn a_call_that_a_newer_version_overtakes_leaves_nothing_open() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::Slow);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::Slow);
     let version = |number: &str| {
         Message::builder().header("event_id", number).header("version", number).header("product", "a").build()
     };
     let (pool, old) = (database.pool.clone(), version("1"));
     let late = tokio::spawn(async move { apply_with_state::<quotes>(&pool, &client, &old).await });
     payments.entered.acquire().await.unwrap().forget();
-    payments.is(Mood::Works);
+    payments.is(SinkBehaviour::Works);
     let newer = apply_with_state::<quotes>(&database.pool, &client, &version("2")).await;
     assert_eq!(newer.unwrap(), Applied);
     payments.go.add_permits(1);
@@ -359,8 +359,8 @@ async fn a_call_that_a_newer_version_overtakes_leaves_nothing_open() {
 /// Others may reach the database, take the lease once it is over, and call as well.
 #[tokio::test]
 async fn c29_a_failed_renewal_cancels_the_call_before_a_takeover() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::Slow);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::Slow);
     let pool = database.pool.clone();
     let cut_off = tokio::spawn(async move { retry(&pool, client, "a").await });
     payments.entered.acquire().await.unwrap().forget();
@@ -372,8 +372,8 @@ async fn c29_a_failed_renewal_cancels_the_call_before_a_takeover() {
 
 #[tokio::test]
 async fn c29_open_calls_prevent_renames_and_key_changes() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::Slow);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::Slow);
     let pool = database.pool.clone();
     let call = tokio::spawn(async move { retry(&pool, client, "a").await });
     payments.entered.acquire().await.unwrap().forget();
@@ -391,8 +391,8 @@ async fn c29_open_calls_prevent_renames_and_key_changes() {
 
 #[tokio::test]
 async fn c29_a_worker_that_lost_the_lease_writes_nothing() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::Slow);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::Slow);
     let pool = database.pool.clone();
     let late = tokio::spawn(async move { retry(&pool, client, "a").await });
     payments.entered.acquire().await.unwrap().forget();
@@ -406,28 +406,28 @@ async fn c29_a_worker_that_lost_the_lease_writes_nothing() {
 
 #[tokio::test]
 async fn c29_a_failed_call_blocks_nothing() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::Refuses);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::Refuses);
     let refused = apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap_err();
     assert_eq!((refused.kind(), leases(&database).await), (FailureKind::Handler, 0), "{refused}");
-    payments.is(Mood::Works);
+    payments.is(SinkBehaviour::Works);
     assert_eq!(apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap(), Applied);
     assert_eq!((payments.charged("a"), effects(&database).await), ((1, 2), vec!["a".to_owned()]));
 }
 
 #[tokio::test]
 async fn a_rejected_call_is_parked() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     assert_eq!(retry(&database.pool, client, "never").await.unwrap(), Parked);
     assert_eq!(
-        (payments.charged("never"), letters_of(&database).await, leases(&database).await),
+        (payments.charged("never"), dead_letters_of(&database).await, leases(&database).await),
         ((0, 0), 1, 0)
     );
 }
 
 #[tokio::test]
 async fn a_message_applied_after_its_check_causes_no_call() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     retry(&database.pool, client, "first").await.unwrap();
     let calls = (0..8).map(|_| {
         let pool = database.pool.clone();
@@ -452,18 +452,18 @@ async fn a_message_applied_after_its_check_causes_no_call() {
 
 #[tokio::test]
 async fn a_handler_can_report_an_unknown_outcome() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::ActsAndFails);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::ActsAndFails);
     let failed = apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap_err();
     assert_eq!(failed.kind(), FailureKind::Handler);
-    payments.is(Mood::Works);
+    payments.is(SinkBehaviour::Works);
     assert_eq!(apply_with_state::<parks>(&database.pool, &client, &message("a")).await.unwrap(), Parked);
     assert_eq!(payments.charged("a"), (1, 1));
 }
 
 #[tokio::test]
 async fn a_confirmed_call_is_not_repeated() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     die(&database.pool, &payments, client, "a").await;
     assert!(!confirm_call(&database.pool, "charges:b").await.unwrap());
     assert!(confirm_call(&database.pool, "charges:a").await.unwrap());
@@ -480,8 +480,8 @@ async fn a_confirmed_call_is_not_repeated() {
 
 #[tokio::test]
 async fn a_database_outage_after_a_call_is_waited_out() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::Slow);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::Slow);
     let pool = database.pool.clone();
     let call = tokio::spawn(async move { retry(&pool, client, "a").await });
     payments.entered.acquire().await.unwrap().forget();
@@ -491,42 +491,42 @@ async fn a_database_outage_after_a_call_is_waited_out() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(!call.is_finished());
     sqlx::query(rename("elsewhere", "inbox")).execute(&database.pool).await.unwrap();
-    let applied = tokio::time::timeout(PATIENCE, call).await.unwrap().unwrap().unwrap();
+    let applied = tokio::time::timeout(WAIT_TIMEOUT, call).await.unwrap().unwrap().unwrap();
     assert_eq!((applied, payments.charged("a")), (Applied, (1, 1)));
 }
 
 #[tokio::test]
 async fn c29_a_check_repeats_only_calls_that_did_not_happen() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     let look_up = async |event| apply_with_state::<looks_up>(&database.pool, &client, &message(event)).await;
-    let said = async |event| {
+    let printed = async |event| {
         let result = stored_result::<looks_up, String>(&database.pool, &message(event)).await;
         result.unwrap()
     };
-    payments.is(Mood::ActsAndFails);
+    payments.is(SinkBehaviour::ActsAndFails);
     look_up("a").await.unwrap_err();
-    payments.is(Mood::Refuses);
+    payments.is(SinkBehaviour::Refuses);
     look_up("b").await.unwrap_err();
     let waits = look_up("a").await.unwrap_err();
     assert_eq!(waits.kind(), FailureKind::Cancelled, "what is under way is not to be found yet: {waits}");
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     let unsure = look_up("a").await.unwrap_err();
     assert!(unsure.to_string().contains("no answer: 503"), "{unsure}");
-    payments.is(Mood::Works);
+    payments.is(SinkBehaviour::Works);
     for expected in [Applied, Duplicate] {
-        assert_eq!((look_up("a").await.unwrap(), said("a").await.as_deref()), (expected, Some("found")));
-        assert_eq!((look_up("b").await.unwrap(), said("b").await.as_deref()), (expected, Some("charged")));
+        assert_eq!((look_up("a").await.unwrap(), printed("a").await.as_deref()), (expected, Some("found")));
+        assert_eq!((look_up("b").await.unwrap(), printed("b").await.as_deref()), (expected, Some("charged")));
     }
     assert_eq!((payments.charged("a"), payments.charged("b")), ((1, 1), (1, 2)));
     assert_eq!(effects(&database).await, ["a found", "b charged"]);
-    assert_eq!((leases(&database).await, said("c").await), (0, None));
+    assert_eq!((leases(&database).await, printed("c").await), (0, None));
     assert_eq!(outbox::depth(&database.pool).await.unwrap().events, 1, "one was charged, the other found");
 }
 
 #[tokio::test]
 async fn an_unanswered_call_is_not_retried_once_the_provider_may_have_expired_its_key() {
-    let (database, payments, client) = scene().await;
-    payments.is(Mood::ActsAndFails);
+    let (database, payments, client) = fixture().await;
+    payments.is(SinkBehaviour::ActsAndFails);
     // The second call does not extend the life of the key.
     for _ in 0..2 {
         retry(&database.pool, client, "a").await.unwrap_err();
@@ -540,9 +540,9 @@ async fn an_unanswered_call_is_not_retried_once_the_provider_may_have_expired_it
 
 #[tokio::test]
 async fn a_long_idempotency_key_is_hashed_and_can_be_confirmed() {
-    let (database, payments, client) = scene().await;
+    let (database, payments, client) = fixture().await;
     let id = "x".repeat(300);
-    payments.is(Mood::ActsAndFails);
+    payments.is(SinkBehaviour::ActsAndFails);
     retry(&database.pool, client, &id).await.unwrap_err();
     let (key, _) = payments.charges.lock().unwrap().pop_first().unwrap();
     assert!(key.len() <= 255, "{key}");

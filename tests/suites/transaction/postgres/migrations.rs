@@ -7,7 +7,7 @@ use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, 
 use tokio::task::JoinHandle;
 
 use super::{empty_database, execute, versions};
-use crate::database::{Database, PATIENCE, direct};
+use crate::database::{Database, WAIT_TIMEOUT, direct};
 
 /// A role that every server has.
 const ROLE: &str = "pg_monitor";
@@ -40,7 +40,7 @@ fn start_script(pool: &PgPool, above: i32) -> JoinHandle<()> {
 }
 
 async fn until_waiting(connection: &mut PgConnection, event: &str) {
-    eventually(PATIENCE, async || {
+    eventually(WAIT_TIMEOUT, async || {
         let waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = $1";
         ensure!(sqlx::query(waiting).bind(event).fetch_optional(&mut *connection).await?.is_some());
         Ok(())
@@ -101,7 +101,7 @@ async fn a_request_that_autovacuum_yields_to_does_not_block_claims() {
     let mut vacuum = session(&database, "BEGIN; LOCK handstamp.inbox IN SHARE UPDATE EXCLUSIVE MODE").await;
     let mut worker = session(&database, "SET lock_timeout = 1").await;
     let migration = start_migrate(&database.pool);
-    eventually(PATIENCE, async || {
+    eventually(WAIT_TIMEOUT, async || {
         let waited = "SELECT FROM pg_locks WHERE relation = 'handstamp.inbox'::regclass
                       AND waitstart < clock_timestamp() - current_setting('deadlock_timeout')::interval";
         ensure!(sqlx::query(waited).fetch_optional(&mut worker).await?.is_some());

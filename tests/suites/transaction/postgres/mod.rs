@@ -5,37 +5,37 @@ use sqlx::AssertSqlSafe;
 use crate::database::Database;
 use crate::messages::event_header;
 
-mod ahead;
 #[path = "../both/mod.rs"]
 mod both;
 mod classification;
+mod connection_reuse;
 mod days;
 mod dropped_begin;
 mod effects;
 mod effects_differential;
 mod embedding;
 mod faults;
-mod fitness;
 mod held_scan;
 mod hidden_errors;
-mod kept_connections;
+mod key_order;
 mod leases;
 mod lock_waits;
 mod migrations;
-mod orders;
+mod out_of_order;
 mod postponed;
 mod privileges;
 mod replay_locks;
 mod replication;
 mod round_trips;
 mod samples;
+mod server_checks;
 mod settings;
 mod sharing;
-mod silence;
 mod snapshots;
 mod sweeps;
 mod timeouts;
 mod torture_batches;
+mod unanswered_statements;
 
 type Connection = sqlx::PgConnection;
 type Store = sqlx::Postgres;
@@ -89,7 +89,7 @@ async fn payloads(database: &Database<Store>) -> i64 {
 }
 
 /// Makes a consumer remember that many keys more, all stamped at that time.
-async fn remember(database: &Database<Store>, consumer: ConsumerId, count: i32, at: ProcessedAt) {
+async fn insert_keys(database: &Database<Store>, consumer: ConsumerId, count: i32, at: ProcessedAt) {
     sqlx::query(
         "INSERT INTO handstamp.inbox (at, consumer, key)
          SELECT $1, $2, '\\x02'::bytea || convert_to(gen_random_uuid()::text, 'UTF8')
@@ -104,9 +104,9 @@ async fn remember(database: &Database<Store>, consumer: ConsumerId, count: i32, 
 }
 
 /// When the remembered keys were stamped, in the order in which they are stored.
-async fn stamps(database: &Database<Store>) -> Vec<ProcessedAt> {
-    let stamps = sqlx::query_scalar("SELECT at FROM handstamp.inbox ORDER BY ctid");
-    stamps.fetch_all(&database.pool).await.unwrap().into_iter().map(ProcessedAt).collect()
+async fn processed_times(database: &Database<Store>) -> Vec<ProcessedAt> {
+    let processed_times = sqlx::query_scalar("SELECT at FROM handstamp.inbox ORDER BY ctid");
+    processed_times.fetch_all(&database.pool).await.unwrap().into_iter().map(ProcessedAt).collect()
 }
 
 /// The migrations that the database has had.

@@ -8,7 +8,7 @@ use handstamp_inbox::store::replays;
 use handstamp_tests::eventually;
 
 use super::{Connection, new_database};
-use crate::database::PATIENCE;
+use crate::database::WAIT_TIMEOUT;
 use crate::messages::{Assigned, TOPIC};
 
 #[idempotent(consumer = "ordered", key = header("event_id"), order = key)]
@@ -44,7 +44,7 @@ async fn a_request_that_waits_for_a_running_replay_leaves_the_next_dead_letter_u
     lock(0).execute(&mut *worker).await.unwrap();
 
     let next = async {
-        eventually(PATIENCE, async || {
+        eventually(WAIT_TIMEOUT, async || {
             let waits = "SELECT EXISTS (SELECT FROM pg_stat_activity
                          WHERE datname = current_database() AND wait_event_type = 'Lock')";
             ensure!(sqlx::query_scalar::<_, bool>(waits).fetch_one(pool).await?);

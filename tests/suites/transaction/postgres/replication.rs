@@ -6,7 +6,7 @@ use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
 
 use super::both::handlers::Credits;
-use crate::database::{PATIENCE, TABLES};
+use crate::database::{TABLES, WAIT_TIMEOUT};
 use crate::messages::message;
 
 #[tokio::test]
@@ -26,7 +26,7 @@ async fn a_duplicate_waits_for_the_synchronous_standby() {
     sqlx::raw_sql("VACUUM (FREEZE)").execute(&local).await.unwrap();
 
     let pool = PgPool::connect(server.url()).await.unwrap();
-    let waiting = eventually(PATIENCE, async || {
+    let waiting = eventually(WAIT_TIMEOUT, async || {
         sqlx::query("SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'").fetch_one(&pool).await?;
         Ok(())
     });

@@ -4,24 +4,24 @@ use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::inbox_stats::inbox_stats;
 use handstamp_inbox::store::sweep::ProcessedAt;
 
-use super::{execute, new_database, remember};
+use super::{execute, insert_keys, new_database};
 
 /// Of some 450 pages about 150 are drawn. Half as many, or half as many again, is six standard deviations away.
 #[tokio::test]
 async fn a_large_inbox_is_estimated_from_some_of_its_pages() {
     let database = new_database().await;
     for _ in 0..10 {
-        remember(&database, ConsumerId(1), 4_000, ProcessedAt(7)).await;
-        remember(&database, ConsumerId(2), 1_000, ProcessedAt(7)).await;
+        insert_keys(&database, ConsumerId(1), 4_000, ProcessedAt(7)).await;
+        insert_keys(&database, ConsumerId(2), 1_000, ProcessedAt(7)).await;
     }
     let whole = inbox_stats(&database.pool, 100_000).await.unwrap();
     assert!(whole.counted && whole.shares[&ConsumerId(1)].keys == 40_000, "{whole:?}");
-    let census = inbox_stats(&database.pool, 150).await.unwrap();
-    assert!(!census.counted);
-    let share = &census.shares[&ConsumerId(1)];
+    let table_counts = inbox_stats(&database.pool, 150).await.unwrap();
+    assert!(!table_counts.counted);
+    let share = &table_counts.shares[&ConsumerId(1)];
     assert!((20_000..60_000).contains(&share.keys), "{share:?}");
     assert_eq!(share.oldest, None, "an older one may not have been drawn");
-    assert!(census.shares[&ConsumerId(2)].keys < 20_000, "{census:?}");
+    assert!(table_counts.shares[&ConsumerId(2)].keys < 20_000, "{table_counts:?}");
 }
 
 #[tokio::test]

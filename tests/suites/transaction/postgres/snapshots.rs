@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::both::handlers::{Gate, record};
 use super::{Connection, new_database};
-use crate::database::PATIENCE;
+use crate::database::WAIT_TIMEOUT;
 use crate::messages::{Assigned, TOPIC, run_alone};
 
 #[idempotent(consumer = "gated", key = header("event_id"), order = key, isolation = repeatable_read)]
@@ -38,13 +38,13 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
     let park = Task::Park { reason: Reason::Failed, error: String::new(), attempts: 1 };
     assigned.run_task(&consumer, &first, park).await.unwrap();
     replays::request(pool, &Selection::default()).await.unwrap();
-    let leased = handstamp_tests::lease_next(pool, assigned.id, PATIENCE).await.unwrap();
+    let leased = handstamp_tests::lease_next(pool, assigned.id, WAIT_TIMEOUT).await.unwrap();
     let (job, connections) =
         (Job { origin: Origin::Replay(leased.id), ..Job::direct() }, Connections::of(pool));
 
     let meanwhile = async {
         gate.wait_until_entered().await;
-        handstamp_inbox::store::held::renew(pool, &[leased.id], PATIENCE).await.unwrap();
+        handstamp_inbox::store::held::renew(pool, &[leased.id], WAIT_TIMEOUT).await.unwrap();
         let open = async {
             let waits = "SELECT EXISTS (SELECT FROM pg_stat_activity
                          WHERE datname = current_database() AND wait_event_type = 'Lock')";
@@ -56,7 +56,7 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
         tokio::join!(assigned.run(&consumer, &second), open).0
     };
     let both = async { tokio::join!(run_alone(&consumer, &connections, &first, &job, pending()), meanwhile) };
-    let (replayed, later) = timeout(PATIENCE, both).await.unwrap();
+    let (replayed, later) = timeout(WAIT_TIMEOUT, both).await.unwrap();
     assert_eq!(gate.entered.available_permits(), 0, "the handler was rerun");
     assert_eq!([replayed.unwrap(), later.unwrap()], [Disposition::Applied; 2]);
     assert!(dead_letters::list(pool, None, false, 10).await.unwrap().is_empty());

@@ -12,9 +12,9 @@ use sqlx::{Connection as _, PgPool};
 use tokio::time::timeout;
 
 use super::both::handlers::{Credits, Gate, Waits};
-use super::faults::{blocked, blocked_beside, holding, terminate};
-use super::{Store, effects, execute, keys, new_database, remember};
-use crate::database::{Database, PATIENCE, direct, server};
+use super::faults::{blocked, blocked_except, holding, terminate};
+use super::{Store, effects, execute, insert_keys, keys, new_database};
+use crate::database::{Database, WAIT_TIMEOUT, direct, server};
 use crate::messages::{Assigned, kind, message_at};
 
 const CREDITS: ConsumerId = ConsumerId(1);
@@ -54,7 +54,7 @@ async fn a_claim_waits_for_the_sweep_of_its_key_and_is_a_late_duplicate() {
     let redelivery = async {
         let sweeper = blocked(&database).await;
         let release = async {
-            blocked_beside(&database, sweeper).await;
+            blocked_except(&database, sweeper).await;
             holder.close().await.unwrap();
         };
         tokio::join!(assigned.run(&credits, &message), release).0
@@ -77,7 +77,7 @@ async fn a_claim_that_waits_for_a_sweep_that_dies_is_a_duplicate() {
     let redelivery = async {
         let sweeper = blocked(&database).await;
         let kill = async {
-            blocked_beside(&database, sweeper).await;
+            blocked_except(&database, sweeper).await;
             terminate(&database, sweeper).await;
         };
         tokio::join!(assigned.run(&credits, &message), kill).0
@@ -94,12 +94,12 @@ async fn a_sweep_waits_for_no_handler() {
     let waits = Consumer::of::<Waits>(&gate);
     let assigned = Assigned::new(&database.pool, &waits).await;
     let horizon = week_ago(&database.pool).await;
-    remember(&database, assigned.id, 1, before(horizon)).await;
+    insert_keys(&database, assigned.id, 1, before(horizon)).await;
     let message = message_at("evt-1", 0);
     let (applied, batch) = tokio::join!(assigned.run(&waits, &message), async {
         gate.wait_until_entered().await;
         let mut sweep = Sweep::new(&database.pool, assigned.id, horizon);
-        let batch = timeout(PATIENCE, sweep.next_batch()).await.expect("the handler is not waited for");
+        let batch = timeout(WAIT_TIMEOUT, sweep.next_batch()).await.expect("the handler is not waited for");
         gate.open();
         batch
     });
@@ -112,13 +112,13 @@ async fn a_sweep_waits_for_no_handler() {
 async fn a_key_that_two_sweeps_have_found_is_deleted_by_one() {
     let database = new_database().await;
     let horizon = week_ago(&database.pool).await;
-    remember(&database, CREDITS, 10, before(horizon)).await;
+    insert_keys(&database, CREDITS, 10, before(horizon)).await;
     let holder = holding(&database, "SELECT FROM handstamp.inbox FOR UPDATE").await;
     let (mut one, mut other) =
         (Sweep::new(&database.pool, CREDITS, horizon), Sweep::new(&database.pool, CREDITS, horizon));
     let (one, other, ()) = tokio::join!(one.next_batch(), other.next_batch(), async {
         let first = blocked(&database).await;
-        blocked_beside(&database, first).await;
+        blocked_except(&database, first).await;
         holder.close().await.unwrap();
     });
     assert_eq!(one.unwrap().deleted + other.unwrap().deleted, 10);
@@ -129,7 +129,7 @@ async fn a_key_that_two_sweeps_have_found_is_deleted_by_one() {
 async fn a_key_refreshed_during_a_sweep_is_kept() {
     let database = new_database().await;
     let horizon = week_ago(&database.pool).await;
-    remember(&database, CREDITS, 1, before(horizon)).await;
+    insert_keys(&database, CREDITS, 1, before(horizon)).await;
     let mut holder = holding(&database, "UPDATE handstamp.inbox SET at = at + 1").await;
     let mut sweep = Sweep::new(&database.pool, CREDITS, horizon);
     let (batch, ()) = tokio::join!(sweep.next_batch(), async {
@@ -145,7 +145,7 @@ async fn a_batch_whose_commit_is_lost_is_swept_by_the_next_call() {
     let proxy = Proxy::to(&server()).await;
     let pool = database.pool_as(|options| proxy.route(options)).await;
     let horizon = week_ago(&pool).await;
-    remember(&database, CREDITS, 10, before(horizon)).await;
+    insert_keys(&database, CREDITS, 10, before(horizon)).await;
     let mut sweep = Sweep::new(&pool, CREDITS, horizon);
     proxy.cut(Cut::BEFORE_COMMIT);
     assert_eq!(kind(sweep.next_batch().await), FailureKind::CommitUnknown);
@@ -158,8 +158,8 @@ async fn a_pass_reads_every_row_once_however_many_batches_it_takes() {
     let database = new_database().await;
     let horizon = week_ago(&database.pool).await;
     for _ in 0..50 {
-        remember(&database, CREDITS, 40, horizon).await;
-        remember(&database, CREDITS, 60, before(horizon)).await;
+        insert_keys(&database, CREDITS, 40, horizon).await;
+        insert_keys(&database, CREDITS, 60, before(horizon)).await;
     }
     // A pooler's backend outlives it.
     let options = direct().database(database.name()).application_name("sweeper");
@@ -180,7 +180,7 @@ async fn keys_read_by(database: &Database<Store>, pool: PgPool) -> (i64, i64) {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, gone).await.expect("the connections are closed");
+    timeout(WAIT_TIMEOUT, gone).await.expect("the connections are closed");
     sqlx::query_as(
         "SELECT seq_tup_read, idx_scan FROM pg_stat_user_tables
          WHERE schemaname = 'handstamp' AND relname = 'inbox'",

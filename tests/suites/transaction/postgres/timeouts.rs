@@ -11,7 +11,7 @@ use sqlx::{Connection as _, PgPool};
 
 use super::both::handlers::Credits;
 use super::faults::{blocked, holding};
-use super::{Store, execute, keys, new_database, remember};
+use super::{Store, execute, insert_keys, keys, new_database};
 use crate::database::Database;
 use crate::messages::Assigned;
 
@@ -48,8 +48,8 @@ async fn c24_a_statement_timeout_shrinks_batches_and_the_pass_completes() {
     declare(&database.pool, id, Some(window)).await.unwrap();
     execute(&database, "DELETE FROM {progress}").await;
     let week_ago = now(&database.pool).await.unwrap().before(7 * 86_400);
-    remember(&database, id, 4_000, week_ago.before(1)).await;
-    remember(&database, id, 1_000, week_ago.before(-600)).await;
+    insert_keys(&database, id, 4_000, week_ago.before(1)).await;
+    insert_keys(&database, id, 1_000, week_ago.before(-600)).await;
     execute(
         &database,
         "INSERT INTO {dead_letters} (consumer, reason, error, attempts, source, payload_digest, headers, parked_at)

@@ -63,7 +63,7 @@ async fn payloads(database: &Database<Store>) -> i64 {
 }
 
 /// Makes a consumer remember that many keys more, all stamped at that time.
-async fn remember(database: &Database<Store>, consumer: ConsumerId, count: i32, at: ProcessedAt) {
+async fn insert_keys(database: &Database<Store>, consumer: ConsumerId, count: i32, at: ProcessedAt) {
     sqlx::query(
         "WITH RECURSIVE series (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM series WHERE n < $3)
          INSERT INTO handstamp_inbox (at, consumer, key) SELECT $1, $2, randomblob(17) FROM series",
@@ -77,9 +77,9 @@ async fn remember(database: &Database<Store>, consumer: ConsumerId, count: i32, 
 }
 
 /// When the remembered keys were stamped, in the order in which they are stored.
-async fn stamps(database: &Database<Store>) -> Vec<ProcessedAt> {
-    let stamps = sqlx::query_scalar("SELECT at FROM handstamp_inbox ORDER BY rowid");
-    stamps.fetch_all(&database.pool).await.unwrap().into_iter().map(ProcessedAt).collect()
+async fn processed_times(database: &Database<Store>) -> Vec<ProcessedAt> {
+    let processed_times = sqlx::query_scalar("SELECT at FROM handstamp_inbox ORDER BY rowid");
+    processed_times.fetch_all(&database.pool).await.unwrap().into_iter().map(ProcessedAt).collect()
 }
 
 /// The migrations that the database has had.

@@ -95,7 +95,7 @@ impl QueueRun {
         let committed: HashSet<_> = self.books.events().await?.into_iter().collect();
         let (command, activity) =
             (self.queue.consumer(self.variant, &self.books.url()), self.activity.clone());
-        let process = ChildProcess::spawn_heard(command, move |line| {
+        let process = ChildProcess::spawn_with_callback(command, move |line| {
             if line == "called" {
                 activity.send_modify(|activity| activity.calls += 1);
             } else if line.strip_prefix("received ").is_some_and(|event| committed.contains(event)) {

@@ -11,7 +11,7 @@ use tokio::time::{self, Instant, timeout};
 
 use super::both::handlers::Credits;
 use super::{effects, new_database};
-use crate::database::{PATIENCE, server};
+use crate::database::{WAIT_TIMEOUT, server};
 use crate::messages::{kind, message};
 
 /// How the job ended whose statement with these bytes was not answered, and how long that took.
@@ -25,7 +25,7 @@ async fn silence_at(statement: &'static [u8]) -> (FailureKind, Duration) {
     proxy.cut(Cut::Silent(statement));
     let event = message("evt-1");
     let run = async {
-        let failed = timeout(2 * PATIENCE, apply::<Credits>(&pool, &event)).await;
+        let failed = timeout(2 * WAIT_TIMEOUT, apply::<Credits>(&pool, &event)).await;
         (kind(failed.expect("it does not hang")), Instant::now())
     };
     let silence = async {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::tool::{Tool, migrated};
+use crate::runner::{CliRunner, migrated};
 
 const TEXTS: [&str; 8] = [
     "README.md",
@@ -32,14 +32,14 @@ async fn every_documented_command_parses() {
     assert!(named.len() > 10 && whole.len() > 20, "{commands:?}");
 
     for command in named {
-        let run = Tool::bare().shell(&format!("{command} --help")).await;
+        let run = CliRunner::bare().shell(&format!("{command} --help")).await;
         assert_eq!(run.code, 0, "`{command}`: {}", run.stderr);
     }
     let database = migrated().await;
-    let tool = Tool::on(&database.url()).and_kafka();
+    let cli = CliRunner::on(&database.url()).and_kafka();
     for command in whole {
         // It may find nothing to do there, but it understands what it is asked.
-        let run = tool.shell(command).await;
+        let run = cli.shell(command).await;
         assert!(run.code < 2, "`{command}`: {}", run.stderr);
     }
 }

@@ -6,8 +6,8 @@ use anyhow::ensure;
 use handstamp_tests::{Running, eventually};
 use sqlx::{Connection, PgConnection};
 
+use crate::fixture::{OffsetsFixture, SOON, ids, started};
 use crate::ledger::latecomer;
-use crate::scene::{SOON, Scene, ids, started};
 
 /// Writers of a new progress row take this lock first, in arrival order.
 const QUEUE: &str = "CREATE FUNCTION queue() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -33,19 +33,19 @@ async fn until_queued(connection: &mut PgConnection, members: i64) {
 /// end, and must not start there.
 #[tokio::test]
 async fn racing_members_start_at_the_first_saved_end_offset() {
-    let scene = Scene::new(1).await;
-    scene.execute(QUEUE).await;
-    let mut queue = scene.connect().await;
+    let fixture = OffsetsFixture::new(1).await;
+    fixture.execute(QUEUE).await;
+    let mut queue = fixture.connect().await;
     sqlx::query("SELECT pg_advisory_lock(7)").execute(&mut queue).await.expect("a lock");
-    scene.produce(0, ids("before", 0..3)).await;
+    fixture.produce(0, ids("before", 0..3)).await;
     // The assignor gives the only partition to the lowest id.
     let member = |id| {
-        let kafka = scene.kafka().group_instance_id(id);
-        Running::start(scene.builder(kafka).consume::<latecomer>(scene.topic.name()))
+        let kafka = fixture.kafka().group_instance_id(id);
+        Running::start(fixture.builder(kafka).consume::<latecomer>(fixture.topic.name()))
     };
     let first = member("b");
     until_queued(&mut queue, 1).await;
-    scene.produce(0, ids("between", 0..2)).await;
+    fixture.produce(0, ids("between", 0..2)).await;
     let mut second = member("a");
     until_queued(&mut queue, 2).await;
     queue.close().await.expect("the server answers");
@@ -55,6 +55,6 @@ async fn racing_members_start_at_the_first_saved_end_offset() {
     second.until_done(2).await;
     second.stop().await.expect("a clean stop");
     first.stop().await.expect("a clean stop");
-    assert_eq!(scene.applied_by("latecomer").await, ids("between", 0..2));
-    assert_eq!(scene.progress(0).await, Some(5));
+    assert_eq!(fixture.applied_by("latecomer").await, ids("between", 0..2));
+    assert_eq!(fixture.progress(0).await, Some(5));
 }

@@ -3,8 +3,8 @@
 use handstamp::{BoxError, Effects, EventId, idempotent};
 use handstamp_tests::Running;
 
-use crate::backlog::{self, POISON, applied_but_for_the_poison};
-use crate::scene::Scene;
+use crate::backlog::{self, POISON, applied_except_poison};
+use crate::fixture::WorkerFixture;
 
 #[idempotent(consumer = "recorded-credits", key = header("event_id"), attempts = 2)]
 fn credit(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxError> {
@@ -16,8 +16,8 @@ fn credit(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxError> {
 
 #[tokio::test]
 async fn a_backlog_applies_in_order_and_only_refused_statements_park() {
-    let scene = Scene::new(1).await;
-    backlog::produce(&scene).await;
-    let worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
-    assert_eq!(applied_but_for_the_poison(&scene, worker).await, backlog::expected());
+    let fixture = WorkerFixture::new(1).await;
+    backlog::produce(&fixture).await;
+    let worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
+    assert_eq!(applied_except_poison(&fixture, worker).await, backlog::expected());
 }

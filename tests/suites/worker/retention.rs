@@ -13,8 +13,8 @@ use sqlx::{Connection as _, PgConnection, Postgres};
 use uuid::{NoContext, Timestamp, Uuid};
 
 use crate::credit::write_effect;
+use crate::fixture::{SOON, WorkerFixture, count, event, event_id, events};
 use crate::logs::Logs;
-use crate::scene::{SOON, Scene, count, event, event_id, events};
 
 /// What a message asks of `forgetful`.
 #[derive(Debug, serde::Deserialize)]
@@ -53,7 +53,7 @@ fn v7(age: Duration) -> String {
     Uuid::new_v7(Timestamp::from_unix(NoContext, made, 0)).to_string()
 }
 
-impl Scene {
+impl WorkerFixture {
     fn forgetful(&self) -> WorkerBuilder<Postgres, ()> {
         let worker = self.worker().sweep_every(Duration::ZERO);
         worker.consume::<forgetful>(self.topic.name())
@@ -100,208 +100,208 @@ async fn swept(worker: &mut Running, keys: u64) -> Notice {
 
 #[tokio::test]
 async fn a_rewind_over_pruned_keys_applies_nothing_twice() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce_all(events(20)).await;
-    let mut worker = Running::start(scene.forgetful());
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce_all(events(20)).await;
+    let mut worker = Running::start(fixture.forgetful());
     assert_eq!(count(&worker.until_done(20).await, Applied), 20);
     worker.until_committed(0, 20).await;
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    scene.age(9).await;
+    fixture.age(9).await;
     let pass = swept(&mut worker, 20).await;
     assert!(
         matches!(pass, Notice::Swept { forgotten_before: Some(_), oldest: None, vanished: None, .. }),
         "{pass:?}"
     );
-    assert_eq!(scene.remembered().await, 0);
-    worker.stop().await.expect("a good end");
+    assert_eq!(fixture.retained().await, 0);
+    worker.stop().await.expect("a clean stop");
 
-    scene.topic.commit_offset(&scene.group, 0, 0).await;
-    scene.reset_to(0).await;
-    let mut again = Running::start(scene.forgetful());
+    fixture.topic.commit_offset(&fixture.group, 0, 0).await;
+    fixture.reset_to(0).await;
+    let mut again = Running::start(fixture.forgetful());
     assert_eq!(count(&again.until_done(20).await, LateDuplicate), 20);
-    again.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await.len(), 20);
+    again.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await.len(), 20);
 }
 
 /// Two events with one key: one is applied, the other parked, and replayed when the window is long over.
 #[tokio::test]
 async fn a_dead_letter_retains_its_key() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let id = v7(Duration::ZERO);
-    let mut worker = Running::start(scene.forgetful());
-    scene.topic.produce_all([event(&id), Record::new("[1]").header("event_id", id.as_bytes())]).await;
+    let mut worker = Running::start(fixture.forgetful());
+    fixture.topic.produce_all([event(&id), Record::new("[1]").header("event_id", id.as_bytes())]).await;
     let done = worker.until_done(2).await;
     assert_eq!((count(&done, Applied), count(&done, Parked)), (1, 1));
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    scene.age(9).await;
+    fixture.age(9).await;
     // Another key goes, so the pass was over all of them.
-    scene.topic.produce(event("evt-old")).await;
+    fixture.topic.produce(event("evt-old")).await;
     worker.until_done(1).await;
-    scene.age(9).await;
+    fixture.age(9).await;
     swept(&mut worker, 1).await;
-    assert_eq!(scene.remembered().await, 1);
-    let letter = scene.dead_letters().await[0].id;
+    assert_eq!(fixture.retained().await, 1);
+    let letter = fixture.dead_letters().await[0].id;
     let named = Selection { letters: vec![letter], ..Selection::default() };
-    replays::request(scene.database.pool(), &named).await.expect("it is asked for");
+    replays::request(fixture.database.pool(), &named).await.expect("it is asked for");
     worker.next(SOON, |notice| matches!(notice, Notice::Replayed { error: Some(_), .. })).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await, [id, "evt-old".to_owned()]);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, [id, "evt-old".to_owned()]);
 }
 
 /// Kafka's log grows past a transaction that stays open, although consumers may not read there.
 #[tokio::test]
 async fn a_key_is_retained_while_an_open_transaction_delays_its_event() {
-    let scene = Scene::new(1).await;
-    let mut worker = Running::start(scene.forgetful());
-    scene.topic.produce(event("evt-0")).await;
+    let fixture = WorkerFixture::new(1).await;
+    let mut worker = Running::start(fixture.forgetful());
+    fixture.topic.produce(event("evt-0")).await;
     worker.until_done(1).await;
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    let open = scene.topic.open_transaction(0).await;
-    scene.topic.produce(event("evt-0")).await;
-    scene.age(9).await;
+    let open = fixture.topic.open_transaction(0).await;
+    fixture.topic.produce(event("evt-0")).await;
+    fixture.age(9).await;
     // Whatever a pass that had begun before found is over with the second.
     for _ in 0..2 {
         worker.next(SOON, |notice| matches!(notice, Notice::Swept { .. })).await;
     }
-    assert_eq!(scene.remembered().await, 1);
+    assert_eq!(fixture.retained().await, 1);
     open.abort().await;
     assert_eq!(count(&worker.until_done(1).await, Duplicate), 1);
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await, ["evt-0"]);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, ["evt-0"]);
 }
 
 /// A producer sends an event again, under its id, when everybody has forgotten it.
 #[tokio::test]
 async fn a_resend_after_pruning_is_parked_as_late() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let id = v7(Duration::from_hours(10 * 24));
-    scene.topic.produce(event(&id)).await;
-    let mut worker = Running::start(scene.forgetful());
+    fixture.topic.produce(event(&id)).await;
+    let mut worker = Running::start(fixture.forgetful());
     assert_eq!(count(&worker.until_done(1).await, Applied), 1);
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    scene.age(9).await;
+    fixture.age(9).await;
     swept(&mut worker, 1).await;
-    scene.topic.produce_all([event(&id), event(&event_id(0))]).await;
+    fixture.topic.produce_all([event(&id), event(&event_id(0))]).await;
     let done = worker.until_done(2).await;
     assert_eq!((count(&done, Parked), count(&done, Applied)), (1, 1));
-    worker.stop().await.expect("a good end");
-    let letters = scene.dead_letters().await;
+    worker.stop().await.expect("a clean stop");
+    let letters = fixture.dead_letters().await;
     assert_eq!((letters.len(), letters[0].reason.as_str()), (1, "late"));
-    assert_eq!(scene.effects().await, [id, event_id(0)]);
+    assert_eq!(fixture.effects().await, [id, event_id(0)]);
 }
 
 /// The same where messages are persisted first.
 #[tokio::test]
 async fn a_stored_resend_after_pruning_is_parked_as_late() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let id = v7(Duration::from_hours(10 * 24));
-    scene.topic.produce(event(&id)).await;
-    let worker = scene.worker().sweep_every(Duration::ZERO).consume::<stored>(scene.topic.name());
+    fixture.topic.produce(event(&id)).await;
+    let worker = fixture.worker().sweep_every(Duration::ZERO).consume::<stored>(fixture.topic.name());
     let mut worker = Running::start(worker);
     worker.next(SOON, |notice| matches!(notice, Notice::Replayed { error: None, .. })).await;
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    scene.age(9).await;
+    fixture.age(9).await;
     swept(&mut worker, 1).await;
-    scene.topic.produce(event(&id)).await;
+    fixture.topic.produce(event(&id)).await;
     assert_eq!(count(&worker.until_done(1).await, Parked), 1);
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.dead_letters().await[0].reason, "late");
-    assert_eq!(scene.effects().await, [id]);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.dead_letters().await[0].reason, "late");
+    assert_eq!(fixture.effects().await, [id]);
 }
 
 /// The same where keys are kept by day, and days are persisted before they go.
 #[tokio::test]
 async fn events_of_a_dropped_day_are_not_applied_again() {
-    let (scene, archive) = (Scene::new(1).await, tempfile::tempdir().expect("there is room"));
+    let (fixture, archive) = (WorkerFixture::new(1).await, tempfile::tempdir().expect("there is room"));
     let old: Vec<_> = [12, 11, 11].map(|days| v7(Duration::from_hours(days * 24))).into();
     let young = v7(Duration::ZERO);
-    scene.topic.produce_all(old.iter().chain([&young]).map(|id| event(id))).await;
+    fixture.topic.produce_all(old.iter().chain([&young]).map(|id| event(id))).await;
     let worker = || {
-        let worker = scene.worker().sweep_every(Duration::ZERO).archive_days_in(archive.path());
-        worker.consume::<dated>(scene.topic.name())
+        let worker = fixture.worker().sweep_every(Duration::ZERO).archive_days_in(archive.path());
+        worker.consume::<dated>(fixture.topic.name())
     };
     let mut running = Running::start(worker());
     assert_eq!(count(&running.until_done(4).await, Applied), 4);
     running.until_committed(0, 4).await;
     running.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    scene.age(9).await;
+    fixture.age(9).await;
     // All days are old enough, and two of them have keys of the past alone.
     swept(&mut running, 3).await;
-    running.stop().await.expect("a good end");
+    running.stop().await.expect("a clean stop");
     let files = std::fs::read_dir(archive.path()).expect("it is there").count();
     assert_eq!(files, 2, "a file for each day");
 
-    scene.topic.produce_all(old.iter().chain([&young]).map(|id| event(id))).await;
-    scene.topic.commit_offset(&scene.group, 0, 0).await;
-    scene.reset_to(0).await;
+    fixture.topic.produce_all(old.iter().chain([&young]).map(|id| event(id))).await;
+    fixture.topic.commit_offset(&fixture.group, 0, 0).await;
+    fixture.reset_to(0).await;
     let mut again = Running::start(worker());
     let done = again.until_done(8).await;
     // Read again, and published again.
     assert_eq!((count(&done, LateDuplicate), count(&done, Parked), count(&done, Duplicate)), (3, 3, 2));
-    again.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await.len(), 4);
+    again.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await.len(), 4);
 }
 
 /// The worker was down for longer than the window. What waits for it is applied, and an event that was published
 /// again meanwhile is still known: its key is kept until the backlog is read, whatever the clock says.
 #[tokio::test]
 async fn a_backlog_older_than_the_window_is_deduplicated() {
-    let scene = Scene::new(1).await;
-    scene.topic.produce(event(&event_id(0))).await;
-    let mut worker = Running::start(scene.forgetful());
+    let fixture = WorkerFixture::new(1).await;
+    fixture.topic.produce(event(&event_id(0))).await;
+    let mut worker = Running::start(fixture.forgetful());
     worker.until_done(1).await;
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { horizon: Some(_), .. })).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
 
-    let mut gate = scene.connect().await;
+    let mut gate = fixture.connect().await;
     sqlx::query("SELECT pg_advisory_lock(7)").execute(&mut gate).await.expect("nobody has it");
     let waits = Record::new(r#"{"gate": 7}"#).header("event_id", "waits");
-    scene.topic.produce_all([waits, event(&event_id(0)), event(&event_id(1))]).await;
-    scene.age(30).await;
-    let mut worker = Running::start(scene.forgetful());
+    fixture.topic.produce_all([waits, event(&event_id(0)), event(&event_id(1))]).await;
+    fixture.age(30).await;
+    let mut worker = Running::start(fixture.forgetful());
     // Twice: the first may have begun before the worker had its partition.
     for _ in 0..2 {
         swept(&mut worker, 0).await;
     }
-    assert_eq!(scene.remembered().await, 1, "it could go by the clock, and is still needed");
+    assert_eq!(fixture.retained().await, 1, "it could go by the clock, and is still needed");
     sqlx::query("SELECT pg_advisory_unlock(7)").execute(&mut gate).await.expect("we have it");
     let done: Vec<_> = worker.until_done(3).await.into_iter().map(|(_, disposition)| disposition).collect();
     assert_eq!(done, [Applied, Duplicate, Applied]);
     swept(&mut worker, 1).await;
-    worker.stop().await.expect("a good end");
-    assert_eq!(scene.effects().await.len(), 3);
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await.len(), 3);
 }
 
 #[tokio::test]
 async fn externally_deleted_keys_are_reported() {
-    let (logs, scene) = (Logs::capture(), Scene::new(1).await);
-    scene.topic.produce_all(events(3)).await;
-    let mut worker = Running::start(scene.forgetful());
+    let (logs, fixture) = (Logs::capture(), WorkerFixture::new(1).await);
+    fixture.topic.produce_all(events(3)).await;
+    let mut worker = Running::start(fixture.forgetful());
     worker.until_done(3).await;
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { oldest: Some(_), .. })).await;
-    sqlx::query("TRUNCATE handstamp.inbox").execute(&mut scene.connect().await).await.expect("it is ours");
+    sqlx::query("TRUNCATE handstamp.inbox").execute(&mut fixture.connect().await).await.expect("it is ours");
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { vanished: Some(_), .. })).await;
     logs.wait_for("something other than handstamp deleted keys").await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn a_stopping_worker_releases_the_sweep_lease() {
-    let scene = Scene::new(2).await;
-    let first = Running::start(scene.forgetful());
-    let mut second = Running::start(scene.forgetful());
+    let fixture = WorkerFixture::new(2).await;
+    let first = Running::start(fixture.forgetful());
+    let mut second = Running::start(fixture.forgetful());
     second.next(SOON, |notice| matches!(notice, Notice::Swept { .. })).await;
-    first.stop().await.expect("a good end");
+    first.stop().await.expect("a clean stop");
     second.next(SOON, |notice| matches!(notice, Notice::Swept { .. })).await;
-    second.stop().await.expect("a good end");
+    second.stop().await.expect("a clean stop");
     let consumers =
-        handstamp_inbox::store::consumers::list(scene.database.pool()).await.expect("they are listed");
-    let record = retention::record(scene.database.pool(), consumers[0].id).await.expect("it is read");
+        handstamp_inbox::store::consumers::list(fixture.database.pool()).await.expect("they are listed");
+    let record = retention::record(fixture.database.pool(), consumers[0].id).await.expect("it is read");
     assert_eq!(record.expect("there is one").sweeper, None);
 }
 
-async fn refused(topic: &TestTopic, scene: &Scene) -> String {
-    let worker = scene.worker().consume::<forgetful>(topic.name());
+async fn refused(topic: &TestTopic, fixture: &WorkerFixture) -> String {
+    let worker = fixture.worker().consume::<forgetful>(topic.name());
     match Running::start(worker).ended().await {
         Err(WorkerError::Configuration(text)) => text,
         other => panic!("{other:?}"),
@@ -310,26 +310,26 @@ async fn refused(topic: &TestTopic, scene: &Scene) -> String {
 
 #[tokio::test]
 async fn a_window_shorter_than_the_topics_retention_is_refused_at_start() {
-    let scene = Scene::new(1).await;
+    let fixture = WorkerFixture::new(1).await;
     let topic = TestTopic::with(1, &[("retention.ms", "691200001")]).await;
-    let text = refused(&topic, &scene).await;
+    let text = refused(&topic, &fixture).await;
     assert!(text.contains("retention = \"9 days\"") && text.contains(topic.name()), "{text}");
     let exact = TestTopic::with(1, &[("retention.ms", "691200000")]).await;
-    let mut worker = Running::start(scene.worker().consume::<forgetful>(exact.name()));
+    let mut worker = Running::start(fixture.worker().consume::<forgetful>(exact.name()));
     worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn unlimited_topic_retention_is_reported_at_startup() {
-    for (property, value, told) in
+    for (property, value, reported) in
         [("retention.ms", "-1", "keeps records indefinitely"), ("cleanup.policy", "compact", "is compacted")]
     {
-        let (logs, scene) = (Logs::capture(), Scene::new(1).await);
+        let (logs, fixture) = (Logs::capture(), WorkerFixture::new(1).await);
         let topic = TestTopic::with(1, &[(property, value)]).await;
-        let mut worker = Running::start(scene.worker().consume::<forgetful>(topic.name()));
+        let mut worker = Running::start(fixture.worker().consume::<forgetful>(topic.name()));
         worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
-        assert_eq!(logs.with(told).len(), 1, "{:#?}", logs.with(""));
-        worker.stop().await.expect("a good end");
+        assert_eq!(logs.with(reported).len(), 1, "{:#?}", logs.with(""));
+        worker.stop().await.expect("a clean stop");
     }
 }

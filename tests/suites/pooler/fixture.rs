@@ -9,14 +9,14 @@ use sqlx::{PgPool, Postgres};
 pub const SOON: Duration = Duration::from_secs(30);
 
 /// A database behind a pooler of its own, a topic and a group.
-pub struct Scene {
+pub struct PoolerFixture {
     pub database: TestDatabase,
     pub topic: TestTopic,
     pub group: String,
     pub pooler: Pooler,
 }
 
-impl Scene {
+impl PoolerFixture {
     /// Does not migrate: not every pooler lets a migration through.
     pub async fn behind(version: &'static str, settings: &[&str]) -> Self {
         let pooler = Pooler::launch(version, settings).await;

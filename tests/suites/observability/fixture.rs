@@ -127,11 +127,11 @@ async fn hooked(inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     }
 }
 
-/// A series' name, labels that tell it from the scene's others, and what its value has to be.
+/// A series' name, labels that tell it from the fixture's others, and what its value has to be.
 pub type Expected<'a> = (&'a str, &'a [(&'a str, &'a str)], f64);
 
 /// A database, a topic and a group of one test's own, and a gate that is open.
-pub struct Scene {
+pub struct MetricsFixture {
     database: TestDatabase,
     pub pool: PgPool,
     pub topic: TestTopic,
@@ -139,7 +139,7 @@ pub struct Scene {
     pub gate: watch::Sender<bool>,
 }
 
-impl Scene {
+impl MetricsFixture {
     pub async fn new() -> Self {
         Self::on(&postgres_url()).await
     }
@@ -159,7 +159,7 @@ impl Scene {
     }
 
     /// Forgets without a pause.
-    pub fn upkeep(&self) -> WorkerBuilder<Postgres, Gate> {
+    pub fn maintenance(&self) -> WorkerBuilder<Postgres, Gate> {
         Worker::builder(self.pool.clone())
             .kafka(Kafka::new(kafka_brokers()))
             .group(&*self.group)
@@ -301,14 +301,14 @@ impl Scrape {
         scrape
     }
 
-    /// The value of the one series of the scene's that has these labels.
-    pub fn of(&self, scene: &Scene, name: &str, labels: &[(&str, &str)]) -> anyhow::Result<f64> {
+    /// The value of the one series of the fixture's that has these labels.
+    pub fn of(&self, fixture: &MetricsFixture, name: &str, labels: &[(&str, &str)]) -> anyhow::Result<f64> {
         let ours = |series: &&Series| {
             let label = |name: &str| series.labels.get(name).map(String::as_str);
             series.name == name
                 && labels.iter().all(|(name, value)| label(name) == Some(value))
-                && label("topic").is_none_or(|topic| topic == scene.topic.name())
-                && label("group").is_none_or(|group| group == scene.group)
+                && label("topic").is_none_or(|topic| topic == fixture.topic.name())
+                && label("group").is_none_or(|group| group == fixture.group)
         };
         let mut found = self.0.iter().filter(ours);
         let series = found.next().with_context(|| format!("no series {name}{labels:?}"))?;

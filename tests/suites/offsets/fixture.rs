@@ -18,14 +18,14 @@ use crate::log;
 pub const SOON: Duration = Duration::from_secs(30);
 
 /// One test's own database, topic and group.
-pub struct Scene {
+pub struct OffsetsFixture {
     pub database: TestDatabase,
     pub topic: TestTopic,
     pub group: String,
     pub brokers: String,
 }
 
-impl Scene {
+impl OffsetsFixture {
     /// On the servers that the tests share.
     pub async fn new(partitions: i32) -> Self {
         Self::with(TestTopic::create(partitions).await, TestDatabase::new().await).await

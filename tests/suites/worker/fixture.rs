@@ -11,14 +11,14 @@ use tokio::process::Command;
 pub const SOON: Duration = Duration::from_secs(30);
 
 /// A database, a topic and a group of one test's own.
-pub struct Scene {
+pub struct WorkerFixture {
     pub database: TestDatabase,
     pub topic: TestTopic,
     pub group: String,
     brokers: String,
 }
 
-impl Scene {
+impl WorkerFixture {
     /// On the servers that the tests share.
     pub async fn new(partitions: i32) -> Self {
         Self::on(&postgres_url(), &kafka_brokers(), partitions).await
@@ -43,7 +43,7 @@ impl Scene {
             .property("heartbeat.interval.ms", "200")
     }
 
-    /// A worker of the scene's group, still without handlers.
+    /// A worker of the fixture's group, still without handlers.
     pub fn worker(&self) -> WorkerBuilder<Postgres, ()> {
         Worker::builder(self.database.pool().clone()).kafka(self.kafka()).group(&*self.group)
     }
@@ -76,9 +76,9 @@ impl Scene {
     }
 
     /// How many keys are remembered.
-    pub async fn remembered(&self) -> i64 {
-        let remembered = sqlx::query_scalar("SELECT count(*) FROM handstamp.inbox");
-        remembered.fetch_one(&mut self.connect().await).await.expect("the server answers")
+    pub async fn retained(&self) -> i64 {
+        let retained = sqlx::query_scalar("SELECT count(*) FROM handstamp.inbox");
+        retained.fetch_one(&mut self.connect().await).await.expect("the server answers")
     }
 
     /// What was given up, oldest first.
@@ -89,7 +89,7 @@ impl Scene {
         letters
     }
 
-    /// What the scene's group has committed to Kafka.
+    /// What the fixture's group has committed to Kafka.
     pub async fn committed(&self, partition: i32) -> Option<i64> {
         self.topic.committed_offset(&self.group, partition).await
     }

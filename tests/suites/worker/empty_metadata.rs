@@ -16,60 +16,60 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use crate::credit::credit;
-use crate::scene::{SOON, Scene, event};
+use crate::fixture::{SOON, WorkerFixture, event};
 
 /// How long a client may take that has forgotten all brokers.
 const RECOVERY: Duration = Duration::from_secs(40);
 
 #[tokio::test]
 async fn a_worker_recovers_from_an_empty_broker_list() {
-    let (_kafka, proxy, scene) = behind_a_proxy().await;
-    let mut worker = Running::start(scene.worker().consume::<credit>(scene.topic.name()));
-    scene.topic.produce(event("evt-0")).await;
+    let (_kafka, proxy, fixture) = behind_a_proxy().await;
+    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
+    fixture.topic.produce(event("evt-0")).await;
     worker.until_done(1).await;
     proxy.name_no_brokers().await;
     // Of the test's own clients none has asked meanwhile.
-    scene.topic.produce(event("evt-1")).await;
+    fixture.topic.produce(event("evt-1")).await;
     eventually(RECOVERY, async || {
-        let effects = scene.effects().await.len();
+        let effects = fixture.effects().await.len();
         ensure!(effects == 2, "{effects} of 2");
         Ok(())
     })
     .await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn a_starting_worker_recovers_from_an_empty_broker_list() {
-    let (_kafka, proxy, scene) = behind_a_proxy().await;
-    scene.topic.produce(event("evt-0")).await;
+    let (_kafka, proxy, fixture) = behind_a_proxy().await;
+    fixture.topic.produce(event("evt-0")).await;
     let (worker, ()) = tokio::join!(
-        async { Running::start(scene.worker().consume::<credit>(scene.topic.name())) },
+        async { Running::start(fixture.worker().consume::<credit>(fixture.topic.name())) },
         proxy.name_no_brokers()
     );
     eventually(RECOVERY, async || {
-        let effects = scene.effects().await.len();
+        let effects = fixture.effects().await.len();
         ensure!(effects == 1, "{effects} of 1");
         Ok(())
     })
     .await;
-    worker.stop().await.expect("a good end");
+    worker.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]
 async fn a_publisher_recovers_from_an_empty_broker_list() {
-    let (_kafka, proxy, scene) = behind_a_proxy().await;
-    let often = scene.kafka().property("topic.metadata.refresh.interval.ms", "500");
+    let (_kafka, proxy, fixture) = behind_a_proxy().await;
+    let often = fixture.kafka().property("topic.metadata.refresh.interval.ms", "500");
     let publisher = Publisher::new(&often).expect("a producer can be made");
-    let record = Record::to(scene.topic.name()).payload("{}");
+    let record = Record::to(fixture.topic.name()).payload("{}");
     publisher.publish(record.clone()).await.expect("a broker");
     proxy.name_no_brokers().await;
     let again = tokio::time::timeout(RECOVERY, publisher.publish(record)).await;
     again.expect("it does not wait for ever").expect("a broker");
-    assert_eq!(scene.topic.read_all().await.len(), 2);
+    assert_eq!(fixture.topic.read_all().await.len(), 2);
 }
 
-async fn behind_a_proxy() -> (PrivateKafka, FencingProxy, Scene) {
+async fn behind_a_proxy() -> (PrivateKafka, FencingProxy, WorkerFixture) {
     let state = Arc::<State>::default();
     let shared = Arc::clone(&state);
     let proxy = Proxy::rewriting(move |client, server| forward(client, server, Arc::clone(&shared))).await;
@@ -77,8 +77,8 @@ async fn behind_a_proxy() -> (PrivateKafka, FencingProxy, Scene) {
     let kafka = PrivateKafka::with_properties(&format!("advertised.listeners=PLAINTEXT://{address}")).await;
     let (host, port) = kafka.brokers().rsplit_once(':').expect("a host and a port");
     proxy.redirect_to(host, port.parse().expect("a port"));
-    let scene = Scene::on(&postgres_url(), &address, 1).await;
-    (kafka, FencingProxy { _proxy: proxy, state }, scene)
+    let fixture = WorkerFixture::on(&postgres_url(), &address, 1).await;
+    (kafka, FencingProxy { _proxy: proxy, state }, fixture)
 }
 
 /// The address that the broker advertises to its clients.

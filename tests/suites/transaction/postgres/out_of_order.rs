@@ -10,7 +10,7 @@ use handstamp_inbox::store::dead_letters::Reason;
 use handstamp_inbox::store::progress::{self, Save, Saved, Tracking};
 
 use super::both::handlers::{Commits, Credits};
-use super::faults::{blocked, blocked_beside, holding};
+use super::faults::{blocked, blocked_except, holding};
 use super::{Store, effects, execute, keys, new_database};
 use crate::messages::{Assigned, kind, message_at, run_alone};
 
@@ -120,7 +120,7 @@ async fn a_message_being_parked_out_of_order_is_not_applied() {
         let zombie = blocked(&database).await;
         let run = run_ahead(&assigned, Task::Apply);
         let release = async {
-            blocked_beside(&database, zombie).await;
+            blocked_except(&database, zombie).await;
             sqlx::Connection::close(holder).await.unwrap();
         };
         tokio::join!(run, release).0

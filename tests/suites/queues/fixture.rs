@@ -9,12 +9,12 @@ use sqlx::{PgPool, Postgres};
 
 pub const SOON: Duration = Duration::from_mins(1);
 
-pub struct Scene {
+pub struct QueueFixture {
     database: TestDatabase,
     pub queue: MemoryQueue,
 }
 
-impl Scene {
+impl QueueFixture {
     pub async fn new() -> Self {
         let database = TestDatabase::migrated(async |pool| handstamp::migrate(pool).await).await;
         let this = Self { database, queue: MemoryQueue::new("events") };
@@ -79,7 +79,7 @@ pub async fn until(condition: impl AsyncFn() -> bool) {
         .await;
 }
 
-/// Writes an effect. Until the scene is fixed, rejects events named `bad…` and fails on `down…`.
+/// Writes an effect. Until the fixture is fixed, rejects events named `bad…` and fails on `down…`.
 pub async fn record(event: &str, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     let insert =
         sqlx::query_scalar("INSERT INTO effects (event) VALUES ($1) RETURNING EXISTS (SELECT FROM fixed)");
@@ -94,7 +94,7 @@ macro_rules! handler {
     ($name:ident, $($options:tt)*) => {
         #[handstamp::idempotent(consumer = "events", $($options)*)]
         async fn $name(event: handstamp::EventId, inbox: &mut handstamp::Inbox<sqlx::Postgres>) -> Result<(), handstamp::BoxError> {
-            crate::scene::record(&event.0, inbox).await
+            crate::fixture::record(&event.0, inbox).await
         }
     };
 }

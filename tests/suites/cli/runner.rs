@@ -21,7 +21,7 @@ pub async fn credit(conn: &mut PgConnection) -> sqlx::Result<()> {
 }
 
 /// The CLI, and the environment that it is run in.
-pub struct Tool {
+pub struct CliRunner {
     database: Option<String>,
     brokers: Option<String>,
     schema: Option<String>,
@@ -35,7 +35,7 @@ pub struct Run {
     pub stderr: String,
 }
 
-impl Tool {
+impl CliRunner {
     /// Without any environment.
     pub fn bare() -> Self {
         Self { database: None, brokers: None, schema: None }

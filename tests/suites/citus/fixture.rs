@@ -39,33 +39,33 @@ pub fn start_worker(pool: &PgPool, topic: &TestTopic) -> Running {
 }
 
 /// A failed test leaves its tables, and the next one drops them.
-pub struct Scene {
+pub struct CitusFixture {
     pub pool: PgPool,
     pub url: String,
     _turn: MutexGuard<'static, ()>,
 }
 
-impl Scene {
+impl CitusFixture {
     /// Creates the tables, then runs `layout`.
     pub async fn new(layout: &str) -> Self {
         let url = env::var("CITUS_URL").expect("CITUS_URL is set: see `tests/citus`");
         assert_eq!(env::var("HANDSTAMP_SCHEMA").as_deref(), Ok("citus_suite"), "run `tests/citus`");
         let turn = TURN.lock().await;
         let pool = PgPool::connect(&url).await.expect("the coordinator answers");
-        let scene = Self { pool, url, _turn: turn };
-        let nodes = scene.number("SELECT count(*) FROM pg_dist_node WHERE groupid <> 0").await;
+        let fixture = Self { pool, url, _turn: turn };
+        let nodes = fixture.number("SELECT count(*) FROM pg_dist_node WHERE groupid <> 0").await;
         assert!(nodes >= 2, "the cluster has {nodes} worker node(s), and the tests need two");
-        scene.execute(DROP).await;
-        handstamp::migrate(&scene.pool).await.expect("it migrates");
+        fixture.execute(DROP).await;
+        handstamp::migrate(&fixture.pool).await.expect("it migrates");
         for statement in [
             "CREATE SCHEMA citus_suite_app",
             "CREATE TABLE citus_suite_app.effects (event text NOT NULL, CONSTRAINT is_good CHECK (event <> 'bad'))",
             "SELECT create_distributed_table('citus_suite_app.effects', 'event', shard_count => 4)",
             layout,
         ] {
-            scene.execute(statement).await;
+            fixture.execute(statement).await;
         }
-        scene
+        fixture
     }
 
     pub async fn finish(self) {
