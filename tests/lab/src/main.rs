@@ -1,9 +1,9 @@
 //! Fault tests and benchmarks for handstamp.
 
+mod benchmarks;
 mod faults;
 mod guard;
 mod mutants;
-mod published;
 mod services;
 mod simulate;
 
@@ -33,7 +33,7 @@ enum Experiment {
     #[command(hide = true)]
     Worker(faults::WorkerArguments),
     #[command(flatten)]
-    Published(published::Experiment),
+    Benchmark(benchmarks::Experiment),
 }
 
 fn main() -> ExitCode {
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         Experiment::Faults(arguments) => faults::run(&arguments),
         Experiment::Soak(arguments) => faults::soak::run(&arguments),
         Experiment::Worker(arguments) => faults::work(&arguments),
-        Experiment::Published(experiment) => published::run(&experiment),
+        Experiment::Benchmark(experiment) => benchmarks::run(&experiment),
     }
 }
 

@@ -11,7 +11,7 @@ pub async fn credit(
     State(work): State<Work>,
     conn: &mut PgConnection,
 ) -> Result<(), BoxError> {
-    work.on_call.tell();
+    work.on_call.notify();
     deposit.validate()?;
     Ok(work.credit(conn, &event, &deposit).await?)
 }
@@ -24,7 +24,7 @@ pub async fn credit_alone(
     State(work): State<Work>,
     conn: &mut PgConnection,
 ) -> Result<(), BoxError> {
-    work.on_call.tell();
+    work.on_call.notify();
     deposit.validate()?;
     Ok(work.credit(conn, &event, &deposit).await?)
 }
@@ -37,7 +37,7 @@ pub async fn credit_stored(
     State(work): State<Work>,
     conn: &mut PgConnection,
 ) -> Result<(), BoxError> {
-    work.on_call.tell();
+    work.on_call.notify();
     deposit.validate()?;
     Ok(work.credit(conn, &event, &deposit).await?)
 }
@@ -50,7 +50,7 @@ pub async fn credit_all(
     State(work): State<Work>,
     conn: &mut PgConnection,
 ) -> sqlx::Result<()> {
-    work.on_call.tell();
+    work.on_call.notify();
     let deposits = events.iter().zip(&deposits).map(|(EventId(event), Json(deposit))| (&**event, deposit));
     Work::credit_all(conn, deposits).await
 }
@@ -63,7 +63,7 @@ pub fn record(
     State(work): State<Work>,
     effects: &mut Effects,
 ) -> Result<(), BoxError> {
-    work.on_call.tell();
+    work.on_call.notify();
     deposit.validate()?;
     for (account, amount) in deposit.postings() {
         effects.execute(CREDIT, (amount, account));

@@ -11,4 +11,4 @@ pub use deposit::Deposit;
 pub use relay::relay;
 pub use stall::Stall;
 pub use work::{CREDIT, OnCall, RECORD, Work};
-pub use worker::{Handling, Source, Told, run};
+pub use worker::{Handling, ProcessedRecord, Source, run};

@@ -10,7 +10,7 @@ pub struct Stall {
     /// The duration of a stall.
     pub lasts: Duration,
     /// Records which messages have stalled, outside their own transactions.
-    pub remembered_in: PgPool,
+    pub retained_in: PgPool,
     /// Called at the start of each stall.
     pub on_stall: fn(Duration),
 }
@@ -26,7 +26,7 @@ impl Stall {
     pub(crate) async fn stall_once(&self, event: &str) -> sqlx::Result<()> {
         let first = sqlx::query("INSERT INTO stalls (event) VALUES ($1) ON CONFLICT DO NOTHING")
             .bind(event)
-            .execute(&self.remembered_in)
+            .execute(&self.retained_in)
             .await?;
         if first.rows_affected() == 1 {
             (self.on_stall)(self.lasts);

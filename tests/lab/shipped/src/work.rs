@@ -32,7 +32,7 @@ impl OnCall {
         Self(Some(Arc::new(what)))
     }
 
-    pub(crate) fn tell(&self) {
+    pub(crate) fn notify(&self) {
         if let Some(what) = &self.0 {
             what();
         }

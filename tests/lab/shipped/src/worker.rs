@@ -34,7 +34,7 @@ pub enum Handling {
 
 /// A message that a worker has processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct ProcessedRecord {
     /// The message's partition.
     pub partition: i32,
     /// The message's offset.
@@ -50,7 +50,7 @@ pub async fn run(
     source: Source,
     pool: PgPool,
     work: Work,
-    told: impl Fn(Told) + Send + Sync + 'static,
+    on_processed: impl Fn(ProcessedRecord) + Send + Sync + 'static,
 ) -> Result<(), WorkerError> {
     let mut kafka = Kafka::new(source.brokers);
     for (name, value) in source.properties {
@@ -58,7 +58,7 @@ pub async fn run(
     }
     let worker = Worker::builder(pool).state(work).kafka(kafka).group(source.group).observe(move |notice| {
         if let Notice::Done { position, .. } = notice {
-            told(Told { partition: position.partition, offset: position.offset });
+            on_processed(ProcessedRecord { partition: position.partition, offset: position.offset });
         }
     });
     let worker = match handling {

@@ -28,7 +28,7 @@ impl Defect {
     ];
 
     /// Applies this defect to an event's record.
-    pub fn spoil(self, record: Record, id: &str) -> Record {
+    pub fn corrupt(self, record: Record, id: &str) -> Record {
         match self {
             Self::KeyMissing => record,
             Self::KeyNull => record.null_header("event_id"),

@@ -32,8 +32,8 @@ impl HealthReports {
     /// Returns since when every worker that lists the partition has been ready. If none does, all of them count.
     pub fn ready_since(&self, now: Instant, partition: i32) -> Option<Instant> {
         let lists = |report: &Report| report.partitions.contains(&partition);
-        let is_listed = self.0.values().any(lists);
-        let responsible = self.0.values().filter(|report| !is_listed || lists(report));
+        let is_parked = self.0.values().any(lists);
+        let responsible = self.0.values().filter(|report| !is_parked || lists(report));
         responsible.map(|report| report.ready_since(now)).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 }

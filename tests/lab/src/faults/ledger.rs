@@ -6,15 +6,15 @@ use handstamp_tests::Record;
 use rdkafka::Offset;
 
 use super::defect::Defect;
-use super::worker::{ATTEMPTS, Deposit, Trouble};
+use super::worker::{ATTEMPTS, Deposit, HandlerFault};
 
 /// The records written to a topic: the ground truth for the oracle.
 #[derive(Debug)]
-pub struct Ledger(Mutex<Book>);
+pub struct Ledger(Mutex<LedgerState>);
 
 /// The ledger at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct Book {
+pub struct LedgerState {
     /// The events, indexed by number.
     pub events: Vec<Event>,
     /// The event of each offset, by partition.
@@ -45,38 +45,38 @@ pub struct Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// Applied, even if its handler fails at first.
-    Applied(Trouble),
+    Applied(HandlerFault),
     /// A dead letter for each of its records, and no effect.
-    Parked(Trouble),
+    Parked(HandlerFault),
     /// Like `Parked`, because its records are unreadable.
     Unreadable(Defect),
     /// Applied, with exactly one dead letter, because its handler ends the transaction.
-    Listed(Trouble),
+    Listed(HandlerFault),
     /// Neither applied nor parked, because it has no payload.
     Skipped,
 }
 
 impl Ledger {
     pub fn new(partitions: usize, keyed: bool) -> Self {
-        Self(Mutex::new(Book { logs: vec![Vec::new(); partitions], keyed, ..Book::default() }))
+        Self(Mutex::new(LedgerState { logs: vec![Vec::new(); partitions], keyed, ..LedgerState::default() }))
     }
 
     /// Adds an event, and returns its number.
     pub fn add(&self, event: Event) -> usize {
-        let mut book = self.book();
-        book.events.push(event);
-        book.events.len() - 1
+        let mut state = self.state();
+        state.events.push(event);
+        state.events.len() - 1
     }
 
     pub fn event(&self, number: usize) -> Event {
-        self.book().events[number]
+        self.state().events[number]
     }
 
     /// Registers an acknowledged record. Only the lab writes to the topic, and without transactions, so offsets have no
     /// gaps. Acknowledgements from several producers can arrive in any order.
     pub fn written(&self, number: usize, partition: i32, offset: i64) {
-        let mut book = self.book();
-        let Book { logs, ahead, .. } = &mut *book;
+        let mut state = self.state();
+        let LedgerState { logs, ahead, .. } = &mut *state;
         let log = &mut logs[index(partition)];
         let mut end = i64::try_from(log.len()).expect("offsets fit");
         // The response to an earlier attempt was lost, so the broker confirms the record without its offset.
@@ -91,61 +91,61 @@ impl Ledger {
 
     /// Records another producer's events as found in the topic, in this order within each partition.
     pub fn found(&self, events: Vec<Event>, logs: Vec<Vec<usize>>) {
-        let mut book = self.book();
-        (book.events, book.logs) = (events, logs);
+        let mut state = self.state();
+        (state.events, state.logs) = (events, logs);
     }
 
     /// These records were deleted on purpose before any worker processed them.
     pub fn deleted(&self, partition: i32, offsets: Range<i64>) {
-        self.book().gone.extend(offsets.map(|offset| (partition, offset)));
+        self.state().gone.extend(offsets.map(|offset| (partition, offset)));
     }
 
     /// Records that the log now ends at `end`: the broker assigns the offsets from there to new records.
     pub fn truncate(&self, partition: i32, end: i64) {
-        let mut book = self.book();
-        let lost = book.logs[index(partition)].split_off(usize::try_from(end).expect("offsets fit"));
-        book.truncated.extend((end..).zip(lost).map(|(offset, number)| (partition, offset, number)));
+        let mut state = self.state();
+        let lost = state.logs[index(partition)].split_off(usize::try_from(end).expect("offsets fit"));
+        state.truncated.extend((end..).zip(lost).map(|(offset, number)| (partition, offset, number)));
     }
 
     /// Records that these events were reported as left parked.
     pub fn left_parked(&self, events: impl IntoIterator<Item = usize>) {
-        self.book().left_parked.extend(events);
+        self.state().left_parked.extend(events);
     }
 
     pub fn not_written(&self) {
-        self.book().unwritten += 1;
+        self.state().unwritten += 1;
     }
 
     /// Returns each partition's end offset.
     pub fn ends(&self) -> Vec<i64> {
-        self.book().logs.iter().map(|log| i64::try_from(log.len()).expect("offsets fit")).collect()
+        self.state().logs.iter().map(|log| i64::try_from(log.len()).expect("offsets fit")).collect()
     }
 
     /// The events between two offsets that are known so far and must be processed.
     pub fn between(&self, partition: usize, from: i64, to: i64) -> Vec<(i64, usize, Event)> {
-        let book = self.book();
-        let log = &book.logs[partition];
+        let state = self.state();
+        let log = &state.logs[partition];
         let records = (from..to).zip(log.iter().skip(usize::try_from(from).unwrap_or(usize::MAX)));
         let there = |(offset, _): &(i64, &usize)| {
-            i32::try_from(partition).is_ok_and(|partition| !book.gone.contains(&(partition, *offset)))
+            i32::try_from(partition).is_ok_and(|partition| !state.gone.contains(&(partition, *offset)))
         };
-        records.filter(there).map(|(offset, number)| (offset, *number, book.events[*number])).collect()
+        records.filter(there).map(|(offset, number)| (offset, *number, state.events[*number])).collect()
     }
 
-    pub fn snapshot(&self) -> Book {
-        self.book().clone()
+    pub fn snapshot(&self) -> LedgerState {
+        self.state().clone()
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
+    fn state(&self) -> MutexGuard<'_, LedgerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Book {
+impl LedgerState {
     /// Returns the ledger of a handler that applies every event with a payload, in partition order.
     pub fn without_failures(mut self) -> Self {
         for event in self.events.iter_mut().filter(|event| event.fate != Fate::Skipped) {
-            event.fate = Fate::Applied(Trouble::None);
+            event.fate = Fate::Applied(HandlerFault::None);
         }
         Self { keyed: false, ..self }
     }
@@ -159,14 +159,14 @@ impl Book {
 impl Event {
     /// A deposit that the handler applies on its first attempt.
     pub fn valid(account: i64) -> Self {
-        Self { account, amount: 1, fate: Fate::Applied(Trouble::None) }
+        Self { account, amount: 1, fate: Fate::Applied(HandlerFault::None) }
     }
 
     /// The payload of its records.
     pub fn payload(&self, number: usize) -> Option<Vec<u8>> {
         let trouble = match self.fate {
             Fate::Applied(trouble) | Fate::Parked(trouble) | Fate::Listed(trouble) => trouble,
-            Fate::Unreadable(_) => Trouble::None,
+            Fate::Unreadable(_) => HandlerFault::None,
             Fate::Skipped => return None,
         };
         let event = i64::try_from(number).expect("numbers fit");
@@ -179,7 +179,7 @@ impl Event {
         let record = self.payload(number).map_or_else(Record::tombstone, Record::new);
         let (record, id) = (record.key(self.account.to_string()), format!("event-{number}"));
         match self.fate {
-            Fate::Unreadable(defect) => defect.spoil(record, &id),
+            Fate::Unreadable(defect) => defect.corrupt(record, &id),
             _ => record.header("event_id", id),
         }
     }
@@ -189,7 +189,7 @@ impl Fate {
     /// Fails this many times, then succeeds.
     pub fn flaky(times: u32) -> Self {
         assert!(times < ATTEMPTS, "it would be parked");
-        Self::Applied(Trouble::Fails(times))
+        Self::Applied(HandlerFault::Fails(times))
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::ledger::{Event, Fate, Ledger, index};
-use super::worker::{ATTEMPTS, Trouble};
+use super::worker::{ATTEMPTS, HandlerFault};
 use handstamp_sim::random::Random;
 
 /// How many accounts there are.
@@ -35,7 +35,7 @@ pub struct Mix {
     /// Events whose handler always fails, or rejects them.
     pub poison: u64,
     /// Events whose handler fails until they are parked, and succeeds on replay.
-    pub relenting: u64,
+    pub replayable: u64,
     /// Events without a payload.
     pub tombstones: u64,
     /// Every nth valid event of a partition calls the dependency. Random ones would form runs that look like a total
@@ -66,7 +66,7 @@ impl Default for Mix {
             repeated: 50,
             flaky: 20,
             poison: 2,
-            relenting: 0,
+            replayable: 0,
             tombstones: 2,
             dependent_every: None,
             accounts: ACCOUNTS,
@@ -119,9 +119,12 @@ impl Load {
             .expect("failed to create a producer");
         let (stop, stopped) = oneshot::channel();
         let (sent, deliveries) = mpsc::unbounded_channel();
-        let clerk =
-            Clerk { ledger: Arc::clone(&ledger), producer: producer.clone(), brokers: brokers.to_owned() };
-        let reader = tokio::spawn(clerk.enter(deliveries));
+        let recorder = DeliveryRecorder {
+            ledger: Arc::clone(&ledger),
+            producer: producer.clone(),
+            brokers: brokers.to_owned(),
+        };
+        let reader = tokio::spawn(recorder.enter(deliveries));
         let (topic, own) = (topic.to_owned(), producer.clone());
         let valid = vec![0; ledger.ends().len()];
         let writer =
@@ -200,42 +203,43 @@ impl Writer {
     }
 
     fn fate(&mut self, partition: usize) -> Fate {
-        let Mix { flaky, poison, relenting, tombstones, .. } = self.mix;
+        let Mix { flaky, poison, replayable, tombstones, .. } = self.mix;
         let drawn = self.random.below(1_000);
         if drawn < flaky {
             return Fate::flaky(if drawn.is_multiple_of(2) { 1 } else { 2 });
         }
         if drawn < flaky + poison {
-            let trouble = if self.random.chance(500) { Trouble::Rejected } else { Trouble::Fails(u32::MAX) };
+            let trouble =
+                if self.random.chance(500) { HandlerFault::Rejected } else { HandlerFault::Fails(u32::MAX) };
             return Fate::Parked(trouble);
         }
-        if drawn < flaky + poison + relenting {
-            return Fate::Applied(Trouble::Fails(ATTEMPTS));
+        if drawn < flaky + poison + replayable {
+            return Fate::Applied(HandlerFault::Fails(ATTEMPTS));
         }
-        if drawn < flaky + poison + relenting + tombstones {
+        if drawn < flaky + poison + replayable + tombstones {
             return Fate::Skipped;
         }
         self.valid[partition] += 1;
         if self.mix.dependent_every.is_some_and(|nth| self.valid[partition].is_multiple_of(nth)) {
-            return Fate::Applied(Trouble::NeedsDependency);
+            return Fate::Applied(HandlerFault::NeedsDependency);
         }
         Fate::Applied(match self.mix.slow {
-            None => Trouble::None,
+            None => HandlerFault::None,
             Some(Slow { usual, long }) => {
-                Trouble::Works(if self.random.below(LONG_EVERY) == 0 { long } else { usual })
+                HandlerFault::Works(if self.random.below(LONG_EVERY) == 0 { long } else { usual })
             }
         })
     }
 }
 
 /// Adds acknowledged records to the ledger.
-struct Clerk {
+struct DeliveryRecorder {
     ledger: Arc<Ledger>,
     producer: FutureProducer,
     brokers: String,
 }
 
-impl Clerk {
+impl DeliveryRecorder {
     async fn enter(self, mut sent: mpsc::UnboundedReceiver<(usize, DeliveryFuture)>) {
         // Await them in send order, which is also each partition's order.
         while let Some((number, mut delivery)) = sent.recv().await {

@@ -11,7 +11,7 @@ use rdkafka_sys as sys;
 use rdkafka_sys::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_NO_ERROR;
 use tokio::time::{Instant, sleep};
 
-use super::member::PATIENCE;
+use super::process::WAIT_TIMEOUT;
 
 /// The ids of its brokers.
 pub static BROKERS: [i32; 2] = [1, 2];
@@ -79,7 +79,7 @@ impl Mock {
 
     /// Waits until a broker has sent the response. Returns `false` on timeout.
     pub async fn until_given(&self, answer: &Answer) -> Result<bool> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.left(answer.brokers, answer.request)? >= answer.left_before {
             if Instant::now() > deadline {
                 return Ok(false);

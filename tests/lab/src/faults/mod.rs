@@ -4,10 +4,10 @@
 //! # Adding a scenario
 //!
 //! Add a file to [`rows`] with `pub const ROW: Row` and an `async fn run(trial: Arc<Trial>)`, and list it in
-//! `rows::ALL`. A new kind of fault also needs a variant of [`row::Fault`].
+//! `scenarios::ALL`. A new kind of fault also needs a variant of [`scenario::Fault`].
 //!
 //! 1. `trial.stage(Setup::default())` opens a topic, a group, a database and a load. A scenario may open several.
-//! 2. `stage.enlist(&Post::fixed("0"))` starts a worker process; [`member::Member`] waits, kills, freezes, stops.
+//! 2. `stage.enlist(&Post::fixed("0"))` starts a worker process; [`process::WorkerProcess`] waits, kills, freezes, stops.
 //! 3. While `trial.wants(Fault::…)`: inject the fault and call `trial.injected(…)`. Call `trial.observed(…)` only on
 //!    independent evidence, such as an exit status, the server's catalog or another process's report.
 //!    `stage.journal` holds the reports of all processes.
@@ -18,26 +18,26 @@
 //!
 //! Report other violations with `trial.blame`. An error, a panic or a timeout also fails the scenario.
 
-mod arena;
+mod coverage;
 mod defect;
+mod extra_member;
 mod health;
-mod intruder;
 mod journal;
 mod ledger;
 mod load;
-mod member;
 mod mock;
 mod offsets;
-mod openings;
 mod oracle;
+mod partition_starts;
+mod process;
 mod progress;
 mod report;
 mod results;
-mod row;
-mod rows;
+mod scenario;
+mod scenarios;
+mod servers;
 pub mod soak;
-mod stage;
-mod tally;
+mod testbed;
 mod trial;
 mod worker;
 
@@ -52,10 +52,10 @@ use clap::Args;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 
-use self::arena::Arena;
-use self::report::{RowReport, Summary};
+use self::report::{ScenarioReport, Summary};
 use self::results::{Origin, Results};
-use self::row::{Row, Size};
+use self::scenario::{Scenario, Size};
+use self::servers::Servers;
 use self::trial::Trial;
 pub use self::worker::{WorkerArguments, work};
 
@@ -90,7 +90,7 @@ pub struct Arguments {
 /// Runs the scenarios. Fails if any of them does.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let runtime = tokio::runtime::Runtime::new().map_err(Into::into);
-    match runtime.and_then(|runtime| runtime.block_on(run_rows(arguments))) {
+    match runtime.and_then(|runtime| runtime.block_on(run_scenarios(arguments))) {
         Ok(summary) => {
             if arguments.json {
                 println!("{}", serde_json::to_string(&summary).expect("numbers and strings"));
@@ -98,8 +98,8 @@ pub fn run(arguments: &Arguments) -> ExitCode {
                 println!("{summary}");
             }
             // Print these last, where a reader of the log looks first.
-            for (row, reason) in summary.reasons() {
-                eprintln!("==> {row} failed: {reason}");
+            for (scenario, reason) in summary.reasons() {
+                eprintln!("==> {scenario} failed: {reason}");
             }
             if summary.failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
         }
@@ -110,27 +110,27 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     }
 }
 
-async fn run_rows(arguments: &Arguments) -> Result<Summary> {
+async fn run_scenarios(arguments: &Arguments) -> Result<Summary> {
     let rows = chosen(&arguments.only)?;
     let path = arguments.state.clone().unwrap_or_else(|| Results::default_path(arguments.size));
     let origin = Origin::of(arguments)?;
     let mut results =
         if arguments.fresh { Results::fresh(&path, origin) } else { Results::open(&path, origin)? };
-    let mut arena = None;
+    let mut servers = None;
     let mut reports = Vec::new();
-    for row in rows {
-        let report = if let Some(report) = results.get(row.id) {
+    for scenario in rows {
+        let report = if let Some(report) = results.get(scenario.id) {
             report.clone()
         } else {
-            let arena = match &arena {
-                Some(arena) => Arc::clone(arena),
+            let servers = match &servers {
+                Some(servers) => Arc::clone(servers),
                 None => Arc::clone(
-                    arena.insert(Arc::new(Arena::open(arguments, path.with_extension("logs")).await)),
+                    servers.insert(Arc::new(Servers::open(arguments, path.with_extension("logs")).await)),
                 ),
             };
-            let report = run_row(Arc::clone(&arena), *row, arguments.size).await;
+            let report = run_scenario(Arc::clone(&servers), *scenario, arguments.size).await;
             if report.failed() {
-                arena.mend().await;
+                servers.repair().await;
             }
             results.keep(report.clone())?;
             report
@@ -145,10 +145,10 @@ async fn run_rows(arguments: &Arguments) -> Result<Summary> {
     Ok(Summary::new(arguments.size.name(), reports))
 }
 
-async fn run_row(arena: Arc<Arena>, row: Row, size: Size) -> RowReport {
+async fn run_scenario(servers: Arc<Servers>, scenario: Scenario, size: Size) -> ScenarioReport {
     let started = Instant::now();
-    let trial = Arc::new(Trial::new(arena, row, size));
-    if let Err(error) = ended((row.run)(Arc::clone(&trial)), size.limit()).await {
+    let trial = Arc::new(Trial::new(servers, scenario, size));
+    if let Err(error) = ended((scenario.run)(Arc::clone(&trial)), size.limit()).await {
         trial.blame(format!("{error:#}"));
     }
     trial.finish(started.elapsed())
@@ -164,12 +164,12 @@ async fn ended(run: impl Future<Output = Result<()>>, limit: Duration) -> Result
     }
 }
 
-fn chosen(only: &[String]) -> Result<Vec<&'static Row>> {
+fn chosen(only: &[String]) -> Result<Vec<&'static Scenario>> {
     for id in only {
-        ensure!(rows::ALL.iter().any(|row| row.id == id), "unknown scenario {id}");
+        ensure!(scenarios::ALL.iter().any(|scenario| scenario.id == id), "unknown scenario {id}");
     }
-    let wanted = |row: &&Row| only.is_empty() || only.iter().any(|id| id == row.id);
-    Ok(rows::ALL.iter().filter(wanted).collect())
+    let wanted = |scenario: &&Scenario| only.is_empty() || only.iter().any(|id| id == scenario.id);
+    Ok(scenarios::ALL.iter().filter(wanted).collect())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::ledger::index;
-use super::member::PATIENCE;
+use super::process::WAIT_TIMEOUT;
 use super::progress;
 
 const LIMIT: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ impl Offsets {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        if let Ok(asked) = timeout(PATIENCE, all).await {
+        if let Ok(asked) = timeout(WAIT_TIMEOUT, all).await {
             asked?;
         }
         Ok(reached)
@@ -91,7 +91,7 @@ impl Offsets {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        match timeout(PATIENCE, behind).await {
+        match timeout(WAIT_TIMEOUT, behind).await {
             Ok(asked) => asked.map(|()| true),
             Err(_) => Ok(false),
         }
@@ -103,7 +103,7 @@ impl Offsets {
         question: impl Fn(&BaseConsumer) -> KafkaResult<T> + Send + Sync + 'static,
     ) -> Result<T> {
         let question = Arc::new(question);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let (client, question) = (Arc::clone(&self.client), Arc::clone(&question));
             match spawn_blocking(move || question(&client)).await.expect("no panic") {

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use sqlx::PgConnection;
 use tokio::time::{sleep, timeout};
 
-use super::member::PATIENCE;
+use super::process::WAIT_TIMEOUT;
 use super::worker::APPLICATION;
 
 /// Returns each partition's next offset according to the database.
@@ -22,7 +22,7 @@ pub async fn next_offsets(connection: &mut PgConnection) -> Result<Vec<i64>> {
 pub async fn settled(connection: &mut PgConnection) -> Result<Vec<i64>> {
     let now: String =
         sqlx::query_scalar("SELECT clock_timestamp()::text").fetch_one(&mut *connection).await?;
-    timeout(PATIENCE, async {
+    timeout(WAIT_TIMEOUT, async {
         loop {
             let open: i64 = sqlx::query_scalar(
                 "SELECT count(*) FROM pg_stat_activity

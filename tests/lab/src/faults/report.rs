@@ -6,14 +6,14 @@ use handstamp_flow::MAX_CRASHES;
 use serde::{Deserialize, Serialize};
 
 use super::oracle::Verdict;
-use super::row::{Expects, Fault};
+use super::scenario::{Expects, Fault};
 
 /// More than this is a leak: a worker at rest has about 25 MB.
 const RESIDENT_LIMIT_MB: u64 = 300;
 
 /// The result of one scenario.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct RowReport {
+pub struct ScenarioReport {
     pub id: String,
     pub what: String,
     pub faults: BTreeMap<Fault, Count>,
@@ -64,16 +64,16 @@ pub struct Summary {
     verdict: Verdict,
     failed_rows: Vec<String>,
     seconds: f64,
-    rows: Vec<RowReport>,
+    rows: Vec<ScenarioReport>,
 }
 
-impl RowReport {
+impl ScenarioReport {
     pub fn failed(&self) -> bool {
         !self.blame.is_empty()
     }
 
     /// Adds the reasons for failure: violations, and faults that occurred too rarely to be conclusive.
-    pub fn judge(&mut self, expects: Expects) {
+    pub fn evaluate(&mut self, expects: Expects) {
         let injected: u64 = self.faults.values().map(|count| count.injected).sum();
         let mut reasons = Vec::new();
         for (fault, count) in &self.faults {
@@ -91,7 +91,7 @@ impl RowReport {
             ),
             (self.idle_transactions > 0, "transactions were left open"),
             (self.resident_mb > RESIDENT_LIMIT_MB, "a worker exceeded the memory limit"),
-            (self.verdict.breaches() > 0, "the oracle found a violation"),
+            (self.verdict.violations() > 0, "the oracle found a violation"),
             (
                 self.verdict.given_up * u64::from(MAX_CRASHES) > injected,
                 "more records were parked as `crashed` than the kills explain",
@@ -124,15 +124,15 @@ impl RowReport {
 }
 
 impl Summary {
-    pub fn new(size: &'static str, rows: Vec<RowReport>) -> Self {
-        let sum = |figure: fn(&RowReport) -> u64| rows.iter().map(figure).sum();
+    pub fn new(size: &'static str, rows: Vec<ScenarioReport>) -> Self {
+        let sum = |figure: fn(&ScenarioReport) -> u64| rows.iter().map(figure).sum();
         let mut observed: BTreeMap<Fault, u64> = BTreeMap::new();
-        for (fault, count) in rows.iter().flat_map(|row| &row.faults) {
+        for (fault, count) in rows.iter().flat_map(|scenario| &scenario.faults) {
             *observed.entry(*fault).or_default() += count.observed;
         }
         let mut verdict = Verdict::default();
-        for row in &rows {
-            verdict += row.verdict.clone();
+        for scenario in &rows {
+            verdict += scenario.verdict.clone();
         }
         let unknown = [Fault::CommitsDoneUnheard, Fault::CommitsUndone];
         Self {
@@ -140,20 +140,24 @@ impl Summary {
             size,
             unknown_commits: unknown.iter().filter_map(|fault| observed.get(fault)).sum(),
             observed,
-            events: sum(|row| row.events),
-            deliveries: sum(|row| row.deliveries),
-            duplicates_skipped: sum(|row| row.duplicates_skipped),
-            takeovers: sum(|row| row.takeovers),
+            events: sum(|scenario| scenario.events),
+            deliveries: sum(|scenario| scenario.deliveries),
+            duplicates_skipped: sum(|scenario| scenario.duplicates_skipped),
+            takeovers: sum(|scenario| scenario.takeovers),
             verdict,
-            failed_rows: rows.iter().filter(|row| row.failed()).map(|row| row.id.clone()).collect(),
-            seconds: rows.iter().map(|row| row.seconds).sum(),
+            failed_rows: rows
+                .iter()
+                .filter(|scenario| scenario.failed())
+                .map(|scenario| scenario.id.clone())
+                .collect(),
+            seconds: rows.iter().map(|scenario| scenario.seconds).sum(),
             rows,
         }
     }
 
     /// Returns each failed scenario with its first reason.
     pub fn reasons(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.rows.iter().filter_map(|row| Some((&*row.id, &**row.blame.first()?)))
+        self.rows.iter().filter_map(|scenario| Some((&*scenario.id, &**scenario.blame.first()?)))
     }
 
     pub fn failed(&self) -> bool {
@@ -161,7 +165,7 @@ impl Summary {
     }
 }
 
-impl fmt::Display for RowReport {
+impl fmt::Display for ScenarioReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counts = |figure: fn(&Count) -> u64| {
             let figures: Vec<_> = self.faults.values().map(|count| figure(count).to_string()).collect();
@@ -213,19 +217,19 @@ mod tests {
     use super::*;
 
     /// Returns a passing report with ten requested and observed kills.
-    fn good() -> RowReport {
+    fn good() -> ScenarioReport {
         let faults = BTreeMap::from([(Fault::Kills, Count { asked: 10, injected: 12, observed: 10 })]);
-        RowReport { faults, deliveries: 100, redeliveries: 5, takeovers: 1, ..RowReport::default() }
+        ScenarioReport { faults, deliveries: 100, redeliveries: 5, takeovers: 1, ..ScenarioReport::default() }
     }
 
-    fn fails(change: impl FnOnce(&mut RowReport)) -> bool {
+    fn fails(change: impl FnOnce(&mut ScenarioReport)) -> bool {
         fails_where(Expects { duplicates: true, takeovers: true, no_redelivery: false }, change)
     }
 
-    fn fails_where(expects: Expects, change: impl FnOnce(&mut RowReport)) -> bool {
+    fn fails_where(expects: Expects, change: impl FnOnce(&mut ScenarioReport)) -> bool {
         let mut report = good();
         change(&mut report);
-        report.judge(expects);
+        report.evaluate(expects);
         report.failed()
     }
 

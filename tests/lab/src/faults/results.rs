@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::Arguments;
-use super::report::RowReport;
-use super::row::Size;
+use super::report::ScenarioReport;
+use super::scenario::Size;
 use super::worker::Broken;
 
 /// A file of finished scenarios, so that an interrupted run can resume. A failed scenario stays failed, because
@@ -22,7 +22,7 @@ pub struct Results {
 #[derive(Debug, Serialize, Deserialize)]
 struct Kept {
     origin: Origin,
-    rows: BTreeMap<String, RowReport>,
+    rows: BTreeMap<String, ScenarioReport>,
 }
 
 #[derive(Deserialize)]
@@ -84,11 +84,11 @@ impl Results {
         Self { path: path.to_owned(), kept: Kept { origin, rows: BTreeMap::new() } }
     }
 
-    pub fn get(&self, id: &str) -> Option<&RowReport> {
+    pub fn get(&self, id: &str) -> Option<&ScenarioReport> {
         self.kept.rows.get(id)
     }
 
-    pub fn keep(&mut self, report: RowReport) -> Result<()> {
+    pub fn keep(&mut self, report: ScenarioReport) -> Result<()> {
         self.kept.rows.insert(report.id.clone(), report);
         let half = self.path.with_extension("half");
         fs::write(&half, serde_json::to_vec_pretty(&self.kept)?)?;
@@ -107,10 +107,10 @@ mod tests {
     }
 
     /// Returns what a run with origin `later` loads after a run with [`origin`] finished one scenario.
-    fn found_by(later: Origin) -> Option<RowReport> {
+    fn found_by(later: Origin) -> Option<ScenarioReport> {
         let folder = tempfile::tempdir().expect("there is room");
         let path = folder.path().join("rows.json");
-        let report = RowReport { id: "F1".to_owned(), ..RowReport::default() };
+        let report = ScenarioReport { id: "F1".to_owned(), ..ScenarioReport::default() };
         Results::fresh(&path, origin()).keep(report).expect("the file can be written");
         let results = Results::open(&path, later).expect("the file can be read");
         results.get("F1").cloned()
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn a_cached_result_is_reused_and_marked() {
-        let row = found_by(origin()).expect("it was finished");
-        assert!(row.to_string().contains("(from an earlier run)"), "{row}");
+        let scenario = found_by(origin()).expect("it was finished");
+        assert!(scenario.to_string().contains("(from an earlier run)"), "{scenario}");
     }
 
     #[test]

@@ -6,33 +6,37 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::arena::Arena;
-use super::member::Member;
-use super::report::{Count, RowReport};
-use super::row::{Fault, Row, Size};
-use super::stage::{Setup, Stage};
+use super::process::WorkerProcess;
+use super::report::{Count, ScenarioReport};
+use super::scenario::{Fault, Scenario, Size};
+use super::servers::Servers;
+use super::testbed::{Setup, Testbed};
 use handstamp_sim::random::Random;
 
 /// A running scenario: its counters, and its stages' findings so far.
 pub struct Trial {
-    pub arena: Arc<Arena>,
-    row: Row,
+    pub servers: Arc<Servers>,
+    scenario: Scenario,
     logs: PathBuf,
-    report: Mutex<RowReport>,
-    stages: Mutex<u64>,
+    report: Mutex<ScenarioReport>,
+    testbeds: Mutex<u64>,
 }
 
 impl Trial {
-    pub fn new(arena: Arc<Arena>, row: Row, size: Size) -> Self {
+    pub fn new(servers: Arc<Servers>, scenario: Scenario, size: Size) -> Self {
         let counts =
-            row.asks.iter().map(|ask| (ask.fault, Count { asked: ask.at(size), ..Count::default() }));
+            scenario.quotas.iter().map(|ask| (ask.fault, Count { asked: ask.at(size), ..Count::default() }));
         let faults: BTreeMap<_, _> = counts.collect();
-        let report =
-            RowReport { id: row.id.to_owned(), what: row.what.to_owned(), faults, ..RowReport::default() };
-        let logs = arena.logs.join(row.id);
+        let report = ScenarioReport {
+            id: scenario.id.to_owned(),
+            what: scenario.what.to_owned(),
+            faults,
+            ..ScenarioReport::default()
+        };
+        let logs = servers.logs.join(scenario.id);
         // Remove the logs of an earlier run.
         let _none = fs::remove_dir_all(&logs);
-        Self { arena, row, logs, report: Mutex::new(report), stages: Mutex::new(0) }
+        Self { servers, scenario, logs, report: Mutex::new(report), testbeds: Mutex::new(0) }
     }
 
     /// Returns whether the oracle must observe more of these faults. Also returns `false` after twice the requested
@@ -75,25 +79,25 @@ impl Trial {
 
     /// Returns an independent random number generator.
     pub fn random(&self, purpose: u64) -> Random {
-        let row = self.row.id.bytes().fold(0, |sum, byte| sum * 256 + u64::from(byte));
-        Random::new(self.arena.seed ^ (row << 32) ^ purpose)
+        let scenario = self.scenario.id.bytes().fold(0, |sum, byte| sum * 256 + u64::from(byte));
+        Random::new(self.servers.seed ^ (scenario << 32) ^ purpose)
     }
 
     /// Opens a stage for this scenario. Several may be open at once.
-    pub async fn stage(&self, setup: Setup) -> Result<Stage> {
+    pub async fn testbed(&self, setup: Setup) -> Result<Testbed> {
         let number = {
-            let mut stages = self.stages.lock().unwrap_or_else(PoisonError::into_inner);
-            *stages += 1;
-            *stages
+            let mut testbeds = self.testbeds.lock().unwrap_or_else(PoisonError::into_inner);
+            *testbeds += 1;
+            *testbeds
         };
         let logs = self.logs.join(number.to_string());
-        Stage::open(self.arena.site(), setup, self.random(u64::MAX - number), logs).await
+        Testbed::open(self.servers.endpoints(), setup, self.random(u64::MAX - number), logs).await
     }
 
     /// Waits until no member has an abandoned client, which can use a whole CPU core.
-    pub async fn blame_clients_that_do_not_end(&self, members: &[Member]) -> Result<()> {
+    pub async fn check_leaked_clients(&self, members: &[WorkerProcess]) -> Result<()> {
         for member in members {
-            if !member.until_rid_of_clients().await? {
+            if !member.until_clients_closed().await? {
                 self.blame("an abandoned client is still running");
             }
         }
@@ -101,9 +105,9 @@ impl Trial {
     }
 
     /// Waits until everything on a stage is processed, and adds its findings to the report.
-    pub async fn close(&self, stage: Stage, members: Vec<Member>) -> Result<()> {
-        let journal = Arc::clone(&stage.journal);
-        let findings = stage.close(members).await?;
+    pub async fn close(&self, testbed: Testbed, members: Vec<WorkerProcess>) -> Result<()> {
+        let journal = Arc::clone(&testbed.journal);
+        let findings = testbed.close(members).await?;
         let counts = journal.counts();
         let mut report = self.report();
         report.events += findings.events;
@@ -127,20 +131,20 @@ impl Trial {
     }
 
     /// Returns the report of the finished scenario.
-    pub fn finish(&self, took: Duration) -> RowReport {
+    pub fn finish(&self, took: Duration) -> ScenarioReport {
         let mut report = self.report().clone();
         report.seconds = took.as_secs_f64();
         report.sum_up();
-        report.judge(self.row.expects);
+        report.evaluate(self.scenario.expects);
         if report.failed() {
             report.blame.push(format!("the logs of its workers: {}", self.logs.display()));
-        } else if !self.arena.keep_logs {
+        } else if !self.servers.keep_logs {
             let _stays = fs::remove_dir_all(&self.logs);
         }
         report
     }
 
-    fn report(&self) -> MutexGuard<'_, RowReport> {
+    fn report(&self) -> MutexGuard<'_, ScenarioReport> {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -15,7 +15,7 @@ pub struct Copies {
 
 /// A dead letter or its copy: the original record and its position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Letter {
+pub struct DeadLetter {
     partition: i32,
     offset: i64,
     key: Option<Vec<u8>>,
@@ -36,25 +36,25 @@ impl Copies {
     }
 
     /// Reads the dead letters from the database.
-    pub async fn letters(&self, connection: &mut PgConnection) -> sqlx::Result<BTreeSet<Letter>> {
+    pub async fn letters(&self, connection: &mut PgConnection) -> sqlx::Result<BTreeSet<DeadLetter>> {
         let rows: Vec<Columns> =
             sqlx::query_as(r#"SELECT partition, "offset", message_key, payload FROM handstamp.dead_letters"#)
                 .fetch_all(connection)
                 .await?;
-        let letter = |(partition, offset, key, payload)| Letter { partition, offset, key, payload };
+        let letter = |(partition, offset, key, payload)| DeadLetter { partition, offset, key, payload };
         Ok(rows.into_iter().map(letter).collect())
     }
 
     /// Waits until each of these has an exact copy. On timeout, reports the missing ones.
-    pub async fn until_all(&self, letters: &BTreeSet<Letter>) -> Result<(), String> {
+    pub async fn until_all(&self, letters: &BTreeSet<DeadLetter>) -> Result<(), String> {
         let deadline = Instant::now() + LIMIT;
         loop {
             let records = self.topic.read_all().await;
-            let copies: BTreeSet<_> = records.into_iter().filter_map(Letter::of_copy).collect();
+            let copies: BTreeSet<_> = records.into_iter().filter_map(DeadLetter::of_copy).collect();
             let Some(first) = letters.difference(&copies).next() else { return Ok(()) };
             if Instant::now() > deadline {
                 let missing = letters.difference(&copies).count();
-                let Letter { partition, offset, .. } = first;
+                let DeadLetter { partition, offset, .. } = first;
                 return Err(format!(
                     "{missing} dead letters were not copied, first that of {partition}@{offset}"
                 ));
@@ -64,15 +64,15 @@ impl Copies {
     }
 }
 
-impl Letter {
+impl DeadLetter {
     /// Returns `None` if the record does not identify its original.
     fn of_copy(record: Record) -> Option<Self> {
-        let told = |name: &str| {
+        let worker_event = |name: &str| {
             let mut headers = record.headers.iter();
             let (_, value) = headers.find(|(known, _)| known == name.as_bytes())?;
             str::from_utf8(value.as_deref()?).ok()?.parse::<i64>().ok()
         };
-        let (partition, offset) = (told("handstamp_partition")?, told("handstamp_offset")?);
+        let (partition, offset) = (worker_event("handstamp_partition")?, worker_event("handstamp_offset")?);
         let partition = i32::try_from(partition).ok()?;
         Some(Self { partition, offset, key: record.key, payload: record.payload })
     }
@@ -88,12 +88,12 @@ mod tests {
 
     #[test]
     fn a_copy_with_another_payload_does_not_match() {
-        assert_eq!(Letter::of_copy(copy("a")), Letter::of_copy(copy("a")));
-        assert_ne!(Letter::of_copy(copy("a")), Letter::of_copy(copy("b")));
+        assert_eq!(DeadLetter::of_copy(copy("a")), DeadLetter::of_copy(copy("a")));
+        assert_ne!(DeadLetter::of_copy(copy("a")), DeadLetter::of_copy(copy("b")));
     }
 
     #[test]
     fn a_record_without_origin_headers_is_not_a_copy() {
-        assert_eq!(Letter::of_copy(Record::new("a").header("handstamp_partition", "3")), None);
+        assert_eq!(DeadLetter::of_copy(Record::new("a").header("handstamp_partition", "3")), None);
     }
 }

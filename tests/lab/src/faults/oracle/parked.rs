@@ -6,7 +6,7 @@ use std::time::Duration;
 use sqlx::PgConnection;
 use tokio::time::{Instant, sleep};
 
-use crate::faults::ledger::{Book, Fate};
+use crate::faults::ledger::{Fate, LedgerState};
 use crate::faults::worker::Receipts;
 
 /// The 30 seconds that a worker has after a short outage, and 15 more for a busy machine.
@@ -20,7 +20,7 @@ FROM handstamp.dead_letters l JOIN handstamp.consumers c ON c.id = l.consumer
 WHERE l.closed_at IS NULL AND l.reason <> 'stored'"#;
 
 /// Consumer, partition, offset and reason.
-type OpenLetter = (String, i32, i64, String);
+type OpenDeadLetter = (String, i32, i64, String);
 
 /// A description of each valid event that is parked, by event number and consumer.
 #[derive(Debug)]
@@ -31,12 +31,12 @@ impl LeftParked {
     /// It only reads: a replay by the lab would hide that the workers do not recover on their own.
     pub async fn after(
         faults_ended: Instant,
-        book: &Book,
+        state: &LedgerState,
         connection: &mut PgConnection,
     ) -> sqlx::Result<Self> {
         loop {
             let is_overdue = faults_ended.elapsed() >= GRACE;
-            let left = Self::among(sqlx::query_as(OPEN).fetch_all(&mut *connection).await?, book);
+            let left = Self::among(sqlx::query_as(OPEN).fetch_all(&mut *connection).await?, state);
             if left.0.is_empty() || is_overdue {
                 return Ok(left);
             }
@@ -44,11 +44,11 @@ impl LeftParked {
         }
     }
 
-    fn among(letters: Vec<OpenLetter>, book: &Book) -> Self {
-        let valid = |(consumer, partition, offset, reason): OpenLetter| {
-            let number = book.number_at(partition, offset)?;
+    fn among(letters: Vec<OpenDeadLetter>, state: &LedgerState) -> Self {
+        let valid = |(consumer, partition, offset, reason): OpenDeadLetter| {
+            let number = state.number_at(partition, offset)?;
             let is_valid =
-                consumer == Receipts::CONSUMER || matches!(book.events[number].fate, Fate::Applied(_));
+                consumer == Receipts::CONSUMER || matches!(state.events[number].fate, Fate::Applied(_));
             let text =
                 format!("left parked by `{consumer}` as `{reason}`: event {number} at {partition}@{offset}");
             is_valid.then_some(((number, consumer), text))
@@ -61,14 +61,15 @@ impl LeftParked {
 mod tests {
     use super::*;
     use crate::faults::ledger::Event;
-    use crate::faults::worker::{CONSUMER, Trouble};
+    use crate::faults::worker::{CONSUMER, HandlerFault};
 
     /// Counts the events left parked in a partition with a valid event, a crashing one, and the first once more.
     fn left(consumer: &str, offsets: &[i64]) -> usize {
-        let events = vec![Event::valid(1), Event { fate: Fate::Parked(Trouble::Crashes), ..Event::valid(1) }];
-        let book = Book { events, logs: vec![vec![0, 1, 0]], ..Book::default() };
+        let events =
+            vec![Event::valid(1), Event { fate: Fate::Parked(HandlerFault::Crashes), ..Event::valid(1) }];
+        let state = LedgerState { events, logs: vec![vec![0, 1, 0]], ..LedgerState::default() };
         let letters = offsets.iter().map(|offset| (consumer.to_owned(), 0, *offset, "crashed".to_owned()));
-        LeftParked::among(letters.collect(), &book).0.len()
+        LeftParked::among(letters.collect(), &state).0.len()
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl Verdict {
     const EXAMPLES: usize = 10;
 
     /// Returns the total number of violations.
-    pub fn breaches(&self) -> u64 {
+    pub fn violations(&self) -> u64 {
         let Self {
             lost,
             unparked,
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn each_violation_is_reported() {
         for verdict in each_broken_once() {
-            assert_eq!(verdict.breaches(), 1, "{verdict:?}");
+            assert_eq!(verdict.violations(), 1, "{verdict:?}");
         }
     }
 
@@ -144,7 +144,7 @@ mod tests {
         for verdict in each_broken_once() {
             let mut sum = verdict.clone();
             sum += verdict.clone();
-            assert_eq!(sum.breaches(), 2, "{verdict:?}");
+            assert_eq!(sum.violations(), 2, "{verdict:?}");
         }
     }
 }

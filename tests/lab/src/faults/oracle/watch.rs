@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::faults::journal::Journal;
 use crate::faults::ledger::{Fate, Ledger, index};
 
-const EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LIMIT: Duration = Duration::from_secs(2);
 /// Records per partition in one comparison, so that a large backlog cannot make every comparison time out.
 const MAX_COMPARED: i64 = 5_000;
@@ -31,7 +31,7 @@ pub struct Watch {
 
 /// Suspends comparisons until it is dropped, while something other than a worker changes the state. Comparison then
 /// restarts from the beginning.
-pub struct LookingAway {
+pub struct WatchPause {
     _verified: OwnedMutexGuard<Vec<i64>>,
 }
 
@@ -72,7 +72,7 @@ struct Watching {
 impl Watch {
     pub fn start(subject: Subject) -> Self {
         let partitions = subject.ledger.ends().len();
-        let (told, committed) = watch::channel(vec![0; partitions]);
+        let (worker_event, committed) = watch::channel(vec![0; partitions]);
         let (stop, stopped) = oneshot::channel();
         let consumer = ClientConfig::new()
             .set("bootstrap.servers", &subject.brokers)
@@ -91,7 +91,7 @@ impl Watch {
             verified: Arc::clone(&verified),
             seen: Watched::default(),
         };
-        Self { stop, task: tokio::spawn(watching.run(told, stopped)), committed, verified }
+        Self { stop, task: tokio::spawn(watching.run(worker_event, stopped)), committed, verified }
     }
 
     /// Subscribes to the group's last observed committed offsets.
@@ -100,10 +100,10 @@ impl Watch {
     }
 
     /// Suspends comparisons until the returned guard is dropped.
-    pub async fn look_away(&self) -> LookingAway {
+    pub async fn pause_watch(&self) -> WatchPause {
         let mut verified = Arc::clone(&self.verified).lock_owned().await;
         verified.fill(0);
-        LookingAway { _verified: verified }
+        WatchPause { _verified: verified }
     }
 
     pub async fn stop(self) -> Watched {
@@ -113,8 +113,12 @@ impl Watch {
 }
 
 impl Watching {
-    async fn run(mut self, told: watch::Sender<Vec<i64>>, mut stopped: oneshot::Receiver<()>) -> Watched {
-        let mut tick = interval(EVERY);
+    async fn run(
+        mut self,
+        worker_event: watch::Sender<Vec<i64>>,
+        mut stopped: oneshot::Receiver<()>,
+    ) -> Watched {
+        let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -128,7 +132,7 @@ impl Watching {
                 introduce(self.consumer.client(), &self.subject.brokers);
                 continue;
             };
-            told.send_replace(committed.clone());
+            worker_event.send_replace(committed.clone());
             match timeout(LIMIT, self.compare(&mut verified, &committed)).await {
                 Ok(Ok(())) => self.seen.samples += 1,
                 // Some scenarios stop or freeze the database.
@@ -169,7 +173,7 @@ impl Watching {
                 }
             }
         }
-        let open = if asked.is_empty() { Vec::new() } else { self.not_dealt_with(&asked).await? };
+        let open = if asked.is_empty() { Vec::new() } else { self.unprocessed(&asked).await? };
         for (partition, offset) in open {
             self.seen.early.push(format!("{partition}@{offset} was committed before it was processed"));
         }
@@ -177,7 +181,7 @@ impl Watching {
         Ok(())
     }
 
-    async fn not_dealt_with(&mut self, asked: &[(i32, i64, i64)]) -> Result<Vec<(i32, i64)>> {
+    async fn unprocessed(&mut self, asked: &[(i32, i64, i64)]) -> Result<Vec<(i32, i64)>> {
         if self.connection.is_none() {
             self.connection = Some(self.subject.database.connect().await?);
         }

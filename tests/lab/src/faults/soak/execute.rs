@@ -14,10 +14,10 @@ use super::inject::Injector;
 use super::plan::Plan;
 use super::report::SeedReport;
 use super::traffic::{drain, write, write_each};
-use crate::faults::member::Member;
 use crate::faults::oracle::{LeftParked, ReadinessWatch};
-use crate::faults::rows::services::until_none;
-use crate::faults::stage::{Site, Stage, oracle_options};
+use crate::faults::process::WorkerProcess;
+use crate::faults::scenarios::services::until_none;
+use crate::faults::testbed::{Endpoints, Testbed, oracle_options};
 use handstamp_sim::random::Random;
 
 /// Part of the error that a worker logs when it rebuilds its client to recover a stalled partition.
@@ -40,28 +40,28 @@ pub async fn run(
     // Every seed has new brokers. Earlier seeds' offsets slow down the coordinator's load after a restart, and if
     // leadership changes during that load, Kafka 4.3.1 can leave the coordinator unusable.
     let brokers = Brokers::launch(plan.theme).await?;
-    let mut stage = open(postgres, &brokers, plan, logs).await?;
-    let (ledger, journal) = (Arc::clone(&stage.ledger), Arc::clone(&stage.journal));
-    write(&stage, &plan.backlog, plan.max_backlog_events()).await;
-    let mut injector = Injector::start(postgres, &brokers, &stage, plan).await?;
+    let mut testbed = open(postgres, &brokers, plan, logs).await?;
+    let (ledger, journal) = (Arc::clone(&testbed.ledger), Arc::clone(&testbed.journal));
+    write(&testbed, &plan.backlog, plan.max_backlog_events()).await;
+    let mut injector = Injector::start(postgres, &brokers, &testbed, plan).await?;
     let readiness =
-        ReadinessWatch::start(oracle_options(&stage.database), Arc::clone(&ledger), Arc::clone(&journal));
+        ReadinessWatch::start(oracle_options(&testbed.database), Arc::clone(&ledger), Arc::clone(&journal));
     for wave in &plan.waves {
-        report.faults_hit += injector.run(&stage, wave).await?;
+        report.faults_hit += injector.run(&testbed, wave).await?;
     }
     if let Some(incident) = plan.incident {
-        drain(&stage).await?;
-        incident.inject(&mut stage, &brokers, &injector).await?;
+        drain(&testbed).await?;
+        incident.inject(&mut testbed, &brokers, &injector).await?;
         report.faults_hit += 1;
     }
     let faults_ended = Instant::now();
     let members = injector.take_members()?;
     report.stalls_during_faults = count_stalls(&members);
-    let recovery = recover(&mut stage, &members, report.stalls_during_faults).await;
+    let recovery = recover(&mut testbed, &members, report.stalls_during_faults).await;
     report.recovery_seconds = faults_ended.elapsed().as_secs();
     let stuck = recovery.err().map(|error| error.to_string());
 
-    let mut connection = stage.connect().await?;
+    let mut connection = testbed.connect().await?;
     let parked = LeftParked::after(faults_ended, &ledger.snapshot(), &mut connection).await?;
     ledger.left_parked(parked.0.keys().map(|(event, _)| *event));
     report.record_left_parked(parked);
@@ -69,11 +69,11 @@ pub async fn run(
     if let Some(Incident::SwallowingTrigger { .. }) = plan.incident {
         report.record_lost_writes(trigger::lost_writes(&mut connection).await?);
     }
-    report.record(stage.audit(members, stuck).await?, &journal);
+    report.record(testbed.audit(members, stuck).await?, &journal);
     Ok(())
 }
 
-async fn open(postgres: &PrivatePostgres, brokers: &Brokers, plan: &Plan, logs: PathBuf) -> Result<Stage> {
+async fn open(postgres: &PrivatePostgres, brokers: &Brokers, plan: &Plan, logs: PathBuf) -> Result<Testbed> {
     let mut setup = plan.setup();
     if let Brokers::Replicated(cluster) = brokers {
         let topic = match plan.incident {
@@ -84,30 +84,30 @@ async fn open(postgres: &PrivatePostgres, brokers: &Brokers, plan: &Plan, logs: 
         };
         setup.topic = Some((brokers.direct(), topic));
     }
-    let site = Site { postgres: postgres.url(), brokers: &brokers.direct(), broken: None };
-    let stage = Stage::open(site, setup, Random::new(!plan.seed), logs).await?;
+    let endpoints = Endpoints { postgres: postgres.url(), brokers: &brokers.direct(), broken: None };
+    let testbed = Testbed::open(endpoints, setup, Random::new(!plan.seed), logs).await?;
     for (name, milliseconds) in plan.database_timeouts() {
-        let database = stage.database.options().get_database().unwrap_or_default().to_owned();
+        let database = testbed.database.options().get_database().unwrap_or_default().to_owned();
         let alter = format!("ALTER DATABASE {database} SET {name} = {milliseconds}");
-        sqlx::query(AssertSqlSafe(alter)).execute(stage.database.pool()).await?;
+        sqlx::query(AssertSqlSafe(alter)).execute(testbed.database.pool()).await?;
     }
-    Ok(stage)
+    Ok(testbed)
 }
 
 /// The fault-free phase: the running workers must catch up, then process new records on every partition.
-async fn recover(stage: &mut Stage, members: &[Member], earlier_stalls: usize) -> Result<()> {
-    stage.stop_load().await;
-    drain(stage).await?;
-    write_each(stage, PROBES).await;
-    drain(stage).await?;
+async fn recover(testbed: &mut Testbed, members: &[WorkerProcess], earlier_stalls: usize) -> Result<()> {
+    testbed.stop_load().await;
+    drain(testbed).await?;
+    write_each(testbed, PROBES).await;
+    drain(testbed).await?;
     // A second handler may have a group of its own.
     let what = "records were not processed by the second handler";
-    until_none(stage.database.pool(), LAG_BETWEEN_CONSUMERS, what).await?.map_err(Error::msg)?;
-    ensure!(!members.iter().any(Member::has_exited), "a worker exited and needs a restart");
+    until_none(testbed.database.pool(), LAG_BETWEEN_CONSUMERS, what).await?.map_err(Error::msg)?;
+    ensure!(!members.iter().any(WorkerProcess::has_exited), "a worker exited and needs a restart");
     ensure!(count_stalls(members) == earlier_stalls, "a worker logged `{STALL_MESSAGE}` after the faults");
     Ok(())
 }
 
-fn count_stalls(members: &[Member]) -> usize {
+fn count_stalls(members: &[WorkerProcess]) -> usize {
     members.iter().map(|member| member.count_errors(STALL_MESSAGE)).sum()
 }

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 use super::brokers::Brokers;
 use super::plan::{FaultKind, Plan, ScheduledFault, Wave};
 use super::slot::WorkerSlot;
-use crate::faults::member::Member;
-use crate::faults::rows::broker::answers;
-use crate::faults::stage::{Post, Stage};
+use crate::faults::process::WorkerProcess;
+use crate::faults::scenarios::broker::answers;
+use crate::faults::testbed::{Testbed, WorkerSpec};
 use crate::faults::worker::APPLICATION;
 
 /// The pause between repetitions of an instantaneous fault.
@@ -33,48 +33,49 @@ impl<'a> Injector<'a> {
     pub async fn start(
         postgres: &'a PrivatePostgres,
         brokers: &'a Brokers,
-        stage: &Stage,
+        testbed: &Testbed,
         plan: &Plan,
     ) -> Result<Self> {
         let (mut slots, mut links) = (Vec::new(), BTreeMap::new());
         for worker in 0..plan.workers {
-            let mut post = Post::dynamic(format!("worker-{worker}")).through_brokers(brokers.for_workers());
+            let mut spec =
+                WorkerSpec::dynamic(format!("worker-{worker}")).through_brokers(brokers.for_workers());
             if plan.faults().any(|fault| fault.link() == Some(worker)) {
-                let link = Proxy::to(&stage.database.options()).await;
-                post = post.by_way_of(link.url(stage.database.options()));
+                let link = Proxy::to(&testbed.database.options()).await;
+                spec = spec.through_database(link.url(testbed.database.options()));
                 links.insert(worker, link);
             }
-            slots.push(WorkerSlot::new(post));
+            slots.push(WorkerSlot::new(spec));
         }
-        try_join_all(slots.iter_mut().map(|slot| slot.start(stage))).await?;
+        try_join_all(slots.iter_mut().map(|slot| slot.start(testbed))).await?;
         Ok(Self { postgres, brokers, slots: slots.into_iter().map(Mutex::new).collect(), links })
     }
 
     /// Runs a wave until every server and worker is up again. Returns the number of faults that hit their target.
-    pub async fn run(&self, stage: &Stage, wave: &Wave) -> Result<usize> {
+    pub async fn run(&self, testbed: &Testbed, wave: &Wave) -> Result<usize> {
         sleep(Duration::from_millis(wave.pause_ms)).await;
         // An error must not cancel the other faults, which could leave a server frozen.
-        let results = join_all(wave.faults.iter().map(|fault| self.inject(stage, *fault))).await;
+        let results = join_all(wave.faults.iter().map(|fault| self.inject(testbed, *fault))).await;
         self.brokers.until_in_sync().await;
         results.into_iter().map(|hit| hit.map(usize::from)).sum()
     }
 
     /// Restarts the workers that have crashed, and returns their number.
-    pub async fn restart_crashed(&self, stage: &Stage) -> Result<u32> {
+    pub async fn restart_crashed(&self, testbed: &Testbed) -> Result<u32> {
         let mut restarted = 0;
         for slot in &self.slots {
-            restarted += u32::from(slot.lock().await.restart_if_crashed(stage).await?);
+            restarted += u32::from(slot.lock().await.restart_if_crashed(testbed).await?);
         }
         Ok(restarted)
     }
 
     /// Hands over the running workers. Their links stay open until the injector is dropped.
-    pub fn take_members(&mut self) -> Result<Vec<Member>> {
+    pub fn take_members(&mut self) -> Result<Vec<WorkerProcess>> {
         self.slots.iter_mut().map(|slot| slot.get_mut().take()).collect()
     }
 
     /// Returns false if the fault missed: for example, there was no COMMIT to cut.
-    async fn inject(&self, stage: &Stage, fault: ScheduledFault) -> Result<bool> {
+    async fn inject(&self, testbed: &Testbed, fault: ScheduledFault) -> Result<bool> {
         sleep(Duration::from_millis(fault.delay_ms)).await;
         let duration = Duration::from_millis(fault.duration_ms);
         let postgres = self.postgres;
@@ -83,13 +84,16 @@ impl<'a> Injector<'a> {
         let mut hit = true;
         match fault.kind {
             FaultKind::JoinAndLeave => {
-                let mut slot =
-                    WorkerSlot::new(Post::dynamic("temporary").through_brokers(self.brokers.for_workers()));
-                tokio::join!(slot.start(stage), sleep(duration)).0?;
+                let mut slot = WorkerSlot::new(
+                    WorkerSpec::dynamic("temporary").through_brokers(self.brokers.for_workers()),
+                );
+                tokio::join!(slot.start(testbed), sleep(duration)).0?;
                 slot.end(Signal::Terminate).await?;
             }
-            FaultKind::KillWorker(worker) => self.restart(stage, worker, Signal::Kill, duration).await?,
-            FaultKind::StopWorker(worker) => self.restart(stage, worker, Signal::Terminate, duration).await?,
+            FaultKind::KillWorker(worker) => self.restart(testbed, worker, Signal::Kill, duration).await?,
+            FaultKind::StopWorker(worker) => {
+                self.restart(testbed, worker, Signal::Terminate, duration).await?
+            }
             FaultKind::FreezeWorker(worker) => self.slots[worker].lock().await.freeze(duration).await?,
             FaultKind::KillBroker => {
                 let kafka = self.brokers.next_target();
@@ -105,7 +109,7 @@ impl<'a> Injector<'a> {
             }
             FaultKind::CrashDatabase => {
                 postgres.stop().await;
-                hit = stage.connect().await.is_err();
+                hit = testbed.connect().await.is_err();
                 sleep(duration).await;
                 postgres.start().await;
             }
@@ -114,7 +118,7 @@ impl<'a> Injector<'a> {
                 sleep(duration).await;
                 postgres.resume().await;
             }
-            FaultKind::TerminateBackends => hit = terminate_backends(stage, duration).await?,
+            FaultKind::TerminateBackends => hit = terminate_backends(testbed, duration).await?,
             FaultKind::SilenceLink(worker) => {
                 self.links[&worker].silence_for(duration, AfterSilence::Resumed).await;
             }
@@ -129,19 +133,19 @@ impl<'a> Injector<'a> {
     /// Ends a worker with this signal, and starts it again after `downtime`.
     pub async fn restart(
         &self,
-        stage: &Stage,
+        testbed: &Testbed,
         worker: usize,
         signal: Signal,
         downtime: Duration,
     ) -> Result<()> {
         let mut slot = self.slots[worker].lock().await;
         tokio::join!(slot.end(signal), sleep(downtime)).0?;
-        slot.start(stage).await
+        slot.start(testbed).await
     }
 }
 
-async fn terminate_backends(stage: &Stage, duration: Duration) -> Result<bool> {
-    let mut connection = stage.connect().await?;
+async fn terminate_backends(testbed: &Testbed, duration: Duration) -> Result<bool> {
+    let mut connection = testbed.connect().await?;
     let (deadline, mut hit) = (Instant::now() + duration, false);
     while Instant::now() < deadline {
         let terminated: Vec<bool> = sqlx::query_scalar(

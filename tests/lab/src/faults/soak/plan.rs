@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::incident::Incident;
 use super::theme::Theme;
 use crate::faults::load::Mix;
-use crate::faults::stage::Setup;
+use crate::faults::testbed::Setup;
 use crate::faults::worker::{Handler, Receipts};
 use handstamp_sim::random::Random;
 

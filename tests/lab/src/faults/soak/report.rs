@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::plan::Plan;
 use crate::faults::journal::Journal;
 use crate::faults::oracle::LeftParked;
-use crate::faults::stage::Findings;
+use crate::faults::testbed::Findings;
 
 /// How many violations of one kind a report describes.
 const EXAMPLES: usize = 3;
@@ -110,7 +110,7 @@ impl<P> SeedReport<P> {
             findings;
         let (lost, twice, out_of_order, stuck) =
             (verdict.lost, verdict.applied_twice, verdict.out_of_order, verdict.stuck);
-        let other = verdict.breaches() - lost - twice - out_of_order - stuck;
+        let other = verdict.violations() - lost - twice - out_of_order - stuck;
         let lost = self.violations.lost + lost;
         self.violations = Violations { lost, twice, out_of_order, stuck, other, ..self.violations };
         self.events = events;

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 use handstamp_tests::Signal;
 use tokio::time::sleep;
 
-use crate::faults::member::Member;
-use crate::faults::stage::{Post, Stage};
+use crate::faults::process::WorkerProcess;
+use crate::faults::testbed::{Testbed, WorkerSpec};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// At least two minutes, and longer on a starved machine.
@@ -16,22 +16,22 @@ const MAX_STARTUP_POLLS: u32 = 1_200;
 
 /// A place in the consumer group, and the process that currently fills it.
 pub struct WorkerSlot {
-    post: Post,
-    member: Option<Member>,
+    spec: WorkerSpec,
+    member: Option<WorkerProcess>,
 }
 
 impl WorkerSlot {
-    pub fn new(post: Post) -> Self {
-        Self { post, member: None }
+    pub fn new(spec: WorkerSpec) -> Self {
+        Self { spec, member: None }
     }
 
     /// Starts a process and waits for its first assignment. A worker exits with status 1 if a server is down
     /// at startup, so that exit is retried. No later exit is.
-    pub async fn start(&mut self, stage: &Stage) -> Result<()> {
-        let mut member = stage.enlist(&self.post);
+    pub async fn start(&mut self, testbed: &Testbed) -> Result<()> {
+        let mut member = testbed.spawn_worker(&self.spec);
         for _ in 0..MAX_STARTUP_POLLS {
             let exited = member.has_exited();
-            if member.said().started > 0 {
+            if member.totals().started > 0 {
                 self.member = Some(member);
                 return Ok(());
             }
@@ -39,7 +39,7 @@ impl WorkerSlot {
                 let (status, log) = member.reap().await;
                 ensure!(status.code() == Some(1), "a worker crashed at startup with {status}: {log}");
                 sleep(Duration::from_millis(500)).await;
-                member = stage.enlist(&self.post);
+                member = testbed.spawn_worker(&self.spec);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -58,11 +58,11 @@ impl WorkerSlot {
     }
 
     /// Starts a new process if this one has killed itself, and returns whether it had. Fails if it ended otherwise.
-    pub async fn restart_if_crashed(&mut self, stage: &Stage) -> Result<bool> {
+    pub async fn restart_if_crashed(&mut self, testbed: &Testbed) -> Result<bool> {
         let Some(member) = self.member.take_if(|member| member.has_exited()) else { return Ok(false) };
         let (status, log) = member.reap().await;
         ensure!(status.signal() == Some(libc::SIGKILL), "a worker exited with {status}: {log}");
-        self.start(stage).await?;
+        self.start(testbed).await?;
         Ok(true)
     }
 
@@ -75,7 +75,7 @@ impl WorkerSlot {
     }
 
     /// Ends supervision and returns the process.
-    pub fn take(&mut self) -> Result<Member> {
+    pub fn take(&mut self) -> Result<WorkerProcess> {
         self.member.take().context("the worker is not running")
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use crate::faults::ledger::Event;
 use crate::faults::load::ACCOUNTS;
-use crate::faults::stage::Stage;
+use crate::faults::testbed::Testbed;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// At least 90 s, and longer on a starved machine. A half-open connection alone can hold locks for 35 s.
@@ -15,36 +15,36 @@ const MAX_IDLE_POLLS: u32 = 360;
 
 /// Writes the given number of records to each partition, repeating its events after `max_events`. Like a keyed
 /// producer, it keeps an account in one partition.
-pub async fn write(stage: &Stage, counts: &[u64], max_events: u64) {
+pub async fn write(testbed: &Testbed, counts: &[u64], max_events: u64) {
     let mut records = Vec::new();
     for (partition, &count) in (0..).zip(counts) {
         let accounts = (i64::from(partition)..ACCOUNTS.cast_signed()).step_by(counts.len()).cycle();
         let events: Vec<_> = (0..count.min(max_events))
             .zip(accounts)
-            .map(|(_, account)| stage.ledger.add(Event::valid(account)))
+            .map(|(_, account)| testbed.ledger.add(Event::valid(account)))
             .collect();
         records.extend((0..count).zip(events.iter().cycle()).map(|(_, &event)| (partition, event)));
     }
-    stage.write_all(&records).await;
+    testbed.write_all(&records).await;
 }
 
 /// Writes `count` new events to every partition.
-pub async fn write_each(stage: &Stage, count: u64) {
-    write(stage, &vec![count; stage.ledger.ends().len()], count).await;
+pub async fn write_each(testbed: &Testbed, count: u64) {
+    write(testbed, &vec![count; testbed.ledger.ends().len()], count).await;
 }
 
 /// Waits until the group has committed every record written so far, for as long as it makes progress.
-pub async fn drain(stage: &Stage) -> Result<()> {
-    let ends = stage.ledger.ends();
+pub async fn drain(testbed: &Testbed) -> Result<()> {
+    let ends = testbed.ledger.ends();
     let (mut lowest_lag, mut processed, mut idle_polls) = (i64::MAX, 0, 0);
     while idle_polls < MAX_IDLE_POLLS {
-        let lag: i64 = ends.iter().zip(stage.committed()).map(|(end, next)| (end - next).max(0)).sum();
+        let lag: i64 = ends.iter().zip(testbed.committed()).map(|(end, next)| (end - next).max(0)).sum();
         if lag == 0 {
             return Ok(());
         }
         // Redeliveries are not progress: a worker could repeat them indefinitely. Neither are records that the load
         // has written since.
-        let counts = stage.journal.counts();
+        let counts = testbed.journal.counts();
         let delivered =
             (counts.deliveries - counts.redeliveries).min(ends.iter().sum::<i64>().cast_unsigned());
         let progress = (lowest_lag.min(lag), delivered);
@@ -52,5 +52,5 @@ pub async fn drain(stage: &Stage) -> Result<()> {
         (lowest_lag, processed) = progress;
         sleep(POLL_INTERVAL).await;
     }
-    bail!("no progress after the faults; {}", stage.describe_lag())
+    bail!("no progress after the faults; {}", testbed.describe_lag())
 }

@@ -2,7 +2,7 @@ use handstamp::{BoxError, Effects, Json, Position, State, idempotent, may_have_a
 use handstamp_core::failpoint::{Point, reached};
 use sqlx::PgPool;
 
-use super::deposit::{Deposit, Trouble};
+use super::deposit::{Deposit, HandlerFault};
 
 /// Charges cards and records each caller. Its ledger is in the worker's database, where the oracle reads it, but
 /// commits independently, so a worker's rollback undoes no charge.
@@ -11,7 +11,7 @@ pub struct Provider(PgPool);
 
 impl Provider {
     /// The provider's table.
-    pub const BOOKS: &str =
+    pub const TABLES: &str =
         "CREATE TABLE charges (id bigserial, event int8 NOT NULL, idempotency_key text NOT NULL,
                                                   may_have_acted bool NOT NULL)";
 
@@ -43,8 +43,8 @@ pub async fn charge(
 ) -> Result<(), BoxError> {
     let call = fx.call().clone();
     match deposit.trouble {
-        Trouble::Rejected => return Err(reject("not a deposit").into()),
-        Trouble::Fails(times) if call.attempt <= times => {
+        HandlerFault::Rejected => return Err(reject("not a deposit").into()),
+        HandlerFault::Fails(times) if call.attempt <= times => {
             return Err(format!("failure {} of {times}", call.attempt).into());
         }
         _ => {}

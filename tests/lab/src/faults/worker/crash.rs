@@ -5,7 +5,7 @@ const FRAMES: u8 = 64;
 
 /// Logs a backtrace if this process crashes, because a crash in a C library leaves no other trace.
 #[cfg(target_env = "gnu")]
-pub fn tell_where() {
+pub fn log_crashes() {
     // SAFETY: a zeroed `sigaction` is a valid one, and the handler does as little as such a handler may. The first
     // call loads what `backtrace` needs, so that the handler does not.
     unsafe {
@@ -21,7 +21,7 @@ pub fn tell_where() {
 }
 
 #[cfg(not(target_env = "gnu"))]
-pub fn tell_where() {}
+pub fn log_crashes() {}
 
 #[cfg(target_env = "gnu")]
 extern "C" fn crashed(_signal: libc::c_int) {
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn a_crash_logs_its_backtrace() {
         if env::var_os(CRASH).is_some() {
-            super::tell_where();
+            super::log_crashes();
             // SAFETY: it is meant to crash, by the second: the handler continues behind a signal that was only sent.
             unsafe {
                 libc::raise(libc::SIGSEGV);

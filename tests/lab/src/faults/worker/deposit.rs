@@ -7,13 +7,13 @@ use sqlx::{PgConnection, Postgres};
 use tokio::time::sleep;
 
 use super::dependency::Dependency;
-use super::mischief::Mischief;
-use super::rivalry::Rivalry;
+use super::lock_conflict::LockConflict;
+use super::misuse::TransactionMisuse;
 use super::trigger::signal_self;
 
 /// The consumer name of every handler that makes deposits.
 pub const CONSUMER: &str = "laboratory";
-/// How long a handler runs before [`Trouble::Crashes`] ends its process.
+/// How long a handler runs before [`HandlerFault::Crashes`] ends its process.
 pub const TIME_TO_CRASH: Duration = Duration::from_secs(2);
 /// How often a message may fail before it is parked.
 pub const ATTEMPTS: u32 = 3;
@@ -24,13 +24,13 @@ pub struct Deposit {
     pub event: i64,
     pub account: i64,
     pub amount: i64,
-    pub trouble: Trouble,
+    pub trouble: HandlerFault,
 }
 
 /// Additional handler behaviour for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Trouble {
+pub enum HandlerFault {
     /// The handler succeeds.
     None,
     /// Fails this many times.
@@ -40,9 +40,9 @@ pub enum Trouble {
     /// Works for this many milliseconds.
     Works(u32),
     /// Competes for locks with similar events.
-    Contends(Rivalry),
+    Contends(LockConflict),
     /// Misuses the transaction.
-    Misbehaves(Mischief),
+    Misbehaves(TransactionMisuse),
     /// Fails while the [`Dependency`] is down.
     NeedsDependency,
     /// Crashes the process.
@@ -60,21 +60,21 @@ pub async fn deposit(
     deposit.apply(position.partition, position.offset, attempt, inbox).await?;
     reached(Point::InHandler);
     match deposit.trouble {
-        Trouble::Rejected => Err(reject("not a deposit").into()),
-        Trouble::Works(milliseconds) => {
+        HandlerFault::Rejected => Err(reject("not a deposit").into()),
+        HandlerFault::Works(milliseconds) => {
             sleep(Duration::from_millis(milliseconds.into())).await;
             Ok(())
         }
-        Trouble::Contends(rivalry) => Ok(rivalry.act(inbox).await?),
-        Trouble::Misbehaves(mischief) => mischief.act(position.partition, position.offset, inbox).await,
-        Trouble::NeedsDependency => Dependency::call(inbox).await,
-        Trouble::Crashes => {
+        HandlerFault::Contends(conflict) => Ok(conflict.act(inbox).await?),
+        HandlerFault::Misbehaves(misuse) => misuse.act(position.partition, position.offset, inbox).await,
+        HandlerFault::NeedsDependency => Dependency::call(inbox).await,
+        HandlerFault::Crashes => {
             sleep(TIME_TO_CRASH).await;
             signal_self(libc::SIGKILL);
             // The signal may reach this thread last.
             std::future::pending().await
         }
-        Trouble::Fails(times) if attempt <= times => Err(format!("failure {attempt} of {times}").into()),
+        HandlerFault::Fails(times) if attempt <= times => Err(format!("failure {attempt} of {times}").into()),
         _ => Ok(()),
     }
 }
@@ -128,7 +128,7 @@ pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effec
     deposit.record(&position, 1, fx);
     reached(Point::InHandler);
     match deposit.trouble {
-        Trouble::None => Ok(()),
+        HandlerFault::None => Ok(()),
         trouble => Err(format!("{trouble:?}").into()),
     }
 }

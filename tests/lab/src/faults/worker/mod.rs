@@ -5,12 +5,12 @@ mod charge;
 mod crash;
 mod dependency;
 mod deposit;
-mod mischief;
+mod event;
+mod lock_conflict;
+mod misuse;
 mod pass_on;
 mod plain;
 mod receipt;
-mod rivalry;
-mod told;
 mod trigger;
 
 use std::process::ExitCode;
@@ -26,12 +26,12 @@ use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 
 pub use self::charge::Provider;
 pub use self::dependency::Dependency;
-pub use self::deposit::{ATTEMPTS, CONSUMER, Deposit, Trouble};
-pub use self::mischief::Mischief;
+pub use self::deposit::{ATTEMPTS, CONSUMER, Deposit, HandlerFault};
+pub use self::event::{RecordOutcome, WorkerEvent};
+pub use self::lock_conflict::LockConflict;
+pub use self::misuse::TransactionMisuse;
 use self::pass_on::NextTopic;
 pub use self::receipt::Receipts;
-pub use self::rivalry::Rivalry;
-pub use self::told::{Ending, Told};
 pub use self::trigger::Trigger;
 
 /// The `application_name` of workers' connections.
@@ -113,7 +113,7 @@ pub enum Broken {
 
 /// Runs the worker until it is stopped or fails.
 pub fn work(arguments: &WorkerArguments) -> ExitCode {
-    crash::tell_where();
+    crash::log_crashes();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let worked = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(run(arguments)));
     match worked {
@@ -137,7 +137,7 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
         kafka = kafka.property(name, value);
     }
     let (topic, group) = (&*arguments.topic, arguments.group.clone());
-    let mut worker = Worker::builder(pool).kafka(kafka).observe(move |notice| tell(notice, &group));
+    let mut worker = Worker::builder(pool).kafka(kafka).observe(move |notice| report_notice(notice, &group));
     worker = match arguments.receipts {
         None => worker.group(&*arguments.group),
         Some(Receipts::OwnGroup) => worker.consume::<receipt::receipt>(topic).group(&*arguments.group),
@@ -175,7 +175,7 @@ async fn report_health(health: Health) {
     loop {
         let report = health.report();
         let partitions = report.partitions.iter().map(|health| health.partition).collect();
-        Told::Health { ready: report.ready, partitions }.say();
+        WorkerEvent::Health { ready: report.ready, partitions }.print();
         tokio::time::sleep(HEALTH_INTERVAL).await;
     }
 }
@@ -187,8 +187,8 @@ fn pool(database: &str) -> Result<PgPool> {
 }
 
 /// Reports the notices of the first handler and its group.
-fn tell(notice: &Notice, first_group: &str) {
-    let told = match notice {
+fn report_notice(notice: &Notice, first_group: &str) {
+    let worker_event = match notice {
         Notice::PartitionStarted { group, .. } | Notice::PartitionEnded { group, .. }
             if **group != *first_group =>
         {
@@ -196,19 +196,19 @@ fn tell(notice: &Notice, first_group: &str) {
         }
         Notice::Done { consumer, .. } | Notice::Failed { consumer, .. } if *consumer != CONSUMER => return,
         Notice::PartitionStarted { position, .. } => {
-            Told::Started { partition: position.partition, offset: position.offset }
+            WorkerEvent::Started { partition: position.partition, offset: position.offset }
         }
-        Notice::PartitionEnded { partition, .. } => Told::Ended { partition: *partition },
+        Notice::PartitionEnded { partition, .. } => WorkerEvent::Ended { partition: *partition },
         Notice::Done { position, disposition, .. } => {
             let ending = match disposition {
-                Disposition::Applied => Ending::Applied,
-                Disposition::Parked | Disposition::Stored => Ending::Parked,
-                Disposition::Skipped => Ending::Skipped,
-                _ => Ending::Known,
+                Disposition::Applied => RecordOutcome::Applied,
+                Disposition::Parked | Disposition::Stored => RecordOutcome::Parked,
+                Disposition::Skipped => RecordOutcome::Skipped,
+                _ => RecordOutcome::Known,
             };
-            Told::Done { partition: position.partition, offset: position.offset, ending }
+            WorkerEvent::Done { partition: position.partition, offset: position.offset, ending }
         }
-        Notice::Failed { position, attempt, kind, error, .. } => Told::Failed {
+        Notice::Failed { position, attempt, kind, error, .. } => WorkerEvent::Failed {
             partition: position.partition,
             offset: position.offset,
             attempt: *attempt,
@@ -216,12 +216,12 @@ fn tell(notice: &Notice, first_group: &str) {
             error: error.clone(),
         },
         Notice::PartitionRefused { partition, reason, .. } => {
-            Told::Refused { partition: *partition, reason: reason.clone() }
+            WorkerEvent::Refused { partition: *partition, reason: reason.clone() }
         }
-        Notice::ClientRebuilt { error, .. } => Told::Rebuilt { error: error.clone() },
+        Notice::ClientRebuilt { error, .. } => WorkerEvent::Rebuilt { error: error.clone() },
         _ => return,
     };
-    told.say();
+    worker_event.print();
 }
 
 fn property(text: &str) -> Result<(String, String), String> {

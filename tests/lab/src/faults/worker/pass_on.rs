@@ -3,7 +3,7 @@ use std::sync::Arc;
 use handstamp::{BoxError, Inbox, Json, Position, Record, State, idempotent};
 use sqlx::Postgres;
 
-use super::deposit::{Deposit, Trouble, deposit};
+use super::deposit::{Deposit, HandlerFault, deposit};
 
 /// The next service's topic.
 #[derive(Clone, Debug)]
@@ -19,6 +19,6 @@ pub async fn pass_on(
 ) -> Result<(), BoxError> {
     // The forwarded event injects no fault.
     let record = Record::to(&*next.0).key(message.account.to_string());
-    inbox.publish(record.json(&Deposit { trouble: Trouble::None, ..message })?).await?;
+    inbox.publish(record.json(&Deposit { trouble: HandlerFault::None, ..message })?).await?;
     deposit(Json(message), position, inbox).await
 }

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 
-use super::deposit::{ATTEMPTS, Deposit, Trouble};
-use super::told::{Ending, Told};
+use super::deposit::{ATTEMPTS, Deposit, HandlerFault};
+use super::event::{RecordOutcome, WorkerEvent};
 use super::{Broken, WorkerArguments};
 
 /// How long the process may make no progress before it restarts.
@@ -33,7 +33,7 @@ pub async fn consume(arguments: &WorkerArguments, pool: &PgPool, broken: Broken)
     let consumer: StreamConsumer = config.create()?;
     consumer.subscribe(&[&arguments.topic])?;
     let (alive, heard) = watch::channel(());
-    tokio::spawn(start_anew_after_silence(heard));
+    tokio::spawn(restart_after_silence(heard));
     loop {
         let Ok(message) = consumer.recv().await else { continue };
         let (partition, offset) = (message.partition(), message.offset());
@@ -43,20 +43,20 @@ pub async fn consume(arguments: &WorkerArguments, pool: &PgPool, broken: Broken)
             commit();
         }
         let ending = match message.payload().map(serde_json::from_slice::<Deposit>) {
-            None => Ending::Skipped,
+            None => RecordOutcome::Skipped,
             Some(deposit) => apply(pool, &deposit?, partition, offset).await?,
         };
         if broken == Broken::EffectsFirst {
             commit();
         }
-        Told::Done { partition, offset, ending }.say();
+        WorkerEvent::Done { partition, offset, ending }.print();
         alive.send_replace(());
     }
 }
 
 /// Restarts after a period without progress. Unlike handstamp, this worker cannot recover a client that is fenced, has
 /// lost its brokers or hangs, and a stalled member blocks its whole group.
-async fn start_anew_after_silence(mut heard: watch::Receiver<()>) -> Result<()> {
+async fn restart_after_silence(mut heard: watch::Receiver<()>) -> Result<()> {
     while let Ok(worked) = timeout(SILENCE, heard.changed()).await {
         // Propagate the error if it exits meanwhile.
         worked?;
@@ -65,14 +65,14 @@ async fn start_anew_after_silence(mut heard: watch::Receiver<()>) -> Result<()> 
     Err(Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec().into())
 }
 
-async fn apply(pool: &PgPool, deposit: &Deposit, partition: i32, offset: i64) -> Result<Ending> {
-    if matches!(deposit.trouble, Trouble::Rejected | Trouble::Fails(ATTEMPTS..)) {
-        return Ok(Ending::Parked);
+async fn apply(pool: &PgPool, deposit: &Deposit, partition: i32, offset: i64) -> Result<RecordOutcome> {
+    if matches!(deposit.trouble, HandlerFault::Rejected | HandlerFault::Fails(ATTEMPTS..)) {
+        return Ok(RecordOutcome::Parked);
     }
     let mut transaction = pool.begin().await?;
     deposit.apply(partition, offset, 1, &mut transaction).await?;
     // Long enough for a process to be killed before its second commit.
     tokio::time::sleep(Duration::from_millis(5)).await;
     transaction.commit().await?;
-    Ok(Ending::Applied)
+    Ok(RecordOutcome::Applied)
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 use sqlx::PgConnection;
 use tokio::time::sleep;
 
-use super::deposit::{Deposit, TIME_TO_CRASH, Trouble};
+use super::deposit::{Deposit, HandlerFault, TIME_TO_CRASH};
 
 /// The Kafka group of a second handler in the same process, which writes a receipt for every event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -31,7 +31,7 @@ pub async fn receipt(
     position: Position,
     connection: &mut PgConnection,
 ) -> sqlx::Result<()> {
-    if deposit.trouble == Trouble::Crashes {
+    if deposit.trouble == HandlerFault::Crashes {
         sleep(3 * TIME_TO_CRASH).await;
     }
     sqlx::query(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result};
 use handstamp_core::failpoint::{Point, on_reach};
 
-use super::told::Told;
+use super::event::WorkerEvent;
 
 /// A fault that a worker injects into itself on the nth hit of a failpoint. It is set in the environment:
 /// `CRASH_AT=before-commit:3`, `FREEZE_AT=in-handler:1`, `STALL_AT=after-poll:2:12000` (ms).
@@ -87,7 +87,7 @@ fn reached(point: Point) {
     if point != trigger.point || REACHED.fetch_add(1, Ordering::SeqCst) + 1 != trigger.nth {
         return;
     }
-    Told::Reached { point: point.name().to_owned() }.say();
+    WorkerEvent::Reached { point: point.name().to_owned() }.print();
     match trigger.act {
         Act::Crash => signal_self(libc::SIGKILL),
         Act::Freeze => signal_self(libc::SIGSTOP),

@@ -7,7 +7,7 @@ use handstamp_tests::KafkaCluster;
 use tokio::time::sleep;
 
 use crate::faults::soak::traffic::{drain, write_each};
-use crate::faults::stage::Stage;
+use crate::faults::testbed::Testbed;
 
 /// The broker that leads until it is killed.
 const LEADER: i32 = 1;
@@ -26,36 +26,36 @@ pub async fn create_topic(cluster: &KafkaCluster, partitions: i32) -> String {
 }
 
 /// Stops the load first, because the ledger must know exactly which records the elections remove.
-pub async fn inject(stage: &mut Stage, cluster: &KafkaCluster, gap: Duration) -> Result<()> {
-    stage.stop_load().await;
+pub async fn inject(testbed: &mut Testbed, cluster: &KafkaCluster, gap: Duration) -> Result<()> {
+    testbed.stop_load().await;
     cluster.until_in_sync().await;
-    let replicated = stage.ledger.ends();
+    let replicated = testbed.ledger.ends();
     cluster.broker(STALE).stop().await;
     cluster.until_failed_over(STALE).await;
-    write_each(stage, TRUNCATED).await;
-    drain(stage).await?;
+    write_each(testbed, TRUNCATED).await;
+    drain(testbed).await?;
 
     // The committed offsets are about to refer to logs that no longer exist.
-    let _suspended = stage.look_away().await;
+    let _suspended = testbed.pause_watch().await;
     cluster.broker(LEADER).kill().await;
     cluster.broker(STALE).start().await;
     for (partition, end) in (0..).zip(&replicated) {
-        stage.ledger.truncate(partition, *end);
+        testbed.ledger.truncate(partition, *end);
     }
     let elect = async {
         for (partition, _) in (0..).zip(&replicated) {
-            tokio::join!(cluster.elect_unclean_partition(stage.topic.name(), partition, STALE), sleep(gap));
+            tokio::join!(cluster.elect_unclean_partition(testbed.topic.name(), partition, STALE), sleep(gap));
         }
     };
-    tokio::join!(write_each(stage, NEW), elect);
+    tokio::join!(write_each(testbed, NEW), elect);
     let ends: Vec<_> = (0..).zip(replicated.iter().map(|end| end + NEW.cast_signed())).collect();
-    let is_truncated = ends.iter().map(|(_, end)| *end).eq(stage.ledger.ends());
+    let is_truncated = ends.iter().map(|(_, end)| *end).eq(testbed.ledger.ends());
     ensure!(is_truncated, "the new records did not take the offsets of the truncated ones");
 
     cluster.broker(LEADER).start().await;
     cluster.until_in_sync().await;
     for _ in 0..COMMIT_WAITS {
-        if stage.offsets().until_committed(&ends).await?.len() == ends.len() {
+        if testbed.offsets().until_committed(&ends).await?.len() == ends.len() {
             break;
         }
     }

@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::brokers::Brokers;
 use super::inject::Injector;
 use super::theme::Theme;
-use crate::faults::stage::Stage;
+use crate::faults::testbed::Testbed;
 use handstamp_sim::random::Random;
 
 /// An incident and its parameters.
@@ -80,21 +80,26 @@ impl Incident {
     }
 
     /// Returns once the fault is over. The workers must have caught up before it starts.
-    pub async fn inject(self, stage: &mut Stage, brokers: &Brokers, injector: &Injector<'_>) -> Result<()> {
+    pub async fn inject(
+        self,
+        testbed: &mut Testbed,
+        brokers: &Brokers,
+        injector: &Injector<'_>,
+    ) -> Result<()> {
         let millis = Duration::from_millis;
         match self {
             Self::UnreachableBroker { duration_ms, silent } => {
-                unreachable::inject(stage, brokers.cluster()?, millis(duration_ms), silent).await
+                unreachable::inject(testbed, brokers.cluster()?, millis(duration_ms), silent).await
             }
             Self::UncleanElections { gap_ms } => {
-                elections::inject(stage, &brokers.cluster()?.kafka, millis(gap_ms)).await
+                elections::inject(testbed, &brokers.cluster()?.kafka, millis(gap_ms)).await
             }
             Self::Outage { duration_ms, restart, .. } => {
-                outage::inject(stage, injector, millis(duration_ms), restart).await
+                outage::inject(testbed, injector, millis(duration_ms), restart).await
             }
-            Self::LockedRows { duration_ms, .. } => locks::inject(stage, millis(duration_ms)).await,
-            Self::SwallowingTrigger { burst } => trigger::inject(stage, burst).await,
-            Self::CrashingMessage => crash::inject(stage, injector).await,
+            Self::LockedRows { duration_ms, .. } => locks::inject(testbed, millis(duration_ms)).await,
+            Self::SwallowingTrigger { burst } => trigger::inject(testbed, burst).await,
+            Self::CrashingMessage => crash::inject(testbed, injector).await,
         }
     }
 }

@@ -7,12 +7,17 @@ use handstamp_tests::Signal;
 use tokio::time::sleep;
 
 use crate::faults::soak::inject::Injector;
-use crate::faults::stage::Stage;
+use crate::faults::testbed::Testbed;
 use crate::faults::worker::Dependency;
 
 /// A restart discards whatever the worker knew about the outage only in memory.
-pub async fn inject(stage: &Stage, injector: &Injector<'_>, duration: Duration, restart: bool) -> Result<()> {
-    let mut connection = stage.connect().await?;
+pub async fn inject(
+    testbed: &Testbed,
+    injector: &Injector<'_>,
+    duration: Duration,
+    restart: bool,
+) -> Result<()> {
+    let mut connection = testbed.connect().await?;
     Dependency::set_up(&mut connection, false).await?;
     let outage = async {
         sleep(duration).await;
@@ -20,7 +25,7 @@ pub async fn inject(stage: &Stage, injector: &Injector<'_>, duration: Duration, 
     };
     let restarted = async {
         sleep(duration / 2).await;
-        if restart { injector.restart(stage, 0, Signal::Terminate, Duration::ZERO).await } else { Ok(()) }
+        if restart { injector.restart(testbed, 0, Signal::Terminate, Duration::ZERO).await } else { Ok(()) }
     };
     tokio::try_join!(outage, restarted)?;
     ensure!(

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use sqlx::PgConnection;
 
 use crate::faults::soak::traffic::{drain, write_each};
-use crate::faults::stage::Stage;
+use crate::faults::testbed::Testbed;
 
 /// One transaction. Creating the trigger locks `effects`, so the count starts out exact.
 const INSTALL: &str = "
@@ -19,11 +19,11 @@ CREATE TRIGGER count_effect AFTER INSERT ON effects FOR EACH ROW EXECUTE FUNCTIO
 CREATE TABLE effect_count AS SELECT count(*) AS initial, count(*) AS counted FROM effects";
 
 /// Installs the trigger and writes a burst, so that the batches of all partitions compete for the row.
-pub async fn inject(stage: &Stage, burst: u64) -> Result<()> {
-    let mut connection = stage.connect().await?;
+pub async fn inject(testbed: &Testbed, burst: u64) -> Result<()> {
+    let mut connection = testbed.connect().await?;
     sqlx::raw_sql(INSTALL).execute(&mut connection).await?;
-    write_each(stage, burst).await;
-    drain(stage).await?;
+    write_each(testbed, burst).await;
+    drain(testbed).await?;
     let has_fired: bool =
         sqlx::query_scalar("SELECT counted > initial FROM effect_count").fetch_one(&mut connection).await?;
     ensure!(has_fired, "the trigger never fired");

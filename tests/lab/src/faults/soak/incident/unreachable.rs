@@ -8,14 +8,14 @@ use tokio::time::sleep;
 
 use crate::faults::ledger::index;
 use crate::faults::soak::brokers::Cluster;
-use crate::faults::stage::Stage;
+use crate::faults::testbed::Testbed;
 
 /// It has one partition, whose leader coordinates every group.
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 /// Cuts off a broker that leads partitions. Prefers one that is not the coordinator, because a worker that loses its
 /// group notices the fault anyway.
-pub async fn inject(stage: &Stage, cluster: &Cluster, duration: Duration, silent: bool) -> Result<()> {
+pub async fn inject(testbed: &Testbed, cluster: &Cluster, duration: Duration, silent: bool) -> Result<()> {
     let replicas = cluster.kafka.until_in_sync().await;
     let led = |id: i32, topic: &str| -> Vec<usize> {
         let led = replicas.iter().filter(|replica| replica.leader == id && replica.topic == topic);
@@ -24,7 +24,7 @@ pub async fn inject(stage: &Stage, cluster: &Cluster, duration: Duration, silent
     let (id, link) = KafkaCluster::BROKER_IDS
         .into_iter()
         .zip(&cluster.links)
-        .filter(|(id, _)| !led(*id, stage.topic.name()).is_empty())
+        .filter(|(id, _)| !led(*id, testbed.topic.name()).is_empty())
         .min_by_key(|(id, _)| led(*id, OFFSETS_TOPIC).len())
         .context("no broker leads a partition")?;
     let cut_off = async {
@@ -34,13 +34,13 @@ pub async fn inject(stage: &Stage, cluster: &Cluster, duration: Duration, silent
             link.close_for(duration).await;
         }
     };
-    let is_held_up = async {
+    let is_blocked = async {
         sleep(duration / 4).await;
-        let ends = stage.ledger.ends();
+        let ends = testbed.ledger.ends();
         sleep(duration / 4).await;
-        let committed = stage.committed();
-        led(id, stage.topic.name()).into_iter().any(|partition| committed[partition] < ends[partition])
+        let committed = testbed.committed();
+        led(id, testbed.topic.name()).into_iter().any(|partition| committed[partition] < ends[partition])
     };
-    ensure!(tokio::join!(cut_off, is_held_up).1, "no record waited for the unreachable broker {id}");
+    ensure!(tokio::join!(cut_off, is_blocked).1, "no record waited for the unreachable broker {id}");
     Ok(())
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use handstamp_tests::{PrivateRabbitMq, Proxy};
 
-use crate::published::queues::program;
+use crate::benchmarks::queues::program;
 use crate::services;
 
 const HOST: &str = "127.0.0.1";

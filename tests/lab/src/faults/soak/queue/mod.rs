@@ -3,8 +3,8 @@
 mod broker;
 mod ledger;
 mod plan;
-mod stage;
 mod supervisor;
+mod testbed;
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -17,65 +17,65 @@ use tokio::time::sleep;
 pub use self::broker::Broker;
 use self::ledger::Progress;
 pub use self::plan::Plan;
-use self::stage::Stage;
+use self::testbed::QueueTestbed;
 use super::report::SeedReport;
 
 /// The workers count as stuck after this long without progress.
-const PATIENCE: Duration = Duration::from_secs(100);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long events may wait in the broker while every worker is ready.
 const MAX_READY_WAIT: Duration = Duration::from_mins(1);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn run(broker: &Broker, plan: &Plan, logs: &Path, report: &mut SeedReport<Plan>) -> Result<()> {
-    let stage = Stage::build(broker, plan, logs).await?;
-    stage.publish(plan.backlog, 0).await?;
+    let testbed = QueueTestbed::build(broker, plan, logs).await?;
+    testbed.publish(plan.backlog, 0).await?;
     let mut false_ready = 0;
     let script = async {
         tokio::select! {
-            result = inject(&stage, plan, &mut report.faults_hit) => result?,
-            Err(error) = trickle(&stage) => return Err(error),
+            result = inject(&testbed, plan, &mut report.faults_hit) => result?,
+            Err(error) = trickle(&testbed) => return Err(error),
         }
         let ended = Instant::now();
-        recover(&stage).await?;
+        recover(&testbed).await?;
         report.recovery_seconds = ended.elapsed().as_secs();
         Ok(())
     };
     tokio::select! {
         result = script => result?,
-        Err(error) = stage.supervise() => return Err(error),
-        Err(error) = watch_readiness(&stage, &mut false_ready) => return Err(error),
+        Err(error) = testbed.supervise() => return Err(error),
+        Err(error) = watch_readiness(&testbed, &mut false_ready) => return Err(error),
     }
     report.violations.false_ready = false_ready;
-    stage.audit(report).await
+    testbed.audit(report).await
 }
 
-async fn inject(stage: &Stage<'_>, plan: &Plan, faults_hit: &mut usize) -> Result<()> {
+async fn inject(testbed: &QueueTestbed<'_>, plan: &Plan, faults_hit: &mut usize) -> Result<()> {
     // The prefetch grows on a healthy backlog.
-    recover(stage).await?;
+    recover(testbed).await?;
     for wave in [&vec![plan.theme]].into_iter().chain(&plan.waves) {
         let faults = (0..).zip(wave).map(|(index, fault)| async move {
             sleep(index * Duration::from_millis(1_500)).await;
-            stage.inject(*fault).await
+            testbed.inject(*fault).await
         });
         *faults_hit += try_join_all(faults).await?.len();
     }
-    let _idle = stage.stop_publishing().await;
+    let _idle = testbed.stop_publishing().await;
     Ok(())
 }
 
-async fn trickle(stage: &Stage<'_>) -> Result<Infallible> {
+async fn trickle(testbed: &QueueTestbed<'_>) -> Result<Infallible> {
     loop {
         sleep(SAMPLE_INTERVAL).await;
-        stage.publish(5, 0).await?;
+        testbed.publish(5, 0).await?;
     }
 }
 
 /// Waits until the events published so far are applied or parked for good, or progress ends.
-async fn recover(stage: &Stage<'_>) -> Result<()> {
-    let (published, mut last) = (stage.published(), (0, Instant::now()));
-    while last.0 < published && last.1.elapsed() < PATIENCE {
+async fn recover(testbed: &QueueTestbed<'_>) -> Result<()> {
+    let (published, mut last) = (testbed.published(), (0, Instant::now()));
+    while last.0 < published && last.1.elapsed() < WAIT_TIMEOUT {
         sleep(SAMPLE_INTERVAL).await;
-        let finished = stage.ledger.progress().await?.finished;
+        let finished = testbed.ledger.progress().await?.finished;
         if finished > last.0 {
             last = (finished, Instant::now());
         }
@@ -83,12 +83,12 @@ async fn recover(stage: &Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn watch_readiness(stage: &Stage<'_>, violations: &mut u64) -> Result<Infallible> {
+async fn watch_readiness(testbed: &QueueTestbed<'_>, violations: &mut u64) -> Result<Infallible> {
     let mut last = (Progress::default(), Instant::now());
     loop {
         sleep(SAMPLE_INTERVAL).await;
-        let progress = stage.ledger.progress().await?;
-        if progress != last.0 || progress.taken >= stage.published() || !stage.is_ready() {
+        let progress = testbed.ledger.progress().await?;
+        if progress != last.0 || progress.taken >= testbed.published() || !testbed.is_ready() {
             last = (progress, Instant::now());
         } else if last.1.elapsed() > MAX_READY_WAIT {
             *violations += 1;

@@ -1,0 +1,95 @@
+//! Benchmarks, and comparisons of handstamp with hand-written consumers under the same kills, stalls and load.
+
+mod attribute;
+mod chart;
+mod comparison;
+mod completion;
+mod concurrent;
+mod consumers;
+mod database;
+mod feed;
+mod group;
+mod inbox;
+mod kill;
+mod launch;
+mod output;
+pub mod queues;
+mod record;
+mod relay;
+mod statistics;
+mod storage;
+mod stored;
+mod sweep;
+mod throughput;
+mod windows;
+mod zombie;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+
+#[derive(Debug, Subcommand)]
+pub enum Experiment {
+    /// Kill consumers with and without an inbox, and count lost and duplicate effects.
+    Kill(kill::Arguments),
+    /// Stall consumers beyond max.poll.interval.ms, and count evictions and duplicate effects.
+    Zombie(zombie::Arguments),
+    /// Measure throughput and latency on Kafka.
+    Throughput(throughput::Arguments),
+    /// Measure throughput and memory on RabbitMQ and Redis.
+    Queues(queues::Arguments),
+    /// Measure how fast `mode = stored` applies messages while it ingests a backlog.
+    Stored(stored::Arguments),
+    /// Measure storage per key, and claim time by inbox size.
+    Storage(storage::Arguments),
+    /// Measure latency during pruning.
+    Sweep(sweep::Arguments),
+    /// Measure the inbox's size over many retention windows.
+    Windows(windows::Arguments),
+    /// Measure the outbox relay's throughput.
+    Relay(relay::Arguments),
+    /// Measure the attribute's compile time.
+    Attribute(attribute::Arguments),
+    /// One consumer process of an experiment.
+    #[command(hide = true)]
+    Consume(consumers::Arguments),
+}
+
+/// Runs an experiment. Fails if handstamp did, or if the result is inconclusive.
+pub fn run(experiment: &Experiment) -> ExitCode {
+    let runtime = match tokio::runtime::Runtime::new() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            eprintln!("failed to start the runtime: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let failures = runtime.block_on(async {
+        match experiment {
+            Experiment::Kill(arguments) => kill::run(arguments).await,
+            Experiment::Zombie(arguments) => zombie::run(arguments).await,
+            Experiment::Throughput(arguments) => throughput::run(arguments).await,
+            Experiment::Queues(arguments) => queues::run(arguments).await,
+            Experiment::Stored(arguments) => stored::run(arguments).await,
+            Experiment::Storage(arguments) => storage::run(arguments).await,
+            Experiment::Sweep(arguments) => sweep::run(arguments).await,
+            Experiment::Windows(arguments) => windows::run(arguments).await,
+            Experiment::Relay(arguments) => relay::run(arguments).await,
+            Experiment::Attribute(arguments) => attribute::run(arguments),
+            Experiment::Consume(arguments) => consumers::run(arguments).await.map(|()| Vec::new()),
+        }
+    });
+    match failures {
+        Ok(failures) if failures.is_empty() => ExitCode::SUCCESS,
+        Ok(failures) => {
+            for failure in failures {
+                eprintln!("failed: {failure}");
+            }
+            ExitCode::FAILURE
+        }
+        Err(error) => {
+            eprintln!("{error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}

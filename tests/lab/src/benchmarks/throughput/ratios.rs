@@ -1,0 +1,163 @@
+use serde_json::{Map, Value, json};
+
+use super::super::output::Table;
+use super::super::statistics::median;
+use super::summary::Summary;
+
+/// A target for the ratio of two variants' rates in the same round.
+struct Claim {
+    name: &'static str,
+    of: &'static str,
+    to: &'static str,
+    at_least: f64,
+    /// The variant that bounds it, which may lower the target.
+    limit: Option<&'static str>,
+}
+
+const CLAIMS: [Claim; 11] = [
+    claim("batch1_vs_handwritten", "batch1", "handwritten", 0.95),
+    claim("batch1_vs_handwritten_kept", "batch1", "handwritten_kept", 0.8),
+    Claim { limit: Some("raw"), ..claim("adaptive_vs_seed_loop", "adaptive", "seed_loop", 10.0) },
+    claim("adaptive_vs_handwritten_batch", "adaptive", "handwritten_batch", 1.0),
+    claim("adaptive_vs_raw", "adaptive", "raw", 0.85),
+    Claim { limit: Some("bulk_raw"), ..claim("bulk_vs_seed_loop", "bulk", "seed_loop", 100.0) },
+    claim("bulk_vs_handwritten_bulk", "bulk", "handwritten_bulk", 1.05),
+    claim("bulk_vs_raw", "bulk", "bulk_raw", 0.8),
+    claim("write_only_vs_seed_loop", "write_only", "seed_loop", 30.0),
+    claim("adaptive_vs_no_inbox", "adaptive", "no_inbox", 0.95),
+    claim("bulk_vs_no_inbox", "bulk", "bulk_no_inbox", 0.5),
+];
+
+const fn claim(name: &'static str, of: &'static str, to: &'static str, at_least: f64) -> Claim {
+    Claim { name, of, to, at_least, limit: None }
+}
+
+/// The result for each target, in order. `None` where a variant was not run.
+pub struct Ratios {
+    /// The name, the measured ratio, the target, and the upper bound's ratio.
+    claims: Vec<(&'static str, Option<f64>, f64, Option<f64>)>,
+    /// The name, the measured ratio, and the most that it may be.
+    limits: Vec<(String, Option<f64>, f64)>,
+}
+
+impl Ratios {
+    pub fn of(summaries: &[Summary]) -> Self {
+        let claims = CLAIMS.iter().map(|claim| {
+            let limit = claim.limit.and_then(|limit| ratio(summaries, limit, claim.to));
+            (claim.name, ratio(summaries, claim.of, claim.to), claim.at_least, limit)
+        });
+        Self { claims: claims.collect(), limits: Vec::new() }
+    }
+
+    /// Adds ratios, each with its name and target.
+    pub fn with(mut self, ratios: impl IntoIterator<Item = (&'static str, Option<f64>, f64)>) -> Self {
+        self.claims.extend(ratios.into_iter().map(|(name, ratio, target)| (name, ratio, target, None)));
+        self
+    }
+
+    /// Adds ratios, each with its name and upper limit.
+    pub fn with_limits(mut self, ratios: impl IntoIterator<Item = (String, Option<f64>, f64)>) -> Self {
+        self.limits.extend(ratios);
+        self
+    }
+
+    pub fn json(&self) -> Value {
+        let claims =
+            self.claims.iter().map(|&(name, ratio, ..)| (name.to_owned(), json!(ratio.map(rounded))));
+        let limits = self.limits.iter().map(|(name, ratio, _)| (name.clone(), json!(ratio.map(rounded))));
+        claims.chain(limits).collect::<Map<_, _>>().into()
+    }
+
+    pub fn table(&self) -> Table {
+        let mut table = Table::with_head(["ratio", "measured", "target", "met", "upper bound"]);
+        for (name, ratio, target, limit) in &self.claims {
+            table.add([
+                (*name).to_owned(),
+                figure(*ratio),
+                format!("at least {target}"),
+                met(ratio.map(|ratio| ratio >= *target)),
+                figure(*limit),
+            ]);
+        }
+        for (name, ratio, at_most) in &self.limits {
+            let is_met = met(ratio.map(|ratio| ratio <= *at_most));
+            table.add([name.clone(), figure(*ratio), format!("at most {at_most}"), is_met, figure(None)]);
+        }
+        table
+    }
+}
+
+/// The median of the rounds that both have.
+pub fn ratio(summaries: &[Summary], of: &str, to: &str) -> Option<f64> {
+    let find = |name: &str| summaries.iter().find(|summary| summary.variant.name == name);
+    let (of, to) = (find(of)?, find(to)?);
+    let ratios: Vec<_> = of
+        .trials
+        .iter()
+        .filter_map(|trial| {
+            let base = to.trials.iter().find(|base| base.round == trial.round)?;
+            Some(trial.messages_per_second() / base.messages_per_second())
+        })
+        .collect();
+    (!ratios.is_empty()).then(|| median(ratios))
+}
+
+fn met(met: Option<bool>) -> String {
+    met.map_or("-", |met| if met { "yes" } else { "no" }).to_owned()
+}
+
+fn figure(ratio: Option<f64>) -> String {
+    ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"))
+}
+
+/// Rounds a ratio to its significant digits.
+fn rounded(ratio: f64) -> f64 {
+    (ratio * 1_000.0).round() / 1_000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::consumers::Measurements;
+    use super::super::trial::Trial;
+    use super::super::variant::VARIANTS;
+    use super::*;
+
+    /// Returns a variant's summary with these rates, one per round.
+    fn summary(name: &str, rounds: &[(u64, u64)]) -> Summary {
+        let variant = VARIANTS.iter().find(|variant| variant.name == name).unwrap();
+        let reading =
+            Measurements { micros: 1_000_000, consumer_cpu_ms: 0, database_cpu_ms: None, peak_kb: 0 };
+        let trials = rounds.iter().map(|(round, messages)| Trial {
+            round: *round,
+            messages: *messages,
+            transactions: 1,
+            reading,
+        });
+        Summary { variant, trials: trials.collect() }
+    }
+
+    #[test]
+    fn every_target_names_existing_variants() {
+        let run = |name: &str| VARIANTS.iter().any(|variant| variant.name == name);
+        for claim in &CLAIMS {
+            assert!(run(claim.of) && run(claim.to) && claim.limit.is_none_or(run), "{}", claim.name);
+        }
+    }
+
+    #[test]
+    fn ratios_compare_samples_of_one_round() {
+        // Both were slow in the first round, and the third failed on one side.
+        let summaries = [
+            summary("adaptive", &[(1, 100), (2, 1_000), (3, 9_000)]),
+            summary("seed_loop", &[(1, 10), (2, 100)]),
+        ];
+        assert_eq!(ratio(&summaries, "adaptive", "seed_loop").map(rounded), Some(10.0));
+    }
+
+    #[test]
+    fn a_skipped_variant_has_no_ratio() {
+        let summaries = [summary("adaptive", &[(1, 1_000)]), summary("seed_loop", &[])];
+        assert_eq!(ratio(&summaries, "adaptive", "seed_loop"), None);
+        assert_eq!(ratio(&summaries, "adaptive", "raw"), None);
+    }
+}
