@@ -116,8 +116,9 @@ async fn the_cause_of_a_delayed_cutoff_is_named() {
 async fn concurrent_prunes_exclude_each_other() {
     let (database, cli) = with_window().await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
-    let turn = SweepLease::take(database.pool(), id, &"worker".into(), false).await.expect("it answers");
-    turn.expect("nobody else has it");
+    let sweep_lease =
+        SweepLease::take(database.pool(), id, &"worker".into(), false).await.expect("it answers");
+    sweep_lease.expect("nobody else has it");
     let run = cli.run(["prune", CONSUMER]).await;
     assert!(run.refused().contains("another process is pruning"), "{run:?}");
     assert_eq!(keys(&database).await, 20);
@@ -128,8 +129,9 @@ async fn progress_of_an_unread_topic_is_dropped_and_audited() {
     let (database, cli) = with_window().await;
     let partition = with_progress(&database).await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
-    let turn = SweepLease::take(database.pool(), id, &"worker".into(), false).await.expect("it answers");
-    turn.expect("nobody has it").mark(&[LogEnd { partition, end: 9 }]).await.expect("it is marked");
+    let sweep_lease =
+        SweepLease::take(database.pool(), id, &"worker".into(), false).await.expect("it answers");
+    sweep_lease.expect("nobody has it").mark(&[LogEnd { partition, end: 9 }]).await.expect("it is marked");
     execute(&database, "UPDATE handstamp.sweeps SET sweeper = NULL").await;
     let drop = ["progress", "drop", CONSUMER, "--topic", TOPIC, "--yes"];
     let run = cli.run(drop).await;

@@ -91,7 +91,7 @@ async fn samples_of_a_run() -> Vec<Sample> {
     for partition in 0..PARTITIONS {
         fixture.produce(partition, ids(&format!("p{partition}-"), 0..EACH)).await;
     }
-    let looking = Sampler::start(&fixture);
+    let observing = Sampler::start(&fixture);
     let builder =
         fixture.builder(fixture.kafka()).state(Gate::slow()).consume::<ledger>(fixture.topic.name());
     let mut running = Running::start(builder);
@@ -100,7 +100,7 @@ async fn samples_of_a_run() -> Vec<Sample> {
         fixture.until_at(partition, i64::try_from(EACH).expect("a few")).await;
     }
     running.stop().await.expect("a clean stop");
-    let samples = looking.stop();
+    let samples = observing.stop();
     let between = |next: i64| next > 0 && next < i64::try_from(EACH).expect("a few");
     let seen = samples.iter().filter(|sample| between(sample.committed) && between(sample.stored)).count();
     assert!(seen > 20, "only {seen} of {} samples were taken while it ran", samples.len());

@@ -149,7 +149,7 @@ async fn run_scenario(servers: Arc<Servers>, scenario: Scenario, size: Size) -> 
     let started = Instant::now();
     let trial = Arc::new(Trial::new(servers, scenario, size));
     if let Err(error) = ended((scenario.run)(Arc::clone(&trial)), size.limit()).await {
-        trial.blame(format!("{error:#}"));
+        trial.record_violation(format!("{error:#}"));
     }
     trial.finish(started.elapsed())
 }

@@ -117,7 +117,9 @@ impl ScenarioReport {
         self.recoveries.sort();
         let at = |percent: usize| {
             let index = (self.recoveries.len() * percent / 100).min(self.recoveries.len().saturating_sub(1));
-            self.recoveries.get(index).map_or(0, |span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+            self.recoveries
+                .get(index)
+                .map_or(0, |duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
         };
         (self.recovery_p50_ms, self.recovery_p99_ms, self.recovery_max_ms) = (at(50), at(99), at(100));
     }

@@ -73,7 +73,7 @@ impl Trial {
     }
 
     /// Marks the scenario as failed for this reason, without stopping it.
-    pub fn blame(&self, reason: impl Into<String>) {
+    pub fn record_violation(&self, reason: impl Into<String>) {
         self.report().blame.push(reason.into());
     }
 
@@ -98,7 +98,7 @@ impl Trial {
     pub async fn check_leaked_clients(&self, members: &[WorkerProcess]) -> Result<()> {
         for member in members {
             if !member.until_clients_closed().await? {
-                self.blame("an abandoned client is still running");
+                self.record_violation("an abandoned client is still running");
             }
         }
         Ok(())

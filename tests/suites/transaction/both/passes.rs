@@ -48,8 +48,8 @@ async fn take(
 }
 
 async fn begin(database: &Database<Store>, id: ConsumerId, who: &str) -> Pass<Store> {
-    let turn = take(database, id, who).await.expect("it is our turn");
-    turn.begin(None, None).await.unwrap().expect("there is a window")
+    let sweep_lease = take(database, id, who).await.expect("it is our turn");
+    sweep_lease.begin(None, None).await.unwrap().expect("there is a window")
 }
 
 async fn finish(mut pass: Pass<Store>) -> SweepReport {
@@ -75,8 +75,8 @@ async fn days_ago(database: &Database<Store>, days: i32) -> ProcessedAt {
 /// Says where the partition's log ended when the turn was taken.
 pub(super) async fn mark(database: &Database<Store>, assigned: &Assigned<Store>, end: i64) {
     execute(database, "UPDATE {sweeps} SET due = 0").await;
-    let turn = take(database, assigned.id, "pass").await.expect("it is our turn");
-    turn.mark(&[LogEnd { partition: (*assigned.partition).clone(), end }]).await.unwrap();
+    let sweep_lease = take(database, assigned.id, "pass").await.expect("it is our turn");
+    sweep_lease.mark(&[LogEnd { partition: (*assigned.partition).clone(), end }]).await.unwrap();
 }
 
 async fn advance(assigned: &Assigned<Store>, next: i64) {
@@ -282,11 +282,11 @@ async fn a_partition_without_progress_prevents_pruning() {
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 0).await;
     insert_keys(&database, assigned.id, 10, days_ago(&database, 8).await).await;
-    let mut turn = take(&database, assigned.id, "pass").await.expect("it is our turn");
+    let mut sweep_lease = take(&database, assigned.id, "pass").await.expect("it is our turn");
     let mut new = (*assigned.partition).clone();
     new.partition = 1;
-    turn.hold_back_for([new]);
-    let numbers = finish(turn.begin(None, None).await.unwrap().expect("there is a window")).await;
+    sweep_lease.hold_back_for([new]);
+    let numbers = finish(sweep_lease.begin(None, None).await.unwrap().expect("there is a window")).await;
     assert_eq!(numbers.deleted, 0);
     assert_eq!(numbers.horizon.slowest().map(|slowest| slowest.partition), Some(1));
 }

@@ -81,8 +81,9 @@ async fn a_result_is_pruned_with_its_key() {
     }
     let consumer = ConsumerId(1);
     declare(&database.pool, consumer, Some(week())).await.unwrap();
-    let turn = SweepLease::take(&database.pool, consumer, &Arc::from("a"), false).await.unwrap().unwrap();
-    let pass = turn.begin(None, None).await.unwrap().expect("there is a window");
+    let sweep_lease =
+        SweepLease::take(&database.pool, consumer, &Arc::from("a"), false).await.unwrap().unwrap();
+    let pass = sweep_lease.begin(None, None).await.unwrap().expect("there is a window");
     assert_eq!(pass.finish(false).await.unwrap().expect("it is our turn").deleted, 1);
     let named = NamedKey { stored: b"\x02named", name: "named", hex: "" };
     forget(&database.pool, "says", named, "a test").await.unwrap();

@@ -90,11 +90,11 @@ async fn days(pool: &PgPool, consumer: consumers::ConsumerId) -> Vec<Day> {
 async fn pass(database: &Database<Postgres>, id: consumers::ConsumerId) -> SweepReport {
     execute(database, "DELETE FROM {progress}").await;
     execute(database, "UPDATE {sweeps} SET due = 0").await;
-    let turn = SweepLease::take(&database.pool, id, &Arc::from("pass"), false)
+    let sweep_lease = SweepLease::take(&database.pool, id, &Arc::from("pass"), false)
         .await
         .unwrap()
         .expect("it is our turn");
-    let pass = turn.begin_days("dated", None, None).await.unwrap().expect("there is a window");
+    let pass = sweep_lease.begin_days("dated", None, None).await.unwrap().expect("there is a window");
     pass.finish().await.unwrap().expect("nobody took the turn")
 }
 
@@ -267,8 +267,9 @@ async fn the_granted_privileges_suffice_for_daily_tables() {
     apply::<Dated>(&pool, &message(made_at(now() - 9 * DAY))).await.unwrap();
     execute(&database, "UPDATE handstamp.inbox_by_day SET at = at - 8 * 86400").await;
     execute(&database, "DELETE FROM {progress}").await;
-    let turn = SweepLease::take(&pool, id, &Arc::from("pass"), false).await.unwrap().expect("it is our turn");
-    let pass = turn.begin_days("dated", None, None).await.unwrap().expect("there is a window");
+    let sweep_lease =
+        SweepLease::take(&pool, id, &Arc::from("pass"), false).await.unwrap().expect("it is our turn");
+    let pass = sweep_lease.begin_days("dated", None, None).await.unwrap().expect("there is a window");
     assert_eq!(pass.finish().await.unwrap().expect("nobody took the turn").deleted, 1);
     pool.close().await;
     let drop = format!("DROP OWNED BY {role}; DROP ROLE {role}");
@@ -305,9 +306,9 @@ async fn days_are_archived_before_they_are_dropped() {
     execute(&database, "DELETE FROM {progress}").await;
     let take = async |folder: std::path::PathBuf| {
         execute(&database, "UPDATE {sweeps} SET due = 0, sweeper = NULL").await;
-        let turn =
+        let sweep_lease =
             SweepLease::take(&database.pool, id, &Arc::from("pass"), false).await.unwrap().expect("our turn");
-        let pass = turn.begin_days("dated", None, None).await.unwrap().expect("there is a window");
+        let pass = sweep_lease.begin_days("dated", None, None).await.unwrap().expect("there is a window");
         pass.archived_in(Some(folder)).finish().await
     };
     let failed = take(folder.path().join("missing")).await.unwrap_err();

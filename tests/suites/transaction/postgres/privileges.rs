@@ -70,9 +70,10 @@ async fn c20_the_printed_sql_is_all_that_a_service_needs() {
     dead_letters::show(&service.pool, letter).await.unwrap();
     let window = Window::new(Duration::from_hours(24)).unwrap();
     declare(&service.pool, assigned.id, Some(window)).await.unwrap();
-    let turn = SweepLease::take(&service.pool, assigned.id, &"a".into(), false).await.unwrap().unwrap();
-    turn.mark(&[LogEnd { partition: (*assigned.partition).clone(), end: 0 }]).await.unwrap();
-    turn.begin(None, None).await.unwrap().unwrap().next_batch(SweepThrottle::default()).await.unwrap();
+    let sweep_lease =
+        SweepLease::take(&service.pool, assigned.id, &"a".into(), false).await.unwrap().unwrap();
+    sweep_lease.mark(&[LogEnd { partition: (*assigned.partition).clone(), end: 0 }]).await.unwrap();
+    sweep_lease.begin(None, None).await.unwrap().unwrap().next_batch(SweepThrottle::default()).await.unwrap();
     consumers::rename(&service.pool, "Credits", "Deposits").await.unwrap();
 }
 

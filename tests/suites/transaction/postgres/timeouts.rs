@@ -27,8 +27,8 @@ async fn sweep(pool: &PgPool, database: &Database<Store>, who: &str) -> (Option<
     let mut theirs = 0;
     loop {
         match SweepLease::take(pool, consumer, &Arc::from(who), false).await.unwrap() {
-            Ok(turn) => {
-                let pass = turn.begin(None, None).await.unwrap().expect("it has a window");
+            Ok(sweep_lease) => {
+                let pass = sweep_lease.begin(None, None).await.unwrap().expect("it has a window");
                 return (pass.finish(false).await.unwrap(), theirs);
             }
             Err(LeaseRefusal::HeldElsewhere) => theirs += 1,
@@ -81,12 +81,12 @@ async fn a_lease_check_does_not_end_a_running_pass() {
     let id = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
     let window = Window::new(Duration::from_hours(7 * 24)).unwrap();
     declare(&database.pool, id, Some(window)).await.unwrap();
-    let turn = SweepLease::take(&database.pool, id, &Arc::from("one"), false).await.unwrap().unwrap();
-    let mut pass = turn.begin(None, None).await.unwrap().unwrap();
-    let looker = holding(&database, "SELECT FROM handstamp.sweeps FOR UPDATE").await;
+    let sweep_lease = SweepLease::take(&database.pool, id, &Arc::from("one"), false).await.unwrap().unwrap();
+    let mut pass = sweep_lease.begin(None, None).await.unwrap().unwrap();
+    let observer = holding(&database, "SELECT FROM handstamp.sweeps FOR UPDATE").await;
     let (step, ()) = tokio::join!(pass.next_batch(SweepThrottle::default()), async {
         blocked(&database).await;
-        looker.close().await.unwrap();
+        observer.close().await.unwrap();
     });
     assert!(matches!(step.unwrap(), Step::Finished(_)));
 }

@@ -50,7 +50,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(testbed, vec![member]).await?;
     let counts = journal.counts();
     if counts.starts != u64::try_from(PARTITIONS)? || counts.rebuilds > 0 {
-        trial.blame(format!("partitions were assigned {} times", counts.starts));
+        trial.record_violation(format!("partitions were assigned {} times", counts.starts));
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
         trial.observed(Fault::CommitErrorKinds);
     }
     for error in missed {
-        trial.blame(format!("not {each} times: {error:?}"));
+        trial.record_violation(format!("not {each} times: {error:?}"));
     }
     Ok(())
 }

@@ -76,7 +76,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     }
     let charged = charged(&testbed, &rivals).await?;
     if charged > 0 {
-        trial.blame(format!("{charged} times the database's failure was counted as an attempt"));
+        trial.record_violation(format!("{charged} times the database's failure was counted as an attempt"));
     }
     trial.close(testbed, members).await
 }

@@ -67,7 +67,12 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             trial.injected(Fault::CrashPoints);
             trial.observed(Fault::CrashPoints);
         } else {
-            trial.blame(format!("{}: hit {} of {each} times, tried {}", point.name(), hits.died, hits.tried));
+            trial.record_violation(format!(
+                "{}: hit {} of {each} times, tried {}",
+                point.name(),
+                hits.died,
+                hits.tried
+            ));
         }
     }
     trial.close(testbed, members.into_iter().chain([last]).collect()).await

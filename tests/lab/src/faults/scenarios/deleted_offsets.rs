@@ -115,7 +115,7 @@ impl DeletedOffsetsRun {
         if forgotten && resumed {
             self.trial.observed(Fault::GroupsForgotten);
         } else {
-            self.trial.blame("a partition did not resume at its stored progress");
+            self.trial.record_violation("a partition did not resume at its stored progress");
         }
         for cut in behind {
             self.trial.injected(Fault::LogsCutBehind);
@@ -175,7 +175,8 @@ impl DeletedOffsetsRun {
                 && refusal.contains(&log)
                 && refusal.contains(&command);
             if !clear {
-                self.trial.blame(format!("{partition} is at {next}, and was halted with: {refusal}"));
+                self.trial
+                    .record_violation(format!("{partition} is at {next}, and was halted with: {refusal}"));
             }
             self.testbed.ledger.deleted(partition, next..cut.start);
             journal.mean_refusal(partition, true);
@@ -187,7 +188,8 @@ impl DeletedOffsetsRun {
         for cut in cuts {
             let from = journal.until_opened(cut.partition).await?;
             if from != cut.start {
-                self.trial.blame(format!("{} resumed at {from}, not at {}", cut.partition, cut.start));
+                self.trial
+                    .record_violation(format!("{} resumed at {from}, not at {}", cut.partition, cut.start));
             }
             journal.mean_refusal(cut.partition, false);
         }

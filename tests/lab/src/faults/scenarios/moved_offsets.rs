@@ -125,14 +125,14 @@ impl MovedOffsetsRun {
             let from = self.testbed.journal.until_opened(partition).await?;
             if from != next.min(stored) {
                 let what = format!("{partition}: Kafka said {next}, the database {stored}, read from {from}");
-                self.trial.blame(what);
+                self.trial.record_violation(what);
             }
             if seen[index(partition)] == next && next != stored {
                 self.trial.observed(fault);
             }
         }
         if !self.offsets.until_not_ahead(&mut connection).await? {
-            self.trial.blame("Kafka's offsets stayed ahead of the database");
+            self.trial.record_violation("Kafka's offsets stayed ahead of the database");
         }
         drop(away);
         Ok(members)

@@ -97,7 +97,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let coverage = FaultCoverage::new(each, KINDS.into_iter().chain(slow));
     try_join_all((0..TESTBEDS).map(|_| on_testbed(&trial, &coverage))).await?;
     for kind in coverage.split().1 {
-        trial.blame(format!("not {each} times: {kind:?}"));
+        trial.record_violation(format!("not {each} times: {kind:?}"));
     }
     Ok(())
 }
@@ -116,7 +116,9 @@ async fn on_testbed(trial: &Trial, coverage: &FaultCoverage<Kind>) -> Result<()>
         let starts = testbed.journal.starts().split_off(starts);
         let back = |(partition, offset): &&(i32, i64)| *offset < floor[index(*partition)];
         if let Some((partition, offset)) = starts.iter().find(back) {
-            trial.blame(format!("{kind:?}: {partition} was started at {offset}, below what was committed"));
+            trial.record_violation(format!(
+                "{kind:?}: {partition} was started at {offset}, below what was committed"
+            ));
         }
     }
     trial.check_leaked_clients(&members).await?;

@@ -62,7 +62,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             let mut connection = testbed.connect().await?;
             older &= is_older(&mut connection).await?;
             if !offsets.until_not_ahead(&mut connection).await? {
-                trial.blame("Kafka's offsets stayed ahead of the database");
+                trial.record_violation("Kafka's offsets stayed ahead of the database");
             }
         }
         if older {

@@ -56,7 +56,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
         && (u64::try_from(wrong.len())? > trial.given_up() || wrong.iter().any(|number| !applied(*number)))
     {
         let (count, event) = (wrong.len(), events[*first]);
-        trial.blame(format!(
+        trial.record_violation(format!(
             "{count} events were lost on the way or should not be there, first {first}: {event:?}"
         ));
     }

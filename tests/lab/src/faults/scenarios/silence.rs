@@ -47,15 +47,15 @@ async fn silence(
     while trial.wants(Fault::SilentLinks) {
         member.until_done(5).await?;
         trial.injected(Fault::SilentLinks);
-        let span = Duration::from_millis(random.between(5_000, longest));
+        let duration = Duration::from_millis(random.between(5_000, longest));
         let old = random.pick(&[AfterSilence::Resumed, AfterSilence::HalfOpen]);
         let watching = async {
             tokio::time::sleep(SETTLED).await;
             let before = member.totals().done;
-            tokio::time::sleep(span.saturating_sub(SETTLED * 2)).await;
+            tokio::time::sleep(duration.saturating_sub(SETTLED * 2)).await;
             member.totals().done == before
         };
-        let ((), silent) = tokio::join!(link.silence_for(span, old), watching);
+        let ((), silent) = tokio::join!(link.silence_for(duration, old), watching);
         // The worker reconnects without help.
         member.until_done(5).await?;
         if silent {

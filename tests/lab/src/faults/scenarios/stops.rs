@@ -57,7 +57,7 @@ async fn restart(trial: &Trial, testbed: &Testbed, spec: WorkerSpec, purpose: u6
         let reading = member.is_reading();
         let took = member.stop().await?;
         if took > DEADLINE {
-            trial.blame(format!("a stop took {took:?}"));
+            trial.record_violation(format!("a stop took {took:?}"));
         }
         if reading {
             trial.observed(Fault::CleanStops);

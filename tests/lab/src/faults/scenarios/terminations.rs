@@ -46,7 +46,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     let failures = testbed.journal.counts().failures;
     let noticed: u64 = ["Environment", "CommitUnknown"].iter().filter_map(|kind| failures.get(*kind)).sum();
     if noticed < trial.asked(Fault::BackendTerminations) / 2 {
-        trial.blame(format!("the workers noticed only {noticed} of them"));
+        trial.record_violation(format!("the workers noticed only {noticed} of them"));
     }
     trial.close(testbed, members).await
 }

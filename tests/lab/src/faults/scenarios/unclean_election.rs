@@ -109,7 +109,10 @@ impl Case {
                 .fetch_one(self.testbed.database.pool())
                 .await?;
             if applied != NEW {
-                trial.blame(format!("{:?} worker: {applied} effects for {NEW} new events", self.worker));
+                trial.record_violation(format!(
+                    "{:?} worker: {applied} effects for {NEW} new events",
+                    self.worker
+                ));
             }
         }
         drop(suspended);

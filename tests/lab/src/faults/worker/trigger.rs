@@ -41,8 +41,8 @@ impl Trigger {
         Self { act: Act::Freeze, point, nth }
     }
 
-    pub fn stall(point: Point, nth: u32, span: Duration) -> Self {
-        Self { act: Act::Stall(span), point, nth }
+    pub fn stall(point: Point, nth: u32, duration: Duration) -> Self {
+        Self { act: Act::Stall(duration), point, nth }
     }
 
     /// Returns the environment variable that sets this trigger.
@@ -51,7 +51,7 @@ impl Trigger {
         match self.act {
             Act::Crash => ("CRASH_AT", place),
             Act::Freeze => ("FREEZE_AT", place),
-            Act::Stall(span) => ("STALL_AT", format!("{place}:{}", span.as_millis())),
+            Act::Stall(duration) => ("STALL_AT", format!("{place}:{}", duration.as_millis())),
         }
     }
 
@@ -91,7 +91,7 @@ fn reached(point: Point) {
     match trigger.act {
         Act::Crash => signal_self(libc::SIGKILL),
         Act::Freeze => signal_self(libc::SIGSTOP),
-        Act::Stall(span) => thread::sleep(span),
+        Act::Stall(duration) => thread::sleep(duration),
     }
 }
 
