@@ -1,4 +1,4 @@
-//! Which code may live where. A rule that fails here is changed on purpose or not at all.
+//! Enforces the boundaries between crates and modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

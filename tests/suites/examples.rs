@@ -1,4 +1,4 @@
-//! The examples, each run as its first lines tell people to.
+//! Runs each example with the command in its header.
 
 use std::fs;
 use std::path::Path;

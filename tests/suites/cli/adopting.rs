@@ -1,4 +1,4 @@
-//! The page about services that have an inbox of their own, followed as written.
+//! Follows the manual's steps for a service that already has an inbox table.
 
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{Kafka, Notice, Worker};

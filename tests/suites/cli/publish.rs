@@ -1,4 +1,4 @@
-//! An event that is published by hand.
+//! `handstamp publish`.
 
 use handstamp_tests::{TestTopic, kafka_brokers, unique};
 

@@ -1,4 +1,4 @@
-//! `handstamp relay`: for handlers that no worker calls.
+//! `handstamp relay`, for services without a worker.
 
 use handstamp::{EventId, Inbox, Message, Record, apply, idempotent};
 use handstamp_tests::{TestTopic, unique};

@@ -1,4 +1,4 @@
-//! Nothing that the caller's scope names differently changes what is generated.
+//! Names that the caller's scope shadows do not affect the generated code.
 #![allow(dead_code, unused_macros, non_camel_case_types, non_upper_case_globals)]
 
 mod handlers {

@@ -1,4 +1,4 @@
-//! Keys as the attribute says them, read from messages.
+//! Keys that the attribute defines, read from messages.
 
 mod encodings;
 mod stored;

@@ -1,4 +1,4 @@
-//! The definition and the stored form of every key that the attribute can say.
+//! The definition and the stored form of every key form.
 
 use handstamp::{Handler, Key, KeyError, Message, Position, idempotent};
 use sqlx::PgConnection;

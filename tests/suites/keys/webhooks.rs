@@ -1,4 +1,4 @@
-//! Webhooks that were handed on to Kafka.
+//! Webhooks that were forwarded to Kafka.
 
 use std::collections::BTreeSet;
 

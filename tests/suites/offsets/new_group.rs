@@ -1,4 +1,4 @@
-//! Members of a group that is new.
+//! Members of a new consumer group.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A database that is older than it was, and an operator who changes the progress under a running worker.
+//! Database restores and progress resets under a running worker.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! A worker to be killed, frozen and told to stop.
+//! A worker process that tests kill, freeze and stop.
 
 mod credit;
 

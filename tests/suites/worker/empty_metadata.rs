@@ -1,5 +1,5 @@
-//! A cluster that answers and names no broker at all: what clients of Kafka see for a moment when every
-//! broker they can reach has been fenced by its controller, as after a freeze or in a rolling upgrade.
+//! Metadata responses that list no brokers. Clients get them when the controller has fenced every reachable broker, as
+//! after a freeze or during a rolling upgrade.
 
 use std::collections::HashSet;
 use std::io;

@@ -1,4 +1,4 @@
-//! c22: a database in trouble is never the message's fault, and a bad statement is.
+//! Database failures never count against a message, but invalid statements do (C22).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! A message that keeps failing holds up the ones behind it, so the worker is not ready.
+//! A message that keeps failing blocks later ones, so the worker is not ready.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

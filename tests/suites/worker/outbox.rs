@@ -1,4 +1,4 @@
-//! What handlers publish: in Kafka if the transaction commits, in order, each event once unless its fate is unknown.
+//! Published events reach Kafka after the commit, in order, and once unless a send has an unknown outcome.
 
 use std::collections::HashSet;
 use std::sync::Arc;

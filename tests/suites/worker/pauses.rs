@@ -1,4 +1,4 @@
-//! A paused consumer holds up only itself.
+//! A paused consumer blocks only itself.
 
 use std::time::Duration;
 

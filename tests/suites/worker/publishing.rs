@@ -1,4 +1,4 @@
-//! What the publisher puts into a record, and what that is good for.
+//! The ids, keys and partitions of published records.
 
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{Partitioner, Publisher, Record};

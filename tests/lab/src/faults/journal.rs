@@ -11,7 +11,7 @@ use super::partition_starts::PartitionStarts;
 use super::process::WAIT_TIMEOUT;
 use super::worker::{RecordOutcome, WorkerEvent};
 
-/// The combined reports of a stage's worker processes.
+/// The combined reports of a testbed's worker processes.
 #[derive(Debug)]
 pub struct Journal(Mutex<JournalState>);
 
@@ -35,7 +35,7 @@ struct JournalState {
     leaving: BTreeSet<ProcessNumber>,
 }
 
-/// Identifies a process within a stage, in start order.
+/// Identifies a process within a testbed, in start order.
 pub type ProcessNumber = u32;
 
 #[derive(Clone, Debug)]

@@ -21,7 +21,7 @@ pub const SESSION_MS: u32 = 2_200;
 const FIRST_JOIN_MS: i32 = 500;
 
 /// librdkafka's mock cluster. It serves the Kafka protocol to any local process, and returns scripted responses. It
-/// silently trims partitions to 5 MiB, which the stage's final audit would detect.
+/// silently trims partitions to 5 MiB, which the testbed's final audit would detect.
 pub struct Mock {
     /// The client that owns the cluster.
     client: BaseProducer,

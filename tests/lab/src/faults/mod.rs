@@ -3,20 +3,20 @@
 //!
 //! # Adding a scenario
 //!
-//! Add a file to [`rows`] with `pub const ROW: Row` and an `async fn run(trial: Arc<Trial>)`, and list it in
-//! `scenarios::ALL`. A new kind of fault also needs a variant of [`scenario::Fault`].
+//! Add a file to [`scenarios`] with `pub const SCENARIO: Scenario` and an `async fn run(trial: Arc<Trial>)`, and
+//! list it in `scenarios::ALL`. A new kind of fault also needs a variant of [`scenario::Fault`].
 //!
-//! 1. `trial.stage(Setup::default())` opens a topic, a group, a database and a load. A scenario may open several.
-//! 2. `stage.enlist(&Post::fixed("0"))` starts a worker process; [`process::WorkerProcess`] waits, kills, freezes, stops.
+//! 1. `trial.testbed(Setup::default())` opens a topic, a group, a database and a load. A scenario may open several.
+//! 2. `testbed.spawn_worker(&WorkerSpec::fixed("0"))` starts a worker process, a [`process::WorkerProcess`].
 //! 3. While `trial.wants(Fault::…)`: inject the fault and call `trial.injected(…)`. Call `trial.observed(…)` only on
 //!    independent evidence, such as an exit status, the server's catalog or another process's report.
-//!    `stage.journal` holds the reports of all processes.
-//! 4. `trial.close(stage, members)` waits until everything is processed, and compares the result with the ledger.
+//!    `testbed.journal` holds the reports of all processes.
+//! 4. `trial.close(testbed, members)` waits until everything is processed, and compares the result with the ledger.
 //!
-//! A scenario that moves Kafka's offsets ahead of the database suspends the oracle meanwhile (`stage.look_away()`), and
-//! adds any unread records that it deletes to the ledger.
+//! A scenario that moves Kafka's offsets ahead of the database suspends the oracle meanwhile (`testbed.pause_watch()`),
+//! and adds any unread records that it deletes to the ledger.
 //!
-//! Report other violations with `trial.blame`. An error, a panic or a timeout also fails the scenario.
+//! Report other violations with `trial.record_violation`. An error, panic or timeout also fails the scenario.
 
 mod coverage;
 mod defect;

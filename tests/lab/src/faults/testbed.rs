@@ -32,7 +32,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 /// silent 5 s after that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The servers on which a stage opens, unless its setup names others.
+/// The servers on which a testbed opens, unless its setup names others.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoints<'a> {
     pub postgres: &'a str,
@@ -41,7 +41,7 @@ pub struct Endpoints<'a> {
     pub broken: Option<Broken>,
 }
 
-/// A stage's configuration.
+/// A testbed's configuration.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub partitions: i32,
@@ -57,9 +57,9 @@ pub struct Setup {
     pub handler: Handler,
     /// A second handler in each process.
     pub receipts: Option<Receipts>,
-    /// Bootstrap servers and name of an existing topic to use instead of a new one on the arena's broker.
+    /// Bootstrap servers and name of an existing topic to use instead of a new one on the run's broker.
     pub topic: Option<(String, String)>,
-    /// URL of a PostgreSQL server to use instead of the arena's.
+    /// URL of a PostgreSQL server to use instead of the run's.
     pub postgres: Option<String>,
 }
 
@@ -187,7 +187,7 @@ pub struct Testbed {
     pub group: String,
     pub journal: Arc<Journal>,
     pub ledger: Arc<Ledger>,
-    /// The mock cluster, if the stage uses one.
+    /// The mock cluster, if the testbed uses one.
     pub mock: Option<Mock>,
     /// The dead-letter topic, if members copy to it.
     pub copies: Option<Copies>,
@@ -201,7 +201,7 @@ pub struct Testbed {
     logs: PathBuf,
 }
 
-/// A slot in the group that successive processes fill.
+/// The configuration that successive processes of one worker share.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerSpec {
     name: String,
@@ -212,12 +212,12 @@ pub struct WorkerSpec {
 }
 
 impl WorkerSpec {
-    /// Creates a post whose processes each join as a new member.
+    /// Describes a worker whose processes each join as a new member.
     pub fn dynamic(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
     }
 
-    /// Creates a post for a static member, whose restarts cause no rebalance.
+    /// Describes a static member, whose restarts cause no rebalance.
     pub fn fixed(name: impl Into<String>) -> Self {
         Self { is_static: true, ..Self::dynamic(name) }
     }
@@ -238,7 +238,7 @@ impl WorkerSpec {
     }
 }
 
-/// The results of a stage's final audit.
+/// The results of a testbed's final audit.
 #[derive(Debug)]
 pub struct Findings {
     pub verdict: Verdict,
@@ -335,7 +335,7 @@ impl Testbed {
         })
     }
 
-    /// Starts a process on a post.
+    /// Starts a process of a worker.
     pub fn spawn_worker(&self, spec: &WorkerSpec) -> WorkerProcess {
         let mut command =
             Command::new(std::env::current_exe().expect("failed to find the current executable"));
@@ -522,7 +522,7 @@ impl Testbed {
         let stuck = stuck.or(left_over);
         verdict.stuck = u64::from(stuck.is_some());
         verdict.examples.extend(stuck);
-        // The mock cannot delete topics, and is dropped with its stage.
+        // The mock cannot delete topics, and is dropped with its testbed.
         if self.mock.is_none() {
             // A new client: the old one may have lost its broker list in an outage.
             TestTopic::named(&self.brokers, self.topic.name()).delete().await;

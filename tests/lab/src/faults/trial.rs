@@ -13,7 +13,7 @@ use super::servers::Servers;
 use super::testbed::{Setup, Testbed};
 use handstamp_sim::random::Random;
 
-/// A running scenario: its counters, and its stages' findings so far.
+/// A running scenario: its counters, and its testbeds' findings so far.
 pub struct Trial {
     pub servers: Arc<Servers>,
     scenario: Scenario,
@@ -67,7 +67,7 @@ impl Trial {
         self.report().faults.entry(fault).or_default().observed = times;
     }
 
-    /// Returns how many records were parked as `crashed` on the closed stages.
+    /// Returns how many records were parked as `crashed` on the closed testbeds.
     pub fn given_up(&self) -> u64 {
         self.report().verdict.given_up
     }
@@ -83,7 +83,7 @@ impl Trial {
         Random::new(self.servers.seed ^ (scenario << 32) ^ purpose)
     }
 
-    /// Opens a stage for this scenario. Several may be open at once.
+    /// Opens a testbed for this scenario. Several may be open at once.
     pub async fn testbed(&self, setup: Setup) -> Result<Testbed> {
         let number = {
             let mut testbeds = self.testbeds.lock().unwrap_or_else(PoisonError::into_inner);
@@ -104,7 +104,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Waits until everything on a stage is processed, and adds its findings to the report.
+    /// Waits until everything on a testbed is processed, and adds its findings to the report.
     pub async fn close(&self, testbed: Testbed, members: Vec<WorkerProcess>) -> Result<()> {
         let journal = Arc::clone(&testbed.journal);
         let findings = testbed.close(members).await?;

@@ -1,4 +1,4 @@
-//! What handlers publish is written with their other effects, or not at all.
+//! Published events commit atomically with the handler's other effects.
 
 use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Record, apply, idempotent};
 use handstamp_inbox::store::outbox::{Depth, Held, RefusedEvent, Round, depth};

@@ -1,4 +1,4 @@
-//! Keys that are kept by day.
+//! Keys in daily tables.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

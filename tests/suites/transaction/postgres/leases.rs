@@ -1,4 +1,4 @@
-//! Calls outside the database: one process at a time, never again blindly, and what is recorded commits with the message.
+//! External calls: one process at a time, no blind retries, and effects that commit with the message.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

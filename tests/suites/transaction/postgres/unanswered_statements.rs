@@ -1,5 +1,4 @@
-//! A link that falls silent under a statement: the job ends, the connection goes, and the message is
-//! applied once afterwards.
+//! A connection that goes silent during a statement is closed, and its message can be retried.
 //!
 //! The limits are long, so once nothing answers any more the clock runs ahead to the next one.
 

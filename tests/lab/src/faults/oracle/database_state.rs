@@ -6,7 +6,7 @@ use super::Verdict;
 use crate::faults::ledger::{Fate, LedgerState};
 use crate::faults::worker::{CONSUMER, HandlerFault, Receipts};
 
-/// One consumer's contents of the database at the end of a stage.
+/// One consumer's contents of the database at the end of a testbed.
 #[derive(Clone, Debug, Default)]
 pub struct DatabaseState {
     /// In the order in which they were written.

@@ -36,7 +36,7 @@ const SIZE: &str = "max.message.bytes";
 const TOO_SMALL: &str = "64";
 const LARGE_ENOUGH: &str = "1048588";
 
-/// Each round has its own stages, because a topic can be missing only once.
+/// Each round has its own testbeds, because a topic can be missing only once.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     while SCENARIO.quotas.iter().any(|ask| trial.wants(ask.fault)) {
         let testbeds = try_join_all(

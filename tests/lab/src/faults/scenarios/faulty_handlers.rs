@@ -58,7 +58,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     trial.close(testbed, members).await
 }
 
-/// Restarts the process on a post whenever it exits. Returns the last one.
+/// Restarts the process of a worker whenever it exits. Returns the last one.
 async fn keep(
     testbed: &Testbed,
     spec: &WorkerSpec,

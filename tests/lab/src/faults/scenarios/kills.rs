@@ -18,7 +18,7 @@ pub const SCENARIO: Scenario = Scenario {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// On one stage, a killed process returns immediately as the same static member. On the other, which uses `order =
+/// On one testbed, a killed process returns immediately as the same static member. On the other, which uses `order =
 /// key`, the group must detect the failure and the survivors take over.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let (fixed, moving) = tokio::try_join!(
@@ -56,7 +56,7 @@ async fn run_together(trial: Arc<Trial>) -> Result<()> {
     Ok(())
 }
 
-/// Kills the processes on these posts until there are enough kills. Returns the survivors.
+/// Kills the processes of these workers until there are enough kills. Returns the survivors.
 pub async fn kill_all(
     trial: &Trial,
     testbed: &Testbed,
@@ -65,7 +65,7 @@ pub async fn kill_all(
     try_join_all((0..).zip(specs).map(|(purpose, spec)| kill_one(trial, testbed, spec, purpose))).await
 }
 
-/// Repeatedly kills and restarts the process on one post. Returns the survivor.
+/// Repeatedly kills and restarts the process of one worker. Returns the survivor.
 async fn kill_one(trial: &Trial, testbed: &Testbed, spec: WorkerSpec, purpose: u64) -> Result<WorkerProcess> {
     let mut random = trial.random(purpose);
     loop {

@@ -17,8 +17,8 @@ pub const SCENARIO: Scenario = Scenario {
     run: |trial| Box::pin(run(trial)),
 };
 
-/// Runs three members under load on each of two stages. After each restore, one member is restarted and has only the
-/// stored state, while the others remember their acknowledged commits. The second stage uses `order = key`, so its
+/// Runs three members under load on each of two testbeds. After each restore, one member is restarted and has only the
+/// stored state, while the others remember their acknowledged commits. The second testbed uses `order = key`, so its
 /// progress rows hold out-of-order offsets. The restore affects the whole server, which is safe because scenarios run
 /// sequentially.
 async fn run(trial: Arc<Trial>) -> Result<()> {
@@ -78,7 +78,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
 
 const WORKERS: [&str; 3] = ["0", "1", "2"];
 
-/// A stage and its members, by post.
+/// A testbed and its members, by worker.
 struct Cast {
     testbed: Testbed,
     offsets: Offsets,

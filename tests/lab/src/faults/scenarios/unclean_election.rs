@@ -102,7 +102,7 @@ impl Case {
         self.testbed.write_valid(NEW).await;
         let member = self.member.take().unwrap_or_else(|| self.start_worker());
         member.signal(Signal::Thaw);
-        // If this times out, closing the stage waits longer and reports the stall.
+        // If this times out, closing the testbed waits longer and reports the stall.
         if self.until_committed().await? {
             let applied: i64 = sqlx::query_scalar("SELECT count(*) FROM effects WHERE event >= $1")
                 .bind(REPLICATED + TRUNCATED)

@@ -13,7 +13,7 @@ pub enum Brokers {
     Replicated(Box<Cluster>),
 }
 
-/// A cluster that the workers reach only through a link per broker. The lab's own clients connect directly.
+/// A cluster that the workers reach only through a proxy per broker. The lab's own clients connect directly.
 pub struct Cluster {
     pub kafka: KafkaCluster,
     /// In the order of [`KafkaCluster::BROKER_IDS`].

@@ -29,7 +29,7 @@ pub struct Injector<'a> {
 }
 
 impl<'a> Injector<'a> {
-    /// Starts the workers. A link costs throughput, so only workers with a link fault in the plan get one.
+    /// Starts the workers. A proxy costs throughput, so only workers with a link fault in the plan get one.
     pub async fn start(
         postgres: &'a PrivatePostgres,
         brokers: &'a Brokers,

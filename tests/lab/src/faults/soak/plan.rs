@@ -164,7 +164,7 @@ impl Plan {
         self.waves.iter().flat_map(|wave| &wave.faults).map(|fault| fault.kind)
     }
 
-    /// The stage for this plan. It leaves all buffer and fetch properties of the client at their defaults.
+    /// The testbed for this plan. It leaves all buffer and fetch properties of the client at their defaults.
     pub fn setup(&self) -> Setup {
         let mix = Mix { rate: 20, backlog: i64::MAX, ..Mix::default() };
         let mix = match self.incident {

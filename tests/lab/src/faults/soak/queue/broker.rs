@@ -14,7 +14,7 @@ const HOST: &str = "127.0.0.1";
 pub struct Broker {
     pub name: String,
     pub program: PathBuf,
-    /// The variables that name the server. The first has the address that a link replaces.
+    /// The variables that name the server. The first has the address that a proxy replaces.
     pub server: Vec<(&'static str, String)>,
     /// The nodes to which no client connects.
     majority: Vec<PrivateRabbitMq>,
@@ -46,7 +46,7 @@ impl Broker {
         !self.majority.is_empty()
     }
 
-    /// Returns a link to the server, and the variables that make a client use it.
+    /// Returns a proxy for the server, and the variables that make a client use it.
     pub async fn link(&self) -> Result<(Proxy, Vec<(&'static str, String)>)> {
         let (link, mut server) = (Proxy::listen().await, self.server.clone());
         let port = port(&server[0].1)?;
