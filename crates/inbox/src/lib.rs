@@ -15,6 +15,7 @@
 pub mod apply;
 pub mod failure;
 pub mod handler;
+mod inbox;
 pub mod migrate;
 #[cfg(feature = "sea-orm")]
 pub mod orm;

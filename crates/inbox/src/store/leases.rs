@@ -293,7 +293,7 @@ pub async fn finish<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Fail
 }
 
 /// Deletes a lease. Returns `false` if another worker has taken it.
-pub(super) async fn delete<DB: Store>(
+pub(crate) async fn delete<DB: Store>(
     connection: &mut DB::Connection,
     lease: Lease,
 ) -> Result<bool, Failure> {
@@ -354,7 +354,7 @@ pub async fn abandoned<DB: Store>(pool: &Pool<DB>) -> Result<Vec<AbandonedCall>,
 }
 
 /// Returns whether a consumer has calls that are running or may have taken effect.
-pub(super) async fn has_open_calls<DB: Store>(
+pub(crate) async fn has_open_calls<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<bool, Failure> {
@@ -368,7 +368,7 @@ pub(super) async fn has_open_calls<DB: Store>(
 }
 
 /// Returns the first of these dead letters that has a call in progress.
-pub(super) async fn first_in_progress<DB: Store>(
+pub(crate) async fn first_in_progress<DB: Store>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<Option<i64>, Failure> {
@@ -383,7 +383,7 @@ pub(super) async fn first_in_progress<DB: Store>(
 }
 
 /// Marks the calls of these dead letters as dropped.
-pub(super) async fn drop_calls<DB: Store>(
+pub(crate) async fn drop_calls<DB: Store>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<(), Failure> {

@@ -5,53 +5,21 @@
 
 mod access;
 pub mod audit;
-pub mod bulk_replay;
-mod checkout;
-mod claim;
-mod connections;
-mod consumer;
 pub mod consumers;
-pub mod days;
 pub mod dead_letters;
 mod dialect;
 pub mod effects;
-pub mod footprint;
-pub mod heartbeats;
-pub mod held;
-pub mod inbox_stats;
-pub mod keys;
-mod layout;
 pub mod leases;
-mod link;
-mod locks;
 pub(crate) mod migrations;
-mod open;
-pub(crate) mod order_keys;
 pub mod outbox;
-pub mod outbox_admin;
 pub mod outgoing;
-pub mod pauses;
-pub mod pending;
 pub mod progress;
 pub mod queues;
 pub mod readers;
-mod registration;
-pub mod relay_leases;
-pub mod replays;
-pub mod results;
 pub mod retention;
-pub mod role;
-mod role_switch;
-pub mod sequences;
-pub mod server;
-pub mod server_info;
-mod sharing;
 pub(crate) mod sql;
-pub mod sweep;
-mod tracking;
+mod status;
 pub mod transaction;
-pub mod truncation;
-pub mod versions;
 
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -60,12 +28,25 @@ mod schema;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 
+// Callers name a subject's module without its folder.
+pub use consumers::pauses;
+pub(crate) use dead_letters::order_keys;
+pub use dead_letters::{bulk_replay, held, pending, replays, sequences, versions};
+pub use outbox::admin as outbox_admin;
+pub(crate) use progress::tracking;
+pub use progress::truncation;
+pub(crate) use retention::layout;
+pub use retention::{days, keys, results, sweep};
+pub use status::{heartbeats, inbox_stats, server, server_info};
+pub(crate) use transaction::{claim, connections, link, locks, sharing};
+pub use transaction::{footprint, role};
+
+pub use crate::inbox::Inbox;
 pub use access::Access;
 pub use claim::Isolation;
 pub use claim::Tables;
 pub(crate) use claim::{Begin, ClaimItem, ClaimRequest, Guard, GuardFailure, GuardedPartition};
 pub use connections::Connections;
 pub use dialect::{Dialect, MaintenanceStore, PostgresOnly, Store};
-pub use open::Inbox;
 #[cfg(feature = "postgres")]
 pub use postgres::effects::{Effect, EffectArguments, Effects};

@@ -1,0 +1,646 @@
+//! The open transaction that a handler receives.
+
+use std::ops::{Deref, DerefMut};
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, describe};
+use crate::store::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
+use crate::store::consumers::ConsumerId;
+#[cfg(feature = "postgres")]
+use crate::store::effects::Call;
+use crate::store::effects::PendingOutput;
+use crate::store::leases::{self, Lease};
+use crate::store::link::Link;
+use crate::store::role::Role;
+use crate::store::sql::Timed as _;
+use crate::store::tracking::Tracking;
+use crate::store::transaction::{Transaction, within};
+use crate::store::versions::{self, Reached};
+use crate::store::{Connections, Store, outbox, outgoing, results, retention};
+use handstamp_core::failpoint::{self, Point};
+use handstamp_core::key::Key;
+use handstamp_core::record::Record;
+use handstamp_flow::{ClaimedRow, Interruption, Versions};
+
+/// The timeout for checking whether a failed handler ended its transaction. The rollback that follows has its own
+/// timeout, and a shutdown may wait for both.
+const CLASSIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the connection of a failed handler may be silent before the server is probed.
+const PROBE_DELAY: Duration = Duration::from_millis(250);
+/// A statement that is silent for this long, with the probe still unanswered, may have been waiting for a lock.
+const UNOBSERVED_AFTER: Duration = Duration::from_millis(750);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An open inbox transaction, for handlers that need more than its connection. Dereferences to that connection.
+///
+/// Only the runtime can make one, so a handler that takes it can only be called through its inbox.
+#[derive(Debug)]
+pub struct Inbox<DB: Store> {
+    transaction: Transaction<DB>,
+    pub(crate) consumer: &'static str,
+    /// The current message's key. `None` for a batch handler.
+    key: Option<Key>,
+    /// One key of a batch handler's messages, used to detect that the handler committed.
+    witness: Option<Key>,
+    attempt: u32,
+    /// The consumer's id, set by the claim.
+    claimed: Option<ConsumerId>,
+    /// The statements that the handler has recorded.
+    effects: DB::Effects,
+    /// The number of events published or enqueued for the current message.
+    published: u32,
+    /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
+    pub(crate) was_denied: bool,
+    /// The transaction-scoped state that the guard refused.
+    pub(crate) left_state: Option<&'static str>,
+}
+
+impl<DB: Store> Inbox<DB> {
+    /// Returns the message's key, or `None` in a batch handler.
+    #[must_use]
+    pub fn key(&self) -> Option<&Key> {
+        self.key.as_ref()
+    }
+
+    /// Returns the attempt number, starting at 1.
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Returns `consumer:key`, which is the same on every delivery. Pass it to external services. Returns `None` if
+    /// [`key`](Self::key) does.
+    #[must_use]
+    pub fn idempotency_key(&self) -> Option<String> {
+        self.key.as_ref().map(|key| format!("{}:{key}", self.consumer))
+    }
+
+    /// Publishes an event if and only if the transaction commits. Returns the event's id.
+    ///
+    /// The event is written to the outbox in this transaction. After the commit, it is sent to Kafka by a worker whose
+    /// handlers take an `Inbox` or `Effects`, or by `handstamp relay`. All of these need write access to the topics.
+    /// [`Record::via`] selects another broker.
+    /// Delivery is at least once. Events with the same topic and key are sent in the order they were written, except
+    /// that an event whose transaction commits late is sent later.
+    ///
+    /// The id is derived from the consumer, the message's key and the number of events already published for the
+    /// message, so it is the same on every delivery. A batch handler gets a new version 7 UUID each time instead.
+    ///
+    /// A derived id is a version 8 UUID and contains no timestamp. If a downstream consumer uses daily tables or
+    /// detects late events by the time in the key, set a version 7 id with `Record::event_id`.
+    ///
+    /// ```no_run
+    /// use handstamp::{BoxError, Inbox, Json, Record, idempotent};
+    /// use sqlx::Postgres;
+    /// # #[derive(serde::Deserialize)] struct Order { id: i64 }
+    ///
+    /// #[idempotent(consumer = "orders", key = header("event_id"))]
+    /// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut **inbox).await?;
+    ///     let invoice = serde_json::json!({ "order": order.id });
+    ///     inbox.publish(Record::to("invoices").key(order.id.to_string()).json(&invoice)?).await?;
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the record is invalid or the database fails.
+    pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
+        let (consumer, id) = (self.claimed.ok_or(sqlx::Error::RowNotFound)?, self.next_id());
+        self.switch_role(Role::Worker).await?;
+        let written = outgoing::publish::<DB>(self.transaction.connection(), consumer, record, id).await;
+        let id = self.return_to_handler(written).await?;
+        self.published = self.published.saturating_add(1);
+        Ok(id)
+    }
+
+    /// Enqueues a payload for another consumer's handler if and only if the transaction commits. Returns the new
+    /// message's id.
+    ///
+    /// Use this for work that must not run in this transaction and must not be lost after it. The payload is stored as
+    /// JSON. The id goes in the `event_id` header and is derived as in `publish`. A worker that runs the other consumer
+    /// (`WorkerBuilder::consume_enqueued`) applies the message through that consumer's inbox, with its own retries and
+    /// dead letters.
+    ///
+    /// ```no_run
+    /// use handstamp::{BoxError, Effects, Inbox, Json, idempotent};
+    /// use sqlx::Postgres;
+    /// # #[derive(serde::Deserialize, serde::Serialize)] struct Order { id: i64, cents: i64 }
+    /// # async fn charge_card(_: i64, _: &str) -> Result<(), BoxError> { Ok(()) }
+    ///
+    /// #[idempotent(consumer = "orders", key = header("event_id"))]
+    /// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut **inbox).await?;
+    ///     inbox.enqueue("charges", &order).await?;
+    ///     Ok(())
+    /// }
+    ///
+    /// #[idempotent(consumer = "charges", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry)]
+    /// async fn charge(Json(order): Json<Order>, fx: &mut Effects) -> Result<(), BoxError> {
+    ///     charge_card(order.cents, &fx.call().idempotency_key).await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if no worker has registered the consumer, the payload cannot be serialized as JSON, or the database fails.
+    pub async fn enqueue(&mut self, consumer: &str, payload: &impl serde::Serialize) -> sqlx::Result<String> {
+        let (payload, id) = (outgoing::to_json(payload)?, self.next_id());
+        self.switch_role(Role::Worker).await?;
+        let written = outgoing::enqueue::<DB>(self.transaction.connection(), consumer, payload, &id).await;
+        self.return_to_handler(written).await?;
+        self.published = self.published.saturating_add(1);
+        Ok(id)
+    }
+
+    /// Stores a result for callers that resubmit this message. Read it with `stored_result`.
+    ///
+    /// The result commits with the message, is kept for the `retention` period, and costs one extra statement.
+    ///
+    /// # Errors
+    /// Fails in a batch handler, with `mode = upsert`, if `result` cannot be serialized as JSON, or if the database
+    /// fails.
+    pub async fn store_result(&mut self, result: &impl serde::Serialize) -> sqlx::Result<()> {
+        let result = serde_json::to_string(result).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        self.write_result(&result).await
+    }
+
+    async fn write_result(&mut self, result: &str) -> sqlx::Result<()> {
+        let refused = |text: &str| Err(sqlx::Error::Configuration(text.into()));
+        let Some(key) = self.key.as_ref().map(Key::stored) else {
+            return refused("cannot store a result from a handler that takes a batch of messages");
+        };
+        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
+        self.switch_role(Role::Worker).await?;
+        let written = results::write::<DB>(self.transaction.connection(), consumer, &key, result).await;
+        if self.return_to_handler(written).await? {
+            return Ok(());
+        }
+        refused("cannot store a result with `mode = upsert`, which stores no keys")
+    }
+
+    /// Writes the result and events of the last handler call, if the handler takes `Effects`.
+    pub(crate) async fn write_output(&mut self) -> Result<(), Failure> {
+        let output = DB::take_output(&mut self.effects);
+        if output.is_empty() { Ok(()) } else { self.keep(&output).await }
+    }
+
+    /// Writes a handler's result and events for the current message.
+    pub(crate) async fn keep(&mut self, output: &PendingOutput) -> Result<(), Failure> {
+        // Box this rare path so that it does not enlarge every message's future.
+        let written = Box::pin(async {
+            if let Some(result) = &output.result {
+                within(DB::STATEMENT_TIMEOUT, self.write_result(result)).await?;
+            }
+            for record in &output.records {
+                within(DB::STATEMENT_TIMEOUT, self.publish(record.clone())).await?;
+            }
+            Ok(())
+        });
+        written.await.map_err(|error| match &error {
+            sqlx::Error::Configuration(_) | sqlx::Error::Encode(_) => Failure::from_handler(error),
+            // The handler's output cannot be stored, for example text that contains NUL.
+            _ if Condition::of(&error) == Some(Condition::InvalidData) => Failure::from_handler(error),
+            _ => Failure::environment("writing the handler's output", error),
+        })
+    }
+
+    /// Returns the id of the next event that the handler publishes.
+    fn next_id(&self) -> String {
+        match &self.key {
+            Some(key) => outbox::event_id(self.consumer, key, self.published).to_string(),
+            None => uuid::Uuid::now_v7().to_string(),
+        }
+    }
+
+    pub(crate) async fn begin(
+        connection: Link<DB>,
+        home: &Connections<DB>,
+        consumer: &'static str,
+        attempt: u32,
+        options: Begin,
+    ) -> Result<Self, Failure> {
+        let transaction = Transaction::begin_on(connection, home, options).await?;
+        let effects = DB::Effects::default();
+        Ok(Self {
+            transaction,
+            consumer,
+            key: None,
+            witness: None,
+            attempt,
+            claimed: None,
+            effects,
+            published: 0,
+            was_denied: false,
+            left_state: None,
+        })
+    }
+
+    /// Claims the keys, waiting for other transactions that have claimed any of them.
+    pub(crate) async fn claim(&mut self, request: &ClaimRequest<'_>) -> Result<Claim, Failure> {
+        let claim = if request.only_looks {
+            within(DB::STATEMENT_TIMEOUT, Box::pin(self.look_up(request))).await
+        } else {
+            let (connection, mark) = self.transaction.parts();
+            within(DB::STATEMENT_TIMEOUT, DB::claim(connection, mark, request)).await
+        };
+        let mut claim = claim.map_err(claim_failed)?;
+        failpoint::reached(Point::AfterClaim);
+        self.claimed = claim.consumer;
+        self.look_for_expired(request, &mut claim).await?;
+        if !request.only_looks {
+            self.look_for_versions(request, &mut claim).await?;
+        }
+        Ok(claim)
+    }
+
+    /// Reports each key that is not committed as stamped, without inserting it.
+    async fn look_up(&mut self, request: &ClaimRequest<'_>) -> sqlx::Result<Claim> {
+        let (connection, mark) = self.transaction.parts();
+        let keyless: Vec<_> =
+            request.messages.iter().map(|message| ClaimItem { key: None, ..*message }).collect();
+        let mut claim = DB::claim(connection, mark, &ClaimRequest { messages: &keyless, ..*request }).await?;
+        let Some(consumer) = claim.consumer else { return Ok(claim) };
+        claim.ages = DB::recall(connection, consumer, request, &mut claim.found).await?;
+        for ((found, age), message) in claim.found.iter_mut().zip(&claim.ages).zip(request.messages) {
+            found.stamped = message.key.is_some() && !found.parked && age.is_none();
+        }
+        Ok(claim)
+    }
+
+    /// Reads the versions of the new messages' entities and locks them until the transaction ends.
+    async fn look_for_versions(
+        &mut self,
+        request: &ClaimRequest<'_>,
+        claim: &mut Claim,
+    ) -> Result<(), Failure> {
+        let (entities, mut found): (Vec<_>, Vec<_>) = request
+            .messages
+            .iter()
+            .zip(&mut claim.found)
+            .filter_map(|(message, found)| {
+                // Include messages without a key, because their dead letters keep their place in the sequence.
+                let collides = found
+                    .fingerprint
+                    .zip(message.fingerprint)
+                    .is_some_and(|(known, mine)| known.collides_with(mine));
+                let is_new = found.stamped || message.key.is_none() || collides;
+                let entity = message.entity.filter(|_| is_new && !found.parked)?;
+                Some((entity, found))
+            })
+            .unzip();
+        let Some(consumer) = claim.consumer.filter(|_| !entities.is_empty()) else { return Ok(()) };
+        let versions = DB::hold_versions(self.transaction.connection(), consumer, &entities, request.start)
+            .timed::<DB>("reading versions")
+            .await?;
+        for (found, version) in found.iter_mut().zip(versions) {
+            found.version = version;
+        }
+        Ok(())
+    }
+
+    /// Writes the versions that the messages' entities have reached.
+    pub(crate) async fn raise_versions(
+        &mut self,
+        consumer: ConsumerId,
+        versions: Versions,
+        reached: Reached,
+    ) -> Result<(), Failure> {
+        versions::raise::<DB>(self.transaction.connection(), consumer, versions, reached).await
+    }
+
+    /// Marks the events that are older than the retention cutoff.
+    ///
+    /// This must be a separate statement after the claim. A sweep commits the cutoff with its deletes, so a claim that
+    /// found a key missing then sees the new cutoff.
+    async fn look_for_expired(
+        &mut self,
+        request: &ClaimRequest<'_>,
+        claim: &mut Claim,
+    ) -> Result<(), Failure> {
+        let mut old: Vec<_> = request
+            .messages
+            .iter()
+            .zip(&mut claim.found)
+            .filter_map(|(message, found)| {
+                let time = message.event_time.filter(|_| found.stamped && !found.parked)?;
+                Some((time, found))
+            })
+            .collect();
+        let Some(consumer) = claim.consumer.filter(|_| !old.is_empty()) else { return Ok(()) };
+        let record = retention::sweep_record::<DB>(self.transaction.connection(), consumer).await?;
+        let Some(forgotten_before) = record.and_then(|record| record.forgotten_before) else { return Ok(()) };
+        for (time, found) in &mut old {
+            found.expired = forgotten_before.is_after(*time);
+        }
+        Ok(())
+    }
+
+    /// Builds the failure for a claim that found a progress row that no longer matches the partition's assignment.
+    pub(crate) fn refused(&self, partitions: &[Tracking], rows: &[Option<ClaimedRow>]) -> Failure {
+        let broken =
+            partitions.iter().zip(rows).find_map(|(tracking, row)| GuardFailure::of_row(tracking, *row));
+        self.broken(broken.unwrap_or(GuardFailure::Superseded))
+    }
+
+    /// Sets the message for the next handler call.
+    pub(crate) fn turn_to(&mut self, key: Key) {
+        (self.key, self.witness, self.published) = (Some(key), None, 0);
+    }
+
+    /// Prepares for a batch handler call. `key` belongs to any message in the batch.
+    pub(crate) fn turn_to_all(&mut self, key: Key) {
+        (self.key, self.witness) = (None, Some(key));
+    }
+
+    /// Returns the statement buffer, prepared for the next handler call.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn effects(&mut self) -> &mut DB::Effects {
+        let idempotency_key = self.idempotency_key().unwrap_or_default();
+        DB::set_call(
+            &mut self.effects,
+            Call { idempotency_key, attempt: self.attempt, may_have_acted: false },
+        );
+        &mut self.effects
+    }
+
+    /// Discards what the last handler call recorded.
+    pub(crate) fn discard_call(&mut self) {
+        DB::discard_call(&mut self.effects);
+    }
+
+    /// Deletes the lease of the handler's call in this transaction.
+    ///
+    /// # Errors
+    /// `Cancelled` if another process has taken it.
+    pub(crate) async fn finish_call(&mut self, lease: Lease) -> Result<(), Failure> {
+        if leases::delete::<DB>(self.transaction.connection(), lease).await? {
+            return Ok(());
+        }
+        let text = "the lease expired and another process took over the call; this attempt was rolled back";
+        Err(Failure::new(FailureKind::Cancelled, text))
+    }
+
+    /// Runs the recorded statements. `before` holds them if the handler ran before this transaction began.
+    pub(crate) async fn write(&mut self, before: Option<&DB::Effects>) -> Result<(), Failure> {
+        let effects = std::mem::take(&mut self.effects);
+        DB::write_effects(self.transaction.connection(), before.unwrap_or(&effects)).await
+    }
+
+    /// Classifies the failure of a handler that failed or was cancelled.
+    ///
+    /// A handler that ended the transaction must not be retried: its committed work would look like a duplicate, and
+    /// its later writes would be repeated. The check runs for every failure, because an error's class does not show
+    /// which connection it came from.
+    pub(crate) async fn classify(&mut self, failure: Failure) -> Failure {
+        let key = self.key.as_ref().or(self.witness.as_ref());
+        let (Some(consumer), Some(key)) = (self.claimed, key.map(Key::stored)) else {
+            return failure;
+        };
+        // While the transaction is open, no statement has run outside it. Asking its own connection would end it.
+        if self.transaction.has_dropped_begin() && !self.transaction.watch_locks().has_ended().await {
+            return failure;
+        }
+        let pool = self.transaction.pool().clone();
+        let (connection, mark) = self.transaction.parts();
+        // A slow statement, a lock wait and a hung database all leave the connection silent. Only the first costs an
+        // attempt.
+        let probe = async {
+            tokio::time::sleep(PROBE_DELAY).await;
+            within(PROBE_TIMEOUT, DB::backend_activity(&pool, mark)).await.unwrap_or(Activity::None)
+        };
+        let (started, is_probed) = (Instant::now(), failure.kind() == FailureKind::Handler);
+        let (ended, activity) = {
+            let mut ended = pin!(within(CLASSIFY_TIMEOUT, DB::was_ended(connection, mark, consumer, &key)));
+            tokio::select! {
+                biased;
+                ended = &mut ended => {
+                    let is_unobserved = is_probed && started.elapsed() >= UNOBSERVED_AFTER;
+                    (ended, if is_unobserved { Activity::None } else { Activity::Executing })
+                }
+                activity = Box::pin(probe), if is_probed => (ended.await, activity),
+            }
+        };
+        match (ended, activity) {
+            (Ok(true), _) => self.broken(GuardFailure::Ended { committed: None }),
+            (_, Activity::LockWait) => {
+                Failure::new(FailureKind::Environment, LockConflict(Interruption::LockWait))
+            }
+            (_, Activity::None) => Failure::new(
+                FailureKind::Environment,
+                "the database stopped responding while the handler was running, or its pooler has no free connection",
+            ),
+            // A connection that does not answer is closed by the rollback.
+            (Ok(false) | Err(_), Activity::Executing) => failure,
+        }
+    }
+
+    /// Releases unused claims. Claiming was still necessary, to wait for any concurrent transaction that was applying
+    /// the same key.
+    pub(crate) async fn release_claims(
+        &mut self,
+        consumer: ConsumerId,
+        by_day: bool,
+        keys: &[&[u8]],
+    ) -> Result<(), Failure> {
+        DB::unclaim(self.transaction.connection(), consumer, by_day, keys)
+            .timed::<DB>("releasing unused claims")
+            .await
+    }
+
+    /// Checks that the transaction may commit, and writes the progress.
+    ///
+    /// COMMIT alone is not enough: for an aborted transaction the server replies ROLLBACK, and sqlx returns `Ok`.
+    pub(crate) async fn guard(&mut self, guard: &Guard<'_>) -> Result<(), Failure> {
+        failpoint::reached(Point::BeforeGuard);
+        if self.transaction.depth().await > 1 {
+            return Err(self.forgotten());
+        }
+        if self.transaction.guard(guard).await.map_err(|error| self.guard_failed(error))? {
+            return Ok(());
+        }
+        let (connection, mark) = self.transaction.parts();
+        let broken = DB::diagnose(connection, mark, guard).timed::<DB>("diagnosing a guard failure").await?;
+        if let GuardFailure::LeftState(state) = broken {
+            self.left_state = Some(state);
+        }
+        Err(self.broken(broken))
+    }
+
+    pub(crate) fn transaction(&mut self) -> &mut Transaction<DB> {
+        &mut self.transaction
+    }
+
+    pub(crate) async fn commit(self) -> Result<(), Failure> {
+        self.transaction.commit().await
+    }
+
+    /// Rolls back after a failure. If the connection turns out to be lost, a handler error with no known cause becomes
+    /// an `Environment` failure.
+    pub(crate) async fn rollback(mut self, failure: Failure) -> Failure {
+        let ended = failure.kind() == FailureKind::TransactionEnded;
+        if ended || failure.breaks_connection() || self.transaction.depth().await > 1 {
+            return failure;
+        }
+        match self.transaction.rollback().await {
+            Err(lost) if failure.is_uncertain() && breaks_connection(&lost) => {
+                let lost = describe(&lost);
+                let text = format!(
+                    "the connection was lost while the handler was running ({lost}); the handler \
+                         returned: {failure}"
+                );
+                Failure::new(FailureKind::Environment, text)
+            }
+            _ => failure,
+        }
+    }
+
+    /// Ends a transaction in which nothing was done.
+    pub(crate) async fn abandon(self) {
+        // A rollback that fails closes the connection, which rolls back as well.
+        let _ = self.transaction.rollback().await;
+    }
+
+    fn forgotten(&self) -> Failure {
+        let text = format!(
+            "the handler of `{}` left a nested transaction open; commit or roll back the transaction from \
+             `begin()`, and do not `mem::forget` it",
+            self.consumer
+        );
+        Failure::new(FailureKind::Handler, text)
+    }
+
+    pub(crate) fn guard_failed(&self, error: sqlx::Error) -> Failure {
+        match Condition::of(&error) {
+            Some(Condition::TransactionAborted) => {
+                let text = format!(
+                    "the handler of `{}` swallowed a database error: it returned Ok after a failed \
+                     statement aborted the transaction; return the error, or run the statement in a nested \
+                     transaction (`conn.begin()`)",
+                    self.consumer
+                );
+                Failure::new(FailureKind::Handler, text)
+            }
+            Some(Condition::IdleTimeout) => {
+                Failure::at(FailureKind::Handler, "the handler left its transaction idle for too long", error)
+            }
+            _ => Failure::environment("writing the progress", error),
+        }
+    }
+
+    pub(crate) fn broken(&self, broken: GuardFailure) -> Failure {
+        let consumer = self.consumer;
+        match broken {
+            GuardFailure::Ended { committed } => {
+                let how = match committed {
+                    Some(true) => "committed",
+                    Some(false) => "rolled back",
+                    None => "ended",
+                };
+                let text = format!(
+                    "the handler of `{consumer}` {how} its inbox transaction; its writes may be committed, \
+                     so the message is not retried. Remove COMMIT, ROLLBACK and BEGIN from the handler (use \
+                     `conn.begin()` for a nested transaction), check its writes, then restart"
+                );
+                Failure::new(FailureKind::TransactionEnded, text)
+            }
+            GuardFailure::LeftState(state) => {
+                Failure::new(FailureKind::Cancelled, format!("the handler changed {state} in a batch"))
+            }
+            GuardFailure::WentBack { stored, acknowledged } => {
+                let text = format!(
+                    "the database lost commits in a restore or failover: the progress of `{consumer}` is \
+                     {stored}, but {acknowledged} had been committed; the partition restarts from the \
+                     stored progress"
+                );
+                Failure::new(FailureKind::WentBack, text)
+            }
+            GuardFailure::Forgot { stored } => {
+                let text = format!(
+                    "the database lost commits in a restore or failover: messages after offset {stored} \
+                     that `{consumer}` had committed out of order are missing; the partition restarts from \
+                     {stored}"
+                );
+                Failure::new(FailureKind::WentBack, text)
+            }
+            GuardFailure::Superseded => {
+                let text = format!(
+                    "the progress of `{consumer}` on this partition was reset or removed since it was \
+                     assigned; the partition restarts from the stored progress"
+                );
+                Failure::new(FailureKind::Superseded, text)
+            }
+            GuardFailure::Overtaken => {
+                let text = format!(
+                    "another worker of `{consumer}` processed this message concurrently; checking it again"
+                );
+                Failure::new(FailureKind::Environment, text)
+            }
+        }
+    }
+}
+
+/// Switching between the worker's and the handler's role.
+impl<DB: Store> Inbox<DB> {
+    pub(crate) async fn save_role(&mut self) -> Result<(), Failure> {
+        let (connection, mark) = self.transaction().parts();
+        DB::save_role(connection, mark).timed::<DB>("reading the role").await
+    }
+
+    pub(crate) async fn use_role(&mut self, role: Role) -> Result<(), Failure> {
+        self.switch_role(role).await.map_err(|error| self.guard_failed(error))
+    }
+
+    pub(crate) async fn switch_role(&mut self, role: Role) -> sqlx::Result<()> {
+        let (connection, mark) = self.transaction().parts();
+        within(DB::STATEMENT_TIMEOUT, DB::use_role(connection, mark, role)).await
+    }
+
+    /// Restores the handler's role after a statement that the inbox ran on its behalf.
+    pub(crate) async fn return_to_handler<T>(&mut self, result: sqlx::Result<T>) -> sqlx::Result<T> {
+        self.was_denied |= result
+            .as_ref()
+            .is_err_and(|error| Condition::of(error) == Some(Condition::InsufficientPrivilege));
+        let switched = self.switch_role(Role::Handler).await;
+        result.and_then(|value| switched.map(|()| value))
+    }
+}
+
+fn claim_failed(error: sqlx::Error) -> Failure {
+    if let sqlx::Error::Configuration(refusal) = &error {
+        return Failure::new(FailureKind::Configuration, refusal.to_string());
+    }
+    let step = match Condition::of(&error) {
+        Some(Condition::UndefinedObject) => {
+            "the inbox tables are missing or older than this program: run `handstamp migrate`"
+        }
+        Some(Condition::InsufficientPrivilege) => {
+            "the database role lacks a privilege on the inbox: `handstamp migrate --print --role NAME` prints the \
+             GRANTs it needs"
+        }
+        // Citus garbles the claim if it distributes the whole schema.
+        Some(Condition::SyntaxError) => "the database cannot run the claim: run `handstamp doctor`",
+        _ => "claiming",
+    };
+    Failure::environment(step, error)
+}
+
+fn breaks_connection(error: &sqlx::Error) -> bool {
+    Class::of_sqlx(error).is_some_and(|class| class.breaks_connection)
+}
+
+impl<DB: Store> Deref for Inbox<DB> {
+    type Target = DB::Connection;
+
+    fn deref(&self) -> &DB::Connection {
+        self.transaction.as_connection()
+    }
+}
+
+impl<DB: Store> DerefMut for Inbox<DB> {
+    fn deref_mut(&mut self) -> &mut DB::Connection {
+        self.transaction.connection()
+    }
+}

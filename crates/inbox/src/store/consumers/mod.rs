@@ -1,0 +1,232 @@
+//! The consumer registry. It rejects deploys that would make processed messages look new.
+
+mod consumer;
+pub mod pauses;
+mod registration;
+
+use sqlx::Pool;
+
+pub use self::consumer::{Consumer, ConsumerId};
+pub use self::registration::{Registration, in_shell};
+use self::registration::{RegistrationStatus, next_id};
+use super::dialect::Dialect;
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
+use super::{Connections, Store, layout, leases, retention};
+use crate::failure::{Failure, FailureKind};
+
+/// An operator's change to a consumer.
+#[derive(Clone, Copy, Debug)]
+pub enum Edit<'a> {
+    /// Replaces the key definition.
+    KeyDefinition(&'a str),
+    /// Renames the consumer.
+    Name(&'a str),
+    /// Clears the handler, group and topics.
+    Owner,
+}
+
+/// Registers a consumer if necessary and returns its id.
+///
+/// # Errors
+/// `Configuration` if the registration would make applied messages look new, take another consumer's name, or need
+/// daily tables on SQLite or Citus; `Environment` or `CommitUnknown`.
+pub async fn register<DB: Store>(
+    pool: &Pool<DB>,
+    registration: &Registration<'_>,
+) -> Result<ConsumerId, Failure> {
+    check_layout::<DB>(registration)?;
+    if layout::split(registration.key_definition).1 == layout::InboxLayout::ByDay {
+        DB::examine_for_days(pool).await?;
+    }
+    if let RegistrationStatus::Known(id) = registration.evaluate(&list(pool).await?)? {
+        return Ok(id);
+    }
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let id = write::<DB>(transaction.connection(), registration).await?;
+    transaction.commit().await.map(|()| id)
+}
+
+/// Registers a consumer and its retention window inside the application's transaction.
+pub(crate) async fn register_joined<DB: Store>(
+    connections: &Connections<DB>,
+    registration: &Registration<'_>,
+    window_seconds: Option<i64>,
+) -> Result<(), Failure> {
+    check_layout::<DB>(registration)?;
+    let mut transaction =
+        Transaction::begin_on(connections.link().await?, connections, connections.housekeeping()).await?;
+    let connection = transaction.connection();
+    let id = write::<DB>(connection, registration).await?;
+    if window_seconds.is_some() {
+        retention::declare_window::<DB>(connection, id, window_seconds).await?;
+    }
+    transaction.commit().await
+}
+
+fn check_layout<DB: Store>(registration: &Registration<'_>) -> Result<(), Failure> {
+    if layout::split(registration.key_definition).1 == layout::InboxLayout::ByDay && !DB::BY_DAY {
+        let name = registration.name;
+        let text =
+            format!("consumer `{name}` sets `inbox = by_day`, which needs PostgreSQL: remove the option");
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    Ok(())
+}
+
+async fn write<DB: Store>(
+    connection: &mut DB::Connection,
+    registration: &Registration<'_>,
+) -> Result<ConsumerId, Failure> {
+    let step = "registering the consumer";
+    DB::lock_consumers(connection).timed::<DB>(step).await?;
+    let consumers = all::<DB>(connection).timed::<DB>(step).await?;
+    let (id, statement) = match registration.evaluate(&consumers)? {
+        RegistrationStatus::Known(id) => return Ok(id),
+        RegistrationStatus::Changed(id) => {
+            // A registration without a group or topics keeps the stored ones.
+            let update = sql(r#"
+                UPDATE handstamp.consumers
+                SET handler = $2, "group" = COALESCE($3, "group"),
+                    topics = CASE WHEN $4::text[] = {empty} THEN topics ELSE $4 END, updated_at = {now}
+                WHERE id = $1"#)
+            .bind(id.0)
+            .bind(registration.handler)
+            .bind(registration.group)
+            .bind_list(registration.topics);
+            (id, update)
+        }
+        RegistrationStatus::New => {
+            let id = next_id(&consumers)?;
+            let insert = sql(r#"
+                INSERT INTO handstamp.consumers (id, name, key_definition, handler, "group", topics)
+                VALUES ($1, $2, $3, $4, $5, $6)"#)
+            .bind(id.0)
+            .bind(registration.name)
+            .bind(registration.key_definition)
+            .bind(registration.handler)
+            .bind(registration.group)
+            .bind_list(registration.topics);
+            (id, insert)
+        }
+    };
+    statement.execute(connection).timed::<DB>(step).await.map(|_| id)
+}
+
+/// Returns all consumers, ordered by name.
+///
+/// # Errors
+/// `Environment`.
+pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Consumer>, Failure> {
+    all::<DB>(&mut *acquire(pool).await?).timed::<DB>("reading the consumers").await
+}
+
+pub(super) async fn all<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Consumer>> {
+    sql(r#"
+        SELECT id, name, key_definition, handler, "group", topics FROM handstamp.consumers ORDER BY name"#)
+    .fetch_all(connection)
+    .await
+}
+
+impl FromRow for Consumer {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: ConsumerId(row.get("id")?),
+            name: row.get("name")?,
+            key_definition: row.get("key_definition")?,
+            handler: row.get("handler")?,
+            group: row.get("group")?,
+            topics: row.list("topics")?,
+        })
+    }
+}
+
+/// Accepts a consumer's new key definition. Messages applied under the old one count as new if redelivered.
+///
+/// # Errors
+/// `Configuration` if the consumer does not exist or has external calls with unknown outcomes; `Environment` or
+/// `CommitUnknown`.
+pub async fn accept_key<DB: Store>(pool: &Pool<DB>, name: &str, definition: &str) -> Result<(), Failure> {
+    edit(pool, name, Edit::KeyDefinition(definition)).await
+}
+
+/// Clears a consumer's owner. The next handler to register under the name inherits its inbox.
+///
+/// # Errors
+/// `Configuration` if there is no such consumer; `Environment` or `CommitUnknown`.
+pub async fn release<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<(), Failure> {
+    edit(pool, name, Edit::Owner).await
+}
+
+/// Renames a consumer, keeping its inbox and progress.
+///
+/// # Errors
+/// `Configuration` if the consumer does not exist, the new name is taken, or it has external calls with unknown
+/// outcomes; `Environment` or `CommitUnknown`.
+pub async fn rename<DB: Store>(pool: &Pool<DB>, old: &str, new: &str) -> Result<(), Failure> {
+    if list(pool).await?.iter().any(|consumer| consumer.name == new) {
+        let text = format!("consumer `{new}` already exists; choose another name");
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    edit(pool, old, Edit::Name(new)).await
+}
+
+async fn edit<DB: Store>(pool: &Pool<DB>, name: &str, change: Edit<'_>) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let consumer = find::<DB>(connection, name).await?;
+    apply_edit::<DB>(connection, consumer.id, change).await?;
+    // Starting a call locks the consumer's row, so no call can start after the update above.
+    let open = leases::has_open_calls::<DB>(connection, consumer.id).await?;
+    if open && !matches!(change, Edit::Owner) {
+        let text = format!(
+            "`{name}` has external calls with unknown outcomes. This change alters their idempotency keys, \
+             so they could be repeated. Stop its workers and retry. If `handstamp stats {name}` still \
+             lists calls, replay or drop their dead letters, or run the old version until they finish"
+        );
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    transaction.commit().await
+}
+
+pub(super) async fn apply_edit<DB: Store>(
+    connection: &mut DB::Connection,
+    id: ConsumerId,
+    edit: Edit<'_>,
+) -> Result<(), Failure> {
+    let update = match edit {
+        Edit::KeyDefinition(definition) => sql("
+                UPDATE handstamp.consumers SET key_definition = $2, updated_at = {now} WHERE id = $1")
+        .bind(id.0)
+        .bind(definition),
+        Edit::Name(name) => sql("UPDATE handstamp.consumers SET name = $2, updated_at = {now} WHERE id = $1")
+            .bind(id.0)
+            .bind(name),
+        Edit::Owner => sql(r#"
+            UPDATE handstamp.consumers
+            SET handler = '', "group" = NULL, topics = {empty}, updated_at = {now} WHERE id = $1"#)
+        .bind(id.0),
+    };
+    update.execute(connection).timed::<DB>("changing the consumer").await.map(drop)
+}
+
+pub async fn find<DB: Store>(connection: &mut DB::Connection, name: &str) -> Result<Consumer, Failure> {
+    named(all::<DB>(connection).timed::<DB>("reading the consumers").await?, name)
+}
+
+pub(super) fn named(consumers: Vec<Consumer>, name: &str) -> Result<Consumer, Failure> {
+    let names: Vec<_> = consumers.iter().map(|consumer| consumer.name.clone()).collect();
+    consumers.into_iter().find(|consumer| consumer.name == name).ok_or_else(|| {
+        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        let text = format!("there is no consumer `{name}`; registered consumers: {known}");
+        Failure::new(FailureKind::Configuration, text)
+    })
+}
+
+/// Looks up a consumer by name.
+///
+/// # Errors
+/// `Configuration`, listing the registered names, if it does not exist; `Environment`.
+pub async fn get<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<Consumer, Failure> {
+    find::<DB>(&mut *acquire(pool).await?, name).await
+}

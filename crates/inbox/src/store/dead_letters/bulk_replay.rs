@@ -1,0 +1,29 @@
+//! Replays dead letters that an operator selected as a group, without inspecting each.
+
+use serde_json::json;
+use sqlx::Pool;
+
+use crate::failure::Failure;
+use crate::store::replays::{self, ReplayPlan};
+use crate::store::transaction::{HOUSEKEEPING, Transaction};
+use crate::store::{Store, audit};
+
+/// Requests a replay of the open dead letters among `ids`.
+///
+/// [`replays::request`] takes an explicit ID as permission to repeat an effect that may
+/// already have happened. This function does not.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`; repeating the request is harmless.
+pub async fn request<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<ReplayPlan, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let open = replays::candidates::<DB>(connection, ids).await?;
+    let plan = ReplayPlan::of(&ids.iter().copied().collect(), &open, false);
+    if !plan.letters.is_empty() {
+        replays::schedule_now::<DB>(connection, &plan.letters).await?;
+        audit::record::<DB>(connection, "dlq replay", None, &json!({ "letters": plan.letters })).await?;
+    }
+    transaction.commit().await?;
+    Ok(plan)
+}

@@ -1,0 +1,377 @@
+//! The `dead_letters` table: failed, waiting, stored and enqueued messages. A record is copied byte for byte in
+//! the transaction that advances the progress past it.
+
+pub mod bulk_replay;
+pub mod held;
+pub(crate) mod order_keys;
+mod park;
+pub mod pending;
+mod replay_plan;
+pub mod replays;
+pub mod sequences;
+pub mod versions;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use sqlx::Pool;
+use uuid::Uuid;
+
+pub use self::park::{NewDeadLetter, digest, park};
+use self::replays::STOPPED;
+use super::Store;
+use super::consumers::ConsumerId;
+use super::dialect::Dialect;
+
+use super::sql::{FromRow, Row, Timed as _, sql};
+use super::transaction::{HOUSEKEEPING, Transaction, acquire};
+pub use crate::failure::Reason;
+use crate::failure::{Failure, FailureKind};
+use handstamp_core::message::{Headers, Message, Position};
+
+/// The `source` of a message that has no tracked position.
+pub const DIRECT_SOURCE: &str = "apply";
+
+/// A stored dead letter.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// The dead letter's id.
+    pub id: i64,
+    /// The consumer's name.
+    pub consumer: String,
+    /// The reason, as returned by [`Reason::as_str`].
+    pub reason: String,
+    /// The state that the reason implies.
+    pub state: HeldState,
+    /// The error text.
+    pub error: String,
+    /// The number of attempts.
+    pub attempts: i32,
+    /// The topic, for messages with a position.
+    pub topic: Option<String>,
+    /// The topic's id; all zeros where the broker has none.
+    pub topic_id: Option<Uuid>,
+    /// The partition.
+    pub partition: Option<i32>,
+    /// The offset.
+    pub offset: Option<i64>,
+    /// Where it came from, for messages without a position.
+    pub source: Option<String>,
+    /// The stored form of the idempotency key.
+    pub event_key: Option<Bytes>,
+    /// The id that a queue broker gave the message.
+    pub message_id: Option<String>,
+    /// The Kafka message key.
+    pub message_key: Option<Bytes>,
+    /// The payload; `None` for a tombstone.
+    pub payload: Option<Bytes>,
+    /// The headers.
+    pub headers: Headers,
+    /// The record's time in Unix milliseconds.
+    pub timestamp: Option<i64>,
+    /// When the message was parked, in Unix seconds.
+    pub parked_at: i64,
+    /// When it was closed.
+    pub closed_at: Option<i64>,
+    /// How it was closed.
+    pub outcome: Option<String>,
+    /// When its replay is due, in Unix seconds, if one is scheduled.
+    pub replay_at: Option<i64>,
+    /// The time since its automatic retries began, if they did. They have ended if no replay is scheduled.
+    pub retried_for: Option<Duration>,
+    /// Rows with the same order key are processed in order.
+    pub order_key: Option<Vec<u8>>,
+    /// How many workers in a row leased it and reported no outcome.
+    pub crashes: u32,
+    /// The number of failed replays.
+    pub replays: i32,
+    /// The error of the last failed replay.
+    pub replay_error: Option<String>,
+    /// Whether its last replay was cancelled or cut off by a limit.
+    pub replay_stopped: bool,
+    /// The error of the last failed attempt to forward it to Kafka.
+    pub relay_error: Option<String>,
+}
+
+/// The state of an open row of `dead_letters`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeldState {
+    /// A stored or enqueued message.
+    Queued,
+    /// A message behind a dead letter with its message key.
+    Blocked,
+    /// A message that waits for earlier versions of its sequence.
+    Early,
+    /// A message that failed, and needs an operator.
+    Dead,
+}
+
+impl HeldState {
+    /// Decodes a row's `reason`.
+    pub(super) fn of(reason: &str) -> Self {
+        let states =
+            [(Reason::Stored, Self::Queued), (Reason::Blocked, Self::Blocked), (Reason::Early, Self::Early)];
+        states.into_iter().find(|(known, _)| known.as_str() == reason).map_or(Self::Dead, |(_, state)| state)
+    }
+}
+
+impl DeadLetter {
+    /// Returns when it is retried automatically, in Unix seconds.
+    #[must_use]
+    pub fn retry_at(&self) -> Option<i64> {
+        self.retried_for.and(self.replay_at)
+    }
+
+    /// Returns whether it stays parked until an operator replays or drops it.
+    #[must_use]
+    pub fn needs_operator(&self) -> bool {
+        self.closed_at.is_none()
+            && self.replay_at.is_none()
+            && (self.state == HeldState::Dead || self.replay_stopped)
+    }
+
+    /// Reconstructs the original message.
+    #[must_use]
+    pub fn message(&self) -> Message {
+        let mut message = Message::builder();
+        if let Some(id) = &self.message_id {
+            message = message.id(id);
+        }
+        if let Some(key) = &self.message_key {
+            message = message.key(key);
+        }
+        if let Some(payload) = &self.payload {
+            message = message.payload(payload);
+        }
+        for (name, value) in &self.headers {
+            message = match value {
+                Some(value) => message.header(name, value),
+                None => message.null_header(name),
+            };
+        }
+        if let (Some(topic), Some(partition), Some(offset)) = (&self.topic, self.partition, self.offset) {
+            let position = Position::new(topic.as_str(), partition, offset);
+            message = message.position(match self.topic_id.filter(|id| !id.is_nil()) {
+                Some(topic_id) => position.with_topic_id(topic_id),
+                None => position,
+            });
+        }
+        if let Some(milliseconds) = self.timestamp {
+            message = message.timestamp(milliseconds);
+        }
+        message.build()
+    }
+}
+
+/// The SQL condition for a `Selection`, except for its `closed` field.
+macro_rules! selected {
+    () => {
+        "($1::int8[] = {empty} OR d.id {in $1}) AND ($2::text IS NULL OR c.name = $2)
+         AND (d.reason = $3 OR $3::text IS NULL AND (d.reason <> 'stored' OR $1 <> {empty}))
+         AND ($4::text IS NULL OR coalesce(d.topic, d.source) = $4)"
+    };
+}
+pub(super) use selected;
+
+/// Selects the columns of a [`DeadLetter`] from the rows `d`.
+macro_rules! letters {
+    () => {
+        r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+                  d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+                  {unix d.parked_at} AS parked_at,
+                  {unix d.closed_at} AS closed_at, d.outcome,
+                  {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
+                  {unix {now} - d.retrying_since} AS retried_for
+           FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
+           "#
+    };
+}
+pub(super) use letters;
+
+impl FromRow for DeadLetter {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let bytes = |column| row.get::<Option<Vec<u8>>>(column).map(|bytes| bytes.map(Bytes::from));
+        let mut replay_error: Option<String> = row.get("replay_error")?;
+        let replay_stopped = replay_error.take_if(|error| error == STOPPED).is_some();
+        let retried_for: Option<i64> = row.get("retried_for")?;
+        Ok(Self {
+            id: row.get("id")?,
+            consumer: row.get("name")?,
+            reason: row.get("reason")?,
+            state: HeldState::of(&row.get::<String>("reason")?),
+            message_id: bytes("message_id")?.map(|id| String::from_utf8_lossy(&id).into_owned()),
+            order_key: row.get("order_key")?,
+            crashes: row.get::<i32>("taken")?.unsigned_abs(),
+            error: row.get("error")?,
+            attempts: row.get("attempts")?,
+            topic: row.get("topic")?,
+            topic_id: row.get("topic_id")?,
+            partition: row.get("partition")?,
+            offset: row.get("offset")?,
+            source: row.get("source")?,
+            event_key: bytes("event_key")?,
+            message_key: bytes("message_key")?,
+            payload: bytes("payload")?,
+            headers: Headers::from_encoded(bytes("headers")?.unwrap_or_default()),
+            timestamp: row.get("timestamp_ms")?,
+            parked_at: row.get("parked_at")?,
+            closed_at: row.get("closed_at")?,
+            outcome: row.get("outcome")?,
+            replay_at: row.get("replay_at")?,
+            retried_for: retried_for.map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0))),
+            replays: row.get("replays")?,
+            replay_error,
+            replay_stopped,
+            relay_error: row.get("relay_error")?,
+        })
+    }
+}
+
+/// Selects the dead letters that match every field that is set. Stored messages match only when selected by id or
+/// reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// Dead letter ids. Empty matches any.
+    pub letters: Vec<i64>,
+    /// Their consumer.
+    pub consumer: Option<String>,
+    /// Why they were parked.
+    pub reason: Option<String>,
+    /// Their topic.
+    pub topic: Option<String>,
+    /// Whether to include closed dead letters.
+    pub closed: bool,
+}
+
+/// Lists the newest dead letters, optionally of one consumer. Includes closed ones only if `closed` is set.
+///
+/// # Errors
+/// `Environment`.
+pub async fn list<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: Option<&str>,
+    closed: bool,
+    limit: u32,
+) -> Result<Vec<DeadLetter>, Failure> {
+    let consumer = consumer.map(str::to_owned);
+    select(pool, &Selection { consumer, closed, ..Selection::default() }, limit).await
+}
+
+/// Returns the newest dead letters that match a selection.
+///
+/// # Errors
+/// `Environment`.
+pub async fn select<DB: Store>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    limit: u32,
+) -> Result<Vec<DeadLetter>, Failure> {
+    sql(concat!(
+        letters!(),
+        "WHERE ",
+        selected!(),
+        " AND ($5 OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT $6"
+    ))
+    .bind_list(&selection.letters)
+    .bind(&selection.consumer)
+    .bind(&selection.reason)
+    .bind(&selection.topic)
+    .bind(selection.closed)
+    .bind(i64::from(limit))
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Looks up a dead letter by id.
+///
+/// # Errors
+/// `Configuration` if it does not exist; `Environment`.
+pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
+    let letter: Option<DeadLetter> = sql(concat!(letters!(), "WHERE d.id = $1"))
+        .bind(id)
+        .fetch_optional(&mut *acquire(pool).await?)
+        .timed::<DB>("reading the dead letters")
+        .await?;
+    letter.ok_or_else(|| {
+        let text = format!("there is no dead letter {id}; `handstamp dlq list` shows them");
+        Failure::new(FailureKind::Configuration, text)
+    })
+}
+
+/// Dead letters that have a topic and are not yet forwarded to Kafka. They stay locked until [`Uncopied::done`].
+#[derive(Debug)]
+pub struct Uncopied<DB: Store> {
+    transaction: Transaction<DB>,
+    /// The dead letters, oldest first.
+    pub letters: Vec<DeadLetter>,
+}
+
+/// A dead letter that could not be forwarded, for a reason other than a transport failure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// The dead letter's id.
+    pub letter: i64,
+    /// The error text.
+    pub error: String,
+    /// The retry delay in seconds.
+    pub again_in: i32,
+}
+
+impl<DB: Store> Uncopied<DB> {
+    /// Locks up to `limit` open dead letters of `consumers` with ids above `after`. Dropping the result unlocks them.
+    ///
+    /// # Errors
+    /// `Environment`.
+    pub async fn take(
+        pool: &Pool<DB>,
+        consumers: &[ConsumerId],
+        after: i64,
+        limit: u32,
+    ) -> Result<Self, Failure> {
+        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+        let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+        let letters = sql(concat!(
+            letters!(),
+            r#"WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'
+                 AND d."offset" IS NOT NULL
+                 AND (d.relay_at IS NULL OR d.relay_at <= {now})
+                 AND d.consumer {in $1} AND d.id > $2
+               ORDER BY d.id LIMIT $3 {FOR UPDATE OF d SKIP LOCKED}"#
+        ))
+        .bind_list(consumers)
+        .bind(after)
+        .bind(i64::from(limit))
+        .fetch_all(transaction.connection())
+        .timed::<DB>("reading the dead letters")
+        .await?;
+        Ok(Self { transaction, letters })
+    }
+
+    /// Records which dead letters were forwarded or refused, and unlocks the rest.
+    ///
+    /// # Errors
+    /// `Environment` or `CommitUnknown`: they will be copied again.
+    pub async fn done(mut self, copied: &[i64], refusals: &[Refusal]) -> Result<(), Failure> {
+        let (connection, step) = (self.transaction.connection(), "marking dead letters as copied");
+        sql("
+            UPDATE handstamp.dead_letters SET relayed_at = {now}, relay_error = NULL WHERE id {in $1}")
+        .bind_list(copied)
+        .execute(connection)
+        .timed::<DB>(step)
+        .await?;
+        for refusal in refusals {
+            sql("
+                UPDATE handstamp.dead_letters SET relay_error = $2, relay_at = {now + $3} WHERE id = $1")
+            .bind(refusal.letter)
+            .bind(&refusal.error)
+            .bind(f64::from(refusal.again_in))
+            .execute(connection)
+            .timed::<DB>(step)
+            .await?;
+        }
+        self.transaction.commit().await
+    }
+}

@@ -1,0 +1,646 @@
+//! Replaying and dropping dead letters: operators' requests and how workers process them.
+//!
+//! A request is stored in the dead letter's row. A worker leases the row, runs the message through its consumer's inbox
+//! transaction, and closes the dead letter atomically in that transaction. If the worker crashes, another takes over
+//! the request.
+//!
+//! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
+//! statistics are updated, so a cached plan would scan it.
+//!
+//! Statements that schedule or stop several replays lock rows in id order. A worker closes one dead letter and then
+//! schedules the next, so another order could deadlock with it.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use sqlx::Pool;
+
+pub use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
+use crate::failure::{Failure, FailureKind, storable};
+use crate::store::consumers::ConsumerId;
+use crate::store::dead_letters::{HeldState, Reason, Selection, selected};
+
+use crate::store::sql::{Timed as _, sql};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::{Store, audit, leases, order_keys, versions};
+
+/// The outcome of a replay that called the handler.
+pub const REPLAYED: &str = "replayed";
+/// The outcome of a replay that found its key in the inbox.
+pub const APPLIED_ELSEWHERE: &str = "applied_elsewhere";
+/// The outcome of a replay that skipped the message, because its entity had moved past its version.
+pub const STALE: &str = "stale";
+/// The outcome of a dead letter that an operator dropped.
+pub const DROPPED: &str = "dropped";
+/// The `replay_error` of a dead letter whose replay was cancelled or cut off by a limit. Workers compare this stored
+/// value: a `blocked` dead letter that has it is not replayed automatically after its predecessor.
+pub const STOPPED: &str = "stopped by an operator";
+
+/// The reasons whose dead letters are closed once their key is applied. Excludes `collision`, whose key is applied from
+/// the start, and handlers that ended their transaction, whose key may be.
+const CLOSED_BY_RESENDING: [Reason; 9] = [
+    Reason::Early,
+    Reason::Failed,
+    Reason::Rejected,
+    Reason::Decode,
+    Reason::Late,
+    Reason::Tombstone,
+    Reason::Blocked,
+    Reason::Crashed,
+    Reason::Stuck,
+];
+
+/// The progress of a replay request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplayProgress {
+    /// Dead letters that are still to be replayed.
+    pub waiting: u64,
+    /// Dead letters that a handler applied.
+    pub replayed: u64,
+    /// Dead letters whose key was already in the inbox.
+    pub elsewhere: u64,
+    /// Dead letters that were skipped as out of date.
+    pub stale: u64,
+    /// Dead letters that stay open until earlier versions are applied.
+    pub early: u64,
+    /// Dead letters that were closed with another outcome.
+    pub closed: u64,
+    /// Dead letters that stay open because their replay failed.
+    pub failed: u64,
+    /// Dead letters that stay open because an operator cancelled their replay.
+    pub cancelled: u64,
+}
+
+/// Counts rows of `(is closed, is requested, state)`. The state is a closed dead letter's outcome, or an open one's
+/// reason or [`STOPPED`].
+impl FromIterator<(bool, bool, String)> for ReplayProgress {
+    fn from_iter<I: IntoIterator<Item = (bool, bool, String)>>(letters: I) -> Self {
+        let mut tally = Self::default();
+        for (is_closed, is_asked, outcome) in letters {
+            *match (is_closed, outcome.as_str()) {
+                (true, REPLAYED) => &mut tally.replayed,
+                (true, STALE) => &mut tally.stale,
+                (true, APPLIED_ELSEWHERE) => &mut tally.elsewhere,
+                (true, _) => &mut tally.closed,
+                (false, _) if is_asked => &mut tally.waiting,
+                (false, STOPPED) => &mut tally.cancelled,
+                (false, reason) if HeldState::of(reason) == HeldState::Early => &mut tally.early,
+                (false, _) => &mut tally.failed,
+            } += 1;
+        }
+        tally
+    }
+}
+
+/// Returns the ids of the open dead letters that match a selection, in ascending order.
+///
+/// # Errors
+/// `Environment`.
+pub async fn selected<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+    open_ids::<DB>(&mut *acquire(pool).await?, selection).await
+}
+
+async fn open_ids<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
+    sql(concat!(
+        "SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE ",
+        selected!(),
+        " AND d.closed_at IS NULL ORDER BY d.id"
+    ))
+    .bind_list(&selection.letters)
+    .bind(&selection.consumer)
+    .bind(&selection.reason)
+    .bind(&selection.topic)
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Returns the open dead letters among `letters`, and all other open ones with the same order keys.
+pub(crate) async fn candidates<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<ReplayCandidate>, Failure> {
+    sql("
+        WITH asked AS (
+            SELECT id, consumer, order_key FROM handstamp.dead_letters WHERE id {in $1} AND closed_at IS NULL
+        )
+        SELECT id, consumer, order_key, reason FROM handstamp.dead_letters
+        WHERE closed_at IS NULL
+          AND (id IN (SELECT id FROM asked)
+               OR (consumer, order_key) IN (SELECT consumer, order_key FROM asked
+                                            WHERE order_key IS NOT NULL))
+        ORDER BY id")
+    .bind_list(letters)
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Makes these dead letters due for replay now.
+pub(crate) async fn schedule_now<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL ORDER BY id {FOR UPDATE})")
+    .bind_list(letters)
+    .execute(connection)
+    .timed::<DB>("requesting replays")
+    .await
+    .map(drop)
+}
+
+/// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key order.
+async fn cancellable<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    sql("
+        WITH scheduled AS (
+            SELECT id, consumer, order_key FROM handstamp.dead_letters
+            WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NOT NULL
+              AND reason NOT IN ('stored', 'early')
+        )
+        SELECT id FROM scheduled
+        UNION
+        SELECT d.id FROM handstamp.dead_letters d
+        JOIN (SELECT consumer, order_key, min(id) AS id FROM scheduled GROUP BY consumer, order_key) AS head
+          ON d.consumer = head.consumer AND d.order_key = head.order_key AND d.id > head.id
+        WHERE d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
+          AND (d.replay_at IS NOT NULL OR (d.reason = 'blocked' AND d.replay_error IS DISTINCT FROM $2))")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("cancelling replays")
+    .await
+}
+
+/// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their ids.
+async fn stop<DB: Store>(connection: &mut DB::Connection, letters: &[i64]) -> Result<Vec<i64>, Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
+            retrying_since = NULL
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL AND reason <> 'early' ORDER BY id {FOR UPDATE})
+        RETURNING id")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("cancelling replays")
+    .await
+}
+
+/// Plans a replay without scheduling it.
+///
+/// # Errors
+/// `Environment`.
+pub async fn plan<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
+    let mut connection = acquire(pool).await?;
+    planned::<DB>(&mut connection, selection).await
+}
+
+async fn planned<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<ReplayPlan, Failure> {
+    let asked = open_ids::<DB>(connection, selection).await?;
+    let open = candidates::<DB>(connection, &asked).await?;
+    let decided = !selection.letters.is_empty() || selection.reason.is_some();
+    Ok(ReplayPlan::of(&asked.into_iter().collect(), &open, decided))
+}
+
+/// Schedules the selected dead letters for replay.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`. Retrying is safe.
+pub async fn request<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
+    request_limited(pool, selection, ReplayLimits::default()).await
+}
+
+/// Schedules replays within `limits`.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn request_limited<DB: Store>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    limits: ReplayLimits,
+) -> Result<ReplayPlan, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let mut plan = planned::<DB>(connection, selection).await?;
+    plan.limit(limits.count);
+    if plan.letters.is_empty() {
+        transaction.commit().await?;
+        return Ok(plan);
+    }
+    let delays = (0..).map(|index| seconds(limits.delay(index)));
+    let schedule: Vec<_> = plan.letters.iter().copied().zip(delays).collect();
+    DB::schedule_replays(connection, &schedule).timed::<DB>("scheduling replays").await?;
+    if !plan.over_limit.is_empty() {
+        // Workers would otherwise continue past the limit with the blocked messages of the same keys.
+        let mut following = cancellable::<DB>(connection, &plan.letters).await?;
+        following.retain(|id| plan.letters.binary_search(id).is_err());
+        stop::<DB>(connection, &following).await?;
+    }
+    // Selecting a whole consumer does not confirm that any external call is safe to repeat.
+    if selection.is_decided() {
+        sql("UPDATE handstamp.dead_letters SET asked_at = {clock} WHERE id {in $1}")
+            .bind_list(&plan.letters)
+            .execute(connection)
+            .timed::<DB>("scheduling replays")
+            .await?;
+    }
+    record::<DB>(connection, "dlq replay", selection, &plan.letters).await?;
+    transaction.commit().await?;
+    Ok(plan)
+}
+
+/// Cancels the selected replays and those queued behind them, and returns their IDs. A running handler still finishes.
+///
+/// `stored` and `early` messages stay scheduled: that is how they are normally processed, and nothing would reschedule
+/// them.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn cancel<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let selected = open_ids::<DB>(connection, selection).await?;
+    let scheduled = cancellable::<DB>(connection, &selected).await?;
+    let mut cancelled = stop::<DB>(connection, &scheduled).await?;
+    cancelled.sort_unstable();
+    if !cancelled.is_empty() {
+        record::<DB>(connection, "dlq cancel", selection, &cancelled).await?;
+    }
+    transaction.commit().await?;
+    Ok(cancelled)
+}
+
+/// Schedules replays of dead letters whose events have since been republished and applied.
+///
+/// The replay closes each as a duplicate, unless its payload differs from the applied one. Returns their count,
+/// excluding the blocked dead letters that are replayed with them.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) -> Result<usize, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+    // Finds dead letters that were never replayed or only retried automatically, and whose key was claimed in the last
+    // hour. Keys are retained for at least a day, so the replay still finds the key. Citus cannot join a distributed
+    // inbox with the dead letters, but it can send a materialized result to its nodes.
+    let applied: Vec<i64> = sql("
+        WITH letters AS MATERIALIZED (
+            SELECT id, consumer, event_key,
+                   date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - 3600 AS since
+            FROM handstamp.dead_letters d
+            WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL
+              AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL
+              AND d.replays = 0 ELSE d.taken = 0 END
+              AND d.reason = ANY ($2)
+              AND d.reason <> 'stored' AND d.event_key IS NOT NULL -- Selects the partial index.
+        )
+        SELECT d.id FROM letters d JOIN handstamp.inbox i
+          ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+        UNION
+        SELECT d.id FROM letters d JOIN handstamp.inbox_by_day i
+          ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+        ORDER BY id LIMIT 1000")
+    .sqlite(
+        "SELECT d.id FROM handstamp.dead_letters d
+         WHERE d.consumer {in $1} AND d.closed_at IS NULL
+           AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL
+           AND d.replays = 0 ELSE d.taken = 0 END
+           AND d.reason {in $2} AND d.reason <> 'stored' AND d.event_key IS NOT NULL
+           AND EXISTS (SELECT 1 FROM handstamp.inbox i
+                       WHERE i.consumer = d.consumer AND i.key = d.event_key
+                         AND i.at > unixepoch() - 1577836800 - 3600)
+         ORDER BY d.id LIMIT 1000",
+    )
+    .bind_list(consumers)
+    .bind_list(CLOSED_BY_RESENDING.map(Reason::as_str).as_slice())
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await?;
+    if applied.is_empty() {
+        transaction.commit().await?;
+        return Ok(0);
+    }
+    let open = candidates::<DB>(connection, &applied).await?;
+    let plan = ReplayPlan::of(&applied.iter().copied().collect(), &open, true);
+    schedule_now::<DB>(connection, &plan.letters).await?;
+    transaction.commit().await?;
+    Ok(applied.len())
+}
+
+/// Makes a consumer's automatic retries due now. Leaves those alone that have not failed since they were scheduled, which
+/// are due soon or at the rate that an operator chose.
+///
+/// # Errors
+/// `Environment`.
+pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE consumer = $1 AND closed_at IS NULL AND replay_at > {now} AND taken = 0
+                       AND retrying_since IS NOT NULL AND replay_error IS NOT NULL
+                     {FOR UPDATE SKIP LOCKED})")
+    .bind(consumer.0)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("rescheduling retries")
+    .await
+    .map(drop)
+}
+
+/// Schedules the retries that an older worker dropped before the end of `window`. Returns how many `failed` dead letters
+/// have no retry.
+///
+/// # Errors
+/// `Environment`.
+pub async fn resume_retries<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    window: Duration,
+) -> Result<i64, Failure> {
+    let mut connection = acquire(pool).await?;
+    DB::resume_retries(&mut connection, consumer, seconds(window)).timed::<DB>("resuming retries").await
+}
+
+/// The order keys of a broker's ordering units sort below this, and those of message keys above it.
+pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
+
+/// Takes dead letters out of the order of their broker's unit. An older worker leaves them in it when it parks a stored
+/// message, which would block the whole unit.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn release_units<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let parked: Vec<i64> = sql("
+        SELECT id FROM handstamp.dead_letters
+        WHERE consumer = $1 AND order_key < $2 AND closed_at IS NULL AND reason <> 'stored'
+        ORDER BY order_key")
+    .bind(consumer.0)
+    .bind(UNIT_KEYS_END.as_slice())
+    .fetch_all(connection)
+    .timed::<DB>("unblocking a queue")
+    .await?;
+    for id in parked {
+        let locked = order_keys::lock::<DB>(connection, id).await?;
+        sql("UPDATE handstamp.dead_letters SET order_key = NULL WHERE id = $1")
+            .persistent(false)
+            .bind(id)
+            .execute(connection)
+            .timed::<DB>("unblocking a queue")
+            .await?;
+        order_keys::release::<DB>(connection, locked, true).await?;
+    }
+    transaction.commit().await
+}
+
+/// Closes dead letters permanently without applying them. An order key is unblocked once all its dead letters are
+/// closed.
+///
+/// # Errors
+/// `Configuration` if one has an external call in progress, which would go unrecorded. Nothing is dropped in that case.
+/// Otherwise `Environment` or `CommitUnknown`.
+pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let selected = open_ids::<DB>(connection, selection).await?;
+    let called = leases::first_in_progress::<DB>(connection, &selected).await?;
+    if let Some(letter) = called {
+        let text = format!(
+            "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
+             lease expires"
+        );
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    let mut dropped = Vec::new();
+    for id in selected {
+        if close::<DB>(connection, id, DROPPED).await? {
+            versions::pass_over::<DB>(connection, id).await?;
+            dropped.push(id);
+        }
+    }
+    leases::drop_calls::<DB>(connection, &dropped).await?;
+    record::<DB>(connection, "dlq drop", selection, &dropped).await?;
+    transaction.commit().await?;
+    Ok(dropped)
+}
+
+/// Closes a dead letter in an open transaction, and unblocks its order key if it was the last open one. Returns `false`
+/// if it was already closed.
+///
+/// # Errors
+/// `Environment`.
+pub async fn close<DB: Store>(
+    connection: &mut DB::Connection,
+    id: i64,
+    outcome: &str,
+) -> Result<bool, Failure> {
+    let step = "closing a dead letter";
+    // The common case takes one statement.
+    if outcome != DROPPED && DB::delete_stored(connection, id).timed::<DB>(step).await? {
+        return Ok(true);
+    }
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    // A stored message is deleted once it is applied.
+    let deleted = sql("
+        DELETE FROM handstamp.dead_letters
+        WHERE id = $1 AND reason = 'stored' AND $2 <> 'dropped' AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(outcome)
+    .execute(connection)
+    .timed::<DB>(step)
+    .await?;
+    let closed = sql("
+        UPDATE handstamp.dead_letters SET closed_at = {now}, outcome = $2, replay_at = NULL
+        WHERE id = $1 AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(outcome)
+    .execute(connection)
+    .timed::<DB>(step)
+    .await?;
+    order_keys::release::<DB>(connection, locked, outcome != DROPPED).await?;
+    Ok(deleted + closed == 1)
+}
+
+/// Locks the rows that closing a dead letter will write. A transaction that reads from one snapshot needs this first,
+/// or any update during its handler, such as a lease renewal, would fail it.
+pub(crate) async fn lock<DB: Store>(connection: &mut DB::Connection, id: i64) -> Result<(), Failure> {
+    if DB::WRITERS == 1 {
+        return Ok(());
+    }
+    order_keys::lock::<DB>(connection, id).await?;
+    sql("SELECT 1 FROM handstamp.dead_letters WHERE id = $1 {FOR UPDATE}")
+        .persistent(false)
+        .bind(id)
+        .execute(connection)
+        .timed::<DB>("locking a dead letter")
+        .await
+        .map(drop)
+}
+
+async fn record<DB: Store>(
+    connection: &mut DB::Connection,
+    action: &str,
+    selection: &Selection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    let Selection { consumer, reason, topic, .. } = selection;
+    let details: Value = json!({ "letters": letters, "reason": reason, "topic": topic });
+    audit::record::<DB>(connection, action, consumer.as_deref(), &details).await
+}
+
+/// Returns the replay progress of these dead letters.
+///
+/// # Errors
+/// `Environment`.
+pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<ReplayProgress, Failure> {
+    let rows: Vec<(bool, bool, String)> = sql("
+        SELECT closed_at IS NOT NULL, replay_at IS NOT NULL
+          AND (retrying_since IS NULL OR replay_error IS NULL),
+               coalesce(outcome, CASE WHEN replay_error = $2 THEN $2 ELSE reason END)
+        FROM handstamp.dead_letters WHERE id {in $1}")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the dead letters")
+    .await?;
+    let mut tally: ReplayProgress = rows.into_iter().collect();
+    // Stored messages are deleted once applied, so count missing rows as replayed.
+    let ReplayProgress { waiting, replayed, elsewhere, stale, early, closed, failed, cancelled } = tally;
+    let there = waiting + replayed + elsewhere + stale + early + closed + failed + cancelled;
+    tally.replayed += u64::try_from(letters.len()).unwrap_or(u64::MAX).saturating_sub(there);
+    Ok(tally)
+}
+
+/// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
+/// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
+/// an operator has cancelled that.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn failed<DB: Store>(
+    pool: &Pool<DB>,
+    id: i64,
+    reason: Reason,
+    error: &str,
+    retry_in: Option<Duration>,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    sql("
+        UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
+            replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
+            retrying_since = CASE WHEN $3 = 'failed' AND replay_at IS NOT NULL
+                                  THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
+            error = CASE WHEN reason IN ('early', 'blocked') THEN $2 ELSE error END,
+            reason = CASE WHEN reason IN ('early', 'blocked')
+              OR $3 IN ('unknown', 'transaction_ended_by_handler')
+                          THEN $3 ELSE reason END
+        WHERE id = $1 AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(storable(error))
+    .bind(reason.as_str())
+    .bind(retry_in.map(seconds))
+    .execute(connection)
+    .timed::<DB>("recording a failed replay")
+    .await?;
+    sql("
+        UPDATE handstamp.dead_letters AS behind
+        SET replay_at = CASE WHEN behind.retrying_since IS NOT NULL THEN behind.replay_at END,
+            replay_error = $2
+        FROM handstamp.dead_letters failed
+        WHERE failed.id = $1 AND behind.consumer = failed.consumer AND behind.order_key = failed.order_key
+          AND behind.id > $1 AND behind.closed_at IS NULL AND behind.replay_at IS NOT NULL
+          AND behind.reason <> 'stored'")
+    .persistent(false)
+    .bind(id)
+    .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
+    .execute(connection)
+    .timed::<DB>("recording a failed replay")
+    .await?;
+    transaction.commit().await
+}
+
+/// Turns a stored message into an ordinary dead letter. If it `blocks`, later messages with its order key wait
+/// behind it.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn mark_dead<DB: Store>(
+    pool: &Pool<DB>,
+    id: i64,
+    reason: Reason,
+    error: &str,
+    attempts: u32,
+    retry_in: Option<Duration>,
+    blocks: bool,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    sql("
+        UPDATE handstamp.dead_letters
+        SET reason = $2, error = $3, attempts = $4, parked_at = {now}, taken = 0,
+            replay_at = {now + $5::int4}, retrying_since = CASE WHEN $5 IS NOT NULL THEN {now} END,
+            order_key = CASE WHEN $6 THEN order_key END
+        WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(reason.as_str())
+    .bind(storable(error))
+    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+    .bind(retry_in.map(seconds))
+    .bind(blocks)
+    .execute(connection)
+    .timed::<DB>("parking a stored message")
+    .await?;
+    order_keys::release::<DB>(connection, locked, true).await?;
+    transaction.commit().await
+}
+
+/// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`. It then becomes due when its lease expires, and the attempt is not counted.
+pub async fn try_later<DB: Store>(
+    pool: &Pool<DB>,
+    id: i64,
+    attempts: u32,
+    error: &str,
+    delay: Duration,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    sql("
+        UPDATE handstamp.dead_letters
+        SET replay_at = {now + $2}, taken = 0, attempts = $3, error = $4
+        WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(f64::from(seconds(delay)))
+    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+    .bind(storable(error))
+    .execute(connection)
+    .timed::<DB>("rescheduling a stored message")
+    .await?;
+    transaction.commit().await
+}
+
+pub(crate) fn seconds(span: Duration) -> i32 {
+    i32::try_from(span.as_secs()).unwrap_or(i32::MAX)
+}

@@ -1,0 +1,73 @@
+//! Leases that let one relay at a time send to a destination, without holding a connection or SQLite's write lock.
+//!
+//! A relay that outlives its lease can only repeat events, because the next one starts at the same oldest event.
+
+use uuid::Uuid;
+
+use crate::failure::Failure;
+use crate::store::Store;
+use crate::store::sql::{Timed as _, sql};
+use crate::store::transaction::HOUSEKEEPING;
+
+/// How long a lease lasts. It exceeds the longest send, and bounds the delay after a relay crashes.
+const LEASE_SECONDS: i32 = 15;
+
+/// Takes a destination's lease. Returns `false` if it is held or paused.
+pub(crate) async fn take<DB: Store>(
+    connection: &mut DB::Connection,
+    destination: &str,
+    holder: Uuid,
+) -> Result<bool, Failure> {
+    let taken = sql("
+        INSERT INTO handstamp.relay_leases AS l (destination, holder, expires_at)
+        VALUES ($1, $2, {now + $3})
+        ON CONFLICT (destination) DO UPDATE SET holder = excluded.holder, expires_at = excluded.expires_at
+        WHERE l.expires_at <= {now} AND l.paused_until <= {now}")
+    .bind(destination)
+    .bind(holder)
+    .bind(LEASE_SECONDS)
+    .execute(connection)
+    .timed::<DB>("reading the outbox")
+    .await?;
+    Ok(taken > 0)
+}
+
+pub(crate) async fn release<DB: Store>(connection: &mut DB::Connection, holder: Uuid) -> Result<(), Failure> {
+    sql("UPDATE handstamp.relay_leases SET expires_at = '-infinity' WHERE holder = $1")
+        .sqlite("UPDATE handstamp.relay_leases SET expires_at = 0 WHERE holder = $1")
+        .bind(holder)
+        .execute(connection)
+        .timed::<DB>("recording published events")
+        .await
+        .map(drop)
+}
+
+/// Locks the leases of these events' destinations, and returns whether all are free. Briefly pauses the held ones,
+/// because a busy relay would take its lease again before the caller's next attempt.
+pub(crate) async fn pause<DB: Store>(
+    connection: &mut DB::Connection,
+    events: &[i64],
+) -> Result<bool, Failure> {
+    // On PostgreSQL, Kafka's relays lock shards instead.
+    let held: Vec<bool> = sql("
+        INSERT INTO handstamp.relay_leases AS l (destination)
+        SELECT DISTINCT destination FROM handstamp.sink_outbox WHERE id = ANY ($1) ORDER BY 1
+        ON CONFLICT (destination) DO UPDATE
+        SET paused_until = CASE WHEN l.expires_at > now() OR l.paused_until > now()
+                                THEN now() + 2 * interval '1 second' ELSE l.paused_until END
+        RETURNING expires_at > now()")
+    .sqlite(
+        "INSERT INTO handstamp.relay_leases AS l (destination)
+         SELECT DISTINCT destination FROM handstamp.sink_outbox WHERE id {in $1}
+         UNION SELECT 'kafka' FROM handstamp.outbox WHERE id {in $1}
+         ON CONFLICT (destination) DO UPDATE
+         SET paused_until = CASE WHEN l.expires_at > unixepoch() OR l.paused_until > unixepoch()
+                                 THEN unixepoch() + 2 ELSE l.paused_until END
+         RETURNING expires_at > unixepoch()",
+    )
+    .bind_list(events)
+    .fetch_all(connection)
+    .timed_by(HOUSEKEEPING, "changing the outbox")
+    .await?;
+    Ok(!held.contains(&true))
+}

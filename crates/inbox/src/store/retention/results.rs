@@ -1,0 +1,121 @@
+//! Handler results, stored for callers that resubmit a message. A result is returned only while the key that was
+//! claimed with it is retained, and never for a different payload.
+
+use sqlx::Pool;
+
+use crate::failure::Failure;
+use crate::store::Store;
+use crate::store::consumers::ConsumerId;
+use crate::store::sql::{Timed as _, sql};
+use crate::store::sweep::ProcessedAt;
+use crate::store::transaction::acquire;
+use handstamp_flow::Fingerprint;
+
+/// The number of results deleted per statement.
+const BATCH: u32 = 10_000;
+
+/// Writes the result for a claimed key, replacing any left from a pruned claim. Returns `false` if the key is not in the
+/// inbox.
+pub(crate) async fn write<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    key: &[u8],
+    result: &str,
+) -> sqlx::Result<bool> {
+    let written = sql("
+        INSERT INTO handstamp.results (at, consumer, event_key, result)
+        SELECT at, consumer, key, $3 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+        UNION ALL
+        SELECT at, consumer, key, $3 FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2
+        ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result")
+    .sqlite(
+        "INSERT INTO handstamp.results (at, consumer, event_key, result)
+         SELECT at, consumer, key, $3 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+         ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result",
+    )
+    .bind(consumer.0)
+    .bind(key)
+    .bind(result)
+    .execute(connection)
+    .await?;
+    Ok(written == 1)
+}
+
+/// Returns the stored JSON result for a key.
+///
+/// # Errors
+/// `Environment`.
+pub async fn read<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &str,
+    key: &[u8],
+    fingerprint: Fingerprint,
+) -> Result<Option<String>, Failure> {
+    // Citus cannot join a distributed inbox with the other tables, so the key is looked up first.
+    sql("
+        WITH consumer AS MATERIALIZED (
+            SELECT id FROM handstamp.consumers WHERE name = $1
+        ), claimed AS MATERIALIZED (
+            SELECT at, fingerprint, canonical FROM handstamp.inbox
+            WHERE consumer = (SELECT id FROM consumer) AND key = $2
+        )
+        SELECT result FROM handstamp.results
+        WHERE consumer = (SELECT id FROM consumer) AND event_key = $2
+          AND at IN (SELECT at FROM (SELECT * FROM claimed
+                                     UNION ALL
+                                     SELECT at, fingerprint, canonical FROM handstamp.inbox_by_day
+                                     WHERE consumer = (SELECT id FROM consumer) AND key = $2) AS keys
+                     WHERE coalesce(fingerprint = $3 OR coalesce(canonical, fingerprint) = $4, true))")
+    .sqlite(
+        "SELECT r.result FROM handstamp.results r JOIN handstamp.consumers c ON c.id = r.consumer
+         WHERE c.name = $1 AND r.event_key = $2
+           AND EXISTS (SELECT 1 FROM handstamp.inbox i
+                       WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
+                         AND coalesce(i.fingerprint = $3 OR coalesce(i.canonical, i.fingerprint) = $4, 1))",
+    )
+    .bind(consumer)
+    .bind(key)
+    .bind(fingerprint.raw)
+    .bind(fingerprint.canonical)
+    .fetch_optional(&mut *acquire(pool).await?)
+    .timed::<DB>("reading a stored result")
+    .await
+}
+
+/// Deletes the results of pruned keys. Only logs a failure: a result is unreadable without its key, and the next sweep
+/// deletes it.
+pub async fn forget<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, forgotten_before: Option<ProcessedAt>) {
+    if let Some(before) = forgotten_before
+        && let Err(failure) = forget_before(pool, consumer, before).await
+    {
+        tracing::warn!("failed to prune the stored results of expired keys: {failure}");
+    }
+}
+
+async fn forget_before<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    before: ProcessedAt,
+) -> Result<(), Failure> {
+    loop {
+        let forgotten = sql("
+            DELETE FROM handstamp.results WHERE ctid = ANY (ARRAY(
+                    SELECT ctid FROM handstamp.results WHERE consumer = $1 AND at < $2 ORDER BY at LIMIT $3))
+                -- Checked again, for a result that was rewritten while this waited for it.
+                AND consumer = $1 AND at < $2")
+        .sqlite(
+            "DELETE FROM handstamp.results WHERE (consumer, event_key) IN (
+             SELECT consumer, event_key FROM handstamp.results WHERE consumer = $1 AND at < $2
+             ORDER BY at LIMIT $3)",
+        )
+        .bind(consumer.0)
+        .bind(before.0)
+        .bind(i64::from(BATCH))
+        .execute(&mut *acquire(pool).await?)
+        .timed::<DB>("pruning stored results")
+        .await?;
+        if forgotten < u64::from(BATCH) {
+            return Ok(());
+        }
+    }
+}

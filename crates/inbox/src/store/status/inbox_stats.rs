@@ -1,0 +1,142 @@
+//! Per-consumer table statistics for operators.
+
+use std::collections::BTreeMap;
+
+use sqlx::Pool;
+
+use crate::failure::Failure;
+use crate::store::Store;
+use crate::store::consumers::ConsumerId;
+use crate::store::dead_letters::HeldState;
+use crate::store::dialect::Dialect;
+use crate::store::sql::{FromRow, Row, Timed as _, sql};
+use crate::store::sweep::ProcessedAt;
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+
+/// Row counts of the inbox tables.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InboxStats {
+    /// Whether the key counts are exact. Otherwise they are estimated from a sample.
+    pub counted: bool,
+    /// The counts per consumer. Consumers without rows are omitted.
+    pub shares: BTreeMap<ConsumerId, ConsumerStats>,
+}
+
+/// Row counts for one consumer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerStats {
+    /// The number of stored keys.
+    pub keys: u64,
+    /// When the oldest key was claimed. `None` if the count is an estimate.
+    pub oldest: Option<ProcessedAt>,
+    /// The number of open dead letters, by reason.
+    pub letters: BTreeMap<String, u64>,
+    /// How many of those will be retried automatically.
+    pub retrying: u64,
+    /// The number of messages stored for background processing (`mode = stored`).
+    pub stored: u64,
+    /// The number of order keys blocked by a dead letter.
+    pub blocked: u64,
+}
+
+/// One consumer's key count.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyCount {
+    /// The consumer.
+    pub consumer: ConsumerId,
+    /// The number of keys.
+    pub keys: u64,
+    /// When the oldest sampled key was claimed.
+    pub oldest: Option<ProcessedAt>,
+}
+
+/// One consumer's open rows of `dead_letters` with one reason.
+#[derive(Clone, Debug)]
+struct LetterCount {
+    consumer: ConsumerId,
+    reason: String,
+    open: u64,
+    /// How many of them will be retried automatically.
+    retrying: u64,
+}
+
+impl FromRow for LetterCount {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let count = |position| row.at(position).map(i64::unsigned_abs);
+        Ok(Self {
+            consumer: ConsumerId(row.at(0)?),
+            reason: row.at(1)?,
+            open: count(2)?,
+            retrying: count(3)?,
+        })
+    }
+}
+
+/// Collects table statistics. On PostgreSQL, reads at most about `pages` pages of keys.
+///
+/// # Errors
+/// `Environment`.
+pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
+    let step = "reading inbox statistics";
+    let mut connection = acquire(pool).await?;
+    let (counted, keys) = DB::key_counts(&mut connection, pages).timed_by(HOUSEKEEPING, step).await?;
+    let letters: Vec<LetterCount> = sql("
+        SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
+                                                              AND replay_at IS NOT NULL)
+        FROM handstamp.dead_letters WHERE closed_at IS NULL
+        GROUP BY consumer, reason")
+    .fetch_all(&mut *connection)
+    .timed::<DB>(step)
+    .await?;
+    let blocked: Vec<(i16, i64)> = sql("SELECT consumer, count(*) FROM handstamp.blocked GROUP BY consumer")
+        .fetch_all(&mut *connection)
+        .timed::<DB>(step)
+        .await?;
+    let mut shares: BTreeMap<ConsumerId, ConsumerStats> = BTreeMap::new();
+    for KeyCount { consumer, keys, oldest } in keys {
+        let share = shares.entry(consumer).or_default();
+        (share.keys, share.oldest) = (keys, oldest.filter(|_| counted));
+    }
+    for LetterCount { consumer, reason, open: count, retrying } in letters {
+        let share = shares.entry(consumer).or_default();
+        share.retrying += retrying;
+        if HeldState::of(&reason) == HeldState::Queued {
+            share.stored = count;
+        } else {
+            share.letters.insert(reason, count);
+        }
+    }
+    for (consumer, count) in blocked {
+        shares.entry(ConsumerId(consumer)).or_default().blocked = count.unsigned_abs();
+    }
+    Ok(InboxStats { counted, shares })
+}
+
+/// A consumer's backlog of stored messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Waiting {
+    /// The number of messages, capped at 100,000.
+    pub messages: i64,
+    /// When the oldest was stored, in Unix seconds.
+    pub oldest: Option<i64>,
+}
+
+/// Returns a consumer's backlog of stored messages.
+///
+/// # Errors
+/// `Environment`.
+pub async fn stored<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waiting, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let (connection, step) = (transaction.connection(), "counting stored messages");
+    DB::prepare_search(connection).timed::<DB>(step).await?;
+    let (messages, oldest) = sql("
+        SELECT count(*), {unix min(parked_at)}
+        FROM (SELECT parked_at FROM handstamp.dead_letters
+              WHERE consumer = $1 AND reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL
+              ORDER BY id LIMIT 100000) AS stored")
+    .bind(consumer.0)
+    .fetch_one(connection)
+    .timed::<DB>(step)
+    .await?;
+    transaction.commit().await.map(|()| Waiting { messages, oldest })
+}

@@ -1,0 +1,53 @@
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
+
+use sqlx::pool::PoolConnection;
+use sqlx::{Database, Pool};
+use tokio::time::Instant;
+
+use crate::failure::Failure;
+use crate::store::Store;
+
+/// A pooled connection with its checkout time and cached settings.
+#[derive(Debug)]
+pub struct CheckedOutConnection<DB: Store> {
+    connection: PoolConnection<DB>,
+    taken: Instant,
+    session: DB::SessionCache,
+}
+
+impl<DB: Store> CheckedOutConnection<DB> {
+    pub(crate) fn of(connection: PoolConnection<DB>) -> Self {
+        Self { connection, taken: Instant::now(), session: DB::SessionCache::default() }
+    }
+
+    pub(crate) fn age(&self) -> Duration {
+        self.taken.elapsed()
+    }
+
+    pub(crate) fn parts(&mut self) -> (&mut DB::Connection, &mut DB::SessionCache) {
+        (&mut self.connection, &mut self.session)
+    }
+
+    pub(crate) fn into_inner(self) -> PoolConnection<DB> {
+        self.connection
+    }
+}
+
+impl<DB: Store> Deref for CheckedOutConnection<DB> {
+    type Target = PoolConnection<DB>;
+
+    fn deref(&self) -> &PoolConnection<DB> {
+        &self.connection
+    }
+}
+
+impl<DB: Store> DerefMut for CheckedOutConnection<DB> {
+    fn deref_mut(&mut self) -> &mut PoolConnection<DB> {
+        &mut self.connection
+    }
+}
+
+pub async fn acquire<DB: Database>(pool: &Pool<DB>) -> Result<PoolConnection<DB>, Failure> {
+    pool.acquire().await.map_err(|error| Failure::environment("acquiring a connection from the pool", error))
+}

@@ -1,0 +1,170 @@
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use sqlx::Pool;
+use sqlx::pool::PoolConnection;
+use tokio::time::{Instant, timeout};
+
+use super::checkout::{CheckedOutConnection, acquire};
+use crate::failure::{Failure, FailureKind};
+use crate::store::link::{JoinedTransaction, Link};
+use crate::store::transaction::HOUSEKEEPING;
+use crate::store::{Begin, Store};
+
+/// How long after its last use a connection can be reused without a ping.
+const FRESH: Duration = Duration::from_secs(1);
+/// The maximum time a connection is cached outside its pool. The pool applies `max_lifetime` and its hooks only to
+/// returned connections.
+const KEPT: Duration = Duration::from_secs(10);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A pool with an optional cache of recently used connections.
+///
+/// The pool pings a connection on checkout and on return, which costs two round trips per message. A cached connection
+/// skips both. If it has died, BEGIN fails before any work is done.
+#[derive(Debug)]
+pub struct Connections<DB: Store> {
+    pool: Pool<DB>,
+    kept: Option<IdleConnections<DB>>,
+    /// The application's transaction, if inbox transactions run inside it. Empty while one does, or once it is lost.
+    joined: Option<Arc<Mutex<Option<JoinedTransaction<DB>>>>>,
+}
+
+/// The cached connections, least recently used first.
+type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
+
+impl<DB: Store> Clone for Connections<DB> {
+    fn clone(&self) -> Self {
+        Self { pool: self.pool.clone(), kept: self.kept.clone(), joined: self.joined.clone() }
+    }
+}
+
+impl<DB: Store> Connections<DB> {
+    /// Wraps a pool without caching connections.
+    #[must_use]
+    pub fn of(pool: &Pool<DB>) -> Self {
+        Self { pool: pool.clone(), kept: None, joined: None }
+    }
+
+    /// Wraps a pool and caches as many connections as were in use at once. Each stays until [`Self::release_idle`]
+    /// finds it idle or it has been out of the pool for too long.
+    #[must_use]
+    pub fn keeping(pool: &Pool<DB>) -> Self {
+        Self { kept: Some(Arc::default()), ..Self::of(pool) }
+    }
+
+    /// Runs inbox transactions as savepoints in `transaction`.
+    pub(crate) fn joining(pool: &Pool<DB>, transaction: sqlx::Transaction<'static, DB>) -> Self {
+        Self {
+            joined: Some(Arc::new(Mutex::new(Some(JoinedTransaction::new(transaction))))),
+            ..Self::of(pool)
+        }
+    }
+
+    pub(crate) fn is_joined(&self) -> bool {
+        self.joined.is_some()
+    }
+
+    /// Returns the options of a transaction without a handler. A savepoint cannot choose its isolation level.
+    pub(crate) fn housekeeping(&self) -> Begin {
+        let own = Begin::from(HOUSEKEEPING);
+        Begin { isolation: own.isolation.filter(|_| !self.is_joined()), ..own }
+    }
+
+    /// Returns the transaction that was passed to [`Self::joining`].
+    pub(crate) fn leave(self) -> Result<sqlx::Transaction<'static, DB>, Failure> {
+        self.take_joined().map(JoinedTransaction::into_inner)
+    }
+
+    fn take_joined(&self) -> Result<JoinedTransaction<DB>, Failure> {
+        let joined =
+            self.joined.as_ref().and_then(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
+        joined.ok_or_else(|| {
+            Failure::new(FailureKind::Environment, "the application's transaction was rolled back")
+        })
+    }
+
+    /// Returns what the next inbox transaction runs on.
+    pub(crate) async fn link(&self) -> Result<Link<DB>, Failure> {
+        if self.is_joined() {
+            self.take_joined().map(Link::Joined)
+        } else {
+            self.acquire().await.map(Link::Pooled)
+        }
+    }
+
+    /// Takes back a link whose inbox transaction has ended cleanly.
+    pub(crate) fn unlink(&self, link: Link<DB>) {
+        match (link, &self.joined) {
+            (Link::Pooled(checkout), _) => self.give_back(checkout),
+            (Link::Joined(joined), Some(slot)) => {
+                *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(joined);
+            }
+            (Link::Joined(_), None) => {}
+        }
+    }
+
+    pub fn pool(&self) -> &Pool<DB> {
+        &self.pool
+    }
+
+    pub async fn acquire(&self) -> Result<CheckedOutConnection<DB>, Failure> {
+        if let Some(kept) = &self.kept {
+            let last = kept.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            match last {
+                Some((checkout, used)) if used.elapsed() < FRESH => return Ok(checkout),
+                Some((checkout, _)) => return_to_pool(checkout.into_inner()),
+                None => {}
+            }
+        }
+        Ok(CheckedOutConnection::of(acquire(&self.pool).await?))
+    }
+
+    /// Returns a healthy connection to the cache or the pool.
+    pub fn give_back(&self, checkout: CheckedOutConnection<DB>) {
+        match &self.kept {
+            Some(kept) if checkout.age() < KEPT => {
+                kept.lock().unwrap_or_else(PoisonError::into_inner).push((checkout, Instant::now()));
+            }
+            _ => return_to_pool(checkout.into_inner()),
+        }
+    }
+
+    /// Creates a cache with one connection, so that the next transaction does not wait for the pool.
+    pub async fn prepare(pool: &Pool<DB>) -> Result<Self, Failure> {
+        let this = Self::keeping(pool);
+        let checkout = CheckedOutConnection::of(acquire(pool).await?);
+        this.give_back(checkout);
+        Ok(this)
+    }
+
+    /// Returns all cached connections to the pool.
+    pub fn release(&self) {
+        let Some(kept) = &self.kept else { return };
+        for (checkout, _) in kept.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+            return_to_pool(checkout.into_inner());
+        }
+    }
+
+    /// Returns the cached connections that were not used recently to the pool.
+    pub fn release_idle(&self) {
+        let Some(kept) = &self.kept else { return };
+        let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+        // The most recently used connections are last.
+        let idle = kept.iter().take_while(|(_, used)| used.elapsed() >= FRESH).count();
+        for (checkout, _) in kept.drain(..idle) {
+            return_to_pool(checkout.into_inner());
+        }
+    }
+}
+
+/// Returns a connection to the pool, with a timeout. The pool pings it first without one, so a half-open connection
+/// would leak its permit (launchbadge/sqlx#4349).
+fn return_to_pool<DB: Store>(mut connection: PoolConnection<DB>) {
+    tokio::spawn(timeout(RETURN_TIMEOUT, async move {
+        // If the release fails, dropping the connection closes it.
+        if DB::release(&mut connection).await.is_ok() {
+            connection.return_to_pool().await;
+        }
+    }));
+}
