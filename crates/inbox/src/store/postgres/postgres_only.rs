@@ -18,11 +18,11 @@ impl PostgresOnly for Postgres {
     type Effects = Effects;
 
     fn set_call(effects: &mut Effects, call: Call) {
-        effects::set_call(effects, call)
+        effects::set_call(effects, call);
     }
 
     fn discard_call(effects: &mut Effects) {
-        effects::discard_call(effects)
+        effects::discard_call(effects);
     }
 
     fn take_output(effects: &mut Effects) -> PendingOutput {

@@ -41,7 +41,7 @@ struct Tid {
 }
 
 /// The result of [`SWEEP`].
-struct Deleted {
+struct SweptRange {
     deleted: i64,
     youngest: Option<i32>,
     oldest: Option<i32>,
@@ -49,7 +49,7 @@ struct Deleted {
     blocks: i64,
 }
 
-impl FromRow<'_, PgRow> for Deleted {
+impl FromRow<'_, PgRow> for SweptRange {
     fn from_row(row: &PgRow) -> sqlx::Result<Self> {
         Ok(Self {
             deleted: row.try_get(0)?,
@@ -91,7 +91,7 @@ pub(super) async fn sweep(
     }
     let stretch = (STRETCH / scope.part).max(1);
     let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
-    let Deleted { deleted, youngest, oldest, cut, blocks } = query_as(SWEEP)
+    let SweptRange { deleted, youngest, oldest, cut, blocks } = query_as(SWEEP)
         .bind(scope.consumer.0)
         .bind(scope.horizon.0)
         .bind(from.to_string())

@@ -1,7 +1,7 @@
 //! Runs statements that are written once for all databases.
 //!
-//! A statement is literal PostgreSQL text in the function that uses it, with [markers](markers) for the expressions
-//! that differ. Where more than that differs, [`Statement::sqlite`] gives a second text with the same parameters and
+//! A statement is literal PostgreSQL text in the function that uses it, with [`markers`] for the expressions
+//! that differ. Where more than that differs, `Statement::sqlite` gives a second text with the same parameters and
 //! columns.
 
 mod markers;
@@ -12,6 +12,8 @@ mod types;
 
 pub use markers::Syntax;
 pub use row::{FromRow, Row};
-pub use statement::{Rendered, Statement, sql};
+#[cfg(feature = "postgres")]
+pub use statement::Statement;
+pub use statement::{Rendered, sql};
 pub use timeout::{Timed, within};
 pub use types::{Column, List, Parameter};

@@ -29,7 +29,7 @@ impl MaintenanceStore for Sqlite {
         scope: &Scope,
         from: &Rowid,
     ) -> sqlx::Result<Swept<Rowid>> {
-        sweep::sweep(connection, scope, from).await
+        sweep::sweep(connection, scope, *from).await
     }
 
     async fn count_expired(
@@ -37,7 +37,7 @@ impl MaintenanceStore for Sqlite {
         scope: &Scope,
         from: &Rowid,
     ) -> sqlx::Result<Swept<Rowid>> {
-        sweep::count(connection, scope, from).await
+        sweep::count(connection, scope, *from).await
     }
 
     async fn key_counts(

@@ -44,7 +44,7 @@ impl FromRow<'_, SqliteRow> for Counted {
 pub(super) async fn sweep(
     connection: &mut SqliteConnection,
     scope: &Scope,
-    from: &Rowid,
+    from: Rowid,
 ) -> sqlx::Result<Swept<Rowid>> {
     let Scope { consumer, horizon, limit, part } = scope;
     let stretch = (STRETCH / i64::from(part.get())).max(1);
@@ -56,7 +56,7 @@ pub(super) async fn sweep(
         .bind(limit.get())
         .fetch_one(&mut *connection)
         .await?;
-    let place = cut.or(end).map_or(*from, Rowid);
+    let place = cut.or(end).map_or(from, Rowid);
     let youngest: Option<i32> = sqlx::query_scalar(concat!(
         "SELECT max(at) FROM handstamp_inbox NOT INDEXED
          WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ?",
@@ -102,7 +102,7 @@ pub(super) async fn sweep(
 pub(super) async fn count(
     connection: &mut SqliteConnection,
     scope: &Scope,
-    from: &Rowid,
+    from: Rowid,
 ) -> sqlx::Result<Swept<Rowid>> {
     let Counted { walked, end, count, youngest, oldest } = sqlx::query_as(concat!(
         "WITH walked AS MATERIALIZED (
@@ -124,7 +124,7 @@ pub(super) async fn count(
         deleted: count.unsigned_abs(),
         youngest: youngest.map(ProcessedAt),
         oldest: oldest.map(ProcessedAt),
-        place: end.map_or(*from, Rowid),
+        place: end.map_or(from, Rowid),
         ended: walked < STRETCH,
     })
 }
