@@ -175,7 +175,7 @@ impl Notice {
                 deleted: report.deleted,
                 took,
                 window: report.window.span(),
-                horizon: report.horizon.is_open().then(|| report.horizon.stamped_at().into()),
+                horizon: report.horizon.is_open().then(|| report.horizon.processed_at().into()),
                 forgotten_before: report.forgotten_before.map(Into::into),
                 oldest: report.oldest.map(Into::into),
                 vanished: report.vanished.map(Into::into),

@@ -12,7 +12,7 @@ pub async fn replay_all(pool: &PgPool, consumer: &str, letters: u64, patience: D
     let all = Selection { consumer: Some(consumer.to_owned()), ..Selection::default() };
     let plan = replays::request(pool, &all).await.expect("failed to request the replay");
     eventually(patience, async || {
-        let tally = replays::tally(pool, &plan.letters).await?;
+        let tally = replays::progress(pool, &plan.letters).await?;
         ensure!(tally.replayed == letters, "{tally:?}");
         Ok(())
     })

@@ -146,9 +146,9 @@ async fn count<DB: Store>(
         retention::horizon(pool, consumer.id, window, Vec::new()).await?
     };
     let keys = if is_by_day(&consumer) {
-        retention::count_days(pool, consumer.id, horizon.stamped_at()).await?
+        retention::count_days(pool, consumer.id, horizon.processed_at()).await?
     } else {
-        retention::count(pool, consumer.id, horizon.stamped_at()).await?
+        retention::count(pool, consumer.id, horizon.processed_at()).await?
     };
     Ok(Pruned { consumer: consumer.name, window, horizon, keys })
 }
@@ -216,7 +216,7 @@ async fn mark<DB: Store>(
     let found = tokio::task::spawn_blocking(move || kafka::ends(&kafka, &partitions, &topics)).await;
     let found = found.map_err(|panic| CliError::failed(panic.to_string()))?;
     turn.mark(&found.read).await?;
-    turn.hold_back_for(found.unread);
+    turn.add_unread(found.unread);
     match found.error {
         Some(error) => Err(CliError::failed(format!("cannot fetch end offsets from Kafka: {error}"))),
         None => Ok(()),
@@ -240,7 +240,7 @@ impl Pruned {
     }
 
     fn before(&self) -> Option<String> {
-        self.horizon.is_open().then(|| at(self.horizon.stamped_at()))
+        self.horizon.is_open().then(|| at(self.horizon.processed_at()))
     }
 
     fn held_back_by(&self) -> String {

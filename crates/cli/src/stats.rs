@@ -122,7 +122,7 @@ pub(super) async fn collect<DB: Store>(
     let calls = leases::abandoned(pool).await?;
     let mut inbox = inbox_stats(pool, PAGES).await?;
     for one in &mut reports {
-        one.share = inbox.shares.remove(&one.id).unwrap_or_default();
+        one.share = inbox.consumers.remove(&one.id).unwrap_or_default();
         one.counted = inbox.counted;
         one.calls = calls.iter().filter(|call| call.consumer == one.consumer).cloned().collect();
     }

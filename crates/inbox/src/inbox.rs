@@ -184,11 +184,11 @@ impl<DB: Store> Inbox<DB> {
     /// Writes the result and events of the last handler call, if the handler takes `Effects`.
     pub(crate) async fn write_output(&mut self) -> Result<(), Failure> {
         let output = DB::take_output(&mut self.effects);
-        if output.is_empty() { Ok(()) } else { self.keep(&output).await }
+        if output.is_empty() { Ok(()) } else { self.write_pending(&output).await }
     }
 
     /// Writes a handler's result and events for the current message.
-    pub(crate) async fn keep(&mut self, output: &PendingOutput) -> Result<(), Failure> {
+    pub(crate) async fn write_pending(&mut self, output: &PendingOutput) -> Result<(), Failure> {
         // Box this rare path so that it does not enlarge every message's future.
         let written = Box::pin(async {
             if let Some(result) = &output.result {
@@ -240,7 +240,7 @@ impl<DB: Store> Inbox<DB> {
 
     /// Claims the keys, waiting for other transactions that have claimed any of them.
     pub(crate) async fn claim(&mut self, request: &ClaimRequest<'_>) -> Result<Claim, Failure> {
-        let claim = if request.only_looks {
+        let claim = if request.is_lookup {
             within(DB::STATEMENT_TIMEOUT, Box::pin(self.look_up(request))).await
         } else {
             let (connection, mark) = self.transaction.parts();
@@ -249,9 +249,9 @@ impl<DB: Store> Inbox<DB> {
         let mut claim = claim.map_err(claim_failed)?;
         failpoint::reached(Point::AfterClaim);
         self.claimed = claim.consumer;
-        self.look_for_expired(request, &mut claim).await?;
-        if !request.only_looks {
-            self.look_for_versions(request, &mut claim).await?;
+        self.mark_expired(request, &mut claim).await?;
+        if !request.is_lookup {
+            self.lock_versions(request, &mut claim).await?;
         }
         Ok(claim)
     }
@@ -271,11 +271,7 @@ impl<DB: Store> Inbox<DB> {
     }
 
     /// Reads the versions of the new messages' entities and locks them until the transaction ends.
-    async fn look_for_versions(
-        &mut self,
-        request: &ClaimRequest<'_>,
-        claim: &mut Claim,
-    ) -> Result<(), Failure> {
+    async fn lock_versions(&mut self, request: &ClaimRequest<'_>, claim: &mut Claim) -> Result<(), Failure> {
         let (entities, mut found): (Vec<_>, Vec<_>) = request
             .messages
             .iter()
@@ -315,11 +311,7 @@ impl<DB: Store> Inbox<DB> {
     ///
     /// This must be a separate statement after the claim. A sweep commits the cutoff with its deletes, so a claim that
     /// found a key missing then sees the new cutoff.
-    async fn look_for_expired(
-        &mut self,
-        request: &ClaimRequest<'_>,
-        claim: &mut Claim,
-    ) -> Result<(), Failure> {
+    async fn mark_expired(&mut self, request: &ClaimRequest<'_>, claim: &mut Claim) -> Result<(), Failure> {
         let mut old: Vec<_> = request
             .messages
             .iter()
@@ -346,12 +338,12 @@ impl<DB: Store> Inbox<DB> {
     }
 
     /// Sets the message for the next handler call.
-    pub(crate) fn turn_to(&mut self, key: Key) {
+    pub(crate) fn select_message(&mut self, key: Key) {
         (self.key, self.witness, self.published) = (Some(key), None, 0);
     }
 
     /// Prepares for a batch handler call. `key` belongs to any message in the batch.
-    pub(crate) fn turn_to_all(&mut self, key: Key) {
+    pub(crate) fn select_batch(&mut self, key: Key) {
         (self.key, self.witness) = (None, Some(key));
     }
 
@@ -456,7 +448,7 @@ impl<DB: Store> Inbox<DB> {
     pub(crate) async fn guard(&mut self, guard: &Guard<'_>) -> Result<(), Failure> {
         failpoint::reached(Point::BeforeGuard);
         if self.transaction.depth().await > 1 {
-            return Err(self.forgotten());
+            return Err(self.nested_left_open());
         }
         if self.transaction.guard(guard).await.map_err(|error| self.guard_failed(error))? {
             return Ok(());
@@ -503,7 +495,7 @@ impl<DB: Store> Inbox<DB> {
         let _ = self.transaction.rollback().await;
     }
 
-    fn forgotten(&self) -> Failure {
+    fn nested_left_open(&self) -> Failure {
         let text = format!(
             "the handler of `{}` left a nested transaction open; commit or roll back the transaction from \
              `begin()`, and do not `mem::forget` it",

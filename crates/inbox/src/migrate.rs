@@ -124,7 +124,7 @@ pub fn migration_sql<DB: Store>(role: &str, above: i32) -> String {
 }
 
 async fn migrated<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Migrated>, Failure> {
-    if let Some(text) = DB::misplaced() {
+    if let Some(text) = DB::schema_error() {
         return Err(Failure::new(FailureKind::Configuration, text));
     }
     let mut connection = acquire(pool).await?;
@@ -178,14 +178,14 @@ async fn refused<DB: Store>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
     if !is_denied(&error) {
         return failed(error);
     }
-    let right = match acquire(pool).await {
-        Ok(mut connection) => DB::missing_right(&mut connection).await,
+    let privilege = match acquire(pool).await {
+        Ok(mut connection) => DB::missing_privilege(&mut connection).await,
         Err(failure) => return failure,
     };
-    let right = right.unwrap_or_else(|_| "a privilege that this role lacks".to_owned());
+    let privilege = privilege.unwrap_or_else(|_| "a privilege that this role lacks".to_owned());
     let error = describe(&error);
     let text = format!(
-        "migrate needs {right}. Use a role with that privilege, or have an administrator run the output of \
+        "migrate needs {privilege}. Use a role with that privilege, or have an administrator run the output of \
          `handstamp migrate --print --role NAME`: {error}"
     );
     Failure::new(FailureKind::Configuration, text)

@@ -147,9 +147,14 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Escaped(error)
             );
         }
-        let again_in = i32::try_from(RelayScheduler::REFUSAL_DELAY.0 / 1_000).unwrap_or(i32::MAX);
+        let retry_in_seconds = i32::try_from(RelayScheduler::REFUSAL_DELAY.0 / 1_000).unwrap_or(i32::MAX);
         // PostgreSQL cannot store NUL in text.
-        RefusedEvent { shard: waiting.shard, id: waiting.id, error: error.replace('\0', "\\0"), again_in }
+        RefusedEvent {
+            shard: waiting.shard,
+            id: waiting.id,
+            error: error.replace('\0', "\\0"),
+            retry_in_seconds,
+        }
     }
 
     /// Returns one result per event, even if the sink fails or hangs.

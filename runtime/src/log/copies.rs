@@ -156,8 +156,8 @@ async fn one_batch<DB: Store>(
                         repeats, "failed to copy a dead letter to Kafka; it remains in the database: {error}"
                     );
                 }
-                let again_in = again_in(refused, now() - letter.parked_at);
-                refusals.push(Refusal { letter: letter.id, error: error.to_string(), again_in });
+                let retry_in_seconds = retry_in_seconds(refused, now() - letter.parked_at);
+                refusals.push(Refusal { letter: letter.id, error: error.to_string(), retry_in_seconds });
             }
         }
         walk.after = letter.id;
@@ -171,7 +171,7 @@ async fn one_batch<DB: Store>(
 
 /// Returns the retry delay in seconds. A refused record waits for half its age, so a prompt fix to the topic takes
 /// effect soon and a lasting refusal costs little.
-fn again_in(refused: RefusalScope, has_waited: i64) -> i32 {
+fn retry_in_seconds(refused: RefusalScope, has_waited: i64) -> i32 {
     match refused {
         RefusalScope::Topic => SOONEST,
         RefusalScope::Record => i32::try_from(has_waited / 2).unwrap_or(LATEST).clamp(SOONEST, LATEST),
@@ -211,9 +211,9 @@ mod tests {
     #[test]
     fn what_is_refused_is_tried_again_soon_at_first_and_once_a_day_at_last() {
         let day = i64::from(LATEST);
-        assert_eq!(again_in(RefusalScope::Topic, 30 * day), SOONEST);
-        let letters =
-            [-5, 0, 60, 7_200, 30 * day, i64::MAX].map(|waited| again_in(RefusalScope::Record, waited));
+        assert_eq!(retry_in_seconds(RefusalScope::Topic, 30 * day), SOONEST);
+        let letters = [-5, 0, 60, 7_200, 30 * day, i64::MAX]
+            .map(|waited| retry_in_seconds(RefusalScope::Record, waited));
         assert_eq!(letters, [SOONEST, SOONEST, 30, 3_600, LATEST, LATEST]);
     }
 }

@@ -17,7 +17,7 @@ use handstamp_flow::{
 use handstamp_inbox::apply::{self, Consumer, JobFailure};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::store::dead_letters::Reason;
-use handstamp_inbox::store::progress::{self, Remembered, Tracking};
+use handstamp_inbox::store::progress::{self, RestartUpdate, Tracking};
 use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::spans;
 
@@ -127,8 +127,11 @@ pub(super) async fn run<DB: Store>(
     let remember = async |restarts| {
         let row = &rows[0];
         let partition = Arc::clone(&row.partition);
-        progress::remember(connections.pool(), &[Remembered { consumer: row.consumer, partition, restarts }])
-            .await
+        progress::save_restarts(
+            connections.pool(),
+            &[RestartUpdate { consumer: row.consumer, partition, restarts }],
+        )
+        .await
     };
     let partitions = job.parts.iter().zip(&rows).map(|(part, row)| Tracking {
         partition: Arc::clone(&row.partition),

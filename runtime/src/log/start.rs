@@ -16,7 +16,7 @@ use handstamp_flow::{Crashed, LaneStart, NextOffset, Order, Restarts, TopicParti
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::handler::{OnOutOfRange, OnStuck, StartAt};
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::progress::{self, Progress, Remembered, TrackedPartition};
+use handstamp_inbox::store::progress::{self, Progress, RestartUpdate, TrackedPartition};
 use handstamp_inbox::store::{Store, pending};
 use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
 
@@ -109,12 +109,12 @@ impl<DB: Store> StartResolver<DB> {
             StartOutcome::Start { lanes, .. } => &lanes[..],
             StartOutcome::Refused(_) => &[],
         });
-        let rows = lanes.filter(|lane| lane.has_backlog).map(|lane| Remembered {
+        let rows = lanes.filter(|lane| lane.has_backlog).map(|lane| RestartUpdate {
             consumer: lane.row.consumer,
             partition: Arc::clone(&lane.row.partition),
             restarts: lane.start.restarts,
         });
-        if let Err(error) = progress::remember(&self.pool, &rows.collect::<Vec<_>>()).await {
+        if let Err(error) = progress::save_restarts(&self.pool, &rows.collect::<Vec<_>>()).await {
             tracing::debug!(%error, "failed to update the restart count");
         }
     }
@@ -337,7 +337,7 @@ impl<DB: Store> StartResolver<DB> {
             }
             for (index, (consumer, id)) in handlers.iter().enumerate() {
                 if let Some(row) = stored(index).filter(|row| row.next < low) {
-                    progress::pass_over(&self.pool, (consumer.name(), *id), row, low).await.map_err(text)?;
+                    progress::skip_gap(&self.pool, (consumer.name(), *id), row, low).await.map_err(text)?;
                 }
             }
             notes.push(format!("{off}: resuming at the earliest offset (on_out_of_range = earliest)"));

@@ -428,7 +428,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {
         let letter = item.receipt.letter.id;
         if let Err(error) =
-            replays::try_later(&self.binding.context.pool, letter, failures, error, delay).await
+            replays::retry_later(&self.binding.context.pool, letter, failures, error, delay).await
         {
             debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires");
         }

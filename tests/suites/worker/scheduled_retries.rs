@@ -143,7 +143,7 @@ async fn a_replay_that_fails_is_reported_and_a_cancel_ends_the_retries() {
     let selection = Selection { letters: vec![id], ..Selection::default() };
     replays::request(pool, &selection).await.unwrap();
     eventually(SOON, async || {
-        ensure!(replays::tally(pool, &[id]).await?.failed == 1);
+        ensure!(replays::progress(pool, &[id]).await?.failed == 1);
         Ok(())
     })
     .await;

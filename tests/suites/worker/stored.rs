@@ -163,7 +163,7 @@ async fn the_oldest_stored_message_delays_the_cutoff() {
     let window = Window::new(Duration::from_hours(24)).expect("a day will do");
     let days = async || {
         let horizon = horizon(pool, ConsumerId(1), window, Vec::new()).await.expect("the server answers");
-        (now(pool).await.expect("it has a clock").unix() - horizon.stamped_at().unix() + 60) / 86_400
+        (now(pool).await.expect("it has a clock").unix() - horizon.processed_at().unix() + 60) / 86_400
     };
     assert_eq!(days().await, 10);
     sqlx::query("DELETE FROM handstamp.dead_letters").execute(pool).await.expect("it is worked");

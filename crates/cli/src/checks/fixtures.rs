@@ -1,5 +1,5 @@
 use handstamp_inbox::store::server_info::{
-    ConnectionLimit, Pooling, PostgresInfo, SchemaVersion, Setting, TableFacts,
+    ConnectionLimit, Pooling, PostgresInfo, SchemaVersion, Setting, TableInfo,
 };
 
 pub(super) fn facts() -> PostgresInfo {
@@ -30,10 +30,10 @@ pub(super) fn facts() -> PostgresInfo {
         superuser: false,
         database: "shop".to_owned(),
         settings: settings.into_iter().map(setting).collect(),
-        rooms: vec![ConnectionLimit { whose: "the server".to_owned(), limit: 97, used: 20 }],
+        connection_limits: vec![ConnectionLimit { whose: "the server".to_owned(), limit: 97, used: 20 }],
         schema: SchemaVersion { have: Some(3), need: 3 },
         tables: ["handstamp.inbox", "handstamp.progress"].map(table).into(),
-        missing_rights: Vec::new(),
+        missing_privileges: Vec::new(),
         asynchronous_standbys: Vec::new(),
         daily_table_publications: Vec::new(),
         pooling: Pooling::Own,
@@ -41,8 +41,8 @@ pub(super) fn facts() -> PostgresInfo {
     }
 }
 
-pub(super) fn table(name: &str) -> TableFacts {
-    TableFacts { name: name.to_owned(), unlogged: false, row_security: false, autovacuum_off: false }
+pub(super) fn table(name: &str) -> TableInfo {
+    TableInfo { name: name.to_owned(), unlogged: false, row_security: false, autovacuum_off: false }
 }
 
 pub(super) fn with(name: &str, value: &str, source: &str) -> PostgresInfo {

@@ -1,7 +1,7 @@
 use super::settings::{self, quoted};
 use super::{Finding, replication, schema};
 use handstamp_inbox::store::server::OLDEST;
-use handstamp_inbox::store::server_info::{CitusRefusal, ConnectionLimit, Pooling, PostgresInfo, TableFacts};
+use handstamp_inbox::store::server_info::{CitusRefusal, ConnectionLimit, Pooling, PostgresInfo, TableInfo};
 
 /// The default size of an sqlx pool.
 const POOL: i64 = 10;
@@ -17,7 +17,7 @@ pub(super) fn evaluate(facts: &PostgresInfo) -> Vec<Finding> {
     findings.extend(settings::evaluate(facts));
     findings.extend(facts.tables.iter().flat_map(|table| judge_table(table, facts)));
     findings.extend(replication::evaluate(facts));
-    findings.push(room(&facts.rooms));
+    findings.push(room(&facts.connection_limits));
     findings
 }
 
@@ -77,7 +77,7 @@ fn role(facts: &PostgresInfo) -> Finding {
 fn rights(facts: &PostgresInfo) -> Vec<Finding> {
     const CHECK: &str = "rights";
     let role = quoted(&facts.role);
-    if facts.missing_rights.is_empty() {
+    if facts.missing_privileges.is_empty() {
         return vec![Finding::ok(
             CHECK,
             format!("privileges of role {role}"),
@@ -95,7 +95,7 @@ fn rights(facts: &PostgresInfo) -> Vec<Finding> {
             ),
         )
     };
-    facts.missing_rights.iter().map(finding).collect()
+    facts.missing_privileges.iter().map(finding).collect()
 }
 
 fn pooling(pooling: &Pooling) -> Finding {
@@ -140,8 +140,8 @@ fn citus(refusals: &[CitusRefusal]) -> Vec<Finding> {
     refusals.iter().map(finding).collect()
 }
 
-fn judge_table(table: &TableFacts, facts: &PostgresInfo) -> Vec<Finding> {
-    let TableFacts { name, unlogged, row_security, autovacuum_off } = table;
+fn judge_table(table: &TableInfo, facts: &PostgresInfo) -> Vec<Finding> {
+    let TableInfo { name, unlogged, row_security, autovacuum_off } = table;
     let mut findings = Vec::new();
     if *unlogged {
         findings.push(Finding::danger(
@@ -256,7 +256,11 @@ mod tests {
     fn the_tightest_limit_of_connections_counts() {
         let role = |used| ConnectionLimit { whose: "role app".to_owned(), limit: 20, used };
         for (used, expected) in [(10, Ok), (11, Warning), (17, Warning), (18, Danger), (30, Danger)] {
-            assert_eq!(severity("connections", |facts| facts.rooms.push(role(used))), expected, "{used}");
+            assert_eq!(
+                severity("connections", |facts| facts.connection_limits.push(role(used))),
+                expected,
+                "{used}"
+            );
         }
     }
 

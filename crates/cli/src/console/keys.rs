@@ -82,11 +82,11 @@ async fn look_up<DB: Store>(
         Ok(key) => key,
         Err(error) => return Ok(html! { span.badge.muted { "Invalid key" } " " (error) }),
     };
-    let known = keys::look(pool, consumer.id, &key).await?;
+    let known = keys::look_up(pool, consumer.id, &key).await?;
     let pruned_before =
         retention::record(pool, consumer.id).await?.and_then(|record| record.forgotten_before);
     Ok(html! {
-        @if let Some(at) = known.stamped_at {
+        @if let Some(at) = known.processed_at {
             span.badge.ok { "Processed" } " at " (utc(at.unix())) ". A redelivery is skipped."
         } @else if let Some(letter) = known.open().next() {
             span.badge.warning { @if letter.state == HeldState::Queued { "Queued" } @else { "Parked" } }

@@ -138,7 +138,7 @@ async fn cancel<DB: Store>(
     replays::cancel(pool, &selection).await.map_err(|failure| {
         CliError::failed(format!("{failure}; the replay may still be running, so use `handstamp dlq cancel`"))
     })?;
-    Ok(replays::tally(pool, &plan.letters).await?)
+    Ok(replays::progress(pool, &plan.letters).await?)
 }
 
 /// Fails if any requested dead letter was skipped because it is blocked.
@@ -161,11 +161,11 @@ async fn wait<DB: Store>(
     let style = ProgressStyle::with_template("replaying {bar:30} {pos}/{len} {msg} {eta}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::with_draw_target(Some(count), target).with_style(style);
-    let mut tally = replays::tally(pool, &plan.letters).await?;
+    let mut tally = replays::progress(pool, &plan.letters).await?;
     let mut moved = Instant::now();
     while tally.waiting > 0 && moved.elapsed() < patience {
         sleep(POLL_INTERVAL).await;
-        let now = replays::tally(pool, &plan.letters).await?;
+        let now = replays::progress(pool, &plan.letters).await?;
         if now != tally {
             moved = Instant::now();
         }

@@ -9,7 +9,7 @@ use crate::output::Told;
 use crate::utc::utc;
 use crate::{database, output};
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::keys::{forget, look};
+use handstamp_inbox::store::keys::{forget, look_up};
 
 /// Delete a key from the inbox so that its event can be applied again
 ///
@@ -42,7 +42,7 @@ impl database::Command for Forget {
             let sentence = format!("deleted key {name} of `{consumer_name}`, processed at {at}");
             return told.say(sentence, &document(at));
         }
-        let at = look(pool, consumer.id, stored).await?.may_be_forgotten(consumer_name, name)?;
+        let at = look_up(pool, consumer.id, stored).await?.check_deletable(consumer_name, name)?;
         let at = utc(at.unix());
         if told.json {
             return output::json(&document(at));

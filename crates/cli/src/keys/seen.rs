@@ -10,7 +10,7 @@ use crate::{database, output};
 use handstamp_inbox::retention;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::DeadLetter;
-use handstamp_inbox::store::keys::{KeyStatus, look};
+use handstamp_inbox::store::keys::{KeyStatus, look_up};
 use handstamp_inbox::store::sweep::ProcessedAt;
 
 /// Check whether a consumer has processed a key, and list the key's dead letters
@@ -29,14 +29,14 @@ pub(crate) struct Seen {
 impl database::Command for Seen {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let wanted = self.typed.find(pool).await?;
-        let known = look(pool, wanted.consumer.id, &wanted.stored).await?;
+        let known = look_up(pool, wanted.consumer.id, &wanted.stored).await?;
         let record = retention::record(pool, wanted.consumer.id).await?;
         let forgotten_before = record.and_then(|record| record.forgotten_before);
         let Wanted { consumer, name, .. } = &wanted;
         if self.json {
             output::json(&document(&wanted, &known, forgotten_before))?;
         } else {
-            if let Some(at) = known.stamped_at {
+            if let Some(at) = known.processed_at {
                 output::text(format_args!(
                     "`{}` processed key {name} at {}; later messages with this key are skipped",
                     consumer.name,
@@ -47,7 +47,7 @@ impl database::Command for Seen {
                 output::text(told(letter))?;
             }
         }
-        match known.stamped_at {
+        match known.processed_at {
             Some(_) => Ok(()),
             None => Err(CliError::failed(unknown(&wanted, &known, forgotten_before))),
         }
@@ -83,8 +83,8 @@ fn document(wanted: &Wanted, known: &KeyStatus, forgotten_before: Option<Process
         "consumer": wanted.consumer.name,
         "key": wanted.name,
         "stored": wanted.hex,
-        "remembered": known.stamped_at.is_some(),
-        "since": known.stamped_at.map(at),
+        "remembered": known.processed_at.is_some(),
+        "since": known.processed_at.map(at),
         "forgotten_before": forgotten_before.map(at),
         "dead_letters": known.letters.iter().map(dlq::document).collect::<Vec<_>>(),
     })

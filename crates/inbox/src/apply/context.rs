@@ -66,7 +66,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
             partitions: self.job.partitions(),
             by_day: self.by_day,
             expects_new: self.expects_new,
-            only_looks: self.only_stores,
+            is_lookup: self.only_stores,
             starts_batch: self.job.coordination != Some(Coordination::TakeTurn)
                 && !self.only_stores
                 && messages.len() > 1

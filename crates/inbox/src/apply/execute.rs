@@ -78,7 +78,7 @@ async fn execute_once<DB: Store>(
     let by_day = spec.options.by_day;
     let start = spec.versions.and_then(|guard| guard.versions.start());
     let expects_new = handler.forecast().expects_new(messages.len());
-    let run = BatchContext {
+    let context = BatchContext {
         connections,
         consumer: spec.consumer,
         key_definition,
@@ -98,13 +98,13 @@ async fn execute_once<DB: Store>(
         let missing = handler.days.missing(stored);
         handler.days.make(connections, spec.consumer, missing).await.map_err(JobFailure::elsewhere)?;
     }
-    let entries = entries(spec, &run, &batch);
+    let entries = entries(spec, &context, &batch);
     let machine = match spec.span {
         Span::Many => TransactionMachine::together(entries),
         Span::One | Span::Any => TransactionMachine::new(entries),
     };
     let machine = if spec.records { machine.recorded() } else { machine };
-    let machine = if run.only_stores { machine.without_claims() } else { machine };
+    let machine = if context.only_stores { machine.without_claims() } else { machine };
     let machine = match spec.options.on_collision {
         OnCollision::Park | OnCollision::Off => machine,
         OnCollision::Skip => machine.skipping_collisions(),
@@ -130,7 +130,7 @@ async fn execute_once<DB: Store>(
     let direct = matches!(job.origin, Origin::Direct);
     let machine = if direct { machine.giving_back_early() } else { machine };
     let executor = Executor {
-        run: &run,
+        context: &context,
         handler,
         batch,
         cancel,
@@ -151,7 +151,7 @@ async fn execute_once<DB: Store>(
 
 fn entries<DB: Store>(
     spec: &HandlerSpec,
-    run: &BatchContext<'_, DB>,
+    context: &BatchContext<'_, DB>,
     batch: &[DecodedMessage<'_>],
 ) -> Vec<BatchEntry> {
     let mut first: HashMap<&Key, usize> = HashMap::with_capacity(batch.len());
@@ -159,7 +159,7 @@ fn entries<DB: Store>(
     let mut entities: HashMap<&[u8], usize> = HashMap::new();
     let entries = batch.iter().enumerate().map(|(index, decoded)| BatchEntry {
         intent: decoded.intent,
-        place: run.place(decoded.message),
+        place: context.place(decoded.message),
         key: decoded
             .key
             .as_ref()
@@ -177,7 +177,7 @@ fn entries<DB: Store>(
 
 /// Executes the transaction machine's steps and reports their results. The machine makes the decisions.
 struct Executor<'a, DB: Store> {
-    run: &'a BatchContext<'a, DB>,
+    context: &'a BatchContext<'a, DB>,
     handler: &'a HandlerInstance<DB>,
     batch: Vec<DecodedMessage<'a>>,
     cancel: Cancel<'a>,
@@ -209,7 +209,7 @@ impl<DB: Store> Executor<'_, DB> {
                 Step::Begin(task) => match self.begin(task).await {
                     Ok(inbox) => {
                         machine.answer(StepResult::Done);
-                        self.within(&mut machine, inbox).await;
+                        self.run_transaction(&mut machine, inbox).await;
                     }
                     Err(failure) => machine.answer(self.failed(failure)),
                 },
@@ -217,7 +217,7 @@ impl<DB: Store> Executor<'_, DB> {
                 Step::End(Err(AbortReason::Unregistered)) => return Ok(None),
                 Step::End(Err(_)) => {
                     let key = self.batch.get(self.at).and_then(|decoded| decoded.key.as_ref());
-                    let failure = self.failure.take().unwrap_or_else(unexplained).with_key(key);
+                    let failure = self.failure.take().unwrap_or_else(out_of_order).with_key(key);
                     return Err(JobFailure {
                         at: self.at,
                         sharing: self.monitor.failed(&failure),
@@ -226,7 +226,7 @@ impl<DB: Store> Executor<'_, DB> {
                         culprit: machine.culprit(),
                     });
                 }
-                _ => machine.answer(self.failed(unexplained())),
+                _ => machine.answer(self.failed(out_of_order())),
             }
         }
     }
@@ -241,9 +241,8 @@ impl<DB: Store> Executor<'_, DB> {
         let unusable = processed
             .iter()
             .flat_map(|decoded| decoded.unusable().chain(handler.mixed_versions(decoded.version.as_ref())));
-        let duplicates = (0..)
-            .zip(ages)
-            .filter_map(|(member, age)| Some(Duplicate { cause: machine.cause(member)?, age }));
+        let duplicates =
+            (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: machine.cause(index)?, age }));
         let has_schedule = handler.spec.options.retry_schedule().is_some();
         JobDone {
             dispositions,
@@ -261,7 +260,7 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     /// Runs the steps from the claim to the end of the transaction. This task ends it even if the handler fails.
-    async fn within(&mut self, machine: &mut TransactionMachine, mut inbox: Inbox<DB>) {
+    async fn run_transaction(&mut self, machine: &mut TransactionMachine, mut inbox: Inbox<DB>) {
         self.parked.clear();
         self.crowded = None;
         self.in_handler = false;
@@ -292,7 +291,7 @@ impl<DB: Store> Executor<'_, DB> {
                     .handle(step, machine, &mut inbox)
                     .await
                     .unwrap_or_else(|failure| self.failed(failure)),
-                Step::Park(member) => self.park(machine, member, consumer, &mut inbox).await,
+                Step::Park(index) => self.park(machine, index, consumer, &mut inbox).await,
                 Step::Guard => self.guard(machine, consumer, &mut inbox).await,
                 Step::Commit => {
                     let begun = Instant::now();
@@ -303,7 +302,7 @@ impl<DB: Store> Executor<'_, DB> {
                 Step::RollBack(_) => return machine.answer(self.roll_back(inbox).await),
                 Step::ParkInDoubt => {
                     drop(inbox);
-                    self.list(machine, consumer).await;
+                    self.park_in_doubt(machine, consumer).await;
                     return machine.answer(StepResult::Done);
                 }
                 Step::Begin(_) | Step::Claim | Step::End(_) => return,
@@ -313,7 +312,7 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     async fn begin(&mut self, task: flow::Task) -> Result<Inbox<DB>, Failure> {
-        let BatchContext { connections, consumer, job, .. } = self.run;
+        let BatchContext { connections, consumer, job, .. } = self.context;
         let signals_fallback = (job.coordination == Some(Coordination::SignalFallback)).then_some(*consumer);
         let for_handler = Begin {
             limit: self.handler.spec.options.timeout,
@@ -337,15 +336,15 @@ impl<DB: Store> Executor<'_, DB> {
         machine: &mut TransactionMachine,
         inbox: &mut Inbox<DB>,
     ) -> Result<Option<ConsumerId>, Failure> {
-        let claimed: Vec<_> = self.batch.iter().map(|decoded| self.run.claimed(decoded)).collect();
-        let mut claim = inbox.claim(&self.run.request(&claimed)).await.inspect_err(|failure| {
+        let claimed: Vec<_> = self.batch.iter().map(|decoded| self.context.claimed(decoded)).collect();
+        let mut claim = inbox.claim(&self.context.request(&claimed)).await.inspect_err(|failure| {
             self.monitor.report.mispredicted =
-                self.run.expects_new && failure.condition() == Some(Condition::UniqueViolation);
+                self.context.expects_new && failure.condition() == Some(Condition::UniqueViolation);
             // A cached daily table may have been dropped.
             self.handler.days.forget();
         })?;
         let Some(consumer) = claim.consumer else { return Ok(None) };
-        if self.run.stored_block && matches!(self.run.job.origin, Origin::Queue(_)) {
+        if self.context.stored_block && matches!(self.context.job.origin, Origin::Queue(_)) {
             let connection = inbox.transaction().connection();
             if let Some(first) =
                 rescued::first_waiting::<DB>(connection, consumer, &mut self.batch, &mut claim.found).await?
@@ -356,7 +355,7 @@ impl<DB: Store> Executor<'_, DB> {
         }
         self.ages = claim.ages;
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
-        if let Some(letter) = self.run.job.letter().filter(|_| claim.uses_snapshot) {
+        if let Some(letter) = self.context.job.letter().filter(|_| claim.uses_snapshot) {
             park::lock(inbox.transaction(), letter).await?;
         }
         self.footprint = self.handler.footprint.start::<DB>(inbox.transaction().connection()).await;
@@ -366,21 +365,21 @@ impl<DB: Store> Executor<'_, DB> {
         machine.answer(StepResult::Claimed { found: claim.found, rows: claim.rows.clone() });
         if let Step::RollBack(abort_reason) = machine.step() {
             self.failure = Some(match machine.given_up() {
-                Some(member) if abort_reason == AbortReason::Unreadable => self.unreadable(machine, member),
+                Some(index) if abort_reason == AbortReason::Unreadable => self.unreadable(machine, index),
                 _ if abort_reason == AbortReason::Cancelled => {
-                    let gap = (0..self.batch.len()).find_map(|member| self.gap(machine, member));
+                    let gap = (0..self.batch.len()).find_map(|index| self.gap(machine, index));
                     gap.map_or_else(cancelled, |gap| Failure::new(FailureKind::Cancelled, gap.returned()))
                 }
-                _ => inbox.refused(self.run.job.partitions(), &claim.rows),
+                _ => inbox.refused(self.context.job.partitions(), &claim.rows),
             });
         }
         Ok(Some(consumer))
     }
 
     /// Builds the failure for a message that would be parked if parking were enabled.
-    fn unreadable(&mut self, machine: &TransactionMachine, member: usize) -> Failure {
-        self.at = member;
-        let park_cause = self.park_cause(machine, member);
+    fn unreadable(&mut self, machine: &TransactionMachine, index: usize) -> Failure {
+        self.at = index;
+        let park_cause = self.park_cause(machine, index);
         let kind = match park_cause.reason {
             Reason::Key | Reason::Filter => FailureKind::Key,
             Reason::Decode | Reason::Tombstone => FailureKind::Decode,
@@ -390,30 +389,30 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     /// Returns the sequence gap that a message follows, if any.
-    fn gap(&self, machine: &TransactionMachine, member: usize) -> Option<Gap<'_>> {
-        let (missing, decoded) = (machine.missing_version(member)?, self.batch.get(member)?);
+    fn gap(&self, machine: &TransactionMachine, index: usize) -> Option<Gap<'_>> {
+        let (missing, decoded) = (machine.missing_version(index)?, self.batch.get(index)?);
         let stated = decoded.version.as_ref()?;
         Some(Gap { entity: self.handler.spec.versions?.per.read(decoded.message).ok(), stated, missing })
     }
 
     /// Returns why a message is being parked.
-    fn park_cause(&mut self, machine: &TransactionMachine, member: usize) -> ParkCause {
-        if let Some(gap) = self.gap(machine, member) {
+    fn park_cause(&mut self, machine: &TransactionMachine, index: usize) -> ParkCause {
+        if let Some(gap) = self.gap(machine, index) {
             return gap.parked(self.handler.spec.consumer);
         }
-        let attempts = self.run.job.attempt;
-        let decoded = self.batch.get_mut(member);
-        if machine.is_collision(member) {
+        let attempts = self.context.job.attempt;
+        let decoded = self.batch.get_mut(index);
+        if machine.is_collision(index) {
             return collision(decoded.and_then(|decoded| decoded.key.as_ref()), attempts);
         }
-        if machine.is_expired(member) {
+        if machine.is_expired(index) {
             return late(decoded.map(|decoded| &decoded.event_time), attempts);
         }
-        if machine.is_blocked(member) {
+        if machine.is_blocked(index) {
             return blocked();
         }
         if let Some(version) = decoded.as_ref().and_then(|decoded| decoded.version.as_ref())
-            && machine.is_version_conflict(member)
+            && machine.is_version_conflict(index)
         {
             return version_conflict(version, attempts);
         }
@@ -430,10 +429,10 @@ impl<DB: Store> Executor<'_, DB> {
         consumer: ConsumerId,
         inbox: &mut Inbox<DB>,
     ) -> StepResult {
-        let keys = self.batch.iter().enumerate().filter(|(member, _)| machine.is_released(*member));
+        let keys = self.batch.iter().enumerate().filter(|(index, _)| machine.is_released(*index));
         let keys: Vec<_> = keys.filter_map(|(_, decoded)| decoded.stored.as_deref()).collect();
         self.in_handler = false;
-        let released = inbox.release_claims(consumer, self.run.by_day, &keys).await;
+        let released = inbox.release_claims(consumer, self.context.by_day, &keys).await;
         self.answer(released)
     }
 
@@ -450,7 +449,7 @@ impl<DB: Store> Executor<'_, DB> {
         }
         let begun = Instant::now();
         let answer = match step {
-            Step::Call(member) => self.call(member, inbox).await,
+            Step::Call(index) => self.call(index, inbox).await,
             Step::CallTogether => self.call_together(machine, inbox).await,
             _ => {
                 let before =
@@ -468,16 +467,16 @@ impl<DB: Store> Executor<'_, DB> {
         }
     }
 
-    async fn call(&mut self, member: usize, inbox: &mut Inbox<DB>) -> StepResult {
-        self.at = member;
+    async fn call(&mut self, index: usize, inbox: &mut Inbox<DB>) -> StepResult {
+        self.at = index;
         match self.phase {
             CallPhase::None => {}
             CallPhase::Made { lease, output, .. } => {
-                let key = self.batch.get(member).and_then(|decoded| decoded.key.clone());
-                let Some(key) = key else { return self.failed(unexplained()) };
-                inbox.turn_to(key);
+                let key = self.batch.get(index).and_then(|decoded| decoded.key.clone());
+                let Some(key) = key else { return self.failed(out_of_order()) };
+                inbox.select_message(key);
                 let finished = match inbox.finish_call(*lease).await {
-                    Ok(()) => inbox.keep(output).await,
+                    Ok(()) => inbox.write_pending(output).await,
                     Err(failure) => Err(failure),
                 };
                 return self.answer(finished);
@@ -488,12 +487,12 @@ impl<DB: Store> Executor<'_, DB> {
                 return self.failed(Failure::new(FailureKind::Cancelled, text));
             }
         }
-        let arguments = self.batch.get_mut(member).and_then(|decoded| {
+        let arguments = self.batch.get_mut(index).and_then(|decoded| {
             let arguments = Input::One(decoded.each.take()?);
             Some((decoded.key.clone()?, arguments))
         });
-        let Some((key, arguments)) = arguments else { return self.failed(unexplained()) };
-        inbox.turn_to(key);
+        let Some((key, arguments)) = arguments else { return self.failed(out_of_order()) };
+        inbox.select_message(key);
         let called = self.call_handler(arguments, inbox).await;
         if let Err(failure) = &called {
             inbox.discard_call();
@@ -504,19 +503,18 @@ impl<DB: Store> Executor<'_, DB> {
 
     async fn call_together(&mut self, machine: &TransactionMachine, inbox: &mut Inbox<DB>) -> StepResult {
         let (mut first, mut each) = (None, Vec::new());
-        for (member, decoded) in (0..).zip(&mut self.batch).filter(|(member, _)| machine.is_handled(*member))
-        {
+        for (index, decoded) in (0..).zip(&mut self.batch).filter(|(index, _)| machine.is_handled(*index)) {
             if first.is_none() {
-                first = decoded.key.clone().map(|key| (member, key));
+                first = decoded.key.clone().map(|key| (index, key));
             }
             each.extend(decoded.each.take());
         }
         let arguments = Input::Many(each);
         let Some((at, key)) = first else {
-            return self.failed(unexplained());
+            return self.failed(out_of_order());
         };
         self.at = at;
-        inbox.turn_to_all(key);
+        inbox.select_batch(key);
         let called = self.call_handler(arguments, inbox).await;
         self.answer(called)
     }
@@ -529,32 +527,32 @@ impl<DB: Store> Executor<'_, DB> {
     async fn park(
         &mut self,
         machine: &TransactionMachine,
-        member: usize,
+        index: usize,
         consumer: ConsumerId,
         inbox: &mut Inbox<DB>,
     ) -> StepResult {
-        self.at = member;
-        if machine.is_stored(member) {
-            let Some(run) = machine.stored_run(member) else { return StepResult::Done };
-            let stored = park::store(inbox.transaction(), self.run, consumer, &mut self.batch[run]).await;
+        self.at = index;
+        if machine.is_stored(index) {
+            let Some(run) = machine.stored_run(index) else { return StepResult::Done };
+            let stored = park::store(inbox.transaction(), self.context, consumer, &mut self.batch[run]).await;
             return self.answer(stored);
         }
-        let park_cause = self.park_cause(machine, member);
-        let Some(decoded) = self.batch.get(member) else { return self.failed(unexplained()) };
+        let park_cause = self.park_cause(machine, index);
+        let Some(decoded) = self.batch.get(index) else { return self.failed(out_of_order()) };
         let order_key = decoded.order_key.as_ref().map(<[u8; 16]>::as_slice);
         // An early message must not block later ones, which may include the versions that it is waiting for.
-        let order_key = order_key.filter(|_| !machine.is_early(member));
-        let sequence = decoded.version.as_ref().filter(|_| machine.is_in_sequence(member));
+        let order_key = order_key.filter(|_| !machine.is_early(index));
+        let sequence = decoded.version.as_ref().filter(|_| machine.is_in_sequence(index));
         let sequence = sequence.map(|version| (&*version.entity, version.number));
         let key = decoded.stored.as_deref();
-        let letter = park_cause.letter(self.run, decoded.message, consumer, key, order_key, sequence);
-        let written = match park::hold_up(inbox.transaction(), &letter).await {
+        let letter = park_cause.letter(self.context, decoded.message, consumer, key, order_key, sequence);
+        let written = match park::block_successors(inbox.transaction(), &letter).await {
             Ok(()) => park::write(inbox.transaction(), &letter).await,
             Err(failure) => Err(failure),
         };
         let ParkCause { reason, error, .. } = park_cause;
         let written = written.map(|letter| self.parked.push(ParkedMessage { reason, error, letter }));
-        if written.is_ok() && machine.is_early(member) && self.crowded.is_none() {
+        if written.is_ok() && machine.is_early(index) && self.crowded.is_none() {
             match versions::is_crowded::<DB>(inbox.transaction().connection(), consumer).await {
                 Ok(crowded) => self.crowded = Some(crowded),
                 Err(failure) => return self.failed(failure),
@@ -591,7 +589,7 @@ impl<DB: Store> Executor<'_, DB> {
         let mut guarded = inbox.guard(&Guard { consumer, partitions: &partitions, checks_state }).await;
         self.monitor.report.left_state = inbox.left_state;
         self.times.commit += begun.elapsed();
-        if let (Ok(()), Some(letter)) = (&guarded, self.run.job.letter()) {
+        if let (Ok(()), Some(letter)) = (&guarded, self.context.job.letter()) {
             let outcome = match machine.dispositions().next() {
                 Some(Disposition::Applied) => REPLAYED,
                 Some(Disposition::Stale) => STALE,
@@ -604,11 +602,12 @@ impl<DB: Store> Executor<'_, DB> {
 
     /// Returns the progress to write, in partition order, so that transactions cannot deadlock over the rows.
     fn guarded_partitions(&self, machine: &TransactionMachine) -> Vec<GuardedPartition> {
-        let partitions = self.run.job.partitions().iter().cloned().enumerate().map(|(part, mut tracking)| {
-            machine.exclude_postponed(part, &mut tracking.watermark, &mut tracking.ahead);
-            let ceiling = machine.ceiling(part).map_or(i64::MAX, |offset| offset.0);
-            GuardedPartition { tracking, ceiling, applied: machine.applied(part) }
-        });
+        let partitions =
+            self.context.job.partitions().iter().cloned().enumerate().map(|(part, mut tracking)| {
+                machine.exclude_postponed(part, &mut tracking.watermark, &mut tracking.ahead);
+                let ceiling = machine.ceiling(part).map_or(i64::MAX, |offset| offset.0);
+                GuardedPartition { tracking, ceiling, applied: machine.applied(part) }
+            });
         let mut partitions: Vec<_> = partitions.collect();
         partitions.sort_by_key(|guarded| guarded.tracking.partition.partition);
         partitions
@@ -616,14 +615,14 @@ impl<DB: Store> Executor<'_, DB> {
 
     /// Returns the version that each entity reaches in this batch.
     fn reached(&self, machine: &TransactionMachine) -> Reached {
-        let applied = self.batch.iter().enumerate().filter(|(member, _)| machine.is_handled(*member));
+        let applied = self.batch.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
         let versions = applied.filter_map(|(_, decoded)| decoded.version.as_ref());
         // Versions were checked in batch order, so an entity's last version is its highest.
         versions.map(|version| (version.entity.clone(), version.number)).collect()
     }
 
     async fn roll_back(&mut self, inbox: Inbox<DB>) -> StepResult {
-        let failure = self.failure.take().unwrap_or_else(unexplained);
+        let failure = self.failure.take().unwrap_or_else(out_of_order);
         let is_ours = self.monitor.has_entered && !self.in_handler;
         let was_denied =
             inbox.was_denied || (is_ours && failure.condition() == Some(Condition::InsufficientPrivilege));
@@ -642,28 +641,35 @@ impl<DB: Store> Executor<'_, DB> {
         if failure.kind() == FailureKind::Rejected
             && let Some(decoded) = self.batch.get_mut(self.at)
         {
-            let (error, attempts) = (report(failure), self.run.job.attempt);
+            let (error, attempts) = (report(failure), self.context.job.attempt);
             decoded.park_cause = Some(ParkCause { reason: Reason::Rejected, error, attempts });
         }
     }
 
     /// Parks every handled message after a handler ended the transaction. Their effects may or may not be committed.
-    async fn list(&mut self, machine: &TransactionMachine, consumer: ConsumerId) {
-        if self.run.job.letter().is_some() {
+    async fn park_in_doubt(&mut self, machine: &TransactionMachine, consumer: ConsumerId) {
+        if self.context.job.letter().is_some() {
             // A replayed message is already a dead letter.
             return;
         }
-        let failure = self.failure.take().unwrap_or_else(unexplained);
-        let attempts = self.run.job.attempt;
+        let failure = self.failure.take().unwrap_or_else(out_of_order);
+        let attempts = self.context.job.attempt;
         let park_cause = ParkCause { reason: Reason::TransactionEnded, error: report(&failure), attempts };
-        let handled = self.batch.iter().enumerate().filter(|(member, _)| machine.is_handled(*member));
+        let handled = self.batch.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
         let letters: Vec<_> = handled
             .map(|(_, decoded)| {
                 // The message runs again after a restart, so its dead letter must not block others.
-                park_cause.letter(self.run, decoded.message, consumer, decoded.stored.as_deref(), None, None)
+                park_cause.letter(
+                    self.context,
+                    decoded.message,
+                    consumer,
+                    decoded.stored.as_deref(),
+                    None,
+                    None,
+                )
             })
             .collect();
-        self.failure = Some(park::list_ended(self.run.connections, &letters, failure).await);
+        self.failure = Some(park::park_in_doubt(self.context.connections, &letters, failure).await);
     }
 
     fn answer(&mut self, result: Result<(), Failure>) -> StepResult {
@@ -690,7 +696,7 @@ fn role_for(step: Step) -> Option<Role> {
 }
 
 /// The failure for an impossible step from the transaction machine. The job is rolled back and retried.
-fn unexplained() -> Failure {
+fn out_of_order() -> Failure {
     Failure::new(
         FailureKind::Environment,
         "transaction steps ran out of order; this is a bug in handstamp, please report it",

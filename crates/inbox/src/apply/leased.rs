@@ -30,47 +30,47 @@ pub(super) async fn run<DB: Store>(
     connections: &Connections<DB>,
     message: &Message,
     job: &Job,
-    span: Duration,
+    duration: Duration,
     mut cancel: Cancel<'_>,
 ) -> Result<Option<JobDone>, JobFailure> {
     let (messages, pool) = ([message], connections.pool());
     let mut phase = CallPhase::Before;
-    let judged = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
+    let first_run = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
     // Only a new message needs the call. Any other outcome is final.
     if !matches!(phase, CallPhase::Due) {
-        return judged;
+        return first_run;
     }
     let DecodedMessage { key: Some(key), stored: Some(stored), each: Some(_), .. } =
         DecodedMessage::of(&handler.spec, message, job)
     else {
-        return judged;
+        return first_run;
     };
     let arguments = || {
         let extracted = caught(|| (handler.spec.extract)(message, &key));
         extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
     };
     let idempotency_key = format!("{}:{key}", handler.spec.consumer);
-    let asked = CallLeaseRequest {
+    let request = CallLeaseRequest {
         consumer: handler.spec.consumer,
         key_definition: &handler.key_definition,
         key: &stored,
         idempotency_key: &idempotency_key,
-        span,
+        duration,
         on_unknown: handler.spec.options.on_unknown,
         letter: job.letter(),
     };
     let since = Instant::now();
-    let Some(CallLeaseResult { idempotency_key, calling, lease, open }) =
-        leases::take(pool, &asked).await.map_err(JobFailure::elsewhere)?
+    let Some(CallLeaseResult { idempotency_key, decision, lease, open }) =
+        leases::take(pool, &request).await.map_err(JobFailure::elsewhere)?
     else {
         // Another process applied the message in the meantime.
         return execute::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await;
     };
-    let (lease, mut effects) = match (calling, lease) {
+    let (lease, mut effects) = match (decision, lease) {
         (CallDecision::Skip, Some(lease)) => (lease, DB::Effects::default()),
         (CallDecision::Make, Some(lease)) => {
             let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };
-            let leased = Leased { handler, pool, lease, span, since, call };
+            let leased = Leased { handler, pool, lease, duration, since, call };
             match leased.make(arguments, cancel.as_mut()).await {
                 Ok(effects) => (lease, effects),
                 Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
@@ -91,7 +91,7 @@ pub(super) async fn run<DB: Store>(
         _ => {
             let text = format!(
                 "another process is calling for `{idempotency_key}` or crashed during the call; retrying until its \
-                 lease of {span:?} ends"
+                 lease of {duration:?} ends"
             );
             return Err(JobFailure::elsewhere(Failure::new(FailureKind::Cancelled, text)));
         }
@@ -104,7 +104,7 @@ pub(super) async fn run<DB: Store>(
         let ended = {
             let execute = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase);
             let mut since = Instant::now();
-            let (mut execute, mut lost) = (pin!(execute), pin!(lost(pool, lease, span, &mut since)));
+            let (mut execute, mut lost) = (pin!(execute), pin!(lost(pool, lease, duration, &mut since)));
             tokio::select! {
                 biased;
                 ended = &mut execute => ended,
@@ -112,7 +112,7 @@ pub(super) async fn run<DB: Store>(
                 () = &mut lost => execute.await,
             }
         };
-        let goes_on = match &ended {
+        let is_retryable = match &ended {
             Ok(done) => {
                 leave(pool, lease, done.as_ref()).await;
                 return ended;
@@ -121,14 +121,14 @@ pub(super) async fn run<DB: Store>(
                 matches!(failed.failure.kind(), FailureKind::Environment | FailureKind::CommitUnknown)
             }
         };
-        let called_off = goes_on
+        let is_cancelled = is_retryable
             && tokio::select! {
                 biased;
                 () = cancel.as_mut() => true,
                 () = sleep(outage_delay(failures, seed).into()) => false,
             };
-        if !goes_on || called_off {
-            log_failure(leases::let_go(pool, lease, true).await);
+        if !is_retryable || is_cancelled {
+            log_failure(leases::release(pool, lease, true).await);
             return ended;
         }
         failures = failures.saturating_add(1);
@@ -144,7 +144,7 @@ async fn leave<DB: Store>(pool: &Pool<DB>, lease: Lease, done: Option<&JobDone>)
     log_failure(if applied {
         leases::finish(pool, lease).await
     } else {
-        leases::let_go(pool, lease, true).await
+        leases::release(pool, lease, true).await
     });
 }
 
@@ -177,7 +177,7 @@ struct Leased<'a, DB: Store> {
     handler: &'a HandlerInstance<DB>,
     pool: &'a Pool<DB>,
     lease: Lease,
-    span: Duration,
+    duration: Duration,
     /// A lower bound on when the lease was last acquired or renewed.
     since: Instant,
     call: Call,
@@ -195,8 +195,8 @@ impl<DB: Store> Leased<'_, DB> {
         if self.call.may_have_acted {
             let mut effects = DB::Effects::default();
             DB::set_call(&mut effects, self.call.clone());
-            let asked = async { code.check(arguments()?, &mut effects).await };
-            match self.held(asked, cancel.as_mut()).await {
+            let check = async { code.check(arguments()?, &mut effects).await };
+            match self.held(check, cancel.as_mut()).await {
                 Ok(Some(true)) => return Ok(effects),
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
@@ -205,7 +205,7 @@ impl<DB: Store> Leased<'_, DB> {
                 Ok(None) => {}
                 Err(failure) => {
                     // Only the check ran, so this attempt had no external effect.
-                    log_failure(leases::let_go(self.pool, self.lease, false).await);
+                    log_failure(leases::release(self.pool, self.lease, false).await);
                     return Err(failure);
                 }
             }
@@ -227,7 +227,7 @@ impl<DB: Store> Leased<'_, DB> {
             // still processing.
             return Err(failure);
         }
-        log_failure(leases::let_go(self.pool, self.lease, may_have_acted).await);
+        log_failure(leases::release(self.pool, self.lease, may_have_acted).await);
         // This may have been its last attempt, and a bulk replay must not include it.
         let is_unknown = may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Park;
         Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })
@@ -242,7 +242,7 @@ impl<DB: Store> Leased<'_, DB> {
         tokio::select! {
             biased;
             done = limited(&self.handler.spec, work, cancel) => done,
-            () = lost(self.pool, self.lease, self.span, &mut self.since) => Err(Failure::new(
+            () = lost(self.pool, self.lease, self.duration, &mut self.since) => Err(Failure::new(
                 FailureKind::Cancelled,
                 "the lease expired before it could be renewed, so another process may be making the external call",
             )),
@@ -250,15 +250,15 @@ impl<DB: Store> Leased<'_, DB> {
     }
 }
 
-/// Renews a lease, and returns once it is lost. If the database is unreachable, the lease remains valid for `span`
+/// Renews a lease, and returns once it is lost. If the database is unreachable, the lease remains valid for `duration`
 /// after the last renewal, `since`.
-async fn lost<DB: Store>(pool: &Pool<DB>, lease: Lease, span: Duration, since: &mut Instant) {
-    while since.elapsed() < span {
-        let over = *since + span;
-        sleep_until(over.min(Instant::now() + span / 3)).await;
-        let asked = Instant::now();
-        match timeout_at(over, leases::renew(pool, lease, span)).await {
-            Ok(Ok(true)) => *since = asked,
+async fn lost<DB: Store>(pool: &Pool<DB>, lease: Lease, duration: Duration, since: &mut Instant) {
+    while since.elapsed() < duration {
+        let over = *since + duration;
+        sleep_until(over.min(Instant::now() + duration / 3)).await;
+        let requested_at = Instant::now();
+        match timeout_at(over, leases::renew(pool, lease, duration)).await {
+            Ok(Ok(true)) => *since = requested_at,
             Ok(Ok(false)) => return,
             Ok(Err(_)) | Err(_) => {}
         }

@@ -16,22 +16,22 @@ use handstamp_flow::Millis;
 
 /// Writes dead letters for messages whose handler ended the transaction. Their keys may be committed, so this changes
 /// neither the keys nor the progress.
-pub(super) async fn list_ended<DB: Store>(
+pub(super) async fn park_in_doubt<DB: Store>(
     connections: &Connections<DB>,
     letters: &[NewDeadLetter<'_>],
     failure: Failure,
 ) -> Failure {
-    let listed = async {
+    let parked = async {
         let mut transaction = Transaction::begin(connections.pool(), HOUSEKEEPING).await?;
         for letter in letters {
             write(&mut transaction, letter).await?;
         }
         transaction.commit().await
     };
-    match listed.await {
+    match parked.await {
         Ok(()) => failure,
-        Err(unlisted) => {
-            let text = format!("{failure} (parking the affected messages also failed: {unlisted})");
+        Err(park_failure) => {
+            let text = format!("{failure} (parking the affected messages also failed: {park_failure})");
             Failure::new(FailureKind::TransactionEnded, text)
         }
     }
@@ -40,14 +40,14 @@ pub(super) async fn list_ended<DB: Store>(
 impl ParkCause {
     pub(super) fn letter<'a, DB: Store>(
         &'a self,
-        run: &BatchContext<'a, DB>,
+        context: &BatchContext<'a, DB>,
         message: &'a Message,
         consumer: ConsumerId,
         key: Option<&'a [u8]>,
         order_key: Option<&'a [u8]>,
         sequence: Option<(&'a [u8], i64)>,
     ) -> NewDeadLetter<'a> {
-        let retry_in = run
+        let retry_in = context
             .retries
             .filter(|_| self.reason == Reason::Failed)
             .and_then(|schedule| schedule.delay(Millis(0)));
@@ -61,8 +61,8 @@ impl ParkCause {
             key,
             order_key,
             sequence,
-            position: run.position(message),
-            source: if let Origin::Queue(queue) = &run.job.origin {
+            position: context.position(message),
+            source: if let Origin::Queue(queue) = &context.job.origin {
                 &queue.name
             } else {
                 dead_letters::DIRECT_SOURCE
@@ -75,7 +75,7 @@ impl ParkCause {
 ///
 /// # Errors
 /// Fails with `Cancelled` if the block was lifted, so that the message can run now.
-pub(super) async fn hold_up<DB: Store>(
+pub(super) async fn block_successors<DB: Store>(
     transaction: &mut Transaction<DB>,
     letter: &NewDeadLetter<'_>,
 ) -> Result<(), Failure> {
@@ -126,12 +126,12 @@ pub(super) async fn write<DB: Store>(
 /// Writes stored messages in the open transaction.
 pub(super) async fn store<DB: Store>(
     transaction: &mut Transaction<DB>,
-    run: &BatchContext<'_, DB>,
+    context: &BatchContext<'_, DB>,
     consumer: ConsumerId,
     messages: &mut [DecodedMessage<'_>],
 ) -> Result<(), Failure> {
     let failed = |error| Failure::environment("storing messages", error);
-    let (attempts, delay) = match run.job.task {
+    let (attempts, delay) = match context.job.task {
         Task::Store { attempts, delay, .. } => (attempts, Some(delay)),
         _ => (0, None),
     };
@@ -140,14 +140,14 @@ pub(super) async fn store<DB: Store>(
     for DecodedMessage { message, stored, order_key, unit_key, version, .. } in messages {
         let sequence = version
             .as_ref()
-            .filter(|_| run.start.is_some())
+            .filter(|_| context.start.is_some())
             .map(|version| (&*version.entity, version.number));
         let order_key = order_key.as_ref().or(unit_key.as_ref()).map(<[u8; 16]>::as_slice);
-        let letter = cause.letter(run, message, consumer, stored.as_deref(), order_key, sequence);
+        let letter = cause.letter(context, message, consumer, stored.as_deref(), order_key, sequence);
         letters.push(NewDeadLetter { retry_in: delay, ..letter });
     }
     let keys: BTreeSet<_> =
-        letters.iter().filter_map(|letter| letter.order_key).filter(|_| run.stored_block).collect();
+        letters.iter().filter_map(|letter| letter.order_key).filter(|_| context.stored_block).collect();
     for key in &keys {
         order_keys::block::<DB>(transaction.connection(), consumer, key).await?;
     }
@@ -157,7 +157,7 @@ pub(super) async fn store<DB: Store>(
         within(DB::STATEMENT_TIMEOUT, DB::store_all(transaction.connection(), &letters)).await
     } else {
         let entities = Vec::from_iter(entities);
-        let held = DB::hold_versions(transaction.connection(), consumer, &entities, run.start);
+        let held = DB::hold_versions(transaction.connection(), consumer, &entities, context.start);
         within(DB::STATEMENT_TIMEOUT, held).await.map(|_| false)
     };
     if !inserted.map_err(failed)? {

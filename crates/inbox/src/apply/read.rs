@@ -137,7 +137,7 @@ impl<'a> DecodedMessage<'a> {
         let (EventTime::At(time) | EventTime::Unreadable { earliest: time, .. }) = self.event_time else {
             return None;
         };
-        let young = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.saturating_sub(Window::SHORTEST / 2);
+        let young = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.saturating_sub(Window::MIN / 2);
         (i128::from(time) < i128::try_from(young.as_millis()).unwrap_or(i128::MAX)).then_some(time)
     }
 

@@ -39,7 +39,7 @@ pub fn reject(error: impl Into<BoxError>) -> Rejection {
 }
 
 /// The maximum delay for [`retry_after`].
-const LONGEST_DELAY: Duration = Duration::from_hours(24);
+const MAX_DELAY: Duration = Duration::from_hours(24);
 
 /// Creates an error that retries the message after `delay`, capped at one day, instead of the usual backoff.
 ///
@@ -56,10 +56,7 @@ const LONGEST_DELAY: Duration = Duration::from_hours(24);
 /// ```
 pub fn retry_after(delay: Duration, error: impl Into<BoxError>) -> RetryAfter {
     RetryAfter {
-        marker: Marker {
-            instruction: Instruction::RetryAfter(delay.min(LONGEST_DELAY)),
-            source: error.into(),
-        },
+        marker: Marker { instruction: Instruction::RetryAfter(delay.min(MAX_DELAY)), source: error.into() },
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 
-use super::pass::{SWEEP_INTERVAL, SweepLease, SweepReport, is_cut_off};
+use super::pass::{SWEEP_INTERVAL, SweepLease, SweepReport, is_timed_out};
 use super::sweep::BATCH_TIMEOUT;
 use super::{Horizon, Window, horizon};
 use crate::failure::{Condition, Failure, FailureKind};
@@ -24,9 +24,9 @@ use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, within};
 /// How many daily tables to create in advance. A key's timestamp may be up to a day in the future.
 const AHEAD: i32 = 3;
 
-/// How many times to try pruning a busy table, `PAUSE` apart, before leaving it for the next sweep.
-const TRIES: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(500);
+/// How many times to try pruning a busy table, `RETRY_DELAY` apart, before leaving it for the next sweep.
+const MAX_ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The timeout for archiving one daily table.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_mins(30);
@@ -102,10 +102,10 @@ impl<DB: Store> DayPass<DB> {
         let ahead = self.make_ahead().await?;
         let mut deleted = 0;
         for day in self.days().await? {
-            if !self.horizon.is_open() || day >= Day::stamped(self.horizon.stamped_at()) {
+            if !self.horizon.is_open() || day >= Day::stamped(self.horizon.processed_at()) {
                 break;
             }
-            match self.forget(day).await? {
+            match self.prune(day).await? {
                 DayOutcome::Pruned(keys) => deleted += keys,
                 DayOutcome::Kept | DayOutcome::Busy => {}
                 DayOutcome::Lost => return Ok(None),
@@ -134,17 +134,17 @@ impl<DB: Store> DayPass<DB> {
         Ok(today.plus(AHEAD))
     }
 
-    async fn forget(&self, day: Day) -> Result<DayOutcome, Failure> {
-        for _ in 1..TRIES {
-            match self.try_to_forget(day).await? {
-                DayOutcome::Busy => sleep(PAUSE).await,
-                went => return Ok(went),
+    async fn prune(&self, day: Day) -> Result<DayOutcome, Failure> {
+        for _ in 1..MAX_ATTEMPTS {
+            match self.try_prune(day).await? {
+                DayOutcome::Busy => sleep(RETRY_DELAY).await,
+                outcome => return Ok(outcome),
             }
         }
-        self.try_to_forget(day).await
+        self.try_prune(day).await
     }
 
-    async fn try_to_forget(&self, day: Day) -> Result<DayOutcome, Failure> {
+    async fn try_prune(&self, day: Day) -> Result<DayOutcome, Failure> {
         let limit = if self.archive.is_some() { ARCHIVE_TIMEOUT } else { BATCH_TIMEOUT };
         let mut transaction = Transaction::begin(&self.pool, limit).await?;
         let connection = transaction.connection();
@@ -154,7 +154,7 @@ impl<DB: Store> DayPass<DB> {
             return Ok(DayOutcome::Lost);
         };
         let closed =
-            within(DB::STATEMENT_TIMEOUT, DB::close_day(connection, self.consumer, day, self.stamped_at()));
+            within(DB::STATEMENT_TIMEOUT, DB::close_day(connection, self.consumer, day, self.processed_at()));
         let closed = match closed.await {
             Ok(closed) => closed,
             Err(error) => return busy(transaction, error).await,
@@ -165,7 +165,7 @@ impl<DB: Store> DayPass<DB> {
         };
         if let Some(youngest) = youngest {
             if let Some(folder) = &self.archive {
-                self.write_down(connection, day, folder).await?;
+                self.write_archive(connection, day, folder).await?;
             }
             record.forget(youngest);
             let now = sweep::now::<DB>(connection).await?;
@@ -193,7 +193,7 @@ impl<DB: Store> DayPass<DB> {
     }
 
     /// Atomically writes a closed day's keys to a CSV file.
-    async fn write_down(
+    async fn write_archive(
         &self,
         connection: &mut DB::Connection,
         day: Day,
@@ -233,7 +233,7 @@ impl<DB: Store> DayPass<DB> {
                 break;
             }
             let mut connection = acquire(&self.pool).await?;
-            let (_, of_day) = DB::count_day(&mut connection, self.consumer, day, self.stamped_at())
+            let (_, of_day) = DB::count_day(&mut connection, self.consumer, day, self.processed_at())
                 .timed_by(HOUSEKEEPING, "listing daily tables")
                 .await?;
             oldest = oldest.into_iter().chain(of_day).min();
@@ -254,11 +254,11 @@ impl<DB: Store> DayPass<DB> {
         record.end(oldest, now, self.interval);
         retention::write_sweep::<DB>(connection, self.consumer, &record).await?;
         transaction.commit().await?;
-        results::forget(&self.pool, self.consumer, record.forgotten_before).await;
+        results::prune(&self.pool, self.consumer, record.forgotten_before).await;
         Ok(Some(SweepReport {
             deleted,
             window: self.window,
-            vanished: self.before.vanished(self.stamped_at(), oldest),
+            vanished: self.before.vanished(self.processed_at(), oldest),
             horizon: self.horizon,
             forgotten_before: record.forgotten_before,
             oldest,
@@ -267,8 +267,8 @@ impl<DB: Store> DayPass<DB> {
         }))
     }
 
-    fn stamped_at(&self) -> ProcessedAt {
-        self.horizon.stamped_at()
+    fn processed_at(&self) -> ProcessedAt {
+        self.horizon.processed_at()
     }
 
     fn holds(&self, record: &SweepRecord) -> bool {
@@ -302,7 +302,7 @@ pub async fn count_days<DB: Store>(
 
 /// Rolls back and returns `Busy` after a statement timeout, lock timeout or deadlock. Propagates other errors.
 async fn busy<DB: Store>(transaction: Transaction<DB>, error: sqlx::Error) -> Result<DayOutcome, Failure> {
-    if is_cut_off(&error)
+    if is_timed_out(&error)
         || matches!(Condition::of(&error), Some(Condition::LockTimeout | Condition::Deadlock))
     {
         // If the rollback fails, the connection is closed, which also rolls back.

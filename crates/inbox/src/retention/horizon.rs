@@ -39,13 +39,13 @@ pub struct Slowest {
 impl Horizon {
     /// Computes the cutoff at `now` from the catch-up status of the consumer's partitions.
     #[must_use]
-    pub fn of(now: ProcessedAt, window: Window, reaches: &[CatchUpStatus]) -> Self {
-        let slowest = reaches.iter().min_by_key(|reach| reach.caught_up_at);
-        let caught_up = slowest.map_or(Some(now), |reach| reach.caught_up_at.map(|at| at.min(now)));
+    pub fn of(now: ProcessedAt, window: Window, statuses: &[CatchUpStatus]) -> Self {
+        let slowest = statuses.iter().min_by_key(|status| status.caught_up_at);
+        let caught_up = slowest.map_or(Some(now), |status| status.caught_up_at.map(|at| at.min(now)));
         let overdue = now.before(window.seconds());
-        let stuck = reaches
-            .iter()
-            .filter(|reach| reach.caught_up_at.or(reach.behind_since).is_some_and(|since| since < overdue));
+        let stuck = statuses.iter().filter(|status| {
+            status.caught_up_at.or(status.behind_since).is_some_and(|since| since < overdue)
+        });
         Self {
             at: caught_up.map_or(NEVER, |at| at.before(window.seconds())),
             slowest: slowest.map(Slowest::of),
@@ -55,7 +55,7 @@ impl Horizon {
 
     /// Returns the cutoff as a key timestamp.
     #[must_use]
-    pub fn stamped_at(&self) -> ProcessedAt {
+    pub fn processed_at(&self) -> ProcessedAt {
         self.at
     }
 
@@ -88,9 +88,9 @@ impl fmt::Display for Slowest {
 }
 
 impl Slowest {
-    fn of(reach: &CatchUpStatus) -> Self {
-        let (topic, partition) = (reach.partition.topic.to_string(), reach.partition.partition);
-        Self { topic, partition, caught_up_at: reach.caught_up_at }
+    fn of(status: &CatchUpStatus) -> Self {
+        let (topic, partition) = (status.partition.topic.to_string(), status.partition.partition);
+        Self { topic, partition, caught_up_at: status.caught_up_at }
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
         Window::new(Duration::from_hours(7 * 24)).unwrap()
     }
 
-    fn reach(partition: i32, caught_up_at: Option<i32>, behind_since: Option<i32>) -> CatchUpStatus {
+    fn status(partition: i32, caught_up_at: Option<i32>, behind_since: Option<i32>) -> CatchUpStatus {
         let partition = TrackedPartition {
             topic: "deposits".into(),
             partition,
@@ -128,41 +128,41 @@ mod tests {
     #[test]
     fn without_partitions_it_is_the_window_before_now() {
         let horizon = Horizon::of(NOW, week(), &[]);
-        assert_eq!(horizon.stamped_at(), ProcessedAt(193 * DAY));
+        assert_eq!(horizon.processed_at(), ProcessedAt(193 * DAY));
         assert_eq!((horizon.slowest(), horizon.stuck()), (None, &[][..]));
     }
 
     #[test]
     fn the_slowest_partition_holds_it_back_by_a_whole_window() {
         let horizon =
-            Horizon::of(NOW, week(), &[reach(0, Some(NOW.0), None), reach(1, Some(190 * DAY), None)]);
-        assert_eq!(horizon.stamped_at(), ProcessedAt(183 * DAY));
+            Horizon::of(NOW, week(), &[status(0, Some(NOW.0), None), status(1, Some(190 * DAY), None)]);
+        assert_eq!(horizon.processed_at(), ProcessedAt(183 * DAY));
         assert_eq!(horizon.slowest().map(|slowest| slowest.partition), Some(1));
     }
 
     #[test]
     fn a_partition_that_never_caught_up_lets_nothing_be_forgotten() {
-        let horizon = Horizon::of(NOW, week(), &[reach(0, Some(NOW.0), None), reach(1, None, None)]);
-        assert_eq!(horizon.stamped_at(), ProcessedAt(i32::MIN));
+        let horizon = Horizon::of(NOW, week(), &[status(0, Some(NOW.0), None), status(1, None, None)]);
+        assert_eq!(horizon.processed_at(), ProcessedAt(i32::MIN));
     }
 
     #[test]
     fn a_clock_that_was_put_back_does_not_move_it_ahead() {
-        let horizon = Horizon::of(NOW, week(), &[reach(0, Some(NOW.0 + 9 * DAY), None)]);
-        assert_eq!(horizon.stamped_at(), ProcessedAt(193 * DAY));
+        let horizon = Horizon::of(NOW, week(), &[status(0, Some(NOW.0 + 9 * DAY), None)]);
+        assert_eq!(horizon.processed_at(), ProcessedAt(193 * DAY));
     }
 
     #[test]
     fn partitions_are_stuck_once_they_have_not_caught_up_for_a_window() {
         let (just, longer) = (193 * DAY, 193 * DAY - 1);
-        let reaches = [
-            reach(0, Some(just), None),
-            reach(1, Some(longer), None),
-            reach(2, None, Some(just)),
-            reach(3, None, Some(longer)),
-            reach(4, None, None),
+        let statuses = [
+            status(0, Some(just), None),
+            status(1, Some(longer), None),
+            status(2, None, Some(just)),
+            status(3, None, Some(longer)),
+            status(4, None, None),
         ];
-        let horizon = Horizon::of(NOW, week(), &reaches);
+        let horizon = Horizon::of(NOW, week(), &statuses);
         let stuck: Vec<_> = horizon.stuck().iter().map(|stuck| stuck.partition).collect();
         assert_eq!(stuck, [1, 3]);
     }

@@ -18,14 +18,14 @@ pub enum LeaseRefusal {
 }
 
 /// The maximum clock skew between the database and this process, in seconds. Less than the shortest window.
-const APART: u64 = 1_800;
+const MAX_CLOCK_SKEW: u64 = 1_800;
 
 /// Returns an error message if the clock skew is too large to prune safely. If the database's clock jumped ahead, every
 /// key would look expired.
-pub(super) fn clocks_apart(database: ProcessedAt, here: SystemTime) -> Option<String> {
+pub(super) fn clock_skew(database: ProcessedAt, here: SystemTime) -> Option<String> {
     let here = here.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let apart = u64::try_from(database.unix()).unwrap_or_default().abs_diff(here);
-    (apart > APART).then(|| {
+    (apart > MAX_CLOCK_SKEW).then(|| {
         format!(
             "the clocks of the database and this machine are {apart} s apart; pruning is suspended until \
              you synchronise them"
@@ -56,13 +56,13 @@ impl SweepRecord {
     }
 
     /// Releases the lease.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn release(&mut self) {
         (self.sweeper, self.held_until) = (None, None);
     }
 
     /// Records a completed sweep, releases the lease, and schedules the next sweep after `interval`.
     pub(super) fn end(&mut self, oldest: Option<ProcessedAt>, now: ProcessedAt, interval: Duration) {
-        self.let_go();
+        self.release();
         (self.oldest, self.swept_at) = (oldest, Some(now));
         self.due = now.before(-i64::try_from(interval.as_secs()).unwrap_or(i64::MAX)).0;
     }
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_turn_that_is_let_go_is_anybodys() {
         let mut held = held_by("a", NOW);
-        held.let_go();
+        held.release();
         assert_eq!(held.decide("b", NOW, false), Ok(()));
     }
 
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn nothing_is_forgotten_by_a_clock_that_is_wrong() {
         let here = UNIX_EPOCH + Duration::from_secs(NOW.unix().unsigned_abs());
-        let apart = |seconds: i64| clocks_apart(NOW.before(-seconds), here).is_some();
+        let apart = |seconds: i64| clock_skew(NOW.before(-seconds), here).is_some();
         assert_eq!([-1_801, -1_800, 0, 1_800, 1_801].map(apart), [true, false, false, false, true]);
     }
 

@@ -99,12 +99,12 @@ pub async fn horizon<DB: Store>(
     let mut connection = acquire(pool).await?;
     // Read the clock first, so that it caps the catch-up times read afterwards.
     let now = store::sweep::now::<DB>(&mut connection).await?;
-    let mut reaches = retention::catch_up_status::<DB>(&mut connection, consumer).await?;
-    reaches.extend(unread);
+    let mut statuses = retention::catch_up_status::<DB>(&mut connection, consumer).await?;
+    statuses.extend(unread);
     drop(connection);
-    reaches.extend(queues::list(pool, consumer).await?.into_iter().map(CatchUpStatus::from));
+    statuses.extend(queues::list(pool, consumer).await?.into_iter().map(CatchUpStatus::from));
     // Stored messages hold back the cutoff too: they are still unprocessed, and may duplicate an applied event.
     let waiting = inbox_stats::stored(pool, consumer).await?.oldest;
     let now = waiting.map_or(now, |oldest| now.before(now.unix().saturating_sub(oldest).max(0)));
-    Ok(Horizon::of(now, window, &reaches))
+    Ok(Horizon::of(now, window, &statuses))
 }

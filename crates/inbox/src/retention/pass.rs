@@ -4,7 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 use sqlx::Pool;
 use tokio::time::sleep;
 
-use super::lease::{LeaseRefusal, clocks_apart};
+use super::lease::{LeaseRefusal, clock_skew};
 use super::sweep::BATCH_TIMEOUT;
 use super::{Horizon, Sweep, SweepThrottle, Window, horizon};
 use crate::failure::{Condition, Failure, FailureKind};
@@ -110,7 +110,7 @@ impl<DB: Store> SweepLease<DB> {
             transaction.commit().await?;
             return Ok(Err(refusal));
         }
-        if let Some(apart) = clocks_apart(now, SystemTime::now()) {
+        if let Some(apart) = clock_skew(now, SystemTime::now()) {
             transaction.commit().await?;
             return Err(Failure::new(FailureKind::Configuration, apart));
         }
@@ -128,8 +128,8 @@ impl<DB: Store> SweepLease<DB> {
     /// Fails with `Environment` on a database error.
     pub async fn partitions(&self) -> Result<Vec<TrackedPartition>, Failure> {
         let mut connection = acquire(&self.pool).await?;
-        let reaches = retention::catch_up_status::<DB>(&mut connection, self.consumer).await?;
-        Ok(reaches.into_iter().map(|reach| reach.partition).collect())
+        let statuses = retention::catch_up_status::<DB>(&mut connection, self.consumer).await?;
+        Ok(statuses.into_iter().map(|status| status.partition).collect())
     }
 
     /// Records end offsets. Fetch them after acquiring the lease, so that they cover every record published before it.
@@ -147,9 +147,9 @@ impl<DB: Store> SweepLease<DB> {
     }
 
     /// Registers subscribed partitions that have no progress row. Their backlog is unknown, so they prevent pruning.
-    pub fn hold_back_for(&mut self, unread: impl IntoIterator<Item = TrackedPartition>) {
-        let reach = |partition| CatchUpStatus { partition, caught_up_at: None, behind_since: None };
-        self.unread.extend(unread.into_iter().map(reach));
+    pub fn add_unread(&mut self, unread: impl IntoIterator<Item = TrackedPartition>) {
+        let status = |partition| CatchUpStatus { partition, caught_up_at: None, behind_since: None };
+        self.unread.extend(unread.into_iter().map(status));
     }
 
     /// Computes the current retention cutoff for `window`.
@@ -173,7 +173,7 @@ impl<DB: Store> SweepLease<DB> {
         let Self { pool, consumer, sweeper, before, unread, .. } = self;
         let Some(window) = window.or_else(|| before.window.map(Window::recorded)) else { return Ok(None) };
         let horizon = horizon(&pool, consumer, window, unread).await?;
-        let sweep = Sweep::new(&pool, consumer, horizon.stamped_at());
+        let sweep = Sweep::new(&pool, consumer, horizon.processed_at());
         let interval = interval.unwrap_or(SWEEP_INTERVAL);
         Ok(Some(Pass { pool, consumer, sweeper, window, horizon, before, interval, sweep, deleted: 0 }))
     }
@@ -202,7 +202,7 @@ impl<DB: Store> Pass<DB> {
         };
         let swept = match self.sweep.walk(connection, throttle).await {
             Ok(swept) => swept,
-            Err(error) if is_cut_off(&error) => {
+            Err(error) if is_timed_out(&error) => {
                 // If the rollback fails, the connection is closed, which also rolls back.
                 let _lost = transaction.rollback().await;
                 return Ok(Step::CutOff);
@@ -223,7 +223,7 @@ impl<DB: Store> Pass<DB> {
         retention::write_sweep::<DB>(connection, self.consumer, &record).await?;
         transaction.commit().await?;
         self.deleted += swept.deleted;
-        self.sweep.goes_on(&swept);
+        self.sweep.advance(&swept);
         Ok(if over { Step::Finished(self.report(&record, now)) } else { Step::Committed })
     }
 
@@ -255,7 +255,7 @@ impl<DB: Store> Pass<DB> {
                 }
                 Step::Lost => return Ok(None),
                 Step::Finished(report) => {
-                    results::forget(&self.pool, self.consumer, report.forgotten_before).await;
+                    results::prune(&self.pool, self.consumer, report.forgotten_before).await;
                     return Ok(Some(report));
                 }
             }
@@ -271,7 +271,7 @@ impl<DB: Store> Pass<DB> {
         let connection = transaction.connection();
         let record = retention::lock_sweep::<DB>(connection, consumer).await?;
         if let Some(mut record) = record.filter(|record| record.sweeper.as_deref() == Some(sweeper)) {
-            record.let_go();
+            record.release();
             retention::write_sweep::<DB>(connection, consumer, &record).await?;
         }
         transaction.commit().await
@@ -284,7 +284,7 @@ impl<DB: Store> Pass<DB> {
             horizon: self.horizon.clone(),
             forgotten_before: record.forgotten_before,
             oldest: record.oldest,
-            vanished: self.before.vanished(self.horizon.stamped_at(), record.oldest),
+            vanished: self.before.vanished(self.horizon.processed_at(), record.oldest),
             days_until: None,
             at,
         }
@@ -292,6 +292,6 @@ impl<DB: Store> Pass<DB> {
 }
 
 /// Whether the server ended the statement because it took too long.
-pub(super) fn is_cut_off(error: &sqlx::Error) -> bool {
+pub(super) fn is_timed_out(error: &sqlx::Error) -> bool {
     Condition::of(error) == Some(Condition::Cancelled)
 }

@@ -66,11 +66,11 @@ impl<DB: Store> Sweep<DB> {
             .timed::<DB>("sweeping the inbox")
             .await?;
         transaction.commit().await?;
-        self.goes_on(&swept);
+        self.advance(&swept);
         Ok(Batch { deleted: swept.deleted, finished: swept.ended && swept.deleted == 0, oldest: self.oldest })
     }
 
-    /// Deletes the next keys in an open transaction; call [`goes_on`](Self::goes_on) when it is committed.
+    /// Deletes the next keys in an open transaction; call [`advance`](Self::advance) when it is committed.
     pub(super) async fn walk(
         &mut self,
         connection: &mut DB::Connection,
@@ -85,7 +85,7 @@ impl<DB: Store> Sweep<DB> {
         self.oldest.into_iter().chain(swept.oldest).min()
     }
 
-    pub(super) fn goes_on(&mut self, swept: &Swept<DB::Place>) {
+    pub(super) fn advance(&mut self, swept: &Swept<DB::Place>) {
         self.oldest = self.oldest_with(swept);
         self.place = swept.place.clone();
     }

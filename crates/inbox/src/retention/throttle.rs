@@ -9,14 +9,14 @@ const LONG: Duration = Duration::from_secs(1);
 /// A batch at least this fast counts towards increasing the batch size.
 const SHORT: Duration = Duration::from_millis(250);
 /// How many consecutive fast batches double the batch size. Growth is slow because a timeout wastes the whole batch.
-const PATIENCE: u32 = 8;
+const SHORT_BATCHES_TO_GROW: u32 = 8;
 /// The largest divisor of the batch size. It reduces a batch from 512 table pages to one.
 const SMALLEST: u32 = 512;
 /// The ratio of pause to work, so that sweeping takes 10% of the time.
-const REST: u32 = 9;
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_FACTOR: u32 = 9;
+const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// The maximum pause, well below the sweep lease's duration.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Adapts a sweep's batch size and the pause between batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl SweepThrottle {
         } else {
             self.short = 0;
         }
-        if self.short >= PATIENCE {
+        if self.short >= SHORT_BATCHES_TO_GROW {
             *self = Self { part: (self.part / 2).max(1), short: 0 };
         }
         self.pause(took)
@@ -63,7 +63,7 @@ impl SweepThrottle {
     /// Returns the pause after a batch that ran for `took`.
     #[must_use]
     pub fn pause(self, took: Duration) -> Duration {
-        (took * REST).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+        (took * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)
     }
 
     /// Halves the batch size after a statement timeout. Returns `false` if it was already at the minimum.
@@ -98,13 +98,13 @@ mod tests {
         let mut throttle = SweepThrottle::default();
         throttle.cut_off();
         throttle.cut_off();
-        for _ in 0..PATIENCE - 1 {
+        for _ in 0..SHORT_BATCHES_TO_GROW - 1 {
             throttle.done(SHORT);
         }
         assert_eq!(throttle.limit().get(), 2_500);
         throttle.done(SHORT);
         assert_eq!(throttle.limit().get(), 5_000);
-        for _ in 0..PATIENCE * 2 {
+        for _ in 0..SHORT_BATCHES_TO_GROW * 2 {
             throttle.done(SHORT);
         }
         assert_eq!(throttle.limit().get(), 10_000);
@@ -115,7 +115,7 @@ mod tests {
         let mut throttle = SweepThrottle::default();
         throttle.done(LONG + Duration::from_millis(1));
         assert_eq!(throttle.limit().get(), 5_000);
-        for _ in 0..PATIENCE * 2 {
+        for _ in 0..SHORT_BATCHES_TO_GROW * 2 {
             throttle.done(SHORT);
             throttle.done(LONG);
         }
@@ -126,7 +126,7 @@ mod tests {
     fn a_sweep_works_for_a_tenth_of_its_time() {
         let mut throttle = SweepThrottle::default();
         assert_eq!(throttle.done(Duration::from_millis(100)), Duration::from_millis(900));
-        assert_eq!(throttle.done(Duration::ZERO), SHORTEST_PAUSE);
-        assert_eq!(throttle.done(Duration::from_mins(1)), LONGEST_PAUSE);
+        assert_eq!(throttle.done(Duration::ZERO), MIN_PAUSE);
+        assert_eq!(throttle.done(Duration::from_mins(1)), MAX_PAUSE);
     }
 }

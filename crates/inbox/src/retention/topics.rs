@@ -18,27 +18,27 @@ pub enum RetentionCheck {
 /// Checks that a consumer retains keys for at least as long as the topic retains records.
 #[must_use]
 pub fn evaluate(consumer: &str, topic: &str, window: Window, kept: SourceRetention<'_>) -> RetentionCheck {
-    let forgets =
+    let prefix =
         format!("consumer `{consumer}` prunes keys after {}", duration::days_or_hours(window.span()));
     let limits = "Redelivered records are still skipped by offset, as late duplicates, but an event that is \
          republished after its key was pruned is applied a second time";
     match kept {
         SourceRetention::For(span) if window.span() < span => RetentionCheck::Refusal(format!(
-            "{forgets}, but topic `{topic}` keeps records for {kept} (retention.ms = {milliseconds}): set \
+            "{prefix}, but topic `{topic}` keeps records for {kept} (retention.ms = {milliseconds}): set \
              `retention = \"{kept}\"` or more on the handler, or lower the topic's retention.ms",
             kept = duration::whole_days(span),
             milliseconds = span.as_millis(),
         )),
         SourceRetention::For(_) => RetentionCheck::Fine,
         SourceRetention::ForEver => RetentionCheck::Warning(format!(
-            "{forgets}, but topic `{topic}` keeps records indefinitely. {limits}"
+            "{prefix}, but topic `{topic}` keeps records indefinitely. {limits}"
         )),
         SourceRetention::Compacted => RetentionCheck::Warning(format!(
-            "{forgets}, but topic `{topic}` is compacted and keeps the last record of each key \
+            "{prefix}, but topic `{topic}` is compacted and keeps the last record of each key \
              indefinitely. {limits}"
         )),
         SourceRetention::Unknown(why) => RetentionCheck::Warning(format!(
-            "{forgets}, and the retention of topic `{topic}` is unknown ({why}); grant DESCRIBE_CONFIGS on \
+            "{prefix}, and the retention of topic `{topic}` is unknown ({why}); grant DESCRIBE_CONFIGS on \
              the topic, or check that `retention` exceeds its retention.ms"
         )),
     }
@@ -69,13 +69,13 @@ mod tests {
         Window::new(DAY * 7).unwrap()
     }
 
-    fn judged(kept: SourceRetention<'_>) -> RetentionCheck {
+    fn check(kept: SourceRetention<'_>) -> RetentionCheck {
         evaluate("credits", "deposits", week(), kept)
     }
 
     #[test]
     fn a_window_shorter_than_the_topics_retention_is_refused_with_what_to_write() {
-        let RetentionCheck::Refusal(text) = judged(SourceRetention::For(DAY * 7 + Duration::from_millis(1)))
+        let RetentionCheck::Refusal(text) = check(SourceRetention::For(DAY * 7 + Duration::from_millis(1)))
         else {
             panic!("it is shorter")
         };
@@ -84,7 +84,7 @@ mod tests {
         {
             assert!(text.contains(fact), "{fact} is missing in: {text}");
         }
-        assert_eq!(judged(SourceRetention::For(DAY * 7)), RetentionCheck::Fine);
+        assert_eq!(check(SourceRetention::For(DAY * 7)), RetentionCheck::Fine);
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
             (SourceRetention::Compacted, "compacted"),
             (SourceRetention::Unknown("no right"), "DESCRIBE_CONFIGS"),
         ] {
-            let RetentionCheck::Warning(text) = judged(kept) else { panic!("{kept:?} is no reason to stop") };
+            let RetentionCheck::Warning(text) = check(kept) else { panic!("{kept:?} is no reason to stop") };
             assert!(text.contains(fact), "{text}");
         }
     }

@@ -11,14 +11,14 @@ pub struct Window {
 impl Window {
     /// The shortest window. A key is timestamped when its transaction begins, and a handler's `timeout` can be a day,
     /// so with a shorter window a key could expire as soon as it commits.
-    pub(crate) const SHORTEST: Duration = Duration::from_hours(24);
+    pub(crate) const MIN: Duration = Duration::from_hours(24);
 
     /// Creates a window, rounded up to whole seconds.
     ///
     /// # Errors
     /// Fails with `Configuration` if `window` is shorter than a day.
     pub fn new(window: Duration) -> Result<Self, Failure> {
-        if window < Self::SHORTEST {
+        if window < Self::MIN {
             let text = format!(
                 "a retention of {window:?} is too short: retain keys for at least a day, and for longer \
                  than messages can be redelivered"
@@ -56,12 +56,12 @@ mod tests {
     fn a_window_that_a_handler_could_outlast_is_refused() {
         let refused = Window::new(Duration::from_secs(86_399)).unwrap_err();
         assert_eq!(refused.kind(), FailureKind::Configuration);
-        assert_eq!(Window::new(Window::SHORTEST).unwrap().seconds(), 86_400);
+        assert_eq!(Window::new(Window::MIN).unwrap().seconds(), 86_400);
     }
 
     #[test]
     fn a_window_is_rounded_up() {
-        let window = Window::new(Window::SHORTEST + Duration::from_millis(1)).unwrap();
+        let window = Window::new(Window::MIN + Duration::from_millis(1)).unwrap();
         assert_eq!(window.seconds(), 86_401);
     }
 }

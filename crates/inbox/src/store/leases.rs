@@ -37,7 +37,7 @@ pub struct CallLeaseRequest<'a> {
     /// `consumer:key`, for the provider.
     pub idempotency_key: &'a str,
     /// How long the lease lasts unless it is renewed.
-    pub span: Duration,
+    pub duration: Duration,
     /// The policy to apply if an earlier call's outcome is unknown.
     pub on_unknown: OnUnknown,
     /// The id of the dead letter being replayed.
@@ -50,7 +50,7 @@ pub struct CallLeaseResult {
     /// The key for the provider: the one that any open call has used.
     pub idempotency_key: String,
     /// The action that the worker must take.
-    pub calling: CallDecision,
+    pub decision: CallDecision,
     /// The lease, if the decision is to make or skip the call.
     pub lease: Option<Lease>,
     /// The number of earlier calls that may have taken effect.
@@ -117,18 +117,18 @@ fn provider_key(key: &str) -> String {
 /// `Environment` or `CommitUnknown`. Nothing was called.
 pub async fn take<DB: Store>(
     pool: &Pool<DB>,
-    asked: &CallLeaseRequest<'_>,
+    request: &CallLeaseRequest<'_>,
 ) -> Result<Option<CallLeaseResult>, Failure> {
     let step = "acquiring a lease";
     let failed = |error| Failure::environment(step, error);
-    let effect = effect(asked.idempotency_key);
+    let effect = effect(request.idempotency_key);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     // Lock the name and key definition, because the idempotency key depends on both.
     let consumer: Option<i16> = sql("
         SELECT id FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 {FOR SHARE}")
-    .bind(asked.consumer)
-    .bind(asked.key_definition)
+    .bind(request.consumer)
+    .bind(request.key_definition)
     .fetch_optional(connection)
     .timed::<DB>(step)
     .await?;
@@ -153,25 +153,25 @@ pub async fn take<DB: Store>(
     )
     .bind(effect.as_slice())
     .bind(consumer.0)
-    .bind(asked.key)
-    .bind(provider_key(asked.idempotency_key))
+    .bind(request.key)
+    .bind(provider_key(request.idempotency_key))
     .fetch_one(connection)
     .timed::<DB>(step)
     .await?;
     // The previous holder may have applied the message since this worker checked. The lease row is then gone and the
     // key is in the inbox.
     let is_applied = if calls.open == 0 && !calls.confirmed {
-        DB::is_committed(connection, consumer, asked.key).timed::<DB>(step).await?
+        DB::is_committed(connection, consumer, request.key).timed::<DB>(step).await?
     } else {
         // Waiting for the holder's claim would deadlock, because it then deletes the lease row.
-        keys::stamped_at::<DB>(connection, consumer, asked.key).timed::<DB>(step).await?.is_some()
+        keys::processed_at::<DB>(connection, consumer, request.key).timed::<DB>(step).await?.is_some()
     };
     if is_applied {
         transaction.rollback().await.map_err(failed)?;
         return Ok(None);
     }
     // An operator's decision covers only the calls made before it.
-    let decided = match asked.letter {
+    let decided = match request.letter {
         Some(letter) => {
             sql("
                 SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d, handstamp.leases l
@@ -184,16 +184,16 @@ pub async fn take<DB: Store>(
         }
         None => false,
     };
-    let calling = calls.evaluate(asked.on_unknown, decided);
-    let token = match calling {
+    let decision = calls.evaluate(request.on_unknown, decided);
+    let token = match decision {
         CallDecision::Wait | CallDecision::Park => None,
         CallDecision::Skip => Some(token),
-        CallDecision::Make => Some(begin_call::<DB>(connection, &effect, asked.span).await?),
+        CallDecision::Make => Some(begin_call::<DB>(connection, &effect, request.duration).await?),
     };
     transaction.commit().await?;
     Ok(Some(CallLeaseResult {
         idempotency_key,
-        calling,
+        decision,
         lease: token.map(|token| Lease { effect, token }),
         open: calls.open,
     }))
@@ -203,7 +203,7 @@ pub async fn take<DB: Store>(
 async fn begin_call<DB: Store>(
     connection: &mut DB::Connection,
     effect: &[u8],
-    span: Duration,
+    duration: Duration,
 ) -> Result<i64, Failure> {
     // The row may have been deleted and recreated, so a counter alone could repeat a frozen worker's token.
     sql("
@@ -221,23 +221,23 @@ async fn begin_call<DB: Store>(
          WHERE effect = $1 RETURNING token",
     )
     .bind(effect)
-    .bind(milliseconds(span))
+    .bind(milliseconds(duration))
     .fetch_one(connection)
     .timed::<DB>("acquiring a lease")
     .await
 }
 
-/// Extends a lease to `span` from now. Returns whether it is still held.
+/// Extends a lease to `duration` from now. Returns whether it is still held.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn renew<DB: Store>(pool: &Pool<DB>, lease: Lease, span: Duration) -> Result<bool, Failure> {
+pub async fn renew<DB: Store>(pool: &Pool<DB>, lease: Lease, duration: Duration) -> Result<bool, Failure> {
     let renewed = sql("
         UPDATE handstamp.leases SET locked_until = {clock + $3}
         WHERE effect = $1 AND token = $2")
     .bind(lease.effect.as_slice())
     .bind(lease.token)
-    .bind(milliseconds(span))
+    .bind(milliseconds(duration))
     .execute(&mut *acquire(pool).await?)
     .timed::<DB>("renewing a lease")
     .await?;
@@ -248,7 +248,7 @@ pub async fn renew<DB: Store>(pool: &Pool<DB>, lease: Lease, span: Duration) -> 
 ///
 /// # Errors
 /// `Environment`. The lease then expires on its own.
-pub async fn let_go<DB: Store>(pool: &Pool<DB>, lease: Lease, may_have_acted: bool) -> Result<(), Failure> {
+pub async fn release<DB: Store>(pool: &Pool<DB>, lease: Lease, may_have_acted: bool) -> Result<(), Failure> {
     let mut connection = acquire(pool).await?;
     sql("
         UPDATE handstamp.leases SET locked_until = NULL, open_calls = open_calls - $3
@@ -397,6 +397,6 @@ pub(crate) async fn drop_calls<DB: Store>(
     .map(drop)
 }
 
-fn milliseconds(span: Duration) -> i64 {
-    i64::try_from(span.as_millis()).unwrap_or(i64::MAX)
+fn milliseconds(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

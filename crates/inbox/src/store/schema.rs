@@ -15,7 +15,7 @@ use sqlx::{FromRow, Postgres, RawSql};
 const VARIABLE: &str = "HANDSTAMP_SCHEMA";
 const DEFAULT: &str = "handstamp";
 /// The longest identifier that PostgreSQL does not truncate.
-const LONGEST: usize = 63;
+const MAX_LENGTH: usize = 63;
 
 static SCHEMA: LazyLock<String> = LazyLock::new(|| {
     let given = env::var_os(VARIABLE).filter(|name| !name.is_empty());
@@ -29,13 +29,13 @@ pub(super) fn unusable() -> Option<String> {
 
 fn why_unusable(schema: &str) -> Option<String> {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
-    let is_usable = schema.len() <= LONGEST
+    let is_usable = schema.len() <= MAX_LENGTH
         && schema.bytes().all(is_plain)
         && !schema.starts_with(|first: char| first.is_ascii_digit())
         && !schema.starts_with("pg_");
     (!is_usable).then(|| {
         format!(
-            "{VARIABLE} is `{schema}`, which is not a valid schema name: use up to {LONGEST} lowercase \
+            "{VARIABLE} is `{schema}`, which is not a valid schema name: use up to {MAX_LENGTH} lowercase \
              letters, digits and `_`, not starting with a digit or `pg_`, or unset it to use `{DEFAULT}`"
         )
     })

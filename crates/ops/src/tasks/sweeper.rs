@@ -171,7 +171,7 @@ impl<DB: Store> Sweeper<DB> {
         let found = tokio::task::spawn_blocking(move || ends(&partitions, &topics)).await;
         let found = found.unwrap_or_else(|panic| Ends { error: Some(panic.to_string()), ..Ends::default() });
         lease.mark(&found.read).await?;
-        lease.hold_back_for(found.unread);
+        lease.add_unread(found.unread);
         for topic in &found.missing {
             let text = format!(
                 "topic `{topic}` no longer exists, and its progress prevents pruning; run \

@@ -209,7 +209,7 @@ impl<DB: Store> Driver<DB> {
         let rows: Vec<_> = rows.map(|row| (row.consumer, Arc::clone(&row.partition))).collect();
         let pool = self.connections.pool().clone();
         let recorded = tokio::spawn(async move {
-            if let Err(error) = progress::uncount_starts(&pool, &rows).await {
+            if let Err(error) = progress::clear_starts(&pool, &rows).await {
                 tracing::debug!(%error, "failed to record a clean handover");
             }
         });

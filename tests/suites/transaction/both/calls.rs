@@ -6,7 +6,7 @@ use handstamp::confirm_call;
 use handstamp_flow::{CallDecision, OnUnknown};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::leases::{
-    CallLeaseRequest, CallLeaseResult, Lease, abandoned, let_go, renew, take,
+    CallLeaseRequest, CallLeaseResult, Lease, abandoned, release, renew, take,
 };
 
 use super::handlers::Credits;
@@ -22,7 +22,7 @@ async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResu
         key_definition: r#"header("event_id")"#,
         key: b"a",
         idempotency_key: "Credits:a",
-        span: SPAN,
+        duration: SPAN,
         on_unknown,
         letter: None,
     };
@@ -31,7 +31,7 @@ async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResu
 
 async fn made(database: &Database<Store>) -> Lease {
     let taken = ask(database, OnUnknown::Retry).await;
-    assert_eq!(taken.calling, CallDecision::Make);
+    assert_eq!(taken.decision, CallDecision::Make);
     taken.lease.expect("it is to be called")
 }
 
@@ -40,9 +40,9 @@ async fn c29_a_lease_is_exclusive_and_records_the_call_outcome() {
     let database = new_database().await;
     Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await;
     let first = made(&database).await;
-    assert_eq!(ask(&database, OnUnknown::Retry).await.calling, CallDecision::Wait);
+    assert_eq!(ask(&database, OnUnknown::Retry).await.decision, CallDecision::Wait);
     assert!(renew(&database.pool, first, SPAN).await.unwrap());
-    let_go(&database.pool, first, false).await.unwrap();
+    release(&database.pool, first, false).await.unwrap();
     let CallLeaseResult { open, lease, .. } = ask(&database, OnUnknown::Park).await;
     assert_eq!(open, 0, "it has not acted");
     let second = lease.expect("it is to be called");
@@ -50,14 +50,14 @@ async fn c29_a_lease_is_exclusive_and_records_the_call_outcome() {
     if <Store as sqlx::Database>::NAME == "PostgreSQL" {
         assert!(!renew(&database.pool, first, SPAN).await.unwrap(), "a recreated row reused a token");
     }
-    let_go(&database.pool, second, true).await.unwrap();
-    assert_eq!(ask(&database, OnUnknown::Park).await.calling, CallDecision::Park);
+    release(&database.pool, second, true).await.unwrap();
+    assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Park);
     assert_eq!(abandoned(&database.pool).await.unwrap()[0].idempotency_key, "Credits:a");
     let third = made(&database).await;
     assert!(third.token > second.token && !renew(&database.pool, second, SPAN).await.unwrap());
-    let_go(&database.pool, second, false).await.unwrap();
-    assert_eq!(ask(&database, OnUnknown::Park).await.calling, CallDecision::Wait, "the lease is another's");
+    release(&database.pool, second, false).await.unwrap();
+    assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Wait, "the lease is another's");
     assert!(confirm_call(&database.pool, "Credits:a").await.unwrap());
-    let_go(&database.pool, third, true).await.unwrap();
-    assert_eq!(ask(&database, OnUnknown::Park).await.calling, CallDecision::Skip);
+    release(&database.pool, third, true).await.unwrap();
+    assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Skip);
 }

@@ -55,7 +55,7 @@ async fn refuse_first(pool: &sqlx::Pool<Store>) {
     apply::<keyed>(pool, &message("a")).await.unwrap();
     let held = Held::next(pool, "kafka", &Round::default()).await.unwrap().unwrap();
     let (shard, id) = (held.events[0].shard, held.events[0].id);
-    held.done(&[], &[RefusedEvent { shard, id, error: "too large".to_owned(), again_in: 3_600 }])
+    held.done(&[], &[RefusedEvent { shard, id, error: "too large".to_owned(), retry_in_seconds: 3_600 }])
         .await
         .unwrap();
 }

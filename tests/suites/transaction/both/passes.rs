@@ -285,7 +285,7 @@ async fn a_partition_without_progress_prevents_pruning() {
     let mut sweep_lease = take(&database, assigned.id, "pass").await.expect("it is our turn");
     let mut new = (*assigned.partition).clone();
     new.partition = 1;
-    sweep_lease.hold_back_for([new]);
+    sweep_lease.add_unread([new]);
     let numbers = finish(sweep_lease.begin(None, None).await.unwrap().expect("there is a window")).await;
     assert_eq!(numbers.deleted, 0);
     assert_eq!(numbers.horizon.slowest().map(|slowest| slowest.partition), Some(1));

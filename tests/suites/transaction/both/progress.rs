@@ -4,7 +4,7 @@ use handstamp::{Disposition, FailureKind, Message, Position};
 use handstamp_flow::{Crashed, NextOffset, Offset, OutOfOrderOffsets, Restarts};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::store::dead_letters::{self, Reason};
-use handstamp_inbox::store::progress::{self, Remembered, Save, Saved, TrackedPartition};
+use handstamp_inbox::store::progress::{self, RestartUpdate, Save, Saved, TrackedPartition};
 use uuid::Uuid;
 
 use super::handlers::{Credits, Fails};
@@ -50,13 +50,13 @@ async fn restarts_without_progress_are_counted_until_reset() {
     let crashed = Some(Crashed { offset: Offset(9), times: 2 });
     let restarts = Restarts { from: Some(NextOffset(7)), count: 3, crashed, is_handled: false };
     let partition = Arc::new(assigned.progress().await.partition);
-    let row = Remembered { consumer: assigned.id, partition: Arc::clone(&partition), restarts };
-    progress::remember(&database.pool, std::slice::from_ref(&row)).await.unwrap();
+    let row = RestartUpdate { consumer: assigned.id, partition: Arc::clone(&partition), restarts };
+    progress::save_restarts(&database.pool, std::slice::from_ref(&row)).await.unwrap();
     assert_eq!(assigned.progress().await.restarts, restarts);
     progress::reset(&database.pool, "Credits", &partition, 0).await.unwrap();
     assert_eq!(assigned.progress().await.restarts, Restarts::default());
     // What began before the reset says nothing about the row any more.
-    progress::remember(&database.pool, &[row]).await.unwrap();
+    progress::save_restarts(&database.pool, &[row]).await.unwrap();
     assert_eq!(assigned.progress().await.restarts, Restarts::default());
 }
 

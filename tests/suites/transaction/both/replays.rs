@@ -192,7 +192,7 @@ async fn replays_run_in_order_and_a_failure_cancels_later_ones() {
     assert_eq!(second.offset, Some(1));
     replays::failed(&database.pool, second.id, Reason::Failed, "no", None).await.unwrap();
     assert!(take().await.is_none());
-    let tally = replays::tally(&database.pool, &plan.letters).await.unwrap();
+    let tally = replays::progress(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.failed, tally.waiting), (1, 2, 0));
     let third = letters(&database).await.remove(2);
     assert!(third.replay_error.unwrap().contains(&format!("earlier dead letter {} failed", second.id)));
@@ -202,7 +202,7 @@ async fn replays_run_in_order_and_a_failure_cancels_later_ones() {
     while let Some(letter) = take().await {
         replay(&database, &by_key, &letter).await.unwrap();
     }
-    let tally = replays::tally(&database.pool, &plan.letters).await.unwrap();
+    let tally = replays::progress(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.failed, tally.waiting), (2, 0, 0));
     assert_eq!(effects(&database).await, ["account", "evt-0", "evt-1", "evt-2"]);
     assert_eq!(assigned.run(&by_key, &event(3)).await.unwrap(), Applied);
@@ -401,7 +401,7 @@ async fn a_running_replay_does_not_restart_cancelled_ones() {
     assert_eq!(replays::cancel(&database.pool, &first).await.unwrap(), [1, 2, 3, 4]);
     assert_eq!(replay(&database, &by_key, &running).await.unwrap(), Applied);
     assert_eq!(replay_due(&database, &by_key).await, [0; 0]);
-    let tally = replays::tally(&database.pool, &plan.letters).await.unwrap();
+    let tally = replays::progress(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.cancelled, tally.failed), (1, 3, 0));
     assert!(
         letters(&database).await.iter().all(|letter| letter.replay_stopped && letter.replay_error.is_none())

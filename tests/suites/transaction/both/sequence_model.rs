@@ -188,6 +188,6 @@ async fn a_replay_reports_stale_and_early_messages_as_such() {
     execute(&model.database, "UPDATE {versions} SET version = 3").await;
     let open = model.open().await;
     model.replay(&open).await;
-    let tally = replays::tally(&model.database.pool, &[open[0].id, open[1].id]).await.unwrap();
+    let tally = replays::progress(&model.database.pool, &[open[0].id, open[1].id]).await.unwrap();
     assert_eq!(tally, replays::ReplayProgress { stale: 1, early: 1, ..replays::ReplayProgress::default() });
 }

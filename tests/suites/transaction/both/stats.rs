@@ -17,7 +17,7 @@ const PAGES: u32 = 2_000;
 async fn an_empty_inbox_counts_zero() {
     let database = new_database().await;
     let table_counts = inbox_stats(&database.pool, PAGES).await.unwrap();
-    assert!(table_counts.counted && table_counts.shares.is_empty(), "{table_counts:?}");
+    assert!(table_counts.counted && table_counts.consumers.is_empty(), "{table_counts:?}");
 }
 
 #[tokio::test]
@@ -29,7 +29,7 @@ async fn keys_are_counted_for_each_consumer_with_the_oldest() {
     let table_counts = inbox_stats(&database.pool, PAGES).await.unwrap();
     assert!(table_counts.counted);
     let share = |consumer| {
-        let ConsumerStats { keys, oldest, .. } = table_counts.shares[&consumer];
+        let ConsumerStats { keys, oldest, .. } = table_counts.consumers[&consumer];
         (keys, oldest)
     };
     assert_eq!(share(CREDITS), (33, Some(ProcessedAt(400))));
@@ -58,6 +58,6 @@ async fn dead_letters_are_counted_by_reason_while_they_are_open() {
 
     let table_counts = inbox_stats(&database.pool, PAGES).await.unwrap();
     let letters = [("failed".to_owned(), 2), ("key".to_owned(), 1)].into();
-    assert_eq!(table_counts.shares[&CREDITS], ConsumerStats { letters, ..ConsumerStats::default() });
-    assert_eq!(table_counts.shares[&AUDIT], ConsumerStats { blocked: 2, ..ConsumerStats::default() });
+    assert_eq!(table_counts.consumers[&CREDITS], ConsumerStats { letters, ..ConsumerStats::default() });
+    assert_eq!(table_counts.consumers[&AUDIT], ConsumerStats { blocked: 2, ..ConsumerStats::default() });
 }

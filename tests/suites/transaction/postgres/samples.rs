@@ -15,13 +15,13 @@ async fn a_large_inbox_is_estimated_from_some_of_its_pages() {
         insert_keys(&database, ConsumerId(2), 1_000, ProcessedAt(7)).await;
     }
     let whole = inbox_stats(&database.pool, 100_000).await.unwrap();
-    assert!(whole.counted && whole.shares[&ConsumerId(1)].keys == 40_000, "{whole:?}");
+    assert!(whole.counted && whole.consumers[&ConsumerId(1)].keys == 40_000, "{whole:?}");
     let table_counts = inbox_stats(&database.pool, 150).await.unwrap();
     assert!(!table_counts.counted);
-    let share = &table_counts.shares[&ConsumerId(1)];
+    let share = &table_counts.consumers[&ConsumerId(1)];
     assert!((20_000..60_000).contains(&share.keys), "{share:?}");
     assert_eq!(share.oldest, None, "an older one may not have been drawn");
-    assert!(table_counts.shares[&ConsumerId(2)].keys < 20_000, "{table_counts:?}");
+    assert!(table_counts.consumers[&ConsumerId(2)].keys < 20_000, "{table_counts:?}");
 }
 
 #[tokio::test]

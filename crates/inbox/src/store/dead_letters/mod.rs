@@ -317,7 +317,7 @@ pub struct Refusal {
     /// The error text.
     pub error: String,
     /// The retry delay in seconds.
-    pub again_in: i32,
+    pub retry_in_seconds: i32,
 }
 
 impl<DB: Store> Uncopied<DB> {
@@ -367,7 +367,7 @@ impl<DB: Store> Uncopied<DB> {
                 UPDATE handstamp.dead_letters SET relay_error = $2, relay_at = {now + $3} WHERE id = $1")
             .bind(refusal.letter)
             .bind(&refusal.error)
-            .bind(f64::from(refusal.again_in))
+            .bind(f64::from(refusal.retry_in_seconds))
             .execute(connection)
             .timed::<DB>(step)
             .await?;

@@ -68,38 +68,38 @@ impl Selection {
 }
 
 impl ReplayPlan {
-    /// Plans the replay of the dead letters in `asked`.
+    /// Plans the replay of the dead letters in `requested`.
     ///
     /// `open` holds those and all other open dead letters with the same order keys. `decided` is whether the operator
     /// selected them by id or reason.
     #[must_use]
-    pub fn of(asked: &BTreeSet<i64>, open: &[ReplayCandidate], decided: bool) -> Self {
+    pub fn of(requested: &BTreeSet<i64>, open: &[ReplayCandidate], decided: bool) -> Self {
         let is_undecided =
-            |letter: &&ReplayCandidate| letter.may_be_done && !decided && asked.contains(&letter.id);
+            |letter: &&ReplayCandidate| letter.may_be_done && !decided && requested.contains(&letter.id);
         let undecided: Vec<_> = open.iter().filter(is_undecided).map(|letter| letter.id).collect();
-        let asked: BTreeSet<_> = asked.iter().copied().filter(|id| !undecided.contains(id)).collect();
+        let requested: BTreeSet<_> = requested.iter().copied().filter(|id| !undecided.contains(id)).collect();
         let mut orders: BTreeMap<_, Vec<&ReplayCandidate>> = BTreeMap::new();
         let mut plan = Self { undecided, ..Self::default() };
         for letter in open {
             match &letter.order_key {
                 Some(order_key) => orders.entry((letter.consumer, order_key)).or_default().push(letter),
-                None if asked.contains(&letter.id) => plan.letters.push(letter.id),
+                None if requested.contains(&letter.id) => plan.letters.push(letter.id),
                 None => {}
             }
         }
-        for line in orders.values_mut() {
-            line.sort_by_key(|letter| letter.id);
+        for letters in orders.values_mut() {
+            letters.sort_by_key(|letter| letter.id);
             // A blocked dead letter follows its predecessor. One that failed on its own must be requested.
-            let (mut goes_on, mut left) = (false, None);
-            for letter in line {
-                let is_asked = asked.contains(&letter.id);
+            let (mut is_replaying, mut left) = (false, None);
+            for letter in letters {
+                let is_requested = requested.contains(&letter.id);
                 match left {
-                    None if is_asked || (goes_on && letter.is_blocked) => {
+                    None if is_requested || (is_replaying && letter.is_blocked) => {
                         plan.letters.push(letter.id);
-                        goes_on = true;
+                        is_replaying = true;
                     }
                     None => left = Some(letter.id),
-                    Some(first) if is_asked => plan.waiting.push((letter.id, first)),
+                    Some(first) if is_requested => plan.waiting.push((letter.id, first)),
                     Some(_) => {}
                 }
             }
@@ -138,8 +138,8 @@ mod tests {
         ReplayCandidate { id, consumer: ConsumerId(1), order_key, is_blocked, may_be_done: false }
     }
 
-    fn plan(asked: &[i64], open: &[ReplayCandidate]) -> (Vec<i64>, Vec<(i64, i64)>) {
-        let plan = ReplayPlan::of(&asked.iter().copied().collect(), open, false);
+    fn plan(requested: &[i64], open: &[ReplayCandidate]) -> (Vec<i64>, Vec<(i64, i64)>) {
+        let plan = ReplayPlan::of(&requested.iter().copied().collect(), open, false);
         (plan.letters, plan.waiting)
     }
 
@@ -179,10 +179,10 @@ mod tests {
     fn what_may_be_done_already_is_replayed_only_when_somebody_names_it() {
         let late = ReplayCandidate { may_be_done: true, ..letter(1, Some(7), false) };
         let open = [late, letter(2, Some(7), true), letter(3, None, false)];
-        let asked = BTreeSet::from([1, 2, 3]);
-        let unnamed = ReplayPlan::of(&asked, &open, false);
+        let requested = BTreeSet::from([1, 2, 3]);
+        let unnamed = ReplayPlan::of(&requested, &open, false);
         assert_eq!((unnamed.letters, unnamed.waiting, unnamed.undecided), (vec![3], vec![(2, 1)], vec![1]));
-        let named = ReplayPlan::of(&asked, &open, true);
+        let named = ReplayPlan::of(&requested, &open, true);
         assert_eq!((named.letters, named.waiting, named.undecided), (vec![1, 2, 3], vec![], vec![]));
     }
 

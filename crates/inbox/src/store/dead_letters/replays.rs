@@ -75,20 +75,20 @@ pub struct ReplayProgress {
 /// reason or [`STOPPED`].
 impl FromIterator<(bool, bool, String)> for ReplayProgress {
     fn from_iter<I: IntoIterator<Item = (bool, bool, String)>>(letters: I) -> Self {
-        let mut tally = Self::default();
+        let mut progress = Self::default();
         for (is_closed, is_asked, outcome) in letters {
             *match (is_closed, outcome.as_str()) {
-                (true, REPLAYED) => &mut tally.replayed,
-                (true, STALE) => &mut tally.stale,
-                (true, APPLIED_ELSEWHERE) => &mut tally.elsewhere,
-                (true, _) => &mut tally.closed,
-                (false, _) if is_asked => &mut tally.waiting,
-                (false, STOPPED) => &mut tally.cancelled,
-                (false, reason) if HeldState::of(reason) == HeldState::Early => &mut tally.early,
-                (false, _) => &mut tally.failed,
+                (true, REPLAYED) => &mut progress.replayed,
+                (true, STALE) => &mut progress.stale,
+                (true, APPLIED_ELSEWHERE) => &mut progress.elsewhere,
+                (true, _) => &mut progress.closed,
+                (false, _) if is_asked => &mut progress.waiting,
+                (false, STOPPED) => &mut progress.cancelled,
+                (false, reason) if HeldState::of(reason) == HeldState::Early => &mut progress.early,
+                (false, _) => &mut progress.failed,
             } += 1;
         }
-        tally
+        progress
     }
 }
 
@@ -208,10 +208,10 @@ async fn planned<DB: Store>(
     connection: &mut DB::Connection,
     selection: &Selection,
 ) -> Result<ReplayPlan, Failure> {
-    let asked = open_ids::<DB>(connection, selection).await?;
-    let open = candidates::<DB>(connection, &asked).await?;
+    let requested = open_ids::<DB>(connection, selection).await?;
+    let open = candidates::<DB>(connection, &requested).await?;
     let decided = !selection.letters.is_empty() || selection.reason.is_some();
-    Ok(ReplayPlan::of(&asked.into_iter().collect(), &open, decided))
+    Ok(ReplayPlan::of(&requested.into_iter().collect(), &open, decided))
 }
 
 /// Schedules the selected dead letters for replay.
@@ -427,7 +427,7 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
     let mut dropped = Vec::new();
     for id in selected {
         if close::<DB>(connection, id, DROPPED).await? {
-            versions::pass_over::<DB>(connection, id).await?;
+            versions::skip_dropped::<DB>(connection, id).await?;
             dropped.push(id);
         }
     }
@@ -507,7 +507,7 @@ async fn record<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<ReplayProgress, Failure> {
+pub async fn progress<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<ReplayProgress, Failure> {
     let rows: Vec<(bool, bool, String)> = sql("
         SELECT closed_at IS NOT NULL, replay_at IS NOT NULL
           AND (retrying_since IS NULL OR replay_error IS NULL),
@@ -518,12 +518,12 @@ pub async fn tally<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<Replay
     .fetch_all(&mut *acquire(pool).await?)
     .timed::<DB>("reading the dead letters")
     .await?;
-    let mut tally: ReplayProgress = rows.into_iter().collect();
+    let mut progress: ReplayProgress = rows.into_iter().collect();
     // Stored messages are deleted once applied, so count missing rows as replayed.
-    let ReplayProgress { waiting, replayed, elsewhere, stale, early, closed, failed, cancelled } = tally;
-    let there = waiting + replayed + elsewhere + stale + early + closed + failed + cancelled;
-    tally.replayed += u64::try_from(letters.len()).unwrap_or(u64::MAX).saturating_sub(there);
-    Ok(tally)
+    let ReplayProgress { waiting, replayed, elsewhere, stale, early, closed, failed, cancelled } = progress;
+    let found = waiting + replayed + elsewhere + stale + early + closed + failed + cancelled;
+    progress.replayed += u64::try_from(letters.len()).unwrap_or(u64::MAX).saturating_sub(found);
+    Ok(progress)
 }
 
 /// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
@@ -617,7 +617,7 @@ pub async fn mark_dead<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. It then becomes due when its lease expires, and the attempt is not counted.
-pub async fn try_later<DB: Store>(
+pub async fn retry_later<DB: Store>(
     pool: &Pool<DB>,
     id: i64,
     attempts: u32,
@@ -641,6 +641,6 @@ pub async fn try_later<DB: Store>(
     transaction.commit().await
 }
 
-pub(crate) fn seconds(span: Duration) -> i32 {
-    i32::try_from(span.as_secs()).unwrap_or(i32::MAX)
+pub(crate) fn seconds(duration: Duration) -> i32 {
+    i32::try_from(duration.as_secs()).unwrap_or(i32::MAX)
 }

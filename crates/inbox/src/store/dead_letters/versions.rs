@@ -52,7 +52,7 @@ impl FromRow for InSequence {
 pub(crate) const AHEAD: i64 = 100;
 
 /// The maximum number of early events per consumer. More suggests that a missing version will never arrive.
-const WAITING: u32 = 10_000;
+const MAX_EARLY: u32 = 10_000;
 
 /// Returns whether the consumer has more early events than the limit.
 pub(crate) async fn is_crowded<DB: Store>(
@@ -67,11 +67,11 @@ pub(crate) async fn is_crowded<DB: Store>(
                           WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL)
         LIMIT $2) AS early")
     .bind(consumer.0)
-    .bind(i64::from(WAITING + 1))
+    .bind(i64::from(MAX_EARLY + 1))
     .fetch_one(connection)
     .timed::<DB>("counting events that wait for earlier versions")
     .await?;
-    Ok(early > i64::from(WAITING))
+    Ok(early > i64::from(MAX_EARLY))
 }
 
 /// Writes the versions that entities have reached. For a sequence, also skips dropped versions and schedules the
@@ -91,7 +91,7 @@ pub async fn raise<DB: Store>(
             let letters = DB::letters_in_sequence(connection, consumer, &before)
                 .timed::<DB>("writing versions")
                 .await?;
-            let due = go_on(&mut reached, &letters);
+            let due = advance(&mut reached, &letters);
             // Repeat until nothing advances, because one query reads only the start of a long run of dropped versions.
             if before.iter().all(|(entity, version)| reached.get(entity) == Some(version)) {
                 break due;
@@ -107,7 +107,7 @@ pub async fn raise<DB: Store>(
 
 /// Advances `reached` past dropped versions and returns the dead letters that are then due. `letters` must be sorted by
 /// version.
-fn go_on(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
+fn advance(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
     let open = letters.iter().filter(|letter| letter.state != LetterState::Dropped);
     let open: BTreeSet<_> = open.map(|letter| (&letter.entity, letter.version)).collect();
     let mut due = Vec::new();
@@ -129,7 +129,7 @@ fn go_on(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
 }
 
 /// Advances a sequence past a dropped dead letter, if its version was next.
-pub async fn pass_over<DB: Store>(connection: &mut DB::Connection, letter: i64) -> Result<(), Failure> {
+pub async fn skip_dropped<DB: Store>(connection: &mut DB::Connection, letter: i64) -> Result<(), Failure> {
     let place: Option<(i16, Vec<u8>)> = sql("
         SELECT consumer, entity FROM handstamp.dead_letters WHERE id = $1 AND entity IS NOT NULL")
     .bind(letter)
@@ -169,7 +169,7 @@ mod tests {
         use LetterState::{Dropped, Early, Failed};
         let after = |letters: &[InSequence]| {
             let mut reached = Reached::from([(vec![1], 2)]);
-            let due = go_on(&mut reached, letters);
+            let due = advance(&mut reached, letters);
             (reached[&vec![1]], due)
         };
         assert_eq!(after(&[letter(7, 3, Early), letter(8, 4, Early)]), (2, vec![7]));

@@ -12,7 +12,7 @@ use crate::store::heartbeats::MessageCounts;
 use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
 use crate::store::outbox::{RefusedEvent, Round, WaitingEvent};
-use crate::store::progress::{Remembered, Save};
+use crate::store::progress::{RestartUpdate, Save};
 use crate::store::server::CHECK_THE_ADDRESS;
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
@@ -100,14 +100,14 @@ pub trait MaintenanceStore: Database {
     ) -> impl Future<Output = sqlx::Result<Vec<WaitingEvent>>> + Send;
 
     /// Deletes events by shard and row id.
-    fn forget_events(
+    fn delete_events(
         connection: &mut Self::Connection,
         destination: &str,
         events: &[(i16, i64)],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Records why events were refused and schedules their retries.
-    fn put_off_events(
+    fn defer_events(
         connection: &mut Self::Connection,
         destination: &str,
         events: &[RefusedEvent],
@@ -120,9 +120,9 @@ pub trait MaintenanceStore: Database {
     ) -> impl Future<Output = sqlx::Result<Vec<bool>>> + Send;
 
     /// Writes the rows' restart history.
-    fn remember_restarts(
+    fn save_restarts(
         connection: &mut Self::Connection,
-        rows: &[Remembered],
+        rows: &[RestartUpdate],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Locks entities until the transaction ends and returns their versions in argument order. New entities begin at
@@ -177,7 +177,7 @@ pub trait MaintenanceStore: Database {
     const BEGIN: &'static str;
 
     /// Returns an error message if the configured location of the tables is invalid.
-    fn misplaced() -> Option<String> {
+    fn schema_error() -> Option<String> {
         None
     }
 
@@ -207,7 +207,9 @@ pub trait MaintenanceStore: Database {
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Describes the current role and the privilege that it lacks to migrate.
-    fn missing_right(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<String>> + Send;
+    fn missing_privilege(
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<String>> + Send;
 
     /// Returns the `GRANT` statements for a role that does not own the tables.
     #[must_use]

@@ -140,8 +140,8 @@ pub trait PostgresOnly: Dialect + LockStore + RoleStore + SharingStore {
         consumer: ConsumerId,
         key: &[u8],
     ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        let stamped_at = keys::stamped_at::<Self>(connection, consumer, key);
-        async move { stamped_at.await.map(|at| at.is_some()) }
+        let processed_at = keys::processed_at::<Self>(connection, consumer, key);
+        async move { processed_at.await.map(|at| at.is_some()) }
     }
 
     /// Inserts stored messages of one consumer and source, in order. Inserts none and returns `false` if one of them

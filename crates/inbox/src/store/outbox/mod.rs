@@ -59,7 +59,7 @@ pub struct RefusedEvent {
     /// The error text.
     pub error: String,
     /// The retry delay in seconds. Later events with the same topic and key wait too.
-    pub again_in: i32,
+    pub retry_in_seconds: i32,
 }
 
 /// The outbox backlog.
@@ -164,9 +164,9 @@ impl<DB: Store> Held<DB> {
         if let Some(holder) = holder {
             relay_leases::release::<DB>(connection, holder).await?;
         }
-        DB::forget_events(connection, destination, sent).timed::<DB>("recording published events").await?;
+        DB::delete_events(connection, destination, sent).timed::<DB>("recording published events").await?;
         if !refused.is_empty() {
-            DB::put_off_events(connection, destination, refused)
+            DB::defer_events(connection, destination, refused)
                 .timed::<DB>("recording published events")
                 .await?;
         }

@@ -17,7 +17,7 @@ use crate::store::heartbeats::MessageCounts;
 use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
 use crate::store::outbox::{RefusedEvent, Round, WaitingEvent};
-use crate::store::progress::{Remembered, Save};
+use crate::store::progress::{RestartUpdate, Save};
 use crate::store::schema;
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
@@ -96,28 +96,28 @@ impl MaintenanceStore for Postgres {
         outbox::waiting_events(connection, destination, shards, round).await
     }
 
-    async fn forget_events(
+    async fn delete_events(
         connection: &mut PgConnection,
         destination: &str,
         events: &[(i16, i64)],
     ) -> sqlx::Result<()> {
-        outbox::forget_events(connection, destination, events).await
+        outbox::delete_events(connection, destination, events).await
     }
 
-    async fn put_off_events(
+    async fn defer_events(
         connection: &mut PgConnection,
         destination: &str,
         events: &[RefusedEvent],
     ) -> sqlx::Result<()> {
-        outbox::put_off_events(connection, destination, events).await
+        outbox::defer_events(connection, destination, events).await
     }
 
     async fn save_progress(connection: &mut PgConnection, saves: &[Save]) -> sqlx::Result<Vec<bool>> {
         progress::save_progress(connection, saves).await
     }
 
-    async fn remember_restarts(connection: &mut PgConnection, rows: &[Remembered]) -> sqlx::Result<()> {
-        progress::remember_restarts(connection, rows).await
+    async fn save_restarts(connection: &mut PgConnection, rows: &[RestartUpdate]) -> sqlx::Result<()> {
+        progress::save_restarts(connection, rows).await
     }
 
     async fn hold_versions(
@@ -171,7 +171,7 @@ impl MaintenanceStore for Postgres {
 
     const BEGIN: &'static str = "BEGIN";
 
-    fn misplaced() -> Option<String> {
+    fn schema_error() -> Option<String> {
         schema::unusable()
     }
 
@@ -187,8 +187,8 @@ impl MaintenanceStore for Postgres {
         migrations::run(connection, migration).await
     }
 
-    async fn missing_right(connection: &mut PgConnection) -> sqlx::Result<String> {
-        migrations::missing_right(connection).await
+    async fn missing_privilege(connection: &mut PgConnection) -> sqlx::Result<String> {
+        migrations::missing_privilege(connection).await
     }
 
     fn grants(role: &str) -> String {

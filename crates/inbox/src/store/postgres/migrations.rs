@@ -31,7 +31,7 @@ pub(super) async fn run(connection: &mut PgConnection, migration: &'static Migra
     connection.execute(AssertSqlSafe(text(migration))).await.map(drop)
 }
 
-pub(super) async fn missing_right(connection: &mut PgConnection) -> sqlx::Result<String> {
+pub(super) async fn missing_privilege(connection: &mut PgConnection) -> sqlx::Result<String> {
     query_scalar(
         "SELECT CASE
              WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'handstamp')

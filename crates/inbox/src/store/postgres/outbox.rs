@@ -101,7 +101,7 @@ pub(super) async fn waiting_events(
     next.bind(i64::from(round.size)).fetch_all(connection).await
 }
 
-pub(super) async fn forget_events(
+pub(super) async fn delete_events(
     connection: &mut PgConnection,
     destination: &str,
     events: &[(i16, i64)],
@@ -118,7 +118,7 @@ pub(super) async fn forget_events(
     delete.bind(ids).execute(connection).await.map(drop)
 }
 
-pub(super) async fn put_off_events(
+pub(super) async fn defer_events(
     connection: &mut PgConnection,
     destination: &str,
     events: &[RefusedEvent],
@@ -139,7 +139,7 @@ pub(super) async fn put_off_events(
     let update = update
         .bind(events.iter().map(|event| event.id).collect::<Vec<_>>())
         .bind(events.iter().map(|event| event.error.as_str()).collect::<Vec<_>>())
-        .bind(events.iter().map(|event| event.again_in).collect::<Vec<_>>());
+        .bind(events.iter().map(|event| event.retry_in_seconds).collect::<Vec<_>>());
     update.execute(connection).await.map(drop)
 }
 

@@ -1,7 +1,7 @@
 use sqlx::PgConnection;
 
 use crate::store::consumers::ConsumerId;
-use crate::store::progress::{self, Remembered, Save, StoredRestarts, TrackedPartition, multirange};
+use crate::store::progress::{self, RestartUpdate, Save, StoredRestarts, TrackedPartition, multirange};
 use crate::store::schema::{query, query_as};
 
 pub(super) async fn save_progress(connection: &mut PgConnection, saves: &[Save]) -> sqlx::Result<Vec<bool>> {
@@ -42,10 +42,7 @@ pub(super) async fn save_progress(connection: &mut PgConnection, saves: &[Save])
     Ok((1..).take(saves.len()).map(|n| written.contains(&(n,))).collect())
 }
 
-pub(super) async fn remember_restarts(
-    connection: &mut PgConnection,
-    rows: &[Remembered],
-) -> sqlx::Result<()> {
+pub(super) async fn save_restarts(connection: &mut PgConnection, rows: &[RestartUpdate]) -> sqlx::Result<()> {
     lock_in_order(connection, rows.iter().map(|row| (row.consumer, &*row.partition))).await?;
     let stored: Vec<_> = rows.iter().map(|row| StoredRestarts::from(&row.restarts)).collect();
     query(

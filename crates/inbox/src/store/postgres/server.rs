@@ -10,7 +10,7 @@ use crate::store::schema::raw_sql;
 use crate::store::server::{CHECK_THE_ADDRESS, OLDEST};
 use crate::store::transaction::{acquire, within};
 
-pub(super) use pooler::look as look_for_pooler;
+pub(super) use pooler::detect as detect_pooler;
 
 pub(super) async fn examine(pool: &Pool<Postgres>) -> Result<Vec<String>, Failure> {
     let mut connection = acquire(pool).await?;
@@ -33,7 +33,7 @@ pub(super) async fn examine(pool: &Pool<Postgres>) -> Result<Vec<String>, Failur
     }
     // The pooler probe needs two connections.
     if pool.options().get_max_connections() > 1
-        && let Some(refusal) = pooler::refusal(&pooler::look(pool).await?)
+        && let Some(refusal) = pooler::refusal(&pooler::detect(pool).await?)
     {
         return Err(refusal);
     }

@@ -3,14 +3,14 @@ use sqlx::{FromRow, PgConnection, Pool, Postgres, Row as _};
 
 use super::migrations::grants;
 use super::server::citus::Cluster;
-use super::server::look_for_pooler;
+use super::server::detect_pooler;
 use crate::failure::Failure;
 use crate::store::dialect::MaintenanceStore as _;
 use crate::store::layout::BY_DAY;
 use crate::store::migrations::migrated;
 use crate::store::schema::{here, query_as, query_scalar};
 use crate::store::server_info::{
-    ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting, TableFacts,
+    ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting, TableInfo,
 };
 use crate::store::transaction::{HOUSEKEEPING, acquire, within};
 
@@ -52,7 +52,7 @@ impl FromRow<'_, PgRow> for Session {
     }
 }
 
-impl FromRow<'_, PgRow> for TableFacts {
+impl FromRow<'_, PgRow> for TableInfo {
     fn from_row(row: &PgRow) -> sqlx::Result<Self> {
         Ok(Self {
             name: row.try_get(0)?,
@@ -65,14 +65,14 @@ impl FromRow<'_, PgRow> for TableFacts {
 
 pub(super) async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
     let mut connection = acquire(pool).await?;
-    let facts = within(HOUSEKEEPING, read(&mut connection));
-    let mut facts = facts.await.map_err(|error| Failure::environment("reading server information", error))?;
+    let info = within(HOUSEKEEPING, read(&mut connection));
+    let mut info = info.await.map_err(|error| Failure::environment("reading server information", error))?;
     drop(connection);
     // The probe opens a read-write transaction, which a standby rejects.
-    if !facts.recovering {
-        facts.pooling = look_for_pooler(pool).await?;
+    if !info.recovering {
+        info.pooling = detect_pooler(pool).await?;
     }
-    Ok(ServerInfo::Postgres(Box::new(facts)))
+    Ok(ServerInfo::Postgres(Box::new(info)))
 }
 
 async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
@@ -90,14 +90,16 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
     .fetch_all(&mut *connection)
     .await?;
     let settings = settings.into_iter().map(|(name, value, source)| Setting { name, value, source });
-    let rooms: Vec<(String, i64, i64)> = query_as(ROOMS).fetch_all(&mut *connection).await?;
-    let rooms = rooms.into_iter().map(|(whose, limit, used)| ConnectionLimit { whose, limit, used });
+    let connection_limits: Vec<(String, i64, i64)> =
+        query_as(CONNECTION_LIMITS).fetch_all(&mut *connection).await?;
+    let connection_limits =
+        connection_limits.into_iter().map(|(whose, limit, used)| ConnectionLimit { whose, limit, used });
     let tables = query_as(TABLES).fetch_all(&mut *connection).await?;
-    let missing_rights = missing_rights(connection).await?;
-    let schema = schema(connection, &missing_rights).await?;
+    let missing_privileges = missing_privileges(connection).await?;
+    let schema = schema(connection, &missing_privileges).await?;
     let citus = match Cluster::detect(connection).await? {
         Some(cluster) => {
-            let is_readable = missing_rights.is_empty() && schema.have.is_some_and(|version| version > 0);
+            let is_readable = missing_privileges.is_empty() && schema.have.is_some_and(|version| version > 0);
             Some(cluster.refusals(is_readable && has_daily_consumer(connection).await?))
         }
         None => None,
@@ -110,10 +112,10 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
         superuser,
         database,
         settings: settings.collect(),
-        rooms: rooms.collect(),
+        connection_limits: connection_limits.collect(),
         schema,
         tables,
-        missing_rights,
+        missing_privileges,
         asynchronous_standbys: query_scalar(ASYNCHRONOUS_STANDBYS).fetch_all(&mut *connection).await?,
         daily_table_publications: query_scalar(DAILY_TABLE_PUBLICATIONS).fetch_all(connection).await?,
         pooling: Pooling::Own,
@@ -130,7 +132,7 @@ async fn has_daily_consumer(connection: &mut PgConnection) -> sqlx::Result<bool>
 
 /// Reads the connection limits of the server, role and database. Superusers are exempt from the last two. Most roles
 /// cannot see other connections' activity, but can count them.
-const ROOMS: &str = "
+const CONNECTION_LIMITS: &str = "
 SELECT 'the server'::text,
        current_setting('max_connections')::int8 - current_setting('superuser_reserved_connections')::int8
            - coalesce(current_setting('reserved_connections', true), '0')::int8,
@@ -174,8 +176,8 @@ WHERE n.nspname = 'handstamp' AND parent.relname = 'inbox_by_day'
 ORDER BY 1";
 
 /// Returns the required privileges that the role lacks. Ignores objects that do not exist.
-async fn missing_rights(connection: &mut PgConnection) -> sqlx::Result<Vec<Privilege>> {
-    let needed = rights(&grants("services"));
+async fn missing_privileges(connection: &mut PgConnection) -> sqlx::Result<Vec<Privilege>> {
+    let needed = parse_grants(&grants("services"));
     let missing: Vec<(String, String)> = query_as(
         "SELECT needed.privilege, needed.object
          FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS needed (privilege, object, place)
@@ -190,23 +192,23 @@ async fn missing_rights(connection: &mut PgConnection) -> sqlx::Result<Vec<Privi
                     ELSE false END
          ORDER BY place",
     )
-    .bind(needed.iter().map(|right| &*right.privilege).collect::<Vec<_>>())
-    .bind(needed.iter().map(|right| &*right.object).collect::<Vec<_>>())
+    .bind(needed.iter().map(|needed| &*needed.privilege).collect::<Vec<_>>())
+    .bind(needed.iter().map(|needed| &*needed.object).collect::<Vec<_>>())
     .fetch_all(connection)
     .await?;
     Ok(missing.into_iter().map(|(privilege, object)| Privilege { privilege, object }).collect())
 }
 
 /// Parses GRANT statements into individual privileges, so that there is only one list to maintain.
-fn rights(grants: &str) -> Vec<Privilege> {
-    let mut rights = Vec::new();
+fn parse_grants(grants: &str) -> Vec<Privilege> {
+    let mut parsed = Vec::new();
     for grant in grants.split(';') {
         let grant = grant.split_whitespace().collect::<Vec<_>>().join(" ");
         let parts = grant.strip_prefix("GRANT ").and_then(|rest| rest.split_once(" ON "));
         let Some((privileges, rest)) = parts else { continue };
         let Some((objects, _)) = rest.rsplit_once(" TO ") else { continue };
         for object in objects.split(", ") {
-            rights.extend(
+            parsed.extend(
                 privileges.split(", ").map(|privilege| Privilege {
                     privilege: privilege.to_owned(),
                     object: object.to_owned(),
@@ -214,12 +216,12 @@ fn rights(grants: &str) -> Vec<Privilege> {
             );
         }
     }
-    rights
+    parsed
 }
 
 async fn schema(connection: &mut PgConnection, missing: &[Privilege]) -> sqlx::Result<SchemaVersion> {
-    let hidden = missing.iter().any(|right| {
-        ["SCHEMA handstamp", "handstamp.migrations"].map(here).contains(&right.object.as_str().into())
+    let hidden = missing.iter().any(|needed| {
+        ["SCHEMA handstamp", "handstamp.migrations"].map(here).contains(&needed.object.as_str().into())
     });
     let have = if hidden { None } else { Some(migrated::<Postgres>(connection).await?) };
     let have =
@@ -236,15 +238,15 @@ mod tests {
     #[test]
     fn every_right_of_the_grants_is_looked_for() {
         let grants = grants("app");
-        let rights = rights(&grants);
+        let parsed = parse_grants(&grants);
         let found = |privilege: &str, object: &str| {
-            rights.iter().any(|right| right.privilege == privilege && right.object == object)
+            parsed.iter().any(|needed| needed.privilege == privilege && needed.object == object)
         };
-        assert!(found("USAGE", "SCHEMA handstamp"), "{rights:?}");
-        assert!(found("SELECT", "handstamp.processed_messages"), "{rights:?}");
-        assert!(found("DELETE", "handstamp.progress"), "{rights:?}");
-        assert!(!found("DELETE", "handstamp.audit"), "{rights:?}");
-        let objects: std::collections::BTreeSet<_> = rights.iter().map(|right| &right.object).collect();
+        assert!(found("USAGE", "SCHEMA handstamp"), "{parsed:?}");
+        assert!(found("SELECT", "handstamp.processed_messages"), "{parsed:?}");
+        assert!(found("DELETE", "handstamp.progress"), "{parsed:?}");
+        assert!(!found("DELETE", "handstamp.audit"), "{parsed:?}");
+        let objects: std::collections::BTreeSet<_> = parsed.iter().map(|needed| &needed.object).collect();
         assert_eq!(objects.len(), 1 + grants.matches("handstamp.").count(), "{objects:?}");
     }
 }

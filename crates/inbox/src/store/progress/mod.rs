@@ -166,7 +166,7 @@ pub(super) fn offsets(multirange: &str) -> sqlx::Result<Offsets> {
 
 /// An update to a progress row's restart history.
 #[derive(Clone, Debug)]
-pub struct Remembered {
+pub struct RestartUpdate {
     /// The consumer.
     pub consumer: ConsumerId,
     /// The partition. The update is skipped if its row has since been reset.
@@ -334,12 +334,12 @@ pub async fn begin<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Retrying is safe.
-pub async fn remember<DB: Store>(pool: &Pool<DB>, rows: &[Remembered]) -> Result<(), Failure> {
+pub async fn save_restarts<DB: Store>(pool: &Pool<DB>, rows: &[RestartUpdate]) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    DB::remember_restarts(transaction.connection(), rows).timed::<DB>("counting restarts").await?;
+    DB::save_restarts(transaction.connection(), rows).timed::<DB>("counting restarts").await?;
     transaction.commit().await
 }
 
@@ -347,7 +347,7 @@ pub async fn remember<DB: Store>(pool: &Pool<DB>, rows: &[Remembered]) -> Result
 ///
 /// # Errors
 /// `Environment`.
-pub async fn uncount_starts<DB: Store>(
+pub async fn clear_starts<DB: Store>(
     pool: &Pool<DB>,
     rows: &[(ConsumerId, Arc<TrackedPartition>)],
 ) -> Result<(), Failure> {
@@ -371,7 +371,7 @@ pub async fn uncount_starts<DB: Store>(
 ///
 /// # Errors
 /// `Superseded` if the row was reset or removed since it was read; `Environment` or `CommitUnknown`.
-pub async fn pass_over<DB: Store>(
+pub async fn skip_gap<DB: Store>(
     pool: &Pool<DB>,
     (name, consumer): (&str, ConsumerId),
     row: &Progress,
@@ -444,8 +444,8 @@ pub async fn reset<DB: Store>(
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let row = consumers::find::<DB>(connection, consumer).await?;
-    let known = lock_offsets::<DB>(connection, row.id, partition).await?.unwrap_or_default();
-    write_reset::<DB>(connection, "progress reset", &row, partition, next, &known).await?;
+    let processed = lock_offsets::<DB>(connection, row.id, partition).await?.unwrap_or_default();
+    write_reset::<DB>(connection, "progress reset", &row, partition, next, &processed).await?;
     transaction.commit().await
 }
 
@@ -456,10 +456,10 @@ pub(super) async fn write_reset<DB: Store>(
     consumer: &Consumer,
     partition: &TrackedPartition,
     next: i64,
-    known: &ProcessedOffsets,
+    processed: &ProcessedOffsets,
 ) -> Result<(), Failure> {
     let failed = |error| Failure::environment("resetting the progress", error);
-    if let Some(NextOffset(log_end)) = known.log_end {
+    if let Some(NextOffset(log_end)) = processed.log_end {
         // Where the worker could not find the truncation, the operator's offset locates it.
         let log_end = if log_end == UNKNOWN_END { next } else { log_end };
         sql("
@@ -487,12 +487,12 @@ pub(super) async fn write_reset<DB: Store>(
         .timed::<DB>("resetting the progress")
         .await?;
         if consumer.key_definition == KeySource::Position.to_string() {
-            release_positions::<DB>(connection, consumer.id, partition, log_end..known.end().0)
+            release_positions::<DB>(connection, consumer.id, partition, log_end..processed.end().0)
                 .await
                 .map_err(failed)?;
         }
     }
-    let known = known.reset(NextOffset(next));
+    let processed = processed.reset(NextOffset(next));
     sql("
         INSERT INTO handstamp.progress AS p (consumer, topic, partition, cluster, topic_id, next, floor,
                                              passed, ahead, skipped)
@@ -509,9 +509,9 @@ pub(super) async fn write_reset<DB: Store>(
     .bind(&*partition.cluster)
     .bind(partition.topic_id)
     .bind(next)
-    .bind(known.passed.0)
-    .bind(multirange(&known.ahead))
-    .bind(multirange(&known.skipped))
+    .bind(processed.passed.0)
+    .bind(multirange(&processed.ahead))
+    .bind(multirange(&processed.skipped))
     .execute(connection)
     .timed::<DB>("resetting the progress")
     .await?;
@@ -572,7 +572,7 @@ pub async fn adopt_topic_id<DB: Store>(
 
 /// How many seconds a row must be unchanged before it can be dropped. A worker writes its partitions' rows several
 /// times a minute.
-const RESTED: i64 = 300;
+const MIN_IDLE_SECONDS: i64 = 300;
 
 /// Deletes the progress rows of a topic that a consumer no longer reads, and returns their count.
 ///
@@ -593,7 +593,7 @@ pub async fn drop_topic<DB: Store>(pool: &Pool<DB>, consumer: &str, topic: &str)
     .await?;
     let refusal = match idle_seconds {
         None => format!("consumer `{consumer}` has no stored offsets for topic `{topic}`"),
-        Some(seconds) if seconds < RESTED => format!(
+        Some(seconds) if seconds < MIN_IDLE_SECONDS => format!(
             "a worker updated the offsets of `{consumer}` on topic `{topic}` {seconds} s ago; unsubscribe \
              or stop it, then retry after five minutes"
         ),

@@ -28,7 +28,7 @@ pub async fn recover<DB: Store>(
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let consumer = consumers::find::<DB>(connection, name).await?;
-    let known = progress::lock_offsets::<DB>(connection, consumer.id, partition).await?;
+    let processed = progress::lock_offsets::<DB>(connection, consumer.id, partition).await?;
     let rows = progress::rows::<DB>(connection, consumer.id, &partition.topic).await?;
     let pruned = retention::sweep_record::<DB>(connection, consumer.id)
         .await?
@@ -45,19 +45,20 @@ pub async fn recover<DB: Store>(
     .timed::<DB>("recovering from log truncation")
     .await?;
     let history = pruned.map(|_| Hazard::PrunedKeys).or(has_dropped.then_some(Hazard::DroppedLetters));
-    let (Some(known), Some(row)) = (known, rows.into_iter().find(|row| row.partition == *partition)) else {
+    let (Some(processed), Some(row)) = (processed, rows.into_iter().find(|row| row.partition == *partition))
+    else {
         return Err(Failure::new(FailureKind::Superseded, "the progress was reset or removed concurrently"));
     };
-    let recovery = divergence.recovery(log, &known, handler, history);
+    let recovery = divergence.recovery(log, &processed, handler, history);
     if let Recovery::Rewind(offset) = recovery {
-        let known = ProcessedOffsets { log_end: Some(NextOffset(offset)), ..known };
+        let processed = ProcessedOffsets { log_end: Some(NextOffset(offset)), ..processed };
         progress::write_reset::<DB>(
             connection,
             "log truncation",
             &consumer,
             partition,
             row.next.min(offset),
-            &known,
+            &processed,
         )
         .await?;
     } else {

@@ -22,8 +22,8 @@ use crate::store::{Store, audit};
 const DAY_MS: i64 = 86_400_000;
 
 /// How many times to retry waiting for open claims. Other claims proceed during the pause between tries.
-const CLAIM_TRIES: u32 = 20;
-const BETWEEN_TRIES: Duration = Duration::from_secs(1);
+const MAX_CLAIM_WAITS: u32 = 20;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The timeout for moving a consumer's keys.
 const MOVE_TIMEOUT: Duration = Duration::from_hours(2);
@@ -222,11 +222,11 @@ async fn wait_for_claims<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(pool, MOVE_TIMEOUT).await?;
         match DB::wait_for_claims(transaction.connection()).await {
             Ok(()) => return transaction.commit().await,
-            Err(_) if tries < CLAIM_TRIES => tries += 1,
+            Err(_) if tries < MAX_CLAIM_WAITS => tries += 1,
             Err(error) => return Err(moving_failed(error)),
         }
         drop(transaction);
-        tokio::time::sleep(BETWEEN_TRIES).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::store::{Store, audit};
 #[derive(Clone, Debug)]
 pub struct KeyStatus {
     /// When the key was claimed, if it is in the inbox.
-    pub stamped_at: Option<ProcessedAt>,
+    pub processed_at: Option<ProcessedAt>,
     /// The open and closed dead letters with this key, oldest first.
     pub letters: Vec<DeadLetter>,
 }
@@ -37,18 +37,19 @@ pub struct NamedKey<'a> {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn look<DB: Store>(
+pub async fn look_up<DB: Store>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     key: &[u8],
 ) -> Result<KeyStatus, Failure> {
     let mut connection = acquire(pool).await?;
-    let stamped_at = stamped_at::<DB>(&mut connection, consumer, key).timed::<DB>("looking up a key").await?;
-    Ok(KeyStatus { stamped_at, letters: letters::<DB>(&mut connection, consumer, key).await? })
+    let processed_at =
+        processed_at::<DB>(&mut connection, consumer, key).timed::<DB>("looking up a key").await?;
+    Ok(KeyStatus { processed_at, letters: letters::<DB>(&mut connection, consumer, key).await? })
 }
 
 /// Returns when a key was claimed, if it is in the inbox.
-pub(crate) async fn stamped_at<DB: Dialect>(
+pub(crate) async fn processed_at<DB: Dialect>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     key: &[u8],
@@ -114,22 +115,22 @@ pub async fn forget<DB: Store>(
     .timed::<DB>("deleting a key")
     .await?;
     let letters = letters::<DB>(connection, id, key.stored).await?;
-    let known = KeyStatus { stamped_at: deleted.first().copied(), letters };
-    let stamped_at = known.may_be_forgotten(consumer, key.name)?;
+    let status = KeyStatus { processed_at: deleted.first().copied(), letters };
+    let processed_at = status.check_deletable(consumer, key.name)?;
     // If this was the oldest key that the last sweep left, the next sweep must not report it as missing.
-    if let Some(record) = record.filter(|record| record.oldest == Some(stamped_at)) {
+    if let Some(record) = record.filter(|record| record.oldest == Some(processed_at)) {
         let record = SweepRecord { oldest: None, ..record };
         retention::write_sweep::<DB>(connection, id, &record).await?;
     }
     let details = json!({
         "key": key.name,
         "stored": key.hex,
-        "stamped_at": stamped_at.unix(),
+        "stamped_at": processed_at.unix(),
         "reason": reason,
     });
     audit::record::<DB>(connection, "forget", Some(consumer), &details).await?;
     transaction.commit().await?;
-    Ok(stamped_at)
+    Ok(processed_at)
 }
 
 impl KeyStatus {
@@ -142,7 +143,7 @@ impl KeyStatus {
     ///
     /// # Errors
     /// `Configuration` if the key has an open dead letter or is not in the inbox.
-    pub fn may_be_forgotten(&self, consumer: &str, key: &str) -> Result<ProcessedAt, Failure> {
+    pub fn check_deletable(&self, consumer: &str, key: &str) -> Result<ProcessedAt, Failure> {
         let refuse = |text| Err(Failure::new(FailureKind::Configuration, text));
         if let Some(id) = self.open().map(|letter| letter.id).next() {
             return refuse(format!(
@@ -150,8 +151,8 @@ impl KeyStatus {
                  or `handstamp dlq drop {id}`"
             ));
         }
-        match self.stamped_at {
-            Some(stamped_at) => Ok(stamped_at),
+        match self.processed_at {
+            Some(processed_at) => Ok(processed_at),
             None => refuse(format!("the inbox of `{consumer}` does not contain key {key}")),
         }
     }

@@ -84,21 +84,21 @@ pub async fn read<DB: Store>(
 
 /// Deletes the results of pruned keys. Only logs a failure: a result is unreadable without its key, and the next sweep
 /// deletes it.
-pub async fn forget<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, forgotten_before: Option<ProcessedAt>) {
+pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, forgotten_before: Option<ProcessedAt>) {
     if let Some(before) = forgotten_before
-        && let Err(failure) = forget_before(pool, consumer, before).await
+        && let Err(failure) = prune_before(pool, consumer, before).await
     {
         tracing::warn!("failed to prune the stored results of expired keys: {failure}");
     }
 }
 
-async fn forget_before<DB: Store>(
+async fn prune_before<DB: Store>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     before: ProcessedAt,
 ) -> Result<(), Failure> {
     loop {
-        let forgotten = sql("
+        let deleted = sql("
             DELETE FROM handstamp.results WHERE ctid = ANY (ARRAY(
                     SELECT ctid FROM handstamp.results WHERE consumer = $1 AND at < $2 ORDER BY at LIMIT $3))
                 -- Checked again, for a result that was rewritten while this waited for it.
@@ -114,7 +114,7 @@ async fn forget_before<DB: Store>(
         .execute(&mut *acquire(pool).await?)
         .timed::<DB>("pruning stored results")
         .await?;
-        if forgotten < u64::from(BATCH) {
+        if deleted < u64::from(BATCH) {
             return Ok(());
         }
     }

@@ -15,7 +15,7 @@ use crate::store::heartbeats::MessageCounts;
 use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
 use crate::store::outbox::{RefusedEvent, Round, WaitingEvent};
-use crate::store::progress::{Remembered, Save};
+use crate::store::progress::{RestartUpdate, Save};
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
@@ -103,28 +103,28 @@ impl MaintenanceStore for Sqlite {
         outbox::waiting_events(connection, destination, round).await
     }
 
-    async fn forget_events(
+    async fn delete_events(
         connection: &mut SqliteConnection,
         destination: &str,
         events: &[(i16, i64)],
     ) -> sqlx::Result<()> {
-        outbox::forget_events(connection, destination, events).await
+        outbox::delete_events(connection, destination, events).await
     }
 
-    async fn put_off_events(
+    async fn defer_events(
         connection: &mut SqliteConnection,
         destination: &str,
         events: &[RefusedEvent],
     ) -> sqlx::Result<()> {
-        outbox::put_off_events(connection, destination, events).await
+        outbox::defer_events(connection, destination, events).await
     }
 
     async fn save_progress(connection: &mut SqliteConnection, saves: &[Save]) -> sqlx::Result<Vec<bool>> {
         progress::save_progress(connection, saves).await
     }
 
-    async fn remember_restarts(connection: &mut SqliteConnection, rows: &[Remembered]) -> sqlx::Result<()> {
-        progress::remember_restarts(connection, rows).await
+    async fn save_restarts(connection: &mut SqliteConnection, rows: &[RestartUpdate]) -> sqlx::Result<()> {
+        progress::save_restarts(connection, rows).await
     }
 
     async fn hold_versions(
@@ -192,7 +192,7 @@ impl MaintenanceStore for Sqlite {
         migrations::run(connection, migration).await
     }
 
-    async fn missing_right(_: &mut SqliteConnection) -> sqlx::Result<String> {
+    async fn missing_privilege(_: &mut SqliteConnection) -> sqlx::Result<String> {
         Ok("to write to the database file".to_owned())
     }
 

@@ -77,7 +77,7 @@ pub(super) async fn waiting_events(
     Ok(events)
 }
 
-pub(super) async fn forget_events(
+pub(super) async fn delete_events(
     connection: &mut SqliteConnection,
     destination: &str,
     events: &[(i16, i64)],
@@ -90,7 +90,7 @@ pub(super) async fn forget_events(
     sql(delete).bind_list(ids).execute(connection).await.map(drop)
 }
 
-pub(super) async fn put_off_events(
+pub(super) async fn defer_events(
     connection: &mut SqliteConnection,
     destination: &str,
     events: &[RefusedEvent],
@@ -105,7 +105,9 @@ pub(super) async fn put_off_events(
              FROM json_each(?) WHERE o.id = value ->> 0"
         }
     };
-    let events: Value =
-        events.iter().map(|event| serde_json::json!([event.id, event.error, event.again_in])).collect();
+    let events: Value = events
+        .iter()
+        .map(|event| serde_json::json!([event.id, event.error, event.retry_in_seconds]))
+        .collect();
     sqlx::query(update).bind(events.to_string()).execute(connection).await.map(drop)
 }

@@ -1,6 +1,6 @@
 use sqlx::SqliteConnection;
 
-use crate::store::progress::{self, Remembered, Save, StoredRestarts};
+use crate::store::progress::{self, RestartUpdate, Save, StoredRestarts};
 
 pub(super) async fn save_progress(
     connection: &mut SqliteConnection,
@@ -31,11 +31,11 @@ pub(super) async fn save_progress(
     Ok(written)
 }
 
-pub(super) async fn remember_restarts(
+pub(super) async fn save_restarts(
     connection: &mut SqliteConnection,
-    rows: &[Remembered],
+    rows: &[RestartUpdate],
 ) -> sqlx::Result<()> {
-    for Remembered { consumer, partition, restarts } in rows {
+    for RestartUpdate { consumer, partition, restarts } in rows {
         let StoredRestarts { started, starts, crashed, crashes, handled_by } = restarts.into();
         sqlx::query(
             "UPDATE handstamp_progress SET started = ?, starts = ?, crashed = ?, crashes = ?, handled_by = ?

@@ -19,7 +19,7 @@ pub struct InboxStats {
     /// Whether the key counts are exact. Otherwise they are estimated from a sample.
     pub counted: bool,
     /// The counts per consumer. Consumers without rows are omitted.
-    pub shares: BTreeMap<ConsumerId, ConsumerStats>,
+    pub consumers: BTreeMap<ConsumerId, ConsumerStats>,
 }
 
 /// Row counts for one consumer.
@@ -92,24 +92,24 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
         .fetch_all(&mut *connection)
         .timed::<DB>(step)
         .await?;
-    let mut shares: BTreeMap<ConsumerId, ConsumerStats> = BTreeMap::new();
+    let mut consumers: BTreeMap<ConsumerId, ConsumerStats> = BTreeMap::new();
     for KeyCount { consumer, keys, oldest } in keys {
-        let share = shares.entry(consumer).or_default();
-        (share.keys, share.oldest) = (keys, oldest.filter(|_| counted));
+        let stats = consumers.entry(consumer).or_default();
+        (stats.keys, stats.oldest) = (keys, oldest.filter(|_| counted));
     }
     for LetterCount { consumer, reason, open: count, retrying } in letters {
-        let share = shares.entry(consumer).or_default();
-        share.retrying += retrying;
+        let stats = consumers.entry(consumer).or_default();
+        stats.retrying += retrying;
         if HeldState::of(&reason) == HeldState::Queued {
-            share.stored = count;
+            stats.stored = count;
         } else {
-            share.letters.insert(reason, count);
+            stats.letters.insert(reason, count);
         }
     }
     for (consumer, count) in blocked {
-        shares.entry(ConsumerId(consumer)).or_default().blocked = count.unsigned_abs();
+        consumers.entry(ConsumerId(consumer)).or_default().blocked = count.unsigned_abs();
     }
-    Ok(InboxStats { counted, shares })
+    Ok(InboxStats { counted, consumers })
 }
 
 /// A consumer's backlog of stored messages.

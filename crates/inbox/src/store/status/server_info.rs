@@ -34,13 +34,13 @@ pub struct PostgresInfo {
     /// The relevant settings, with their effective values for this role and database.
     pub settings: Vec<Setting>,
     /// The connection limits that apply.
-    pub rooms: Vec<ConnectionLimit>,
+    pub connection_limits: Vec<ConnectionLimit>,
     /// The schema version.
     pub schema: SchemaVersion,
     /// The existing inbox tables.
-    pub tables: Vec<TableFacts>,
+    pub tables: Vec<TableInfo>,
     /// Privileges that workers need and the role lacks.
-    pub missing_rights: Vec<Privilege>,
+    pub missing_privileges: Vec<Privilege>,
     /// The names of connected standbys that commits do not wait for.
     pub asynchronous_standbys: Vec<String>,
     /// The publications that include daily inbox tables.
@@ -101,7 +101,7 @@ pub struct SchemaVersion {
 
 /// One of the inbox tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TableFacts {
+pub struct TableInfo {
     /// Its name, with the schema.
     pub name: String,
     /// Whether the table is unlogged, so that a server crash empties it.

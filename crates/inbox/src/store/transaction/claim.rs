@@ -52,7 +52,7 @@ pub struct ClaimRequest<'a> {
     /// Whether the claim may fail with a unique violation if a key is not new.
     pub expects_new: bool,
     /// Whether the keys are only looked up, because no message is applied. That waits for no running handler.
-    pub only_looks: bool,
+    pub is_lookup: bool,
     /// Whether a batch's handler calls follow, with no statement in between that needs the normal lock timeout.
     pub starts_batch: bool,
     /// The initial version of an entity with no applied events.

@@ -12,10 +12,10 @@ use crate::store::transaction::HOUSEKEEPING;
 use crate::store::{Begin, Store};
 
 /// How long after its last use a connection can be reused without a ping.
-const FRESH: Duration = Duration::from_secs(1);
+const MAX_IDLE: Duration = Duration::from_secs(1);
 /// The maximum time a connection is cached outside its pool. The pool applies `max_lifetime` and its hooks only to
 /// returned connections.
-const KEPT: Duration = Duration::from_secs(10);
+const MAX_CHECKOUT: Duration = Duration::from_secs(10);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A pool with an optional cache of recently used connections.
@@ -25,7 +25,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Connections<DB: Store> {
     pool: Pool<DB>,
-    kept: Option<IdleConnections<DB>>,
+    idle: Option<IdleConnections<DB>>,
     /// The application's transaction, if inbox transactions run inside it. Empty while one does, or once it is lost.
     joined: Option<Arc<Mutex<Option<JoinedTransaction<DB>>>>>,
 }
@@ -35,7 +35,7 @@ type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
 
 impl<DB: Store> Clone for Connections<DB> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), kept: self.kept.clone(), joined: self.joined.clone() }
+        Self { pool: self.pool.clone(), idle: self.idle.clone(), joined: self.joined.clone() }
     }
 }
 
@@ -43,14 +43,14 @@ impl<DB: Store> Connections<DB> {
     /// Wraps a pool without caching connections.
     #[must_use]
     pub fn of(pool: &Pool<DB>) -> Self {
-        Self { pool: pool.clone(), kept: None, joined: None }
+        Self { pool: pool.clone(), idle: None, joined: None }
     }
 
     /// Wraps a pool and caches as many connections as were in use at once. Each stays until [`Self::release_idle`]
     /// finds it idle or it has been out of the pool for too long.
     #[must_use]
     pub fn keeping(pool: &Pool<DB>) -> Self {
-        Self { kept: Some(Arc::default()), ..Self::of(pool) }
+        Self { idle: Some(Arc::default()), ..Self::of(pool) }
     }
 
     /// Runs inbox transactions as savepoints in `transaction`.
@@ -109,10 +109,10 @@ impl<DB: Store> Connections<DB> {
     }
 
     pub async fn acquire(&self) -> Result<CheckedOutConnection<DB>, Failure> {
-        if let Some(kept) = &self.kept {
-            let last = kept.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        if let Some(idle) = &self.idle {
+            let last = idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
             match last {
-                Some((checkout, used)) if used.elapsed() < FRESH => return Ok(checkout),
+                Some((checkout, used)) if used.elapsed() < MAX_IDLE => return Ok(checkout),
                 Some((checkout, _)) => return_to_pool(checkout.into_inner()),
                 None => {}
             }
@@ -122,9 +122,9 @@ impl<DB: Store> Connections<DB> {
 
     /// Returns a healthy connection to the cache or the pool.
     pub fn give_back(&self, checkout: CheckedOutConnection<DB>) {
-        match &self.kept {
-            Some(kept) if checkout.age() < KEPT => {
-                kept.lock().unwrap_or_else(PoisonError::into_inner).push((checkout, Instant::now()));
+        match &self.idle {
+            Some(idle) if checkout.age() < MAX_CHECKOUT => {
+                idle.lock().unwrap_or_else(PoisonError::into_inner).push((checkout, Instant::now()));
             }
             _ => return_to_pool(checkout.into_inner()),
         }
@@ -140,19 +140,19 @@ impl<DB: Store> Connections<DB> {
 
     /// Returns all cached connections to the pool.
     pub fn release(&self) {
-        let Some(kept) = &self.kept else { return };
-        for (checkout, _) in kept.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        let Some(idle) = &self.idle else { return };
+        for (checkout, _) in idle.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             return_to_pool(checkout.into_inner());
         }
     }
 
     /// Returns the cached connections that were not used recently to the pool.
     pub fn release_idle(&self) {
-        let Some(kept) = &self.kept else { return };
-        let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(idle) = &self.idle else { return };
+        let mut idle = idle.lock().unwrap_or_else(PoisonError::into_inner);
         // The most recently used connections are last.
-        let idle = kept.iter().take_while(|(_, used)| used.elapsed() >= FRESH).count();
-        for (checkout, _) in kept.drain(..idle) {
+        let stale = idle.iter().take_while(|(_, used)| used.elapsed() >= MAX_IDLE).count();
+        for (checkout, _) in idle.drain(..stale) {
             return_to_pool(checkout.into_inner());
         }
     }

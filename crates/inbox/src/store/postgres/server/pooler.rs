@@ -23,7 +23,7 @@ const HELD: Duration = Duration::from_secs(1);
 ///
 /// Each round prepares a statement on one connection, occupies a backend with a second, and runs the statement again.
 /// The probe ends when the statement runs on another backend or the rounds are used up.
-pub(in super::super) async fn look(pool: &Pool<Postgres>) -> Result<Pooling, Failure> {
+pub(in super::super) async fn detect(pool: &Pool<Postgres>) -> Result<Pooling, Failure> {
     let home = Connections::of(pool);
     let mut first = home.acquire().await?;
     let mut pooling = Pooling::Own;
