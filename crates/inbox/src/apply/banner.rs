@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_start_says_what_matters_in_few_lines() {
+    fn banner_summarizes_the_options() {
         let registration = Registration {
             name: "wallet-credits",
             key_definition: "header(\"event_id\")",

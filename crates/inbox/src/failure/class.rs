@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn c22_the_environment_is_told_from_the_message_by_sqlstate() {
+    fn c22_errors_are_classified_by_sqlstate() {
         let environment = [
             "08000", "08003", "08006", "08P01", "25006", "40001", "40P01", "53100", "53200", "53300",
             "55P03", "57P01", "57P02", "57P03", "57P04", "57P05", "58000", "58030",
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_and_link_errors_are_the_environment() {
+    fn pool_and_connection_errors_are_environment_failures() {
         use sqlx::Error::{BeginFailed, PoolClosed, PoolTimedOut, RowNotFound, WorkerCrashed};
         for error in [PoolTimedOut, PoolClosed, WorkerCrashed, BeginFailed, io()] {
             assert_eq!(Failure::from_handler(error).kind(), FailureKind::Environment);
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn rejections_are_found_wherever_they_are() {
+    fn rejection_is_found_anywhere_in_the_chain() {
         let rejections = [
             Failure::from_handler(reject("negative")),
             Failure::from_handler(BoxError::from(reject("negative"))),
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_that_asks_for_time_is_heard_wherever_it_says_so() {
+    fn retry_after_is_found_anywhere_in_the_chain() {
         let delay = Duration::from_secs(30);
         let asks = || retry_after(delay, database("40P01"));
         let failures = [
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_dropped_where_they_or_their_server_are_of_no_more_use() {
+    fn connection_and_server_errors_break_the_connection() {
         for code in ["08006", "57P01", "25006", "53300", "58030"] {
             assert!(Failure::from_handler(database(code)).breaks_connection, "SQLSTATE {code}");
         }
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn only_errors_that_do_not_name_the_transaction_leave_a_commit_open() {
+    fn only_connection_errors_leave_a_commit_unknown() {
         for code in ["08006", "57P01", "57P02", "58030", "XX000"] {
             assert!(outcome_is_open(&database(code)), "SQLSTATE {code}");
         }

@@ -126,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn without_partitions_it_is_the_window_before_now() {
+    fn cutoff_without_partitions_is_now_minus_window() {
         let horizon = Horizon::of(NOW, week(), &[]);
         assert_eq!(horizon.processed_at(), ProcessedAt(193 * DAY));
         assert_eq!((horizon.slowest(), horizon.stuck()), (None, &[][..]));
     }
 
     #[test]
-    fn the_slowest_partition_holds_it_back_by_a_whole_window() {
+    fn slowest_partition_sets_the_cutoff() {
         let horizon =
             Horizon::of(NOW, week(), &[status(0, Some(NOW.0), None), status(1, Some(190 * DAY), None)]);
         assert_eq!(horizon.processed_at(), ProcessedAt(183 * DAY));
@@ -141,19 +141,19 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_never_caught_up_lets_nothing_be_forgotten() {
+    fn partition_that_never_caught_up_prevents_pruning() {
         let horizon = Horizon::of(NOW, week(), &[status(0, Some(NOW.0), None), status(1, None, None)]);
         assert_eq!(horizon.processed_at(), ProcessedAt(i32::MIN));
     }
 
     #[test]
-    fn a_clock_that_was_put_back_does_not_move_it_ahead() {
+    fn clock_rollback_does_not_advance_the_cutoff() {
         let horizon = Horizon::of(NOW, week(), &[status(0, Some(NOW.0 + 9 * DAY), None)]);
         assert_eq!(horizon.processed_at(), ProcessedAt(193 * DAY));
     }
 
     #[test]
-    fn partitions_are_stuck_once_they_have_not_caught_up_for_a_window() {
+    fn partition_is_stuck_after_a_window_behind() {
         let (just, longer) = (193 * DAY, 193 * DAY - 1);
         let statuses = [
             status(0, Some(just), None),

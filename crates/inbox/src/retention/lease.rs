@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_holds_the_turn_until_it_has_been_silent_for_long() {
+    fn lease_is_exclusive_until_it_expires() {
         let held = held_by("a", NOW);
         assert_eq!(held.decide("b", NOW, false), Err(LeaseRefusal::HeldElsewhere));
         assert_eq!(held.decide("b", NOW, true), Err(LeaseRefusal::HeldElsewhere));
@@ -106,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_that_is_let_go_is_anybodys() {
+    fn released_lease_is_free() {
         let mut held = held_by("a", NOW);
         held.release();
         assert_eq!(held.decide("b", NOW, false), Ok(()));
     }
 
     #[test]
-    fn a_pass_waits_until_it_is_due_unless_somebody_asks_for_it() {
+    fn sweep_waits_until_due_unless_requested() {
         let record = SweepRecord { due: NOW.0 + 1, ..record() };
         assert_eq!(record.decide("a", NOW, false), Err(LeaseRefusal::NotDue));
         assert_eq!(record.decide("a", NOW, true), Ok(()));
@@ -121,19 +121,19 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_swept_that_is_remembered_for_ever() {
+    fn unlimited_retention_disables_sweeps() {
         assert_eq!(SweepRecord::default().decide("a", NOW, false), Err(LeaseRefusal::Disabled));
     }
 
     #[test]
-    fn nothing_is_forgotten_by_a_clock_that_is_wrong() {
+    fn clock_skew_prevents_pruning() {
         let here = UNIX_EPOCH + Duration::from_secs(NOW.unix().unsigned_abs());
         let apart = |seconds: i64| clock_skew(NOW.before(-seconds), here).is_some();
         assert_eq!([-1_801, -1_800, 0, 1_800, 1_801].map(apart), [true, false, false, false, true]);
     }
 
     #[test]
-    fn what_was_forgotten_never_goes_down() {
+    fn cutoff_never_decreases() {
         let mut record = record();
         record.forget(ProcessedAt(7));
         assert_eq!(record.forgotten_before, Some(ProcessedAt(8)));
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_vanished_if_no_sweep_may_have_deleted_it() {
+    fn detects_keys_deleted_outside_sweeps() {
         let before = SweepRecord { oldest: Some(ProcessedAt(50)), ..record() };
         assert_eq!(before.vanished(ProcessedAt(50), Some(ProcessedAt(60))), Some(ProcessedAt(50)));
         assert_eq!(before.vanished(ProcessedAt(50), None), Some(ProcessedAt(50)));

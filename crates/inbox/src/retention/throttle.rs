@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_that_are_cut_off_shrink_to_a_page_and_not_further() {
+    fn timed_out_batches_shrink_to_one_page() {
         let mut throttle = SweepThrottle::default();
         assert_eq!((throttle.limit().get(), throttle.part().get()), (10_000, 1));
         let mut cuts = 0;

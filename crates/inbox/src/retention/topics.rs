@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_shorter_than_the_topics_retention_is_refused_with_what_to_write() {
+    fn window_below_topic_retention_is_refused() {
         let RetentionCheck::Refusal(text) = check(SourceRetention::For(DAY * 7 + Duration::from_millis(1)))
         else {
             panic!("it is shorter")
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_outlasted_or_is_not_told_is_a_warning() {
+    fn unlimited_or_unknown_topic_retention_warns() {
         for (kept, fact) in [
             (SourceRetention::ForEver, "indefinitely"),
             (SourceRetention::Compacted, "compacted"),

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_that_a_handler_could_outlast_is_refused() {
+    fn too_short_window_is_refused() {
         let refused = Window::new(Duration::from_secs(86_399)).unwrap_err();
         assert_eq!(refused.kind(), FailureKind::Configuration);
         assert_eq!(Window::new(Window::MIN).unwrap().seconds(), 86_400);

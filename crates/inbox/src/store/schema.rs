@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c23_statements_are_for_the_schema_that_is_named() {
+    fn c23_statements_use_the_configured_schema() {
         let statement = "SELECT FROM handstamp.inbox WHERE 'handstamp.inbox'::regclass IS NOT NULL";
         assert_eq!(within("handstamp", statement), statement);
         assert_eq!(

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn c23_another_owner_of_the_name_is_refused_with_both_named() {
+    fn c23_name_conflict_reports_both_handlers() {
         let other = Registration { handler: "email::receipt", topics: &["receipts"], ..SAME };
         let text = refusal(&other);
         assert!(text.contains("wallet::credit") && text.contains("email::receipt"), "{text}");
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_name_is_taken_by_the_next() {
+    fn released_name_can_be_reused() {
         let released = Consumer { handler: String::new(), group: None, topics: vec![], ..registered() };
         let next = Registration { handler: "email::receipt", topics: &["receipts"], ..SAME };
         assert_eq!(next.evaluate(&[released]).unwrap(), RegistrationStatus::Changed(ConsumerId(1)));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn another_table_for_the_keys_is_refused_with_the_command_that_moves_them() {
+    fn layout_change_suggests_the_move_command() {
         let by_day = format!("{}{BY_DAY}", SAME.key_definition);
         let text = refusal(&Registration { key_definition: &by_day, ..SAME });
         assert!(text.contains("now sets `inbox = by_day`"), "{text}");
@@ -243,13 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn applying_by_hand_leaves_topics_and_group_alone() {
+    fn direct_apply_keeps_topics_and_group() {
         let direct = Registration { group: None, topics: &[], ..SAME };
         assert_eq!(direct.evaluate(&[registered()]).unwrap(), RegistrationStatus::Known(ConsumerId(1)));
     }
 
     #[test]
-    fn numbers_are_not_burnt() {
+    fn ids_are_consecutive() {
         assert_eq!(next_id(&[]).unwrap(), ConsumerId(1));
         assert_eq!(next_id(&[registered()]).unwrap(), ConsumerId(2));
         let last = Consumer { id: ConsumerId(i16::MAX), ..registered() };

@@ -144,20 +144,20 @@ mod tests {
     }
 
     #[test]
-    fn letters_without_an_order_are_replayed_as_asked() {
+    fn unordered_dead_letters_replay_as_requested() {
         let open = [letter(3, None, false), letter(1, None, false)];
         assert_eq!(plan(&[3, 1], &open), (vec![1, 3], vec![]));
         assert_eq!(plan(&[3], &open), (vec![3], vec![]));
     }
 
     #[test]
-    fn what_was_parked_behind_a_letter_goes_with_it() {
+    fn blocked_dead_letters_follow_their_predecessor() {
         let open = [letter(1, Some(7), false), letter(2, Some(7), true), letter(3, Some(7), true)];
         assert_eq!(plan(&[1], &open), (vec![1, 2, 3], vec![]));
     }
 
     #[test]
-    fn what_failed_by_itself_is_not_replayed_unasked_and_holds_up_what_follows() {
+    fn unrequested_failure_blocks_its_successors() {
         let open = [
             letter(1, Some(7), false),
             letter(2, Some(7), true),
@@ -170,13 +170,13 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_behind_another_waits_for_it() {
+    fn dead_letter_waits_for_its_predecessor() {
         let open = [letter(1, Some(7), false), letter(2, Some(7), true), letter(5, Some(8), false)];
         assert_eq!(plan(&[2, 5], &open), (vec![5], vec![(2, 1)]));
     }
 
     #[test]
-    fn what_may_be_done_already_is_replayed_only_when_somebody_names_it() {
+    fn possible_repeat_needs_an_explicit_request() {
         let late = ReplayCandidate { may_be_done: true, ..letter(1, Some(7), false) };
         let open = [late, letter(2, Some(7), true), letter(3, None, false)];
         let requested = BTreeSet::from([1, 2, 3]);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_order_of_two_consumers_is_two_orders() {
+    fn order_keys_are_per_consumer() {
         let other = ReplayCandidate { consumer: ConsumerId(2), ..letter(1, Some(7), false) };
         assert_eq!(plan(&[2], &[other, letter(2, Some(7), false)]), (vec![2], vec![]));
     }

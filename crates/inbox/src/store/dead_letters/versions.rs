@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequence_goes_on_with_what_is_next_and_without_what_was_dropped() {
+    fn sequence_advances_past_dropped_versions() {
         use LetterState::{Dropped, Early, Failed};
         let after = |letters: &[InSequence]| {
             let mut reached = Reached::from([(vec![1], 2)]);

@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_of_published_events_are_those_of_the_message_and_pinned() {
+    fn event_ids_are_derived_from_the_message() {
         let key = Key::text("evt-1").unwrap();
         let first = event_id("wallet", &key, 0);
         assert_eq!(first, event_id("wallet", &key, 0));

@@ -236,7 +236,7 @@ mod tests {
 
     /// The parser would silently skip a GRANT with different syntax.
     #[test]
-    fn every_right_of_the_grants_is_looked_for() {
+    fn parses_every_privilege_of_the_grants() {
         let grants = grants("app");
         let parsed = parse_grants(&grants);
         let found = |privilege: &str, object: &str| {

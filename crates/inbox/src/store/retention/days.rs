@@ -248,7 +248,7 @@ mod tests {
     use handstamp_core::key::Key;
 
     #[test]
-    fn a_stored_key_tells_its_day() {
+    fn reads_the_day_of_a_stored_key() {
         // 2025-01-29T23:59:59.999Z and one millisecond later.
         for (milliseconds, day) in [(1_738_195_199_999_u64, 20_117), (1_738_195_200_000, 20_118)] {
             let uuid = Uuid::from_u128(u128::from(milliseconds) << 80 | 0x7000_8000_0000_0000_0001);

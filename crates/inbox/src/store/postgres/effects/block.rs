@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_stand_in_the_block_as_they_were_written() {
+    fn block_keeps_statement_text() {
         let mut effects = Effects::new();
         effects.execute("UPDATE a SET b = b + $1 WHERE id = $2 -- no $3", (1_i64, 2_i64)).expect_rows(1);
         effects.execute("SELECT credit($1)", ("$handstamp$".to_owned(),));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_block_is_quoted_by_what_does_not_stand_in_it() {
+    fn dollar_quote_does_not_occur_in_the_block() {
         let mut effects = Effects::new();
         effects.execute("INSERT INTO a VALUES ($$ $handstamp$ $$)", ());
         let block = Block::of(effects.recorded()).expect("it can go with others");
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn one_text_with_other_types_is_another_statement() {
+    fn parameter_types_distinguish_statements() {
         let mut effects = Effects::new();
         effects.execute("DELETE FROM a WHERE b = $1", (1_i64,));
         effects.execute("DELETE FROM a WHERE b = $1", (1_i32,));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn many_different_statements_do_not_go_together() {
+    fn too_many_distinct_statements_form_no_block() {
         let mut effects = Effects::new();
         for number in 0..=MAX_STATEMENTS {
             effects.execute(AssertSqlSafe(format!("DELETE FROM t{number}")), ());

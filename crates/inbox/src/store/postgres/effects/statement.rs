@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_looks_like_an_argument_stays() {
+    fn quoted_placeholders_are_unchanged() {
         for sql in [
             "INSERT INTO a VALUES ('$1', 'it''s $1')",
             "INSERT INTO \"$1\" VALUES (1)",
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_mean_something_else_in_a_block_is_left_out() {
+    fn ambiguous_statements_are_excluded_from_blocks() {
         for sql in [
             "",
             "COMMIT",
