@@ -49,7 +49,7 @@ const OPTIONS: [&str; 31] = [
 
 /// The attribute's arguments. Values remain raw tokens until they are read.
 pub struct Args {
-    given: Vec<Arg>,
+    entries: Vec<Arg>,
     /// Options that misspelt names probably stand for.
     misspelt: Vec<&'static str>,
 }
@@ -62,21 +62,21 @@ struct Arg {
 
 impl Args {
     pub fn parse(tokens: TokenStream, errors: &mut Errors) -> Self {
-        let mut args = Self { given: Vec::new(), misspelt: Vec::new() };
+        let mut args = Self { entries: Vec::new(), misspelt: Vec::new() };
         let parser = |input: ParseStream| {
             while !input.is_empty() {
                 let tokens = expression(input)?;
                 let comma = input.parse::<Option<Token![,]>>()?;
                 if tokens.is_empty() {
                     errors.report(comma, "expected `name = value` before this comma");
-                } else if let Some(arg) = errors.keep(arg.parse2(tokens)) {
+                } else if let Some(arg) = errors.collect_error(arg.parse2(tokens)) {
                     args.add(arg, errors);
                 }
             }
             Ok(())
         };
-        let parsed = parser.parse2(ungrouped(tokens));
-        errors.keep(parsed);
+        let parsed = parser.parse2(ungroup(tokens));
+        errors.collect_error(parsed);
         args
     }
 
@@ -86,20 +86,20 @@ impl Args {
             let suggestion = suggest(&name, &OPTIONS);
             errors.report(arg.name, format!("unknown option `{name}`; {suggestion}"));
             self.misspelt.extend(nearest(&name, &OPTIONS));
-        } else if self.given.iter().any(|other| other.name == name) {
+        } else if self.entries.iter().any(|other| other.name == name) {
             errors.report(arg.name, format!("duplicate option `{name}`"));
         } else {
             if arg.value.is_none() {
                 let shape = if PARENTHESIZED.contains(&name.as_str()) { "(…)" } else { " = …" };
                 errors.report(&arg.name, format!("`{name}` requires a value; write `{name}{shape}`"));
             }
-            self.given.push(arg);
+            self.entries.push(arg);
         }
     }
 
     /// Returns whether the option is present, even if malformed or misspelt.
     pub fn has(&self, name: &str) -> bool {
-        self.given.iter().any(|arg| arg.name == name) || self.misspelt.contains(&name)
+        self.entries.iter().any(|arg| arg.name == name) || self.misspelt.contains(&name)
     }
 
     /// Parses an option's value, and reports it if it is invalid.
@@ -109,8 +109,8 @@ impl Args {
         parse: impl FnOnce(ParseStream) -> Result<T>,
         errors: &mut Errors,
     ) -> Parsed<T> {
-        let tokens = self.given.iter().find(|arg| arg.name == name).and_then(|arg| arg.value.clone());
-        let value = tokens.clone().and_then(|tokens| errors.keep(parse_value(tokens, parse)));
+        let tokens = self.entries.iter().find(|arg| arg.name == name).and_then(|arg| arg.value.clone());
+        let value = tokens.clone().and_then(|tokens| errors.collect_error(parse_value(tokens, parse)));
         Parsed { site: Site { name, is_present: self.has(name), tokens }, value }
     }
 }
@@ -199,13 +199,13 @@ fn arg(input: ParseStream) -> Result<Arg> {
 
 /// Removes the invisible groups that `macro_rules!` puts around fragments such as `$x:literal` and `$x:expr`, so that
 /// they parse like directly written tokens.
-pub fn ungrouped(tokens: TokenStream) -> TokenStream {
+pub fn ungroup(tokens: TokenStream) -> TokenStream {
     tokens
         .into_iter()
         .flat_map(|token| match token {
-            TokenTree::Group(group) if group.delimiter() == Delimiter::None => ungrouped(group.stream()),
+            TokenTree::Group(group) if group.delimiter() == Delimiter::None => ungroup(group.stream()),
             TokenTree::Group(group) => {
-                let mut inner = Group::new(group.delimiter(), ungrouped(group.stream()));
+                let mut inner = Group::new(group.delimiter(), ungroup(group.stream()));
                 inner.set_span(group.span());
                 TokenTree::Group(inner).into()
             }

@@ -11,9 +11,9 @@ use syn::{Attribute, Error, Path, Result, Token, bracketed, parse_quote, token};
 use crate::args::expression;
 
 /// A handler and the topics it reads.
-struct Listed {
+struct Entry {
     /// The entry's `#[cfg(…)]` attributes, which mirror the handler's.
-    when: Vec<Attribute>,
+    cfgs: Vec<Attribute>,
     handler: Path,
     topics: Vec<TokenStream>,
 }
@@ -21,12 +21,12 @@ struct Listed {
 pub fn consumers(tokens: TokenStream) -> TokenStream {
     let parser = |input: ParseStream| {
         let root = root(input)?;
-        let listed = Punctuated::<Listed, Token![,]>::parse_terminated(input)?;
-        let listed: Vec<_> = listed.into_iter().collect();
-        if let Some(twice) = twice(&listed) {
-            return Err(twice);
+        let items = Punctuated::<Entry, Token![,]>::parse_terminated(input)?;
+        let items: Vec<_> = items.into_iter().collect();
+        if let Some(duplicate) = find_duplicate(&items) {
+            return Err(duplicate);
         }
-        Ok(expand(&root, &listed))
+        Ok(expand(&root, &items))
     };
     parser.parse2(tokens).unwrap_or_else(Error::into_compile_error)
 }
@@ -43,7 +43,7 @@ fn root(input: ParseStream) -> Result<Path> {
     Ok(root)
 }
 
-impl Listed {
+impl Entry {
     /// Returns the handler's alias in the expansion, spanned so that errors point at its last path segment.
     fn name(&self, index: usize) -> Ident {
         let span = self.handler.segments.last().map_or_else(Span::call_site, |segment| segment.ident.span());
@@ -51,11 +51,11 @@ impl Listed {
     }
 }
 
-impl Parse for Listed {
+impl Parse for Entry {
     fn parse(input: ParseStream) -> Result<Self> {
         let example = "`credit => \"wallet.deposits\"`";
-        let when = input.call(Attribute::parse_outer)?;
-        if let Some(other) = when.iter().find(|attribute| !attribute.path().is_ident("cfg")) {
+        let cfgs = input.call(Attribute::parse_outer)?;
+        if let Some(other) = cfgs.iter().find(|attribute| !attribute.path().is_ident("cfg")) {
             return Err(Error::new_spanned(other, "only `#[cfg(…)]` attributes are allowed in this list"));
         }
         let handler: Path = input.call(Path::parse_mod_style).map_err(|error| {
@@ -73,7 +73,7 @@ impl Parse for Listed {
                     format!("missing topic for this handler; write {example}"),
                 ));
             }
-            return Ok(Self { when, handler, topics: vec![topic] });
+            return Ok(Self { cfgs, handler, topics: vec![topic] });
         }
         let content;
         let brackets = bracketed!(content in input);
@@ -82,27 +82,27 @@ impl Parse for Listed {
         if topics.is_empty() {
             return Err(Error::new(brackets.span.join(), "expected at least one topic"));
         }
-        Ok(Self { when, handler, topics })
+        Ok(Self { cfgs, handler, topics })
     }
 }
 
 /// Returns an error if a handler is listed twice. Distinct handlers that share a consumer name are caught by the
 /// generated assertions instead.
-fn twice(listed: &[Listed]) -> Option<Error> {
+fn find_duplicate(items: &[Entry]) -> Option<Error> {
     // Ignore entries with `#[cfg]`, which may be mutually exclusive.
-    let listed: Vec<_> = listed.iter().filter(|listed| listed.when.is_empty()).collect();
-    let again = listed.iter().enumerate().find_map(|(index, one)| {
+    let items: Vec<_> = items.iter().filter(|item| item.cfgs.is_empty()).collect();
+    let repeated = items.iter().enumerate().find_map(|(index, one)| {
         let path = one.handler.to_token_stream().to_string();
-        let is_same = |other: &&&Listed| other.handler.to_token_stream().to_string() == path;
-        listed[..index].iter().find(is_same).map(|_| &one.handler)
+        let is_same = |other: &&&Entry| other.handler.to_token_stream().to_string() == path;
+        items[..index].iter().find(is_same).map(|_| &one.handler)
     })?;
-    let name = crate::key::written(again);
+    let name = crate::key::to_source(repeated);
     let message = format!("`{name}` is listed twice; list its topics together: `{name} => [\"…\", \"…\"]`");
-    Some(Error::new(again.span(), message))
+    Some(Error::new(repeated.span(), message))
 }
 
 /// Respans a path, unless it starts with `$crate`, which resolves only with its original span.
-fn at(path: &Path, span: Span) -> TokenStream {
+fn respan_path(path: &Path, span: Span) -> TokenStream {
     let mut tokens: Vec<_> = path.to_token_stream().into_iter().collect();
     if path.segments.first().is_none_or(|segment| segment.ident != "$crate") {
         for token in &mut tokens {
@@ -114,18 +114,18 @@ fn at(path: &Path, span: Span) -> TokenStream {
 
 /// Generates the list. Each consumer name is checked against the earlier ones in its own constant, so a duplicate is
 /// reported at its second occurrence.
-fn expand(root: &Path, listed: &[Listed]) -> TokenStream {
-    let names: Vec<Ident> = listed.iter().enumerate().map(|(index, listed)| listed.name(index)).collect();
-    let listed: Vec<_> = listed.iter().zip(&names).collect();
-    let (missing, imports) = (listed.iter().map(missing), listed.iter().map(import));
-    let checks = listed.iter().enumerate().map(|(index, (Listed { when, .. }, name))| {
-        let before = listed[..index]
+fn expand(root: &Path, items: &[Entry]) -> TokenStream {
+    let names: Vec<Ident> = items.iter().enumerate().map(|(index, item)| item.name(index)).collect();
+    let items: Vec<_> = items.iter().zip(&names).collect();
+    let (fallbacks, imports) = (items.iter().map(missing_handler_fallback), items.iter().map(import));
+    let checks = items.iter().enumerate().map(|(index, (Entry { cfgs, .. }, name))| {
+        let before = items[..index]
             .iter()
-            .map(|(Listed { when, .. }, name)| quote!(#(#when)* <#name as #root::Handler>::CONSUMER));
+            .map(|(Entry { cfgs, .. }, name)| quote!(#(#cfgs)* <#name as #root::Handler>::CONSUMER));
         // Respan the whole call, or the error would point at the entire list.
-        let root = at(root, name.span());
+        let root = respan_path(root, name.span());
         quote_spanned! {name.span()=>
-            #(#when)*
+            #(#cfgs)*
             const _: () = #root::__private::assert_name_is_free(
                 <#name as #root::Handler>::CONSUMER,
                 &[#(#before),*],
@@ -135,33 +135,33 @@ fn expand(root: &Path, listed: &[Listed]) -> TokenStream {
     // Use statements, so that `#[cfg]` can remove an entry. Entries are evaluated in order, then nested from last to
     // first.
     let entry = |index: usize| format_ident!("__entry{index}");
-    let entries = listed.iter().enumerate().map(|(index, (Listed { when, topics, .. }, name))| {
+    let entries = items.iter().enumerate().map(|(index, (Entry { cfgs, topics, .. }, name))| {
         let entry = entry(index);
         quote! {
-            #(#when)*
+            #(#cfgs)*
             let #entry =
                 <#name as #root::__private::List>::reading([#(::core::convert::Into::into(#topics)),*]);
         }
     });
-    let lists = listed.iter().enumerate().rev().map(|(index, (Listed { when, .. }, _))| {
+    let lists = items.iter().enumerate().rev().map(|(index, (Entry { cfgs, .. }, _))| {
         let entry = entry(index);
-        quote!(#(#when)* let __list = (#entry, __list);)
+        quote!(#(#cfgs)* let __list = (#entry, __list);)
     });
-    quote!({ #(#missing)* { #(#imports)* #(#checks)* #(#entries)* let __list = (); #(#lists)* __list } })
+    quote!({ #(#fallbacks)* { #(#imports)* #(#checks)* #(#entries)* let __list = (); #(#lists)* __list } })
 }
 
 /// Generates a fallback type that reports a missing `#[idempotent]`. A real handler's import shadows it, and the
 /// compiler never evaluates the array length of an unused alias.
-fn missing((Listed { handler, .. }, name): &(&Listed, &Ident)) -> TokenStream {
+fn missing_handler_fallback((Entry { handler, .. }, name): &(&Entry, &Ident)) -> TokenStream {
     let message = format!(
         "`{}` is not a handler; add `#[idempotent(consumer = \"…\", key = …)]` to the function",
-        crate::key::written(handler)
+        crate::key::to_source(handler)
     );
     quote_spanned!(name.span()=> #[allow(dead_code)] type #name = [(); ::core::panic!(#message)];)
 }
 
 /// Generates the handler's import. Unlike `<credit as Handler>`, an import also resolves if the name is only a
 /// function.
-fn import((Listed { when, handler, .. }, name): &(&Listed, &Ident)) -> TokenStream {
-    quote!(#(#when)* #[allow(deprecated, unused_imports)] use #handler as #name;)
+fn import((Entry { cfgs, handler, .. }, name): &(&Entry, &Ident)) -> TokenStream {
+    quote!(#(#cfgs)* #[allow(deprecated, unused_imports)] use #handler as #name;)
 }

@@ -46,7 +46,7 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a duration in the largest unit that divides it evenly.
-pub fn written(milliseconds: u64) -> String {
+pub fn format(milliseconds: u64) -> String {
     let fitting = UNITS.iter().rev().find(|(factor, _)| milliseconds.is_multiple_of(*factor));
     let (factor, names) = fitting.unwrap_or(&UNITS[0]);
     let number = milliseconds / factor;
@@ -60,15 +60,15 @@ pub fn written(milliseconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{milliseconds, written};
+    use super::{format, milliseconds};
 
     #[test]
     fn a_duration_is_written_in_its_largest_whole_unit() {
-        let texts = [1, 250, 30_000, 90_000, 3_600_000, 86_400_000, 1_209_600_000].map(written);
+        let texts = [1, 250, 30_000, 90_000, 3_600_000, 86_400_000, 1_209_600_000].map(format);
         let expected =
             ["1 millisecond", "250 milliseconds", "30 seconds", "90 seconds", "1 hour", "1 day", "14 days"];
         assert_eq!(texts, expected);
-        assert_eq!(texts.each_ref().map(|text| written(milliseconds(text).unwrap())), texts);
+        assert_eq!(texts.each_ref().map(|text| format(milliseconds(text).unwrap())), texts);
     }
 
     #[test]

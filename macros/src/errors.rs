@@ -17,13 +17,13 @@ impl Errors {
         self.0.push(Error::new_spanned(tokens, message));
     }
 
-    /// Records an error about something missing at `place`.
-    pub fn report_missing(&mut self, place: Span, message: impl Display) {
-        self.0.push(Error::new(place, message));
+    /// Records an error about something missing at `span`.
+    pub fn report_missing(&mut self, span: Span, message: impl Display) {
+        self.0.push(Error::new(span, message));
     }
 
     /// Returns the value, or records the error.
-    pub fn keep<T>(&mut self, result: syn::Result<T>) -> Option<T> {
+    pub fn collect_error<T>(&mut self, result: syn::Result<T>) -> Option<T> {
         result.map_err(|error| self.0.extend(error)).ok()
     }
 
@@ -43,26 +43,26 @@ impl Errors {
 
 /// Generates a closure that passes a message to a user's function and returns its result. A wrong return type is
 /// reported at the function's path.
-pub fn with_message(root: &Path, function: &Path, result: &str) -> TokenStream {
+pub fn message_closure(root: &Path, function: &Path, result: &str) -> TokenStream {
     let result = format_ident!("{result}");
     let closure = quote!(|__message| #root::__private::#result(#function(__message)));
-    located(closure, function.span())
+    respan(closure, function.span())
 }
 
-/// Moves the tokens' spans to `place` without changing how their names resolve.
-pub fn located(tokens: TokenStream, place: Span) -> TokenStream {
-    let located = |token| match token {
+/// Moves the tokens' spans to `span` without changing how their names resolve.
+pub fn respan(tokens: TokenStream, span: Span) -> TokenStream {
+    let respan = |token| match token {
         TokenTree::Group(group) => {
-            let mut there = Group::new(group.delimiter(), located(group.stream(), place));
-            there.set_span(place.resolved_at(group.span()));
-            there.into()
+            let mut respanned = Group::new(group.delimiter(), respan(group.stream(), span));
+            respanned.set_span(span.resolved_at(group.span()));
+            respanned.into()
         }
         mut token => {
-            token.set_span(place.resolved_at(token.span()));
+            token.set_span(span.resolved_at(token.span()));
             token
         }
     };
-    tokens.into_iter().map(located).collect()
+    tokens.into_iter().map(respan).collect()
 }
 
 impl IntoIterator for Errors {

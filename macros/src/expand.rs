@@ -5,13 +5,13 @@ use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::spanned::Spanned as _;
 use syn::{Path, Visibility};
 
-use crate::errors::located;
+use crate::errors::respan;
 use crate::fallback::fallback;
 use crate::function::Function;
-use crate::handler::{Argument, Handler, Manner};
+use crate::handler::{Argument, CallKind, Handler};
 use crate::model::Model;
 use crate::setting::Setting;
-use crate::types::{Meant, meant, with_static_lifetime};
+use crate::types::{TypeRole, type_role, with_static_lifetime};
 
 /// Emits the function unchanged, followed by its handler implementation or by compile errors.
 pub fn idempotent(attribute: TokenStream, item: &TokenStream) -> TokenStream {
@@ -24,13 +24,13 @@ pub fn idempotent(attribute: TokenStream, item: &TokenStream) -> TokenStream {
     };
     match Model::check(attribute, &function) {
         Ok(model) => {
-            let allowed = allowed(&function.vis, &model.handler.manner);
-            let beside = carried(&model, &declaration(&function.vis, &model), &implementation(&model));
-            quote!(#allowed #item #beside)
+            let allowed = function_lint_exemptions(&function.vis, &model.handler.call_kind);
+            let generated = pack(&model, &declaration(&function.vis, &model), &implementation(&model));
+            quote!(#allowed #item #generated)
         }
         Err(errors) => {
-            let instead = fallback(&function, errors);
-            quote!(#item #instead)
+            let placeholder = fallback(&function, errors);
+            quote!(#item #placeholder)
         }
     }
 }
@@ -39,16 +39,16 @@ pub fn idempotent(attribute: TokenStream, item: &TokenStream) -> TokenStream {
 ///
 /// A private type in a public handler already causes an error in the generated impl, so the warning is redundant. An
 /// `Effects` handler must return a `Result` even if it cannot fail, and must take its arguments by value.
-fn allowed(vis: &Visibility, manner: &Manner) -> TokenStream {
-    let seen = (!matches!(vis, Visibility::Inherited)).then(|| quote!(#[allow(private_interfaces)]));
-    let plain = matches!(manner, Manner::Plain(_))
+fn function_lint_exemptions(vis: &Visibility, call_kind: &CallKind) -> TokenStream {
+    let private_types = (!matches!(vis, Visibility::Inherited)).then(|| quote!(#[allow(private_interfaces)]));
+    let sync_signature = matches!(call_kind, CallKind::Sync(_))
         .then(|| quote!(#[allow(clippy::needless_pass_by_value, clippy::unnecessary_wraps)]));
-    quote!(#seen #plain)
+    quote!(#private_types #sync_signature)
 }
 
 /// Packs the struct and its impls into one item, which `beside` unpacks. Inside an `impl` block, where structs are not
 /// allowed, the compiler then reports only one error.
-fn carried(model: &Model, declaration: &TokenStream, implementation: &TokenStream) -> TokenStream {
+fn pack(model: &Model, declaration: &TokenStream, implementation: &TokenStream) -> TokenStream {
     let root = &model.root;
     quote! {
         #[#root::__private::beside(#implementation)]
@@ -104,12 +104,12 @@ fn implementation(model: &Model) -> TokenStream {
         quote!(const VERSIONS: ::core::option::Option<#root::handler::VersionGuard> = ::core::option::Option::Some(#guard);)
     });
     let settings: Vec<_> = model.settings.iter().map(|setting| setting.expand(root)).collect();
-    let is_plain = settings.iter().all(TokenStream::is_empty);
-    let options = (!is_plain).then(
+    let has_defaults = settings.iter().all(TokenStream::is_empty);
+    let options = (!has_defaults).then(
         || quote!(const OPTIONS: #root::handler::Options = #root::handler::Options::new() #(#settings)*;),
     );
     let (takes, arguments) = (takes(model), arguments(model));
-    let call = if meant(&handler.access) == Some(Meant::Adapter) {
+    let call = if type_role(&handler.access) == Some(TypeRole::Adapter) {
         adapted_call(root, handler)
     } else {
         call(handler)
@@ -122,14 +122,14 @@ fn implementation(model: &Model) -> TokenStream {
         Setting::Around(path) => Some(around(root, path)),
         _ => None,
     });
-    let implement = implement(name);
+    let impl_token = impl_keyword(name);
     quote! {
         #takes
         // The generated call must not warn if the handler is deprecated.
         #[allow(deprecated)]
         #allowed
         #[automatically_derived]
-        #implement #root::Handler for #name {
+        #impl_token #root::Handler for #name {
             const CONSUMER: &'static ::core::primitive::str = #consumer;
             const KEY: #root::handler::KeySource = #key;
             #format
@@ -150,23 +150,23 @@ fn implementation(model: &Model) -> TokenStream {
 fn takes(Model { root, handler, .. }: &Model) -> TokenStream {
     let Handler { name, allowed, .. } = handler;
     let implementation = |index: usize, ty: &TokenStream| {
-        let index = place(index);
+        let index = index_type(index);
         // The compiler reports a private type at the whole item, so give the item the type's span.
         let argument = quote_spanned!(ty.span()=> type Argument = #ty;);
-        let implement = implement(name);
+        let impl_token = impl_keyword(name);
         quote! {
             #allowed
             #[automatically_derived]
-            #implement #root::__private::Takes<#index> for #name {
+            #impl_token #root::__private::Takes<#index> for #name {
                 #argument
             }
         }
     };
-    let takes = handler.read().enumerate().map(|(index, (ty, when))| {
+    let takes = handler.extractors().enumerate().map(|(index, (ty, cfg))| {
         let present = implementation(index, &ty.to_token_stream());
-        let Some(when) = when else { return present };
+        let Some(cfg) = cfg else { return present };
         let absent = implementation(index, &quote!(()));
-        quote!(#[cfg(#when)] #present #[cfg(not(#when))] #absent)
+        quote!(#[cfg(#cfg)] #present #[cfg(not(#cfg))] #absent)
     });
     quote!(#(#takes)*)
 }
@@ -175,40 +175,40 @@ fn takes(Model { root, handler, .. }: &Model) -> TokenStream {
 ///
 /// For an unknown type, the compiler may suggest a type parameter after both the function's name and `impl`. With equal
 /// spans the diagnostics are identical, so it shows only one.
-fn implement(name: &Ident) -> TokenStream {
+fn impl_keyword(name: &Ident) -> TokenStream {
     quote_spanned!(name.span()=> impl)
 }
 
 /// Encodes an argument's index as a type: `()`, `((),)`, `(((),),)`, … The compiler would have to evaluate a const
 /// generic at every use.
-fn place(index: usize) -> TokenStream {
+fn index_type(index: usize) -> TokenStream {
     (0..index).fold(quote!(()), |inner, _| quote!((#inner,)))
 }
 
 /// Generates the extractor list `(A, (B, ()))`. It refers to `Takes`, so that each type appears once and its errors are
 /// not duplicated.
 fn arguments(Model { root, handler, .. }: &Model) -> TokenStream {
-    let last = handler.read().count();
+    let last = handler.extractors().count();
     (0..last)
         .rev()
-        .map(place)
+        .map(index_type)
         .fold(quote!(()), |rest, index| quote!((<Self as #root::__private::Takes<#index>>::Argument, #rest)))
 }
 
 /// Generates `Handler::call` and its types, spanned so that a non-`Send` future is reported at the function's `async`. The trait
 /// already requires `Send`; repeating the bound here would duplicate the error.
 fn call(handler: &Handler) -> TokenStream {
-    let (pattern, access, called) = called(handler, &handler.name);
-    let (span, called) = match handler.manner {
-        Manner::Awaited(span) => (span, called),
-        Manner::Plain(span) => (span, quote!(::core::future::ready(#called))),
+    let (pattern, access, invocation) = call_parts(handler, &handler.name);
+    let (span, invocation) = match handler.call_kind {
+        CallKind::Async(span) => (span, invocation),
+        CallKind::Sync(span) => (span, quote!(::core::future::ready(#invocation))),
     };
     let call = quote_spanned! {span=>
         fn call(
             #pattern: Self::Arguments,
             #access: &mut Self::Access,
         ) -> impl ::core::future::Future<Output = Self::Output> {
-            #called
+            #invocation
         }
     };
     let Handler { access, output, .. } = handler;
@@ -217,15 +217,15 @@ fn call(handler: &Handler) -> TokenStream {
 
 /// As [`call`], for a handler whose connection argument is opened before the call and closed after it.
 fn adapted_call(root: &Path, handler: &Handler) -> TokenStream {
-    let (pattern, access, called) = called(handler, &handler.name);
-    let (Manner::Awaited(span) | Manner::Plain(span)) = handler.manner;
+    let (pattern, access, invocation) = call_parts(handler, &handler.name);
+    let (CallKind::Async(span) | CallKind::Sync(span)) = handler.call_kind;
     let (borrowed, named) = (&handler.access, with_static_lifetime(&handler.access));
     let (private, adapter) = (quote!(#root::__private), format_ident!("__adapter"));
     let call = quote_spanned! {span=>
         async fn call(#pattern: Self::Arguments, #access: &mut Self::Access) -> Self::Output {
             let mut #adapter = <#borrowed as #private::Adapter<'_>>::open(#access).await?;
             let #access = &mut #adapter;
-            #private::boxed(#called.await)?;
+            #private::boxed(#invocation.await)?;
             #private::boxed(#private::Adapter::close(#adapter).await)
         }
     };
@@ -239,12 +239,12 @@ fn adapted_call(root: &Path, handler: &Handler) -> TokenStream {
 /// Generates `Handler::check`. It passes the handler's arguments to the user's function, which determines whether an
 /// external call took effect.
 fn check(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
-    let (pattern, access, called) = called(handler, path);
+    let (pattern, access, invocation) = call_parts(handler, path);
     // Report a wrong signature once, at the function's path.
-    let called = located(quote!(#root::__private::checked(#called.await)), path.span());
+    let invocation = respan(quote!(#root::__private::checked(#invocation.await)), path.span());
     quote_spanned! {path.span()=>
         async fn check(#pattern: Self::Arguments, #access: &mut Self::Access) -> #root::__private::Checked {
-            #called
+            #invocation
         }
     }
 }
@@ -252,7 +252,7 @@ fn check(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
 /// Generates `Handler::AROUND`, spanned so that a wrong signature is reported at the hook's path.
 fn around(root: &Path, path: &Path) -> TokenStream {
     let hook =
-        located(quote!(|__message, __next| #root::__private::hooked(#path(__message, __next))), path.span());
+        respan(quote!(|__message, __next| #root::__private::hooked(#path(__message, __next))), path.span());
     quote! {
         const AROUND: ::core::option::Option<#root::__private::Hook<<Self::Access as #root::Access>::Database>> =
             ::core::option::Option::Some(#hook);
@@ -260,16 +260,19 @@ fn around(root: &Path, path: &Path) -> TokenStream {
 }
 
 /// Returns the arguments' pattern, the access binding and the call expression.
-fn called(handler: &Handler, function: &impl ToTokens) -> (TokenStream, Ident, TokenStream) {
-    let bindings: Vec<Ident> = (0..handler.read().count()).map(|index| format_ident!("__a{index}")).collect();
+fn call_parts(handler: &Handler, function: &impl ToTokens) -> (TokenStream, Ident, TokenStream) {
+    let bindings: Vec<Ident> =
+        (0..handler.extractors().count()).map(|index| format_ident!("__a{index}")).collect();
     let pattern = bindings.iter().rev().fold(quote!(()), |rest, binding| quote!((#binding, #rest)));
     // Share one identifier between the binding and its use, so that their hygiene matches.
     let access = format_ident!("__access");
-    let mut read = bindings.iter();
+    let mut remaining = bindings.iter();
     let passed = handler.arguments.iter().map(|argument| match argument {
         Argument::Access => Some(access.to_token_stream()),
-        Argument::Read { when: None, .. } => read.next().map(ToTokens::to_token_stream),
-        Argument::Read { when: Some(when), .. } => read.next().map(|binding| quote!(#[cfg(#when)] #binding)),
+        Argument::Extractor { cfg: None, .. } => remaining.next().map(ToTokens::to_token_stream),
+        Argument::Extractor { cfg: Some(cfg), .. } => {
+            remaining.next().map(|binding| quote!(#[cfg(#cfg)] #binding))
+        }
     });
     (pattern, access.clone(), quote!(#function(#(#passed),*)))
 }
@@ -280,21 +283,21 @@ fn doc(model: &Model) -> String {
     let filter = filter.iter().map(|filter| format!("`when = {filter}`"));
     let event_time = event_time.iter().map(|source| format!("`event_time = {source}`"));
     let version = version.iter().map(|version| format!("`{version}`"));
-    let silent = |is: fn(&Setting) -> bool| !settings.iter().any(is);
+    let is_omitted = |is: fn(&Setting) -> bool| !settings.iter().any(is);
     let order =
-        silent(|setting| matches!(setting, Setting::Order(_))).then(|| "`order = partition`".to_owned());
-    let kept = silent(|setting| matches!(setting, Setting::RetentionMs(_)))
+        is_omitted(|setting| matches!(setting, Setting::Order(_))).then(|| "`order = partition`".to_owned());
+    let retention = is_omitted(|setting| matches!(setting, Setting::RetentionMs(_)))
         .then(|| "keys retained indefinitely".to_owned());
     let settings = settings.iter().map(|setting| format!("`{setting}`"));
-    let facts = std::iter::once(format!("key `{key}`"))
-        .chain(kept)
+    let parts = std::iter::once(format!("key `{key}`"))
+        .chain(retention)
         .chain(filter)
         .chain(order)
         .chain(version)
         .chain(event_time);
-    let facts = facts.chain(settings);
-    let facts: Vec<String> = facts.collect();
-    format!(" The handler `{}` of the consumer `{}`: {}.", handler.name, consumer.value(), facts.join(", "))
+    let parts = parts.chain(settings);
+    let parts: Vec<String> = parts.collect();
+    format!(" The handler `{}` of the consumer `{}`: {}.", handler.name, consumer.value(), parts.join(", "))
 }
 
 #[cfg(test)]

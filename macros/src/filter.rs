@@ -7,8 +7,8 @@ use quote::quote;
 use syn::parse::{Parse, ParseStream};
 use syn::{Error, Ident, LitBool, LitInt, LitStr, Path, Result, Token, parenthesized, token};
 
-use crate::errors::with_message;
-use crate::key::{Key, written};
+use crate::errors::message_closure;
+use crate::key::{Key, to_source};
 use crate::spelling::suggest;
 
 const EXAMPLE: &str = "`header(\"type\") == \"deposit\"`";
@@ -49,9 +49,9 @@ impl Parse for Filter {
 }
 
 fn all(input: ParseStream) -> Result<Filter> {
-    let mut all = vec![one(input)?];
+    let mut all = vec![operand(input)?];
     while input.parse::<Option<Token![&&]>>()?.is_some() {
-        all.push(one(input)?);
+        all.push(operand(input)?);
     }
     Ok(single(all, Filter::All))
 }
@@ -66,19 +66,19 @@ fn single(mut filters: Vec<Filter>, several: fn(Vec<Filter>) -> Filter) -> Filte
     }
 }
 
-fn one(input: ParseStream) -> Result<Filter> {
+fn operand(input: ParseStream) -> Result<Filter> {
     if input.parse::<Option<Token![!]>>()?.is_some() {
-        return one(input).map(|filter| Filter::Not(Box::new(filter)));
+        return operand(input).map(|filter| Filter::Not(Box::new(filter)));
     }
     if input.peek(token::Paren) {
         let content;
         parenthesized!(content in input);
         return content.parse();
     }
-    compared(input)
+    comparison(input)
 }
 
-fn compared(input: ParseStream) -> Result<Filter> {
+fn comparison(input: ParseStream) -> Result<Filter> {
     let form: Ident = input
         .fork()
         .parse()
@@ -176,7 +176,7 @@ impl Filter {
                 quote!(Json(#pointer, #root::handler::JsonScalar::Bool(#word)))
             }
             Self::With(matches) => {
-                let (path, matches) = (written(matches), with_message(root, matches, "matches"));
+                let (path, matches) = (to_source(matches), message_closure(root, matches, "matches"));
                 quote!(With(#root::handler::FilterFunction { path: #path, matches: #matches }))
             }
             Self::Not(inner) => {
@@ -196,7 +196,7 @@ impl Filter {
     }
 
     /// Formats the condition as an operand, with parentheses if it is compound.
-    fn inside(&self) -> String {
+    fn as_operand(&self) -> String {
         match self {
             Self::All(_) | Self::Any(_) => format!("({self})"),
             _ => self.to_string(),
@@ -208,7 +208,7 @@ impl Filter {
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let joined = |filters: &[Self], word: &str| {
-            filters.iter().map(Self::inside).collect::<Vec<_>>().join(&format!(" {word} "))
+            filters.iter().map(Self::as_operand).collect::<Vec<_>>().join(&format!(" {word} "))
         };
         match self {
             Self::Header(name, text) => write!(f, "header({:?}) == {:?}", name.value(), text.value()),
@@ -216,7 +216,7 @@ impl fmt::Display for Filter {
                 write!(f, "http_header({:?}) == {:?}", name.value(), text.value())
             }
             Self::Json(pointer, value) => write!(f, "json({:?}) == {value}", pointer.value()),
-            Self::With(path) => write!(f, "with({})", written(path)),
+            Self::With(path) => write!(f, "with({})", to_source(path)),
             Self::Not(inner) => write!(f, "!({inner})"),
             Self::All(filters) => f.write_str(&joined(filters, "&&")),
             Self::Any(filters) => f.write_str(&joined(filters, "||")),

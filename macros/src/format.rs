@@ -5,7 +5,7 @@ use quote::quote;
 use syn::parse::{Parse, ParseStream};
 use syn::{Error, Ident, LitInt, Path, Result, Token, bracketed, parenthesized, token};
 
-use crate::errors::located;
+use crate::errors::respan;
 use crate::spelling::suggest;
 
 /// Each format, and an example with all of its arguments.
@@ -105,7 +105,7 @@ impl Format {
             // Only the runtime crate knows whether its `avro` feature is on.
             Self::Avro { registry, tagged, span, .. } => {
                 let tagged = tagged.then(|| quote!(.tagged()));
-                located(quote!(#root::__avro_format!(#registry) #tagged), *span)
+                respan(quote!(#root::__avro_format!(#registry) #tagged), *span)
             }
             Self::Protobuf(None) => quote!(#format::protobuf(::core::option::Option::None)),
             Self::Protobuf(Some(index)) => {

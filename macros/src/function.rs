@@ -23,7 +23,7 @@ impl Function {
             input.parse::<TokenStream>()?;
             Ok(Self { attrs, vis, sig })
         };
-        parser.parse2(head(ungrouped(item)))
+        parser.parse2(head(ungroup(item)))
     }
 
     pub fn name(&self) -> &Ident {
@@ -37,7 +37,7 @@ impl Function {
 
     /// Copies the function's lint exemptions for generated code that repeats its types. `#[expect(…)]` becomes
     /// `#[allow(…)]`, because only the function has to fulfil it.
-    pub fn allowed_lints(&self) -> TokenStream {
+    pub fn lint_exemptions(&self) -> TokenStream {
         let lints = self.attrs.iter().filter_map(|attr| match &attr.meta {
             Meta::List(list) if list.path.is_ident("allow") || list.path.is_ident("expect") => {
                 Some(&list.tokens)
@@ -65,11 +65,11 @@ fn head(item: TokenStream) -> TokenStream {
 }
 
 /// Removes the invisible group that `macro_rules!` puts around an `$f:item` fragment.
-fn ungrouped(item: &TokenStream) -> TokenStream {
+fn ungroup(item: &TokenStream) -> TokenStream {
     let mut tokens = item.clone().into_iter();
     match (tokens.next(), tokens.next()) {
         (Some(TokenTree::Group(group)), None) if group.delimiter() == Delimiter::None => {
-            ungrouped(&group.stream())
+            ungroup(&group.stream())
         }
         _ => item.clone(),
     }

@@ -8,7 +8,8 @@ use syn::{Attribute, FnArg, Ident, PatType, ReturnType, Safety, Type};
 use crate::errors::Errors;
 use crate::function::Function;
 use crate::types::{
-    Meant, Messages, check_borrowed, check_concrete, is_shared_adapter, meant, messages, peeled,
+    Cardinality, TypeRole, cardinality, check_borrowed, check_concrete, is_shared_adapter, strip_groups,
+    type_role,
 };
 
 const CONNECTION: &str = "`conn: &mut PgConnection` (or `&mut SqliteConnection`, `&mut Inbox<…>`)";
@@ -16,7 +17,7 @@ const CONNECTION: &str = "`conn: &mut PgConnection` (or `&mut SqliteConnection`,
 /// The parts of a validated signature that code generation needs.
 pub struct Handler {
     pub name: Ident,
-    pub manner: Manner,
+    pub call_kind: CallKind,
     /// The arguments in declaration order.
     pub arguments: Vec<Argument>,
     /// The `T` of the one `&mut T`.
@@ -27,18 +28,18 @@ pub struct Handler {
 }
 
 /// Whether the handler is asynchronous.
-pub enum Manner {
+pub enum CallKind {
     /// An `async fn`, with the span of `async`, where a non-`Send` future is reported.
-    Awaited(Span),
+    Async(Span),
     /// A synchronous function that records effects, with the span of `fn`.
-    Plain(Span),
+    Sync(Span),
 }
 
 pub enum Argument {
     /// The `&mut T`.
     Access,
-    /// An extractor. `when` combines its `#[cfg(…)]` predicates, if it has any.
-    Read { ty: Box<Type>, when: Option<TokenStream> },
+    /// An extractor. `cfg` combines its `#[cfg(…)]` predicates, if it has any.
+    Extractor { ty: Box<Type>, cfg: Option<TokenStream> },
 }
 
 impl Handler {
@@ -53,23 +54,23 @@ impl Handler {
         }
         check_qualifiers(function, errors);
         let (arguments, access) = check_arguments(function, errors);
-        let manner = check_manner(function, leased, errors);
+        let call_kind = check_async(function, leased, errors);
         let output = check_output(function, errors);
         Some(Self {
             name: function.name().clone(),
-            manner: manner?,
+            call_kind: call_kind?,
             arguments,
             access: access?,
             output: output?,
-            allowed: function.allowed_lints(),
+            allowed: function.lint_exemptions(),
         })
     }
 
     /// Returns each extractor's type and `cfg` predicate.
-    pub fn read(&self) -> impl Iterator<Item = (&Type, Option<&TokenStream>)> {
+    pub fn extractors(&self) -> impl Iterator<Item = (&Type, Option<&TokenStream>)> {
         self.arguments.iter().filter_map(|argument| match argument {
             Argument::Access => None,
-            Argument::Read { ty, when } => Some((&**ty, when.as_ref())),
+            Argument::Extractor { ty, cfg } => Some((&**ty, cfg.as_ref())),
         })
     }
 }
@@ -98,14 +99,14 @@ fn check_qualifiers(function: &Function, errors: &mut Errors) {
 }
 
 /// Checks the use of `async`: a handler with a connection needs it, and one with `Effects` has it only if leased.
-fn check_manner(function: &Function, leased: bool, errors: &mut Errors) -> Option<Manner> {
+fn check_async(function: &Function, leased: bool, errors: &mut Errors) -> Option<CallKind> {
     let sig = &function.sig;
-    let records = sig.inputs.iter().any(|input| match input {
-        FnArg::Typed(argument) => meant(&argument.ty) == Some(Meant::Effects),
+    let takes_effects = sig.inputs.iter().any(|input| match input {
+        FnArg::Typed(argument) => type_role(&argument.ty) == Some(TypeRole::Effects),
         FnArg::Receiver(_) => false,
     });
     if leased {
-        let Some(asyncness) = sig.asyncness.as_ref().filter(|_| records) else {
+        let Some(asyncness) = sig.asyncness.as_ref().filter(|_| takes_effects) else {
             let message = format!(
                 "`effect = lease(…)` requires an async handler that records its writes: `async fn {}(…, fx: &mut \
                  Effects)`",
@@ -114,11 +115,11 @@ fn check_manner(function: &Function, leased: bool, errors: &mut Errors) -> Optio
             errors.report(&sig.ident, message);
             return None;
         };
-        return Some(Manner::Awaited(asyncness.span()));
+        return Some(CallKind::Async(asyncness.span()));
     }
-    match (&sig.asyncness, records) {
-        (Some(asyncness), false) => Some(Manner::Awaited(asyncness.span())),
-        (None, true) => Some(Manner::Plain(sig.fn_token.span())),
+    match (&sig.asyncness, takes_effects) {
+        (Some(asyncness), false) => Some(CallKind::Async(asyncness.span())),
+        (None, true) => Some(CallKind::Sync(sig.fn_token.span())),
         (Some(asyncness), true) => {
             let message = format!(
                 "a handler that records `Effects` cannot be `async` without `effect`; write `fn {}`, or to query the \
@@ -140,7 +141,7 @@ fn check_manner(function: &Function, leased: bool, errors: &mut Errors) -> Optio
 }
 
 fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, Option<Type>) {
-    let (mut arguments, mut access, mut read) = (Vec::new(), None, Vec::new());
+    let (mut arguments, mut access, mut extractors) = (Vec::new(), None, Vec::new());
     for input in &function.sig.inputs {
         let argument = match input {
             FnArg::Typed(argument) => argument,
@@ -151,7 +152,7 @@ fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, 
                 continue;
             }
         };
-        match peeled(&argument.ty) {
+        match strip_groups(&argument.ty) {
             Type::Reference(reference)
                 if reference.mutability.is_some() || is_shared_adapter(&reference.elem) =>
             {
@@ -160,35 +161,35 @@ fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, 
                 arguments.push(Argument::Access);
             }
             ty => {
-                read.push(ty);
-                arguments.push(Argument::Read { ty: argument.ty.clone(), when: when(argument) });
+                extractors.push(ty);
+                arguments.push(Argument::Extractor { ty: argument.ty.clone(), cfg: cfg_predicate(argument) });
             }
         }
     }
     // If the handler already takes a connection, a type named `Transaction` may be the user's own.
-    let (mistaken, read): (Vec<_>, Vec<_>) =
-        read.into_iter().partition(|ty| access.is_none() && meant(ty).is_some());
-    check_messages(&read, errors);
-    for ty in read {
-        check_read(ty, errors);
+    let (misused, extractors): (Vec<_>, Vec<_>) =
+        extractors.into_iter().partition(|ty| access.is_none() && type_role(ty).is_some());
+    check_cardinality(&extractors, errors);
+    for ty in extractors {
+        check_extractor(ty, errors);
     }
-    for ty in &mistaken {
-        check_mistaken(ty, errors);
+    for ty in &misused {
+        check_misused_connection(ty, errors);
     }
-    if access.is_none() && mistaken.is_empty() && !function.is_method() {
+    if access.is_none() && misused.is_empty() && !function.is_method() {
         let message = format!("missing connection argument; add {CONNECTION}");
         errors.report_missing(function.sig.paren_token.span.join(), message);
     }
     (arguments, access)
 }
 
-fn check_access(argument: &PatType, ty: &Type, taken: bool, errors: &mut Errors) {
-    if taken {
+fn check_access(argument: &PatType, ty: &Type, is_duplicate: bool, errors: &mut Errors) {
+    if is_duplicate {
         errors.report(
             &argument.ty,
             "a handler takes only one `&mut` argument, its connection; remove this one",
         );
-    } else if meant(ty) == Some(Meant::Adapter) {
+    } else if type_role(ty) == Some(TypeRole::Adapter) {
         check_borrowed(ty, errors);
     } else {
         check_concrete(ty, errors);
@@ -201,18 +202,18 @@ fn check_access(argument: &PatType, ty: &Type, taken: bool, errors: &mut Errors)
 }
 
 /// Rejects a mix of single-message and batch extractors.
-fn check_messages(read: &[&Type], errors: &mut Errors) {
-    if !read.iter().any(|ty| messages(ty) == Some(Messages::Many)) {
+fn check_cardinality(extractors: &[&Type], errors: &mut Errors) {
+    if !extractors.iter().any(|ty| cardinality(ty) == Some(Cardinality::Many)) {
         return;
     }
-    for ty in read.iter().filter(|ty| messages(ty) == Some(Messages::One)) {
+    for ty in extractors.iter().filter(|ty| cardinality(ty) == Some(Cardinality::One)) {
         let message = "a handler cannot mix batch and single-message arguments; wrap this type in `Vec<…>`, or remove \
                        `Vec` from the others";
         errors.report(ty, message);
     }
 }
 
-fn check_read(ty: &Type, errors: &mut Errors) {
+fn check_extractor(ty: &Type, errors: &mut Errors) {
     if let Type::Reference(_) = ty {
         let message = "an extractor must be taken by value; remove the `&`";
         errors.report(ty, message);
@@ -222,15 +223,15 @@ fn check_read(ty: &Type, errors: &mut Errors) {
 }
 
 /// Reports a type that the user wrote in place of a connection.
-fn check_mistaken(ty: &Type, errors: &mut Errors) {
-    let message = match meant(ty) {
-        Some(Meant::Connection | Meant::Adapter) => {
+fn check_misused_connection(ty: &Type, errors: &mut Errors) {
+    let message = match type_role(ty) {
+        Some(TypeRole::Connection | TypeRole::Adapter) => {
             "the connection must be a mutable reference; write `&mut` before the type".into()
         }
-        Some(Meant::Pool) => {
+        Some(TypeRole::Pool) => {
             format!("queries on a pool would run outside the inbox transaction; take {CONNECTION}")
         }
-        Some(Meant::Effects) => "`Effects` must be a mutable reference; write `&mut Effects`".into(),
+        Some(TypeRole::Effects) => "`Effects` must be a mutable reference; write `&mut Effects`".into(),
         None => return,
     };
     errors.report(ty, message);
@@ -252,7 +253,7 @@ fn check_output(function: &Function, errors: &mut Errors) -> Option<Type> {
 }
 
 /// Combines an argument's `#[cfg(…)]` attributes into one predicate.
-fn when(argument: &PatType) -> Option<TokenStream> {
+fn cfg_predicate(argument: &PatType) -> Option<TokenStream> {
     let mut predicates = argument.attrs.iter().filter(|attr| is_cfg(attr)).peekable();
     predicates.peek()?;
     let predicates = predicates.filter_map(|attr| attr.meta.require_list().ok()).map(|list| &list.tokens);

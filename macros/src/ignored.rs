@@ -37,7 +37,7 @@ pub fn ignored(input: ParseStream) -> Result<Vec<LitStr>> {
 }
 
 /// Formats `content_hash` in attribute syntax.
-pub fn written(pointers: &[LitStr]) -> String {
+pub fn to_source(pointers: &[LitStr]) -> String {
     let pointers: Vec<String> = pointers.iter().map(|pointer| format!("{:?}", pointer.value())).collect();
     if pointers.is_empty() {
         "content_hash".to_owned()

@@ -10,7 +10,7 @@ use syn::punctuated::Punctuated;
 use syn::{Error, Ident, LitStr, Path, Result, Token, parenthesized, token};
 
 use crate::args::string;
-use crate::errors::with_message;
+use crate::errors::message_closure;
 use crate::ignored::{self, ignored};
 use crate::pointer;
 use crate::recipe::{RECIPES, Recipe};
@@ -37,7 +37,7 @@ pub enum Key {
     HttpHeader(LitStr),
     Json(LitStr),
     /// The Kafka message key.
-    OfMessage,
+    MessageKey,
     /// The id that a queue broker assigned.
     MessageId,
     CloudEvents,
@@ -69,13 +69,13 @@ impl Parse for Key {
             "uuid" => argument(input, &form, "header(\"event_id\")", uuid),
             "unquoted" => argument(input, &form, "header(\"event_id\")", unquoted),
             "with" => argument(input, &form, "path::to::function", with),
-            "message_key" => bare(input, &form, Self::OfMessage),
-            "message_id" => bare(input, &form, Self::MessageId),
-            "cloudevents" => bare(input, &form, Self::CloudEvents),
-            "position" => bare(input, &form, Self::Position),
+            "message_key" => without_arguments(input, &form, Self::MessageKey),
+            "message_id" => without_arguments(input, &form, Self::MessageId),
+            "cloudevents" => without_arguments(input, &form, Self::CloudEvents),
+            "position" => without_arguments(input, &form, Self::Position),
             "content_hash" => ignored(input).map(Self::ContentHash),
             other => match RECIPES.iter().find(|recipe| recipe.name == other) {
-                Some(recipe) => bare(input, &form, from_recipe(recipe)?),
+                Some(recipe) => without_arguments(input, &form, from_recipe(recipe)?),
                 None => Err(unknown(&form, other)),
             },
         }
@@ -119,7 +119,7 @@ fn argument(
     Err(content.error(message))
 }
 
-fn bare(input: ParseStream, form: &Ident, key: Key) -> Result<Key> {
+fn without_arguments(input: ParseStream, form: &Ident, key: Key) -> Result<Key> {
     if input.peek(token::Paren) {
         return Err(input.error(format!("`{form}` takes no argument: write `{form}`")));
     }
@@ -173,7 +173,7 @@ fn uuid(input: ParseStream) -> Result<Key> {
         Key::Header(_)
         | Key::HttpHeader(_)
         | Key::Json(_)
-        | Key::OfMessage
+        | Key::MessageKey
         | Key::MessageId
         | Key::Unquoted(_)
         | Key::With(_)
@@ -186,7 +186,7 @@ fn unquoted(input: ParseStream) -> Result<Key> {
     let start = input.fork();
     let inner: Key = input.parse()?;
     let reason = match inner.definition() {
-        Key::Header(_) | Key::HttpHeader(_) | Key::OfMessage => return Ok(Key::Unquoted(Box::new(inner))),
+        Key::Header(_) | Key::HttpHeader(_) | Key::MessageKey => return Ok(Key::Unquoted(Box::new(inner))),
         Key::Uuid(inner) => format!("`unquoted` must be inside `uuid`; write `uuid(unquoted({inner}))`"),
         Key::Composite(_) => "`unquoted` cannot wrap a composite key; wrap the individual parts".to_owned(),
         _ => "`unquoted` applies only to a header or `message_key`; remove it".to_owned(),
@@ -233,31 +233,31 @@ fn composite(parts: impl IntoIterator<Item = Key>) -> Key {
 impl Key {
     /// Generates the `KeySource` expression. `root` is the runtime crate's path.
     pub fn expand(&self, root: &Path) -> TokenStream {
-        let inside = |inner: &Self| inner.expand(root);
+        let expand_inner = |inner: &Self| inner.expand(root);
         let source = match self {
             Self::Header(name) => quote!(Header(#name)),
             Self::HttpHeader(name) => quote!(HttpHeader(#name)),
             Self::Json(pointer) => quote!(Json(#pointer)),
-            Self::OfMessage => quote!(MessageKey),
+            Self::MessageKey => quote!(MessageKey),
             Self::MessageId => quote!(MessageId),
             Self::CloudEvents => quote!(CloudEvents),
             Self::ContentHash(ignored) => quote!(ContentHash(&[#(#ignored),*])),
             Self::Position => quote!(Position),
             Self::Uuid(inner) => {
-                let inner = inside(inner);
+                let inner = expand_inner(inner);
                 quote!(Uuid(&#inner))
             }
             Self::Unquoted(inner) => {
-                let inner = inside(inner);
+                let inner = expand_inner(inner);
                 quote!(Unquoted(&#inner))
             }
             Self::Composite(parts) => {
-                let parts = parts.iter().map(inside);
+                let parts = parts.iter().map(expand_inner);
                 quote!(Composite(&[#(#parts),*]))
             }
             Self::FromRecipe(_, part) => return part.expand(root),
             Self::With(read) => {
-                let (path, read) = (written(read), with_message(root, read, "key"));
+                let (path, read) = (to_source(read), message_closure(root, read, "key"));
                 quote!(With(#root::handler::KeyFunction { path: #path, read: #read }))
             }
         };
@@ -315,15 +315,15 @@ impl fmt::Display for Key {
             Self::Header(name) => write!(f, "header({:?})", name.value()),
             Self::HttpHeader(name) => write!(f, "http_header({:?})", name.value()),
             Self::Json(pointer) => write!(f, "json({:?})", pointer.value()),
-            Self::OfMessage => f.write_str("message_key"),
+            Self::MessageKey => f.write_str("message_key"),
             Self::MessageId => f.write_str("message_id"),
             Self::CloudEvents => f.write_str("cloudevents"),
-            Self::ContentHash(ignored) => f.write_str(&ignored::written(ignored)),
+            Self::ContentHash(ignored) => f.write_str(&ignored::to_source(ignored)),
             Self::Position => f.write_str("position"),
             Self::Uuid(inner) => write!(f, "uuid({inner})"),
             Self::Unquoted(inner) => write!(f, "unquoted({inner})"),
             Self::FromRecipe(_, part) => write!(f, "{part}"),
-            Self::With(path) => write!(f, "with({})", written(path)),
+            Self::With(path) => write!(f, "with({})", to_source(path)),
             Self::Composite(parts) => {
                 let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
                 write!(f, "({})", parts.join(", "))
@@ -333,7 +333,7 @@ impl fmt::Display for Key {
 }
 
 /// Formats a path in attribute syntax.
-pub fn written(path: &Path) -> String {
+pub fn to_source(path: &Path) -> String {
     let segments: Vec<String> = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
     format!("{}{}", path.leading_colon.map_or("", |_| "::"), segments.join("::"))
 }

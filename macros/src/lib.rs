@@ -94,5 +94,5 @@ pub fn beside(implementation: TokenStream, mut declaration: TokenStream) -> Toke
 #[doc(hidden)]
 #[proc_macro]
 pub fn known_redeliveries(_: TokenStream) -> TokenStream {
-    window::known().into()
+    window::redelivery_table().into()
 }

@@ -47,10 +47,10 @@ impl Model {
         let args = Args::parse(attribute, &mut errors);
         // Use the attribute's location with the function's hygiene. The plain call site would add a note about macros
         // to each error.
-        let place = Span::call_site().resolved_at(function.name().span());
+        let span = Span::call_site().resolved_at(function.name().span());
         for (name, remedy) in REQUIRED {
             if !args.has(name) {
-                errors.report_missing(place, format!("missing option `{name}`; {remedy}"));
+                errors.report_missing(span, format!("missing option `{name}`; {remedy}"));
             }
         }
         let (options, invalid) = Options::parse(&args);

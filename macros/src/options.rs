@@ -21,7 +21,7 @@ use crate::keyword::Keyword::{
 use crate::version::{self, Version};
 use crate::window::{self, Retention, Source};
 
-const LONGEST_NAME: usize = 200;
+const MAX_NAME_LENGTH: usize = 200;
 /// The largest batch size. A single statement claims all keys of a batch.
 const MAX_BATCH: usize = 10_000;
 
@@ -137,11 +137,11 @@ fn consumer(input: ParseStream) -> Result<LitStr> {
     let problem = match name.chars().find(|c| !is_plain(*c)) {
         Some(c) => format!("contains {c:?}"),
         None if name.is_empty() => "is empty".to_owned(),
-        None if name.len() > LONGEST_NAME => format!("has {} characters", name.len()),
+        None if name.len() > MAX_NAME_LENGTH => format!("has {} characters", name.len()),
         None => return Ok(literal),
     };
     let message = format!(
-        "the consumer name {problem}; use 1 to {LONGEST_NAME} characters from a-z, A-Z, 0-9, `.`, \
+        "the consumer name {problem}; use 1 to {MAX_NAME_LENGTH} characters from a-z, A-Z, 0-9, `.`, \
                            `_` and `-`"
     );
     Err(Error::new(literal.span(), message))
@@ -242,7 +242,7 @@ fn inbox(input: ParseStream) -> Result<()> {
 }
 
 /// The shortest lease. A lease is renewed three times per period.
-const SHORTEST_LEASE_MS: u64 = 1_000;
+const MIN_LEASE_MS: u64 = 1_000;
 
 fn lease(input: ParseStream) -> Result<u64> {
     let tokens: TokenStream = input.parse()?;
@@ -258,7 +258,7 @@ fn lease(input: ParseStream) -> Result<u64> {
     let read = |input: ParseStream| duration::parse(input, "a lease", "60 seconds");
     let (literal, milliseconds) = read.parse2(inner)?;
     match milliseconds {
-        SHORTEST_LEASE_MS..=DAY_MS => Ok(milliseconds),
+        MIN_LEASE_MS..=DAY_MS => Ok(milliseconds),
         _ => Err(Error::new(
             literal.span(),
             "a lease must be between 1 second and 1 day; the worker renews it during the call",

@@ -34,9 +34,9 @@ mod tests {
 
     #[test]
     fn what_was_meant_is_suggested() {
-        for (written, meant) in [("id", "/id"), ("a.b", "/a/b"), ("$.a.b", "/a/b"), ("#/a/b", "/a/b")] {
+        for (written, suggestion) in [("id", "/id"), ("a.b", "/a/b"), ("$.a.b", "/a/b"), ("#/a/b", "/a/b")] {
             let message = check(written).expect_err(written);
-            assert!(message.ends_with(&format!("write {meant:?}")), "{message}");
+            assert!(message.ends_with(&format!("write {suggestion:?}")), "{message}");
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! `reject` does nothing for an option that the user omitted, so a rule only tests the option that causes a conflict.
 
-use crate::duration::written;
+use crate::duration::format;
 use crate::errors::Errors;
 use crate::filter::Filter;
 use crate::format::Format;
@@ -76,10 +76,10 @@ fn check_redelivery_window(options: &Options, errors: &mut Errors) {
         let message = format!(
             "keys are pruned after {}, but `{}` can redeliver for {}, and a message may wait another day; set \
              `retention = \"{}\"` or longer",
-            written(retention.milliseconds),
+            format(retention.milliseconds),
             source.name,
-            written(source.window),
-            written(source.required_retention()),
+            format(source.window),
+            format(source.required_retention()),
         );
         errors.report(&retention.literal, message);
     }

@@ -80,9 +80,9 @@ impl fmt::Display for Setting {
             Self::Attempts(attempts) => write!(f, "attempts = {attempts}"),
             Self::RetryForMs(0) => write!(f, "retry_for = off"),
             Self::RetryForMs(milliseconds) => {
-                write!(f, "retry_for = \"{}\"", duration::written(*milliseconds))
+                write!(f, "retry_for = \"{}\"", duration::format(*milliseconds))
             }
-            Self::TimeoutMs(milliseconds) => write!(f, "timeout = \"{}\"", duration::written(*milliseconds)),
+            Self::TimeoutMs(milliseconds) => write!(f, "timeout = \"{}\"", duration::format(*milliseconds)),
             Self::Batch(messages) => write!(f, "batch = {messages}"),
             Self::OnFailure(keyword) => write!(f, "on_failure = {keyword}"),
             Self::ParkLimit(0) => write!(f, "park_limit = off"),
@@ -96,7 +96,7 @@ impl fmt::Display for Setting {
             Self::OnStuck(keyword) => write!(f, "on_stuck = {keyword}"),
             Self::ByDay => write!(f, "inbox = by_day"),
             Self::LeaseMs(milliseconds) => {
-                write!(f, "effect = lease(\"{}\")", duration::written(*milliseconds))
+                write!(f, "effect = lease(\"{}\")", duration::format(*milliseconds))
             }
             Self::OnUnknown(keyword) => write!(f, "on_unknown = {keyword}"),
             Self::Check(path) => {
@@ -108,7 +108,7 @@ impl fmt::Display for Setting {
             Self::Stored(workers) => write!(f, "mode = stored, workers = {workers}"),
             Self::Upsert(reason) => write!(f, "mode = upsert({:?})", reason.value()),
             Self::RetentionMs(milliseconds) => {
-                write!(f, "retention = \"{}\"", duration::written(*milliseconds))
+                write!(f, "retention = \"{}\"", duration::format(*milliseconds))
             }
         }
     }

@@ -2,15 +2,15 @@
 
 /// Returns the closest known word within an edit distance of two.
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    let (letters, nearest) = known.iter().map(|known| (distance(word, known), *known)).min()?;
-    (letters <= 2 && letters < word.len()).then_some(nearest)
+    let (edits, nearest) = known.iter().map(|known| (distance(word, known), *known)).min()?;
+    (edits <= 2 && edits < word.len()).then_some(nearest)
 }
 
 /// Formats a hint that lists the known words and suggests the closest.
 pub fn suggest(word: &str, known: &[&str]) -> String {
     let listed = known.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ");
     match nearest(word, known) {
-        Some(meant) => format!("did you mean `{meant}`? Expected one of {listed}"),
+        Some(suggestion) => format!("did you mean `{suggestion}`? Expected one of {listed}"),
         None => format!("expected one of {listed}"),
     }
 }

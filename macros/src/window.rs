@@ -11,7 +11,7 @@ use crate::spelling::suggest;
 
 /// The minimum retention. A key is timestamped when its transaction begins, and a handler's `timeout` may keep that
 /// transaction open for a day.
-const SHORTEST_MS: u64 = DAY_MS;
+const MIN_RETENTION_MS: u64 = DAY_MS;
 /// The margin added to a redelivery window, because a message may wait before it is applied.
 const MARGIN_MS: u64 = DAY_MS;
 
@@ -37,7 +37,7 @@ const SOURCES: [(&str, u64); 7] = [
 ];
 
 /// Generates a tuple of the sources and the margin, for the CLI.
-pub fn known() -> TokenStream {
+pub fn redelivery_table() -> TokenStream {
     let sources = SOURCES.map(|(name, window)| quote!((#name, #window)));
     quote!((&[#(#sources),*], #MARGIN_MS))
 }
@@ -64,7 +64,7 @@ pub struct Retention {
 
 pub fn retention(input: ParseStream) -> Result<Retention> {
     let (literal, milliseconds) = duration::parse(input, "`retention`", "14 days")?;
-    if milliseconds < SHORTEST_MS {
+    if milliseconds < MIN_RETENTION_MS {
         let message = "`retention` must be at least `\"1 day\"`, the longest handler `timeout`";
         return Err(Error::new(literal.span(), message));
     }

@@ -26,9 +26,9 @@ pub(super) enum Database {
 /// A command that runs against either kind of database.
 pub(super) trait Command {
     /// Whether the command creates the tables.
-    const MAKES_TABLES: bool = false;
+    const CREATES_TABLES: bool = false;
     /// Whether to reject the command if the tables are missing or outdated.
-    const NEEDS_TABLES: bool = !Self::MAKES_TABLES;
+    const NEEDS_TABLES: bool = !Self::CREATES_TABLES;
 
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError>;
 }
@@ -55,23 +55,24 @@ impl Database {
     pub(super) async fn run<C: Command>(self, command: C) -> Result<(), CliError> {
         match self {
             Self::Postgres(options) => {
-                let whom = match options.get_socket() {
+                let target = match options.get_socket() {
                     Some(socket) => format!("PostgreSQL at {}", socket.display()),
                     None => format!("PostgreSQL at {}:{}", options.get_host(), options.get_port()),
                 };
-                on::<sqlx::Postgres, _>(options.application_name("handstamp"), &whom, command).await
+                connect_and_run::<sqlx::Postgres, _>(options.application_name("handstamp"), &target, command)
+                    .await
             }
             Self::Sqlite(options) => {
-                let whom = format!("SQLite file {}", options.get_filename().display());
-                let options = if C::MAKES_TABLES { options.create_if_missing(true) } else { options };
-                on::<sqlx::Sqlite, _>(options, &whom, command).await
+                let target = format!("SQLite file {}", options.get_filename().display());
+                let options = if C::CREATES_TABLES { options.create_if_missing(true) } else { options };
+                connect_and_run::<sqlx::Sqlite, _>(options, &target, command).await
             }
         }
     }
 }
 
 /// Returns the database, or a usage error if none is configured.
-pub(super) fn given(database: Option<Database>) -> Result<Database, CliError> {
+pub(super) fn required(database: Option<Database>) -> Result<Database, CliError> {
     database.ok_or_else(|| {
         CliError::usage(
             "no database is configured: set DATABASE_URL or pass --database (postgres://user@host/name or sqlite:path)",
@@ -79,9 +80,9 @@ pub(super) fn given(database: Option<Database>) -> Result<Database, CliError> {
     })
 }
 
-async fn on<DB, C>(
+async fn connect_and_run<DB, C>(
     options: <DB::Connection as Connection>::Options,
-    whom: &str,
+    target: &str,
     command: C,
 ) -> Result<(), CliError>
 where
@@ -90,8 +91,8 @@ where
     C: Command,
 {
     // Connect directly first: the pool would retry until its timeout and hide the cause.
-    let answer = timeout(CONNECT_TIMEOUT, options.connect()).await;
-    let why = match answer {
+    let result = timeout(CONNECT_TIMEOUT, options.connect()).await;
+    let cause = match result {
         Ok(Ok(connection)) => {
             // The database is reachable, so an error on close does not matter.
             let _closed = connection.close().await;
@@ -103,8 +104,8 @@ where
         }),
         Err(_) => Some(format!("no answer within {} s", CONNECT_TIMEOUT.as_secs())),
     };
-    if let Some(why) = why {
-        let text = format!("cannot open {whom}: {why} (check --database or DATABASE_URL)");
+    if let Some(cause) = cause {
+        let text = format!("cannot open {target}: {cause} (check --database or DATABASE_URL)");
         return Err(CliError::failed(text));
     }
     let pool = PoolOptions::<DB>::new()
@@ -127,8 +128,8 @@ mod tests {
     #[test]
     fn a_password_is_never_shown() {
         for url in ["mysql://root:secret@h/db", "postgres://root:secret@h:port/db", "secret"] {
-            let refused = Database::parse(url).err().unwrap().to_string();
-            assert!(!refused.contains("secret"), "{refused}");
+            let error = Database::parse(url).err().unwrap().to_string();
+            assert!(!error.contains("secret"), "{error}");
         }
     }
 }

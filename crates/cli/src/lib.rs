@@ -77,18 +77,18 @@ impl Arguments {
         let database = url.as_deref().map(Database::parse).transpose()?;
         match self.command {
             Command::Migrate(migrate) => migrate.run(database).await,
-            Command::Consumers(consumers) => consumers.run(database::given(database)?).await,
-            Command::Progress(progress) => progress.run(database::given(database)?).await,
-            Command::Dlq(dlq) => dlq.run(database::given(database)?).await,
-            Command::Outbox(outbox) => outbox.run(database::given(database)?).await,
-            Command::Prune(prune) => database::given(database)?.run(prune).await,
-            Command::Relay(relay) => database::given(database)?.run(relay).await,
-            Command::Doctor(doctor) => database::given(database)?.run(doctor).await,
-            Command::Seen(seen) => database::given(database)?.run(seen).await,
-            Command::Forget(forget) => database::given(database)?.run(forget).await,
-            Command::SetVersion(set) => database::given(database)?.run(set).await,
-            Command::Stats(stats) => database::given(database)?.run(stats).await,
-            Command::Console(console) => database::given(database)?.run(console).await,
+            Command::Consumers(consumers) => consumers.run(database::required(database)?).await,
+            Command::Progress(progress) => progress.run(database::required(database)?).await,
+            Command::Dlq(dlq) => dlq.run(database::required(database)?).await,
+            Command::Outbox(outbox) => outbox.run(database::required(database)?).await,
+            Command::Prune(prune) => database::required(database)?.run(prune).await,
+            Command::Relay(relay) => database::required(database)?.run(relay).await,
+            Command::Doctor(doctor) => database::required(database)?.run(doctor).await,
+            Command::Seen(seen) => database::required(database)?.run(seen).await,
+            Command::Forget(forget) => database::required(database)?.run(forget).await,
+            Command::SetVersion(set) => database::required(database)?.run(set).await,
+            Command::Stats(stats) => database::required(database)?.run(stats).await,
+            Command::Console(console) => database::required(database)?.run(console).await,
             Command::Window(window) => window.run(),
             Command::Publish(publish) => publish.run().await,
             Command::Completions(completions) => completions.run(Self::command()),
@@ -113,9 +113,9 @@ pub fn main() -> ExitCode {
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(refused) => {
-            eprintln!("handstamp: {}", printable::printable(refused.to_string().as_bytes()));
-            refused.exit_code()
+        Err(error) => {
+            eprintln!("handstamp: {}", printable::printable(error.to_string().as_bytes()));
+            error.exit_code()
         }
     }
 }

@@ -4,7 +4,7 @@ use sqlx::{Pool, Postgres, Sqlite};
 
 use super::database::{self, Database};
 use super::error::CliError;
-use super::output::{self, Told};
+use super::output::{self, OutputFormat};
 use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
 use handstamp_inbox::store::Store;
 
@@ -22,7 +22,7 @@ pub(super) struct Migrate {
     #[arg(long, value_name = "VERSION", default_value_t = 0, requires = "print")]
     above: i32,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -34,7 +34,7 @@ enum Dialect {
 impl Migrate {
     pub(super) async fn run(self, database: Option<Database>) -> Result<(), CliError> {
         let Some(dialect) = self.print else {
-            return database::given(database)?.run(Tables(self.told)).await;
+            return database::required(database)?.run(Tables(self.format)).await;
         };
         let dialect = dialect.unwrap_or(match database {
             Some(Database::Sqlite(_)) => Dialect::Sqlite,
@@ -48,16 +48,16 @@ impl Migrate {
     }
 }
 
-struct Tables(Told);
+struct Tables(OutputFormat);
 
 impl database::Command for Tables {
-    const MAKES_TABLES: bool = true;
+    const CREATES_TABLES: bool = true;
 
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let was_current = require_migrated(pool).await.is_ok();
         migrate(pool).await?;
         let sentence =
             if was_current { "the inbox tables are already up to date" } else { "migrated the inbox tables" };
-        self.0.say(sentence, &json!({ "changed": !was_current }))
+        self.0.print(sentence, &json!({ "changed": !was_current }))
     }
 }

@@ -48,15 +48,15 @@ pub(super) fn json(value: &impl Serialize) -> Result<(), CliError> {
 
 /// The output format of a command that changes state.
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct Told {
+pub(super) struct OutputFormat {
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
 }
 
-impl Told {
+impl OutputFormat {
     /// Prints `document` with `--json`, and `sentence` otherwise.
-    pub(super) fn say(self, sentence: impl Display, document: &Value) -> Result<(), CliError> {
+    pub(super) fn print(self, sentence: impl Display, document: &Value) -> Result<(), CliError> {
         if self.json { json(document) } else { text(sentence) }
     }
 }

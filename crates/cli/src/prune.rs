@@ -58,20 +58,20 @@ impl database::Command for Prune {
         let Self { consumer, older_than, brokers, archive_in, no_archive, dry_run, json } = self;
         let older_than = older_than.map(Window::new).transpose()?;
         let kafka = brokers.kafka()?;
-        let chosen = match &consumer {
+        let selected = match &consumer {
             Some(name) => vec![consumers::get(pool, name).await?],
             None => consumers::list(pool).await?,
         };
-        let mut wanted = Vec::new();
-        for one in chosen {
+        let mut windows = Vec::new();
+        for one in selected {
             match window(pool, &one, older_than, consumer.is_some()).await? {
-                Some(window) => wanted.push((one, window)),
-                None if consumer.is_some() => return Err(for_ever(&one.name)),
+                Some(window) => windows.push((one, window)),
+                None if consumer.is_some() => return Err(no_retention(&one.name)),
                 None => {}
             }
         }
-        let unwritten = wanted.iter().find(|(consumer, _)| is_by_day(consumer));
-        if let (Some((consumer, _)), None, false, false) = (unwritten, &archive_in, no_archive, dry_run) {
+        let daily = windows.iter().find(|(consumer, _)| is_by_day(consumer));
+        if let (Some((consumer, _)), None, false, false) = (daily, &archive_in, no_archive, dry_run) {
             return Err(CliError::failed(format!(
                 "consumer `{}` uses daily tables, which its workers may archive; pass --archive-in FOLDER \
                  or --no-archive",
@@ -79,7 +79,7 @@ impl database::Command for Prune {
             )));
         }
         let mut pruned = Vec::new();
-        for (consumer, window) in wanted {
+        for (consumer, window) in windows {
             pruned.push(if dry_run {
                 count(pool, consumer, window, kafka.as_ref()).await?
             } else {
@@ -110,7 +110,7 @@ async fn window<DB: Store>(
     let record = retention::record(pool, consumer.id).await?;
     let recorded = record.and_then(|record| record.window.map(Window::recorded));
     match (older_than, recorded) {
-        (Some(asked), Some(recorded)) if asked < recorded => Err(CliError::failed(format!(
+        (Some(requested), Some(recorded)) if requested < recorded => Err(CliError::failed(format!(
             "consumer `{}` retains keys for {}; pass --older-than {} or more, or first start a worker with \
              a shorter `retention`",
             consumer.name,
@@ -118,11 +118,11 @@ async fn window<DB: Store>(
             duration::argument(recorded.span()),
         ))),
         (_, None) if !is_named => Ok(None),
-        (asked, recorded) => Ok(asked.or(recorded)),
+        (requested, recorded) => Ok(requested.or(recorded)),
     }
 }
 
-fn for_ever(consumer: &str) -> CliError {
+fn no_retention(consumer: &str) -> CliError {
     CliError::failed(format!(
         "consumer `{consumer}` has no `retention` and keeps keys indefinitely; pass --older-than to prune \
          anyway"
@@ -136,10 +136,10 @@ async fn count<DB: Store>(
     kafka: Option<&Kafka>,
 ) -> Result<Pruned, CliError> {
     let horizon = if let Some(kafka) = kafka {
-        let (mut turn, sweeper) = take(pool, &consumer).await?;
-        let marked = mark(&mut turn, kafka, consumer.topics.clone()).await;
-        let horizon = turn.horizon(window).await;
-        let _taken = Pass::release_lease(pool, consumer.id, &sweeper).await;
+        let (mut lease, sweeper) = acquire_lease(pool, &consumer).await?;
+        let marked = mark(&mut lease, kafka, consumer.topics.clone()).await;
+        let horizon = lease.horizon(window).await;
+        let _released = Pass::release_lease(pool, consumer.id, &sweeper).await;
         marked?;
         horizon?
     } else {
@@ -161,34 +161,35 @@ async fn prune<DB: Store>(
     archive: Option<&Path>,
 ) -> Result<Pruned, CliError> {
     let by_day = is_by_day(&consumer);
-    let (mut turn, sweeper) = take(pool, &consumer).await?;
+    let (mut lease, sweeper) = acquire_lease(pool, &consumer).await?;
     let Consumer { id, name, topics, .. } = consumer;
     let done = async {
         if let Some(kafka) = kafka {
-            mark(&mut turn, kafka, topics).await?;
+            mark(&mut lease, kafka, topics).await?;
         }
         let finished = if by_day {
-            let pass = turn.begin_days(&name, Some(window), None).await?.ok_or_else(|| for_ever(&name))?;
+            let pass =
+                lease.begin_days(&name, Some(window), None).await?.ok_or_else(|| no_retention(&name))?;
             pass.archived_in(archive.map(Path::to_owned)).finish().await?
         } else {
-            let pass = turn.begin(Some(window), None).await?.ok_or_else(|| for_ever(&name))?;
+            let pass = lease.begin(Some(window), None).await?.ok_or_else(|| no_retention(&name))?;
             pass.finish(false).await?
         };
-        finished.ok_or_else(|| taken(&name))
+        finished.ok_or_else(|| lease_busy(&name))
     };
     let report = match done.await {
         Ok(report) => report,
-        Err(refused) => {
+        Err(error) => {
             // Return the original error even if the release fails: the lease expires on its own.
-            let _taken = Pass::release_lease(pool, id, &sweeper).await;
-            return Err(refused);
+            let _released = Pass::release_lease(pool, id, &sweeper).await;
+            return Err(error);
         }
     };
     Ok(Pruned { consumer: name, window, horizon: report.horizon, keys: report.deleted })
 }
 
 /// Acquires the consumer's sweep lease, and returns it with the holder's name.
-async fn take<DB: Store>(
+async fn acquire_lease<DB: Store>(
     pool: &Pool<DB>,
     consumer: &Consumer,
 ) -> Result<(SweepLease<DB>, Arc<str>), CliError> {
@@ -196,11 +197,11 @@ async fn take<DB: Store>(
     if retention::record(pool, consumer.id).await?.is_none() {
         retention::declare(pool, consumer.id, None).await?;
     }
-    let turn = SweepLease::take(pool, consumer.id, &sweeper, true).await?;
-    Ok((turn.map_err(|_| taken(&consumer.name))?, sweeper))
+    let lease = SweepLease::take(pool, consumer.id, &sweeper, true).await?;
+    Ok((lease.map_err(|_| lease_busy(&consumer.name))?, sweeper))
 }
 
-fn taken(consumer: &str) -> CliError {
+fn lease_busy(consumer: &str) -> CliError {
     CliError::failed(format!(
         "another process is pruning `{consumer}`; retry when it finishes, or in two minutes if it crashed"
     ))
@@ -208,15 +209,15 @@ fn taken(consumer: &str) -> CliError {
 
 /// Fetches end offsets from Kafka and records how far each partition has caught up.
 async fn mark<DB: Store>(
-    turn: &mut SweepLease<DB>,
+    lease: &mut SweepLease<DB>,
     kafka: &Kafka,
     topics: Vec<String>,
 ) -> Result<(), CliError> {
-    let (kafka, partitions) = (kafka.clone(), turn.partitions().await?);
+    let (kafka, partitions) = (kafka.clone(), lease.partitions().await?);
     let found = tokio::task::spawn_blocking(move || kafka::ends(&kafka, &partitions, &topics)).await;
     let found = found.map_err(|panic| CliError::failed(panic.to_string()))?;
-    turn.mark(&found.read).await?;
-    turn.add_unread(found.unread);
+    lease.mark(&found.tracked).await?;
+    lease.add_unread(found.untracked);
     match found.error {
         Some(error) => Err(CliError::failed(format!("cannot fetch end offsets from Kafka: {error}"))),
         None => Ok(()),

@@ -3,7 +3,7 @@ use serde_json::json;
 
 use super::brokers::Brokers;
 use super::error::CliError;
-use super::output::Told;
+use super::output::OutputFormat;
 use handstamp_core::record::Record;
 use handstamp_inbox::failure::BoxError;
 use handstamp_kafka::{Admin, Publisher};
@@ -29,16 +29,16 @@ pub(super) struct Publish {
     #[command(flatten)]
     brokers: Brokers,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl Publish {
     pub(super) async fn run(self) -> Result<(), CliError> {
-        let Self { topic, payload, event_id, key, create, brokers, told } = self;
+        let Self { topic, payload, event_id, key, create, brokers, format } = self;
         let kafka = brokers.required()?;
         let admin = Admin::new(&kafka, "handstamp").map_err(CliError::failed)?;
         match create {
-            Some(partitions) => admin.make_topic(&topic, partitions).await.map_err(CliError::failed)?,
+            Some(partitions) => admin.create_topic(&topic, partitions).await.map_err(CliError::failed)?,
             None => drop(admin.topic(&topic).map_err(CliError::failed)?),
         }
         let mut record = Record::to(&topic).payload(payload);
@@ -51,6 +51,6 @@ impl Publish {
         let failed = |error: BoxError| CliError::failed(error.to_string());
         let publisher = Publisher::new(&kafka).map_err(|error| failed(error.into()))?;
         let event_id = publisher.publish(record).await.map_err(|error| failed(error.into()))?;
-        told.say(format_args!("published {event_id} to {topic}"), &json!({ "event_id": event_id }))
+        format.print(format_args!("published {event_id} to {topic}"), &json!({ "event_id": event_id }))
     }
 }

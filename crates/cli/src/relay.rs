@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use super::brokers::Brokers;
 use super::database;
 use super::error::CliError;
-use super::output::{self, Told};
+use super::output::{self, OutputFormat};
 use handstamp_inbox::store::{Store, outbox};
 use handstamp_kafka::check_login;
 use handstamp_ops::outbox::OutboxRelay;
@@ -25,7 +25,7 @@ pub(super) struct Relay {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Relay {
@@ -51,7 +51,7 @@ impl database::Command for Relay {
         for (destination, depth) in depths {
             eprintln!("{} event(s) for {destination:?} wait for a worker with that sink", depth.events);
         }
-        if self.told.json {
+        if self.format.json {
             output::json(&json!({ "waiting": left }))?;
         }
         if left == 0 {

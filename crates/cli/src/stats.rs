@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 
 use super::brokers::Brokers;
 use super::error::CliError;
-use super::progress::{Seen, look};
+use super::progress::{KafkaView, fetch_views};
 use super::utc::utc;
 use super::{database, output};
 use handstamp_core::duration;
@@ -26,7 +26,7 @@ use handstamp_inbox::store::sweep::ProcessedAt;
 use handstamp_kafka::Kafka;
 
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
-const PAGES: u32 = 2_000;
+const SAMPLE_PAGES: u32 = 2_000;
 
 /// Show key, dead-letter and outbox counts and queues per consumer, and lag with --brokers
 #[derive(Debug, Args)]
@@ -44,14 +44,14 @@ pub(super) struct Stats {
 pub(super) struct StatsReport {
     id: ConsumerId,
     pub(super) consumer: String,
-    pub(super) share: ConsumerStats,
+    pub(super) counts: ConsumerStats,
     /// Whether the key count is exact rather than estimated.
     pub(super) counted: bool,
     record: SweepRecord,
     /// External calls with no recorded outcome.
     pub(super) calls: Vec<AbandonedCall>,
     /// The progress rows, each with Kafka's view if it was fetched.
-    pub(super) progress: Vec<(Listed, Option<Seen>)>,
+    pub(super) progress: Vec<(Listed, Option<KafkaView>)>,
     pub(super) queues: Vec<Queue>,
 }
 
@@ -62,32 +62,32 @@ pub(super) async fn progress<DB: Store>(
     consumer: Option<&str>,
 ) -> Result<(Vec<StatsReport>, Option<String>), Failure> {
     let all = consumers::list(pool).await?;
-    let chosen = match consumer {
+    let selected = match consumer {
         Some(name) => vec![consumers::get(pool, name).await?],
         None => all.clone(),
     };
     let mut rows = progress::list(pool).await?;
-    rows.retain(|row| chosen.iter().any(|consumer| consumer.name == row.consumer));
-    let asked = spawn_blocking(move || {
-        let seen = kafka.map(|kafka| look(&kafka, &all, &rows));
-        (rows, seen)
+    rows.retain(|row| selected.iter().any(|consumer| consumer.name == row.consumer));
+    let lookup = spawn_blocking(move || {
+        let views = kafka.map(|kafka| fetch_views(&kafka, &all, &rows));
+        (rows, views)
     });
-    let (rows, seen) = asked.await.map_err(|panic| {
+    let (rows, views) = lookup.await.map_err(|panic| {
         Failure::new(FailureKind::Environment, format!("cannot fetch offsets from Kafka: {panic}"))
     })?;
     // As in `progress list`, report the database's offsets even if Kafka is down.
-    let (seen, error) = match seen.transpose() {
-        Ok(seen) => (seen, None),
+    let (views, error) = match views.transpose() {
+        Ok(views) => (views, None),
         Err(error) => (None, Some(error)),
     };
-    let mut seen = seen.into_iter().flatten();
+    let mut views = views.into_iter().flatten();
     let mut progress: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for row in rows {
-        progress.entry(row.consumer.clone()).or_default().push((row, seen.next()));
+        progress.entry(row.consumer.clone()).or_default().push((row, views.next()));
     }
-    let reports = chosen.into_iter().map(|Consumer { id, name, .. }| StatsReport {
+    let reports = selected.into_iter().map(|Consumer { id, name, .. }| StatsReport {
         id,
-        share: ConsumerStats::default(),
+        counts: ConsumerStats::default(),
         counted: false,
         record: SweepRecord::default(),
         calls: Vec::new(),
@@ -120,11 +120,11 @@ pub(super) async fn collect<DB: Store>(
 ) -> Result<(Vec<StatsReport>, Option<String>), Failure> {
     let (mut reports, error) = sources(pool, kafka, consumer).await?;
     let calls = leases::abandoned(pool).await?;
-    let mut inbox = inbox_stats(pool, PAGES).await?;
-    for one in &mut reports {
-        one.share = inbox.consumers.remove(&one.id).unwrap_or_default();
-        one.counted = inbox.counted;
-        one.calls = calls.iter().filter(|call| call.consumer == one.consumer).cloned().collect();
+    let mut inbox = inbox_stats(pool, SAMPLE_PAGES).await?;
+    for report in &mut reports {
+        report.counts = inbox.consumers.remove(&report.id).unwrap_or_default();
+        report.counted = inbox.counted;
+        report.calls = calls.iter().filter(|call| call.consumer == report.consumer).cloned().collect();
     }
     Ok((reports, error))
 }
@@ -134,9 +134,10 @@ impl database::Command for Stats {
         let Self { consumer, brokers, json } = self;
         let (reports, error) = collect(pool, brokers.kafka()?, consumer.as_deref()).await?;
         let outbox = outbox_admin::counts(pool).await?;
-        let rows = reports.iter().map(|one| (one, outbox.get(&one.consumer).copied().unwrap_or_default()));
+        let rows =
+            reports.iter().map(|report| (report, outbox.get(&report.consumer).copied().unwrap_or_default()));
         if json {
-            output::json(&rows.map(|(one, outbox)| one.document(outbox)).collect::<Vec<_>>())?;
+            output::json(&rows.map(|(report, outbox)| report.document(outbox)).collect::<Vec<_>>())?;
         } else {
             let mut table = output::table([
                 "consumer",
@@ -150,7 +151,7 @@ impl database::Command for Stats {
                 "outbox",
                 "lag",
             ]);
-            table.add_rows(rows.map(|(one, outbox)| one.cells(outbox)));
+            table.add_rows(rows.map(|(report, outbox)| report.cells(outbox)));
             output::table_or(
                 &table,
                 "no consumer is registered; a worker registers its consumers at startup",
@@ -164,7 +165,7 @@ impl database::Command for Stats {
                 ))?;
             }
             crate::queues::print(
-                reports.iter().flat_map(|one| one.queues.iter().map(|queue| (&one.consumer, queue))),
+                reports.iter().flat_map(|report| report.queues.iter().map(|queue| (&report.consumer, queue))),
             )?;
             for call in reports.iter().flat_map(|report| &report.calls) {
                 let (key, since) = (Escaped(&call.idempotency_key), utc(call.called_at));
@@ -187,18 +188,18 @@ impl StatsReport {
 
     /// Returns when the oldest key was stored. If the inbox was only sampled, uses the last complete sweep's value.
     pub(super) fn oldest(&self) -> Option<ProcessedAt> {
-        if self.counted { self.share.oldest } else { self.record.oldest }
+        if self.counted { self.counts.oldest } else { self.record.oldest }
     }
 
     /// Returns the total lag, or `None` if any partition's lag is unknown.
     pub(super) fn lag(&self) -> Option<i64> {
-        self.progress.iter().map(|(row, seen)| seen.as_ref()?.lag(row)).sum()
+        self.progress.iter().map(|(row, view)| view.as_ref()?.lag(row)).sum()
     }
 
     fn cells(&self, outbox: OutboxCounts) -> [String; 10] {
         let none = || "-".to_owned();
         let time = |at: Option<ProcessedAt>| at.map_or_else(none, |at| utc(at.unix()));
-        let ConsumerStats { keys, letters, retrying, stored, blocked, .. } = &self.share;
+        let ConsumerStats { keys, letters, retrying, stored, blocked, .. } = &self.counts;
         let mut letters: Vec<_> = letters.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
         letters.extend((*retrying > 0).then(|| format!("{retrying} to be retried")));
         [
@@ -220,27 +221,27 @@ impl StatsReport {
 
     fn document(&self, outbox: OutboxCounts) -> Value {
         let time = |at: ProcessedAt| utc(at.unix());
-        let progress = self.progress.iter().map(|(row, seen)| {
+        let progress = self.progress.iter().map(|(row, view)| {
             json!({
                 "topic": &*row.progress.partition.topic,
                 "partition": row.progress.partition.partition,
                 "next": row.progress.next,
                 "updated_at": utc(row.updated_at),
-                "lag": seen.as_ref().and_then(|seen| seen.lag(row)),
+                "lag": view.as_ref().and_then(|view| view.lag(row)),
             })
         });
         json!({
             "consumer": self.consumer,
             "window_seconds": self.window().map(Window::seconds),
-            "keys": self.share.keys,
+            "keys": self.counts.keys,
             "keys_are_counted": self.counted,
             "oldest": self.oldest().map(time),
             "forgotten_before": self.record.forgotten_before.map(time),
             "swept_at": self.record.swept_at.map(time),
-            "stored_messages": self.share.stored,
-            "open_dead_letters": self.share.letters,
-            "retrying_dead_letters": self.share.retrying,
-            "blocked_order_keys": self.share.blocked,
+            "stored_messages": self.counts.stored,
+            "open_dead_letters": self.counts.letters,
+            "retrying_dead_letters": self.counts.retrying,
+            "blocked_order_keys": self.counts.blocked,
             "abandoned_calls": self.calls.iter().map(|call| &call.idempotency_key).collect::<Vec<_>>(),
             "outbox": {
                 "pending": outbox.pending,

@@ -14,7 +14,7 @@ use handstamp_inbox::retention::{MARGIN, redelivery, sources};
 #[derive(Debug, Args)]
 pub(super) struct Window {
     /// One or more sources (kafka, stripe, …) or redelivery periods, such as 3d
-    #[arg(long, value_name = "SOURCE|DURATION", num_args = 1.., required = true, value_parser = again)]
+    #[arg(long, value_name = "SOURCE|DURATION", num_args = 1.., required = true, value_parser = parse_redelivery)]
     redelivery: Vec<Redelivery>,
     /// 99th percentile of the delay between publishing and applying a message
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -32,11 +32,11 @@ pub(super) struct Window {
 struct Redelivery {
     /// The source's name, or the duration as the operator entered it.
     name: String,
-    span: Duration,
+    period: Duration,
 }
 
 /// The terms that add up to a retention window.
-struct Sum {
+struct WindowTerms {
     longest: Redelivery,
     p99: Duration,
     margin: Duration,
@@ -47,25 +47,25 @@ impl Window {
     pub(super) fn run(self) -> Result<(), CliError> {
         let json = self.json;
         let sum = self.sum()?;
-        if json { output::json(&sum.document()) } else { output::text(sum.told()) }
+        if json { output::json(&sum.document()) } else { output::text(sum.describe()) }
     }
 
-    fn sum(self) -> Result<Sum, CliError> {
+    fn sum(self) -> Result<WindowTerms, CliError> {
         let Self { redelivery, p99, margin, .. } = self;
-        let longest = redelivery.into_iter().max_by_key(|again| again.span);
+        let longest = redelivery.into_iter().max_by_key(|source| source.period);
         let longest = longest.ok_or_else(|| CliError::usage("--redelivery is required"))?;
         let (p99, margin) = (p99.unwrap_or_default(), margin.unwrap_or(MARGIN));
-        let total = longest.span.checked_add(p99).and_then(|sum| sum.checked_add(margin));
+        let total = longest.period.checked_add(p99).and_then(|sum| sum.checked_add(margin));
         let total = total.ok_or_else(|| CliError::usage("the total duration is too large"))?;
-        Ok(Sum { longest, p99, margin, total })
+        Ok(WindowTerms { longest, p99, margin, total })
     }
 }
 
-impl Sum {
-    fn told(&self) -> String {
+impl WindowTerms {
+    fn describe(&self) -> String {
         let Self { longest, p99, margin, total } = self;
         let mut lines = vec![
-            format!("longest redelivery  {} ({})", duration::exact(longest.span), longest.name),
+            format!("longest redelivery  {} ({})", duration::exact(longest.period), longest.name),
             format!("p99                 {}", duration::exact(*p99)),
             format!("margin              {}", duration::exact(*margin)),
             format!("retention = \"{}\"", duration::whole_days(*total)),
@@ -84,7 +84,7 @@ impl Sum {
         let Self { longest, p99, margin, total } = self;
         json!({
             "longest_redelivery": longest.name,
-            "longest_redelivery_seconds": longest.span.as_secs_f64(),
+            "longest_redelivery_seconds": longest.period.as_secs_f64(),
             "p99_seconds": p99.as_secs_f64(),
             "margin_seconds": margin.as_secs_f64(),
             "retention": duration::whole_days(*total),
@@ -92,9 +92,9 @@ impl Sum {
     }
 }
 
-fn again(text: &str) -> Result<Redelivery, String> {
+fn parse_redelivery(text: &str) -> Result<Redelivery, String> {
     let known = redelivery(text).or_else(|| duration::parse(text).ok());
-    known.map(|span| Redelivery { name: text.to_owned(), span }).ok_or_else(|| {
+    known.map(|period| Redelivery { name: text.to_owned(), period }).ok_or_else(|| {
         let known: Vec<_> = sources().collect();
         format!("expected a known source ({}) or a duration such as 30d or 48h", known.join(", "))
     })
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     fn retention(redelivery: &[&str], p99: Option<&str>, margin: Option<&str>) -> String {
-        let redelivery = redelivery.iter().map(|text| again(text).unwrap()).collect();
+        let redelivery = redelivery.iter().map(|text| parse_redelivery(text).unwrap()).collect();
         let [p99, margin] = [p99, margin].map(|text| text.map(|text| duration::parse(text).unwrap()));
         duration::whole_days(Window { redelivery, p99, margin, json: false }.sum().unwrap().total)
     }
@@ -121,13 +121,13 @@ mod tests {
 
     #[test]
     fn what_is_not_known_is_told_with_what_is() {
-        let error = again("strype").unwrap_err();
+        let error = parse_redelivery("strype").unwrap_err();
         assert!(error.contains("kafka, stripe, shopify"), "{error}");
     }
 
     #[test]
     fn a_sum_that_cannot_be_counted_is_refused() {
-        let redelivery = vec![Redelivery { name: "ever".to_owned(), span: Duration::MAX }];
+        let redelivery = vec![Redelivery { name: "ever".to_owned(), period: Duration::MAX }];
         assert!(Window { redelivery, p99: None, margin: None, json: false }.sum().is_err());
     }
 }

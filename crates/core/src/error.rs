@@ -6,7 +6,7 @@ use std::error::Error;
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// The maximum length of a dead letter's error text, in bytes.
-const LIMIT: usize = 8 * 1024;
+const MAX_ERROR_BYTES: usize = 8 * 1024;
 
 /// Formats an error and its sources for storage. See `storable`.
 pub fn report(error: &(dyn Error + 'static)) -> String {
@@ -27,7 +27,7 @@ pub fn report(error: &(dyn Error + 'static)) -> String {
 /// Truncates the text and replaces NUL, which PostgreSQL's `text` type cannot hold.
 pub fn storable(text: &str) -> String {
     let mut text = text.replace('\0', "\u{fffd}");
-    text.truncate(text.floor_char_boundary(LIMIT));
+    text.truncate(text.floor_char_boundary(MAX_ERROR_BYTES));
     text
 }
 
@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn any_error_can_be_stored() {
-        let text = storable(&format!("a\0b{}", "é".repeat(LIMIT)));
-        assert!(text.starts_with("a\u{fffd}b") && text.len() <= LIMIT);
+        let text = storable(&format!("a\0b{}", "é".repeat(MAX_ERROR_BYTES)));
+        assert!(text.starts_with("a\u{fffd}b") && text.len() <= MAX_ERROR_BYTES);
     }
 }

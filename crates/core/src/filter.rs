@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::excerpt::Excerpt;
 use crate::format::Format;
-use crate::key::{JsonPlace, KeyError, KeySource, json_place};
+use crate::key::{JsonLookup, KeyError, KeySource, resolve_pointer};
 use crate::message::Message;
 use crate::wrapper;
 
@@ -80,7 +80,7 @@ impl Filter {
         message: &Message,
         near_miss: &mut Option<String>,
     ) -> Result<bool, KeyError> {
-        let mut compared = |source: KeySource, is_equal: bool, found: &[u8], expected: &str| {
+        let mut note_near_miss = |source: KeySource, is_equal: bool, found: &[u8], expected: &str| {
             if !is_equal && resembles(found, expected) {
                 let found = Excerpt::text(found);
                 *near_miss = Some(format!(
@@ -91,8 +91,8 @@ impl Filter {
             is_equal
         };
         let mut header = |source: KeySource, text: &str| {
-            let is_equal =
-                source.with_header(message, |value| compared(source, value == text.as_bytes(), value, text));
+            let is_equal = source
+                .with_header(message, |value| note_near_miss(source, value == text.as_bytes(), value, text));
             Ok(is_equal? == Some(true))
         };
         match self {
@@ -100,15 +100,18 @@ impl Filter {
             Self::Header(name, text) => header(KeySource::Header(name), text),
             Self::HttpHeader(name, text) => header(KeySource::HttpHeader(name), text),
             Self::Json(..) if message.payload().is_none() => Ok(false),
-            Self::Json(pointer, scalar) => match json_place(pointer, message) {
-                Ok(JsonPlace::Value(json)) => {
-                    Ok(compared(KeySource::Json(pointer), scalar.is(json), json.as_bytes(), scalar.text()))
-                }
-                Ok(JsonPlace::Missing(error)) if !root.reads_envelope() && is_wrapped(pointer, message) => {
+            Self::Json(pointer, scalar) => match resolve_pointer(pointer, message) {
+                Ok(JsonLookup::Value(json)) => Ok(note_near_miss(
+                    KeySource::Json(pointer),
+                    scalar.is(json),
+                    json.as_bytes(),
+                    scalar.text(),
+                )),
+                Ok(JsonLookup::Missing(error)) if !root.reads_envelope() && is_wrapped(pointer, message) => {
                     Err(KeyError::new(format!("{error}{}", message.format_advice()))
                         .at(&KeySource::Json(pointer)))
                 }
-                Ok(JsonPlace::Missing(_)) => Ok(false),
+                Ok(JsonLookup::Missing(_)) => Ok(false),
                 Err(error) => Err(error.at(&KeySource::Json(pointer))),
             },
             Self::With(function) => Ok((function.matches)(message)),
@@ -136,25 +139,25 @@ impl Filter {
     ///
     /// It understood a message if it found any of its values there. A queue deletes what is rejected.
     #[doc(hidden)]
-    pub fn doubt(&self, message: &Message) -> Option<String> {
+    pub fn ambiguity(&self, message: &Message) -> Option<String> {
         let mut comparisons = Vec::new();
         self.comparisons(&mut comparisons);
         let is_found = |source: &KeySource| match source {
-            KeySource::Json(pointer) => matches!(json_place(pointer, message), Ok(JsonPlace::Value(_))),
+            KeySource::Json(pointer) => matches!(resolve_pointer(pointer, message), Ok(JsonLookup::Value(_))),
             _ => source.with_header(message, |_| ()) != Ok(None),
         };
         if comparisons.iter().any(is_found) {
             return None;
         }
         comparisons.iter().find_map(|source| {
-            let doubt = match source {
-                KeySource::Json(pointer) => misfit(pointer, message)?,
+            let reason = match source {
+                KeySource::Json(pointer) => shape_mismatch(pointer, message)?,
                 KeySource::Header(name) | KeySource::HttpHeader(name) => {
                     wrapper::has_sns_attribute(message, name).then(|| "missing".to_owned())?
                 }
                 _ => return None,
             };
-            Some(format!("{source}: {doubt}"))
+            Some(format!("{source}: {reason}"))
         })
     }
 
@@ -200,12 +203,12 @@ impl Filter {
 fn is_wrapped(pointer: &str, message: &Message) -> bool {
     let format = message.json_bytes().ok().and_then(Format::detect);
     let unwrapped = format.and_then(|format| format.decode_offline(message));
-    unwrapped.is_some_and(|message| !matches!(json_place(pointer, &message), Ok(JsonPlace::Missing(_))))
+    unwrapped.is_some_and(|message| !matches!(resolve_pointer(pointer, &message), Ok(JsonLookup::Missing(_))))
 }
 
 /// Returns why a pointer that finds nothing may not suit this payload.
-fn misfit(pointer: &str, message: &Message) -> Option<String> {
-    let Ok(JsonPlace::Missing(missing)) = json_place(pointer, message) else { return None };
+fn shape_mismatch(pointer: &str, message: &Message) -> Option<String> {
+    let Ok(JsonLookup::Missing(missing)) = resolve_pointer(pointer, message) else { return None };
     let payload = message.json_bytes().ok()?.trim_ascii_start();
     let is_index = pointer.split('/').nth(1).is_some_and(|token| token.parse::<usize>().is_ok());
     if !(payload.starts_with(b"{") || (is_index && payload.starts_with(b"["))) {
@@ -217,11 +220,11 @@ fn misfit(pointer: &str, message: &Message) -> Option<String> {
 
 /// Returns the member that holds a pointer's value, inside at most `depth` wrappers.
 fn wrapped_in(pointer: &str, message: &Message, depth: u8) -> Option<&'static str> {
-    let holds_it = |(_, content): &(_, Message)| {
-        matches!(json_place(pointer, content), Ok(JsonPlace::Value(_)))
+    let has_value = |(_, content): &(_, Message)| {
+        matches!(resolve_pointer(pointer, content), Ok(JsonLookup::Value(_)))
             || (depth > 1 && wrapped_in(pointer, content, depth - 1).is_some())
     };
-    wrapper::contents(message).into_iter().find(holds_it).map(|(member, _)| member)
+    wrapper::contents(message).into_iter().find(has_value).map(|(member, _)| member)
 }
 
 /// Compares two values, ignoring quotes, surrounding white space, letter case and a fraction of `.0`.
@@ -381,15 +384,15 @@ mod tests {
             "7",
             "null",
         ] {
-            assert!(paid.doubt(&json(payload)).is_some(), "{payload}");
+            assert!(paid.ambiguity(&json(payload)).is_some(), "{payload}");
         }
         for payload in
             ["{}", r#"{"type":"x","data":{"type":"paid"}}"#, r#"{"data":{}}"#, r#"{"user":{"type":"x"}}"#]
         {
-            assert_eq!(paid.doubt(&json(payload)), None, "{payload}");
+            assert_eq!(paid.ambiguity(&json(payload)), None, "{payload}");
         }
-        assert!(DEPOSIT.doubt(&json(sns)).is_some());
-        assert_eq!(Filter::Header("kind", "x").doubt(&json(sns)), None);
+        assert!(DEPOSIT.ambiguity(&json(sns)).is_some());
+        assert_eq!(Filter::Header("kind", "x").ambiguity(&json(sns)), None);
     }
 
     #[test]

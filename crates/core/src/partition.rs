@@ -36,7 +36,7 @@ pub enum SourceRetention<'a> {
     /// Records are retained for this duration.
     For(Duration),
     /// Records never expire by age.
-    ForEver,
+    Unlimited,
     /// The latest record for each message key is retained indefinitely.
     Compacted,
     /// The broker did not report the retention, for the given reason.
@@ -45,11 +45,11 @@ pub enum SourceRetention<'a> {
 
 /// The result of an end offset lookup.
 #[derive(Debug, Default)]
-pub struct Ends {
+pub struct EndOffsets {
     /// The end offsets. Omits partitions whose stored topic id or cluster id does not match the brokers'.
-    pub read: Vec<LogEnd>,
+    pub tracked: Vec<LogEnd>,
     /// The topics' other partitions, which have no progress row.
-    pub unread: Vec<TrackedPartition>,
+    pub untracked: Vec<TrackedPartition>,
     /// Topics that no longer exist.
     pub missing: BTreeSet<String>,
     /// The first error, if the result is incomplete.

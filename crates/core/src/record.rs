@@ -163,11 +163,11 @@ impl Record {
     /// Returns `PublishError::Invalid` if the id is empty, or the destination or a header name is not allowed.
     #[doc(hidden)]
     pub fn into_event(self, id: impl FnOnce() -> String) -> Result<NewEvent, PublishError> {
-        if let Some(reason) = self.refusal() {
+        if let Some(reason) = self.invalid_reason() {
             return Err(PublishError::Invalid { topic: self.topic, reason });
         }
         #[cfg(feature = "otel")]
-        let this = self.in_trace();
+        let this = self.with_trace_headers();
         #[cfg(not(feature = "otel"))]
         let this = self;
         let Self { topic, key, payload, event_id, headers, .. } = this;
@@ -180,7 +180,7 @@ impl Record {
 
     /// Adds the current trace context's headers, unless they are already set.
     #[cfg(feature = "otel")]
-    fn in_trace(mut self) -> Self {
+    fn with_trace_headers(mut self) -> Self {
         for (name, value) in trace::headers() {
             if !self.headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(&name)) {
                 self.headers.push((name, value));
@@ -190,7 +190,7 @@ impl Record {
     }
 
     /// Returns why the record is invalid, if consumers would park it or the client would reject it.
-    fn refusal(&self) -> Option<String> {
+    fn invalid_reason(&self) -> Option<String> {
         if let Err(reason) = check_destination(self.destination()) {
             return Some(reason);
         }
@@ -245,11 +245,11 @@ mod tests {
 
     #[test]
     fn what_every_consumer_would_park_is_not_published() {
-        let refusal = |record: Record| record.refusal().unwrap_or_default();
-        assert!(refusal(Record::to("t").event_id("")).contains("empty"));
-        assert!(refusal(Record::to("t").header("event_id", "evt-1")).contains("Record::event_id"));
-        assert!(refusal(Record::to("t").header("a\0b", "")).contains("NUL"));
-        assert_eq!(Record::to("t").event_id("evt-1").header("type", "deposit").refusal(), None);
+        let invalid_reason = |record: Record| record.invalid_reason().unwrap_or_default();
+        assert!(invalid_reason(Record::to("t").event_id("")).contains("empty"));
+        assert!(invalid_reason(Record::to("t").header("event_id", "evt-1")).contains("Record::event_id"));
+        assert!(invalid_reason(Record::to("t").header("a\0b", "")).contains("NUL"));
+        assert_eq!(Record::to("t").event_id("evt-1").header("type", "deposit").invalid_reason(), None);
     }
 
     #[test]

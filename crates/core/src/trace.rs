@@ -9,24 +9,24 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use crate::message::{Headers, Message};
 
 /// The maximum number of links per span, which matches OpenTelemetry's default limit.
-const LINKS: usize = 128;
+const MAX_LINKS: usize = 128;
 
 /// Makes a transaction's span a child of its message's trace. A batch keeps its own trace and links to each message's.
-pub fn follow(span: &Span, messages: &[&Message]) {
+pub fn link_to_producers(span: &Span, messages: &[&Message]) {
     if span.is_disabled() {
         return;
     }
     span.record("otel.kind", "consumer");
     if let [message] = messages {
-        let context = told(&message.headers());
+        let context = extract_context(&message.headers());
         if context.has_active_span() {
             // Ignore the error: without an OpenTelemetry layer there is no trace to continue.
             let _ = span.set_parent(context);
         }
         return;
     }
-    for message in messages.iter().take(LINKS) {
-        span.add_link(told(&message.headers()).span().span_context().clone());
+    for message in messages.iter().take(MAX_LINKS) {
+        span.add_link(extract_context(&message.headers()).span().span_context().clone());
     }
 }
 
@@ -35,21 +35,21 @@ pub fn headers() -> Vec<(String, Vec<u8>)> {
     let context = Some(Span::current().context()).filter(Context::has_active_span);
     // The application may use OpenTelemetry directly, without `tracing`.
     let context = context.unwrap_or_else(Context::current);
-    let mut carrier = Carrier(Vec::new());
+    let mut carrier = HeaderInjector(Vec::new());
     global::get_text_map_propagator(|propagator| propagator.inject_context(&context, &mut carrier));
     carrier.0
 }
 
 /// Extracts the trace context from message headers.
-fn told(headers: &Headers) -> Context {
+fn extract_context(headers: &Headers) -> Context {
     global::get_text_map_propagator(|propagator| {
-        propagator.extract_with_context(&Context::new(), &Told(headers))
+        propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers))
     })
 }
 
-struct Told<'a>(&'a Headers);
+struct HeaderExtractor<'a>(&'a Headers);
 
-impl Extractor for Told<'_> {
+impl Extractor for HeaderExtractor<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         let (_, value) = self.0.iter().find(|(name, _)| name.eq_ignore_ascii_case(key.as_bytes()))?;
         std::str::from_utf8(value?).ok()
@@ -60,9 +60,9 @@ impl Extractor for Told<'_> {
     }
 }
 
-struct Carrier(Vec<(String, Vec<u8>)>);
+struct HeaderInjector(Vec<(String, Vec<u8>)>);
 
-impl Injector for Carrier {
+impl Injector for HeaderInjector {
     fn set(&mut self, key: &str, value: String) {
         // The propagator sets an empty `tracestate` if the context has none.
         if !value.is_empty() {

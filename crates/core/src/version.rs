@@ -24,7 +24,7 @@ pub struct VersionGuard {
 
 /// The entity and version read from a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stated {
+pub struct EntityVersion {
     /// The entity's id in its stored encoding.
     pub entity: Vec<u8>,
     pub number: i64,
@@ -34,7 +34,7 @@ pub struct Stated {
 const NUMBER: u8 = 0;
 const TIME: u8 = 1;
 
-impl Stated {
+impl EntityVersion {
     pub fn is_time(&self) -> bool {
         self.entity.first() == Some(&TIME)
     }
@@ -56,7 +56,7 @@ impl VersionGuard {
     /// # Errors
     /// Fails if either is missing or unreadable, which parks the message.
     #[doc(hidden)]
-    pub fn read(&self, message: &Message) -> Result<Stated, KeyError> {
+    pub fn read(&self, message: &Message) -> Result<EntityVersion, KeyError> {
         let text = self.version.read(message)?.to_string();
         let read = match self.versions {
             Versions::Newer { .. } => {
@@ -76,7 +76,7 @@ impl VersionGuard {
             entity.extend(self.tag());
         }
         entity.extend(self.per.read(message)?.stored());
-        Ok(Stated { entity, number })
+        Ok(EntityVersion { entity, number })
     }
 
     /// Hashes the definition to namespace the versions of `newer`. Versions from a different field are not comparable
@@ -114,7 +114,7 @@ mod tests {
 
     const NEWER: Versions = Versions::Newer { equal: OnEqual::Skip };
 
-    fn read(versions: Versions, version: &str) -> Result<Stated, String> {
+    fn read(versions: Versions, version: &str) -> Result<EntityVersion, String> {
         let guard =
             VersionGuard { version: KeySource::Json("/version"), per: KeySource::Json("/id"), versions };
         let message =

@@ -9,7 +9,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::{Offset, TopicPartitionList};
 use uuid::Uuid;
 
-use super::client::{Client, LIMIT, LookupClient};
+use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::metadata::{self, cluster_id, lookup_client, missing, partitions};
 use super::{Kafka, ffi};
 use handstamp_core::partition::TrackedPartition;
@@ -45,7 +45,7 @@ pub struct PartitionLog {
 
 impl TopicLog {
     /// Returns whether a progress row has this topic's cluster id and topic id.
-    pub fn is_of(&self, row: &TrackedPartition) -> bool {
+    pub fn has_identity_of(&self, row: &TrackedPartition) -> bool {
         *row.cluster == *self.cluster && row.topic_id == self.id
     }
 
@@ -76,7 +76,8 @@ impl Admin {
             |what: &str, error: &dyn Display| format!("cannot read {what} of topic `{topic}`: {error}");
         let cluster =
             cluster_id(&self.client, Some(topic)).map_err(|error| failed("the cluster id", &error))?;
-        let ids = ffi::topic_ids(&self.client, &[topic], LIMIT).map_err(|code| failed("the id", &code))?;
+        let ids = ffi::topic_ids(&self.client, &[topic], REQUEST_TIMEOUT)
+            .map_err(|code| failed("the id", &code))?;
         let id = match ids.into_iter().next() {
             Some(id) => id.map_err(|code| failed("the id", &code))?,
             None => Uuid::nil(),
@@ -84,7 +85,7 @@ impl Admin {
         let partitions = numbers.into_iter().map(|partition| {
             let (low, high) = self
                 .client
-                .fetch_watermarks(topic, partition, LIMIT)
+                .fetch_watermarks(topic, partition, REQUEST_TIMEOUT)
                 .map_err(|error| failed("the offset range", &error))?;
             Ok(PartitionLog { partition, low, high })
         });
@@ -92,7 +93,7 @@ impl Admin {
     }
 
     /// Creates a topic unless it exists.
-    pub async fn make_topic(&self, topic: &str, partitions: i32) -> Result<(), String> {
+    pub async fn create_topic(&self, topic: &str, partitions: i32) -> Result<(), String> {
         let failed = |error: &dyn Display| format!("cannot create topic `{topic}`: {error}");
         // This diagnoses connection failures, and an existing topic then needs no CREATE ACL.
         let metadata = metadata::fetch(&self.kafka, &self.client, Some(topic))?;
@@ -101,9 +102,9 @@ impl Admin {
         }
         let client = Client::admin(&self.kafka).map_err(|error| failed(&error))?;
         let wanted = NewTopic::new(topic, partitions, TopicReplication::Fixed(-1));
-        let options = AdminOptions::new().operation_timeout(Some(LIMIT));
-        let made = client.create_topics([&wanted], &options).await.map_err(|error| failed(&error))?;
-        match made.into_iter().next() {
+        let options = AdminOptions::new().operation_timeout(Some(REQUEST_TIMEOUT));
+        let created = client.create_topics([&wanted], &options).await.map_err(|error| failed(&error))?;
+        match created.into_iter().next() {
             None | Some(Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists))) => Ok(()),
             Some(Err((_, code))) => Err(failed(&code)),
         }
@@ -118,7 +119,7 @@ impl Admin {
         for partition in &log.partitions {
             list.add_partition(topic, partition.partition);
         }
-        let list = self.client.committed_offsets(list, LIMIT).map_err(|error| {
+        let list = self.client.committed_offsets(list, REQUEST_TIMEOUT).map_err(|error| {
             // Without an ACL on the group, the client finds no coordinator and the request only times out.
             metadata::drain_errors(&self.client).map_or_else(|| failed(&error), |denial| failed(&denial))
         })?;

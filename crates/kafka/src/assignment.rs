@@ -9,44 +9,44 @@ use super::channel::Start;
 use super::{Topics, ffi};
 use handstamp_flow::{Epoch, TopicPartition};
 
-/// The partitions that the group assigned (`given`), and the subset that librdkafka fetches (`held`). A partition is
-/// not held while it is halted or its start offset is unknown.
+/// The partitions that the group assigned (`owned`), and the subset that librdkafka fetches (`fetching`). A partition is
+/// not fetched while it is halted or its start offset is unknown.
 #[derive(Debug, Default)]
 pub(super) struct Assignment {
-    given: BTreeSet<TopicPartition>,
-    held: BTreeMap<TopicPartition, Held>,
+    owned: BTreeSet<TopicPartition>,
+    fetching: BTreeMap<TopicPartition, FetchState>,
     /// Partitions whose queue this client has ever detached. See [`Self::restore_routes`].
     detached: BTreeSet<TopicPartition>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct FetchState {
     epoch: Epoch,
     topic_id: Uuid,
     /// The offset at which to resume if the whole assignment must be set again.
     next: i64,
     leader_epoch: i32,
     /// Whether the driver wants records from this partition.
-    wanted: bool,
-    flow: Flow,
+    is_wanted: bool,
+    delivery: Delivery,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Flow {
+enum Delivery {
     /// Records are fetched and delivered.
-    Coming,
+    Active,
     /// Records are fetched, but wait in a detached librdkafka queue.
-    Kept,
+    Detached,
     /// Records are not fetched.
     Paused,
 }
 
 /// The maximum number of detached queues. librdkafka's memory limit applies to each one separately.
-const MAX_KEPT: usize = 8;
+const MAX_DETACHED: usize = 8;
 
 impl Assignment {
     /// Advances a partition's position past a delivered record. Returns its epoch and topic id, or `None` if the
-    /// partition is not held.
+    /// partition is not fetched.
     pub(super) fn delivered(
         &mut self,
         consumer: &BaseConsumer<impl ConsumerContext>,
@@ -55,11 +55,11 @@ impl Assignment {
         offset: i64,
         leader_epoch: i32,
     ) -> Option<(Epoch, Uuid)> {
-        let held = self.held.get_mut(&tp)?;
-        held.next = offset + 1;
-        held.leader_epoch = held.leader_epoch.max(leader_epoch);
-        let found = (held.epoch, held.topic_id);
-        if !held.wanted && held.flow == Flow::Coming {
+        let state = self.fetching.get_mut(&tp)?;
+        state.next = offset + 1;
+        state.leader_epoch = state.leader_epoch.max(leader_epoch);
+        let found = (state.epoch, state.topic_id);
+        if !state.is_wanted && state.delivery == Delivery::Active {
             // Restore the pause that a new assignment cleared. Pausing before the first record could lose the start
             // offset.
             self.pause(consumer, topics, tp);
@@ -68,37 +68,37 @@ impl Assignment {
     }
 
     pub(super) fn epoch(&self, tp: TopicPartition) -> Option<Epoch> {
-        self.held.get(&tp).map(|held| held.epoch)
+        self.fetching.get(&tp).map(|state| state.epoch)
     }
 
     pub(super) fn owns(&self, tp: TopicPartition) -> bool {
-        self.given.contains(&tp)
+        self.owned.contains(&tp)
     }
 
     pub(super) fn owned(&self) -> &BTreeSet<TopicPartition> {
-        &self.given
+        &self.owned
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.fetching.is_empty()
     }
 
     /// Records newly assigned partitions. With the eager protocol, they replace all previous ones.
-    pub(super) fn given(&mut self, consumer: &BaseConsumer<impl ConsumerContext>, tps: &[TopicPartition]) {
+    pub(super) fn assign(&mut self, consumer: &BaseConsumer<impl ConsumerContext>, tps: &[TopicPartition]) {
         if !is_cooperative(consumer) {
-            self.given.clear();
-            self.held.clear();
+            self.owned.clear();
+            self.fetching.clear();
         }
-        self.given.extend(tps);
+        self.owned.extend(tps);
     }
 
     /// Forgets all partitions and returns those that the group had assigned.
     pub(super) fn clear(&mut self) -> Vec<TopicPartition> {
-        self.held.clear();
-        std::mem::take(&mut self.given).into_iter().collect()
+        self.fetching.clear();
+        std::mem::take(&mut self.owned).into_iter().collect()
     }
 
-    /// Starts fetching partitions at the given offsets, restarting any that are already held. Skips partitions that
+    /// Starts fetching partitions at the given offsets, restarting any that are already fetched. Skips partitions that
     /// have since been revoked, which librdkafka would otherwise still fetch.
     pub(super) fn add(
         &mut self,
@@ -106,54 +106,54 @@ impl Assignment {
         topics: &Topics,
         starts: &[Start],
     ) -> KafkaResult<()> {
-        let starts = || starts.iter().filter(|start| self.given.contains(&start.tp)).copied();
+        let starts = || starts.iter().filter(|start| self.owned.contains(&start.tp)).copied();
         let starts: Vec<Start> = starts().collect();
         if starts.is_empty() {
             return Ok(());
         }
         let cooperative = is_cooperative(consumer);
         if cooperative {
-            let again: Vec<TopicPartition> = starts.iter().map(|start| start.tp).collect();
-            self.unassign(consumer, topics, &again)?;
+            let restarted: Vec<TopicPartition> = starts.iter().map(|start| start.tp).collect();
+            self.unassign(consumer, topics, &restarted)?;
             let mut added = list(topics, starts.iter().map(|start| (start.tp, Some(start.next))))?;
             ffi::set_leader_epochs(&mut added, starts.iter().map(|start| start.leader_epoch));
             resume(consumer, &added);
             consumer.incremental_assign(&added)?;
         }
         for &Start { tp, epoch, next, leader_epoch, topic_id } in &starts {
-            let (wanted, flow) = (true, Flow::Coming);
-            self.held.insert(tp, Held { epoch, topic_id, next, leader_epoch, wanted, flow });
+            let (is_wanted, delivery) = (true, Delivery::Active);
+            self.fetching.insert(tp, FetchState { epoch, topic_id, next, leader_epoch, is_wanted, delivery });
         }
         if cooperative {
             return Ok(());
         }
         let assigned = self.assign_all(consumer, topics);
         if assigned.is_err() {
-            self.held.retain(|tp, _| starts.iter().all(|start| start.tp != *tp));
+            self.fetching.retain(|tp, _| starts.iter().all(|start| start.tp != *tp));
         }
         assigned
     }
 
     /// Stops fetching a partition that is still assigned to this member.
-    pub(super) fn leave_out(
+    pub(super) fn stop_fetching(
         &mut self,
         consumer: &BaseConsumer<impl ConsumerContext>,
         topics: &Topics,
         tp: TopicPartition,
     ) -> KafkaResult<()> {
-        if !self.held.contains_key(&tp) {
+        if !self.fetching.contains_key(&tp) {
             return Ok(());
         }
         if is_cooperative(consumer) {
             self.unassign(consumer, topics, &[tp])
         } else {
-            self.held.remove(&tp);
+            self.fetching.remove(&tp);
             self.assign_all(consumer, topics)
         }
     }
 
     /// Handles a revocation. The eager protocol revokes all partitions.
-    pub(super) fn give_back(
+    pub(super) fn revoke(
         &mut self,
         consumer: &BaseConsumer<impl ConsumerContext>,
         topics: &Topics,
@@ -161,7 +161,7 @@ impl Assignment {
     ) -> KafkaResult<()> {
         if is_cooperative(consumer) {
             for tp in tps {
-                self.given.remove(tp);
+                self.owned.remove(tp);
             }
             self.unassign(consumer, topics, tps)
         } else {
@@ -179,9 +179,9 @@ impl Assignment {
     ) -> KafkaResult<()> {
         let assigned = consumer.assignment()?;
         let elements = assigned.elements();
-        let ours = elements.iter().filter_map(|element| topics.find(element.topic(), element.partition()));
-        let returned: Vec<_> = ours.filter(|tp| tps.contains(tp)).map(|tp| (tp, None)).collect();
-        self.held.retain(|tp, _| !tps.contains(tp));
+        let known = elements.iter().filter_map(|element| topics.find(element.topic(), element.partition()));
+        let returned: Vec<_> = known.filter(|tp| tps.contains(tp)).map(|tp| (tp, None)).collect();
+        self.fetching.retain(|tp, _| !tps.contains(tp));
         consumer.incremental_unassign(&list(topics, returned)?)
     }
 
@@ -191,20 +191,20 @@ impl Assignment {
         topics: &Topics,
         tp: TopicPartition,
     ) {
-        let kept = self.held.values().filter(|held| held.flow == Flow::Kept).count();
-        let Some(held) = self.held.get_mut(&tp) else { return };
-        held.wanted = false;
-        if held.flow != Flow::Coming {
+        let detached = self.fetching.values().filter(|state| state.delivery == Delivery::Detached).count();
+        let Some(state) = self.fetching.get_mut(&tp) else { return };
+        state.is_wanted = false;
+        if state.delivery != Delivery::Active {
             return;
         }
         // Prefer detaching the queue: pausing drops fetched records, and resuming does not wake librdkafka,
         // which can then take a second to fetch again.
-        if kept < MAX_KEPT {
-            held.flow = Flow::Kept;
+        if detached < MAX_DETACHED {
+            state.delivery = Delivery::Detached;
             self.detached.insert(tp);
             ffi::deliver(consumer, topics.name(tp), tp.partition, false);
         } else {
-            held.flow = Flow::Paused;
+            state.delivery = Delivery::Paused;
             pause(consumer, topics, tp);
         }
     }
@@ -215,12 +215,12 @@ impl Assignment {
         topics: &Topics,
         tp: TopicPartition,
     ) {
-        let Some(held) = self.held.get_mut(&tp) else { return };
-        held.wanted = true;
-        match std::mem::replace(&mut held.flow, Flow::Coming) {
-            Flow::Coming => {}
-            Flow::Kept => ffi::deliver(consumer, topics.name(tp), tp.partition, true),
-            Flow::Paused => {
+        let Some(state) = self.fetching.get_mut(&tp) else { return };
+        state.is_wanted = true;
+        match std::mem::replace(&mut state.delivery, Delivery::Active) {
+            Delivery::Active => {}
+            Delivery::Detached => ffi::deliver(consumer, topics.name(tp), tp.partition, true),
+            Delivery::Paused => {
                 if let Ok(list) = list(topics, [(tp, None)]) {
                     resume(consumer, &list);
                 }
@@ -235,7 +235,7 @@ impl Assignment {
     /// an assignment, so the poll loop repeats this call.
     pub(super) fn restore_routes(&self, consumer: &BaseConsumer<impl ConsumerContext>, topics: &Topics) {
         for tp in &self.detached {
-            if self.held.get(tp).is_some_and(|held| held.flow != Flow::Kept) {
+            if self.fetching.get(tp).is_some_and(|state| state.delivery != Delivery::Detached) {
                 ffi::deliver(consumer, topics.name(*tp), tp.partition, true);
             }
         }
@@ -247,13 +247,13 @@ impl Assignment {
         consumer: &BaseConsumer<impl ConsumerContext>,
         topics: &Topics,
     ) -> KafkaResult<()> {
-        let mut all = list(topics, self.held.iter().map(|(tp, held)| (*tp, Some(held.next))))?;
-        ffi::set_leader_epochs(&mut all, self.held.values().map(|held| held.leader_epoch));
+        let mut all = list(topics, self.fetching.iter().map(|(tp, state)| (*tp, Some(state.next))))?;
+        ffi::set_leader_epochs(&mut all, self.fetching.values().map(|state| state.leader_epoch));
         // A pause outlives its assignment in librdkafka, and one set before the first fetch loses
         // the start offset.
         resume(consumer, &all);
-        for held in self.held.values_mut() {
-            held.flow = Flow::Coming;
+        for state in self.fetching.values_mut() {
+            state.delivery = Delivery::Active;
         }
         consumer.assign(&all)
     }
@@ -314,69 +314,74 @@ mod tests {
         Kafka::new("").consumer("group").create_with_context(context).expect("a client can be made")
     }
 
-    fn add(consumer: &Consumer, held: &mut Assignment) -> usize {
+    fn add(consumer: &Consumer, assignment: &mut Assignment) -> usize {
         let start = Start { tp: TP, epoch: Epoch(1), next: 7, leader_epoch: 0, topic_id: Uuid::nil() };
-        held.add(consumer, &topics(), &[start]).expect("an assignment is taken");
+        assignment.add(consumer, &topics(), &[start]).expect("the assignment succeeds");
         consumer.assignment().expect("a client knows its assignment").count()
     }
 
     #[test]
     fn what_the_group_has_given_is_fetched() {
-        let (consumer, mut held) = (client(), Assignment::default());
-        held.given(&consumer, &[TP]);
-        assert_eq!(add(&consumer, &mut held), 1);
+        let (consumer, mut assignment) = (client(), Assignment::default());
+        assignment.assign(&consumer, &[TP]);
+        assert_eq!(add(&consumer, &mut assignment), 1);
     }
 
     #[test]
     fn a_few_partitions_keep_their_records_and_others_are_not_fetched() {
-        let (consumer, mut held) = (client(), Assignment::default());
+        let (consumer, mut assignment) = (client(), Assignment::default());
         let tps: Vec<_> = (0..10).map(|partition| TopicPartition { topic: 0, partition }).collect();
-        held.given(&consumer, &tps);
+        assignment.assign(&consumer, &tps);
         let start = |&tp| Start { tp, epoch: Epoch(1), next: 7, leader_epoch: 0, topic_id: Uuid::nil() };
         let starts: Vec<_> = tps.iter().map(start).collect();
-        held.add(&consumer, &topics(), &starts).expect("an assignment is taken");
-        let count = |held: &Assignment, flow| held.held.values().filter(|held| held.flow == flow).count();
+        assignment.add(&consumer, &topics(), &starts).expect("the assignment succeeds");
+        let count = |assignment: &Assignment, delivery| {
+            assignment.fetching.values().filter(|state| state.delivery == delivery).count()
+        };
         for &tp in &tps {
-            held.pause(&consumer, &topics(), tp);
-            held.pause(&consumer, &topics(), tp);
+            assignment.pause(&consumer, &topics(), tp);
+            assignment.pause(&consumer, &topics(), tp);
         }
-        assert_eq!((count(&held, Flow::Kept), count(&held, Flow::Paused)), (MAX_KEPT, 2));
+        assert_eq!(
+            (count(&assignment, Delivery::Detached), count(&assignment, Delivery::Paused)),
+            (MAX_DETACHED, 2)
+        );
         for &tp in &tps {
-            held.resume(&consumer, &topics(), tp);
+            assignment.resume(&consumer, &topics(), tp);
         }
-        assert_eq!(count(&held, Flow::Coming), 10);
+        assert_eq!(count(&assignment, Delivery::Active), 10);
     }
 
     #[test]
     fn what_a_new_assignment_let_come_is_held_back_at_its_first_record() {
-        let (consumer, mut held) = (client(), Assignment::default());
-        held.given(&consumer, &[TP]);
-        add(&consumer, &mut held);
-        held.pause(&consumer, &topics(), TP);
-        held.assign_all(&consumer, &topics()).expect("an assignment is taken");
-        assert_eq!(held.held[&TP].flow, Flow::Coming);
-        held.delivered(&consumer, &topics(), TP, 7, 0);
-        assert_eq!(held.held[&TP].flow, Flow::Kept);
+        let (consumer, mut assignment) = (client(), Assignment::default());
+        assignment.assign(&consumer, &[TP]);
+        add(&consumer, &mut assignment);
+        assignment.pause(&consumer, &topics(), TP);
+        assignment.assign_all(&consumer, &topics()).expect("the assignment succeeds");
+        assert_eq!(assignment.fetching[&TP].delivery, Delivery::Active);
+        assignment.delivered(&consumer, &topics(), TP, 7, 0);
+        assert_eq!(assignment.fetching[&TP].delivery, Delivery::Detached);
     }
 
     /// librdkafka before 2.16 aborts here: <https://github.com/confluentinc/librdkafka/issues/5573>.
     #[test]
     fn assignments_can_change_in_quick_succession() {
-        let (consumer, mut held) = (client(), Assignment::default());
-        held.given(&consumer, &[TP]);
-        add(&consumer, &mut held);
+        let (consumer, mut assignment) = (client(), Assignment::default());
+        assignment.assign(&consumer, &[TP]);
+        add(&consumer, &mut assignment);
         for _ in 0..1_000 {
-            held.assign_all(&consumer, &topics()).expect("an assignment is taken");
+            assignment.assign_all(&consumer, &topics()).expect("the assignment succeeds");
         }
     }
 
     /// An `Assign` command can still be in flight when the client is replaced or the partition is revoked.
     #[test]
     fn a_start_that_comes_too_late_is_not_fetched() {
-        let (consumer, mut held) = (client(), Assignment::default());
-        assert_eq!(add(&consumer, &mut held), 0);
-        held.given(&consumer, &[TP]);
-        held.give_back(&consumer, &topics(), &[TP]).expect("an assignment is given back");
-        assert_eq!(add(&consumer, &mut held), 0);
+        let (consumer, mut assignment) = (client(), Assignment::default());
+        assert_eq!(add(&consumer, &mut assignment), 0);
+        assignment.assign(&consumer, &[TP]);
+        assignment.revoke(&consumer, &topics(), &[TP]).expect("the revocation succeeds");
+        assert_eq!(add(&consumer, &mut assignment), 0);
     }
 }

@@ -54,7 +54,7 @@ impl AssignmentCheck {
             result => result.ok().flatten(),
         };
         (self.lookup, self.next_lookup) = (None, Some(next_lookup()));
-        let owned = consumer.context().assignment(|held| held.owned().clone());
+        let owned = consumer.context().assignment(|assignment| assignment.owned().clone());
         let status =
             expected.map_or(AssignmentStatus::Undecided, |expected| self.comparison.record(owned, expected));
         if status != AssignmentStatus::Undecided {

@@ -108,7 +108,7 @@ pub enum Command {
     /// Start fetching these partitions at the given offsets.
     Assign(Vec<Start>),
     /// Stop fetching this partition without giving up its ownership.
-    LeaveOut(TopicPartition),
+    Unassign(TopicPartition),
     /// Pause delivery of this partition's records.
     Pause(TopicPartition, Epoch),
     /// Resume delivery of this partition's records.

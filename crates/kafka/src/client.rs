@@ -15,7 +15,7 @@ use super::oauth::Subscription;
 use super::{Kafka, KafkaConfigError, ffi};
 
 /// How long any single request to the brokers may take.
-pub(super) const LIMIT: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A consumer, producer or admin client that receives tokens until it is dropped.
 pub(super) struct Client<T> {

@@ -6,7 +6,7 @@ use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, ResourceSpecifier};
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::client::{Client, LIMIT, LookupClient};
+use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
 use super::metadata::{fetch, lookup_client, unauthorized};
 use super::settings::settings;
@@ -58,7 +58,7 @@ impl MetadataClient {
 
     /// Returns a group's state and member count, or `None` if it does not exist.
     pub fn group(&self, group: &str) -> Result<Option<(String, usize)>, String> {
-        match ffi::describe_group(&self.client, group, LIMIT) {
+        match ffi::describe_group(&self.client, group, REQUEST_TIMEOUT) {
             Ok(found) => Ok(Some(found).filter(|(state, _)| state != "Dead")),
             Err(RDKafkaErrorCode::GroupIdNotFound) => Ok(None),
             Err(code) => Err(code.to_string()),

@@ -5,30 +5,30 @@ use std::collections::BTreeMap;
 use rdkafka::consumer::Consumer as _;
 use uuid::Uuid;
 
-use super::client::{LIMIT, LookupClient};
+use super::client::{LookupClient, REQUEST_TIMEOUT};
 use super::metadata::{cluster_id, lookup_client, partitions};
 use super::{Kafka, ffi};
 use handstamp_core::partition::TrackedPartition;
-use handstamp_core::partition::{Ends, LogEnd};
+use handstamp_core::partition::{EndOffsets, LogEnd};
 
-/// Fetches the end offsets of `asked`, and finds any other partitions in their topics and the topics in `read`. This
+/// Fetches the end offsets of `rows`, and finds any other partitions in their topics and the topics in `subscribed`. This
 /// blocks, and joins no group.
-pub fn ends(kafka: &Kafka, asked: &[TrackedPartition], read: &[String]) -> Ends {
-    let mut found = Ends::default();
+pub fn ends(kafka: &Kafka, rows: &[TrackedPartition], subscribed: &[String]) -> EndOffsets {
+    let mut found = EndOffsets::default();
     let mut topics: BTreeMap<&str, Vec<&TrackedPartition>> =
-        read.iter().map(|topic| (topic.as_str(), Vec::new())).collect();
-    for partition in asked {
+        subscribed.iter().map(|topic| (topic.as_str(), Vec::new())).collect();
+    for partition in rows {
         topics.entry(&*partition.topic).or_default().push(partition);
     }
     let client = match uncommitted_client(kafka) {
         Ok(client) => client,
-        Err(error) => return Ends { error: Some(error), ..found },
+        Err(error) => return EndOffsets { error: Some(error), ..found },
     };
     for (topic, rows) in topics {
-        match of_topic(kafka, &client, topic, &rows) {
-            Ok(Some(Asked { read, unread })) => {
-                found.read.extend(read);
-                found.unread.extend(unread);
+        match topic_ends(kafka, &client, topic, &rows) {
+            Ok(Some(TopicEnds { tracked, untracked })) => {
+                found.tracked.extend(tracked);
+                found.untracked.extend(untracked);
             }
             Ok(None) => {
                 found.missing.insert(topic.to_string());
@@ -47,45 +47,45 @@ fn uncommitted_client(kafka: &Kafka) -> Result<LookupClient, String> {
     lookup_client(&kafka.clone().property("isolation.level", "read_uncommitted"), None)
 }
 
-/// The part of `Ends` for one topic.
-struct Asked {
-    read: Vec<LogEnd>,
-    unread: Vec<TrackedPartition>,
+/// The part of `EndOffsets` for one topic.
+struct TopicEnds {
+    tracked: Vec<LogEnd>,
+    untracked: Vec<TrackedPartition>,
 }
 
 /// Fetches one topic's end offsets. Returns `None` if the topic does not exist.
-fn of_topic(
+fn topic_ends(
     kafka: &Kafka,
     client: &LookupClient,
     topic: &str,
     rows: &[&TrackedPartition],
-) -> Result<Option<Asked>, String> {
+) -> Result<Option<TopicEnds>, String> {
     let Some(numbers) = partitions(kafka, client, topic)? else { return Ok(None) };
     let cluster =
         cluster_id(client, Some(topic)).map_err(|error| format!("cannot read the cluster id: {error}"))?;
-    let ids = ffi::topic_ids(client, &[topic], LIMIT);
+    let ids = ffi::topic_ids(client, &[topic], REQUEST_TIMEOUT);
     let id = ids.map_err(|code| code.to_string())?.into_iter().next();
     let id = id
         .unwrap_or(Ok(Uuid::nil()))
         .map_err(|code| format!("cannot read the id of topic `{topic}`: {code}"))?;
-    let same = |row: &&&TrackedPartition| {
+    let is_same_log = |row: &&&TrackedPartition| {
         *row.cluster == *cluster && row.topic_id == id && numbers.contains(&row.partition)
     };
     let end = |row: &&TrackedPartition| {
         let (_, end) = client
-            .fetch_watermarks(topic, row.partition, LIMIT)
+            .fetch_watermarks(topic, row.partition, REQUEST_TIMEOUT)
             .map_err(|error| format!("cannot read the end offset of {topic}[{}]: {error}", row.partition))?;
         Ok(LogEnd { partition: (*row).clone(), end })
     };
-    let read = rows.iter().filter(same).map(end).collect::<Result<_, String>>()?;
+    let tracked = rows.iter().filter(is_same_log).map(end).collect::<Result<_, String>>()?;
     // A row from another topic of the same name never advances its mark, so it already holds back the cutoff.
     let without_row = numbers.iter().filter(|number| !rows.iter().any(|row| row.partition == **number));
-    let unread = without_row.map(|number| TrackedPartition {
+    let untracked = without_row.map(|number| TrackedPartition {
         topic: topic.into(),
         partition: *number,
         cluster: cluster.as_str().into(),
         topic_id: id,
         incarnation: 1,
     });
-    Ok(Some(Asked { unread: unread.collect(), read }))
+    Ok(Some(TopicEnds { untracked: untracked.collect(), tracked }))
 }

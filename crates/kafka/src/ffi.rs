@@ -28,10 +28,10 @@ impl Queue {
         Self(unsafe { sys::rd_kafka_queue_new(consumer.client().native_ptr()) })
     }
 
-    fn poll(&self, limit: Duration) -> Option<Event> {
-        let limit = c_int::try_from(limit.as_millis()).unwrap_or(c_int::MAX);
+    fn poll(&self, timeout: Duration) -> Option<Event> {
+        let timeout = c_int::try_from(timeout.as_millis()).unwrap_or(c_int::MAX);
         // SAFETY: the queue is alive; a null event means that the limit passed.
-        let event = unsafe { sys::rd_kafka_queue_poll(self.0, limit) };
+        let event = unsafe { sys::rd_kafka_queue_poll(self.0, timeout) };
         (!event.is_null()).then_some(Event(event))
     }
 }
@@ -140,14 +140,14 @@ pub(super) fn abandon<C: ConsumerContext>(consumer: BaseConsumer<C>) {
     unsafe { sys::rd_kafka_destroy_flags(client, sys::RD_KAFKA_DESTROY_F_NO_CONSUMER_CLOSE) }
 }
 
-/// Commits offsets and waits at most `limit` for the answer.
+/// Commits offsets and waits at most `timeout` for the answer.
 ///
 /// rdkafka's synchronous commit has no timeout and can block for minutes on a frozen broker. Its asynchronous commit
 /// never reports the outcome.
 pub(super) fn commit<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     offsets: &TopicPartitionList,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(), RDKafkaErrorCode> {
     let queue = Queue::new(consumer);
     // SAFETY: client, list and queue are alive; librdkafka copies the list; there is no callback.
@@ -163,7 +163,7 @@ pub(super) fn commit<C: ConsumerContext>(
     if code != RD_KAFKA_RESP_ERR_NO_ERROR {
         return Err(code.into());
     }
-    queue.poll(limit).map_or(Err(OperationTimedOut), |event| event.error())
+    queue.poll(timeout).map_or(Err(OperationTimedOut), |event| event.error())
 }
 
 /// Returns the topics' ids in order. An id is nil if the broker does not support topic ids.
@@ -172,11 +172,11 @@ pub(super) fn commit<C: ConsumerContext>(
 pub(super) fn topic_ids<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     topics: &[&str],
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Vec<Result<Uuid, RDKafkaErrorCode>>, RDKafkaErrorCode> {
     // Any broker knows the ids. By default the request goes to the controller, which the mock cluster lacks.
     let metadata = consumer
-        .fetch_metadata(topics.first().copied(), limit)
+        .fetch_metadata(topics.first().copied(), timeout)
         .map_err(|error| error.rdkafka_error_code().unwrap_or(OperationTimedOut))?;
     let names: Vec<CString> = topics.iter().filter_map(|topic| CString::new(*topic).ok()).collect();
     let mut pointers: Vec<*const c_char> = names.iter().map(|name| name.as_ptr()).collect();
@@ -192,7 +192,7 @@ pub(super) fn topic_ids<C: ConsumerContext>(
         sys::rd_kafka_TopicCollection_destroy(collection);
         sys::rd_kafka_AdminOptions_destroy(options);
     }
-    let event = queue.poll(limit).ok_or(OperationTimedOut)?;
+    let event = queue.poll(timeout).ok_or(OperationTimedOut)?;
     event.error()?;
     // SAFETY: the result and its descriptions live as long as the event.
     unsafe {
@@ -328,10 +328,10 @@ pub(super) fn set_token_failure<C: ClientContext>(client: &Client<C>, reason: &s
 pub(super) fn describe_group<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     group: &str,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(String, usize), RDKafkaErrorCode> {
     // SAFETY: the description is alive. State names are static strings.
-    read_group(consumer, group, limit, |description| unsafe {
+    read_group(consumer, group, timeout, |description| unsafe {
         let state = sys::rd_kafka_ConsumerGroupDescription_state(description);
         let state = CStr::from_ptr(sys::rd_kafka_consumer_group_state_name(state));
         (
@@ -346,10 +346,10 @@ pub(super) fn member_assignment<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     group: &str,
     id: &CStr,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Option<BTreeSet<(String, i32)>>, RDKafkaErrorCode> {
     // SAFETY: members, their ids and assignments live as long as the description, and every index is in bounds.
-    read_group(consumer, group, limit, |description| unsafe {
+    read_group(consumer, group, timeout, |description| unsafe {
         let member = (0..sys::rd_kafka_ConsumerGroupDescription_member_count(description))
             .map(|index| sys::rd_kafka_ConsumerGroupDescription_member(description, index))
             .find(|&member| CStr::from_ptr(sys::rd_kafka_MemberDescription_consumer_id(member)) == id)?;
@@ -398,7 +398,7 @@ pub(super) fn member_id<C: ConsumerContext>(consumer: &BaseConsumer<C>) -> Optio
 fn read_group<C: ConsumerContext, T>(
     consumer: &BaseConsumer<C>,
     group: &str,
-    limit: Duration,
+    timeout: Duration,
     read: impl FnOnce(*const sys::rd_kafka_ConsumerGroupDescription_t) -> T,
 ) -> Result<T, RDKafkaErrorCode> {
     let group = CString::new(group).map_err(|_| RDKafkaErrorCode::InvalidGroupId)?;
@@ -411,7 +411,7 @@ fn read_group<C: ConsumerContext, T>(
         sys::rd_kafka_DescribeConsumerGroups(client, groups.as_mut_ptr(), 1, options, queue.0);
         sys::rd_kafka_AdminOptions_destroy(options);
     }
-    let event = queue.poll(limit).ok_or(OperationTimedOut)?;
+    let event = queue.poll(timeout).ok_or(OperationTimedOut)?;
     event.error()?;
     // SAFETY: the result and its descriptions live as long as the event.
     unsafe {

@@ -7,7 +7,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use rdkafka::metadata::{Metadata, MetadataPartition, MetadataTopic};
 
-use super::client::{Client, LIMIT, LookupClient};
+use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
 use super::{Denial, Kafka};
 
@@ -166,8 +166,8 @@ pub(super) fn cluster_id<C: ConsumerContext>(
         return Ok(id);
     }
     // librdkafka returns no id on a timeout too. Only a response tells the two apart.
-    client.fetch_metadata(topic, LIMIT)?;
-    Ok(client.client().fetch_cluster_id(LIMIT).unwrap_or_default())
+    client.fetch_metadata(topic, REQUEST_TIMEOUT)?;
+    Ok(client.client().fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default())
 }
 
 pub(super) fn missing(kafka: &Kafka, topic: &str) -> String {

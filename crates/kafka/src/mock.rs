@@ -39,10 +39,10 @@ const PARTITIONS: i32 = 2;
 ///     publisher.publish(Record::to("events").key(id).event_id(id)).await?;
 /// }
 ///
-/// let (done, mut dealt_with) = tokio::sync::mpsc::unbounded_channel();
+/// let (done, mut processed) = tokio::sync::mpsc::unbounded_channel();
 /// let all = async move {
 ///     for _ in 0..3 {
-///         dealt_with.recv().await;
+///         processed.recv().await;
 ///     }
 /// };
 /// let worker = Worker::builder(pool.clone()).kafka(broker.kafka()).consume::<keep>("events").observe(move |notice| {

@@ -9,10 +9,10 @@ use rdkafka::producer::FutureRecord;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::client::Client;
-use super::copies::{SendError, header_name};
+use super::dlq::{SendError, header_name};
 use super::producer::Producer;
 use super::settings::settings;
-use super::{Kafka, KafkaConfigError, copies};
+use super::{Kafka, KafkaConfigError, dlq};
 use handstamp_core::error::BoxError;
 use handstamp_core::record::EVENT_ID;
 use handstamp_core::record::NewEvent;
@@ -56,7 +56,7 @@ impl Sender {
         let batch_bytes = kafka.get("batch.size").and_then(|size| size.parse().ok()).unwrap_or(BATCH_BYTES);
         Self {
             kafka: kafka.clone(),
-            config: copies::config(kafka),
+            config: dlq::config(kafka),
             batch_bytes,
             described: BTreeSet::new(),
             producer: None,
@@ -111,7 +111,7 @@ impl Sender {
             }
         }
         let any_sent = !deliveries.is_empty();
-        let (mut silent, mut batch_refused) = (false, false);
+        let (mut timed_out, mut batch_refused) = (false, false);
         for (event, result, queued) in deliveries {
             *result = match queued {
                 Err(error) => failed(&producer, event, error),
@@ -123,13 +123,13 @@ impl Sender {
                     }
                     Ok(Ok(Err((error, _)))) => failed(&producer, event, error),
                     Ok(Err(_)) | Err(_) => {
-                        silent = true;
+                        timed_out = true;
                         Sent::Unknown(producer.with_cause("no broker acknowledged it in time"))
                     }
                 },
             };
         }
-        let broken = silent || producer.has_given_up();
+        let broken = timed_out || producer.has_fatal_error();
         self.producer = Some(producer);
         if batch_refused {
             self.limit_batches(self.batch_bytes / 2);

@@ -18,15 +18,15 @@ use super::{Kafka, Topics, convert, ffi};
 use handstamp_core::failpoint::{self, Point};
 
 /// The timeout of one poll, and therefore how long a command may wait.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_TIMEOUT: Duration = Duration::from_millis(20);
 /// How often positions are read.
 const POSITIONS_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of records sent to the driver at once.
-const BATCH: usize = 256;
+const MAX_BATCH_RECORDS: usize = 256;
 /// The byte limit for those records, which no longer count towards librdkafka's queue limit.
-const BATCH_BYTES: usize = 2 << 20;
+const MAX_BATCH_BYTES: usize = 2 << 20;
 /// The delay before recreating a failed client.
-const REBUILD_AFTER: Duration = Duration::from_secs(1);
+const REBUILD_DELAY: Duration = Duration::from_secs(1);
 /// How long closing waits for lookups that still use the client.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -41,11 +41,11 @@ pub struct Poll {
     pub(super) inputs: Sender<Input>,
     pub(super) commands: Receiver<Command>,
     pub(super) slot: Slot,
-    pub(super) drain_limit: Duration,
+    pub(super) drain_timeout: Duration,
 }
 
-enum End {
-    Asked,
+enum ExitReason {
+    Requested,
     /// The client works, but does not read what it should, for this reason.
     Stalled(&'static str),
     Fatal(String),
@@ -55,29 +55,29 @@ impl Poll {
     /// Runs until it receives `Command::Close` or the driver is dropped.
     pub fn run(self) {
         loop {
-            let end = panic::catch_unwind(AssertUnwindSafe(|| self.one_client())).unwrap_or_else(|_| {
+            let end = panic::catch_unwind(AssertUnwindSafe(|| self.run_client())).unwrap_or_else(|_| {
                 // Close the client once lookups release it. Until then it remains a group member, and can be assigned
                 // partitions that it never reads.
                 let client = lock(&self.slot).take();
-                let close = || client.map(|client| self.close(client, &End::Asked));
+                let close = || client.map(|client| self.close(client, &ExitReason::Requested));
                 let _closed = panic::catch_unwind(AssertUnwindSafe(close));
                 Err("the poll thread panicked".to_owned())
             });
             let error = match end {
-                Ok(End::Asked) => break,
-                Ok(End::Stalled(reason)) => reason.to_owned(),
-                Ok(End::Fatal(error)) | Err(error) => error,
+                Ok(ExitReason::Requested) => break,
+                Ok(ExitReason::Stalled(reason)) => reason.to_owned(),
+                Ok(ExitReason::Fatal(error)) | Err(error) => error,
             };
             if self.inputs.blocking_send(Input::Error(ClientError::Rebuilt { error })).is_err() {
                 break;
             }
-            thread::sleep(REBUILD_AFTER);
+            thread::sleep(REBUILD_DELAY);
         }
         let _gone = self.inputs.blocking_send(Input::Closed);
     }
 
-    fn one_client(&self) -> Result<End, String> {
-        let context = Context::new(self.inputs.clone(), self.topics.clone(), self.drain_limit);
+    fn run_client(&self) -> Result<ExitReason, String> {
+        let context = Context::new(self.inputs.clone(), self.topics.clone(), self.drain_timeout);
         let client = Client::<Consumer>::new(&self.kafka, &self.kafka.consumer(&self.group), context)
             .map_err(|error| error.to_string())?;
         let consumer = client.share();
@@ -91,7 +91,7 @@ impl Poll {
         Ok(end)
     }
 
-    fn poll(&self, consumer: &Consumer) -> End {
+    fn poll(&self, consumer: &Consumer) -> ExitReason {
         let is_kip848 =
             self.kafka.get("group.protocol").is_some_and(|name| name.eq_ignore_ascii_case("consumer"));
         let mut check = AssignmentCheck::default();
@@ -99,27 +99,29 @@ impl Poll {
         loop {
             loop {
                 match self.commands.try_recv() {
-                    Ok(Command::Close) | Err(TryRecvError::Disconnected) => return End::Asked,
-                    Ok(Command::Rebuild(tp)) if consumer.context().assignment(|held| held.owns(tp)) => {
-                        return End::Stalled("a partition stalled");
+                    Ok(Command::Close) | Err(TryRecvError::Disconnected) => return ExitReason::Requested,
+                    Ok(Command::Rebuild(tp))
+                        if consumer.context().assignment(|assignment| assignment.owns(tp)) =>
+                    {
+                        return ExitReason::Stalled("a partition stalled");
                     }
-                    Ok(command) => self.obey(consumer, command),
+                    Ok(command) => self.execute(consumer, command),
                     Err(TryRecvError::Empty) => break,
                 }
             }
             let (mut records, mut bytes) = (Vec::new(), 0);
-            let (mut wait, mut failure) = (POLL, None);
-            while records.len() < BATCH && bytes < BATCH_BYTES {
+            let (mut wait, mut failure) = (POLL_TIMEOUT, None);
+            while records.len() < MAX_BATCH_RECORDS && bytes < MAX_BATCH_BYTES {
                 match consumer.poll(wait) {
                     Some(Ok(record)) => {
                         wait = Duration::ZERO;
                         let Some(tp) = self.topics.find(record.topic(), record.partition()) else { continue };
                         let (offset, leader_epoch) = (record.offset(), ffi::leader_epoch(&record));
-                        let held = consumer.context().assignment(|held| {
-                            held.delivered(consumer, &self.topics, tp, offset, leader_epoch)
+                        let delivery = consumer.context().assignment(|assignment| {
+                            assignment.delivered(consumer, &self.topics, tp, offset, leader_epoch)
                         });
                         // Drop records of partitions that we no longer hold. Their new owner fetches them again.
-                        if let Some((epoch, topic_id)) = held {
+                        if let Some((epoch, topic_id)) = delivery {
                             let topic = self.topics.name(tp);
                             let message = Arc::new(convert::message(&record, topic, topic_id));
                             bytes += message.size();
@@ -136,22 +138,22 @@ impl Poll {
             if !records.is_empty() {
                 failpoint::reached(Point::AfterPoll);
                 if self.inputs.blocking_send(Input::Records(records)).is_err() {
-                    return End::Asked;
+                    return ExitReason::Requested;
                 }
             }
             // Report errors and positions only after the records that precede them.
-            if let Some(fatal) = failure.and_then(|error| self.evaluate(consumer, &error)) {
-                return End::Fatal(fatal);
+            if let Some(fatal) = failure.and_then(|error| self.report_error(consumer, &error)) {
+                return ExitReason::Fatal(fatal);
             }
             if positions_read.elapsed() >= POSITIONS_INTERVAL {
                 positions_read = Instant::now();
-                self.positions(consumer);
-                consumer.context().assignment(|held| held.restore_routes(consumer, &self.topics));
+                self.report_positions(consumer);
+                consumer.context().assignment(|assignment| assignment.restore_routes(consumer, &self.topics));
                 if is_kip848 && consumer.context().take_timeout() {
                     check.request_timed_out();
                 }
                 if check.is_out_of_date(consumer, &self.kafka, &self.group, &self.topics) {
-                    return End::Stalled(
+                    return ExitReason::Stalled(
                         "a heartbeat timed out, and the client missed a change of its partitions",
                     );
                 }
@@ -159,7 +161,7 @@ impl Poll {
         }
     }
 
-    fn obey(&self, consumer: &Consumer, command: Command) {
+    fn execute(&self, consumer: &Consumer, command: Command) {
         let (context, topics) = (consumer.context(), &self.topics);
         // Assigning would clear the lost flag. The revocation callback is about to run anyway.
         if consumer.assignment_lost() {
@@ -167,33 +169,36 @@ impl Poll {
         }
         match command {
             Command::Assign(starts) => {
-                if let Err(error) = context.assignment(|held| held.add(consumer, topics, &starts)) {
+                if let Err(error) = context.assignment(|assignment| assignment.add(consumer, topics, &starts))
+                {
                     let error = error.to_string();
                     self.notify(Input::Error(ClientError::Rebalance { what: "assign", error }));
                     self.notify(Input::NotAssigned(starts.into_iter().map(|start| start.tp).collect()));
                 }
             }
-            Command::LeaveOut(tp) => {
-                if let Err(error) = context.assignment(|held| held.leave_out(consumer, topics, tp)) {
+            Command::Unassign(tp) => {
+                if let Err(error) =
+                    context.assignment(|assignment| assignment.stop_fetching(consumer, topics, tp))
+                {
                     let error = error.to_string();
                     self.notify(Input::Error(ClientError::Rebalance { what: "unassign", error }));
                 }
             }
-            Command::Pause(tp, epoch) => context.assignment(|held| {
-                if held.epoch(tp) == Some(epoch) {
-                    held.pause(consumer, topics, tp);
+            Command::Pause(tp, epoch) => context.assignment(|assignment| {
+                if assignment.epoch(tp) == Some(epoch) {
+                    assignment.pause(consumer, topics, tp);
                 }
             }),
-            Command::Resume(tp, epoch) => context.assignment(|held| {
-                if held.epoch(tp) == Some(epoch) {
-                    held.resume(consumer, topics, tp);
+            Command::Resume(tp, epoch) => context.assignment(|assignment| {
+                if assignment.epoch(tp) == Some(epoch) {
+                    assignment.resume(consumer, topics, tp);
                 }
             }),
             Command::Rebuild(_) | Command::Close => {}
         }
     }
 
-    fn positions(&self, consumer: &Consumer) {
+    fn report_positions(&self, consumer: &Consumer) {
         // `position` waits for the previous assignment's fetches to stop, so it never returns stale positions.
         let Ok(list) = consumer.position() else { return };
         let positions: Vec<_> = list
@@ -202,7 +207,7 @@ impl Poll {
             .filter_map(|element| {
                 let position = element.offset().to_raw().filter(|offset| *offset >= 0)?;
                 let tp = self.topics.find(element.topic(), element.partition())?;
-                let epoch = consumer.context().assignment(|held| held.epoch(tp))?;
+                let epoch = consumer.context().assignment(|assignment| assignment.epoch(tp))?;
                 Some((tp, epoch, position))
             })
             .collect();
@@ -212,7 +217,7 @@ impl Poll {
     }
 
     /// Reports a poll error to the driver. Most are transient; returns the message if this one is fatal.
-    fn evaluate(&self, consumer: &Consumer, error: &KafkaError) -> Option<String> {
+    fn report_error(&self, consumer: &Consumer, error: &KafkaError) -> Option<String> {
         use RDKafkaErrorCode as Code;
         if let Some((code, text)) = consumer.client().fatal_error() {
             // With KIP-848, a missing group ACL is fatal.
@@ -247,22 +252,22 @@ impl Poll {
     }
 
     /// Leaves the group. Everything was drained before, so a crash of librdkafka in here loses nothing.
-    fn close(&self, consumer: Arc<Consumer>, end: &End) {
+    fn close(&self, consumer: Arc<Consumer>, end: &ExitReason) {
         lock(&self.slot).take();
         // After a fatal error, librdkafka drops the assignment without a callback.
-        let given = consumer.context().assignment(Assignment::clear);
-        if !given.is_empty() {
-            self.notify(Input::Lost(given));
+        let owned = consumer.context().assignment(Assignment::clear);
+        if !owned.is_empty() {
+            self.notify(Input::Lost(owned));
         }
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let mut consumer = Some(consumer);
         while let Some(shared) = consumer.take() {
             match Arc::try_unwrap(shared) {
                 // Close on another thread, so that a slow close does not delay the next client.
-                Ok(only) if !matches!(end, End::Asked) => {
+                Ok(only) if !matches!(end, ExitReason::Requested) => {
                     only.context().mute();
                     // A stalled client leaves its group, so that the next one need not wait for its session to expire.
-                    let finish = if matches!(end, End::Stalled(_)) { drop } else { ffi::abandon };
+                    let finish = if matches!(end, ExitReason::Stalled(_)) { drop } else { ffi::abandon };
                     let close = thread::Builder::new().name("handstamp-close".to_owned());
                     let _detached = close.spawn(move || finish(only));
                 }

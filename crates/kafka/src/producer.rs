@@ -13,7 +13,7 @@ use super::diagnostics::Diagnostics;
 use super::{Kafka, KafkaConfigError, client, ffi};
 
 /// How long to wait for an acknowledgement before re-adding the bootstrap brokers, and between repeats.
-const SILENCE: Duration = Duration::from_secs(5);
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a send waits for space in a full queue before it fails.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -24,7 +24,7 @@ pub(super) struct Producer {
     diagnostics: Diagnostics,
     has_delivered: AtomicBool,
     client: Mutex<Client>,
-    introduced: Mutex<Instant>,
+    brokers_added_at: Mutex<Instant>,
 }
 
 type Client = Arc<client::Client<FutureProducer<Diagnostics>>>;
@@ -33,12 +33,12 @@ impl Producer {
     pub(super) fn new(kafka: &Kafka, config: &ClientConfig) -> Result<Self, KafkaConfigError> {
         let diagnostics = Diagnostics::default();
         Ok(Self {
-            client: make(kafka, config, &diagnostics)?.into(),
+            client: create_client(kafka, config, &diagnostics)?.into(),
             kafka: kafka.clone(),
             config: config.clone(),
             diagnostics,
             has_delivered: AtomicBool::new(false),
-            introduced: Mutex::new(Instant::now()),
+            brokers_added_at: Mutex::new(Instant::now()),
         })
     }
 
@@ -59,7 +59,7 @@ impl Producer {
     /// A producer that has worked before waits out the failure.
     pub(super) async fn rejected(&self) -> String {
         while !self.has_delivered.load(Ordering::Relaxed) {
-            sleep(SILENCE).await;
+            sleep(ACK_TIMEOUT).await;
             if let Some(reason) =
                 self.diagnostics.rejection().filter(|_| !self.has_delivered.load(Ordering::Relaxed))
             {
@@ -78,11 +78,11 @@ impl Producer {
         let client = self.working_client();
         let mut sending = std::pin::pin!(client.send(record, QUEUE_TIMEOUT));
         loop {
-            match timeout(SILENCE, &mut sending).await {
+            match timeout(ACK_TIMEOUT, &mut sending).await {
                 Ok(delivered) => {
                     return delivered.inspect(|_| self.has_delivered.store(true, Ordering::Relaxed));
                 }
-                Err(_) => self.introduce(),
+                Err(_) => self.readd_brokers(),
             }
         }
     }
@@ -103,15 +103,15 @@ impl Producer {
 
     /// Returns whether the client has had a fatal error and rejects all sends. An idempotent producer does so when a
     /// broker loses acknowledged records, because the state of the log is then unknown.
-    pub(super) fn has_given_up(&self) -> bool {
-        has_given_up(&lock(&self.client))
+    pub(super) fn has_fatal_error(&self) -> bool {
+        has_fatal_error(&lock(&self.client))
     }
 
     /// Returns the client, first replacing it if it has had a fatal error.
     fn working_client(&self) -> Client {
         let mut client = lock(&self.client);
-        if has_given_up(&client)
-            && let Ok(new) = make(&self.kafka, &self.config, &self.diagnostics)
+        if has_fatal_error(&client)
+            && let Ok(new) = create_client(&self.kafka, &self.config, &self.diagnostics)
         {
             let old = std::mem::replace(&mut *client, new);
             // Dropping a client blocks until its threads exit.
@@ -120,11 +120,11 @@ impl Producer {
         client.clone()
     }
 
-    /// Re-adds the bootstrap brokers at most once per `SILENCE`, however many sends are waiting.
-    fn introduce(&self) {
-        let mut introduced = lock(&self.introduced);
-        if introduced.elapsed() >= SILENCE {
-            *introduced = Instant::now();
+    /// Re-adds the bootstrap brokers at most once per `ACK_TIMEOUT`, however many sends are waiting.
+    fn readd_brokers(&self) {
+        let mut brokers_added_at = lock(&self.brokers_added_at);
+        if brokers_added_at.elapsed() >= ACK_TIMEOUT {
+            *brokers_added_at = Instant::now();
             if let Some(reason) = self.diagnostics.rejection() {
                 tracing::warn!("the Kafka producer cannot connect: {reason}");
             }
@@ -134,11 +134,15 @@ impl Producer {
     }
 }
 
-fn make(kafka: &Kafka, config: &ClientConfig, diagnostics: &Diagnostics) -> Result<Client, KafkaConfigError> {
+fn create_client(
+    kafka: &Kafka,
+    config: &ClientConfig,
+    diagnostics: &Diagnostics,
+) -> Result<Client, KafkaConfigError> {
     client::Client::new(kafka, config, diagnostics.clone()).map(Arc::new)
 }
 
-fn has_given_up(client: &Client) -> bool {
+fn has_fatal_error(client: &Client) -> bool {
     client.client().fatal_error().is_some()
 }
 
@@ -158,8 +162,8 @@ mod tests {
         let record = || FutureRecord::<str, str>::to("events").payload("{}");
         producer.send(record()).await.unwrap();
         ffi::inject_fatal_error(lock(&producer.client).client());
-        assert!(producer.has_given_up());
+        assert!(producer.has_fatal_error());
         producer.send(record()).await.unwrap();
-        assert!(!producer.has_given_up());
+        assert!(!producer.has_fatal_error());
     }
 }

@@ -7,21 +7,21 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::task::JoinSet;
 
-use super::client::LIMIT;
-use super::lookup::{Broker, LookupError};
+use super::broker::{Broker, LookupError};
+use super::client::REQUEST_TIMEOUT;
 use super::rebalance::Consumer;
 use super::{Topics, ffi};
 use handstamp_flow::TopicPartition;
 use handstamp_flow::truncation::LogRange;
 
-const WHAT: &str = "read the partition's offset range";
+const OPERATION: &str = "read the partition's offset range";
 
 /// The extent of each partition's log and the epoch of its leader.
 pub struct LogRanges(BTreeMap<TopicPartition, Result<LogRange, LookupError>>);
 
 impl LogRanges {
     pub fn of(&self, tp: TopicPartition) -> Result<LogRange, LookupError> {
-        let leaderless = LookupError::Code { what: WHAT, code: RDKafkaErrorCode::LeaderNotAvailable };
+        let leaderless = LookupError::Code { what: OPERATION, code: RDKafkaErrorCode::LeaderNotAvailable };
         self.0.get(&tp).cloned().unwrap_or(Err(leaderless))
     }
 
@@ -34,17 +34,19 @@ impl Broker {
     /// Asks all leaders concurrently, each in requests of its own: librdkafka fails a whole request if one part fails.
     pub async fn log_ranges(&self, mut tps: Vec<TopicPartition>) -> LogRanges {
         tps.sort_unstable();
-        let asked = tps.clone();
-        let leaders = match self.ask(move |consumer, topics| by_leader(consumer, topics, &asked)).await {
-            Ok(leaders) => leaders,
-            Err(error) => return LogRanges::failed(&tps, &error),
-        };
+        let requested = tps.clone();
+        let leaders =
+            match self.request(move |consumer, topics| by_leader(consumer, topics, &requested)).await {
+                Ok(leaders) => leaders,
+                Err(error) => return LogRanges::failed(&tps, &error),
+            };
         let mut lookups = JoinSet::new();
         for tps in leaders.into_values() {
-            let (broker, asked) = (self.clone(), tps.clone());
+            let (broker, requested) = (self.clone(), tps.clone());
             lookups.spawn(async move {
-                let ranges =
-                    broker.ask(move |consumer, topics| Ok(of_leader(consumer, topics, &asked))).await;
+                let ranges = broker
+                    .request(move |consumer, topics| Ok(leader_ranges(consumer, topics, &requested)))
+                    .await;
                 ranges.unwrap_or_else(|error| LogRanges::failed(&tps, &error))
             });
         }
@@ -61,8 +63,8 @@ fn by_leader(
     let mut leaders: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for tps in tps.chunk_by(|one, other| one.topic == other.topic) {
         let metadata = consumer
-            .fetch_metadata(Some(topics.name(tps[0])), LIMIT)
-            .map_err(|error| LookupError::of(WHAT, &error))?;
+            .fetch_metadata(Some(topics.name(tps[0])), REQUEST_TIMEOUT)
+            .map_err(|error| LookupError::of(OPERATION, &error))?;
         for found in metadata.topics().iter().flat_map(rdkafka::metadata::MetadataTopic::partitions) {
             let tp = TopicPartition { partition: found.id(), ..tps[0] };
             if found.leader() >= 0 && tps.binary_search(&tp).is_ok() {
@@ -74,30 +76,31 @@ fn by_leader(
 }
 
 /// Asks one broker topic by topic, so that a denied topic fails only itself. A silent broker is asked only once.
-fn of_leader(consumer: &Consumer, topics: &Topics, tps: &[TopicPartition]) -> LogRanges {
+fn leader_ranges(consumer: &Consumer, topics: &Topics, tps: &[TopicPartition]) -> LogRanges {
     let mut ranges = LogRanges(BTreeMap::new());
-    let mut silence = None;
+    let mut unanswered = None;
     for tps in tps.chunk_by(|one, other| one.topic == other.topic) {
-        let lookup = || of_topic(consumer, topics, tps).map_err(|error| LookupError::of(WHAT, &error));
-        match silence.clone().map_or_else(lookup, Err) {
+        let lookup =
+            || topic_ranges(consumer, topics, tps).map_err(|error| LookupError::of(OPERATION, &error));
+        match unanswered.clone().map_or_else(lookup, Err) {
             Ok(found) => ranges.0.extend(tps.iter().copied().zip(found.into_iter().map(Ok))),
             Err(error) => {
                 ranges.0.extend(LogRanges::failed(tps, &error).0);
-                silence = error.is_silence().then_some(error);
+                unanswered = error.is_unanswered().then_some(error);
             }
         }
     }
     ranges
 }
 
-fn of_topic(consumer: &Consumer, topics: &Topics, tps: &[TopicPartition]) -> KafkaResult<Vec<LogRange>> {
+fn topic_ranges(consumer: &Consumer, topics: &Topics, tps: &[TopicPartition]) -> KafkaResult<Vec<LogRange>> {
     let lookup = |which| {
         let mut list = TopicPartitionList::new();
         for tp in tps {
             list.add_partition_offset(topics.name(*tp), tp.partition, which)?;
         }
         // librdkafka updates the list in place, so the order stays.
-        let list = consumer.offsets_for_times(list, LIMIT)?;
+        let list = consumer.offsets_for_times(list, REQUEST_TIMEOUT)?;
         let elements = list.elements();
         let offsets = elements.iter().zip(ffi::leader_epochs(&list)).map(|(element, leader_epoch)| {
             match element.error().map(|()| element.offset())? {

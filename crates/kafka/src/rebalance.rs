@@ -27,15 +27,15 @@ pub(super) struct Context {
     topics: Topics,
     assignment: Mutex<Assignment>,
     /// How long a revocation may wait for running work to be finished and committed.
-    drain_limit: Duration,
+    drain_timeout: Duration,
     muted: AtomicBool,
     timed_out: AtomicBool,
 }
 
 impl Context {
-    pub(super) fn new(inputs: Sender<Input>, topics: Topics, drain_limit: Duration) -> Self {
+    pub(super) fn new(inputs: Sender<Input>, topics: Topics, drain_timeout: Duration) -> Self {
         let (muted, timed_out) = Default::default();
-        Self { inputs, topics, assignment: Mutex::default(), drain_limit, muted, timed_out }
+        Self { inputs, topics, assignment: Mutex::default(), drain_timeout, muted, timed_out }
     }
 
     /// Returns whether a request has timed out since the last call.
@@ -65,18 +65,18 @@ impl Context {
     /// this callback.
     fn assigned(&self, consumer: &BaseConsumer<Self>, tps: Vec<TopicPartition>) {
         let none = TopicPartitionList::new();
-        let answered = if is_cooperative(consumer) {
+        let result = if is_cooperative(consumer) {
             consumer.incremental_assign(&none)
         } else {
             consumer.assign(&none)
         };
         failpoint::reached(Point::InAssignment);
-        self.assignment(|assignment| assignment.given(consumer, &tps));
-        self.report("assign", answered);
+        self.assignment(|assignment| assignment.assign(consumer, &tps));
+        self.report("assign", result);
         self.notify(Input::Owned(tps));
     }
 
-    /// Handles a revocation. Waits up to `drain_limit` for the driver to finish running jobs and commit.
+    /// Handles a revocation. Waits up to `drain_timeout` for the driver to finish running jobs and commit.
     fn revoked(&self, consumer: &BaseConsumer<Self>, tps: &[TopicPartition]) {
         failpoint::reached(Point::InRevocation);
         if consumer.assignment_lost() {
@@ -84,19 +84,19 @@ impl Context {
         } else if !self.assignment(|assignment| assignment.is_empty()) {
             let (released, wait) = mpsc::sync_channel(1);
             self.notify(Input::Revoking { tps: tps.to_vec(), released: Released(released) });
-            if wait.recv_timeout(self.drain_limit).is_err() {
+            if wait.recv_timeout(self.drain_timeout).is_err() {
                 self.notify(Input::Lost(tps.to_vec()));
             }
         } else {
             self.notify(Input::Lost(tps.to_vec()));
         }
         failpoint::reached(Point::AfterDrain);
-        let answered = self.assignment(|assignment| assignment.give_back(consumer, &self.topics, tps));
-        self.report("unassign", answered);
+        let result = self.assignment(|assignment| assignment.revoke(consumer, &self.topics, tps));
+        self.report("unassign", result);
     }
 
-    fn report(&self, what: &'static str, answered: Result<(), KafkaError>) {
-        if let Err(error) = answered {
+    fn report(&self, what: &'static str, result: Result<(), KafkaError>) {
+        if let Err(error) = result {
             self.notify(Input::Error(ClientError::Rebalance { what, error: error.to_string() }));
         }
     }
@@ -107,7 +107,7 @@ impl Context {
         }
     }
 
-    fn known(&self, list: &TopicPartitionList) -> Vec<TopicPartition> {
+    fn to_partitions(&self, list: &TopicPartitionList) -> Vec<TopicPartition> {
         list.elements().iter().filter_map(|e| self.topics.find(e.topic(), e.partition())).collect()
     }
 }
@@ -135,7 +135,7 @@ impl ConsumerContext for Context {
         event: RDKafkaRespErr,
         partitions: &mut TopicPartitionList,
     ) {
-        let tps = self.known(partitions);
+        let tps = self.to_partitions(partitions);
         match event {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => self.assigned(consumer, tps),
             _ => self.revoked(consumer, &tps),

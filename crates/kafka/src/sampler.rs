@@ -8,7 +8,7 @@ use rdkafka::message::Message as _;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use uuid::Uuid;
 
-use super::client::{Client, LIMIT, LookupClient};
+use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
 use super::{Kafka, Topics, convert, ffi};
 use handstamp_flow::TopicPartition;
@@ -72,8 +72,8 @@ impl Sampler {
         // This also discards whatever the previous assignment fetched.
         client.assign(&list)?;
         // Without this the client learns the partition's leader only at its next periodic scan.
-        client.fetch_metadata(Some(topic), LIMIT)?;
-        let deadline = Instant::now() + LIMIT;
+        client.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut error = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             match client.poll(left) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rdkafka::admin::ResourceSpecifier;
 
 use super::Kafka;
-use super::client::{Client, LIMIT};
+use super::client::{Client, REQUEST_TIMEOUT};
 use super::settings::settings;
 use handstamp_core::partition::SourceRetention;
 
@@ -23,41 +23,41 @@ pub enum TopicRetention {
 
 /// Returns the retention of each topic, in order.
 pub async fn topic_retention(kafka: &Kafka, topics: &[&str]) -> Vec<Result<TopicRetention, String>> {
-    let mut answers = Vec::with_capacity(topics.len());
+    let mut results = Vec::with_capacity(topics.len());
     let client = match Client::admin(kafka) {
         Ok(client) => client,
         Err(error) => return topics.iter().map(|_| Err(error.to_string())).collect(),
     };
     for topic in topics {
-        let told = settings(&client, ResourceSpecifier::Topic(topic)).await;
-        answers.push(told.and_then(|told| TopicRetention::among(&told)));
+        let values = settings(&client, ResourceSpecifier::Topic(topic)).await;
+        results.push(values.and_then(|values| TopicRetention::from_settings(&values)));
     }
-    answers
+    results
 }
 
 /// Returns how long Kafka retains an empty group's offsets, or `None` if the setting cannot be read.
 pub async fn offsets_retention(kafka: &Kafka) -> Option<Duration> {
     let kafka = kafka.clone();
-    let asked = tokio::task::spawn_blocking(move || {
+    let lookup = tokio::task::spawn_blocking(move || {
         let client = Client::admin(&kafka).ok()?;
-        let broker = client.inner().fetch_metadata(None, LIMIT).ok()?.brokers().first()?.id();
+        let broker = client.inner().fetch_metadata(None, REQUEST_TIMEOUT).ok()?.brokers().first()?.id();
         Some((client, broker))
     });
-    let (client, broker) = asked.await.ok()??;
-    let told = settings(&client, ResourceSpecifier::Broker(broker)).await.ok()?;
-    let minutes: u64 = told.get("offsets.retention.minutes")?.parse().ok()?;
+    let (client, broker) = lookup.await.ok()??;
+    let values = settings(&client, ResourceSpecifier::Broker(broker)).await.ok()?;
+    let minutes: u64 = values.get("offsets.retention.minutes")?.parse().ok()?;
     Some(Duration::from_secs(minutes.saturating_mul(60)))
 }
 
 impl TopicRetention {
     /// Derives the retention from a topic's settings.
-    pub fn among(settings: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn from_settings(settings: &BTreeMap<String, String>) -> Result<Self, String> {
         let value = |name| settings.get(name).map(String::as_str);
-        Self::of(value("cleanup.policy"), value("retention.ms"))
+        Self::parse(value("cleanup.policy"), value("retention.ms"))
     }
 
     /// Parses a topic's `cleanup.policy` and `retention.ms`.
-    fn of(policy: Option<&str>, retention: Option<&str>) -> Result<Self, String> {
+    fn parse(policy: Option<&str>, retention: Option<&str>) -> Result<Self, String> {
         let policy = policy.ok_or("the broker did not return cleanup.policy")?;
         if !policy.split(',').any(|word| word.trim() == "delete") {
             return Ok(Self::Compacted);
@@ -74,12 +74,12 @@ impl TopicRetention {
 }
 
 /// Converts the broker's answer for the retention check.
-pub fn source_retention(answer: &Result<TopicRetention, String>) -> SourceRetention<'_> {
-    match answer {
+pub fn source_retention(result: &Result<TopicRetention, String>) -> SourceRetention<'_> {
+    match result {
         Ok(TopicRetention::Limited(duration)) => SourceRetention::For(*duration),
-        Ok(TopicRetention::Unlimited) => SourceRetention::ForEver,
+        Ok(TopicRetention::Unlimited) => SourceRetention::Unlimited,
         Ok(TopicRetention::Compacted) => SourceRetention::Compacted,
-        Err(why) => SourceRetention::Unknown(why),
+        Err(reason) => SourceRetention::Unknown(reason),
     }
 }
 
@@ -90,16 +90,16 @@ mod tests {
     #[test]
     fn a_topic_is_limited_where_records_are_deleted_by_age() {
         let week = Ok(TopicRetention::Limited(Duration::from_hours(7 * 24)));
-        assert_eq!(TopicRetention::of(Some("delete"), Some("604800000")), week);
-        assert_eq!(TopicRetention::of(Some("compact, delete"), Some("604800000")), week);
-        assert_eq!(TopicRetention::of(Some("delete"), Some("-1")), Ok(TopicRetention::Unlimited));
-        assert_eq!(TopicRetention::of(Some("compact"), Some("604800000")), Ok(TopicRetention::Compacted));
+        assert_eq!(TopicRetention::parse(Some("delete"), Some("604800000")), week);
+        assert_eq!(TopicRetention::parse(Some("compact, delete"), Some("604800000")), week);
+        assert_eq!(TopicRetention::parse(Some("delete"), Some("-1")), Ok(TopicRetention::Unlimited));
+        assert_eq!(TopicRetention::parse(Some("compact"), Some("604800000")), Ok(TopicRetention::Compacted));
     }
 
     #[test]
     fn what_was_not_told_is_not_guessed() {
-        TopicRetention::of(None, Some("604800000")).unwrap_err();
-        TopicRetention::of(Some("delete"), None).unwrap_err();
-        TopicRetention::of(Some("delete"), Some("a week")).unwrap_err();
+        TopicRetention::parse(None, Some("604800000")).unwrap_err();
+        TopicRetention::parse(Some("delete"), None).unwrap_err();
+        TopicRetention::parse(Some("delete"), Some("a week")).unwrap_err();
     }
 }

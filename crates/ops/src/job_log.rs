@@ -19,7 +19,7 @@ use handstamp_inbox::store::Store;
 /// How many messages a consumer may filter out before its first match without a warning.
 const MAX_UNMATCHED: u64 = 20;
 /// How long a job may exceed twice its handler's timeout before it is reported.
-const OVERDUE: Duration = Duration::from_secs(10);
+const OVERDUE_MARGIN: Duration = Duration::from_secs(10);
 
 /// A job that has ended.
 #[derive(Clone, Copy)]
@@ -57,12 +57,12 @@ impl JobLog {
     pub fn done(&mut self, job: JobInfo<'_>, done: &JobDone) {
         let (consumer, group) = (job.consumer, self.group.clone());
         let group = group.as_deref();
-        job.metrics.ran(done.dispositions.len(), job.took);
+        job.metrics.record_job(done.dispositions.len(), job.took);
         job.metrics.done(done);
         // A job without a transaction proves nothing about the database's health.
         if !done.times.commit.is_zero() {
             self.health.database_works();
-            if self.limiter.over(consumer) {
+            if self.limiter.reset(consumer) {
                 info!(group, consumer, "the database is available again");
             }
         }
@@ -126,7 +126,7 @@ impl JobLog {
     pub fn failed(&mut self, job: JobInfo<'_>, JobFailure { at, failure, sharing, .. }: &JobFailure) -> bool {
         let JobInfo { consumer, messages, metrics, .. } = job;
         let (kind, position) = (failure.kind(), (job.position)(*at));
-        metrics.ran(messages, job.took);
+        metrics.record_job(messages, job.took);
         if sharing.left_state.is_some() || sharing.is_behind_stored {
             return false;
         }
@@ -207,7 +207,7 @@ impl JobLog {
     ) {
         let (consumer, options) = (handler.name(), handler.options());
         // After an external call, the executor waits for the database indefinitely.
-        let is_overdue = options.lease.is_none() && elapsed > options.timeout * 2 + OVERDUE;
+        let is_overdue = options.lease.is_none() && elapsed > options.timeout * 2 + OVERDUE_MARGIN;
         if is_overdue && let Some(repeats) = self.should_log(consumer, "overdue") {
             error!(
                 group = self.group.as_deref(), consumer, %position, key = handler.logged_key(first), messages, repeats,

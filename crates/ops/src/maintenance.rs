@@ -13,11 +13,11 @@ use handstamp_inbox::store::leases::AbandonedCall;
 pub struct SweepMetrics(BTreeMap<&'static str, Sweeps>);
 
 struct Sweeps {
-    forgotten: Counter,
+    pruned: Counter,
     passes: Counter,
     failures: Counter,
     last: Gauge,
-    squeezed: Counter,
+    vanished_keys: Counter,
     oldest: Gauge,
     window: Gauge,
     days_until: Gauge,
@@ -26,13 +26,13 @@ struct Sweeps {
 impl SweepMetrics {
     pub fn new(consumers: impl IntoIterator<Item = &'static str>) -> Self {
         let sweeps = |consumer| {
-            let labels = of(consumer);
+            let labels = consumer_labels(consumer);
             Sweeps {
-                forgotten: names::FORGOTTEN_KEYS.counter(&labels),
-                passes: names::SWEEPS.counter(&ended(consumer, "complete")),
-                failures: names::SWEEPS.counter(&ended(consumer, "failed")),
+                pruned: names::FORGOTTEN_KEYS.counter(&labels),
+                passes: names::SWEEPS.counter(&result_labels(consumer, "complete")),
+                failures: names::SWEEPS.counter(&result_labels(consumer, "failed")),
                 last: names::LAST_SWEEP.gauge(&labels),
-                squeezed: names::SQUEEZED_SWEEPS.counter(&labels),
+                vanished_keys: names::SQUEEZED_SWEEPS.counter(&labels),
                 oldest: names::OLDEST_KEY.gauge(&labels),
                 window: names::WINDOW.gauge(&labels),
                 days_until: names::DAYS_UNTIL.gauge(&labels),
@@ -53,8 +53,8 @@ impl SweepMetrics {
         let Some(sweeps) = self.0.get(consumer) else { return };
         sweeps.passes.increment(1);
         sweeps.last.set(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
-        sweeps.forgotten.increment(deleted);
-        sweeps.squeezed.increment(u64::from(vanished));
+        sweeps.pruned.increment(deleted);
+        sweeps.vanished_keys.increment(u64::from(vanished));
         sweeps.window.set(window);
         // Report 0 if there are no keys.
         let oldest = oldest.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
@@ -62,7 +62,7 @@ impl SweepMetrics {
     }
 
     /// Records the Unix time, in seconds, up to which daily tables exist.
-    pub fn has_days_until(&self, consumer: &str, time: i64) {
+    pub fn set_days_until(&self, consumer: &str, time: i64) {
         if let Some(sweeps) = self.0.get(consumer) {
             sweeps.days_until.set(Duration::from_secs(time.unsigned_abs()));
         }
@@ -80,11 +80,11 @@ pub struct CallMetrics(BTreeMap<&'static str, Gauge>);
 
 impl CallMetrics {
     pub fn new(consumers: impl IntoIterator<Item = &'static str>) -> Self {
-        let gauge = |consumer| (consumer, names::ABANDONED_CALLS.gauge(&of(consumer)));
+        let gauge = |consumer| (consumer, names::ABANDONED_CALLS.gauge(&consumer_labels(consumer)));
         Self(consumers.into_iter().map(gauge).collect())
     }
 
-    pub fn are_abandoned(&self, calls: &[AbandonedCall]) {
+    pub fn set_abandoned(&self, calls: &[AbandonedCall]) {
         for (consumer, abandoned) in &self.0 {
             let own = calls.iter().filter(|call| call.consumer == *consumer);
             abandoned.set(own.fold(0.0, |count, _| count + 1.0));
@@ -93,7 +93,7 @@ impl CallMetrics {
 }
 
 pub(crate) fn unretried_gauge(consumer: &'static str) -> Gauge {
-    names::UNRETRIED.gauge(&of(consumer))
+    names::UNRETRIED.gauge(&consumer_labels(consumer))
 }
 
 /// A worker's dead letter replay metrics, by consumer.
@@ -109,10 +109,10 @@ impl ReplayMetrics {
     pub fn new(consumers: impl IntoIterator<Item = &'static str>) -> Self {
         let replays = |consumer| {
             let cause = Label::from_static_parts("cause", "replay");
-            let [consumer_label] = of(consumer);
+            let [consumer_label] = consumer_labels(consumer);
             Replays {
-                closed: names::REPLAYS.counter(&ended(consumer, "closed")),
-                failed: names::REPLAYS.counter(&ended(consumer, "failed")),
+                closed: names::REPLAYS.counter(&result_labels(consumer, "closed")),
+                failed: names::REPLAYS.counter(&result_labels(consumer, "failed")),
                 duplicates: names::DUPLICATES.counter(&[consumer_label, cause]),
             }
         };
@@ -143,12 +143,12 @@ pub struct StoredMetrics {
 
 impl StoredMetrics {
     pub fn new(consumer: &'static str) -> Self {
-        let labels = of(consumer);
+        let labels = consumer_labels(consumer);
         Self { messages: names::STORED_MESSAGES.gauge(&labels), oldest: names::STORED_OLDEST.gauge(&labels) }
     }
 
     /// Records the backlog's size, and the Unix time of its oldest entry in seconds.
-    pub fn waits(&self, messages: i64, oldest: Option<i64>) {
+    pub fn set_backlog(&self, messages: i64, oldest: Option<i64>) {
         self.messages.set(Duration::from_secs(messages.unsigned_abs()));
         self.oldest.set(Duration::from_secs(oldest.unwrap_or_default().unsigned_abs()));
     }
@@ -159,7 +159,7 @@ pub struct CircuitMetrics(Gauge);
 
 impl CircuitMetrics {
     pub fn new(consumer: &'static str) -> Self {
-        Self(names::CIRCUIT_OPEN.gauge(&of(consumer)))
+        Self(names::CIRCUIT_OPEN.gauge(&consumer_labels(consumer)))
     }
 
     pub fn set(&self, is_open: bool) {
@@ -196,13 +196,15 @@ impl BatchModeMetrics {
 }
 
 pub(crate) fn heartbeat_written(consumer: &'static str) {
-    names::HEARTBEAT.gauge(&of(consumer)).set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+    names::HEARTBEAT
+        .gauge(&consumer_labels(consumer))
+        .set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
 }
 
-fn of(consumer: &'static str) -> [Label; 1] {
+fn consumer_labels(consumer: &'static str) -> [Label; 1] {
     [Label::from_static_parts("consumer", consumer)]
 }
 
-fn ended(consumer: &'static str, result: &'static str) -> [Label; 2] {
+fn result_labels(consumer: &'static str, result: &'static str) -> [Label; 2] {
     [Label::from_static_parts("consumer", consumer), Label::from_static_parts("result", result)]
 }

@@ -15,28 +15,28 @@ use handstamp_inbox::store::dead_letters::Reason;
 
 /// One counter for each value of a metric's last label. Known values are registered at startup, because Prometheus sees
 /// no increase for the event that creates a series.
-struct Family<K> {
+struct CounterFamily<K> {
     metric: Metric,
     labels: Vec<Label>,
     value: fn(K) -> &'static str,
     known: Vec<(K, Counter)>,
 }
 
-impl<K: Copy + PartialEq> Family<K> {
+impl<K: Copy + PartialEq> CounterFamily<K> {
     fn new(metric: Metric, labels: &[Label], value: fn(K) -> &'static str, known: &[K]) -> Self {
         let mut family = Self { metric, labels: labels.to_vec(), value, known: Vec::new() };
-        family.known = known.iter().map(|key| (*key, family.make(*key))).collect();
+        family.known = known.iter().map(|key| (*key, family.register(*key))).collect();
         family
     }
 
     fn add(&self, key: K, count: u64) {
         match self.known.iter().find(|(known, _)| *known == key) {
             Some((_, counter)) => counter.increment(count),
-            None => self.make(key).increment(count),
+            None => self.register(key).increment(count),
         }
     }
 
-    fn make(&self, key: K) -> Counter {
+    fn register(&self, key: K) -> Counter {
         let label = self.metric.labels.last().copied().unwrap_or_default();
         let labels: Vec<_> =
             self.labels.iter().cloned().chain([Label::from_static_parts(label, (self.value)(key))]).collect();
@@ -46,13 +46,13 @@ impl<K: Copy + PartialEq> Family<K> {
 
 /// Metrics for one handler on one topic.
 pub struct JobMetrics {
-    messages: Family<Disposition>,
-    duplicates: Family<Cause>,
+    messages: CounterFamily<Disposition>,
+    duplicates: CounterFamily<Cause>,
     duplicate_ages: Histogram,
     quoted: Counter,
-    unusable: Family<&'static str>,
-    parked: Family<Reason>,
-    failures: Family<FailureKind>,
+    unusable: CounterFamily<&'static str>,
+    parked: CounterFamily<Reason>,
+    failures: CounterFamily<FailureKind>,
     split: Counter,
     transactions: Counter,
     sizes: Histogram,
@@ -66,18 +66,18 @@ impl JobMetrics {
     pub fn new(consumer: &'static str, topic: &Arc<str>) -> Self {
         let labels = [Label::new("consumer", consumer), Label::new("topic", Arc::clone(topic))];
         Self {
-            messages: Family::new(names::MESSAGES, &labels, Disposition::as_str, &DISPOSITIONS),
-            duplicates: Family::new(names::DUPLICATES, &labels[..1], cause, &CAUSES),
+            messages: CounterFamily::new(names::MESSAGES, &labels, Disposition::as_str, &DISPOSITIONS),
+            duplicates: CounterFamily::new(names::DUPLICATES, &labels[..1], cause, &CAUSES),
             duplicate_ages: names::DUPLICATE_AGE.histogram(&labels[..1]),
             quoted: names::QUOTED_KEYS.counter(&labels[..1]),
-            unusable: Family::new(
+            unusable: CounterFamily::new(
                 names::UNUSABLE_VALUES,
                 &labels[..1],
                 |option| option,
                 &["event_time", "when", "newer"],
             ),
-            parked: Family::new(names::PARKED, &labels, Reason::as_str, &REASONS),
-            failures: Family::new(names::FAILURES, &labels, FailureKind::label, &KINDS),
+            parked: CounterFamily::new(names::PARKED, &labels, Reason::as_str, &REASONS),
+            failures: CounterFamily::new(names::FAILURES, &labels, FailureKind::label, &KINDS),
             split: names::SPLIT.counter(&labels),
             transactions: names::TRANSACTIONS.counter(&labels),
             sizes: names::TRANSACTION_MESSAGES.histogram(&labels),
@@ -89,7 +89,7 @@ impl JobMetrics {
     }
 
     /// Records a finished job, successful or not.
-    pub fn ran(&self, messages: usize, took: Duration) {
+    pub fn record_job(&self, messages: usize, took: Duration) {
         self.transactions.increment(1);
         self.sizes.record(float(messages));
         self.durations.record(took);
@@ -162,7 +162,7 @@ impl QueueMetrics {
         }
     }
 
-    pub fn holds(&self, messages: usize) {
+    pub fn set_held(&self, messages: usize) {
         self.held.set(float(messages));
     }
 
@@ -183,7 +183,7 @@ impl QueueMetrics {
 
 /// Why a partition is opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reopened {
+pub enum ReopenReason {
     Scheduler(ReassignReason),
     Stalled,
     OffsetOutOfRange,
@@ -200,7 +200,7 @@ pub enum Rebalance {
 
 /// Counts of assigned partitions that are starting or halted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stages {
+pub struct PartitionCounts {
     pub opening: usize,
     pub refused: usize,
 }
@@ -219,14 +219,14 @@ pub struct GroupMetrics {
     opening: Gauge,
     refused: Gauge,
     unreachable: Gauge,
-    rebalances: Family<Rebalance>,
+    rebalances: CounterFamily<Rebalance>,
     starts: Counter,
     gone: Counter,
     refusals: Counter,
-    reopened: Family<Reopened>,
+    reopened: CounterFamily<ReopenReason>,
     lookup_failures: Counter,
     save_failures: Counter,
-    commits: Family<bool>,
+    commits: CounterFamily<bool>,
     rebuilds: Counter,
 }
 
@@ -254,14 +254,14 @@ impl GroupMetrics {
             opening: partitions("opening"),
             refused: partitions("refused"),
             unreachable: names::UNREACHABLE.gauge(&labels),
-            rebalances: Family::new(names::REBALANCES, &labels, rebalance, &REBALANCES),
+            rebalances: CounterFamily::new(names::REBALANCES, &labels, rebalance, &REBALANCES),
             starts: names::PARTITION_STARTS.counter(&labels),
             gone: names::GONE_OFFSETS.counter(&labels),
             refusals: names::PARTITION_REFUSALS.counter(&labels),
-            reopened: Family::new(names::REASSIGNMENTS, &labels, reopened, &REOPENED),
+            reopened: CounterFamily::new(names::REASSIGNMENTS, &labels, reopened, &REOPENED),
             lookup_failures: names::LOOKUP_FAILURES.counter(&labels),
             save_failures: names::SAVE_FAILURES.counter(&labels),
-            commits: Family::new(names::OFFSET_COMMITS, &labels, committed, &[true, false]),
+            commits: CounterFamily::new(names::OFFSET_COMMITS, &labels, committed, &[true, false]),
             rebuilds: names::CLIENT_REBUILDS.counter(&labels),
         }
     }
@@ -284,7 +284,7 @@ impl GroupMetrics {
         self.refusals.increment(1);
     }
 
-    pub fn reopened(&self, reason: Reopened, partitions: usize) {
+    pub fn reopened(&self, reason: ReopenReason, partitions: usize) {
         self.reopened.add(reason, count(partitions));
     }
 
@@ -317,10 +317,10 @@ impl GroupMetrics {
     }
 
     /// Updates the gauges from the scheduler's snapshot and the last known end offsets. Called periodically.
-    pub fn look(
+    pub fn update_gauges(
         &mut self,
         snapshot: &Snapshot,
-        stages: Stages,
+        stages: PartitionCounts,
         topic: impl Fn(TopicPartition) -> Arc<str>,
         end: impl Fn(TopicPartition) -> Option<i64>,
     ) {
@@ -361,11 +361,11 @@ fn lag(end: Option<i64>, durable: Option<NextOffset>) -> Option<usize> {
 }
 
 /// Metrics for dead letters forwarded to `<topic>.dlq`.
-pub struct RelayMetrics(Family<Relayed>);
+pub struct RelayMetrics(CounterFamily<RelayResult>);
 
 /// The outcome of sending a dead letter or an outbox event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Relayed {
+pub enum RelayResult {
     Copied,
     Refused,
     Failed,
@@ -374,38 +374,38 @@ pub enum Relayed {
 impl RelayMetrics {
     #[expect(clippy::new_without_default, reason = "it registers metrics")]
     pub fn new() -> Self {
-        let all = [Relayed::Copied, Relayed::Refused, Relayed::Failed];
-        Self(Family::new(names::COPIES, &[], copied, &all))
+        let all = [RelayResult::Copied, RelayResult::Refused, RelayResult::Failed];
+        Self(CounterFamily::new(names::COPIES, &[], copied, &all))
     }
 
-    pub fn copied(&self, copied: Relayed) {
+    pub fn copied(&self, copied: RelayResult) {
         self.0.add(copied, 1);
     }
 }
 
 /// Metrics for the outbox relay.
 pub(crate) struct OutboxMetrics {
-    sent: Family<Relayed>,
+    sent: CounterFamily<RelayResult>,
     waiting: Gauge,
     oldest: Gauge,
 }
 
 impl OutboxMetrics {
     pub fn new() -> Self {
-        let all = [Relayed::Copied, Relayed::Refused, Relayed::Failed];
+        let all = [RelayResult::Copied, RelayResult::Refused, RelayResult::Failed];
         Self {
-            sent: Family::new(names::PUBLISHED, &[], sent, &all),
+            sent: CounterFamily::new(names::PUBLISHED, &[], sent, &all),
             waiting: names::OUTBOX_EVENTS.gauge(&[]),
             oldest: names::OUTBOX_OLDEST.gauge(&[]),
         }
     }
 
-    pub fn sent(&self, result: Relayed, events: usize) {
+    pub fn sent(&self, result: RelayResult, events: usize) {
         self.sent.add(result, count(events));
     }
 
     /// Records the backlog's size, and the Unix time of its oldest entry in seconds.
-    pub fn waits(&self, events: i64, oldest: Option<i64>) {
+    pub fn set_backlog(&self, events: i64, oldest: Option<i64>) {
         self.waiting.set(Duration::from_secs(events.unsigned_abs()));
         self.oldest.set(Duration::from_secs(oldest.unwrap_or_default().unsigned_abs()));
     }
@@ -438,8 +438,8 @@ impl Verification {
 /// Metrics for one webhook.
 #[cfg(feature = "axum")]
 pub struct WebhookMetrics {
-    results: Family<&'static str>,
-    verifications: Family<Verification>,
+    results: CounterFamily<&'static str>,
+    verifications: CounterFamily<Verification>,
 }
 
 #[cfg(feature = "axum")]
@@ -449,8 +449,8 @@ impl WebhookMetrics {
         let results: Vec<_> =
             DISPOSITIONS.map(Disposition::as_str).into_iter().chain(["refused", "failed"]).collect();
         Self {
-            results: Family::new(names::WEBHOOKS, &labels, |result| result, &results),
-            verifications: Family::new(
+            results: CounterFamily::new(names::WEBHOOKS, &labels, |result| result, &results),
+            verifications: CounterFamily::new(
                 names::WEBHOOK_VERIFICATIONS,
                 &labels,
                 Verification::as_str,
@@ -468,7 +468,7 @@ impl WebhookMetrics {
     }
 }
 
-/// Ordered by frequency, because `Family` searches linearly.
+/// Ordered by frequency, because `CounterFamily` searches linearly.
 const DISPOSITIONS: [Disposition; 11] = [
     Disposition::Applied,
     Disposition::Stored,
@@ -534,23 +534,23 @@ fn rebalance(event: Rebalance) -> &'static str {
     }
 }
 
-const REOPENED: [Reopened; 6] = [
-    Reopened::Scheduler(ReassignReason::WentBack),
-    Reopened::Scheduler(ReassignReason::Superseded),
-    Reopened::Scheduler(ReassignReason::Resumed),
-    Reopened::Stalled,
-    Reopened::OffsetOutOfRange,
-    Reopened::Truncated,
+const REOPENED: [ReopenReason; 6] = [
+    ReopenReason::Scheduler(ReassignReason::WentBack),
+    ReopenReason::Scheduler(ReassignReason::Superseded),
+    ReopenReason::Scheduler(ReassignReason::Resumed),
+    ReopenReason::Stalled,
+    ReopenReason::OffsetOutOfRange,
+    ReopenReason::Truncated,
 ];
 
-fn reopened(reason: Reopened) -> &'static str {
+fn reopened(reason: ReopenReason) -> &'static str {
     match reason {
-        Reopened::Scheduler(ReassignReason::WentBack) => "went_back",
-        Reopened::Scheduler(ReassignReason::Superseded) => "superseded",
-        Reopened::Scheduler(ReassignReason::Resumed) => "resumed",
-        Reopened::Stalled => "stalled",
-        Reopened::OffsetOutOfRange => "off_log",
-        Reopened::Truncated => "truncated",
+        ReopenReason::Scheduler(ReassignReason::WentBack) => "went_back",
+        ReopenReason::Scheduler(ReassignReason::Superseded) => "superseded",
+        ReopenReason::Scheduler(ReassignReason::Resumed) => "resumed",
+        ReopenReason::Stalled => "stalled",
+        ReopenReason::OffsetOutOfRange => "off_log",
+        ReopenReason::Truncated => "truncated",
     }
 }
 
@@ -558,19 +558,19 @@ fn committed(ok: bool) -> &'static str {
     if ok { "ok" } else { "failed" }
 }
 
-fn sent(sent: Relayed) -> &'static str {
+fn sent(sent: RelayResult) -> &'static str {
     match sent {
-        Relayed::Copied => "sent",
-        Relayed::Refused => "refused",
-        Relayed::Failed => "failed",
+        RelayResult::Copied => "sent",
+        RelayResult::Refused => "refused",
+        RelayResult::Failed => "failed",
     }
 }
 
-fn copied(copied: Relayed) -> &'static str {
+fn copied(copied: RelayResult) -> &'static str {
     match copied {
-        Relayed::Copied => "copied",
-        Relayed::Refused => "refused",
-        Relayed::Failed => "failed",
+        RelayResult::Copied => "copied",
+        RelayResult::Refused => "refused",
+        RelayResult::Failed => "failed",
     }
 }
 
@@ -591,7 +591,7 @@ mod tests {
     fn lag_is_what_is_not_dealt_with_below_the_end_of_the_log() {
         assert_eq!(lag(Some(10), Some(NextOffset(4))), Some(6));
         assert_eq!(lag(Some(10), Some(NextOffset(10))), Some(0));
-        assert_eq!(lag(Some(2), Some(NextOffset(10))), Some(0), "a log made anew");
+        assert_eq!(lag(Some(2), Some(NextOffset(10))), Some(0), "a recreated log");
         assert_eq!(lag(None, Some(NextOffset(1))), None);
         assert_eq!(lag(Some(1), None), None);
     }

@@ -32,12 +32,12 @@ const BY_HANDLER: &[&str] = &["consumer", "topic"];
 const BY_CONSUMER: &[&str] = &["consumer"];
 const BY_GROUP: &[&str] = &["group"];
 
-pub(super) const MESSAGES: Metric = counted(
+pub(super) const MESSAGES: Metric = define_counter(
     "handstamp_messages_total",
     &["consumer", "topic", "disposition"],
     "Messages durably processed, by outcome.",
 );
-pub(super) const DUPLICATES: Metric = counted(
+pub(super) const DUPLICATES: Metric = define_counter(
     "handstamp_duplicates_total",
     &["consumer", "cause"],
     "Messages whose key was already applied, by cause: `redelivery` of a processed record, `republish` \
@@ -45,69 +45,69 @@ pub(super) const DUPLICATES: Metric = counted(
 );
 pub(super) const DUPLICATE_AGE: Metric = Metric {
     labels: BY_CONSUMER,
-    ..measured(
+    ..define_histogram(
         "handstamp_duplicate_age_seconds",
         Unit::Seconds,
         "Time since a duplicate's key was applied, excluding duplicates within one transaction. Values near \
          the retention window mean that later duplicates could be missed.",
     )
 };
-pub(super) const QUOTED_KEYS: Metric = counted(
+pub(super) const QUOTED_KEYS: Metric = define_counter(
     "handstamp_quoted_keys_total",
     BY_CONSUMER,
     "Keys enclosed in double quotes, typically by a producer that encodes text as JSON. The same id \
      without quotes is a different key unless the handler uses `unquoted(…)`.",
 );
-pub(super) const PARKED: Metric = counted(
+pub(super) const PARKED: Metric = define_counter(
     "handstamp_parked_messages_total",
     &["consumer", "topic", "reason"],
     "Messages parked as dead letters, by reason. Excludes messages whose handler ended the transaction, \
      which count as `transaction_ended` failures.",
 );
-pub(super) const FAILURES: Metric = counted(
+pub(super) const FAILURES: Metric = define_counter(
     "handstamp_failures_total",
     &["consumer", "topic", "kind"],
     "Failed transactions, by kind. `environment` and `unknown` are database or connection failures.",
 );
-pub(super) const SPLIT: Metric = counted(
+pub(super) const SPLIT: Metric = define_counter(
     "handstamp_split_transactions_total",
     BY_HANDLER,
     "Batches rolled back after a handler error or a conflict with another transaction, and retried in \
      smaller batches. A message counts as a failure only when it fails on its own.",
 );
-pub(super) const TRANSACTIONS: Metric = counted(
+pub(super) const TRANSACTIONS: Metric = define_counter(
     "handstamp_transactions_total",
     BY_HANDLER,
     "Finished transactions, whether committed, failed or cancelled.",
 );
-pub(super) const TRANSACTION_MESSAGES: Metric = measured(
+pub(super) const TRANSACTION_MESSAGES: Metric = define_histogram(
     "handstamp_transaction_messages",
     Unit::Count,
     "Messages per transaction, including failed transactions.",
 );
-pub(super) const TRANSACTION_SECONDS: Metric = measured(
+pub(super) const TRANSACTION_SECONDS: Metric = define_histogram(
     "handstamp_transaction_duration_seconds",
     Unit::Seconds,
     "Time from starting a transaction until the worker receives its result. Includes the wait for a \
      connection, and failed transactions.",
 );
-pub(super) const CLAIM_SECONDS: Metric = measured(
+pub(super) const CLAIM_SECONDS: Metric = define_histogram(
     "handstamp_claim_duration_seconds",
     Unit::Seconds,
     "Time spent claiming keys per successful transaction, including waiting for concurrent claims.",
 );
-pub(super) const HANDLER_SECONDS: Metric = measured(
+pub(super) const HANDLER_SECONDS: Metric = define_histogram(
     "handstamp_handler_duration_seconds",
     Unit::Seconds,
     "Time spent calling handlers and writing their recorded effects per successful transaction.",
 );
-pub(super) const COMMIT_SECONDS: Metric = measured(
+pub(super) const COMMIT_SECONDS: Metric = define_histogram(
     "handstamp_commit_duration_seconds",
     Unit::Seconds,
     "Time spent in the guard and COMMIT per successful transaction.",
 );
 
-pub(super) const LAG: Metric = gauged(
+pub(super) const LAG: Metric = define_gauge(
     "handstamp_lag_offsets",
     &["group", "topic", "partition"],
     Unit::Count,
@@ -115,16 +115,16 @@ pub(super) const LAG: Metric = gauged(
      which every record is processed. Updated every 5 seconds; 0 once the partition is unassigned.",
 );
 pub(super) const HELD_MESSAGES: Metric =
-    gauged("handstamp_held_messages", BY_GROUP, Unit::Count, "Messages fetched but not yet processed.");
-pub(super) const HELD_BYTES: Metric = gauged(
+    define_gauge("handstamp_held_messages", BY_GROUP, Unit::Count, "Messages fetched but not yet processed.");
+pub(super) const HELD_BYTES: Metric = define_gauge(
     "handstamp_held_bytes",
     BY_GROUP,
     Unit::Bytes,
     "Memory used by messages fetched but not yet processed.",
 );
 pub(super) const RUNNING: Metric =
-    gauged("handstamp_running_transactions", BY_GROUP, Unit::Count, "Transactions in progress.");
-pub(super) const PARTITIONS: Metric = gauged(
+    define_gauge("handstamp_running_transactions", BY_GROUP, Unit::Count, "Transactions in progress.");
+pub(super) const PARTITIONS: Metric = define_gauge(
     "handstamp_partitions",
     &["group", "state"],
     Unit::Count,
@@ -132,89 +132,89 @@ pub(super) const PARTITIONS: Metric = gauged(
      (resolving the start offset) or `refused` (halted until an operator intervenes).",
 );
 
-pub(super) const REBALANCES: Metric = counted(
+pub(super) const REBALANCES: Metric = define_counter(
     "handstamp_rebalances_total",
     &["group", "event"],
     "Rebalance events in which partitions were `assigned`, `revoked`, or `lost` without a revocation.",
 );
-pub(super) const PARTITION_STARTS: Metric = counted(
+pub(super) const PARTITION_STARTS: Metric = define_counter(
     "handstamp_partition_starts_total",
     BY_GROUP,
     "Times the worker started or restarted reading a partition.",
 );
-pub(super) const SOURCE_HELD: Metric = gauged(
+pub(super) const SOURCE_HELD: Metric = define_gauge(
     "handstamp_source_held_messages",
     &["consumer", "source"],
     Unit::Count,
     "Messages received from a queue and not yet acknowledged.",
 );
-pub(super) const SOURCE_BACKLOG: Metric = gauged(
+pub(super) const SOURCE_BACKLOG: Metric = define_gauge(
     "handstamp_source_backlog_messages",
     &["consumer", "source"],
     Unit::Count,
     "Messages that wait in a queue's broker. Absent if the broker does not tell.",
 );
-pub(super) const SOURCE_STALLED: Metric = gauged(
+pub(super) const SOURCE_STALLED: Metric = define_gauge(
     "handstamp_source_stalled",
     &["consumer", "source"],
     Unit::Count,
     "1 while messages wait in a queue and no worker receives them, or while an idle worker cannot probe it.",
 );
-pub(super) const SOURCE_FAILURES: Metric = counted(
+pub(super) const SOURCE_FAILURES: Metric = define_counter(
     "handstamp_source_failures_total",
     &["consumer", "source"],
     "Failed requests to a queue's broker.",
 );
-pub(super) const SOURCE_LOST: Metric = counted(
+pub(super) const SOURCE_LOST: Metric = define_counter(
     "handstamp_source_lost_messages_total",
     &["consumer", "source"],
     "Unprocessed messages that a queue's broker reported as deleted.",
 );
-pub(super) const HEARTBEAT: Metric = gauged(
+pub(super) const HEARTBEAT: Metric = define_gauge(
     "handstamp_heartbeat_timestamp_seconds",
     BY_CONSUMER,
     Unit::Seconds,
     "Unix time when this process last wrote the consumer's heartbeat to the database.",
 );
-pub(super) const GONE_OFFSETS: Metric = counted(
+pub(super) const GONE_OFFSETS: Metric = define_counter(
     "handstamp_gone_offsets_total",
     BY_GROUP,
     "Offsets that Kafka deleted before they were read, and that `on_out_of_range = earliest` skipped. \
      `handstamp.audit` lists them as `gap`.",
 );
-pub(super) const PARTITION_REFUSALS: Metric = counted(
+pub(super) const PARTITION_REFUSALS: Metric = define_counter(
     "handstamp_partition_refusals_total",
     BY_GROUP,
     "Times a partition was halted. Repeats for the same reason are not counted.",
 );
-pub(super) const REASSIGNMENTS: Metric = counted(
+pub(super) const REASSIGNMENTS: Metric = define_counter(
     "handstamp_partition_reassignments_total",
     &["group", "reason"],
     "Times a partition's start offset was resolved again, by reason: the database lost commits \
      (`went_back`), a paused consumer resumed (`resumed`), an operator changed the progress (`superseded`), \
      the client stopped fetching (`stalled`), the offset is out of range (`off_log`), or the log was `truncated`.",
 );
-pub(super) const LOOKUP_FAILURES: Metric = counted(
+pub(super) const LOOKUP_FAILURES: Metric = define_counter(
     "handstamp_start_lookup_failures_total",
     BY_GROUP,
     "Start offset lookups and truncation checks that failed in Kafka or the database. The worker retries them.",
 );
-pub(super) const SAVE_FAILURES: Metric = counted(
+pub(super) const SAVE_FAILURES: Metric = define_counter(
     "handstamp_progress_save_failures_total",
     BY_GROUP,
     "Failed attempts to save progress outside a message's transaction. The worker retries them.",
 );
-pub(super) const OFFSET_COMMITS: Metric = counted(
+pub(super) const OFFSET_COMMITS: Metric = define_counter(
     "handstamp_offset_commits_total",
     &["group", "result"],
     "Kafka offset commits, by result: `ok` or `failed`. The next commit supersedes a failed one.",
 );
-pub(super) const CLIENT_REBUILDS: Metric = counted(
+pub(super) const CLIENT_REBUILDS: Metric = define_counter(
     "handstamp_client_rebuilds_total",
     BY_GROUP,
     "Kafka clients recreated because they could not recover.",
 );
-pub(super) const COPIES: Metric = counted(
+pub(super) const COPIES: Metric = define_counter(
     "handstamp_dead_letter_copies_total",
     &["result"],
     "Attempts to forward dead letters to `<topic>.dlq`, by result: `copied`, `refused` or `failed` \
@@ -222,18 +222,18 @@ pub(super) const COPIES: Metric = counted(
      a day.",
 );
 
-pub(super) const REPLAYS: Metric = counted(
+pub(super) const REPLAYS: Metric = define_counter(
     "handstamp_replays_total",
     &["consumer", "result"],
     "Dead letters replayed on request or after a republish, and stored messages run, by result: \
      `closed` (processed) or `failed` (still open).",
 );
-pub(super) const SWEEPS: Metric = counted(
+pub(super) const SWEEPS: Metric = define_counter(
     "handstamp_sweeps_total",
     &["consumer", "result"],
     "Sweeps that this process ran to prune expired keys, by result: `complete` or `failed` (retried).",
 );
-pub(super) const LAST_SWEEP: Metric = gauged(
+pub(super) const LAST_SWEEP: Metric = define_gauge(
     "handstamp_last_sweep_timestamp_seconds",
     BY_CONSUMER,
     Unit::Seconds,
@@ -241,28 +241,28 @@ pub(super) const LAST_SWEEP: Metric = gauged(
      processes.",
 );
 pub(super) const FORGOTTEN_KEYS: Metric =
-    counted("handstamp_forgotten_keys_total", BY_CONSUMER, "Expired keys pruned.");
-pub(super) const SQUEEZED_SWEEPS: Metric = counted(
+    define_counter("handstamp_forgotten_keys_total", BY_CONSUMER, "Expired keys pruned.");
+pub(super) const SQUEEZED_SWEEPS: Metric = define_counter(
     "handstamp_squeezed_sweeps_total",
     BY_CONSUMER,
     "Sweeps that found unexpired keys missing. Something else is deleting from the inbox, which \
      shortens the effective retention.",
 );
-pub(super) const OLDEST_KEY: Metric = gauged(
+pub(super) const OLDEST_KEY: Metric = define_gauge(
     "handstamp_oldest_key_timestamp_seconds",
     BY_CONSUMER,
     Unit::Seconds,
     "Unix time when the oldest retained key was stored, as of this process's last sweep; 0 before the \
      first sweep or if there are no keys. Take the maximum across processes.",
 );
-pub(super) const WINDOW: Metric = gauged(
+pub(super) const WINDOW: Metric = define_gauge(
     "handstamp_window_seconds",
     BY_CONSUMER,
     Unit::Seconds,
     "Minimum key retention, or 0 before this process's first sweep.",
 );
 
-pub(super) const DAYS_UNTIL: Metric = gauged(
+pub(super) const DAYS_UNTIL: Metric = define_gauge(
     "handstamp_last_day_timestamp_seconds",
     BY_CONSUMER,
     Unit::Seconds,
@@ -270,7 +270,7 @@ pub(super) const DAYS_UNTIL: Metric = gauged(
      the first sweep or without `inbox = by_day`.",
 );
 
-pub(super) const ABANDONED_CALLS: Metric = gauged(
+pub(super) const ABANDONED_CALLS: Metric = define_gauge(
     "handstamp_abandoned_calls",
     BY_CONSUMER,
     Unit::Count,
@@ -278,7 +278,7 @@ pub(super) const ABANDONED_CALLS: Metric = gauged(
      all consumers. `handstamp stats` lists them.",
 );
 
-pub(super) const UNRETRIED: Metric = gauged(
+pub(super) const UNRETRIED: Metric = define_gauge(
     "handstamp_unretried_dead_letters",
     BY_CONSUMER,
     Unit::Count,
@@ -346,87 +346,87 @@ pub const ALL: &[Metric] = &[
     BATCH_MODE,
 ];
 
-pub(super) const PUBLISHED: Metric = counted(
+pub(super) const PUBLISHED: Metric = define_counter(
     "handstamp_published_events_total",
     &["result"],
     "Attempts to send outbox events, by result: `sent` (deleted from the outbox), `refused` \
      (retried every 10 seconds) or `failed` (retried).",
 );
-pub(super) const OUTBOX_EVENTS: Metric = gauged(
+pub(super) const OUTBOX_EVENTS: Metric = define_gauge(
     "handstamp_outbox_waiting_events",
     &[],
     Unit::Count,
     "Unsent events in the whole outbox, capped at 100,000. Take the maximum across processes.",
 );
-pub(super) const OUTBOX_OLDEST: Metric = gauged(
+pub(super) const OUTBOX_OLDEST: Metric = define_gauge(
     "handstamp_outbox_oldest_timestamp_seconds",
     &[],
     Unit::Seconds,
     "Unix time when the oldest unsent outbox event was written, or 0 if there is none.",
 );
 
-pub(super) const WEBHOOKS: Metric = counted(
+pub(super) const WEBHOOKS: Metric = define_counter(
     "handstamp_webhooks_total",
     &["consumer", "result"],
     "Requests to `webhook`, by result: a disposition as in `handstamp_messages_total`, `refused` \
      (invalid request) or `failed` (the sender should retry). A split array counts once per element.",
 );
-pub(super) const WEBHOOK_VERIFICATIONS: Metric = counted(
+pub(super) const WEBHOOK_VERIFICATIONS: Metric = define_counter(
     "handstamp_webhook_verifications_total",
     &["consumer", "result"],
     "Webhook signature checks, by result: `valid`; `missing`, `invalid` or `expired` (status 401); or \
      `unavailable` (a custom verifier failed, status 503).",
 );
 
-pub(super) const STORED_MESSAGES: Metric = gauged(
+pub(super) const STORED_MESSAGES: Metric = define_gauge(
     "handstamp_stored_messages",
     &["consumer"],
     Unit::Count,
     "Stored messages waiting for their handler, capped at 100,000.",
 );
-pub(super) const STORED_OLDEST: Metric = gauged(
+pub(super) const STORED_OLDEST: Metric = define_gauge(
     "handstamp_stored_oldest_timestamp_seconds",
     &["consumer"],
     Unit::Seconds,
     "Unix time when the oldest waiting message was stored, or 0 if there is none.",
 );
 
-pub(super) const UNUSABLE_VALUES: Metric = counted(
+pub(super) const UNUSABLE_VALUES: Metric = define_counter(
     "handstamp_unusable_values_total",
     &["consumer", "option"],
     "Values in messages that `event_time`, `when` or `newer` could not use as intended. The log shows an \
      example.",
 );
 
-pub(super) const CIRCUIT_OPEN: Metric = gauged(
+pub(super) const CIRCUIT_OPEN: Metric = define_gauge(
     "handstamp_circuit_open",
     &["consumer"],
     Unit::Count,
     "1 while the handler is paused because most of its messages fail, otherwise 0.",
 );
 
-pub(super) const UNREACHABLE: Metric = gauged(
+pub(super) const UNREACHABLE: Metric = define_gauge(
     "handstamp_unreachable_partitions",
     BY_GROUP,
     Unit::Count,
     "Idle partitions whose leader has failed two probes in a row. Their lag is unknown.",
 );
 
-pub(super) const NO_PROGRESS: Metric = gauged(
+pub(super) const NO_PROGRESS: Metric = define_gauge(
     "handstamp_no_progress",
     &["consumer", "topic"],
     Unit::Count,
     "1 while a message has been retried for over 45 seconds and blocks those ordered after it, otherwise 0.",
 );
 
-pub(super) const CONSUMER_PAUSED: Metric = gauged(
+pub(super) const CONSUMER_PAUSED: Metric = define_gauge(
     "handstamp_consumer_paused",
     &["consumer"],
     Unit::Count,
     "1 while the consumer is paused by an operator or by its park limit, otherwise 0.",
 );
 
-pub(super) const BATCH_MODE: Metric = gauged(
+pub(super) const BATCH_MODE: Metric = define_gauge(
     "handstamp_batch_mode",
     &["consumer", "topic", "mode"],
     Unit::Count,
@@ -467,11 +467,11 @@ impl Metric {
     }
 }
 
-const fn counted(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
+const fn define_counter(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
     Metric { name, kind: Kind::Counter, unit: Unit::Count, labels, help }
 }
 
-const fn gauged(
+const fn define_gauge(
     name: &'static str,
     labels: &'static [&'static str],
     unit: Unit,
@@ -480,7 +480,7 @@ const fn gauged(
     Metric { name, kind: Kind::Gauge, unit, labels, help }
 }
 
-const fn measured(name: &'static str, unit: Unit, help: &'static str) -> Metric {
+const fn define_histogram(name: &'static str, unit: Unit, help: &'static str) -> Metric {
     Metric { name, kind: Kind::Histogram, unit, labels: BY_HANDLER, help }
 }
 

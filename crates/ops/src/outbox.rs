@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::limiter::Limiter;
-use crate::metrics::{OutboxMetrics, Relayed};
+use crate::metrics::{OutboxMetrics, RelayResult};
 use crate::tasks::MaintenanceTask;
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::escape::Escaped;
@@ -100,7 +100,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Sent::Refused { error, .. } => refused.push(self.refused(waiting, &error)),
                 Sent::Pending => {}
                 Sent::Unknown(error) => {
-                    self.metrics.sent(Relayed::Failed, 1);
+                    self.metrics.sent(RelayResult::Failed, 1);
                     failed.get_or_insert((topic, error));
                 }
             }
@@ -109,7 +109,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             self.failed(topic, error);
         }
         held.done(&sent, &refused).await?;
-        self.metrics.sent(Relayed::Copied, sent.len());
+        self.metrics.sent(RelayResult::Copied, sent.len());
         if !sent.is_empty() {
             self.acknowledged_at = Instant::now();
         }
@@ -119,7 +119,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     fn finish_round(&mut self, round: &Round, result: &RoundResult<'_>) -> Duration {
         let delay = self.scheduler.finish(round, result, self.now());
         if self.error.take_if(|_| !self.scheduler.has_unconfirmed()).is_some() {
-            self.errors.over(Self::ACTIVITY);
+            self.errors.reset(Self::ACTIVITY);
             info!(destination = self.destination, "{} works again", Self::ACTIVITY);
         }
         delay.into()
@@ -136,7 +136,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
 
     /// Logs a refusal, and returns what to store about it.
     fn refused(&mut self, waiting: &WaitingEvent, error: &str) -> RefusedEvent {
-        self.metrics.sent(Relayed::Refused, 1);
+        self.metrics.sent(RelayResult::Refused, 1);
         if let Some(repeats) = self.refusals.should_log(&waiting.event.topic, Instant::now()) {
             let event = Escaped(&waiting.event.event_id).to_string();
             warn!(

@@ -27,7 +27,7 @@ pub fn apply(consumer: &'static str, group: &Arc<str>, messages: &[&Message], at
     #[cfg(feature = "otel")]
     super::messaging::describe(&span, group, messages);
     #[cfg(feature = "otel")]
-    handstamp_core::trace::follow(&span, messages);
+    handstamp_core::trace::link_to_producers(&span, messages);
     span
 }
 

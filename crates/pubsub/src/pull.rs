@@ -41,7 +41,7 @@ pub(crate) struct Pull {
     held: Mutex<HashMap<String, Vec<(Handler, Usage)>>>,
     streams: Mutex<Vec<Stream>>,
     /// When the connection was made, or a message was last delivered or acknowledged.
-    heard: Mutex<Instant>,
+    last_activity: Mutex<Instant>,
 }
 
 impl Pull {
@@ -57,19 +57,19 @@ impl Pull {
             pulled,
             held: Mutex::default(),
             streams,
-            heard: Instant::now().into(),
+            last_activity: Instant::now().into(),
         }
     }
 
     /// Returns for how long it has delivered nothing, if the streams have room for most of `prefetch`.
     pub async fn silence(&self, prefetch: usize) -> Option<Duration> {
         let has_room = self.held.lock().await.len() <= prefetch / 2 && self.pulled.lock().await.is_empty();
-        has_room.then_some(self.heard.lock().await.elapsed())
+        has_room.then_some(self.last_activity.lock().await.elapsed())
     }
 
     /// Opens further streams on this connection. The old ones stay open for as long as they hold messages.
     pub async fn move_to(&self, subscriber: Subscriber) {
-        (*self.subscriber.lock().await, *self.heard.lock().await) = (subscriber, Instant::now());
+        (*self.subscriber.lock().await, *self.last_activity.lock().await) = (subscriber, Instant::now());
         self.streams.lock().await.iter_mut().for_each(|stream| stream.limit = 0);
     }
 
@@ -130,7 +130,7 @@ impl Pull {
     pub async fn receive(&self, room: usize, wait: Duration) -> Result<Vec<Delivery<String>>, SourceError> {
         let mut pulled = self.pulled.lock().await;
         let Ok(Some(first)) = timeout(wait, pulled.recv()).await else { return Ok(Vec::new()) };
-        *self.heard.lock().await = Instant::now();
+        *self.last_activity.lock().await = Instant::now();
         let mut held = self.held.lock().await;
         let (mut received, mut bytes) = (Vec::new(), 0);
         for next in [first].into_iter().chain(std::iter::from_fn(|| pulled.try_recv().ok())) {
@@ -148,7 +148,7 @@ impl Pull {
     pub async fn acknowledge(&self, id: &str) -> Settled {
         let handlers = self.held.lock().await.remove(id).unwrap_or_default();
         let mut confirms = Vec::new();
-        *self.heard.lock().await = Instant::now();
+        *self.last_activity.lock().await = Instant::now();
         for (handler, _) in handlers {
             match handler {
                 Handler::ExactlyOnce(handler) => {

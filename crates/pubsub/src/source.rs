@@ -37,7 +37,7 @@ struct Session {
     admin: SubscriptionAdmin,
     pull: Arc<Pull>,
     prefetch: AtomicUsize,
-    answered: Mutex<Instant>,
+    last_response: Mutex<Instant>,
 }
 
 /// A message's id with the connection that holds it.
@@ -159,7 +159,7 @@ impl Source for PubSub {
             admin,
             pull: Arc::new(Pull::new(subscriber, name.clone(), self.hold, demand.clone())),
             prefetch: demand.prefetch.max(1).into(),
-            answered: Mutex::new(Instant::now()),
+            last_response: Mutex::new(Instant::now()),
         };
         *self.session.lock().await = Some(Arc::new(session));
         Ok(terms)
@@ -181,7 +181,7 @@ impl Source for PubSub {
         pull.allow(prefetch).await;
         let received = pull.receive(room, wait).await?;
         if !received.is_empty() {
-            *session.answered.lock().await = Instant::now();
+            *session.last_response.lock().await = Instant::now();
         }
         let receipt = |id| PubSubReceipt { pull: Arc::downgrade(pull), id };
         Ok(received.into_iter().map(|delivery| delivery.map_receipt(receipt)).collect())
@@ -210,9 +210,9 @@ impl Source for PubSub {
     /// Only Cloud Monitoring has a count, so this checks only that Pub/Sub answers.
     async fn backlog(&self) -> Result<Backlog, SourceError> {
         let session = self.session().await?;
-        if session.answered.lock().await.elapsed() >= PROBE_INTERVAL {
+        if session.last_response.lock().await.elapsed() >= PROBE_INTERVAL {
             subscription::probe(&session.admin, &self.subscription).await?;
-            *session.answered.lock().await = Instant::now();
+            *session.last_response.lock().await = Instant::now();
         }
         Ok(Backlog::default())
     }

@@ -108,7 +108,7 @@ impl Session {
     pub async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         let (consumer, mut progress) = (&self.consumer, self.progress.lock().await);
         let (passed, is_active) = {
-            let _turn = consumer.acknowledging.lock().await;
+            let _ack_guard = consumer.acknowledging.lock().await;
             let tags = consumer.tags();
             (
                 progress.checkpoint.take_if(|(_, tag)| tags.is_acknowledged_through(*tag)),
@@ -127,7 +127,7 @@ impl Session {
         // does not count standbys, so a single consumer may be another.
         let is_alone = match (queue.consumer_count(), consumer.single_active) {
             (1, Some(false)) => true,
-            (1, None) => is_active || consumer.came_first.load(Ordering::Relaxed),
+            (1, None) => is_active || consumer.was_first_consumer.load(Ordering::Relaxed),
             (1.., Some(true)) => is_active,
             _ => false,
         };

@@ -135,14 +135,14 @@ impl Sink for SqsSink {
                 .iter()
                 .map(|(queue, batch)| timeout_at(started + limit, self.send_batch(queue, batch)))
                 .collect();
-            let answers = join_all(requests).await;
-            for ((queue, batch), answer) in batches.iter().zip(answers) {
-                let answer =
-                    answer.unwrap_or_else(|_| Err(SourceError::unavailable("SQS did not answer in time")));
-                if answer.is_err() {
+            let responses = join_all(requests).await;
+            for ((queue, batch), response) in batches.iter().zip(responses) {
+                let response =
+                    response.unwrap_or_else(|_| Err(SourceError::unavailable("SQS did not answer in time")));
+                if response.is_err() {
                     failed_queues.insert(*queue);
                 }
-                let sent = answer.unwrap_or_else(|error| batch.iter().map(|_| failed(&error)).collect());
+                let sent = response.unwrap_or_else(|error| batch.iter().map(|_| failed(&error)).collect());
                 for (&(index, _), sent) in batch.iter().zip(sent) {
                     alone[index] = matches!(sent, Sent::Pending);
                     results[index] = sent;

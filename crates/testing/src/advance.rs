@@ -16,7 +16,7 @@ use handstamp_inbox::store::{Store, consumers, progress, queues};
 
 /// Simulates the passage of time for a handler's consumer.
 ///
-/// Ages its keys by `span`, then prunes those older than its `retention`, as a fully caught-up worker would. Returns
+/// Ages its keys by `duration`, then prunes those older than its `retention`, as a fully caught-up worker would. Returns
 /// the number of keys pruned.
 ///
 /// ```
@@ -48,8 +48,8 @@ use handstamp_inbox::store::{Store, consumers, progress, queues};
 /// # Errors
 /// Returns `Configuration` if the consumer has not run yet or a worker is pruning its keys, and `Environment` or
 /// `CommitUnknown` if the database fails.
-pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, span: Duration) -> Result<u64, Failure> {
-    let consumer = age(pool, H::CONSUMER, span).await?;
+pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, duration: Duration) -> Result<u64, Failure> {
+    let consumer = age(pool, H::CONSUMER, duration).await?;
     let Some(window) = H::OPTIONS.retention.map(Window::new).transpose()? else { return Ok(0) };
     declare(pool, consumer, Some(window)).await?;
     let lease = SweepLease::take(pool, consumer, &Arc::from("handstamp::testing::advance"), true).await?;
@@ -87,9 +87,9 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, span: Duration) -> 
 async fn age<DB: Store>(
     pool: &Pool<DB>,
     consumer: &str,
-    span: Duration,
+    duration: Duration,
 ) -> Result<consumers::ConsumerId, Failure> {
-    let seconds = i32::try_from(span.as_secs()).unwrap_or(i32::MAX);
+    let seconds = i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let consumer = consumers::find::<DB>(transaction.connection(), consumer).await?.id;
     sweep::backdate::<DB>(transaction.connection(), consumer, seconds).await?;

@@ -13,9 +13,9 @@ use handstamp_core::error::BoxError;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Refusal};
-use handstamp_kafka::{self as kafka, Copy, DlqForwarder, Kafka, NotReady, RefusalScope, copies_of};
+use handstamp_kafka::{self as kafka, DlqForwarder, DlqRecord, Kafka, NotReady, RefusalScope, dlq_topic};
 use handstamp_ops::limiter::Limiter;
-use handstamp_ops::metrics::{RelayMetrics, Relayed};
+use handstamp_ops::metrics::{RelayMetrics, RelayResult};
 use handstamp_ops::tasks::MaintenanceTask;
 
 /// The maximum number of dead letters per batch.
@@ -41,7 +41,7 @@ struct Walk {
 /// Warns about unusable dead-letter topics at startup, rather than at the first dead letter.
 pub(super) async fn look_for_topics(kafka: Kafka, topics: BTreeSet<Arc<str>>) {
     for topic in topics {
-        let found = match copies_of(&topic) {
+        let found = match dlq_topic(&topic) {
             Ok(copies) => {
                 let kafka = kafka.clone();
                 let checked =
@@ -131,7 +131,7 @@ async fn one_batch<DB: Store>(
             continue;
         };
         let added = headers(letter);
-        let copy = Copy {
+        let copy = DlqRecord {
             topic,
             key: letter.message_key.as_deref(),
             payload: letter.payload.as_deref(),
@@ -142,11 +142,11 @@ async fn one_batch<DB: Store>(
             Ok(()) => done.push(letter.id),
             Err(error) => {
                 let Some(refused) = error.refused() else {
-                    metrics.copied(Relayed::Failed);
+                    metrics.copied(RelayResult::Failed);
                     failed = Some(error);
                     break;
                 };
-                metrics.copied(Relayed::Refused);
+                metrics.copied(RelayResult::Refused);
                 if refused == RefusalScope::Topic {
                     walk.refused.insert(topic.to_owned());
                 }
@@ -164,7 +164,7 @@ async fn one_batch<DB: Store>(
     }
     taken.done(&done, &refusals).await.map_err(text)?;
     for _ in &done {
-        metrics.copied(Relayed::Copied);
+        metrics.copied(RelayResult::Copied);
     }
     failed.map_or(Ok(letters), |error| Err(text(error)))
 }

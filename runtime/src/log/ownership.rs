@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use handstamp_flow::{Epoch, TopicPartition};
 use handstamp_kafka::Released;
-use handstamp_ops::metrics::Stages;
+use handstamp_ops::metrics::PartitionCounts;
 
 /// The partitions assigned to this client, and the state of each.
 #[derive(Debug, Default)]
@@ -113,8 +113,8 @@ impl Owned {
     }
 
     /// Counts the partitions that are opening or halted.
-    pub(super) fn stages(&self) -> Stages {
-        let mut stages = Stages::default();
+    pub(super) fn stages(&self) -> PartitionCounts {
+        let mut stages = PartitionCounts::default();
         for partition in self.partitions.values() {
             match partition.stage {
                 // A halted partition still counts as halted during its periodic retry.

@@ -124,7 +124,7 @@ impl Log {
                 }
             }
             None => {
-                if self.limiter.over("commit") {
+                if self.limiter.reset("commit") {
                     info!(group = &*self.group, "offset commits have recovered");
                 }
             }
@@ -132,7 +132,7 @@ impl Log {
     }
 
     pub(super) fn broker_answers(&mut self) {
-        if self.limiter.over("broker") {
+        if self.limiter.reset("broker") {
             info!(group = &*self.group, "the brokers are reachable again");
         }
     }

@@ -210,7 +210,7 @@ impl<DB: Store> LogSupervisor<DB> {
     ) -> Result<Option<Matching>, WorkerError> {
         self.context.health.update(|health| {
             health.running(groups(if self.reading.is_empty() { &self.subscriptions } else { &self.reading }));
-            health.left_out(self.excluded.iter().map(ExcludedTopic::problem).collect());
+            health.set_excluded_topics(self.excluded.iter().map(ExcludedTopic::problem).collect());
         });
         let (stop, parked, mut drivers) = (StopSignal::default(), Arc::new(Notify::new()), JoinSet::new());
         for group in groups(&self.reading) {

@@ -554,7 +554,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     fn report_state(&self, snapshot: QueueSnapshot, stuck: Option<String>) {
-        self.metrics.holds(snapshot.messages);
+        self.metrics.set_held(snapshot.messages);
         self.update_health(|queue| (queue.held, queue.stuck) = (snapshot.messages, stuck));
     }
 }

@@ -41,7 +41,7 @@ async fn run<DB: Store>(
     signal: Option<Signal>,
     server: Option<Server>,
 ) -> Result<(), WorkerError> {
-    let (run, signal) = (config.health.runs(), Box::pin(shutdown::wait(signal)));
+    let (run, signal) = (config.health.start_run(), Box::pin(shutdown::wait(signal)));
     let result = match server {
         Some(server) => run_with(config, signal, server).await,
         None => async { Supervisor::prepare(config).await?.run(signal).await }.await,

@@ -73,13 +73,13 @@ fn workers(consumer: &Consumer, heartbeats: &[Heartbeat], progress_age: Option<i
     }
 }
 
-fn dead_letters(StatsReport { consumer, share, .. }: &StatsReport) -> Option<Finding> {
-    let reasons: Vec<_> = share.letters.iter().map(|(reason, total)| format!("{total} {reason}")).collect();
+fn dead_letters(StatsReport { consumer, counts, .. }: &StatsReport) -> Option<Finding> {
+    let reasons: Vec<_> = counts.letters.iter().map(|(reason, total)| format!("{total} {reason}")).collect();
     (!reasons.is_empty()).then(|| {
         Finding::warning(
             "dead_letters",
-            format!("consumer `{consumer}` has {}", count(share.letters.values().sum::<u64>(), "dead letter")),
-            format!("these are not applied ({}); {} will be retried automatically", reasons.join(", "), share.retrying),
+            format!("consumer `{consumer}` has {}", count(counts.letters.values().sum::<u64>(), "dead letter")),
+            format!("these are not applied ({}); {} will be retried automatically", reasons.join(", "), counts.retrying),
             format!("Read the errors with `handstamp dlq list {consumer}`, fix the cause, then run `handstamp dlq replay {consumer}`"),
         )
     })

@@ -4,20 +4,20 @@ use handstamp_inbox::store::server::OLDEST;
 use handstamp_inbox::store::server_info::{CitusRefusal, ConnectionLimit, Pooling, PostgresInfo, TableInfo};
 
 /// The default size of an sqlx pool.
-const POOL: i64 = 10;
+const DEFAULT_POOL_SIZE: i64 = 10;
 /// The minimum number of connections that a worker needs.
-const FEWEST: i64 = 3;
+const MIN_CONNECTIONS: i64 = 3;
 
 pub(super) fn evaluate(facts: &PostgresInfo) -> Vec<Finding> {
     let mut findings =
         vec![version(facts), encoding(facts), standby(facts), role(facts), schema::evaluate(facts.schema)];
-    findings.extend(rights(facts));
+    findings.extend(privileges(facts));
     findings.push(pooling(&facts.pooling));
     findings.extend(facts.citus.as_deref().map(citus).unwrap_or_default());
     findings.extend(settings::evaluate(facts));
-    findings.extend(facts.tables.iter().flat_map(|table| judge_table(table, facts)));
+    findings.extend(facts.tables.iter().flat_map(|table| evaluate_table(table, facts)));
     findings.extend(replication::evaluate(facts));
-    findings.push(room(&facts.connection_limits));
+    findings.push(connections(&facts.connection_limits));
     findings
 }
 
@@ -74,7 +74,7 @@ fn role(facts: &PostgresInfo) -> Finding {
     )
 }
 
-fn rights(facts: &PostgresInfo) -> Vec<Finding> {
+fn privileges(facts: &PostgresInfo) -> Vec<Finding> {
     const CHECK: &str = "rights";
     let role = quoted(&facts.role);
     if facts.missing_privileges.is_empty() {
@@ -84,14 +84,14 @@ fn rights(facts: &PostgresInfo) -> Vec<Finding> {
             "all required privileges on existing tables are granted",
         )];
     }
-    let finding = |right: &handstamp_inbox::store::server_info::Privilege| {
+    let finding = |missing: &handstamp_inbox::store::server_info::Privilege| {
         Finding::danger(
             CHECK,
-            format!("role {role} lacks {} on {}", right.privilege, right.object),
+            format!("role {role} lacks {} on {}", missing.privilege, missing.object),
             "workers fail when they need this privilege",
             format!(
                 "Run `GRANT {} ON {} TO {role}` as the owner of the tables",
-                right.privilege, right.object
+                missing.privilege, missing.object
             ),
         )
     };
@@ -140,7 +140,7 @@ fn citus(refusals: &[CitusRefusal]) -> Vec<Finding> {
     refusals.iter().map(finding).collect()
 }
 
-fn judge_table(table: &TableInfo, facts: &PostgresInfo) -> Vec<Finding> {
+fn evaluate_table(table: &TableInfo, facts: &PostgresInfo) -> Vec<Finding> {
     let TableInfo { name, unlogged, row_security, autovacuum_off } = table;
     let mut findings = Vec::new();
     if *unlogged {
@@ -174,10 +174,10 @@ fn judge_table(table: &TableInfo, facts: &PostgresInfo) -> Vec<Finding> {
 }
 
 /// Checks the connection limit with the least headroom.
-fn room(rooms: &[ConnectionLimit]) -> Finding {
+fn connections(limits: &[ConnectionLimit]) -> Finding {
     const CHECK: &str = "connections";
-    let free = |room: &ConnectionLimit| (room.limit - room.used).max(0);
-    let Some(tightest) = rooms.iter().min_by_key(|room| free(room)) else {
+    let free = |connection_limit: &ConnectionLimit| (connection_limit.limit - connection_limit.used).max(0);
+    let Some(tightest) = limits.iter().min_by_key(|connection_limit| free(connection_limit)) else {
         return Finding::ok(CHECK, "connections", "no limit found");
     };
     let ConnectionLimit { whose, limit, used } = tightest;
@@ -186,19 +186,21 @@ fn room(rooms: &[ConnectionLimit]) -> Finding {
         "the server" => {
             "Raise `max_connections` (requires a restart), reduce pool sizes, or use PgBouncer".to_owned()
         }
-        whose => format!("Run `ALTER {whose} CONNECTION LIMIT {}`", (used + POOL).max(limit * 2)),
+        whose => {
+            format!("Run `ALTER {whose} CONNECTION LIMIT {}`", (used + DEFAULT_POOL_SIZE).max(limit * 2))
+        }
     };
     match free(tightest) {
-        free if free < FEWEST => Finding::danger(
+        free if free < MIN_CONNECTIONS => Finding::danger(
             CHECK,
             subject,
             "a new worker cannot get enough connections to process messages",
             remedy,
         ),
-        free if free < POOL => Finding::warning(
+        free if free < DEFAULT_POOL_SIZE => Finding::warning(
             CHECK,
             subject,
-            format!("a new worker cannot fill a default pool of {POOL} connections"),
+            format!("a new worker cannot fill a default pool of {DEFAULT_POOL_SIZE} connections"),
             remedy,
         ),
         _ => Finding::ok(CHECK, subject, "enough for one more worker"),
@@ -215,13 +217,13 @@ mod tests {
         let mut facts = fixtures::facts();
         change(&mut facts);
         let found = evaluate(&facts).into_iter().find(|finding| finding.check == check);
-        found.unwrap_or_else(|| panic!("{check} is not judged")).severity
+        found.unwrap_or_else(|| panic!("{check} is not checked")).severity
     }
 
     #[test]
     fn nothing_is_said_against_a_sound_server() {
-        let complaint = evaluate(&fixtures::facts()).into_iter().find(|finding| finding.severity != Ok);
-        assert_eq!(complaint, None);
+        let finding = evaluate(&fixtures::facts()).into_iter().find(|finding| finding.severity != Ok);
+        assert_eq!(finding, None);
     }
 
     /// Tested here because no test server runs an unsupported version.

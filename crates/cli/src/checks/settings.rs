@@ -2,21 +2,21 @@ use super::Finding;
 use handstamp_inbox::store::server_info::{PostgresInfo, Setting};
 
 /// The default handler `timeout`, in milliseconds.
-const HANDLER: i64 = 30_000;
+const HANDLER_TIMEOUT_MS: i64 = 30_000;
 /// Timeouts below this many milliseconds can make valid messages fail.
-const SHORT: i64 = 1_000;
+const SHORT_TIMEOUT_MS: i64 = 1_000;
 
 /// Checks the settings of the server, the database and the role.
 pub(super) fn evaluate(facts: &PostgresInfo) -> Vec<Finding> {
-    facts.settings.iter().filter_map(|setting| one(facts, setting)).collect()
+    facts.settings.iter().filter_map(|setting| evaluate_setting(facts, setting)).collect()
 }
 
-fn one(facts: &PostgresInfo, setting: &Setting) -> Option<Finding> {
+fn evaluate_setting(facts: &PostgresInfo, setting: &Setting) -> Option<Finding> {
     let on = setting.value == "on";
-    let switch = |good: &'static str, wanted: bool, meaning: &str, well: &str| {
+    let switch = |good: &'static str, wanted: bool, meaning: &str, ok_meaning: &str| {
         let (check, subject) = (check(setting)?, subject(setting));
         Some(if on == wanted {
-            Finding::ok(check, subject, well)
+            Finding::ok(check, subject, ok_meaning)
         } else {
             Finding::danger(check, subject, meaning, remedy(facts, setting, good))
         })
@@ -112,18 +112,22 @@ fn timeout(facts: &PostgresInfo, setting: &Setting) -> Option<Finding> {
         format!("{} = {milliseconds} ms{}", setting.name, origin(setting))
     };
     // handstamp already limits lock waits to 5 s, so only a shorter `lock_timeout` matters.
-    let (sensible, what) = match check {
-        "statement_timeout" => (HANDLER, "slower statements are cancelled, which counts as a failed attempt"),
-        "transaction_timeout" => (HANDLER, "longer transactions lose their connection"),
-        "idle_in_transaction_session_timeout" => {
-            (HANDLER, "a handler that idles for this long loses its connection")
+    let (minimum, what) = match check {
+        "statement_timeout" => {
+            (HANDLER_TIMEOUT_MS, "slower statements are cancelled, which counts as a failed attempt")
         }
-        "lock_timeout" => (SHORT, "a worker can time out waiting for a concurrent duplicate to commit"),
-        _ => (SHORT, "pooled connections close between messages and must be reopened"),
+        "transaction_timeout" => (HANDLER_TIMEOUT_MS, "longer transactions lose their connection"),
+        "idle_in_transaction_session_timeout" => {
+            (HANDLER_TIMEOUT_MS, "a handler that idles for this long loses its connection")
+        }
+        "lock_timeout" => {
+            (SHORT_TIMEOUT_MS, "a worker can time out waiting for a concurrent duplicate to commit")
+        }
+        _ => (SHORT_TIMEOUT_MS, "pooled connections close between messages and must be reopened"),
     };
-    Some(if milliseconds == 0 || milliseconds >= sensible {
+    Some(if milliseconds == 0 || milliseconds >= minimum {
         Finding::ok(check, subject, "long enough for default handler settings")
-    } else if milliseconds < SHORT && check == "statement_timeout" {
+    } else if milliseconds < SHORT_TIMEOUT_MS && check == "statement_timeout" {
         let meaning = format!("{what}, so valid messages can become dead letters");
         Finding::danger(check, subject, meaning, remedy(facts, setting, "0"))
     } else {
@@ -194,24 +198,24 @@ mod tests {
     use super::*;
 
     /// Returns the finding for one setting of an otherwise healthy database.
-    fn said(name: &str, value: &str, source: &str) -> (Severity, String, String) {
+    fn finding_for(name: &str, value: &str, source: &str) -> (Severity, String, String) {
         let facts = fixtures::with(name, value, source);
         let found = evaluate(&facts).into_iter().find(|finding| finding.check == name);
-        let found = found.unwrap_or_else(|| panic!("{name} is not judged"));
+        let found = found.unwrap_or_else(|| panic!("{name} is not checked"));
         (found.severity, found.subject, found.remedy.unwrap_or_default())
     }
 
     #[test]
     fn nothing_is_said_against_sound_settings() {
         let findings = evaluate(&fixtures::facts());
-        assert_eq!(findings.len(), fixtures::facts().settings.len(), "every setting is judged");
+        assert_eq!(findings.len(), fixtures::facts().settings.len(), "every setting is checked");
         assert_eq!(findings.into_iter().find(|finding| finding.severity != Ok), None);
     }
 
     #[test]
     fn what_a_crash_would_lose_is_a_danger() {
         for (name, value) in [("fsync", "off"), ("full_page_writes", "off"), ("zero_damaged_pages", "on")] {
-            let (severity, subject, remedy) = said(name, value, "configuration file");
+            let (severity, subject, remedy) = finding_for(name, value, "configuration file");
             assert_eq!(severity, Danger, "{name}");
             assert!(subject.contains("configuration file"), "{subject}");
             assert!(remedy.contains(&format!("ALTER SYSTEM SET {name}")), "{remedy}");
@@ -220,8 +224,11 @@ mod tests {
 
     #[test]
     fn a_server_without_autovacuum_is_warned_of() {
-        assert_eq!(said("autovacuum", "off", "command line").0, Warning);
-        assert_eq!(said("autovacuum", "off", "command line").2, "Start the server without `-c autovacuum=…`");
+        assert_eq!(finding_for("autovacuum", "off", "command line").0, Warning);
+        assert_eq!(
+            finding_for("autovacuum", "off", "command line").2,
+            "Start the server without `-c autovacuum=…`"
+        );
     }
 
     #[test]
@@ -234,7 +241,7 @@ mod tests {
                 r#"Run `ALTER ROLE "app" IN DATABASE "shop" RESET synchronous_commit` and reconnect"#,
             ),
         ] {
-            assert_eq!(said("synchronous_commit", "off", source).2, remedy);
+            assert_eq!(finding_for("synchronous_commit", "off", source).2, remedy);
         }
     }
 
@@ -251,15 +258,15 @@ mod tests {
             ("lock_timeout", "1000", Ok),
             ("idle_session_timeout", "500", Warning),
         ] {
-            assert_eq!(said(name, value, "user").0, severity, "{name} = {value}");
+            assert_eq!(finding_for(name, value, "user").0, severity, "{name} = {value}");
         }
     }
 
     #[test]
     fn stronger_commits_than_needed_are_not_complained_of() {
         for value in ["off", "local", "remote_write"] {
-            assert_eq!(said("synchronous_commit", value, "user").0, Warning, "{value}");
+            assert_eq!(finding_for("synchronous_commit", value, "user").0, Warning, "{value}");
         }
-        assert_eq!(said("synchronous_commit", "remote_apply", "user").0, Ok);
+        assert_eq!(finding_for("synchronous_commit", "remote_apply", "user").0, Ok);
     }
 }

@@ -82,7 +82,7 @@ mod tests {
             schema: SchemaVersion { have: Some(3), need: 3 },
         };
         change(&mut facts);
-        evaluate(&facts).into_iter().find(|finding| finding.check == check).expect("it is judged").severity
+        evaluate(&facts).into_iter().find(|finding| finding.check == check).expect("it is checked").severity
     }
 
     #[test]

@@ -187,13 +187,13 @@ fn outbox(backlog: &Backlog, now: i64) -> Option<Alert> {
 }
 
 fn dead_letters(snapshot: &ConsumerSnapshot) -> Option<Alert> {
-    let (name, share) = (&snapshot.consumer.name, &snapshot.stats.share);
-    (!share.letters.is_empty()).then(|| {
-        let reasons: Vec<_> = share.letters.iter().map(|(reason, total)| format!("{total} {reason}")).collect();
+    let (name, counts) = (&snapshot.consumer.name, &snapshot.stats.counts);
+    (!counts.letters.is_empty()).then(|| {
+        let reasons: Vec<_> = counts.letters.iter().map(|(reason, total)| format!("{total} {reason}")).collect();
         let advice = html! {
             (reasons.join(", "))
-            @if share.blocked > 0 { ", blocking " (count(share.blocked, "message key")) }
-            ". " @if share.retrying > 0 { (share.retrying) " will be retried automatically. " }
+            @if counts.blocked > 0 { ", blocking " (count(counts.blocked, "message key")) }
+            ". " @if counts.retrying > 0 { (counts.retrying) " will be retried automatically. " }
             a href=(url("/letters", &[("consumer", name)])) { "Review the errors" } ", fix the cause, then replay."
         };
         Alert::warning(format!("{name} has {}", count(snapshot.dead_letters(), "dead letter")), advice)

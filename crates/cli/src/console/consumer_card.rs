@@ -37,10 +37,10 @@ pub(super) fn render(
                 span.muted.end {
                     @if let Some(group) = &consumer.group { "group " (group) " · " }
                     @if !stats.counted { "about " }
-                    (count(stats.share.keys, "key")) ", retained "
+                    (count(stats.counts.keys, "key")) ", retained "
                     @if let Some(window) = stats.window() { "for " (duration::exact(window.span())) } @else { "indefinitely" }
                     @if let Some(oldest) = stats.oldest() { ", oldest " (duration::approximate(now - oldest.unix())) }
-                    @if stats.share.stored > 0 { " · " (count(stats.share.stored, "stored message")) " waiting" }
+                    @if stats.counts.stored > 0 { " · " (count(stats.counts.stored, "stored message")) " waiting" }
                 }
                 @if permission == Permission::Write {
                     @let (action, label) = if snapshot.paused.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };

@@ -10,7 +10,7 @@ use super::context::SharedContext;
 use super::layout::Page;
 use super::letters::consumer_select;
 use crate::dlq::state;
-use crate::keys::{Written, stored};
+use crate::keys::{KeyEncoding, stored};
 use crate::utc::utc;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention;
@@ -78,7 +78,7 @@ async fn look_up<DB: Store>(
     query: &KeyQuery,
 ) -> Result<Markup, Failure> {
     let (definition, _) = days::split(&consumer.key_definition);
-    let key = match stored(definition, &query.key, Written::from_str(&query.format, true).ok()) {
+    let key = match stored(definition, &query.key, KeyEncoding::from_str(&query.format, true).ok()) {
         Ok(key) => key,
         Err(error) => return Ok(html! { span.badge.muted { "Invalid key" } " " (error) }),
     };

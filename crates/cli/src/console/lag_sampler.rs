@@ -35,7 +35,7 @@ async fn measure<DB: Store>(context: &ConsoleContext<DB>) -> Result<BTreeMap<Str
         if consumers.iter().any(|consumer| consumer.name == row.consumer && consumer.topics.contains(&topic))
         {
             let lag = log.as_ref().and_then(|log| log.lag(&row));
-            if let Some((lag, log)) = lag.filter(|lag| *lag > 0).zip(log.and_then(|seen| seen.log)) {
+            if let Some((lag, log)) = lag.filter(|lag| *lag > 0).zip(log.and_then(|view| view.log)) {
                 let (next, updated_at) = (row.progress.next.max(log.low), row.updated_at);
                 let lagging =
                     WaitingPartition { topic: topic.as_str().into(), partition, next, lag, updated_at };

@@ -40,7 +40,7 @@ impl ConsumerSnapshot {
     }
 
     pub(super) fn dead_letters(&self) -> u64 {
-        self.stats.share.letters.values().sum()
+        self.stats.counts.letters.values().sum()
     }
 
     /// Returns the counts of the whole time range, or `None` if no process has reported.

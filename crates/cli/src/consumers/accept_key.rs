@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, consumers};
 
 /// Accept a consumer's new key definition
@@ -17,16 +17,16 @@ pub(crate) struct AcceptKey {
     /// New key definition, as written in the attribute
     definition: String,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for AcceptKey {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { name, definition, told } = self;
+        let Self { name, definition, format } = self;
         consumers::accept_key(pool, &name, &definition).await?;
         let sentence = format!(
             "changed the key of consumer `{name}` to {definition}; workers that use the old key will stop"
         );
-        told.say(sentence, &json!({ "consumer": name, "key_definition": definition }))
+        format.print(sentence, &json!({ "consumer": name, "key_definition": definition }))
     }
 }

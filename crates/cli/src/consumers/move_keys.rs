@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, days};
 
 /// Move a consumer's keys between the single inbox table and daily tables
@@ -18,7 +18,7 @@ pub(crate) struct Move {
     #[command(flatten)]
     to: To,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 #[derive(Debug, Args)]
@@ -34,10 +34,10 @@ struct To {
 
 impl database::Command for Move {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { name, to, told } = self;
+        let Self { name, to, format } = self;
         let keys = days::move_keys(pool, &name, to.by_day).await?;
         let with = if to.by_day { "with" } else { "without" };
         let sentence = format!("moved {keys} key(s) of `{name}`; start its workers {with} `inbox = by_day`");
-        told.say(sentence, &json!({ "consumer": name, "keys": keys, "by_day": to.by_day }))
+        format.print(sentence, &json!({ "consumer": name, "keys": keys, "by_day": to.by_day }))
     }
 }

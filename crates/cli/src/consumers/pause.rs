@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, pauses};
 
 /// Stop a consumer's handler on every worker, until it is resumed. Messages wait in the broker
@@ -16,7 +16,7 @@ pub(crate) struct Pause {
     #[arg(long, default_value = pauses::BY_OPERATOR)]
     reason: String,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 /// Resume a consumer that an operator or its park limit has paused
@@ -25,31 +25,31 @@ pub(crate) struct Resume {
     /// Consumer name
     name: String,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Pause {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { name, reason, told } = self;
+        let Self { name, reason, format } = self;
         let changed = pauses::set(pool, &name, Some(&reason)).await?;
         let sentence = if changed {
             format!("paused consumer `{name}`; within seconds, its workers start no more handlers")
         } else {
             format!("consumer `{name}` is already paused")
         };
-        told.say(sentence, &json!({ "consumer": name, "paused": true, "changed": changed }))
+        format.print(sentence, &json!({ "consumer": name, "paused": true, "changed": changed }))
     }
 }
 
 impl database::Command for Resume {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { name, told } = self;
+        let Self { name, format } = self;
         let changed = pauses::set(pool, &name, None).await?;
         let sentence = if changed {
             format!("resumed consumer `{name}`")
         } else {
             format!("consumer `{name}` is not paused")
         };
-        told.say(sentence, &json!({ "consumer": name, "paused": false, "changed": changed }))
+        format.print(sentence, &json!({ "consumer": name, "paused": false, "changed": changed }))
     }
 }

@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, consumers};
 
 /// Detach a consumer name from its handler, group and topics, so that another handler can use it
@@ -13,17 +13,17 @@ pub(crate) struct Release {
     /// Consumer name
     name: String,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Release {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { name, told } = self;
+        let Self { name, format } = self;
         consumers::release(pool, &name).await?;
         let sentence = format!(
             "released consumer `{name}`; the next worker to register this name inherits its keys and \
              offsets"
         );
-        told.say(sentence, &json!({ "consumer": name }))
+        format.print(sentence, &json!({ "consumer": name }))
     }
 }

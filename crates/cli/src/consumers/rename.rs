@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, consumers};
 
 /// Rename a consumer, keeping its keys and offsets
@@ -15,15 +15,15 @@ pub(crate) struct Rename {
     /// New name
     new: String,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Rename {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { old, new, told } = self;
+        let Self { old, new, format } = self;
         consumers::rename(pool, &old, &new).await?;
         let sentence =
             format!("renamed consumer `{old}` to `{new}`; workers that use the old name will stop");
-        told.say(sentence, &json!({ "consumer": new, "was": old }))
+        format.print(sentence, &json!({ "consumer": new, "was": old }))
     }
 }

@@ -2,9 +2,9 @@ use clap::Args;
 use serde_json::json;
 use sqlx::Pool;
 
-use super::selection::Chosen;
+use super::selection::SelectionArgs;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use crate::{database, output};
 use handstamp_inbox::store::{Store, replays};
 
@@ -15,18 +15,18 @@ use handstamp_inbox::store::{Store, replays};
 #[derive(Debug, Args)]
 pub(crate) struct Cancel {
     #[command(flatten)]
-    chosen: Chosen,
+    args: SelectionArgs,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Cancel {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let letters = replays::cancel(pool, &self.chosen.selection(pool).await?).await?;
+        let letters = replays::cancel(pool, &self.args.resolve(pool).await?).await?;
         let text = match letters.len() {
             0 => "no scheduled replays match".to_owned(),
             count => format!("cancelled {count} replay(s): {}", output::ids(&letters)),
         };
-        self.told.say(text, &json!({ "letters": letters }))
+        self.format.print(text, &json!({ "letters": letters }))
     }
 }

@@ -2,7 +2,7 @@ use clap::Args;
 use serde_json::json;
 use sqlx::Pool;
 
-use super::selection::Chosen;
+use super::selection::SelectionArgs;
 use crate::error::CliError;
 use crate::{database, output};
 use handstamp_inbox::store::{Store, replays};
@@ -11,7 +11,7 @@ use handstamp_inbox::store::{Store, replays};
 #[derive(Debug, Args)]
 pub(crate) struct Discard {
     #[command(flatten)]
-    chosen: Chosen,
+    args: SelectionArgs,
     /// Apply the change instead of previewing it
     #[arg(long)]
     yes: bool,
@@ -22,7 +22,7 @@ pub(crate) struct Discard {
 
 impl database::Command for Discard {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let selection = self.chosen.selection(pool).await?;
+        let selection = self.args.resolve(pool).await?;
         let letters = if self.yes {
             replays::drop_letters(pool, &selection).await?
         } else {

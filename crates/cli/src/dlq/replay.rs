@@ -10,7 +10,7 @@ use serde_json::json;
 use sqlx::Pool;
 use tokio::time::{Instant, sleep};
 
-use super::selection::Chosen;
+use super::selection::SelectionArgs;
 use crate::error::CliError;
 use crate::{database, output};
 use handstamp_core::escape::Escaped;
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
     #[command(flatten)]
-    chosen: Chosen,
+    args: SelectionArgs,
     /// Replay only the oldest N dead letters
     #[arg(long, value_name = "N")]
     limit: Option<NonZeroUsize>,
@@ -55,9 +55,9 @@ pub(crate) struct Replay {
 
 impl database::Command for Replay {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { chosen, limit, rate, dry_run, no_wait, patience, json } = self;
+        let Self { args, limit, rate, dry_run, no_wait, patience, json } = self;
         let limits = ReplayLimits { count: limit.map(NonZeroUsize::get), rate };
-        let selection = chosen.selection(pool).await?;
+        let selection = args.resolve(pool).await?;
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         // The first poll installs the handler, so no replay is scheduled that Ctrl-C would leave behind.
         if !dry_run
@@ -78,49 +78,49 @@ impl database::Command for Replay {
             if json {
                 output::json(&document(&plan, None))?;
             } else {
-                output::text(asked(&plan, dry_run))?;
+                output::text(describe_plan(&plan, dry_run))?;
             }
-            return if dry_run { Ok(()) } else { left_out(&plan) };
+            return if dry_run { Ok(()) } else { fail_if_skipped(&plan) };
         }
         let timeout = Duration::from_secs(patience).saturating_add(limits.delay(1));
-        let (tally, interrupted) = tokio::select! {
-            tally = wait(pool, &plan, timeout) => (tally?, false),
+        let (progress, interrupted) = tokio::select! {
+            progress = wait(pool, &plan, timeout) => (progress?, false),
             _ = interrupt => (cancel(pool, &plan, selection.consumer).await?, true),
         };
         if json {
-            output::json(&document(&plan, Some(&tally)))?;
+            output::json(&document(&plan, Some(&progress)))?;
         } else {
-            output::text(told(&plan, &tally))?;
+            output::text(describe_result(&plan, &progress))?;
         }
-        if interrupted || tally.cancelled > 0 {
+        if interrupted || progress.cancelled > 0 {
             return Err(CliError::failed(format!(
                 "cancelled {} replay(s); their dead letters stay open unless a handler was already running",
-                tally.cancelled
+                progress.cancelled
             )));
         }
-        if tally.waiting > 0 {
+        if progress.waiting > 0 {
             return Err(CliError::failed(format!(
                 "{} of {} replay(s) are still scheduled after {patience} s without progress; check that an \
                  up-to-date worker is running, and that its consumer is neither paused nor stuck",
-                tally.waiting,
+                progress.waiting,
                 plan.letters.len()
             )));
         }
-        if tally.failed > 0 {
+        if progress.failed > 0 {
             let first = first_failed(pool, &plan).await?;
             return Err(CliError::failed(format!(
                 "{} dead letter(s) failed again and stay open (see `handstamp dlq show`); first failure: \
                  {first}",
-                tally.failed
+                progress.failed
             )));
         }
-        if tally.early > 0 {
+        if progress.early > 0 {
             return Err(CliError::failed(format!(
                 "{} dead letters stay open until earlier versions of their sequences are applied; see `handstamp dlq show`",
-                tally.early
+                progress.early
             )));
         }
-        left_out(&plan)
+        fail_if_skipped(&plan)
     }
 }
 
@@ -142,7 +142,7 @@ async fn cancel<DB: Store>(
 }
 
 /// Fails if any requested dead letter was skipped because it is blocked.
-fn left_out(plan: &ReplayPlan) -> Result<(), CliError> {
+fn fail_if_skipped(plan: &ReplayPlan) -> Result<(), CliError> {
     match plan.waiting.len() {
         0 => Ok(()),
         count => Err(CliError::failed(format!("skipped {count} blocked dead letter(s)"))),
@@ -161,22 +161,22 @@ async fn wait<DB: Store>(
     let style = ProgressStyle::with_template("replaying {bar:30} {pos}/{len} {msg} {eta}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::with_draw_target(Some(count), target).with_style(style);
-    let mut tally = replays::progress(pool, &plan.letters).await?;
-    let mut moved = Instant::now();
-    while tally.waiting > 0 && moved.elapsed() < patience {
+    let mut progress = replays::progress(pool, &plan.letters).await?;
+    let mut last_progress = Instant::now();
+    while progress.waiting > 0 && last_progress.elapsed() < patience {
         sleep(POLL_INTERVAL).await;
         let now = replays::progress(pool, &plan.letters).await?;
-        if now != tally {
-            moved = Instant::now();
+        if now != progress {
+            last_progress = Instant::now();
         }
-        tally = now;
-        bar.set_position(count - tally.waiting);
-        if tally.failed > 0 {
-            bar.set_message(format!("({} failed)", tally.failed));
+        progress = now;
+        bar.set_position(count - progress.waiting);
+        if progress.failed > 0 {
+            bar.set_message(format!("({} failed)", progress.failed));
         }
     }
     bar.finish_and_clear();
-    Ok(tally)
+    Ok(progress)
 }
 
 async fn first_failed<DB: Store>(pool: &Pool<DB>, plan: &ReplayPlan) -> Result<String, CliError> {
@@ -190,7 +190,7 @@ async fn first_failed<DB: Store>(pool: &Pool<DB>, plan: &ReplayPlan) -> Result<S
     Ok("no longer available".to_owned())
 }
 
-fn asked(plan: &ReplayPlan, dry_run: bool) -> String {
+fn describe_plan(plan: &ReplayPlan, dry_run: bool) -> String {
     let count = plan.letters.len();
     let mut text = match (plan.letters.is_empty(), dry_run) {
         (true, _) => "no dead letters to replay".to_owned(),
@@ -199,21 +199,27 @@ fn asked(plan: &ReplayPlan, dry_run: bool) -> String {
             format!("scheduled {count} dead letter(s) for replay: {}", output::ids(&plan.letters))
         }
     };
-    text.extend(left(plan));
+    text.extend(describe_skipped(plan));
     text
 }
 
-fn told(plan: &ReplayPlan, tally: &ReplayProgress) -> String {
+fn describe_result(plan: &ReplayPlan, progress: &ReplayProgress) -> String {
     let mut text = format!(
         "replayed {}, already applied {}, failed {}, closed elsewhere {}, waiting {}, stale {}, early {}",
-        tally.replayed, tally.elsewhere, tally.failed, tally.closed, tally.waiting, tally.stale, tally.early
+        progress.replayed,
+        progress.elsewhere,
+        progress.failed,
+        progress.closed,
+        progress.waiting,
+        progress.stale,
+        progress.early
     );
-    text.extend(left(plan));
+    text.extend(describe_skipped(plan));
     text
 }
 
 /// Describes the requested dead letters that the plan skips.
-fn left(plan: &ReplayPlan) -> impl Iterator<Item = String> {
+fn describe_skipped(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let undecided = (!plan.undecided.is_empty()).then(|| {
         format!(
             "\nskipped {} that may already have taken effect: {}. Check them with `handstamp dlq show`, \
@@ -235,19 +241,19 @@ fn left(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     undecided.into_iter().chain(waiting).chain(over_limit)
 }
 
-fn document(plan: &ReplayPlan, tally: Option<&ReplayProgress>) -> serde_json::Value {
+fn document(plan: &ReplayPlan, progress: Option<&ReplayProgress>) -> serde_json::Value {
     let waiting: Vec<_> =
         plan.waiting.iter().map(|(letter, before)| json!({ "letter": letter, "behind": before })).collect();
-    let result = tally.map(|tally| {
+    let result = progress.map(|progress| {
         json!({
-            "replayed": tally.replayed,
-            "applied_elsewhere": tally.elsewhere,
-            "failed": tally.failed,
-            "closed_otherwise": tally.closed,
-            "waiting": tally.waiting,
-            "stale": tally.stale,
-            "early": tally.early,
-            "cancelled": tally.cancelled,
+            "replayed": progress.replayed,
+            "applied_elsewhere": progress.elsewhere,
+            "failed": progress.failed,
+            "closed_otherwise": progress.closed,
+            "waiting": progress.waiting,
+            "stale": progress.stale,
+            "early": progress.early,
+            "cancelled": progress.cancelled,
         })
     });
     json!({

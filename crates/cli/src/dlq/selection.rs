@@ -7,7 +7,7 @@ use handstamp_inbox::store::{Store, consumers, dead_letters};
 
 /// Selects the open dead letters that a command acts on.
 #[derive(Debug, Args)]
-pub(super) struct Chosen {
+pub(super) struct SelectionArgs {
     /// Dead letter IDs from `dlq list`, or a consumer's name
     #[arg(value_name = "ID")]
     targets: Vec<String>,
@@ -22,9 +22,9 @@ pub(super) struct Chosen {
     topic: Option<String>,
 }
 
-impl Chosen {
+impl SelectionArgs {
     /// Validates the arguments and converts them to a selection.
-    pub(super) async fn selection<DB: Store>(self, pool: &Pool<DB>) -> Result<Selection, CliError> {
+    pub(super) async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<Selection, CliError> {
         let Self { targets, mut consumer, reason, topic } = self;
         let mut letters = Vec::new();
         for target in targets {

@@ -28,11 +28,7 @@ pub(crate) struct Show {
 impl database::Command for Show {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let letter = dead_letters::show(pool, self.id).await?;
-        if self.json {
-            output::json(&whole_document(&letter))
-        } else {
-            output::text(page(&letter, self.full))
-        }
+        if self.json { output::json(&full_document(&letter)) } else { output::text(page(&letter, self.full)) }
     }
 }
 
@@ -69,7 +65,7 @@ fn page(letter: &DeadLetter, full: bool) -> String {
 }
 
 /// Returns the JSON summary with the message's keys, headers, payload and timestamp added.
-fn whole_document(letter: &DeadLetter) -> Value {
+fn full_document(letter: &DeadLetter) -> Value {
     let mut document = document(letter);
     document["event_key"] = json!(letter.event_key.as_deref().map(event_key));
     document["message_key"] = json!(letter.message_key.as_deref().map(lossless));

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sqlx::Pool;
 
 use crate::checks::kafka::{
-    BrokerFacts, GroupFacts, KafkaFacts, PartitionFacts, ReaderFacts, ReadingFacts, Size, TopicFacts,
+    BrokerFacts, GroupFacts, KafkaFacts, PartitionFacts, ReaderFacts, Size, SubscriptionFacts, TopicFacts,
     WindowFacts,
 };
 use handstamp_flow::NextOffset;
@@ -12,10 +12,10 @@ use handstamp_inbox::retention::{self, Window};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::progress::{self, Progress};
-use handstamp_kafka::{Admin, Kafka, MetadataClient, copies_of, features};
+use handstamp_kafka::{Admin, Kafka, MetadataClient, dlq_topic, features};
 
 /// Collects facts about the brokers and the registered consumers' topics. A non-empty `only` selects the topics.
-pub(super) async fn look<DB: Store>(
+pub(super) async fn collect_facts<DB: Store>(
     pool: &Pool<DB>,
     kafka: &Kafka,
     only: &[String],
@@ -41,7 +41,7 @@ pub(super) async fn look<DB: Store>(
     for name in topics {
         match topic(&metadata, name).await {
             Ok(found) => facts.topics.push(found),
-            Err(error) => facts.untold.push((format!("topic `{name}`"), error)),
+            Err(error) => facts.failed_lookups.push((format!("topic `{name}`"), error)),
         }
     }
     let mut groups: BTreeMap<&String, BTreeMap<&String, Vec<&Consumer>>> = BTreeMap::new();
@@ -58,13 +58,15 @@ pub(super) async fn look<DB: Store>(
     for (name, topics) in groups {
         match group(&metadata, name, &topics) {
             Ok(found) => facts.groups.push(found),
-            Err(error) => facts.untold.push((format!("group `{name}`"), error)),
+            Err(error) => facts.failed_lookups.push((format!("group `{name}`"), error)),
         }
         for (topic, consumers) in topics {
-            match reading(pool, kafka, name, topic, &consumers).await {
-                Ok(found) => facts.readings.extend(found),
+            match subscription(pool, kafka, name, topic, &consumers).await {
+                Ok(found) => facts.subscriptions.extend(found),
                 Err(error) => {
-                    facts.untold.push((format!("the offsets of group `{name}` on topic `{topic}`"), error));
+                    facts
+                        .failed_lookups
+                        .push((format!("the offsets of group `{name}` on topic `{topic}`"), error));
                 }
             }
         }
@@ -78,7 +80,7 @@ async fn topic(metadata: &MetadataClient, name: &str) -> Result<TopicFacts, Stri
         Ok::<_, String>(size.map(|(partitions, replication)| Size { partitions, replication }))
     };
     // The dead-letter topic is optional, so minimal ACLs do not cover it.
-    let copies = match copies_of(name) {
+    let copies = match dlq_topic(name) {
         Ok(copies) => size(&copies).unwrap_or_default(),
         Err(_) => None,
     };
@@ -111,13 +113,13 @@ fn group(
 }
 
 /// Collects a group's offsets and progress rows for a topic. Returns `None` if the topic does not exist.
-async fn reading<DB: Store>(
+async fn subscription<DB: Store>(
     pool: &Pool<DB>,
     kafka: &Kafka,
     group: &str,
     topic: &str,
     consumers: &[&Consumer],
-) -> Result<Option<ReadingFacts>, String> {
+) -> Result<Option<SubscriptionFacts>, String> {
     let admin = Admin::new(kafka, group)?;
     let Some(log) = admin.find_topic(topic)? else { return Ok(None) };
     // Read the offsets before the rows. A running worker writes its rows first, so Kafka cannot falsely appear ahead.
@@ -128,10 +130,10 @@ async fn reading<DB: Store>(
     }
     let partitions = log.partitions.iter().map(|partition| PartitionFacts {
         number: partition.partition,
-        rows: rows.iter().map(|rows| of(rows, partition.partition).map(row)).collect(),
+        rows: rows.iter().map(|rows| find_row(rows, partition.partition).map(row)).collect(),
         restarts: rows
             .iter()
-            .map(|rows| of(rows, partition.partition).map(|row| row.restarts).unwrap_or_default())
+            .map(|rows| find_row(rows, partition.partition).map(|row| row.restarts).unwrap_or_default())
             .collect(),
         committed: committed.get(&partition.partition).copied().map(NextOffset),
         low: partition.low,
@@ -141,7 +143,7 @@ async fn reading<DB: Store>(
         .iter()
         .zip(&rows)
         .map(|(consumer, rows)| ReaderFacts { consumer: consumer.name.clone(), known: !rows.is_empty() });
-    Ok(Some(ReadingFacts {
+    Ok(Some(SubscriptionFacts {
         group: group.to_owned(),
         topic: topic.to_owned(),
         readers: readers.collect(),
@@ -150,7 +152,7 @@ async fn reading<DB: Store>(
     }))
 }
 
-fn of(rows: &[Progress], partition: i32) -> Option<&Progress> {
+fn find_row(rows: &[Progress], partition: i32) -> Option<&Progress> {
     rows.iter().find(|row| row.partition.partition == partition)
 }
 

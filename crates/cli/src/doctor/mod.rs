@@ -54,10 +54,10 @@ impl database::Command for Doctor {
         }
         let only_queues = topics.is_empty() && !self.topic.is_empty();
         if let Some(kafka) = self.brokers.kafka()?.filter(|_| !only_queues) {
-            let asked = kafka::look(pool, &kafka, &topics, has_tables).await;
-            findings.extend(match asked {
+            let facts = kafka::collect_facts(pool, &kafka, &topics, has_tables).await;
+            findings.extend(match facts {
                 Ok(facts) => checks::kafka::evaluate(&facts),
-                Err(error) => vec![checks::kafka::untold("Kafka", &error)],
+                Err(error) => vec![checks::kafka::lookup_failed("Kafka", &error)],
             });
         }
         if has_tables {
@@ -135,11 +135,11 @@ fn report(findings: &[Finding], all: bool) -> String {
         let (subject, meaning) = (Escaped(subject), Escaped(meaning));
         if *severity == Severity::Ok {
             if all {
-                lines.push(format!("{}  {subject}: {meaning}", painted(*severity)));
+                lines.push(format!("{}  {subject}: {meaning}", colour_severity(*severity)));
             }
             continue;
         }
-        lines.push(format!("{}  {subject}", painted(*severity)));
+        lines.push(format!("{}  {subject}", colour_severity(*severity)));
         lines.push(format!("         Impact: {meaning}."));
         lines.extend(remedy.iter().map(|remedy| format!("         Fix: {}.", Escaped(remedy))));
     }
@@ -151,7 +151,7 @@ fn report(findings: &[Finding], all: bool) -> String {
 }
 
 /// Pads a severity to a fixed width, and colours it if colour is enabled.
-fn painted(severity: Severity) -> String {
+fn colour_severity(severity: Severity) -> String {
     let word = format!("{severity:<7}");
     let colour = match severity {
         Severity::Ok => 32,

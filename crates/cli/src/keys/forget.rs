@@ -3,9 +3,9 @@ use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
 use sqlx::Pool;
 
-use super::{Typed, Wanted};
+use super::{KeyArgs, ResolvedKey};
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use crate::utc::utc;
 use crate::{database, output};
 use handstamp_inbox::store::Store;
@@ -17,7 +17,7 @@ use handstamp_inbox::store::keys::{forget, look_up};
 #[derive(Debug, Args)]
 pub(crate) struct Forget {
     #[command(flatten)]
-    typed: Typed,
+    args: KeyArgs,
     /// Reason to record in the audit table
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     reason: String,
@@ -25,26 +25,26 @@ pub(crate) struct Forget {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Forget {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { typed, reason, yes, told } = self;
-        let wanted = typed.find(pool).await?;
-        let Wanted { consumer, name, stored, .. } = &wanted;
+        let Self { args, reason, yes, format } = self;
+        let resolved = args.resolve(pool).await?;
+        let ResolvedKey { consumer, name, stored, .. } = &resolved;
         let consumer_name = &consumer.name;
         let document =
             |since| json!({ "consumer": consumer_name, "key": name, "since": since, "forgotten": yes });
         if yes {
-            let at = forget(pool, consumer_name, wanted.key(), &reason).await?;
+            let at = forget(pool, consumer_name, resolved.key(), &reason).await?;
             let at = utc(at.unix());
             let sentence = format!("deleted key {name} of `{consumer_name}`, processed at {at}");
-            return told.say(sentence, &document(at));
+            return format.print(sentence, &document(at));
         }
         let at = look_up(pool, consumer.id, stored).await?.check_deletable(consumer_name, name)?;
         let at = utc(at.unix());
-        if told.json {
+        if format.json {
             return output::json(&document(at));
         }
         output::text(format_args!(

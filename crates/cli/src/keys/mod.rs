@@ -11,7 +11,7 @@ pub(super) use self::seen::Seen;
 pub(super) use self::set_version::SetVersionArgs;
 use super::error::CliError;
 use super::printable::printable;
-use handstamp_core::key::{Key, KeyError, Kind, Shape};
+use handstamp_core::key::{Key, KeyError, KeyShape, Kind};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::days;
@@ -19,19 +19,19 @@ use handstamp_inbox::store::keys::NamedKey;
 
 /// Selects the key that a command acts on.
 #[derive(Debug, Args)]
-struct Typed {
+struct KeyArgs {
     /// Consumer name
     consumer: String,
     /// Idempotency key: text, a UUID or h1:HASH. Join composite parts with /, writing ~ as ~0 and / as ~1
     key: String,
     /// Key type, overriding the consumer's key definition
     #[arg(long = "as", value_enum, value_name = "KIND")]
-    kind: Option<Written>,
+    kind: Option<KeyEncoding>,
 }
 
 /// A key type that overrides the consumer's key definition.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Written {
+pub(super) enum KeyEncoding {
     /// Text, byte for byte
     Text,
     /// A UUID
@@ -43,7 +43,7 @@ pub(super) enum Written {
 }
 
 /// A consumer and a key to look up in its inbox.
-struct Wanted {
+struct ResolvedKey {
     consumer: Consumer,
     stored: Vec<u8>,
     /// The key as the operator entered it, escaped for display.
@@ -51,14 +51,14 @@ struct Wanted {
     hex: String,
 }
 
-impl Wanted {
+impl ResolvedKey {
     fn key(&self) -> NamedKey<'_> {
         NamedKey { stored: &self.stored, name: &self.name, hex: &self.hex }
     }
 }
 
-impl Typed {
-    async fn find<DB: Store>(self, pool: &Pool<DB>) -> Result<Wanted, CliError> {
+impl KeyArgs {
+    async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<ResolvedKey, CliError> {
         let Self { consumer, key, kind } = self;
         let consumer = consumers::get(pool, &consumer).await?;
         let (definition, _) = days::split(&consumer.key_definition);
@@ -72,25 +72,28 @@ impl Typed {
             ))
         })?;
         let hex = hex::encode(&stored);
-        Ok(Wanted { consumer, stored, name: printable(key.as_bytes()), hex })
+        Ok(ResolvedKey { consumer, stored, name: printable(key.as_bytes()), hex })
     }
 }
 
 /// Converts a key that an operator entered to its stored form.
-pub(super) fn stored(definition: &str, typed: &str, kind: Option<Written>) -> Result<Vec<u8>, KeyError> {
+pub(super) fn stored(definition: &str, input: &str, kind: Option<KeyEncoding>) -> Result<Vec<u8>, KeyError> {
     let bytes =
-        || hex::decode(typed).map_err(|_| KeyError::new("expected an even number of hexadecimal digits"));
+        || hex::decode(input).map_err(|_| KeyError::new("expected an even number of hexadecimal digits"));
     let key = match kind {
         None => {
-            let shape = Shape::of(definition).ok_or_else(|| KeyError::new("unrecognized key definition"))?;
-            shape.key(typed)
+            let shape =
+                KeyShape::of(definition).ok_or_else(|| KeyError::new("unrecognized key definition"))?;
+            shape.key(input)
         }
-        Some(Written::Text) => Key::text(typed),
-        Some(Written::Uuid) => Key::uuid(Uuid::try_parse(typed).map_err(|_| KeyError::new("not a UUID"))?),
-        Some(Written::Bytes) => Key::bytes(&bytes()?),
-        Some(Written::Stored) => {
+        Some(KeyEncoding::Text) => Key::text(input),
+        Some(KeyEncoding::Uuid) => {
+            Key::uuid(Uuid::try_parse(input).map_err(|_| KeyError::new("not a UUID"))?)
+        }
+        Some(KeyEncoding::Bytes) => Key::bytes(&bytes()?),
+        Some(KeyEncoding::Stored) => {
             let stored = bytes()?;
-            return if Kind::begins(&stored) {
+            return if Kind::is_prefix_of(&stored) {
                 Ok(stored)
             } else {
                 Err(KeyError::new("a stored key begins with its kind, 01 to 06"))
@@ -110,10 +113,13 @@ mod tests {
     fn a_key_is_what_the_definition_says_unless_told_otherwise() {
         let text = Key::text(ID).unwrap().stored();
         let uuid = Key::uuid(Uuid::try_parse(ID).unwrap()).unwrap().stored();
-        let (header, typed) = (r#"header("id")"#, r#"uuid(header("id"))"#);
-        assert_eq!((stored(header, ID, None), stored(typed, ID, None)), (Ok(text.clone()), Ok(uuid.clone())));
-        assert_eq!(stored(typed, ID, Some(Written::Text)), Ok(text));
-        assert_eq!(stored(header, ID, Some(Written::Uuid)), Ok(uuid));
+        let (header, as_uuid) = (r#"header("id")"#, r#"uuid(header("id"))"#);
+        assert_eq!(
+            (stored(header, ID, None), stored(as_uuid, ID, None)),
+            (Ok(text.clone()), Ok(uuid.clone()))
+        );
+        assert_eq!(stored(as_uuid, ID, Some(KeyEncoding::Text)), Ok(text));
+        assert_eq!(stored(header, ID, Some(KeyEncoding::Uuid)), Ok(uuid));
     }
 
     #[test]
@@ -121,10 +127,10 @@ mod tests {
         let with = "with(my::path)";
         assert!(stored(with, "00ff", None).unwrap_err().to_string().contains("a function"));
         let bytes = Key::bytes(&[0, 255]).unwrap().stored();
-        assert_eq!(stored(with, "00ff", Some(Written::Bytes)), Ok(bytes.clone()));
-        assert_eq!(stored(with, &hex::encode(&bytes), Some(Written::Stored)), Ok(bytes));
+        assert_eq!(stored(with, "00ff", Some(KeyEncoding::Bytes)), Ok(bytes.clone()));
+        assert_eq!(stored(with, &hex::encode(&bytes), Some(KeyEncoding::Stored)), Ok(bytes));
         for wrong in ["", "0", "zz", "07ff", "03"] {
-            stored(with, wrong, Some(Written::Stored)).unwrap_err();
+            stored(with, wrong, Some(KeyEncoding::Stored)).unwrap_err();
         }
     }
 }

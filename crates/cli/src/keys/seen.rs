@@ -2,7 +2,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use super::{Typed, Wanted};
+use super::{KeyArgs, ResolvedKey};
 use crate::dlq::{self, origin, state};
 use crate::error::CliError;
 use crate::utc::utc;
@@ -20,7 +20,7 @@ use handstamp_inbox::store::sweep::ProcessedAt;
 #[derive(Debug, Args)]
 pub(crate) struct Seen {
     #[command(flatten)]
-    typed: Typed,
+    args: KeyArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -28,33 +28,33 @@ pub(crate) struct Seen {
 
 impl database::Command for Seen {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let wanted = self.typed.find(pool).await?;
-        let known = look_up(pool, wanted.consumer.id, &wanted.stored).await?;
-        let record = retention::record(pool, wanted.consumer.id).await?;
-        let forgotten_before = record.and_then(|record| record.forgotten_before);
-        let Wanted { consumer, name, .. } = &wanted;
+        let resolved = self.args.resolve(pool).await?;
+        let status = look_up(pool, resolved.consumer.id, &resolved.stored).await?;
+        let record = retention::record(pool, resolved.consumer.id).await?;
+        let pruned_before = record.and_then(|record| record.forgotten_before);
+        let ResolvedKey { consumer, name, .. } = &resolved;
         if self.json {
-            output::json(&document(&wanted, &known, forgotten_before))?;
+            output::json(&document(&resolved, &status, pruned_before))?;
         } else {
-            if let Some(at) = known.processed_at {
+            if let Some(at) = status.processed_at {
                 output::text(format_args!(
                     "`{}` processed key {name} at {}; later messages with this key are skipped",
                     consumer.name,
                     utc(at.unix())
                 ))?;
             }
-            for letter in &known.letters {
-                output::text(told(letter))?;
+            for letter in &status.letters {
+                output::text(describe_letter(letter))?;
             }
         }
-        match known.processed_at {
+        match status.processed_at {
             Some(_) => Ok(()),
-            None => Err(CliError::failed(unknown(&wanted, &known, forgotten_before))),
+            None => Err(CliError::failed(describe_missing(&resolved, &status, pruned_before))),
         }
     }
 }
 
-fn told(letter: &DeadLetter) -> String {
+fn describe_letter(letter: &DeadLetter) -> String {
     format!(
         "dead letter {} ({}), from {}, parked {}, {}",
         letter.id,
@@ -65,9 +65,13 @@ fn told(letter: &DeadLetter) -> String {
     )
 }
 
-fn unknown(wanted: &Wanted, known: &KeyStatus, forgotten_before: Option<ProcessedAt>) -> String {
-    let Wanted { consumer, name, .. } = wanted;
-    let why = match (known.open().next(), forgotten_before) {
+fn describe_missing(
+    resolved: &ResolvedKey,
+    status: &KeyStatus,
+    pruned_before: Option<ProcessedAt>,
+) -> String {
+    let ResolvedKey { consumer, name, .. } = resolved;
+    let why = match (status.open().next(), pruned_before) {
         (Some(letter), _) => format!("its message is a dead letter; see `handstamp dlq show {}`", letter.id),
         (None, Some(at)) => {
             format!("it was never applied, or was applied before {} and pruned", utc(at.unix()))
@@ -77,15 +81,15 @@ fn unknown(wanted: &Wanted, known: &KeyStatus, forgotten_before: Option<Processe
     format!("the inbox of `{}` does not contain key {name}: {why}", consumer.name)
 }
 
-fn document(wanted: &Wanted, known: &KeyStatus, forgotten_before: Option<ProcessedAt>) -> Value {
+fn document(resolved: &ResolvedKey, status: &KeyStatus, pruned_before: Option<ProcessedAt>) -> Value {
     let at = |at: ProcessedAt| utc(at.unix());
     json!({
-        "consumer": wanted.consumer.name,
-        "key": wanted.name,
-        "stored": wanted.hex,
-        "remembered": known.processed_at.is_some(),
-        "since": known.processed_at.map(at),
-        "forgotten_before": forgotten_before.map(at),
-        "dead_letters": known.letters.iter().map(dlq::document).collect::<Vec<_>>(),
+        "consumer": resolved.consumer.name,
+        "key": resolved.name,
+        "stored": resolved.hex,
+        "remembered": status.processed_at.is_some(),
+        "since": status.processed_at.map(at),
+        "forgotten_before": pruned_before.map(at),
+        "dead_letters": status.letters.iter().map(dlq::document).collect::<Vec<_>>(),
     })
 }

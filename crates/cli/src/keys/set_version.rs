@@ -3,10 +3,10 @@ use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
 use sqlx::Pool;
 
-use super::{Written, stored};
+use super::{KeyEncoding, stored};
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use crate::printable::printable;
 use handstamp_inbox::store::sequences::SetVersion;
 use handstamp_inbox::store::{Store, consumers};
@@ -25,7 +25,7 @@ pub(crate) struct SetVersionArgs {
     per: Option<String>,
     /// The type of the entity's key, instead of --per
     #[arg(long = "as", value_enum, value_name = "KIND")]
-    kind: Option<Written>,
+    kind: Option<KeyEncoding>,
     /// The sequence resumes after this version
     #[arg(long, value_name = "VERSION", allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..1 << 62))]
     to: i64,
@@ -36,12 +36,12 @@ pub(crate) struct SetVersionArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for SetVersionArgs {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer, entity, per, kind, to, reason, yes, told } = self;
+        let Self { consumer, entity, per, kind, to, reason, yes, format } = self;
         let consumer = consumers::get(pool, &consumer).await?.name;
         let name = printable(entity.as_bytes());
         let key = stored(per.as_deref().unwrap_or_default(), &entity, kind).map_err(|error| {
@@ -57,7 +57,7 @@ impl database::Command for SetVersionArgs {
         } else {
             format!("would set {change}; add --yes to confirm")
         };
-        told.say(
+        format.print(
             sentence,
             &json!({ "consumer": consumer, "entity": entity, "from": before, "to": to, "changed": yes }),
         )

@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use super::selection::EventSelection;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use crate::{database, output};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
@@ -23,7 +23,7 @@ pub(crate) struct DropEvents {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for DropEvents {
@@ -39,6 +39,6 @@ impl database::Command for DropEvents {
                 "would drop {count} event(s): {list}. They would never be published; add --yes to confirm"
             ),
         };
-        self.told.say(text, &json!({ "dropped": self.yes, "events": ids }))
+        self.format.print(text, &json!({ "dropped": self.yes, "events": ids }))
     }
 }

@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use super::selection::EventSelection;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use crate::{database, output};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
@@ -17,7 +17,7 @@ pub(crate) struct RetryEvents {
     #[command(flatten)]
     selection: EventSelection,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for RetryEvents {
@@ -30,6 +30,6 @@ impl database::Command for RetryEvents {
                 "scheduled {count} event(s) for retry: {list}; check the result with `handstamp outbox list`"
             ),
         };
-        self.told.say(text, &json!({ "events": ids }))
+        self.format.print(text, &json!({ "events": ids }))
     }
 }

@@ -1,11 +1,11 @@
 use clap::Args;
 use sqlx::Pool;
 
-use super::change::{Plan, subject};
+use super::change::{Plan, consumer_and_admin};
 use crate::brokers::Brokers;
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use handstamp_inbox::store::Store;
 
 /// Copy a consumer group's committed offsets from Kafka to the database
@@ -22,14 +22,14 @@ pub(crate) struct Adopt {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Adopt {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer, topic, brokers, yes, told } = self;
+        let Self { consumer, topic, brokers, yes, format } = self;
         let kafka = brokers.required()?;
-        let (consumer, admin) = subject(pool, &consumer, &topic, &kafka).await?;
+        let (consumer, admin) = consumer_and_admin(pool, &consumer, &topic, &kafka).await?;
         let log = admin.topic(&topic).map_err(CliError::failed)?;
         let committed = admin.committed(&topic, &log).map_err(CliError::failed)?;
         if committed.is_empty() {
@@ -41,6 +41,6 @@ impl database::Command for Adopt {
         }
         let plan = Plan::new(pool, &consumer, &topic, &log, committed).await?;
         let otherwise = "no changes made: the stored offsets differ; add --yes to overwrite them";
-        plan.follow(pool, yes || !plan.overwrites(), otherwise, told).await
+        plan.execute(pool, yes || !plan.overwrites(), otherwise, format).await
     }
 }

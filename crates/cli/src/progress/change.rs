@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use sqlx::Pool;
 
 use crate::error::CliError;
-use crate::output::{self, Told};
+use crate::output::{self, OutputFormat};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::progress::{self, Progress, TrackedPartition};
@@ -60,27 +60,27 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Prints the plan and applies it if `wanted` is set. If not, prints the message `otherwise`.
-    pub(super) async fn follow<DB: Store>(
+    /// Prints the plan and applies it if `is_confirmed` is set. If not, prints the message `otherwise`.
+    pub(super) async fn execute<DB: Store>(
         &self,
         pool: &Pool<DB>,
-        wanted: bool,
+        is_confirmed: bool,
         otherwise: &str,
-        told: Told,
+        format: OutputFormat,
     ) -> Result<(), CliError> {
-        if !told.json {
+        if !format.json {
             self.show()?;
         }
-        if !wanted {
-            return told.say(otherwise, &self.document(false));
+        if !is_confirmed {
+            return format.print(otherwise, &self.document(false));
         }
-        self.carry_out(pool).await?;
+        self.apply(pool).await?;
         let sentence = format!(
             "updated the offsets of `{}`; running workers pick them up within seconds and still skip \
              duplicates",
             self.consumer.name
         );
-        told.say(sentence, &self.document(true))
+        format.print(sentence, &self.document(true))
     }
 
     fn document(&self, changed: bool) -> Value {
@@ -90,7 +90,7 @@ impl<'a> Plan<'a> {
                 "partition": change.partition.partition,
                 "next_now": change.before.as_ref().map(|before| before.next),
                 "next_then": change.next,
-                "meaning": change.meaning(),
+                "meaning": change.effect(),
             })
         });
         let partitions: Vec<_> = partitions.collect();
@@ -106,13 +106,13 @@ impl<'a> Plan<'a> {
                 partition.partition.to_string(),
                 change.before.as_ref().map_or_else(|| "none".to_owned(), |before| before.next.to_string()),
                 change.next.to_string(),
-                change.meaning(),
+                change.effect(),
             ]);
         }
         output::text(table.trim_fmt())
     }
 
-    async fn carry_out<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), CliError> {
+    async fn apply<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), CliError> {
         let name = &self.consumer.name;
         for Change { partition, next, .. } in &self.changes {
             progress::reset(pool, name, partition, *next).await.map_err(|failure| {
@@ -133,7 +133,7 @@ impl Change {
             && before.partition.topic_id == self.partition.topic_id
     }
 
-    fn meaning(&self) -> String {
+    fn effect(&self) -> String {
         match &self.before {
             None => "first stored offset".to_owned(),
             Some(before) if !self.is_same_log(before) => {
@@ -151,7 +151,7 @@ impl Change {
 }
 
 /// Looks up a consumer, checks that it reads `topic`, and creates a client for its group.
-pub(super) async fn subject<DB: Store>(
+pub(super) async fn consumer_and_admin<DB: Store>(
     pool: &Pool<DB>,
     name: &str,
     topic: &str,

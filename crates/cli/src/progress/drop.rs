@@ -3,7 +3,7 @@ use serde_json::json;
 use sqlx::Pool;
 
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use crate::{database, output};
 use handstamp_inbox::store::{Store, consumers, progress, queues};
 
@@ -19,12 +19,12 @@ pub(crate) struct Drop {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 impl database::Command for Drop {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer, topic, yes, told } = self;
+        let Self { consumer, topic, yes, format } = self;
         let known = consumers::get(pool, &consumer).await?;
         let document =
             |rows: u64| json!({ "consumer": consumer, "topic": topic, "partitions": rows, "dropped": yes });
@@ -40,16 +40,16 @@ impl database::Command for Drop {
                      no changes made; add --yes to confirm"
                 )
             };
-            return told.say(sentence, &document(0));
+            return format.print(sentence, &document(0));
         }
         if yes {
             let rows = progress::drop_topic(pool, &consumer, &topic).await?;
             let sentence =
                 format!("deleted the offsets of `{consumer}` for {rows} partition(s) of topic `{topic}`");
-            return told.say(sentence, &document(rows));
+            return format.print(sentence, &document(rows));
         }
         let rows = progress::read(pool, known.id, &topic).await?.len();
-        if told.json {
+        if format.json {
             return output::json(&document(rows as u64));
         }
         output::text(format_args!(

@@ -3,7 +3,7 @@ use comfy_table::Table;
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use super::seen::{Seen, look};
+use super::kafka_view::{KafkaView, fetch_views};
 use crate::brokers::Brokers;
 use crate::error::CliError;
 use crate::utc::utc;
@@ -40,20 +40,20 @@ impl database::Command for List {
             }
         }
         let queues = queues.iter().map(|(consumer, queue)| (*consumer, queue));
-        let seen = self.brokers.kafka()?.map(|kafka| look(&kafka, &consumers, &rows));
+        let views = self.brokers.kafka()?.map(|kafka| fetch_views(&kafka, &consumers, &rows));
         // Show the database's offsets even if the lookup failed: they are most useful when Kafka is down.
-        let (seen, error) = match seen.transpose() {
-            Ok(seen) => (seen, None),
+        let (views, error) = match views.transpose() {
+            Ok(views) => (views, None),
             Err(error) => (None, Some(error)),
         };
         if self.json {
-            let seen = |index: usize| seen.as_ref().map(|seen| &seen[index]);
-            let rows = rows.iter().enumerate().map(|(index, row)| document(row, seen(index)));
+            let view = |index: usize| views.as_ref().map(|views| &views[index]);
+            let rows = rows.iter().enumerate().map(|(index, row)| document(row, view(index)));
             output::json(&rows.chain(queues.map(queue_document)).collect::<Vec<_>>())?;
         } else {
             let empty = "no stored offsets; a worker stores one for each partition it is assigned";
             if !rows.is_empty() || queues.len() == 0 {
-                output::table_or(&table(&rows, seen.as_deref()), empty)?;
+                output::table_or(&table(&rows, views.as_deref()), empty)?;
             }
             crate::queues::print(queues)?;
         }
@@ -63,26 +63,26 @@ impl database::Command for List {
     }
 }
 
-fn table(rows: &[Listed], seen: Option<&[Seen]>) -> Table {
-    let ours = ["consumer", "topic", "partition", "next", "passed", "updated"];
-    let Some(seen) = seen else {
-        let mut table = output::table(ours);
+fn table(rows: &[Listed], views: Option<&[KafkaView]>) -> Table {
+    let columns = ["consumer", "topic", "partition", "next", "passed", "updated"];
+    let Some(views) = views else {
+        let mut table = output::table(columns);
         table.add_rows(rows.iter().map(cells));
         return table;
     };
-    let mut table = output::table(ours);
-    table.set_header(ours.into_iter().chain(["committed", "log", "lag"]));
-    for (row, seen) in rows.iter().zip(seen) {
+    let mut table = output::table(columns);
+    table.set_header(columns.into_iter().chain(["committed", "log", "lag"]));
+    for (row, view) in rows.iter().zip(views) {
         let number = |number: Option<i64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
-        let log = match seen.log {
+        let log = match view.log {
             None => "no such partition".to_owned(),
-            Some(_) if !seen.same => "another topic or cluster".to_owned(),
-            Some(log) if seen.behind_transaction > 0 => {
+            Some(_) if !view.is_same_log => "another topic or cluster".to_owned(),
+            Some(log) if view.behind_transaction > 0 => {
                 format!("{}..{}, then an open transaction", log.low, log.high)
             }
             Some(log) => format!("{}..{}", log.low, log.high),
         };
-        table.add_row(cells(row).into_iter().chain([number(seen.committed), log, number(seen.lag(row))]));
+        table.add_row(cells(row).into_iter().chain([number(view.committed), log, number(view.lag(row))]));
     }
     table
 }
@@ -109,7 +109,7 @@ fn queue_document((consumer, queue): (&String, &Queue)) -> Value {
     })
 }
 
-fn document(row: &Listed, seen: Option<&Seen>) -> Value {
+fn document(row: &Listed, view: Option<&KafkaView>) -> Value {
     let Listed { consumer, progress, updated_at } = row;
     let partition = &progress.partition;
     json!({
@@ -123,12 +123,12 @@ fn document(row: &Listed, seen: Option<&Seen>) -> Value {
         "cluster": &*partition.cluster,
         "topic_id": partition.topic_id,
         "updated_at": utc(*updated_at),
-        "kafka": seen.map(|seen| json!({
-            "committed": seen.committed,
-            "log": seen.log.map(|log| json!({ "low": log.low, "high": log.high })),
-            "same_topic": seen.same,
-            "lag": seen.lag(row),
-            "behind_transaction": seen.behind_transaction,
+        "kafka": view.map(|view| json!({
+            "committed": view.committed,
+            "log": view.log.map(|log| json!({ "low": log.low, "high": log.high })),
+            "same_topic": view.is_same_log,
+            "lag": view.lag(row),
+            "behind_transaction": view.behind_transaction,
         })),
     })
 }

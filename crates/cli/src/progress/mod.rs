@@ -1,11 +1,11 @@
 mod adopt;
 mod change;
 mod drop;
+mod kafka_view;
 mod list;
 mod reset;
-mod seen;
 
-pub(super) use self::seen::{Seen, look};
+pub(super) use self::kafka_view::{KafkaView, fetch_views};
 use clap::Subcommand;
 
 use super::database::Database;

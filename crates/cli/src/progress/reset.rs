@@ -1,11 +1,11 @@
 use clap::Args;
 use sqlx::Pool;
 
-use super::change::{Plan, subject};
+use super::change::{Plan, consumer_and_admin};
 use crate::brokers::Brokers;
 use crate::database;
 use crate::error::CliError;
-use crate::output::Told;
+use crate::output::OutputFormat;
 use handstamp_core::key::KeySource;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::progress::{self, UNKNOWN_END};
@@ -30,7 +30,7 @@ pub(crate) struct Reset {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    told: Told,
+    format: OutputFormat,
 }
 
 #[derive(Debug, Args)]
@@ -49,9 +49,9 @@ struct Target {
 
 impl database::Command for Reset {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer, topic, partition, target, brokers, yes, told } = self;
+        let Self { consumer, topic, partition, target, brokers, yes, format } = self;
         let kafka = brokers.required()?;
-        let (consumer, admin) = subject(pool, &consumer, &topic, &kafka).await?;
+        let (consumer, admin) = consumer_and_admin(pool, &consumer, &topic, &kafka).await?;
         let log = admin.topic(&topic).map_err(CliError::failed)?;
         if target.to.is_some() && partition.is_none() && log.partitions.len() > 1 {
             return Err(CliError::failed(format!(
@@ -65,7 +65,7 @@ impl database::Command for Reset {
             let mut chosen =
                 rows.iter().filter(|row| partition.is_none_or(|number| number == row.partition.partition));
             if let Some(row) =
-                chosen.find(|row| row.log_end == Some(UNKNOWN_END) && log.is_of(&row.partition))
+                chosen.find(|row| row.log_end == Some(UNKNOWN_END) && log.has_identity_of(&row.partition))
             {
                 return Err(CliError::failed(format!(
                     "{topic}[{}] was truncated, and `key = position` cannot tell old records from new ones: give the \
@@ -79,7 +79,7 @@ impl database::Command for Reset {
             offsets.push((log.partition, target.offset(&topic, log)?));
         }
         let plan = Plan::new(pool, &consumer, &topic, &log, offsets).await?;
-        plan.follow(pool, yes, "no changes made; add --yes to confirm", told).await
+        plan.execute(pool, yes, "no changes made; add --yes to confirm", format).await
     }
 }
 

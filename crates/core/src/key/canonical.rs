@@ -9,12 +9,12 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use super::document::Document;
-use super::pointer::below;
+use super::pointer::strip_token;
 use super::{KeyError, number};
 use crate::excerpt::Excerpt;
 
 /// The maximum nesting depth, which matches that of the `Json` extractor.
-const DEPTH: usize = 127;
+const MAX_DEPTH: usize = 127;
 
 /// Why a text has no canonical form.
 pub(super) enum CanonicalError {
@@ -39,7 +39,7 @@ pub(super) fn write(json: &str, ignored: &[&str]) -> Result<String, CanonicalErr
     // Sorting an object needs room for a second copy of it.
     let mut writer =
         Writer { json, at: 0, out: String::with_capacity(2 * json.len()), members: Vec::with_capacity(16) };
-    writer.value(ignored, DEPTH)?;
+    writer.value(ignored, MAX_DEPTH)?;
     if writer.peek().is_some() { Err(CanonicalError::Syntax) } else { Ok(writer.out) }
 }
 
@@ -61,7 +61,7 @@ impl<'a> Writer<'a> {
     fn value(&mut self, ignored: &[&str], depth: usize) -> Result<(), CanonicalError> {
         match self.peek() {
             Some(b'{' | b'[') if depth == 0 => {
-                Err(unsupported(format!("the JSON is nested more than {DEPTH} levels deep")))
+                Err(unsupported(format!("the JSON is nested more than {MAX_DEPTH} levels deep")))
             }
             Some(b'{') => self.object(ignored, depth - 1),
             Some(b'[') => self.array(ignored, depth - 1),
@@ -131,7 +131,7 @@ impl<'a> Writer<'a> {
         ignored: &[&str],
         depth: usize,
     ) -> Result<bool, CanonicalError> {
-        let ignored: Vec<&str> = ignored.iter().filter_map(|pointer| below(pointer, name)).collect();
+        let ignored: Vec<&str> = ignored.iter().filter_map(|pointer| strip_token(pointer, name)).collect();
         self.value(&ignored, depth)?;
         self.out.push(',');
         if ignored.contains(&"") {
@@ -379,9 +379,9 @@ mod tests {
     #[test]
     fn what_a_handler_could_not_read_for_its_depth_is_refused() {
         let nested = |depth| ["[".repeat(depth), "]".repeat(depth)].concat();
-        assert!(serde_json::from_str::<Value>(&nested(DEPTH)).is_ok());
-        assert_eq!(written(nested(DEPTH), &[]), Ok(nested(DEPTH)));
-        for depth in [DEPTH + 1, 1_000_000] {
+        assert!(serde_json::from_str::<Value>(&nested(MAX_DEPTH)).is_ok());
+        assert_eq!(written(nested(MAX_DEPTH), &[]), Ok(nested(MAX_DEPTH)));
+        for depth in [MAX_DEPTH + 1, 1_000_000] {
             assert_eq!(reason(&nested(depth)), "the JSON is nested more than 127 levels deep");
         }
     }

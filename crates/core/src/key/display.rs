@@ -4,7 +4,7 @@ use super::{Key, Value};
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.show(f)
+        self.write_to(f)
     }
 }
 
@@ -33,7 +33,7 @@ impl Key {
         }
     }
 
-    fn show(&self, out: &mut dyn Write) -> fmt::Result {
+    fn write_to(&self, out: &mut dyn Write) -> fmt::Result {
         match &self.0 {
             Value::Uuid(uuid) => write!(out, "{uuid}"),
             Value::Text(text) => out.write_str(text),
@@ -46,7 +46,7 @@ impl Key {
                 if index > 0 {
                     out.write_char('/')?;
                 }
-                part.show(&mut Part(out))
+                part.write_to(&mut Part(out))
             }),
         }
     }

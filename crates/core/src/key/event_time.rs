@@ -1,7 +1,7 @@
 use uuid::Uuid;
 
 use super::{
-    ContentMode, JsonPlace, Key, KeyError, KeySource, Value, content_mode, http_attribute, json_place,
+    ContentMode, JsonLookup, Key, KeyError, KeySource, Value, content_mode, http_attribute, resolve_pointer,
     timestamp,
 };
 use crate::excerpt::Excerpt;
@@ -40,8 +40,8 @@ pub fn event_time(named: Option<&KeySource>, source: &KeySource, key: &Key, mess
             Ok(ContentMode::HttpBinary) => parse(source, http_attribute("ce-time", message)),
             _ => read(&KeySource::Header("ce_time"), message),
         },
-        (_, Value::Composite(_)) => of_key(key).map(|_| EventTime::InCompositeKey),
-        _ => of_key(key).map(EventTime::At),
+        (_, Value::Composite(_)) => key_time(key).map(|_| EventTime::InCompositeKey),
+        _ => key_time(key).map(EventTime::At),
     };
     implied.unwrap_or(EventTime::Absent)
 }
@@ -75,9 +75,9 @@ fn parse(source: &KeySource, text: Result<Option<String>, KeyError>) -> Option<E
 fn raw(source: &KeySource, message: &Message) -> Result<Option<String>, KeyError> {
     match source {
         KeySource::Json(pointer) => {
-            Ok(match json_place(pointer, message).map_err(|error| error.at(source))? {
-                JsonPlace::Value("null") | JsonPlace::Missing(_) => None,
-                JsonPlace::Value(json) => Some(json.to_owned()),
+            Ok(match resolve_pointer(pointer, message).map_err(|error| error.at(source))? {
+                JsonLookup::Value("null") | JsonLookup::Missing(_) => None,
+                JsonLookup::Value(json) => Some(json.to_owned()),
             })
         }
         KeySource::Header(_) | KeySource::HttpHeader(_) => {
@@ -88,24 +88,24 @@ fn raw(source: &KeySource, message: &Message) -> Result<Option<String>, KeyError
 }
 
 /// Returns the timestamp of a version 7 UUID key in Unix milliseconds, or `None` for any other key.
-pub fn made_at(key: &Key) -> Option<i64> {
+pub fn uuid_timestamp(key: &Key) -> Option<i64> {
     match &key.0 {
-        Value::Uuid(uuid) => of_uuid(*uuid),
+        Value::Uuid(uuid) => uuid_time(*uuid),
         _ => None,
     }
 }
 
-fn of_key(key: &Key) -> Option<i64> {
+fn key_time(key: &Key) -> Option<i64> {
     match &key.0 {
-        Value::Uuid(uuid) => of_uuid(*uuid),
-        Value::Text(text) => of_uuid(Uuid::try_parse(text).ok()?),
-        Value::Composite(parts) => parts.iter().find_map(of_key),
+        Value::Uuid(uuid) => uuid_time(*uuid),
+        Value::Text(text) => uuid_time(Uuid::try_parse(text).ok()?),
+        Value::Composite(parts) => parts.iter().find_map(key_time),
         Value::Bytes(_) | Value::ContentHash(_) => None,
     }
 }
 
 /// Reads the 48-bit timestamp of a version 7 UUID: <https://www.rfc-editor.org/rfc/rfc9562#name-uuid-version-7>
-fn of_uuid(uuid: Uuid) -> Option<i64> {
+fn uuid_time(uuid: Uuid) -> Option<i64> {
     let (first, _) = uuid.as_u64_pair();
     (uuid.get_version_num() == 7).then_some((first >> 16).cast_signed())
 }

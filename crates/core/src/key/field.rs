@@ -34,9 +34,11 @@ impl Field {
         read: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<T>, KeyError> {
         let value = match self {
-            Self::Header(name) => header::one(header::exactly(name), message, |value| value.map(read)),
+            Self::Header(name) => {
+                header::with_single(header::exactly(name), message, |value| value.map(read))
+            }
             Self::HttpHeader(name) => {
-                header::one(header::in_any_case(name), message, |value| value.map(read))
+                header::with_single(header::in_any_case(name), message, |value| value.map(read))
             }
             Self::Json(_) => Ok(None),
         };

@@ -4,12 +4,12 @@ use crate::message::Message;
 
 /// Reads a key from the header `name`, which must occur exactly once.
 pub(super) fn read(name: &str, message: &Message) -> Result<Key, KeyError> {
-    only(exactly(name), message)
+    read_key(exactly(name), message)
 }
 
 /// Like `read`, but the name is case-insensitive.
 pub(super) fn read_in_any_case(name: &str, message: &Message) -> Result<Key, KeyError> {
-    only(in_any_case(name), message)
+    read_key(in_any_case(name), message)
 }
 
 pub(super) fn not_utf_8(value: &[u8]) -> KeyError {
@@ -24,18 +24,18 @@ pub(super) fn in_any_case(name: &str) -> impl Fn(&[u8]) -> bool {
     move |candidate| candidate.eq_ignore_ascii_case(name.as_bytes())
 }
 
-fn only(is_called: impl Fn(&[u8]) -> bool, message: &Message) -> Result<Key, KeyError> {
-    let key = one(is_called, message, |value| text(value.ok_or_else(|| KeyError::new("null"))?))?;
+fn read_key(matches_name: impl Fn(&[u8]) -> bool, message: &Message) -> Result<Key, KeyError> {
+    let key = with_single(matches_name, message, |value| text(value.ok_or_else(|| KeyError::new("null"))?))?;
     key.ok_or_else(|| KeyError::new("missing"))?
 }
 
 /// Calls `take` with the value of the matching header, if any. Fails if several headers match.
-pub(super) fn one<T>(
-    is_called: impl Fn(&[u8]) -> bool,
+pub(super) fn with_single<T>(
+    matches_name: impl Fn(&[u8]) -> bool,
     message: &Message,
     take: impl FnOnce(Option<&[u8]>) -> T,
 ) -> Result<Option<T>, KeyError> {
-    let mut values = message.iter_headers().filter(|(name, _)| is_called(name)).map(|(_, value)| value);
+    let mut values = message.iter_headers().filter(|(name, _)| matches_name(name)).map(|(_, value)| value);
     let Some(value) = values.next() else { return Ok(None) };
     match values.count() {
         0 => Ok(Some(take(value))),

@@ -10,14 +10,14 @@ use crate::message::Message;
 /// This avoids `serde_json::Value`, which rounds numbers and drops duplicate members, and whose behaviour depends on
 /// features that other crates enable.
 pub(super) fn read(pointer: &str, message: &Message) -> Result<Key, KeyError> {
-    match place(pointer, message)? {
-        Place::Value(json) => leaf(json),
-        Place::Missing(error) => Err(KeyError::new(format!("{error}{}", message.format_advice()))),
+    match resolve(pointer, message)? {
+        Lookup::Value(json) => leaf(json),
+        Lookup::Missing(error) => Err(KeyError::new(format!("{error}{}", message.format_advice()))),
     }
 }
 
 /// The result of resolving a JSON pointer.
-pub enum Place<'a> {
+pub enum Lookup<'a> {
     /// The raw value, without surrounding white space.
     Value(&'a str),
     /// The value does not exist. The error names the missing member.
@@ -25,7 +25,7 @@ pub enum Place<'a> {
 }
 
 /// Resolves `pointer` (RFC 6901) in the payload.
-pub fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>, KeyError> {
+pub fn resolve<'a>(pointer: &str, message: &'a Message) -> Result<Lookup<'a>, KeyError> {
     let Some(path) = pointer.strip_prefix('/') else {
         return Err(KeyError::new("not a JSON pointer: it must start with `/`"));
     };
@@ -48,12 +48,12 @@ pub fn place<'a>(pointer: &str, message: &'a Message) -> Result<Place<'a>, KeyEr
                 if value.starts_with('"') && (walked == 0 || holds_json(value.as_bytes())) {
                     return Err(KeyError::new(text + &message.format_advice()));
                 }
-                return Ok(Place::Missing(KeyError::new(text)));
+                return Ok(Lookup::Missing(KeyError::new(text)));
             }
         }
         walked += 1 + token.len();
     }
-    Ok(Place::Value(value))
+    Ok(Lookup::Value(value))
 }
 
 fn leaf(json: &str) -> Result<Key, KeyError> {

@@ -16,10 +16,10 @@ mod message_key;
 mod number;
 mod pointer;
 mod position;
+mod shape;
 mod source;
 mod stored;
 pub mod timestamp;
-mod typed;
 mod unquoted;
 mod uuid;
 
@@ -28,13 +28,13 @@ use ::uuid::Uuid;
 
 pub(crate) use cloudevents::{ContentMode, content_mode, http_attribute, is_json};
 pub use error::KeyError;
-pub use event_time::{EventTime, event_time, made_at};
+pub use event_time::{EventTime, event_time, uuid_timestamp};
 pub(crate) use field::Field;
 pub use fingerprint::fingerprint;
-pub(crate) use json::{Place as JsonPlace, place as json_place};
+pub(crate) use json::{Lookup as JsonLookup, resolve as resolve_pointer};
+pub use shape::KeyShape;
 pub use source::{KeyFunction, KeySource};
 pub use stored::Kind;
-pub use typed::Shape;
 
 /// An event's identity within one consumer: a UUID, text, bytes, a hash, or a composite of several keys.
 ///
@@ -83,7 +83,7 @@ impl Key {
     /// # Errors
     /// Fails if `text` is empty, exceeds [`Key::LIMIT`], or contains a NUL byte, which text columns cannot store.
     pub fn text(text: &str) -> Result<Self, KeyError> {
-        bounded(text.len())?;
+        check_length(text.len())?;
         if text.contains('\0') {
             return Err(KeyError::new(format!("NUL byte in {}", Excerpt::text(text.as_bytes()))));
         }
@@ -95,7 +95,7 @@ impl Key {
     /// # Errors
     /// Fails if `bytes` is empty or exceeds [`Key::LIMIT`].
     pub fn bytes(bytes: &[u8]) -> Result<Self, KeyError> {
-        bounded(bytes.len())?;
+        check_length(bytes.len())?;
         Ok(Self(Value::Bytes(bytes.into())))
     }
 
@@ -116,12 +116,12 @@ impl Key {
     /// Fails if `parts` is empty or the total length exceeds [`Key::LIMIT`].
     pub fn composite(parts: impl IntoIterator<Item = Self>) -> Result<Self, KeyError> {
         let key = Self(Value::Composite(parts.into_iter().collect()));
-        bounded(key.length())?;
+        check_length(key.length())?;
         Ok(key)
     }
 }
 
-fn bounded(length: usize) -> Result<(), KeyError> {
+fn check_length(length: usize) -> Result<(), KeyError> {
     match length {
         0 => Err(KeyError::new("empty")),
         1..=Key::LIMIT => Ok(()),

@@ -31,11 +31,11 @@ pub(super) fn write(literal: &str, out: &mut String) -> Result<(), KeyError> {
             KeyError::new(format!("the exponent of the number {literal} is too long to compare"))
         })?;
     out.push_str(sign);
-    lay_out(digits, point, out);
+    write_digits(digits, point, out);
     Ok(())
 }
 
-fn lay_out(digits: &str, point: i64, out: &mut String) {
+fn write_digits(digits: &str, point: i64, out: &mut String) {
     match usize::try_from(point) {
         Ok(whole @ 1..=21) if digits.len() <= whole => {
             out.push_str(digits);

@@ -30,7 +30,7 @@ fn unescaped(token: &str) -> Cow<'_, str> {
 }
 
 /// Strips the leading token `name` from `pointer`. Returns `""` if that was the last token, or `None` on a mismatch.
-pub(super) fn below<'a>(pointer: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn strip_token<'a>(pointer: &'a str, name: &str) -> Option<&'a str> {
     let path = pointer.strip_prefix('/')?;
     let (token, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
     (unescaped(token) == name).then_some(rest)

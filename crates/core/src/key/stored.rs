@@ -18,7 +18,7 @@ pub enum Kind {
 
 impl Kind {
     /// Returns whether `stored` is a known kind byte followed by at least one more byte.
-    pub fn begins(stored: &[u8]) -> bool {
+    pub fn is_prefix_of(stored: &[u8]) -> bool {
         const KINDS: [Kind; 6] =
             [Kind::Uuid, Kind::Text, Kind::Bytes, Kind::Composite, Kind::Digest, Kind::ContentHashV1];
         matches!(stored, [kind, _, ..] if KINDS.iter().any(|known| *known as u8 == *kind))
@@ -26,10 +26,10 @@ impl Kind {
 }
 
 /// The longest key that is stored verbatim. Longer keys are stored as a digest to save space.
-const AS_IS: usize = 64;
+const MAX_VERBATIM_BYTES: usize = 64;
 
 /// The size of a composite part's prefix: one byte for the kind and four for the length.
-const PART: usize = 5;
+const PART_PREFIX_BYTES: usize = 5;
 
 impl Key {
     /// Returns the encoding that the inbox stores: a kind byte (1 UUID, 2 text, 3 bytes, 4 composite, 6 content hash
@@ -42,7 +42,7 @@ impl Key {
         let mut stored = Vec::with_capacity(1 + self.length());
         stored.push(self.kind() as u8);
         self.encode(&mut stored);
-        if stored.len() > 1 + AS_IS {
+        if stored.len() > 1 + MAX_VERBATIM_BYTES {
             let digest = Sha256::digest(&stored);
             stored.clear();
             stored.push(Kind::Digest as u8);
@@ -68,7 +68,7 @@ impl Key {
             Value::Text(text) => text.len(),
             Value::Bytes(bytes) => bytes.len(),
             Value::ContentHash(hash) => hash.len(),
-            Value::Composite(parts) => parts.iter().map(|part| PART + part.length()).sum(),
+            Value::Composite(parts) => parts.iter().map(|part| PART_PREFIX_BYTES + part.length()).sum(),
         }
     }
 

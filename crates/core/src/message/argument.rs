@@ -209,7 +209,7 @@ impl Span {
     /// Panics at compile time if one argument takes a single message and the other a batch.
     const fn and(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Any, span) | (span, Self::Any) => span,
+            (Self::Any, cardinality) | (cardinality, Self::Any) => cardinality,
             (Self::One, Self::One) => Self::One,
             (Self::Many, Self::Many) => Self::Many,
             (Self::One, Self::Many) | (Self::Many, Self::One) => {

@@ -67,18 +67,18 @@ impl<T: DeserializeOwned + Send> FromMessage for CloudEvent<T> {
         let payload = message.payload().ok_or(DecodeError::NoPayload)?;
         let mode = content_mode(message)?;
         if mode == ContentMode::Structured {
-            return Self::of_payload(message);
+            return Self::from_payload(message);
         }
         let is_binary = Field::HttpHeader("content-type").with_header(message, is_json)? == Some(false);
         let bytes = if is_binary { byte_vector(payload) } else { None };
-        Self::of_headers(message, mode, bytes.map_or_else(|| message.json(), Ok)?)
+        Self::from_headers(message, mode, bytes.map_or_else(|| message.json(), Ok)?)
     }
 }
 
 impl<T: DeserializeOwned> CloudEvent<T> {
-    fn of_payload(message: &Message) -> Result<Self, BoxError> {
+    fn from_payload(message: &Message) -> Result<Self, BoxError> {
         let Ok(Encoded { data_base64: Some(encoded), datacontenttype }) = message.json() else {
-            return message.json::<Self>().or_else(|error| Self::of_text(message).ok_or(error));
+            return message.json::<Self>().or_else(|error| Self::from_text(message).ok_or(error));
         };
         let CloudEvent::<Option<IgnoredAny>> { id, source, ty, subject, time, data_schema, data: None } =
             message.json()?
@@ -94,7 +94,7 @@ impl<T: DeserializeOwned> CloudEvent<T> {
     }
 
     /// Reads a `data` string whose content type is not JSON, if `T` is a list of bytes.
-    fn of_text(message: &Message) -> Option<Self> {
+    fn from_text(message: &Message) -> Option<Self> {
         let content_type = message.json::<Encoded>().ok()?.datacontenttype?;
         if is_json(content_type.as_str()?.as_bytes()) {
             return None;
@@ -104,7 +104,7 @@ impl<T: DeserializeOwned> CloudEvent<T> {
         Some(Self { id, source, ty, subject, time, data_schema, data: byte_vector(data.as_bytes())? })
     }
 
-    fn of_headers(message: &Message, mode: ContentMode, data: T) -> Result<Self, BoxError> {
+    fn from_headers(message: &Message, mode: ContentMode, data: T) -> Result<Self, BoxError> {
         let is_http = mode == ContentMode::HttpBinary;
         let optional = |kafka, http| {
             if is_http { http_attribute(http, message) } else { Field::Header(kafka).header_text(message) }

@@ -4,7 +4,7 @@ use time::OffsetDateTime;
 
 use crate::failure::Reason;
 use handstamp_core::key::{EventTime, Key};
-use handstamp_core::version::Stated;
+use handstamp_core::version::EntityVersion;
 
 /// Why a message is written to `dead_letters`: it failed, must wait, or is stored for later.
 pub(super) struct ParkCause {
@@ -49,7 +49,7 @@ pub(super) fn blocked() -> ParkCause {
 }
 
 /// Describes an event whose version another event already used.
-pub(super) fn version_conflict(stated: &Stated, attempts: u32) -> ParkCause {
+pub(super) fn version_conflict(stated: &EntityVersion, attempts: u32) -> ParkCause {
     let version = if stated.is_time() { date(stated.number.into()) } else { stated.number.to_string() };
     let error = format!(
         "version conflict: another event was already applied as version {version}, or it is the initial \
@@ -61,7 +61,7 @@ pub(super) fn version_conflict(stated: &Stated, attempts: u32) -> ParkCause {
 /// A message that arrived before an earlier version of its entity.
 pub(super) struct Gap<'a> {
     pub(super) entity: Option<Key>,
-    pub(super) stated: &'a Stated,
+    pub(super) stated: &'a EntityVersion,
     /// The first version that has not been applied.
     pub(super) missing: i64,
 }

@@ -24,7 +24,7 @@ use crate::store::versions::{self, Reached};
 use crate::store::{Begin, Connections, Guard, GuardedPartition, Inbox, Store};
 use handstamp_core::key::{EventTime, Key};
 use handstamp_core::message::{Message, Span};
-use handstamp_core::version::{Stated, VersionGuard};
+use handstamp_core::version::{EntityVersion, VersionGuard};
 use handstamp_flow::{
     self as flow, AbortReason, BatchEntry, Coordination, OnFailure, Step, StepResult, TransactionMachine,
     Version,
@@ -167,7 +167,7 @@ fn entries<DB: Store>(
             .map(|key| *first.entry(key).or_insert(index)),
         order: decoded.order_key.as_ref().map(|order_key| *orders.entry(order_key).or_insert(index)),
         fingerprint: decoded.fingerprint,
-        version: decoded.version.as_ref().map(|Stated { entity, number }| Version {
+        version: decoded.version.as_ref().map(|EntityVersion { entity, number }| Version {
             entity: *entities.entry(entity).or_insert(index),
             number: *number,
         }),

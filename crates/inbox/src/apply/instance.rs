@@ -12,7 +12,7 @@ use crate::store::Store;
 use crate::store::days::{BY_DAY, KnownDays};
 use crate::store::footprint::FootprintRecorder;
 use handstamp_core::message::Span;
-use handstamp_core::version::Stated;
+use handstamp_core::version::EntityVersion;
 use handstamp_flow::DuplicateForecast;
 
 /// A handler, and what its earlier jobs have learned.
@@ -61,7 +61,7 @@ impl<DB: Store> HandlerInstance<DB> {
     }
 
     /// Detects a producer that switches between numbers and dates, which `newer` cannot compare.
-    pub(super) fn mixed_versions(&self, version: Option<&Stated>) -> Option<UnusableValue> {
+    pub(super) fn mixed_versions(&self, version: Option<&EntityVersion>) -> Option<UnusableValue> {
         let is_time = version?.is_time();
         (*self.versions_are_times.get_or_init(|| is_time) != is_time).then(|| UnusableValue {
             option: "newer",

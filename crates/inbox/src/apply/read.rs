@@ -9,9 +9,9 @@ use super::{HandlerSpec, Job, Origin, Task, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
 use crate::store::dead_letters::Reason;
-use handstamp_core::key::{EventTime, Key, event_time, fingerprint, made_at};
+use handstamp_core::key::{EventTime, Key, event_time, fingerprint, uuid_timestamp};
 use handstamp_core::message::Message;
-use handstamp_core::version::Stated;
+use handstamp_core::version::EntityVersion;
 use handstamp_core::wrapper::sns_advice;
 use handstamp_flow::{Fingerprint, Intent};
 
@@ -33,7 +33,7 @@ pub(super) struct DecodedMessage<'a> {
     /// A comparison of `when` that was false only because of a type or a spelling.
     near_miss: Option<String>,
     /// The entity and version, if the handler uses `newer` or `sequence`.
-    pub(super) version: Option<Stated>,
+    pub(super) version: Option<EntityVersion>,
     /// The extracted arguments. The handler call consumes them.
     pub(super) each: Option<Extracted>,
     /// The cause to record if the message is parked.
@@ -72,7 +72,7 @@ impl<'a> DecodedMessage<'a> {
             Ok(true) => {}
             Ok(false) => {
                 let is_deleted = matches!(job.origin, Origin::Queue(_));
-                return match is_deleted.then(|| spec.filter.doubt(message)).flatten() {
+                return match is_deleted.then(|| spec.filter.ambiguity(message)).flatten() {
                     Some(doubt) => nothing.unreadable(job, Reason::Filter, doubt),
                     None => Self { intent: Intent::FilterOut, ..nothing },
                 };
@@ -180,7 +180,7 @@ const FIRST_DAY: i64 = 1_577_836_800_000;
 /// Checks that a key is a version 7 UUID with a plausible time. Each distinct day needs a table, and a key far in the
 /// future would outlive the retention window.
 fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
-    let Some(time) = made_at(key) else {
+    let Some(time) = uuid_timestamp(key) else {
         return Err(format!(
             "key {} is not a version 7 UUID, which `inbox = by_day` requires",
             key.readable()

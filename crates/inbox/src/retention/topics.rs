@@ -30,7 +30,7 @@ pub fn evaluate(consumer: &str, topic: &str, window: Window, kept: SourceRetenti
             milliseconds = span.as_millis(),
         )),
         SourceRetention::For(_) => RetentionCheck::Fine,
-        SourceRetention::ForEver => RetentionCheck::Warning(format!(
+        SourceRetention::Unlimited => RetentionCheck::Warning(format!(
             "{prefix}, but topic `{topic}` keeps records indefinitely. {limits}"
         )),
         SourceRetention::Compacted => RetentionCheck::Warning(format!(
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn unlimited_or_unknown_topic_retention_warns() {
         for (kept, fact) in [
-            (SourceRetention::ForEver, "indefinitely"),
+            (SourceRetention::Unlimited, "indefinitely"),
             (SourceRetention::Compacted, "compacted"),
             (SourceRetention::Unknown("no right"), "DESCRIBE_CONFIGS"),
         ] {

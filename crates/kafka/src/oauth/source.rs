@@ -165,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     fn token(value: &str) -> OAuthToken {
         OAuthToken::new(value, SystemTime::now() + Duration::from_hours(1))
@@ -183,7 +183,7 @@ mod tests {
         let _subscription =
             source.subscribe(move |update| sender.send(format!("{update:?}")).unwrap()).unwrap();
         for expected in ["panicked", "whitespace", "Ok("] {
-            let update = updates.recv_timeout(PATIENCE).unwrap();
+            let update = updates.recv_timeout(TIMEOUT).unwrap();
             assert!(update.contains(expected) && !update.contains("canary"), "{update}");
         }
     }
@@ -198,10 +198,10 @@ mod tests {
         for _ in 0..2 {
             let (sender, updates) = mpsc::channel();
             let _subscription = source.subscribe(move |update| sender.send(update.is_ok()).unwrap()).unwrap();
-            assert_eq!(updates.recv_timeout(PATIENCE), Ok(true));
+            assert_eq!(updates.recv_timeout(TIMEOUT), Ok(true));
         }
         drop(source);
-        assert_eq!(calls.recv_timeout(PATIENCE), Ok(()));
-        assert_eq!(calls.recv_timeout(PATIENCE), Err(RecvTimeoutError::Disconnected));
+        assert_eq!(calls.recv_timeout(TIMEOUT), Ok(()));
+        assert_eq!(calls.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
     }
 }

@@ -98,9 +98,9 @@ impl Health {
 
     /// Marks the worker as starting. The returned guard marks it as ended, even if the `run` future is dropped.
     #[doc(hidden)]
-    pub fn runs(&self) -> Run {
+    pub fn start_run(&self) -> RunGuard {
         self.state().starting();
-        Run(self.clone())
+        RunGuard(self.clone())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -115,16 +115,16 @@ impl fmt::Debug for Health {
 }
 
 /// A guard that marks the worker as ended when dropped.
-pub struct Run(Health);
+pub struct RunGuard(Health);
 
-impl Run {
+impl RunGuard {
     /// Marks the worker as ended, with its error if it failed.
     pub fn ended(self, error: Option<String>) {
         self.0.state().ended(error);
     }
 }
 
-impl Drop for Run {
+impl Drop for RunGuard {
     fn drop(&mut self) {
         // This has no effect if `ended` was already called.
         self.0.state().ended(Some("the future of `run` was dropped".to_owned()));

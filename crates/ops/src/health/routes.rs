@@ -21,14 +21,14 @@ impl Health {
     pub fn routes(&self) -> Router {
         let (live, serving, ready) = (self.clone(), self.clone(), self.clone());
         Router::new()
-            .route("/livez", get(async move || answer(&live.report(), |report| report.live)))
-            .route("/servingz", get(async move || answer(&serving.report(), |report| report.serving)))
-            .route("/readyz", get(async move || answer(&ready.report(), |report| report.ready)))
+            .route("/livez", get(async move || respond(&live.report(), |report| report.live)))
+            .route("/servingz", get(async move || respond(&serving.report(), |report| report.serving)))
+            .route("/readyz", get(async move || respond(&ready.report(), |report| report.ready)))
     }
 }
 
-fn answer(report: &HealthReport, good: impl Fn(&HealthReport) -> bool) -> Response {
-    let status = if good(report) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+fn respond(report: &HealthReport, is_healthy: impl Fn(&HealthReport) -> bool) -> Response {
+    let status = if is_healthy(report) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     match serde_json::to_string(report) {
         Ok(body) => (status, [(CONTENT_TYPE, "application/json")], body).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),

@@ -8,7 +8,7 @@ use super::report::{
 
 /// How long the database must fail before the worker is unready. A failover or restart is shorter and
 /// needs no operator.
-const OUTAGE_AFTER: Duration = Duration::from_secs(10);
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// How long a partition that a rebalance moved here may take to open before the worker is unready.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(45);
@@ -19,7 +19,7 @@ pub struct State {
     phase: Phase,
     groups: BTreeMap<Arc<str>, Group>,
     /// Topics that match a pattern but are skipped.
-    left_out: Vec<Problem>,
+    excluded_topics: Vec<Problem>,
     outage: Option<Outage>,
     /// Consumers whose circuit breaker is open.
     open_circuits: BTreeMap<&'static str, usize>,
@@ -39,10 +39,10 @@ pub struct State {
 }
 
 /// How long a schema registry's failure is reported. A success does not clear it, because it may use a cached schema.
-const REGISTRY_WARNING: Duration = Duration::from_mins(1);
+const REGISTRY_WARNING_PERIOD: Duration = Duration::from_mins(1);
 
 /// The number of consecutive sweep failures that triggers a warning.
-const FAILED_SWEEPS: u32 = 2;
+const SWEEP_FAILURE_THRESHOLD: u32 = 2;
 
 #[derive(Debug, Default)]
 enum Phase {
@@ -105,8 +105,8 @@ impl State {
 
     /// Records the topics that match a pattern but are skipped.
     #[doc(hidden)]
-    pub fn left_out(&mut self, topics: Vec<Problem>) {
-        self.left_out = topics;
+    pub fn set_excluded_topics(&mut self, topics: Vec<Problem>) {
+        self.excluded_topics = topics;
     }
 
     /// Records that the worker is draining. `error` is `None` for a requested shutdown.
@@ -125,7 +125,7 @@ impl State {
             self.phase = Phase::Ended(error);
             self.groups.clear();
             self.queues.clear();
-            self.left_out.clear();
+            self.excluded_topics.clear();
             self.pauses.clear();
             self.outage = None;
         }
@@ -134,23 +134,23 @@ impl State {
     /// Records that the worker received its assignment.
     #[doc(hidden)]
     pub fn joined(&mut self, group: &str) {
-        self.change(group, |group| group.joined = true);
+        self.update_group(group, |group| group.joined = true);
     }
 
     /// Records that the worker was evicted from the group.
     #[doc(hidden)]
-    pub fn thrown_out(&mut self, group: &str) {
-        self.change(group, |group| {
+    pub fn evicted(&mut self, group: &str) {
+        self.update_group(group, |group| {
             *group = Group { problems: std::mem::take(&mut group.problems), ..Group::default() };
         });
-        self.rest();
+        self.clear_outage_if_idle();
     }
 
     /// Records that a partition's start offset is being resolved. A halted partition stays halted until
     /// reading resumes.
     #[doc(hidden)]
     pub fn opening(&mut self, group: &str, topic: &Arc<str>, partition: i32, now: Instant) {
-        self.change(group, |group| {
+        self.update_group(group, |group| {
             let stage = group.partitions.entry((Arc::clone(topic), partition)).or_insert(Stage::Opening(now));
             if *stage == Stage::Reading {
                 *stage = Stage::Opening(now);
@@ -160,30 +160,30 @@ impl State {
 
     #[doc(hidden)]
     pub fn reading(&mut self, group: &str, topic: &Arc<str>, partition: i32) {
-        self.change(group, |group| {
+        self.update_group(group, |group| {
             group.partitions.insert((Arc::clone(topic), partition), Stage::Reading);
         });
     }
 
     #[doc(hidden)]
     pub fn refused(&mut self, group: &str, topic: &Arc<str>, partition: i32, reason: &str) {
-        self.change(group, |group| {
+        self.update_group(group, |group| {
             group.partitions.insert((Arc::clone(topic), partition), Stage::Refused(reason.to_owned()));
         });
     }
 
     #[doc(hidden)]
     pub fn closed(&mut self, group: &str, topic: &Arc<str>, partition: i32) {
-        self.change(group, |group| {
+        self.update_group(group, |group| {
             group.partitions.remove(&(Arc::clone(topic), partition));
         });
-        self.rest();
+        self.clear_outage_if_idle();
     }
 
     /// Records the result of a start offset lookup.
     #[doc(hidden)]
-    pub fn looked_up(&mut self, group: &str, error: Option<&str>) {
-        self.change(group, |group| group.lookup = error.map(ToOwned::to_owned));
+    pub fn record_start_lookup(&mut self, group: &str, error: Option<&str>) {
+        self.update_group(group, |group| group.lookup = error.map(ToOwned::to_owned));
     }
 
     pub(super) fn database_failed(&mut self, error: String, now: Instant) {
@@ -209,7 +209,7 @@ impl State {
     /// Replaces the results of a group's periodic inspection.
     #[doc(hidden)]
     pub fn inspected(&mut self, group: &str, problems: Vec<Problem>, warnings: Vec<Warning>) {
-        self.change(group, |group| (group.problems, group.warnings) = (problems, warnings));
+        self.update_group(group, |group| (group.problems, group.warnings) = (problems, warnings));
     }
 
     pub(crate) fn outbox_counted(&mut self, pending: u64, refused: u64, delays: Vec<Warning>) {
@@ -261,15 +261,15 @@ impl State {
     }
 
     /// Clears the outage if no partitions are assigned, because no transaction would run to detect a recovery.
-    fn rest(&mut self) {
+    fn clear_outage_if_idle(&mut self) {
         if self.queues.is_empty() && self.groups.values().all(|group| group.partitions.is_empty()) {
             self.outage = None;
         }
     }
 
-    fn change(&mut self, group: &str, change: impl FnOnce(&mut Group)) {
+    fn update_group(&mut self, group: &str, update: impl FnOnce(&mut Group)) {
         let Some(group) = self.groups.get_mut(group) else { return };
-        change(group);
+        update(group);
         group.settled |= group.joined && !group.is_opening();
     }
 
@@ -288,9 +288,9 @@ impl State {
             Phase::Ended(error) => problems.push(Problem::Ended { error: error.clone() }),
         }
         if let Some(Outage { since, error }) = &self.outage {
-            let lasts = now.saturating_duration_since(*since);
-            if lasts >= OUTAGE_AFTER {
-                problems.push(Problem::Database { seconds: lasts.as_secs(), error: error.clone() });
+            let elapsed = now.saturating_duration_since(*since);
+            if elapsed >= OUTAGE_THRESHOLD {
+                problems.push(Problem::Database { seconds: elapsed.as_secs(), error: error.clone() });
             }
         }
         for (name, group) in &self.groups {
@@ -308,7 +308,7 @@ impl State {
             problems.extend(unexplained.map(|(_, problem)| problem.clone()));
         }
         problems.extend(self.queues.values().filter_map(QueueHealth::problem));
-        problems.extend(self.left_out.iter().cloned());
+        problems.extend(self.excluded_topics.iter().cloned());
         let partitions = self.groups.iter().flat_map(|(group, state)| {
             state.partitions.iter().map(|((topic, partition), stage)| PartitionHealth {
                 group: Arc::clone(group),
@@ -322,7 +322,7 @@ impl State {
             })
         });
         let partitions = partitions.collect();
-        let sweeps = self.sweeps.iter().filter(|(_, (failures, _))| *failures >= FAILED_SWEEPS);
+        let sweeps = self.sweeps.iter().filter(|(_, (failures, _))| *failures >= SWEEP_FAILURE_THRESHOLD);
         let warnings = sweeps.map(|(consumer, (failures, error))| Warning::Sweeps {
             consumer,
             failures: *failures,
@@ -335,7 +335,7 @@ impl State {
         let warnings = warnings
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
         let warnings = warnings.chain(self.outbox_delays.iter().cloned());
-        let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING);
+        let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING_PERIOD);
         let warnings =
             warnings.chain(registry.map(|(_, error)| Warning::SchemaRegistry { error: error.clone() }));
         let warnings = warnings.chain(self.queues.values().flat_map(QueueHealth::warnings));
@@ -483,13 +483,13 @@ mod tests {
         let (mut state, topic) = reading();
         state.opening("g", &topic, 1, Instant::now());
         assert_eq!(problems(&state), []);
-        state.looked_up("g", Some("no broker"));
-        let cannot = Problem::CannotOpen { group: "g".into(), error: "no broker".to_owned() };
-        assert_eq!(problems(&state), [cannot]);
+        state.record_start_lookup("g", Some("no broker"));
+        let cannot_open = Problem::CannotOpen { group: "g".into(), error: "no broker".to_owned() };
+        assert_eq!(problems(&state), [cannot_open]);
         state.reading("g", &topic, 1);
         assert_eq!(problems(&state), []);
         state.opening("g", &topic, 0, Instant::now());
-        state.looked_up("g", None);
+        state.record_start_lookup("g", None);
         assert_eq!(problems(&state), []);
         let overdue = state.report(Instant::now() + OPENING_TIMEOUT).problems;
         assert_eq!(overdue, [Problem::Opening { group: "g".into(), topic, partition: 0 }]);
@@ -498,7 +498,7 @@ mod tests {
     #[test]
     fn one_that_was_thrown_out_is_not_ready_until_it_has_its_place_again() {
         let (mut state, topic) = reading();
-        state.thrown_out("g");
+        state.evicted("g");
         let report = state.report(Instant::now());
         assert_eq!(report.problems, [Problem::NoAssignment { group: "g".into() }]);
         assert_eq!(report.partitions, []);
@@ -513,16 +513,20 @@ mod tests {
         let (mut state, _) = reading();
         let start = Instant::now();
         state.database_failed("refused".to_owned(), start);
-        state.database_failed("still refused".to_owned(), start + OUTAGE_AFTER / 2);
-        assert_eq!(state.report(start + OUTAGE_AFTER / 10 * 9).problems, []);
-        let told = Problem::Database { seconds: 10, error: "still refused".to_owned() };
-        let report = state.report(start + OUTAGE_AFTER);
-        assert_eq!(report.problems, [told]);
+        state.database_failed("still refused".to_owned(), start + OUTAGE_THRESHOLD / 2);
+        assert_eq!(state.report(start + OUTAGE_THRESHOLD / 10 * 9).problems, []);
+        let outage = Problem::Database { seconds: 10, error: "still refused".to_owned() };
+        let report = state.report(start + OUTAGE_THRESHOLD);
+        assert_eq!(report.problems, [outage]);
         assert!(report.live && !report.ready, "a restart would not help");
         state.database_works();
-        assert_eq!(state.report(start + OUTAGE_AFTER * 2).problems, []);
-        state.database_failed("refused".to_owned(), start + OUTAGE_AFTER * 2);
-        assert_eq!(state.report(start + OUTAGE_AFTER * 2).problems, [], "another one begins anew");
+        assert_eq!(state.report(start + OUTAGE_THRESHOLD * 2).problems, []);
+        state.database_failed("refused".to_owned(), start + OUTAGE_THRESHOLD * 2);
+        assert_eq!(
+            state.report(start + OUTAGE_THRESHOLD * 2).problems,
+            [],
+            "a new outage restarts the clock"
+        );
     }
 
     #[test]
@@ -531,7 +535,7 @@ mod tests {
         let start = Instant::now();
         state.database_failed("refused".to_owned(), start);
         state.closed("g", &topic, 0);
-        assert_eq!(state.report(start + OUTAGE_AFTER).problems, []);
+        assert_eq!(state.report(start + OUTAGE_THRESHOLD).problems, []);
     }
 
     #[test]
@@ -553,14 +557,14 @@ mod tests {
         assert_eq!(problems(&state), [Problem::Stopping { error: None }]);
         state.stopping(Some("a handler committed".to_owned()));
         state.stopping(None);
-        let why = Some("a handler committed".to_owned());
-        assert_eq!(problems(&state), [Problem::Stopping { error: why.clone() }]);
+        let reason = Some("a handler committed".to_owned());
+        assert_eq!(problems(&state), [Problem::Stopping { error: reason.clone() }]);
         assert!(state.is_live());
-        state.ended(why.clone());
+        state.ended(reason.clone());
         state.ended(Some("dropped".to_owned()));
         state.reading("g", &topic, 0);
         let report = state.report(Instant::now());
-        assert_eq!(report.problems, [Problem::Ended { error: why }]);
+        assert_eq!(report.problems, [Problem::Ended { error: reason }]);
         assert!(!report.live && !report.ready);
         assert_eq!(report.partitions, []);
     }

@@ -23,7 +23,7 @@ pub struct BacklogMonitor<DB: Store> {
     calls: CallMetrics,
     /// Each consumer's `retry_for`, and its count of dead letters without a retry.
     retries: Vec<(ConsumerId, Duration, Gauge)>,
-    searched: Instant,
+    last_search: Instant,
 }
 
 impl<DB: Store> BacklogMonitor<DB> {
@@ -46,7 +46,7 @@ impl<DB: Store> BacklogMonitor<DB> {
             consumers: scopes.iter().map(|scope| scope.id).collect(),
             stored: stored.map(|scope| (scope.id, StoredMetrics::new(scope.name))).collect(),
             calls: CallMetrics::new(scopes.iter().map(|scope| scope.name)),
-            searched: Instant::now(),
+            last_search: Instant::now(),
         }
     }
 }
@@ -57,15 +57,15 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
     async fn pass(&mut self) -> Result<Duration, BoxError> {
         for (id, metrics) in &self.stored {
             let waiting = inbox_stats::stored(&self.pool, *id).await?;
-            metrics.waits(waiting.messages, waiting.oldest);
+            metrics.set_backlog(waiting.messages, waiting.oldest);
         }
-        if self.searched.elapsed() >= self.intervals.resent_poll {
-            self.searched = Instant::now();
+        if self.last_search.elapsed() >= self.intervals.resent_poll {
+            self.last_search = Instant::now();
             let letters = replays::request_applied(&self.pool, &self.consumers).await?;
             if letters > 0 {
                 info!(letters, "closing dead letters whose events were republished and applied");
             }
-            self.calls.are_abandoned(&leases::abandoned(&self.pool).await?);
+            self.calls.set_abandoned(&leases::abandoned(&self.pool).await?);
             for (id, _) in &self.stored {
                 replays::release_units(&self.pool, *id).await?;
             }

@@ -22,7 +22,7 @@ use handstamp_inbox::store::{Store, audit};
 /// How long a shutdown waits for the last heartbeat.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most characters stored of one error.
-const MAX_TEXT: usize = 2_000;
+const MAX_ERROR_CHARS: usize = 2_000;
 
 /// Writes a heartbeat for each consumer, and a last one at shutdown.
 pub struct Heartbeat<DB: Store> {
@@ -96,7 +96,7 @@ impl<DB: Store> MaintenanceTask for Heartbeat<DB> {
             return;
         };
         let status =
-            WorkerStatus { exited: true, error: error.as_ref().map(bounded), ..WorkerStatus::default() };
+            WorkerStatus { exited: true, error: error.as_ref().map(truncate), ..WorkerStatus::default() };
         if !matches!(timeout(FINAL_WRITE_TIMEOUT, self.write(|_| status.clone())).await, Ok(Ok(()))) {
             debug!("the final heartbeat failed");
         }
@@ -111,7 +111,7 @@ impl ConsumerScope {
         for problem in &report.problems {
             match problem {
                 Problem::Refused { group, topic, partition, reason } => {
-                    halted.insert((group, topic, partition), bounded(reason));
+                    halted.insert((group, topic, partition), truncate(reason));
                 }
                 // These are normal during startup and shutdown. Readers take a pause from the consumer's row.
                 Problem::Starting
@@ -120,7 +120,7 @@ impl ConsumerScope {
                 | Problem::Paused { .. } => {}
                 // The topic was left out, so it is not in `self.topics`.
                 Problem::TopicRefused { group, .. } if self.group.as_ref() == Some(group) => {
-                    status.problems.push(bounded(problem));
+                    status.problems.push(truncate(problem));
                 }
                 _ if !self.includes(problem) => {}
                 Problem::CircuitOpen { .. } => {
@@ -130,10 +130,10 @@ impl ConsumerScope {
                         }
                         _ => None,
                     });
-                    status.problems.push(bounded(&format!("{problem}{}", error.unwrap_or_default())));
+                    status.problems.push(truncate(&format!("{problem}{}", error.unwrap_or_default())));
                 }
-                Problem::NoAssignment { .. } => status.warnings.push(bounded(problem)),
-                _ => status.problems.push(bounded(problem)),
+                Problem::NoAssignment { .. } => status.warnings.push(truncate(problem)),
+                _ => status.problems.push(truncate(problem)),
             }
         }
         // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself.
@@ -143,7 +143,7 @@ impl ConsumerScope {
                 Warning::OutboxRefused { .. } | Warning::OutboxDelayed { .. } | Warning::Failing { .. }
             )
         });
-        status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(bounded));
+        status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(truncate));
         for PartitionHealth { group, topic, partition, .. } in &report.partitions {
             if self.group.as_ref() == Some(group) && self.topics.contains(topic) {
                 let halted = halted.remove(&(group, topic, partition));
@@ -166,8 +166,8 @@ impl ConsumerScope {
     }
 }
 
-fn bounded(text: &impl ToString) -> String {
-    text.to_string().chars().take(MAX_TEXT).collect()
+fn truncate(text: &impl ToString) -> String {
+    text.to_string().chars().take(MAX_ERROR_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ pub async fn run<T: MaintenanceTask>(mut task: T, mut stopping: watch::Receiver<
             _ = stopping.wait_for(|stop| *stop), if T::DRAIN.is_none() => break,
         };
         match &result {
-            Ok(_) if log.over(T::ACTIVITY) => info!("{} works again", T::ACTIVITY),
+            Ok(_) if log.reset(T::ACTIVITY) => info!("{} works again", T::ACTIVITY),
             Ok(_) => {}
             Err(error) => {
                 if let Some(repeats) = log.should_log(T::ACTIVITY, Instant::now()) {

@@ -41,7 +41,7 @@ impl<DB: Store> MaintenanceTask for OutboxMonitor<DB> {
         let depths = outbox::depths(&self.pool).await?;
         let total = |count: fn(&Depth) -> i64| depths.values().map(count).sum::<i64>().min(MAX_COUNT);
         let (pending, refused) = (total(|depth| depth.events), total(|depth| depth.refused));
-        self.metrics.waits(pending, depths.values().filter_map(|depth| depth.oldest).min());
+        self.metrics.set_backlog(pending, depths.values().filter_map(|depth| depth.oldest).min());
 
         let mut delayed = Vec::new();
         for (destination, depth) in depths {

@@ -16,7 +16,7 @@ use crate::limiter::Limiter;
 use crate::maintenance::SweepMetrics;
 use handstamp_core::duration;
 use handstamp_core::error::BoxError;
-use handstamp_core::partition::{Ends, TrackedPartition};
+use handstamp_core::partition::{EndOffsets, TrackedPartition};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention::{Pass, SweepLease, SweepReport};
 use handstamp_inbox::store::consumers::{ConsumerId, in_shell};
@@ -29,7 +29,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches the end offsets of partitions, and finds the other partitions of topics. It may block.
-pub type FetchEnds = Arc<dyn Fn(&[TrackedPartition], &[String]) -> Ends + Send + Sync>;
+pub type FetchEnds = Arc<dyn Fn(&[TrackedPartition], &[String]) -> EndOffsets + Send + Sync>;
 /// Receives the result of each sweep, with the consumer's name.
 pub type SweepObserver = Box<dyn Fn(&'static str, SweepEvent<'_>) + Send + Sync>;
 
@@ -146,7 +146,7 @@ impl<DB: Store> Sweeper<DB> {
             return Pass::release_lease(&self.pool, scope.id, &self.name).await;
         }
         self.mark_ends(scope, &mut lease).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         let report = if scope.options.by_day {
             let Some(pass) = lease.begin_days(scope.name, None, self.config.interval).await? else {
                 return Ok(());
@@ -157,7 +157,7 @@ impl<DB: Store> Sweeper<DB> {
             pass.finish(true).await?
         };
         if let Some(report) = report {
-            self.finished(scope.name, &report, began.elapsed());
+            self.finished(scope.name, &report, started.elapsed());
         }
         Ok(())
     }
@@ -169,9 +169,10 @@ impl<DB: Store> Sweeper<DB> {
         let (consumer, partitions) = (scope.name, lease.partitions().await?);
         let topics: Vec<_> = scope.topics.iter().map(ToString::to_string).collect();
         let found = tokio::task::spawn_blocking(move || ends(&partitions, &topics)).await;
-        let found = found.unwrap_or_else(|panic| Ends { error: Some(panic.to_string()), ..Ends::default() });
-        lease.mark(&found.read).await?;
-        lease.add_unread(found.unread);
+        let found = found
+            .unwrap_or_else(|panic| EndOffsets { error: Some(panic.to_string()), ..EndOffsets::default() });
+        lease.mark(&found.tracked).await?;
+        lease.add_unread(found.untracked);
         for topic in &found.missing {
             let text = format!(
                 "topic `{topic}` no longer exists, and its progress prevents pruning; run \
@@ -213,7 +214,7 @@ impl<DB: Store> Sweeper<DB> {
             vanished.is_some(),
         );
         if let Some(day) = days_until {
-            self.metrics.has_days_until(consumer, day.end());
+            self.metrics.set_days_until(consumer, day.end());
         }
         (self.config.observer)(consumer, SweepEvent::Finished { report, took });
     }

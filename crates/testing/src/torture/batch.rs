@@ -17,13 +17,13 @@ use handstamp_inbox::store::Connections;
 use handstamp_inbox::store::footprint::{Footprint, Row};
 
 /// An id that no dead letter has. Replaying it makes the transaction roll back after the handler has run.
-pub(super) const NO_LETTER: i64 = -1;
+pub(super) const NO_DEAD_LETTER: i64 = -1;
 
 /// Runs the messages as one batch, twice, and rolls both back. Returns `None` if a worker would not commit that batch.
 ///
 /// # Errors
 /// If the handler ended its transaction.
-pub(super) async fn rehearse<H: Handler<Arguments: Arguments>>(
+pub(super) async fn dry_run<H: Handler<Arguments: Arguments>>(
     handler: &Consumer<DatabaseOf<H>>,
     pool: &Pool<DatabaseOf<H>>,
     messages: &[Message],
@@ -37,12 +37,12 @@ pub(super) async fn rehearse<H: Handler<Arguments: Arguments>>(
         return Ok(None);
     }
     let messages: Vec<_> = messages.iter().collect();
-    let job = Job { origin: Origin::Replay(NO_LETTER), ..Job::direct() };
+    let job = Job { origin: Origin::Replay(NO_DEAD_LETTER), ..Job::direct() };
     let run = async || {
         handler.footprint().replace(Some(Footprint::default()));
-        let ended = handler.run(&Connections::of(pool), &messages, &job, Box::pin(pending())).await;
+        let result = handler.run(&Connections::of(pool), &messages, &job, Box::pin(pending())).await;
         let footprint = handler.footprint().replace(None);
-        match ended.map_err(|failed| failed.failure) {
+        match result.map_err(|failed| failed.failure) {
             Err(failure) if failure.kind() == FailureKind::TransactionEnded => Err(failure),
             Err(failure) if failure.kind() == FailureKind::Superseded => Ok(footprint),
             _ => Ok(None),

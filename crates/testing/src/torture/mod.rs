@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use futures_util::future::join;
 use sqlx::Pool;
 
-use batch::NO_LETTER;
+use batch::NO_DEAD_LETTER;
 pub use report::{Fault, TortureError, Trial};
 
 use handstamp_core::message::{Arguments, Message, Provides};
@@ -22,7 +22,7 @@ use handstamp_inbox::store::footprint::Footprint;
 use handstamp_inbox::store::{Connections, consumers};
 
 /// The maximum number of cancellation trials per message, spread evenly over its await points.
-const MAX_CUTS: usize = 50;
+const MAX_CANCELLATIONS: usize = 50;
 /// A poll count that disables cancellation.
 const NEVER: usize = usize::MAX;
 
@@ -100,7 +100,7 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
         consumers::register(pool, &handler.registration(None, &[])).await
     };
     ready.await.unwrap_or_else(|failure| panic!("failed to create the inbox tables: {failure}"));
-    let mut torturer = Torturer::<H, _> {
+    let mut runner = TrialRunner::<H, _> {
         handler,
         pool,
         look,
@@ -110,42 +110,37 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
     };
     let (mut batches, mut singles) = (None, Some(Footprint::default()));
     for (index, message) in messages.iter().enumerate() {
-        torturer.undo(index, message).await;
-        if index == 0 && torturer.faults.is_empty() {
-            batches =
-                batch::rehearse::<H>(&torturer.handler, pool, messages).await.unwrap_or_else(|failure| {
-                    torturer.ends_transactions = true;
-                    torturer.faults.push(Fault {
-                        message: 0,
-                        trial: Trial::Batched,
-                        why: failure.to_string(),
-                    });
-                    None
-                });
+        runner.run_uncommitted(index, message).await;
+        if index == 0 && runner.faults.is_empty() {
+            batches = batch::dry_run::<H>(&runner.handler, pool, messages).await.unwrap_or_else(|failure| {
+                runner.ends_transactions = true;
+                runner.faults.push(Fault { message: 0, trial: Trial::Batched, why: failure.to_string() });
+                None
+            });
         }
-        if torturer.ends_transactions {
+        if runner.ends_transactions {
             // The database is now in an unknown state.
-            return Err(TortureError { handler: H::path(), faults: torturer.faults });
+            return Err(TortureError { handler: H::path(), faults: runner.faults });
         }
-        torturer.handler.footprint().replace(singles.filter(|_| batches.is_some()));
-        torturer.apply(index, message).await;
-        singles = torturer.handler.footprint().replace(None);
+        runner.handler.footprint().replace(singles.filter(|_| batches.is_some()));
+        runner.apply(index, message).await;
+        singles = runner.handler.footprint().replace(None);
     }
-    if let (Some(batches), Some(singles), []) = (batches, singles, &*torturer.faults) {
+    if let (Some(batches), Some(singles), []) = (batches, singles, &*runner.faults) {
         let why = batch::difference(&batches, &singles);
-        torturer.faults.extend(why.map(|why| Fault { message: 0, trial: Trial::Batched, why }));
+        runner.faults.extend(why.map(|why| Fault { message: 0, trial: Trial::Batched, why }));
     }
     for (index, message) in messages.iter().enumerate().rev() {
-        torturer.repeat(index, message, Trial::Backwards).await;
+        runner.repeat(index, message, Trial::Backwards).await;
     }
-    if torturer.faults.is_empty() {
-        Ok(torturer.trials.into_inner())
+    if runner.faults.is_empty() {
+        Ok(runner.trials.into_inner())
     } else {
-        Err(TortureError { handler: H::path(), faults: torturer.faults })
+        Err(TortureError { handler: H::path(), faults: runner.faults })
     }
 }
 
-struct Torturer<'a, H: Handler<Arguments: Arguments>, L> {
+struct TrialRunner<'a, H: Handler<Arguments: Arguments>, L> {
     handler: Consumer<DatabaseOf<H>>,
     pool: &'a Pool<DatabaseOf<H>>,
     look: L,
@@ -155,16 +150,24 @@ struct Torturer<'a, H: Handler<Arguments: Arguments>, L> {
     ends_transactions: bool,
 }
 
-impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
+impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
     /// Runs a message without committing: first to completion, then with cancellation at its await points.
-    async fn undo(&mut self, index: usize, message: &Message) {
+    async fn run_uncommitted(&mut self, index: usize, message: &Message) {
         let polls = AtomicUsize::new(0);
-        if !self.undone(index, message, Trial::RolledBack, &polls, NEVER).await {
+        if !self.run_uncommitted_trial(index, message, Trial::RolledBack, &polls, NEVER).await {
             return;
         }
         let awaits = polls.into_inner();
-        for cut in (0..awaits).step_by(awaits.div_ceil(MAX_CUTS).max(1)) {
-            if !self.undone(index, message, Trial::CalledOff { after: cut }, &AtomicUsize::new(0), cut).await
+        for cancel_after in (0..awaits).step_by(awaits.div_ceil(MAX_CANCELLATIONS).max(1)) {
+            if !self
+                .run_uncommitted_trial(
+                    index,
+                    message,
+                    Trial::CalledOff { after: cancel_after },
+                    &AtomicUsize::new(0),
+                    cancel_after,
+                )
+                .await
             {
                 return;
             }
@@ -172,20 +175,20 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
     }
 
     /// Runs one trial that never commits. Returns whether it left the state unchanged.
-    async fn undone(
+    async fn run_uncommitted_trial(
         &mut self,
         index: usize,
         message: &Message,
         trial: Trial,
         polls: &AtomicUsize,
-        cut: usize,
+        cancel_after: usize,
     ) -> bool {
         let before = self.look.look().await;
-        let ended = self.run(message, Origin::Replay(NO_LETTER), polls, cut).await;
+        let result = self.run(message, Origin::Replay(NO_DEAD_LETTER), polls, cancel_after).await;
         let after = self.look.look().await;
-        let why = match ended {
-            Err(failure) if is_undone(failure.kind()) && before == after => return true,
-            Err(failure) if is_undone(failure.kind()) => changed(&before, &after, STAYED),
+        let why = match result {
+            Err(failure) if is_deliberate(failure.kind()) && before == after => return true,
+            Err(failure) if is_deliberate(failure.kind()) => changed(&before, &after, EFFECT_REMAINED),
             Err(failure) => {
                 self.ends_transactions = failure.kind() == FailureKind::TransactionEnded;
                 failure.to_string()
@@ -217,7 +220,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
                      a key of its own"
                 )
             }
-            _ if before == after => changed(&before, &after, NOTHING),
+            _ if before == after => changed(&before, &after, NO_CHANGE),
             _ => return self.repeat(index, message, Trial::Again).await,
         };
         self.faults.push(Fault { message: index, trial: Trial::Applied, why });
@@ -226,44 +229,47 @@ impl<H: Handler<Arguments: Arguments>, L: Look> Torturer<'_, H, L> {
     /// Redelivers a message that has been applied.
     async fn repeat(&mut self, index: usize, message: &Message, trial: Trial) {
         let before = self.look.look().await;
-        let ended = self.run(message, Origin::Direct, &AtomicUsize::new(0), NEVER).await;
+        let result = self.run(message, Origin::Direct, &AtomicUsize::new(0), NEVER).await;
         let after = self.look.look().await;
-        let why = match ended {
+        let why = match result {
             Err(failure) => failure.to_string(),
-            Ok(_) if before != after && H::OPTIONS.upsert => changed(&before, &after, NO_UPSERT),
-            Ok(_) if before != after => changed(&before, &after, STAYED),
+            Ok(_) if before != after && H::OPTIONS.upsert => changed(&before, &after, NOT_REPEATABLE),
+            Ok(_) if before != after => changed(&before, &after, EFFECT_REMAINED),
             Ok(_) => return,
         };
         self.faults.push(Fault { message: index, trial, why });
     }
 
-    /// Runs a message, cancelling it after `cut` polls.
+    /// Runs a message, cancelling it after `cancel_after` polls.
     async fn run(
         &self,
         message: &Message,
         origin: Origin,
         polls: &AtomicUsize,
-        cut: usize,
+        cancel_after: usize,
     ) -> Result<Disposition, Failure> {
         self.trials.fetch_add(1, Ordering::Relaxed);
         let job = Job { origin, ..Job::direct() };
-        let cancel = Box::pin(Cut { polls, after: cut });
+        let cancel = Box::pin(CancelAfter { polls, after: cancel_after });
         // Acquire the connection first: a cancelled acquire closes it, which would destroy an in-memory database.
-        let connections =
-            if cut == NEVER { Connections::of(self.pool) } else { Connections::prepare(self.pool).await? };
-        let ended = self.handler.run(&connections, &[message], &job, cancel).await;
+        let connections = if cancel_after == NEVER {
+            Connections::of(self.pool)
+        } else {
+            Connections::prepare(self.pool).await?
+        };
+        let result = self.handler.run(&connections, &[message], &job, cancel).await;
         connections.release();
-        let done = ended.map_err(|JobFailure { failure, .. }| failure)?;
+        let done = result.map_err(|JobFailure { failure, .. }| failure)?;
         Ok(done.dispositions.into_iter().next().unwrap_or(Disposition::Skipped))
     }
 }
 
-const STAYED: &str = "the handler has a side effect that a rollback does not undo, such as using its own \
+const EFFECT_REMAINED: &str = "the handler has a side effect that a rollback does not undo, such as using its own \
      connection or pool, calling another service or changing a static. Write through the connection that it \
      is given, and use `Inbox::publish`, `Inbox::enqueue` or `effect = lease(…)` for external effects";
-const NOTHING: &str = "the message was applied, but the closure saw no change: either it does not read the \
+const NO_CHANGE: &str = "the message was applied, but the closure saw no change: either it does not read the \
      data that the handler writes, or the handler keeps state outside the database";
-const NO_UPSERT: &str =
+const NOT_REPEATABLE: &str =
     "`mode = upsert` requires a handler that is safe to repeat; remove the option to deduplicate by key";
 
 fn changed(before: &impl Debug, after: &impl Debug, why: &str) -> String {
@@ -271,17 +277,17 @@ fn changed(before: &impl Debug, after: &impl Debug, why: &str) -> String {
 }
 
 /// Returns whether the trial caused this failure on purpose.
-fn is_undone(kind: FailureKind) -> bool {
+fn is_deliberate(kind: FailureKind) -> bool {
     matches!(kind, FailureKind::Superseded | FailureKind::Cancelled)
 }
 
 /// A future that completes once it has been polled more than `after` times.
-struct Cut<'a> {
+struct CancelAfter<'a> {
     polls: &'a AtomicUsize,
     after: usize,
 }
 
-impl Future for Cut<'_> {
+impl Future for CancelAfter<'_> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {

@@ -14,7 +14,7 @@ use handstamp_inbox::apply;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::Command;
 use handstamp_ops::circuit;
-use handstamp_ops::metrics::Reopened;
+use handstamp_ops::metrics::ReopenReason;
 
 /// Executes the scheduler's actions.
 impl<DB: Store> Driver<DB> {
@@ -59,7 +59,7 @@ impl<DB: Store> Driver<DB> {
             Action::Resume { tp, epoch } => self.broker.command(Command::Resume(tp, epoch)),
             Action::Reassign { tp, epoch, reason } => {
                 self.log.reassigned(self.topics.name(tp), tp.partition, reason);
-                self.metrics.reopened(Reopened::Scheduler(reason), 1);
+                self.metrics.reopened(ReopenReason::Scheduler(reason), 1);
                 if self.owned.epoch(tp) == Some(epoch) {
                     reopened.push(tp);
                 }

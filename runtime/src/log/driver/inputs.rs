@@ -59,7 +59,7 @@ impl<DB: Store> Driver<DB> {
             Input::Lost(tps) => {
                 self.metrics.rebalanced(Rebalance::Lost);
                 self.access.group_lost();
-                self.health.update(|health| health.thrown_out(&self.group));
+                self.health.update(|health| health.evicted(&self.group));
                 for tp in &tps {
                     self.forget(*tp);
                 }

@@ -13,7 +13,7 @@ use handstamp_flow::{Epoch, Event, LaneId, NextOffset, Snapshot, TopicPartition}
 use handstamp_inbox::store::{Store, progress};
 use handstamp_kafka::{Command, Denial, Start};
 use handstamp_ops::health::Warning;
-use handstamp_ops::metrics::Reopened;
+use handstamp_ops::metrics::ReopenReason;
 
 /// Opens, monitors, halts and releases assigned partitions.
 impl<DB: Store> Driver<DB> {
@@ -41,14 +41,14 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn opened(&mut self, opened: Opened) {
         let mut starts = Vec::new();
-        self.health.update(|health| health.looked_up(&self.group, opened.error.as_deref()));
+        self.health.update(|health| health.record_start_lookup(&self.group, opened.error.as_deref()));
         if let Some(error) = &opened.error {
             self.log.opening_failed(error);
             self.metrics.lookup_failed();
         }
         for (tp, message) in &opened.rewound {
             self.log.truncated(self.topics.name(*tp), tp.partition, message);
-            self.metrics.reopened(Reopened::Truncated, 1);
+            self.metrics.reopened(ReopenReason::Truncated, 1);
         }
         for (tp, found) in opened.found {
             if !self.owned.is_opening(tp, &opened.ticket) {
@@ -99,7 +99,7 @@ impl<DB: Store> Driver<DB> {
                 reason: reason.to_owned(),
             });
         }
-        self.broker.command(Command::LeaveOut(tp));
+        self.broker.command(Command::Unassign(tp));
     }
 
     /// Runs the periodic inspection: updates metrics, retries halted partitions and checks for recreated topics.
@@ -128,7 +128,7 @@ impl<DB: Store> Driver<DB> {
                     let _gone = answer.send(Completion::TopicIds(ids));
                 }
                 // No broker responded, so re-add the bootstrap brokers. The next inspection checks the topics again.
-                Err(error) if error.is_silence() => broker.introduce(),
+                Err(error) if error.is_unanswered() => broker.readd_brokers(),
                 Err(_) => {}
             }
         });
@@ -138,7 +138,7 @@ impl<DB: Store> Driver<DB> {
         let snapshot = self.core.snapshot();
         let Self { metrics, owned, topics, broker, .. } = self;
         let end = |tp| broker.known_end(tp);
-        metrics.look(&snapshot, owned.stages(), |tp| Arc::clone(topics.name(tp)), end);
+        metrics.update_gauges(&snapshot, owned.stages(), |tp| Arc::clone(topics.name(tp)), end);
         let paused: Vec<_> = snapshot.circuit_open.iter().map(|lane| self.consumer(*lane).name()).collect();
         for circuit in &mut self.circuits {
             circuit.set(paused.contains(&circuit.consumer));

@@ -11,7 +11,7 @@ use handstamp_flow::{Idle, IdleCause, LaneId, Snapshot};
 use handstamp_inbox::store::Store;
 use handstamp_kafka::{Command, LookupError};
 use handstamp_ops::health::{Problem, Warning};
-use handstamp_ops::metrics::Reopened;
+use handstamp_ops::metrics::ReopenReason;
 
 impl<DB: Store> Driver<DB> {
     pub(super) fn probe_idle(&mut self, snapshot: &Snapshot) {
@@ -39,7 +39,7 @@ impl<DB: Store> Driver<DB> {
             match self.stalls.probed(self.now(), idle, log.clone().ok(), self.broker.known_end(tp)) {
                 Some(IdleCause::Stalled) => {
                     self.log.stalled(&position);
-                    self.metrics.reopened(Reopened::Stalled, 1);
+                    self.metrics.reopened(ReopenReason::Stalled, 1);
                     rebuild = Some(Command::Rebuild(tp));
                 }
                 Some(IdleCause::OffsetOutOfRange) => self.reopen_out_of_range(tp, epoch),

@@ -8,7 +8,7 @@ use handstamp_flow::truncation::Anchor;
 use handstamp_flow::{Arriving, Check, Epoch, TopicPartition};
 use handstamp_inbox::store::Store;
 use handstamp_kafka::{Command, Fetched};
-use handstamp_ops::metrics::Reopened;
+use handstamp_ops::metrics::ReopenReason;
 
 /// The most rounds of checks that run at once. Each has a Kafka client of its own.
 const MAX_ROUNDS: usize = 4;
@@ -77,7 +77,7 @@ impl<DB: Store> Driver<DB> {
     }
 
     pub(super) fn reopen_out_of_range(&mut self, tp: TopicPartition, epoch: Epoch) {
-        self.metrics.reopened(Reopened::OffsetOutOfRange, 1);
+        self.metrics.reopened(ReopenReason::OffsetOutOfRange, 1);
         self.open_again(vec![(tp, epoch)]);
     }
 

@@ -15,10 +15,10 @@ pub(crate) struct KafkaFacts {
     pub(crate) brokers: Vec<BrokerFacts>,
     pub(crate) topics: Vec<TopicFacts>,
     pub(crate) groups: Vec<GroupFacts>,
-    pub(crate) readings: Vec<ReadingFacts>,
+    pub(crate) subscriptions: Vec<SubscriptionFacts>,
     pub(crate) windows: Vec<WindowFacts>,
     /// The subject and error of each failed lookup.
-    pub(crate) untold: Vec<(String, String)>,
+    pub(crate) failed_lookups: Vec<(String, String)>,
     /// The features built into librdkafka, separated by commas.
     pub(crate) features: String,
 }
@@ -58,7 +58,7 @@ pub(crate) struct GroupFacts {
 
 /// A topic that a group reads.
 #[derive(Clone, Debug)]
-pub(crate) struct ReadingFacts {
+pub(crate) struct SubscriptionFacts {
     pub(crate) group: String,
     pub(crate) topic: String,
     /// The cluster id and topic id that the brokers report.

@@ -3,13 +3,13 @@
 mod broker;
 mod facts;
 mod group;
-mod reading;
+mod offsets;
 mod settings;
 mod topic;
 mod window;
 
 pub(crate) use self::facts::{
-    BrokerFacts, GroupFacts, KafkaFacts, PartitionFacts, ReaderFacts, ReadingFacts, Settings, Size,
+    BrokerFacts, GroupFacts, KafkaFacts, PartitionFacts, ReaderFacts, Settings, Size, SubscriptionFacts,
     TopicFacts, WindowFacts,
 };
 use super::Finding;
@@ -20,14 +20,21 @@ pub(crate) fn evaluate(facts: &KafkaFacts) -> Vec<Finding> {
     let topics = facts.topics.iter().flat_map(|topic| topic::evaluate(topic, &facts.features));
     let windows = facts.windows.iter().filter_map(|window| window::evaluate(window, &facts.topics));
     let groups = facts.groups.iter().map(group::evaluate);
-    let readings = facts.readings.iter().flat_map(reading::evaluate);
-    let untold = facts.untold.iter().map(|(what, error)| untold(what, error));
+    let subscriptions = facts.subscriptions.iter().flat_map(offsets::evaluate);
+    let failed_lookups = facts.failed_lookups.iter().map(|(what, error)| lookup_failed(what, error));
     let codecs = std::iter::once(broker::codecs(&facts.features));
-    untold.chain(brokers).chain(codecs).chain(topics).chain(windows).chain(groups).chain(readings).collect()
+    failed_lookups
+        .chain(brokers)
+        .chain(codecs)
+        .chain(topics)
+        .chain(windows)
+        .chain(groups)
+        .chain(subscriptions)
+        .collect()
 }
 
 /// Creates the finding for a failed Kafka lookup.
-pub(crate) fn untold(what: &str, error: &str) -> Finding {
+pub(crate) fn lookup_failed(what: &str, error: &str) -> Finding {
     Finding::danger(
         "kafka",
         format!("cannot check {what}: {error}"),

@@ -56,7 +56,7 @@ impl Topic<'_> {
     /// Warns if the topic is compacted.
     fn compacted(&self) -> Option<Finding> {
         self.policy("compact").then(|| {
-            let ever = if self.policy("delete") {
+            let redelivery_note = if self.policy("delete") {
                 ""
             } else {
                 ", and each key's latest record can be redelivered indefinitely"
@@ -64,7 +64,7 @@ impl Topic<'_> {
             Finding::warning(
                 "cleanup_policy",
                 self.subject("cleanup.policy"),
-                format!("compaction can delete a record before it is applied{ever}"),
+                format!("compaction can delete a record before it is applied{redelivery_note}"),
                 self.set("cleanup.policy=delete"),
             )
         })
@@ -84,7 +84,7 @@ impl Topic<'_> {
             ));
         };
         let time = duration::exact(Duration::from_millis(long));
-        let again = format!(
+        let redelivery = format!(
             "records can be redelivered for {time}, so keys must be retained for longer (see `handstamp \
              window --redelivery \"{time}\"`)"
         );
@@ -99,11 +99,11 @@ impl Topic<'_> {
             Finding::warning(
                 CHECK,
                 subject,
-                format!("an outage of more than {time} loses messages; {again}"),
+                format!("an outage of more than {time} loses messages; {redelivery}"),
                 self.set("retention.ms=604800000"),
             )
         } else {
-            Finding::ok(CHECK, subject, again)
+            Finding::ok(CHECK, subject, redelivery)
         })
     }
 
@@ -126,9 +126,9 @@ impl Topic<'_> {
     /// Checks how many replicas must store a record before it is acknowledged.
     fn in_sync(&self, Size { replication, .. }: Size) -> Option<Finding> {
         const CHECK: &str = "min_insync_replicas";
-        let least = usize::try_from(self.number("min.insync.replicas")?).ok()?;
+        let minimum = usize::try_from(self.number("min.insync.replicas")?).ok()?;
         let subject = format!("{}, of {replication} replicas", self.subject("min.insync.replicas"));
-        Some(if least > replication {
+        Some(if minimum > replication {
             Finding::danger(
                 CHECK,
                 subject,
@@ -142,14 +142,14 @@ impl Topic<'_> {
                 "one disk failure loses acknowledged records",
                 "Give the topic more replicas (`kafka-reassign-partitions.sh`), and `min.insync.replicas=2`",
             )
-        } else if least == 1 {
+        } else if minimum == 1 {
             Finding::warning(
                 CHECK,
                 subject,
                 "a record can be acknowledged by one replica and lost with it",
                 self.set("min.insync.replicas=2"),
             )
-        } else if least == replication {
+        } else if minimum == replication {
             Finding::warning(
                 CHECK,
                 subject,
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn replicas_are_judged_together_with_how_many_must_have_a_record() {
-        for (least, replication, expected) in [
+        for (minimum, replication, expected) in [
             ("2", 3, Ok),
             ("1", 3, Warning),
             ("3", 3, Warning),
@@ -268,9 +268,9 @@ mod tests {
             ("2", 1, Danger),
             ("4", 3, Danger),
         ] {
-            let settings = [("min.insync.replicas", least)];
+            let settings = [("min.insync.replicas", minimum)];
             let found = severity("min_insync_replicas", &settings, replication);
-            assert_eq!(found, Some(expected), "{least} of {replication}");
+            assert_eq!(found, Some(expected), "{minimum} of {replication}");
         }
     }
 

@@ -1,6 +1,6 @@
 use super::{Size, TopicFacts, settings};
 use crate::checks::Finding;
-use handstamp_kafka::copies_of;
+use handstamp_kafka::dlq_topic;
 
 pub(super) fn evaluate(facts: &TopicFacts, features: &str) -> Vec<Finding> {
     let topic = &facts.name;
@@ -35,7 +35,7 @@ pub(super) fn evaluate(facts: &TopicFacts, features: &str) -> Vec<Finding> {
 fn copies(facts: &TopicFacts, size: Size) -> Finding {
     const CHECK: &str = "dead_letter_topic";
     let partitions = size.partitions;
-    let name = match copies_of(&facts.name) {
+    let name = match dlq_topic(&facts.name) {
         Ok(name) => name,
         Err(error) => {
             return Finding::warning(

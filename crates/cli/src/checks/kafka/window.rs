@@ -13,8 +13,8 @@ pub(super) fn evaluate(facts: &WindowFacts, topics: &[TopicFacts]) -> Option<Fin
     let Some(window) = *window else {
         return Some(Finding::ok(CHECK, subject, "keys are retained indefinitely"));
     };
-    let told = found.settings.as_ref().map_err(Clone::clone).and_then(TopicRetention::among);
-    Some(match evaluate_window(consumer, topic, window, handstamp_kafka::source_retention(&told)) {
+    let retention = found.settings.as_ref().map_err(Clone::clone).and_then(TopicRetention::from_settings);
+    Some(match evaluate_window(consumer, topic, window, handstamp_kafka::source_retention(&retention)) {
         RetentionCheck::Fine => Finding::ok(CHECK, subject, "keys are retained at least as long as records"),
         RetentionCheck::Warning(text) => Finding::warning(
             CHECK,

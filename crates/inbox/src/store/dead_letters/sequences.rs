@@ -8,14 +8,14 @@ use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::versions::{self, Reached};
 use crate::store::{Store, audit, consumers, order_keys};
-use handstamp_core::version::Stated;
+use handstamp_core::version::EntityVersion;
 use handstamp_flow::{OnGap, Versions};
 
 /// A dead letter whose replay found that earlier versions are still missing.
 pub struct Early<'a> {
     pub consumer: &'a str,
     pub letter: i64,
-    pub place: Stated,
+    pub place: EntityVersion,
     pub error: String,
 }
 
@@ -23,7 +23,7 @@ impl Early<'_> {
     /// Makes the dead letter wait for its turn. It stops blocking its message key, because the missing versions may be
     /// queued behind it.
     pub(crate) async fn defer<DB: Store>(self, pool: &Pool<DB>, versions: Versions) -> Result<(), Failure> {
-        let Self { consumer, letter, place: Stated { entity, number }, error } = self;
+        let Self { consumer, letter, place: EntityVersion { entity, number }, error } = self;
 
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
@@ -81,7 +81,7 @@ impl SetVersion<'_> {
     /// `Environment` or `CommitUnknown`.
     pub async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<Option<i64>, Failure> {
         let failed = |error| Failure::environment("setting a version", error);
-        let Stated { entity, number } = Stated::in_sequence(self.entity, self.version);
+        let EntityVersion { entity, number } = EntityVersion::in_sequence(self.entity, self.version);
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         let consumer = consumers::find::<DB>(connection, self.consumer).await?.id;

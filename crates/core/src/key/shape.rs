@@ -5,7 +5,7 @@ use super::{Key, KeyError, Value};
 
 /// The structure of the keys that a definition produces. The CLI uses it to parse a [`Key`] from its display form.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum KeyShape {
     /// Text. Also used for `message_key`, because a binary key's display form is indistinguishable from text.
     Text,
     Uuid,
@@ -16,7 +16,7 @@ pub enum Shape {
     Function,
 }
 
-impl Shape {
+impl KeyShape {
     /// Parses the display form of a [`KeySource`](super::KeySource). Returns `None` if it is not a valid definition.
     pub fn of(definition: &str) -> Option<Self> {
         let mut rest = definition;
@@ -25,17 +25,17 @@ impl Shape {
     }
 
     /// Parses a key that an operator typed.
-    pub fn key(&self, typed: &str) -> Result<Key, KeyError> {
+    pub fn key(&self, input: &str) -> Result<Key, KeyError> {
         match self {
-            Self::Text => Key::text(typed),
-            Self::Uuid => uuid(typed),
-            Self::ContentHash => content_hash(typed),
-            Self::Position => match typed.matches('/').count() {
-                2 => Self::Composite([Self::Text, Self::Text, Self::Text].into()).key(typed),
-                _ => Self::Composite([Self::Text, Self::Uuid, Self::Text, Self::Text].into()).key(typed),
+            Self::Text => Key::text(input),
+            Self::Uuid => uuid(input),
+            Self::ContentHash => content_hash(input),
+            Self::Position => match input.matches('/').count() {
+                2 => Self::Composite([Self::Text, Self::Text, Self::Text].into()).key(input),
+                _ => Self::Composite([Self::Text, Self::Uuid, Self::Text, Self::Text].into()).key(input),
             },
             Self::Composite(shapes) => {
-                let parts: Vec<_> = typed.split('/').collect();
+                let parts: Vec<_> = input.split('/').collect();
                 if parts.len() != shapes.len() {
                     return Err(KeyError::new(format!(
                         "the key has {} parts instead of {}; join the parts with `/`, and escape `~` as `~0` and `/` \
@@ -53,37 +53,37 @@ impl Shape {
 }
 
 /// Consumes one definition from the start of `rest`.
-fn read(rest: &mut &str) -> Option<Shape> {
+fn read(rest: &mut &str) -> Option<KeyShape> {
     if let Some(inner) = rest.strip_prefix('(') {
         *rest = inner;
-        return Some(Shape::Composite(parts(rest)?));
+        return Some(KeyShape::Composite(parts(rest)?));
     }
     let end = rest.find(|char: char| !char.is_ascii_alphanumeric() && char != '_').unwrap_or(rest.len());
-    let (name, behind) = rest.split_at(end);
-    *rest = behind;
+    let (name, tail) = rest.split_at(end);
+    *rest = tail;
     let shape = match name {
-        "message_key" | "message_id" => return Some(Shape::Text),
-        "position" => return Some(Shape::Position),
-        "cloudevents" => return Some(Shape::Composite(vec![Shape::Text, Shape::Text])),
-        "content_hash" if !behind.starts_with('(') => return Some(Shape::ContentHash),
-        "content_hash" => Shape::ContentHash,
-        "header" | "http_header" | "json" | "unquoted" => Shape::Text,
-        "uuid" => Shape::Uuid,
-        "with" => Shape::Function,
+        "message_key" | "message_id" => return Some(KeyShape::Text),
+        "position" => return Some(KeyShape::Position),
+        "cloudevents" => return Some(KeyShape::Composite(vec![KeyShape::Text, KeyShape::Text])),
+        "content_hash" if !tail.starts_with('(') => return Some(KeyShape::ContentHash),
+        "content_hash" => KeyShape::ContentHash,
+        "header" | "http_header" | "json" | "unquoted" => KeyShape::Text,
+        "uuid" => KeyShape::Uuid,
+        "with" => KeyShape::Function,
         _ => return None,
     };
-    *rest = behind_arguments(behind)?;
+    *rest = skip_arguments(tail)?;
     Some(shape)
 }
 
 /// Consumes the parts of a composite and the closing parenthesis.
-fn parts(rest: &mut &str) -> Option<Vec<Shape>> {
+fn parts(rest: &mut &str) -> Option<Vec<KeyShape>> {
     let mut parts = Vec::new();
     loop {
         parts.push(read(rest)?);
-        let one_alone = rest.strip_prefix(",)");
-        if let Some(behind) = one_alone.or_else(|| rest.strip_prefix(')')) {
-            *rest = behind;
+        let single_part = rest.strip_prefix(",)");
+        if let Some(tail) = single_part.or_else(|| rest.strip_prefix(')')) {
+            *rest = tail;
             return Some(parts);
         }
         *rest = rest.strip_prefix(", ")?;
@@ -91,7 +91,7 @@ fn parts(rest: &mut &str) -> Option<Vec<Shape>> {
 }
 
 /// Skips a parenthesised argument list and returns the remaining text.
-fn behind_arguments(text: &str) -> Option<&str> {
+fn skip_arguments(text: &str) -> Option<&str> {
     let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
     for (index, char) in text.char_indices() {
         match char {
@@ -113,12 +113,12 @@ fn behind_arguments(text: &str) -> Option<&str> {
     None
 }
 
-fn uuid(typed: &str) -> Result<Key, KeyError> {
-    Key::uuid(Uuid::try_parse(typed).map_err(|_| KeyError::new("not a UUID"))?)
+fn uuid(input: &str) -> Result<Key, KeyError> {
+    Key::uuid(Uuid::try_parse(input).map_err(|_| KeyError::new("not a UUID"))?)
 }
 
-fn content_hash(typed: &str) -> Result<Key, KeyError> {
-    let hash = typed.strip_prefix("h1:").and_then(|digits| hex::decode(digits).ok()?.try_into().ok());
+fn content_hash(input: &str) -> Result<Key, KeyError> {
+    let hash = input.strip_prefix("h1:").and_then(|digits| hex::decode(digits).ok()?.try_into().ok());
     let hash = hash.ok_or_else(|| KeyError::new("expected `h1:` followed by 64 hexadecimal digits"))?;
     Ok(Key(Value::ContentHash(hash)))
 }
@@ -175,9 +175,9 @@ mod tests {
         ] {
             let key = source.read(&message()).unwrap();
             let shape =
-                Shape::of(&source.to_string()).unwrap_or_else(|| panic!("{source} is not understood"));
-            let typed = shape.key(&key.to_string()).unwrap_or_else(|error| panic!("{source}: {error}"));
-            assert_eq!(typed.stored(), key.stored(), "{source}");
+                KeyShape::of(&source.to_string()).unwrap_or_else(|| panic!("{source} is not understood"));
+            let input = shape.key(&key.to_string()).unwrap_or_else(|error| panic!("{source}: {error}"));
+            assert_eq!(input.stored(), key.stored(), "{source}");
         }
     }
 
@@ -185,19 +185,19 @@ mod tests {
     fn a_position_with_the_topics_id_can_be_typed() {
         let position = Position::new("deposits", 3, 42).with_topic_id(Uuid::from_u128(7));
         let key = KeySource::Position.read(&Message::builder().position(position).build()).unwrap();
-        assert_eq!(Shape::Position.key(&key.to_string()).unwrap(), key);
+        assert_eq!(KeyShape::Position.key(&key.to_string()).unwrap(), key);
     }
 
     /// The same text gives different keys under `header` and `uuid(header)`.
     #[test]
     fn the_definition_decides_what_a_uuid_is() {
-        let stored = |definition| Shape::of(definition).unwrap().key(ID).unwrap().stored();
+        let stored = |definition| KeyShape::of(definition).unwrap().key(ID).unwrap().stored();
         assert_ne!(stored(r#"header("event_id")"#), stored(r#"uuid(header("event_id"))"#));
     }
 
     #[test]
     fn what_cannot_be_a_key_of_the_definition_is_refused() {
-        for (definition, typed, reason) in [
+        for (definition, input, reason) in [
             (r#"uuid(header("a"))"#, "evt-1", "not a UUID"),
             ("content_hash", "h1:00", "64 hexadecimal digits"),
             ("content_hash", &*"0".repeat(64), "`h1:`"),
@@ -206,7 +206,7 @@ mod tests {
             ("with(my::path)", "a", "a function"),
             (r#"(header("a"), with(my::path))"#, "a/b", "a function"),
         ] {
-            let error = Shape::of(definition).unwrap().key(typed).unwrap_err().to_string();
+            let error = KeyShape::of(definition).unwrap().key(input).unwrap_err().to_string();
             assert!(error.contains(reason), "{definition}: {error}");
         }
     }
@@ -215,11 +215,11 @@ mod tests {
     fn what_is_no_definition_is_not_guessed() {
         const WITH: KeySource =
             KeySource::With(KeyFunction { path: "my::path", read: |_| Err(KeyError::new("none")) });
-        assert_eq!(Shape::of(&WITH.to_string()), Some(Shape::Function));
+        assert_eq!(KeyShape::of(&WITH.to_string()), Some(KeyShape::Function));
         for definition in
             ["", "nothing", "header", r#"header("a""#, r#"(header("a"))x"#, "message_key()", "()"]
         {
-            assert_eq!(Shape::of(definition), None, "{definition}");
+            assert_eq!(KeyShape::of(definition), None, "{definition}");
         }
     }
 }

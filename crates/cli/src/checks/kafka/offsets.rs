@@ -1,26 +1,26 @@
-use super::{PartitionFacts, ReadingFacts};
+use super::{PartitionFacts, SubscriptionFacts};
 use crate::checks::Finding;
 use handstamp_flow::start::{First, Note, Place, Progress, Refusal, StartOffset, decide};
 use handstamp_flow::{NextOffset, OutOfRange};
 
 /// Compares a group's offsets on a topic with the database's progress, as a starting worker would.
-pub(super) fn evaluate(facts: &ReadingFacts) -> Vec<Finding> {
-    let mut complaints: Vec<Finding> = Vec::new();
-    for finding in facts.partitions.iter().flat_map(|partition| judge_partition(partition, facts)) {
+pub(super) fn evaluate(facts: &SubscriptionFacts) -> Vec<Finding> {
+    let mut findings: Vec<Finding> = Vec::new();
+    for finding in facts.partitions.iter().flat_map(|partition| evaluate_partition(partition, facts)) {
         // Report topic-wide findings only once.
-        if !complaints.contains(&finding) {
-            complaints.push(finding);
+        if !findings.contains(&finding) {
+            findings.push(finding);
         }
     }
-    if complaints.is_empty() && !facts.partitions.is_empty() {
+    if findings.is_empty() && !facts.partitions.is_empty() {
         let subject = format!("progress of group `{}` on topic `{}`", facts.group, facts.topic);
         let meaning = "the database's progress is consistent with the topic and the committed offsets";
-        complaints.push(Finding::ok("progress", subject, meaning));
+        findings.push(Finding::ok("progress", subject, meaning));
     }
-    complaints
+    findings
 }
 
-fn judge_partition(partition: &PartitionFacts, facts: &ReadingFacts) -> Vec<Finding> {
+fn evaluate_partition(partition: &PartitionFacts, facts: &SubscriptionFacts) -> Vec<Finding> {
     let place = Place { topic: facts.topic.clone(), partition: partition.number };
     let readers = facts.readers.iter().zip(&partition.rows).map(|(reader, row)| Progress {
         consumer: &reader.consumer,
@@ -33,9 +33,9 @@ fn judge_partition(partition: &PartitionFacts, facts: &ReadingFacts) -> Vec<Find
     match decide(&place, partition.committed, &facts.identity, &readers.collect::<Vec<_>>()) {
         Err(refusal) => vec![refused(&refusal, &place)],
         Ok(start) => {
-            let notes = start.notes.iter().filter_map(noted);
-            let notes = notes.chain(off_the_log(start.offset, partition, facts));
-            notes.chain(standing_still(partition, facts)).collect()
+            let notes = start.notes.iter().filter_map(note_finding);
+            let notes = notes.chain(out_of_range(start.offset, partition, facts));
+            notes.chain(restart_loops(partition, facts)).collect()
         }
     }
 }
@@ -80,7 +80,7 @@ fn refused(refusal: &Refusal, place: &Place) -> Finding {
 }
 
 /// Converts a note to a finding, or returns `None` if it is harmless.
-fn noted(note: &Note) -> Option<Finding> {
+fn note_finding(note: &Note) -> Option<Finding> {
     match note {
         Note::KafkaAhead { place: Place { topic, partition }, consumer, committed, stored } => {
             Some(Finding::warning(
@@ -104,7 +104,11 @@ fn noted(note: &Note) -> Option<Finding> {
     }
 }
 
-fn off_the_log(start: StartOffset, partition: &PartitionFacts, facts: &ReadingFacts) -> Option<Finding> {
+fn out_of_range(
+    start: StartOffset,
+    partition: &PartitionFacts,
+    facts: &SubscriptionFacts,
+) -> Option<Finding> {
     let StartOffset::At(next) = start else { return None };
     let PartitionFacts { number, low, high, .. } = *partition;
     let off = OutOfRange::find(next, NextOffset(low), NextOffset(high))?;
@@ -132,7 +136,7 @@ fn off_the_log(start: StartOffset, partition: &PartitionFacts, facts: &ReadingFa
 }
 
 /// Reports consumers that have restarted repeatedly without progress.
-fn standing_still(partition: &PartitionFacts, facts: &ReadingFacts) -> impl Iterator<Item = Finding> {
+fn restart_loops(partition: &PartitionFacts, facts: &SubscriptionFacts) -> impl Iterator<Item = Finding> {
     let rows = facts.readers.iter().zip(&partition.rows).zip(&partition.restarts);
     rows.filter_map(|((reader, row), restarts)| {
         let next = row.as_ref()?.next;
@@ -171,7 +175,7 @@ mod tests {
     }
 
     /// Builds two partitions with the log range 5..20. Both have these rows, one per consumer.
-    fn facts(rows: &[Option<Row>], committed: Option<i64>) -> ReadingFacts {
+    fn facts(rows: &[Option<Row>], committed: Option<i64>) -> SubscriptionFacts {
         let readers = rows
             .iter()
             .enumerate()
@@ -184,7 +188,7 @@ mod tests {
             low: 5,
             high: 20,
         };
-        ReadingFacts {
+        SubscriptionFacts {
             group: "wallet".to_owned(),
             topic: "deposits".to_owned(),
             identity: here(),
@@ -193,17 +197,17 @@ mod tests {
         }
     }
 
-    fn said(rows: &[Option<Row>], committed: Option<i64>) -> Vec<&'static str> {
+    fn checks_of(rows: &[Option<Row>], committed: Option<i64>) -> Vec<&'static str> {
         evaluate(&facts(rows, committed)).into_iter().map(|finding| finding.check).collect()
     }
 
     #[test]
     fn offsets_are_compared_with_the_database() {
         for committed in [None, Some(9), Some(10)] {
-            assert_eq!(said(&[Some(row(10))], committed), ["progress"], "{committed:?}");
+            assert_eq!(checks_of(&[Some(row(10))], committed), ["progress"], "{committed:?}");
         }
-        assert_eq!(said(&[Some(row(10))], Some(11)), ["offset_ahead"; 2]);
-        assert_eq!(said(&[None], None), ["progress"]);
+        assert_eq!(checks_of(&[Some(row(10))], Some(11)), ["offset_ahead"; 2]);
+        assert_eq!(checks_of(&[None], None), ["progress"]);
     }
 
     #[test]
@@ -216,26 +220,26 @@ mod tests {
 
     #[test]
     fn a_new_handler_in_a_group_that_runs_is_no_danger() {
-        assert_eq!(said(&[Some(row(10)), None], Some(10)), ["progress"]);
+        assert_eq!(checks_of(&[Some(row(10)), None], Some(10)), ["progress"]);
     }
 
     #[test]
     fn progress_of_another_topic_is_said_once_for_all_partitions() {
         let other = Identity { topic_id: Uuid::from_u128(2), ..here() };
         let other = Row { identity: other, ..row(10) };
-        assert_eq!(said(&[Some(other)], Some(11)), ["topic_recreated"]);
+        assert_eq!(checks_of(&[Some(other)], Some(11)), ["topic_recreated"]);
         let other = Identity { cluster: "elsewhere".to_owned(), ..here() };
         let other = Row { identity: other, ..row(10) };
-        assert_eq!(said(&[Some(other)], None), ["other_cluster"]);
+        assert_eq!(checks_of(&[Some(other)], None), ["other_cluster"]);
     }
 
     #[test]
     fn a_place_that_is_not_in_the_log_is_a_danger() {
         for (next, expected) in [(4, "off_the_log"), (5, "progress"), (20, "progress"), (21, "off_the_log")] {
-            assert_eq!(said(&[Some(row(next))], None)[0], expected, "{next}");
+            assert_eq!(checks_of(&[Some(row(next))], None)[0], expected, "{next}");
         }
         // Like a worker, the check uses the lower of the two offsets.
-        assert_eq!(said(&[Some(row(10))], Some(4))[0], "off_the_log");
+        assert_eq!(checks_of(&[Some(row(10))], Some(4))[0], "off_the_log");
         let finding = evaluate(&facts(&[Some(row(4)), Some(row(10))], None)).remove(0);
         let remedy = finding.remedy.unwrap();
         assert!(remedy.contains("reset consumer-0 ") && remedy.contains("reset consumer-1 "), "{remedy}");
@@ -245,17 +249,17 @@ mod tests {
     fn starts_that_get_no_further_are_warned_of_until_they_do() {
         let mut facts = facts(&[Some(row(10))], None);
         facts.partitions.truncate(1);
-        let mut said = |restarts| {
+        let mut checks_of = |restarts| {
             facts.partitions[0].restarts = vec![restarts];
             evaluate(&facts).remove(0).check
         };
         let twice = Restarts::default()
             .and_now(NextOffset(10), NextOffset(10))
             .and_now(NextOffset(10), NextOffset(10));
-        assert_eq!(said(twice), "progress");
-        assert_eq!(said(twice.and_now(NextOffset(10), NextOffset(10))), "restarts");
+        assert_eq!(checks_of(twice), "progress");
+        assert_eq!(checks_of(twice.and_now(NextOffset(10), NextOffset(10))), "restarts");
         let before = Restarts { count: 9, from: Some(NextOffset(9)), ..Restarts::default() };
-        assert_eq!(said(before), "progress");
+        assert_eq!(checks_of(before), "progress");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use handstamp_core::message::Headers;
 pub use handstamp_core::sink::RefusalScope;
 
 /// Kafka's maximum length for a topic name.
-const LONGEST_NAME: usize = 249;
+const MAX_TOPIC_LENGTH: usize = 249;
 
 /// Forwards dead letters to `<topic>.dlq` for operators and external tools. The database keeps the original, and a copy
 /// may be sent more than once.
@@ -18,7 +18,7 @@ pub struct DlqForwarder {
 }
 
 /// A dead letter's original record, and the headers to add to it.
-pub struct Copy<'a> {
+pub struct DlqRecord<'a> {
     pub topic: &'a str,
     pub key: Option<&'a [u8]>,
     pub payload: Option<&'a [u8]>,
@@ -33,7 +33,7 @@ pub enum SendError {
     NoTopic(String),
     #[error("the record is too large for topic `{0}`: raise its max.message.bytes")]
     TooLarge(String),
-    #[error("topic name `{0}` is longer than the {LONGEST_NAME} characters that Kafka allows")]
+    #[error("topic name `{0}` is longer than the {MAX_TOPIC_LENGTH} characters that Kafka allows")]
     NameTooLong(String),
     #[error("not authorized to write to topic `{0}`: grant WRITE on it")]
     NotAllowed(String),
@@ -82,9 +82,9 @@ pub(super) fn config(kafka: &Kafka) -> ClientConfig {
 }
 
 /// Returns the name of a topic's dead-letter topic.
-pub fn copies_of(topic: &str) -> Result<String, SendError> {
+pub fn dlq_topic(topic: &str) -> Result<String, SendError> {
     let name = format!("{topic}.dlq");
-    if name.len() > LONGEST_NAME { Err(SendError::NameTooLong(name)) } else { Ok(name) }
+    if name.len() > MAX_TOPIC_LENGTH { Err(SendError::NameTooLong(name)) } else { Ok(name) }
 }
 
 impl DlqForwarder {
@@ -92,8 +92,8 @@ impl DlqForwarder {
         Ok(Self { producer: Producer::new(kafka, &config(kafka))? })
     }
 
-    pub async fn copy(&self, copy: &Copy<'_>) -> Result<(), SendError> {
-        let topic = copies_of(copy.topic)?;
+    pub async fn copy(&self, copy: &DlqRecord<'_>) -> Result<(), SendError> {
+        let topic = dlq_topic(copy.topic)?;
         let mut headers = OwnedHeaders::new();
         for (name, value) in copy.headers {
             let name = header_name(name);
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn c27_a_name_that_kafka_does_not_allow_is_found_before_anything_is_sent() {
-        assert_eq!(copies_of(&"t".repeat(245)).ok(), Some(format!("{}.dlq", "t".repeat(245))));
-        assert_eq!(copies_of(&"t".repeat(246)).unwrap_err().refused(), Some(RefusalScope::Topic));
+        assert_eq!(dlq_topic(&"t".repeat(245)).ok(), Some(format!("{}.dlq", "t".repeat(245))));
+        assert_eq!(dlq_topic(&"t".repeat(246)).unwrap_err().refused(), Some(RefusalScope::Topic));
     }
 }

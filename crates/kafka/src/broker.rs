@@ -8,7 +8,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use uuid::Uuid;
 
 use super::channel::{Command, Denial};
-use super::client::LIMIT;
+use super::client::REQUEST_TIMEOUT;
 use super::poll::{Poll, Slot, lock};
 use super::rebalance::Consumer;
 use super::{Kafka, Topics, assignment, ffi, metadata};
@@ -54,7 +54,7 @@ impl LookupError {
     }
 
     /// Returns whether the request failed without a response from any broker.
-    pub fn is_silence(&self) -> bool {
+    pub fn is_unanswered(&self) -> bool {
         use RDKafkaErrorCode::{BrokerTransportFailure, OperationTimedOut};
         matches!(self, Self::Code { code: BrokerTransportFailure | OperationTimedOut, .. })
     }
@@ -67,7 +67,7 @@ impl Broker {
         group: &str,
         topics: &Topics,
         inputs: tokio::sync::mpsc::Sender<super::Input>,
-        drain_limit: Duration,
+        drain_timeout: Duration,
     ) -> (Self, Poll) {
         let (commands, receiver) = mpsc::channel();
         let slot = Slot::default();
@@ -80,7 +80,7 @@ impl Broker {
             slot: Arc::clone(&slot),
             // The rebalance callback waits slightly longer than the drain to allow a final commit, but never long
             // enough for the group to evict this member.
-            drain_limit: (drain_limit + LIMIT + Duration::from_millis(500))
+            drain_timeout: (drain_timeout + REQUEST_TIMEOUT + Duration::from_millis(500))
                 .min(kafka.max_poll_interval() / 2),
         };
         (Self { slot, topics: topics.clone(), commands, addresses: kafka.brokers().into() }, poll)
@@ -92,7 +92,7 @@ impl Broker {
     }
 
     /// Re-adds the bootstrap brokers, in case the client has forgotten all brokers.
-    pub fn introduce(&self) {
+    pub fn readd_brokers(&self) {
         if let Some(consumer) = &*lock(&self.slot) {
             ffi::add_brokers(consumer.client(), &self.addresses);
         }
@@ -104,14 +104,14 @@ impl Broker {
         ffi::known_end(&consumer, self.topics.name(tp), tp.partition)
     }
 
-    pub(super) async fn ask<T: Send + 'static>(
+    pub(super) async fn request<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&Consumer, &Topics) -> Result<T, LookupError> + Send + 'static,
+        request: impl FnOnce(&Consumer, &Topics) -> Result<T, LookupError> + Send + 'static,
     ) -> Result<T, LookupError> {
         let consumer = lock(&self.slot).clone().ok_or(LookupError::NoClient)?;
         let topics = self.topics.clone();
-        let asked = tokio::task::spawn_blocking(move || ask(&consumer, &topics)).await;
-        asked.unwrap_or_else(|panic| {
+        let result = tokio::task::spawn_blocking(move || request(&consumer, &topics)).await;
+        result.unwrap_or_else(|panic| {
             Err(LookupError::Other { what: "query the broker", text: panic.to_string() })
         })
     }
@@ -119,14 +119,15 @@ impl Broker {
     /// Commits the offsets, if the assignment is still held: a commit after it was lost would drop
     /// or fence the member.
     pub async fn commit(&self, offsets: Vec<(TopicPartition, i64)>) -> Result<(), LookupError> {
-        const WHAT: &str = "commit offsets";
-        self.ask(move |consumer, topics| {
+        const OPERATION: &str = "commit offsets";
+        self.request(move |consumer, topics| {
             if consumer.assignment_lost() {
-                return Err(LookupError::Code { what: WHAT, code: RDKafkaErrorCode::IllegalGeneration });
+                return Err(LookupError::Code { what: OPERATION, code: RDKafkaErrorCode::IllegalGeneration });
             }
             let list = assignment::list(topics, offsets.into_iter().map(|(tp, next)| (tp, Some(next))))
-                .map_err(|error| LookupError::of(WHAT, &error))?;
-            ffi::commit(consumer, &list, LIMIT).map_err(|code| LookupError::Code { what: WHAT, code })
+                .map_err(|error| LookupError::of(OPERATION, &error))?;
+            ffi::commit(consumer, &list, REQUEST_TIMEOUT)
+                .map_err(|code| LookupError::Code { what: OPERATION, code })
         })
         .await
     }
@@ -137,19 +138,20 @@ impl Broker {
         &self,
         tps: Vec<TopicPartition>,
     ) -> Result<Vec<(TopicPartition, Committed)>, LookupError> {
-        const WHAT: &str = "read committed offsets";
-        self.ask(move |consumer, topics| {
+        const OPERATION: &str = "read committed offsets";
+        self.request(move |consumer, topics| {
             let list = assignment::list(topics, tps.into_iter().map(|tp| (tp, None)))
-                .map_err(|error| LookupError::of(WHAT, &error))?;
-            let list =
-                consumer.committed_offsets(list, LIMIT).map_err(|error| LookupError::of(WHAT, &error))?;
+                .map_err(|error| LookupError::of(OPERATION, &error))?;
+            let list = consumer
+                .committed_offsets(list, REQUEST_TIMEOUT)
+                .map_err(|error| LookupError::of(OPERATION, &error))?;
             let elements = list.elements();
             let known = elements
                 .iter()
                 .filter_map(|element| Some((topics.find(element.topic(), element.partition())?, element)));
             let committed = known.map(|(tp, element)| {
                 let offset = match (element.error(), element.offset()) {
-                    (Err(error), _) => Err(LookupError::of(WHAT, &error)),
+                    (Err(error), _) => Err(LookupError::of(OPERATION, &error)),
                     (Ok(()), Offset::Offset(offset)) => Ok(Some(offset)),
                     (Ok(()), _) => Ok(None),
                 };
@@ -162,9 +164,9 @@ impl Broker {
 
     /// Returns the topics' ids in order. An id is nil if the broker does not support topic ids.
     pub async fn topic_ids(&self) -> Result<Vec<Result<Uuid, RDKafkaErrorCode>>, LookupError> {
-        self.ask(|consumer, topics| {
+        self.request(|consumer, topics| {
             let names: Vec<&str> = topics.names().collect();
-            ffi::topic_ids(consumer, &names, LIMIT)
+            ffi::topic_ids(consumer, &names, REQUEST_TIMEOUT)
                 .map_err(|code| LookupError::Code { what: "read topic ids", code })
         })
         .await
@@ -172,7 +174,7 @@ impl Broker {
 
     /// Returns the cluster id, which is empty if the brokers have none.
     pub async fn cluster_id(&self) -> Result<String, LookupError> {
-        self.ask(|consumer, topics| {
+        self.request(|consumer, topics| {
             metadata::cluster_id(consumer, topics.names().next())
                 .map_err(|error| LookupError::of("read the cluster id", &error))
         })
@@ -181,13 +183,13 @@ impl Broker {
 
     /// Returns all partitions of a topic, including those assigned to other members.
     pub async fn partitions(&self, topic: u16) -> Result<Vec<TopicPartition>, LookupError> {
-        const WHAT: &str = "read the topic's partitions";
-        self.ask(move |consumer, topics| {
+        const OPERATION: &str = "read the topic's partitions";
+        self.request(move |consumer, topics| {
             let name = topics.name(TopicPartition { topic, partition: 0 });
             let metadata = consumer
                 .client()
-                .fetch_metadata(Some(name), LIMIT)
-                .map_err(|error| LookupError::of(WHAT, &error))?;
+                .fetch_metadata(Some(name), REQUEST_TIMEOUT)
+                .map_err(|error| LookupError::of(OPERATION, &error))?;
             let found = metadata.topics().iter().find(|found| found.name() == &**name);
             let partitions = found.map(rdkafka::metadata::MetadataTopic::partitions).unwrap_or_default();
             Ok(partitions.iter().map(|found| TopicPartition { topic, partition: found.id() }).collect())
