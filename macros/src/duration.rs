@@ -63,7 +63,7 @@ mod tests {
     use super::{format, milliseconds};
 
     #[test]
-    fn a_duration_is_written_in_its_largest_whole_unit() {
+    fn durations_format_in_their_largest_whole_unit() {
         let texts = [1, 250, 30_000, 90_000, 3_600_000, 86_400_000, 1_209_600_000].map(format);
         let expected =
             ["1 millisecond", "250 milliseconds", "30 seconds", "90 seconds", "1 hour", "1 day", "14 days"];
@@ -72,25 +72,25 @@ mod tests {
     }
 
     #[test]
-    fn every_unit_is_read_with_and_without_a_space() {
+    fn units_parse_with_and_without_a_space() {
         let read = ["250 ms", "30 seconds", "1 minute", "2hours", " 1 day ", "14d"].map(milliseconds);
         assert_eq!(read, [Ok(250), Ok(30_000), Ok(60_000), Ok(7_200_000), Ok(86_400_000), Ok(1_209_600_000)]);
     }
 
     #[test]
-    fn a_bare_number_is_asked_for_its_unit() {
+    fn a_bare_number_needs_a_unit() {
         assert_eq!(milliseconds("30"), Err("has no unit: write `\"30 seconds\"`".to_owned()));
     }
 
     #[test]
-    fn what_is_not_a_whole_number_and_a_unit_is_refused() {
+    fn malformed_durations_are_rejected() {
         for text in ["", "seconds", "1.5 seconds", "-1 s", "3 fortnights", "99999999999999999999 s"] {
             assert!(milliseconds(text).is_err(), "{text:?} was read");
         }
     }
 
     #[test]
-    fn a_duration_that_overflows_is_refused() {
+    fn a_duration_that_overflows_is_rejected() {
         assert_eq!(milliseconds("18446744073709551615 days"), Err("is too long".to_owned()));
     }
 }

@@ -343,7 +343,7 @@ mod tests {
     use super::{Key, RECIPES};
 
     #[test]
-    fn recipes_stand_for_keys_as_one_would_write_them() {
+    fn recipes_expand_to_their_key_expressions() {
         for recipe in &RECIPES {
             let key: Key = syn::parse_str(recipe.name).expect(recipe.name);
             assert_eq!(key.to_string(), recipe.key);

@@ -33,7 +33,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_meant_is_suggested() {
+    fn errors_suggest_the_intended_pointer() {
         for (written, suggestion) in [("id", "/id"), ("a.b", "/a/b"), ("$.a.b", "/a/b"), ("#/a/b", "/a/b")] {
             let message = check(written).expect_err(written);
             assert!(message.ends_with(&format!("write {suggestion:?}")), "{message}");
@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn the_whole_payload_and_stray_tildes_are_refused() {
+    fn the_whole_payload_and_stray_tildes_are_rejected() {
         for pointer in ["", "/a~", "/a~2b", "/~~0"] {
             assert!(check(pointer).is_err(), "{pointer:?} passed");
         }

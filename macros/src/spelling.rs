@@ -34,7 +34,7 @@ mod tests {
     use super::{distance, nearest};
 
     #[test]
-    fn distance_counts_the_letters_to_change() {
+    fn distance_counts_edits() {
         let distances = [("", "key"), ("key", "key"), ("kye", "key"), ("atempts", "attempts")];
         assert_eq!(distances.map(|(a, b)| distance(a, b)), [3, 0, 2, 1]);
     }

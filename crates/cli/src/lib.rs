@@ -127,12 +127,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_arguments_contradict_nothing() {
+    fn the_argument_definitions_are_consistent() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn every_command_answers_in_json_where_asked_to() {
+    fn every_command_has_a_json_flag() {
         fn check(command: &clap::Command) {
             let answers = command.get_arguments().any(|argument| argument.get_long() == Some("json"));
             let exempt = ["console", "completions"].contains(&command.get_name());

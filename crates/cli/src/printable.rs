@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_text_are_escaped_and_text_among_them_is_not() {
+    fn only_invalid_utf_8_is_escaped() {
         assert_eq!(printable(b"a\xff\x00b"), r"a\xff\u{0}b");
     }
 

@@ -120,13 +120,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_told_with_what_is() {
+    fn an_unknown_source_lists_the_known_ones() {
         let error = parse_redelivery("strype").unwrap_err();
         assert!(error.contains("kafka, stripe, shopify"), "{error}");
     }
 
     #[test]
-    fn a_sum_that_cannot_be_counted_is_refused() {
+    fn an_overflowing_total_is_rejected() {
         let redelivery = vec![Redelivery { name: "ever".to_owned(), period: Duration::MAX }];
         assert!(Window { redelivery, p99: None, margin: None, json: false }.sum().is_err());
     }

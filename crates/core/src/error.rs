@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_are_told_once() {
+    fn causes_are_reported_once() {
         let error = anyhow::anyhow!("disk full").context("writing").context("crediting");
         assert_eq!(report(&*error), "crediting: writing: disk full");
         let error = sqlx::Error::Io(std::io::Error::other("reset"));

@@ -290,13 +290,13 @@ mod tests {
     }
 
     #[test]
-    fn a_header_of_http_is_found_in_any_letter_case() {
+    fn http_header_names_ignore_case() {
         let filter = Filter::HttpHeader("X-Type", "deposit");
         assert!(matches(&filter, Message::builder().header("x-type", "deposit")));
     }
 
     #[test]
-    fn what_is_missing_or_null_equals_nothing() {
+    fn missing_or_null_values_never_match() {
         let not = Filter::Not(&DEPOSIT);
         for message in [Message::builder(), Message::builder().null_header("type")] {
             let message = message.build();
@@ -309,14 +309,14 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_is_there_twice_cannot_be_judged() {
+    fn a_repeated_header_is_an_error() {
         let twice = Message::builder().header("type", "deposit").header("type", "refund").build();
         let reason = DEPOSIT.matches(&twice).unwrap_err().to_string();
         assert_eq!(reason, r#"header("type"): repeated (2 headers have this name; expected one)"#);
     }
 
     #[test]
-    fn a_payload_that_is_no_json_or_says_two_things_cannot_be_judged() {
+    fn invalid_or_ambiguous_json_is_an_error() {
         let filter = Filter::Json("/type", JsonScalar::Text("deposit"));
         for payload in ["", "{", r#"{"type":"deposit""#, r#"{"type":"deposit","type":"refund"}"#] {
             let reason = filter.matches(&json(payload)).unwrap_err().to_string();
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn scalars_equal_their_own_kind_alone() {
+    fn scalars_match_only_their_own_type() {
         let payload = json(r#"{"text":"1","escaped":"d\u0065p","number":1,"float":1.0,"live":true}"#);
         let is = |pointer, scalar| Filter::Json(pointer, scalar).matches(&payload).unwrap();
         assert!(is("/text", JsonScalar::Text("1")) && is("/escaped", JsonScalar::Text("dep")));
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_is_read_from_left_to_right_as_far_as_needed() {
+    fn conditions_short_circuit_from_left_to_right() {
         let broken = Filter::Json("/type", JsonScalar::Text("deposit"));
         let no_json = Message::builder().header("type", "deposit").payload("no").build();
         let any = Filter::Any(&[DEPOSIT, Filter::Json("/type", JsonScalar::Text("deposit"))]);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrapper_or_another_shape_is_doubted() {
+    fn a_wrapper_or_another_shape_is_ambiguous() {
         let paid = Filter::Json("/type", JsonScalar::Text("paid"));
         let sns = r#"{"Type":"Notification","TopicArn":"t","Message":"{\"type\":\"paid\"}","MessageAttributes":{"type":{}}}"#;
         for payload in [
@@ -407,7 +407,7 @@ mod tests {
         #![proptest_config(crate::seeded())]
 
         #[test]
-        fn any_bytes_are_judged_or_refused(
+        fn evaluation_never_panics(
             payload in prop::collection::vec(any::<u8>(), 0..64), header in prop::collection::vec(any::<u8>(), 0..8),
         ) {
             let message = Message::builder().header("type", header).payload(payload).build();

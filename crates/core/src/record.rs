@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_every_consumer_would_park_is_not_published() {
+    fn invalid_records_are_rejected() {
         let invalid_reason = |record: Record| record.invalid_reason().unwrap_or_default();
         assert!(invalid_reason(Record::to("t").event_id("")).contains("empty"));
         assert!(invalid_reason(Record::to("t").header("event_id", "evt-1")).contains("Record::event_id"));
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_one_key_are_in_one_shard_and_others_are_spread() {
+    fn events_are_sharded_by_key() {
         let event = |key: Option<&str>, event_id: &str| NewEvent {
             event_id: event_id.to_owned(),
             topic: "invoices".to_owned(),

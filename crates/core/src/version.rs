@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn c30_what_is_no_version_is_not_guessed() {
+    fn c30_an_invalid_version_is_rejected() {
         for version in ["-1", "null", "1.5", r#""soon""#, r#""1969-12-31T00:00:00Z""#, "9223372036854775808"]
         {
             let error = read(NEWER, version).unwrap_err();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_is_read_from_elsewhere_begins_anew_and_a_sequence_goes_on() {
+    fn changing_the_field_resets_newer_but_not_sequence() {
         let message =
             Message::builder().payload(r#"{"id": "sub_1", "updated_at": 1700000000, "revision": 8}"#).build();
         let entity = |versions, version| {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_and_a_time_are_versions_of_two_things() {
+    fn numbers_and_times_are_separate_versions() {
         assert_ne!(
             read(NEWER, "5").unwrap().entity,
             read(NEWER, r#""2026-01-01T00:00:00Z""#).unwrap().entity

@@ -321,14 +321,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_group_has_given_is_fetched() {
+    fn owned_partitions_are_fetched() {
         let (consumer, mut assignment) = (client(), Assignment::default());
         assignment.assign(&consumer, &[TP]);
         assert_eq!(add(&consumer, &mut assignment), 1);
     }
 
     #[test]
-    fn a_few_partitions_keep_their_records_and_others_are_not_fetched() {
+    fn pausing_detaches_a_few_queues_and_pauses_the_rest() {
         let (consumer, mut assignment) = (client(), Assignment::default());
         let tps: Vec<_> = (0..10).map(|partition| TopicPartition { topic: 0, partition }).collect();
         assignment.assign(&consumer, &tps);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_new_assignment_let_come_is_held_back_at_its_first_record() {
+    fn a_pause_is_restored_after_a_new_assignment() {
         let (consumer, mut assignment) = (client(), Assignment::default());
         assignment.assign(&consumer, &[TP]);
         add(&consumer, &mut assignment);
@@ -377,7 +377,7 @@ mod tests {
 
     /// An `Assign` command can still be in flight when the client is replaced or the partition is revoked.
     #[test]
-    fn a_start_that_comes_too_late_is_not_fetched() {
+    fn a_revoked_partition_is_not_started() {
         let (consumer, mut assignment) = (client(), Assignment::default());
         assert_eq!(add(&consumer, &mut assignment), 0);
         assignment.assign(&consumer, &[TP]);

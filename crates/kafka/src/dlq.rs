@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn c27_a_refusal_of_one_letter_or_topic_holds_up_no_other() {
+    fn c27_a_refusal_is_scoped_to_its_record_or_topic() {
         use RDKafkaErrorCode as Code;
         for code in [Code::MessageSizeTooLarge, Code::InvalidRecord, Code::PolicyViolation] {
             assert_eq!(refused(code), Some(RefusalScope::Record), "{code:?}");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn c27_a_name_that_kafka_does_not_allow_is_found_before_anything_is_sent() {
+    fn c27_an_overlong_topic_name_fails_before_sending() {
         assert_eq!(dlq_topic(&"t".repeat(245)).ok(), Some(format!("{}.dlq", "t".repeat(245))));
         assert_eq!(dlq_topic(&"t".repeat(246)).unwrap_err().refused(), Some(RefusalScope::Topic));
     }

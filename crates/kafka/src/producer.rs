@@ -156,7 +156,7 @@ mod tests {
     use crate::MockBroker;
 
     #[tokio::test]
-    async fn one_that_has_given_up_is_replaced() {
+    async fn a_client_is_replaced_after_a_fatal_error() {
         let broker = MockBroker::start(&["events"]).unwrap();
         let producer = Producer::new(&broker.kafka(), &broker.kafka().producer()).unwrap();
         let record = || FutureRecord::<str, str>::to("events").payload("{}");

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_is_limited_where_records_are_deleted_by_age() {
+    fn retention_follows_the_cleanup_policy() {
         let week = Ok(TopicRetention::Limited(Duration::from_hours(7 * 24)));
         assert_eq!(TopicRetention::parse(Some("delete"), Some("604800000")), week);
         assert_eq!(TopicRetention::parse(Some("compact, delete"), Some("604800000")), week);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_told_is_not_guessed() {
+    fn missing_settings_are_an_error() {
         TopicRetention::parse(None, Some("604800000")).unwrap_err();
         TopicRetention::parse(Some("delete"), None).unwrap_err();
         TopicRetention::parse(Some("delete"), Some("a week")).unwrap_err();

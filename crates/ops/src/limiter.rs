@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_is_told_and_repeats_are_counted() {
+    fn the_first_is_logged_and_repeats_are_counted() {
         let (mut limiter, start) = (Limiter::default(), Instant::now());
         assert_eq!(limiter.should_log("broker", start), Some(0));
         assert_eq!(limiter.should_log("broker", start + Duration::from_secs(1)), None);
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn after_recovery_the_next_is_a_first_again() {
+    fn a_reset_logs_the_next_occurrence() {
         let (mut limiter, start) = (Limiter::default(), Instant::now());
         assert!(!limiter.reset("broker"));
         limiter.should_log("broker", start);

@@ -588,7 +588,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_is_what_is_not_dealt_with_below_the_end_of_the_log() {
+    fn lag_is_the_distance_from_the_watermark_to_the_log_end() {
         assert_eq!(lag(Some(10), Some(NextOffset(4))), Some(6));
         assert_eq!(lag(Some(10), Some(NextOffset(10))), Some(0));
         assert_eq!(lag(Some(2), Some(NextOffset(10))), Some(0), "a recreated log");

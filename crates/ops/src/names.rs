@@ -493,7 +493,7 @@ mod tests {
     const PAGE: &str = include_str!("../../../docs/operations/metrics.md");
 
     #[test]
-    fn the_page_lists_what_there_is_and_nothing_else() {
+    fn the_metrics_page_lists_exactly_these_metrics() {
         let rows: Vec<_> = PAGE.lines().filter(|line| line.starts_with("| `handstamp_")).collect();
         let declared: Vec<_> = ALL.iter().map(row).collect();
         assert_eq!(

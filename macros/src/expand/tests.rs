@@ -16,7 +16,7 @@ fn generated(attribute: TokenStream, item: &TokenStream) -> String {
 }
 
 #[test]
-fn a_handler_is_implemented_for_a_type_of_its_name() {
+fn expands_to_a_type_with_the_functions_name() {
     check(
         quote!(consumer = "wallet-credits", key = header("event_id")),
         &quote! {
@@ -53,7 +53,7 @@ fn a_handler_is_implemented_for_a_type_of_its_name() {
 
 /// Keeps the documentation page about the expansion in sync with the generated code.
 #[test]
-fn the_page_about_the_generated_code_is_true() {
+fn the_expansion_page_is_current() {
     const ATTRIBUTE: &str = r#"consumer = "wallet-credits", key = header("event_id"), when = header("type") == "deposit", retention = "14 days", redelivered_by = [kafka]"#;
     const FUNCTION: &str =
         "async fn credit(Json(deposit): Json<Deposit>, conn: &mut PgConnection) -> sqlx::Result<()>";
@@ -76,7 +76,7 @@ fn the_page_about_the_generated_code_is_true() {
 }
 
 #[test]
-fn a_runtime_of_another_name_is_named_and_no_other() {
+fn the_crate_option_replaces_every_path() {
     let item = quote!(
         async fn credit(_: Text, _: &mut PgConnection) -> R {}
     );
@@ -90,7 +90,7 @@ fn a_runtime_of_another_name_is_named_and_no_other() {
 }
 
 #[test]
-fn one_that_records_is_called_without_waiting() {
+fn an_effects_handler_is_called_synchronously() {
     check(
         quote!(consumer = "wallet-credits", key = position),
         &quote! {
@@ -126,7 +126,7 @@ fn one_that_records_is_called_without_waiting() {
 }
 
 #[test]
-fn options_conditions_and_raw_names_are_carried_over() {
+fn options_cfgs_and_raw_identifiers_are_expanded() {
     check(
         quote! {
             consumer = "audit",
@@ -214,7 +214,7 @@ fn stripe_recipes_disable_collision_checks() {
 }
 
 #[test]
-fn the_function_is_kept_token_for_token_and_its_body_is_not_parsed() {
+fn the_function_is_emitted_unchanged() {
     let item = quote! {
         /// Documented.
         pub(crate) async fn credit(mut a: Text, #[allow(unused)] _: &mut PgConnection) -> R { 1 2 => no rust }
@@ -224,7 +224,7 @@ fn the_function_is_kept_token_for_token_and_its_body_is_not_parsed() {
 }
 
 #[test]
-fn a_handler_with_mistakes_is_kept_and_its_name_declared() {
+fn an_invalid_handler_gets_a_placeholder_type() {
     let item = quote!(
         async fn credit(_: &mut PgConnection) -> R {}
     );

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_against_a_sound_server() {
+    fn a_healthy_server_passes() {
         let finding = evaluate(&fixtures::facts()).into_iter().find(|finding| finding.severity != Ok);
         assert_eq!(finding, None);
     }
@@ -239,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_citus_setup_is_a_danger() {
+    fn a_rejected_citus_setup_is_a_danger() {
         assert_eq!(severity("citus", |facts| facts.citus = Some(Vec::new())), Ok);
         let refusal = CitusRefusal { subject: String::new(), reason: "", remedy: String::new() };
         assert_eq!(severity("citus", |facts| facts.citus = Some(vec![refusal])), Danger);
     }
 
     #[test]
-    fn poolers_are_judged_by_what_they_do_to_statements() {
+    fn poolers_must_support_transactions_and_prepared_statements() {
         assert_eq!(severity("pooler", |facts| facts.pooling = Pooling::ByTransaction), Ok);
         let by_statement = Pooling::ByStatement("08P01".to_owned());
         assert_eq!(severity("pooler", |facts| facts.pooling = by_statement), Danger);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_of_another_version_are_told_apart() {
+    fn schema_versions_are_compared() {
         for (have, expected) in
             [(Some(0), Danger), (Some(2), Danger), (Some(3), Ok), (Some(4), Ok), (None, Warning)]
         {

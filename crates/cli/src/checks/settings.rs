@@ -206,14 +206,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_against_sound_settings() {
+    fn healthy_settings_pass() {
         let findings = evaluate(&fixtures::facts());
         assert_eq!(findings.len(), fixtures::facts().settings.len(), "every setting is checked");
         assert_eq!(findings.into_iter().find(|finding| finding.severity != Ok), None);
     }
 
     #[test]
-    fn what_a_crash_would_lose_is_a_danger() {
+    fn settings_without_crash_safety_are_a_danger() {
         for (name, value) in [("fsync", "off"), ("full_page_writes", "off"), ("zero_damaged_pages", "on")] {
             let (severity, subject, remedy) = finding_for(name, value, "configuration file");
             assert_eq!(severity, Danger, "{name}");
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_autovacuum_is_warned_of() {
+    fn disabled_autovacuum_is_a_warning() {
         assert_eq!(finding_for("autovacuum", "off", "command line").0, Warning);
         assert_eq!(
             finding_for("autovacuum", "off", "command line").2,
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_remedy_undoes_a_setting_where_it_was_made() {
+    fn the_remedy_resets_a_setting_at_its_source() {
         for (source, remedy) in [
             ("user", r#"Run `ALTER ROLE "app" RESET synchronous_commit` and reconnect"#),
             ("database", r#"Run `ALTER DATABASE "shop" RESET synchronous_commit` and reconnect"#),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_judged_by_what_handlers_need() {
+    fn timeouts_are_compared_with_the_handlers() {
         for (name, value, severity) in [
             ("statement_timeout", "0", Ok),
             ("statement_timeout", "30000", Ok),
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn stronger_commits_than_needed_are_not_complained_of() {
+    fn remote_apply_passes() {
         for value in ["off", "local", "remote_write"] {
             assert_eq!(finding_for("synchronous_commit", value, "user").0, Warning, "{value}");
         }

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn journals_are_judged_by_what_a_crash_leaves() {
+    fn journal_modes_are_rated_by_crash_safety() {
         for (mode, expected) in
             [("wal", Ok), ("delete", Warning), ("truncate", Warning), ("memory", Danger), ("off", Danger)]
         {
@@ -100,7 +100,7 @@ mod tests {
 
     /// Tested here because no URL that the CLI accepts can set a level below FULL.
     #[test]
-    fn less_than_full_is_a_danger() {
+    fn synchronous_below_full_is_a_danger() {
         for (level, expected) in [(0, Danger), (1, Danger), (2, Ok), (3, Ok)] {
             assert_eq!(severity("synchronous", |facts| facts.synchronous = level), expected, "{level}");
         }

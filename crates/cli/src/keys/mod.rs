@@ -110,7 +110,7 @@ mod tests {
     const ID: &str = "0199aaaa-0000-7000-8000-0000000000ff";
 
     #[test]
-    fn a_key_is_what_the_definition_says_unless_told_otherwise() {
+    fn a_key_follows_its_definition_unless_overridden() {
         let text = Key::text(ID).unwrap().stored();
         let uuid = Key::uuid(Uuid::try_parse(ID).unwrap()).unwrap().stored();
         let (header, as_uuid) = (r#"header("id")"#, r#"uuid(header("id"))"#);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_function_makes_can_be_typed_in_hexadecimal() {
+    fn a_functions_key_can_be_given_in_hexadecimal() {
         let with = "with(my::path)";
         assert!(stored(with, "00ff", None).unwrap_err().to_string().contains("a function"));
         let bytes = Key::bytes(&[0, 255]).unwrap().stored();

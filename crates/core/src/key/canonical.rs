@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sample_of_rfc_8785_comes_out_as_printed_there_but_for_the_number_that_no_double_gives_back() {
+    fn the_rfc_8785_sample_matches_except_for_its_rounded_number() {
         // Sections 3.2.2 and 3.2.3. The RFC rounds the first number to 333333333.3333333.
         let sample = r#"{
             "numbers": [333333333.33333329, 1E30, 4.50, 2e-3, 0.000000000000000000000000001],
@@ -318,20 +318,20 @@ mod tests {
     }
 
     #[test]
-    fn ignored_values_are_left_out_wherever_they_stand() {
+    fn ignored_values_are_omitted_at_any_position() {
         let payload = r#"{"b":{"t":1,"u":[0,{"t":2,"v":3}]},"a/b":1,"t":[1,2]}"#;
         let ignored = ["/t", "/b/t", "/b/u/1/t", "/a~1b", "/missing/t"];
         assert_eq!(written(payload, &ignored), Ok(r#"{"b":{"u":[0,{"v":3}]}}"#.into()));
     }
 
     #[test]
-    fn a_pointer_ignores_nothing_but_what_it_points_to() {
+    fn a_pointer_ignores_only_its_target() {
         let payload = r#"{"at":1,"t":{"ta":2},"u":{"t":3},"v":[4,5]}"#;
         assert_eq!(written(payload, &["/t/t", "/u/t/x", "/v/01", "/v/2", "/"]), written(payload, &[]));
     }
 
     #[test]
-    fn c08_a_repeated_member_is_refused_at_any_depth() {
+    fn c08_a_repeated_member_is_rejected_at_any_depth() {
         let refused = "duplicate member: `a` occurs more than once, so its value is ambiguous";
         for payload in [r#"{"a":1,"a":1}"#, r#"[{"b":{"a":1,"c":2,"\u0061":3}}]"#] {
             assert_eq!(reason(payload), refused);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn c08_a_repeated_member_is_refused_in_what_is_ignored_too() {
+    fn c08_a_repeated_member_is_rejected_inside_an_ignored_value() {
         for payload in [r#"{"t":1,"t":2}"#, r#"{"t":{"a":1,"a":2}}"#] {
             let reason = written(payload, &["/t"]).unwrap_err().to_string();
             assert!(reason.contains("duplicate member"), "{payload}: {reason}");
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_surrogate_is_refused_in_values_and_in_names() {
+    fn a_lone_surrogate_is_rejected_in_values_and_in_names() {
         for payload in [r#"["\ud800"]"#, r#"{"\ud800":1}"#, r#"["\udead"]"#] {
             let reason = reason(payload);
             assert!(reason.starts_with("invalid Unicode in a JSON string: "), "{payload}: {reason}");
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_handler_could_not_read_for_its_depth_is_refused() {
+    fn the_depth_limit_matches_the_json_extractor() {
         let nested = |depth| ["[".repeat(depth), "]".repeat(depth)].concat();
         assert!(serde_json::from_str::<Value>(&nested(MAX_DEPTH)).is_ok());
         assert_eq!(written(nested(MAX_DEPTH), &[]), Ok(nested(MAX_DEPTH)));
@@ -390,13 +390,13 @@ mod tests {
         #![proptest_config(crate::seeded())]
 
         #[test]
-        fn any_bytes_are_written_or_refused(payload in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn canonicalizing_never_panics(payload in proptest::collection::vec(any::<u8>(), 0..64)) {
             let is_json = serde_json::from_slice::<Value>(&payload).is_ok();
             prop_assert!(is_json || written(payload, &[]).is_err());
         }
 
         #[test]
-        fn what_is_written_is_canonical_already(payload in "[\\[\\]{}:,\"\\\\a01.e-]{0,24}") {
+        fn canonicalizing_is_idempotent(payload in "[\\[\\]{}:,\"\\\\a01.e-]{0,24}") {
             if let Ok(once) = written(payload, &[]) {
                 prop_assert_eq!(written(&once, &[]), Ok(once));
             }

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn c11_letter_case_of_the_content_type_makes_no_difference() {
+    fn c11_the_content_type_ignores_case() {
         let message =
             Message::builder().header("Content-Type", "Application/CloudEvents+JSON").payload(EVENT);
         assert_eq!(read_key(message), Ok(orders()));
@@ -223,13 +223,13 @@ mod tests {
     }
 
     #[test]
-    fn structured_mode_without_a_payload_is_told() {
+    fn structured_mode_without_a_payload_is_reported() {
         let reason = reason(sent_as("application/cloudevents+json"));
         assert_eq!(reason, r#"json("/source"): the payload is null (a tombstone)"#);
     }
 
     #[test]
-    fn a_content_type_that_only_begins_like_one_of_cloudevents_is_not_guessed() {
+    fn a_similar_content_type_is_not_structured_mode() {
         for content_type in
             ["application/cloudevents", "application/cloudevents+jsonl", "application/cloudeventsx"]
         {
@@ -239,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn other_structured_formats_are_refused_by_name() {
+    fn other_structured_formats_are_rejected_by_name() {
         let reason =
             reason(Message::builder().header("content-type", "application/cloudevents+avro").payload(EVENT));
         assert!(reason.contains("`application/cloudevents+avro` is not supported"), "{reason}");
     }
 
     #[test]
-    fn a_repeated_content_type_is_refused() {
+    fn a_repeated_content_type_is_rejected() {
         let message = binary().header("content-type", "application/cloudevents+json").payload(EVENT);
         let reason = reason(message);
         assert!(reason.contains("\"content-type\" is repeated"), "{reason}");

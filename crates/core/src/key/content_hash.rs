@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn c07_ids_that_one_double_stands_for_are_two_hashes() {
+    fn c07_ids_that_round_to_one_double_hash_differently() {
         assert_ne!(hash(r#"{"id":18446744073709551616}"#), hash(r#"{"id":18446744073709551617}"#));
     }
 
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ignored_makes_no_difference() {
+    fn ignored_values_do_not_change_the_hash() {
         let key = |payload| read(IGNORING, payload).unwrap();
         let bare = key(r#"{"id":1,"sent":{"by":"a"}}"#);
         assert_eq!(key(r#"{"trace_id":"x","id":1,"sent":{"at":5,"by":"a"}}"#), bare);
@@ -93,13 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn c08_a_repeated_member_is_refused() {
+    fn c08_a_repeated_member_is_rejected() {
         let reason = reason(r#"{"id":"evt_C","note":1,"note":2,"amount":5}"#);
         assert!(reason.contains("duplicate member: `note`"), "{reason}");
     }
 
     #[test]
-    fn c06_a_payload_that_says_nothing_is_refused() {
+    fn c06_an_empty_document_is_rejected() {
         for payload in ["{}", "[ ]", "null", "\"\""] {
             let reason = read(KeySource::ContentHash(&[]), payload).unwrap_err().to_string();
             assert!(reason.starts_with("content_hash: nothing to hash: the payload is "), "{reason}");
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_of_ignored_values_alone_is_refused() {
+    fn a_payload_of_ignored_values_alone_is_rejected() {
         assert_eq!(
             reason(r#"{"trace_id":"x"}"#),
             r#"content_hash(ignore = ["/sent/at", "/trace_id"]): nothing to hash: the payload without the ignored fields is {}"#
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn c13_a_payload_that_is_not_json_is_told() {
+    fn c13_a_payload_that_is_not_json_is_reported() {
         let reason = reason(b"\x00\x00\x00\x00\x2a\x02\x06abc");
         assert!(
             reason.ends_with(

@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_what_is_ignored_is_no_part_of_the_definition() {
+    fn the_order_of_ignored_pointers_does_not_matter() {
         let definition = r#"content_hash(ignore = ["/sent/at", "/trace_id"])"#;
         pinned(KeySource::ContentHash(&["/sent/at", "/trace_id"]), definition);
         pinned(KeySource::ContentHash(&["/trace_id", "/sent/at"]), definition);

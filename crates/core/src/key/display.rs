@@ -101,13 +101,13 @@ mod tests {
     }
 
     #[test]
-    fn c09_a_composite_is_shown_so_that_it_can_be_taken_apart() {
+    fn c09_a_composite_displays_unambiguously() {
         let key = Key::composite([text("a/b"), text("~1"), text("c")]).unwrap();
         assert_eq!(key.to_string(), "a~1b/~01/c");
     }
 
     #[test]
-    fn c09_a_composite_in_a_composite_can_be_taken_apart() {
+    fn c09_a_nested_composite_displays_unambiguously() {
         let inner = Key::composite([text("a/b"), text("c")]).unwrap();
         assert_eq!(Key::composite([inner, text("d")]).unwrap().to_string(), "a~01b~1c/d");
     }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_debug_form_escapes_and_tells_the_kind() {
+    fn the_debug_form_escapes_and_names_the_kind() {
         let key = Key::composite([text("a\nb"), Key::bytes(&[7]).unwrap()]).unwrap();
         assert_eq!(format!("{key:?}"), r#"Composite([Text("a\nb"), Bytes(07)])"#);
     }

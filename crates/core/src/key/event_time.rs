@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cloud_event_tells_its_time_in_either_mode() {
+    fn a_cloud_event_has_a_time_in_either_mode() {
         let written = "2025-01-29T16:00:00.123Z";
         let binary =
             Message::builder().header("ce_id", "1").header("ce_source", "/a").header("ce_time", written);

@@ -60,13 +60,13 @@ mod tests {
     }
 
     #[test]
-    fn c01_a_nul_byte_is_refused() {
+    fn c01_a_nul_byte_is_rejected() {
         let message = Message::builder().header("event_id", b"evt\x001");
         assert_eq!(reason(message), r#"header("event_id"): NUL byte in `evt\x001`"#);
     }
 
     #[test]
-    fn c02_a_value_over_the_limit_is_refused() {
+    fn c02_a_value_over_the_limit_is_rejected() {
         let message = Message::builder().header("event_id", "a".repeat(1_000_000));
         assert_eq!(reason(message), r#"header("event_id"): key too long (1000000 bytes, limit 4096)"#);
     }
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn c05_other_headers_are_not_looked_at() {
+    fn c05_other_headers_are_ignored() {
         let message = Message::builder()
             .header(b"\xc3\x28", b"\xc3\x28")
             .header("event_id", "evt-3")
@@ -100,27 +100,27 @@ mod tests {
     }
 
     #[test]
-    fn c06_a_missing_header_is_told() {
+    fn c06_a_missing_header_is_reported() {
         assert_eq!(reason(Message::builder().header("event-id", "x")), r#"header("event_id"): missing"#);
     }
 
     #[test]
-    fn c06_a_null_value_is_told() {
+    fn c06_a_null_value_is_reported() {
         assert_eq!(reason(Message::builder().null_header("event_id")), r#"header("event_id"): null"#);
     }
 
     #[test]
-    fn c06_an_empty_value_is_told() {
+    fn c06_an_empty_value_is_reported() {
         assert_eq!(reason(Message::builder().header("event_id", "")), r#"header("event_id"): empty"#);
     }
 
     #[test]
-    fn c32_a_header_of_kafka_is_called_as_it_is_spelt() {
+    fn c32_kafka_header_names_are_case_sensitive() {
         assert_eq!(reason(Message::builder().header("Event_Id", "x")), r#"header("event_id"): missing"#);
     }
 
     #[test]
-    fn c32_a_header_of_http_is_called_the_same_in_any_letter_case() {
+    fn c32_http_header_names_ignore_case() {
         let source = KeySource::HttpHeader("X-Shopify-Event-Id");
         for name in ["X-Shopify-Event-Id", "x-shopify-event-id", "X-SHOPIFY-EVENT-ID"] {
             assert_eq!(source.read(&Message::builder().header(name, "e-1").build()), Key::text("e-1"));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_of_http_that_is_there_in_two_letter_cases_is_repeated() {
+    fn an_http_header_in_two_cases_counts_as_repeated() {
         let message = Message::builder().header("X-Id", "a").header("x-id", "a").build();
         let error = KeySource::HttpHeader("x-id").read(&message).unwrap_err();
         assert_eq!(
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_header_is_refused_even_if_the_values_agree() {
+    fn a_repeated_header_is_rejected_even_if_the_values_agree() {
         let message = Message::builder().header("event_id", "evt-1").header("event_id", "evt-1");
         assert_eq!(
             reason(message),

@@ -106,75 +106,75 @@ mod tests {
     }
 
     #[test]
-    fn c01_a_nul_byte_in_a_string_is_refused() {
+    fn c01_a_nul_byte_in_a_string_is_rejected() {
         refused(r#"{"id":"evt\u00001"}"#, r"NUL byte in `evt\x001`");
     }
 
     #[test]
-    fn c06_a_missing_member_is_told() {
+    fn c06_a_missing_member_is_reported() {
         refused("{}", "missing: no `id` in the payload, which is an object");
     }
 
     #[test]
-    fn c06_an_array_root_is_told() {
+    fn c06_an_array_root_is_reported() {
         refused("[1]", "missing: no `id` in the payload, which is an array");
     }
 
     #[test]
-    fn c06_a_scalar_root_is_told() {
+    fn c06_a_scalar_root_is_reported() {
         refused("17", "missing: no `id` in the payload, which is a number");
     }
 
     #[test]
-    fn c06_a_missing_parent_is_told() {
+    fn c06_a_missing_parent_is_reported() {
         let error = read("/data/id", r#"{"data":null}"#).unwrap_err();
         assert_eq!(error.to_string(), r#"json("/data/id"): missing: no `id` in /data, which is null"#);
     }
 
     #[test]
-    fn c06_null_is_told() {
+    fn c06_null_is_reported() {
         refused(r#"{"id":null}"#, "null");
     }
 
     #[test]
-    fn c06_an_empty_string_is_told() {
+    fn c06_an_empty_string_is_reported() {
         refused(r#"{"id":""}"#, "empty");
     }
 
     #[test]
-    fn c06_an_array_is_told() {
+    fn c06_an_array_is_reported() {
         refused(r#"{"id":["a"]}"#, "expected a string or an integer, found an array");
     }
 
     #[test]
-    fn c06_an_object_is_told() {
+    fn c06_an_object_is_reported() {
         refused(r#"{"id":{}}"#, "expected a string or an integer, found an object");
     }
 
     #[test]
-    fn c06_a_boolean_is_told() {
+    fn c06_a_boolean_is_reported() {
         refused(r#"{"id":true}"#, "expected a string or an integer, found a boolean");
     }
 
     #[test]
-    fn c06_a_null_payload_is_told() {
+    fn c06_a_null_payload_is_reported() {
         let error = KeySource::Json("/id").read(&Message::builder().build()).unwrap_err();
         assert_eq!(error.to_string(), r#"json("/id"): the payload is null (a tombstone)"#);
     }
 
     #[test]
-    fn c06_an_empty_payload_is_told() {
+    fn c06_an_empty_payload_is_reported() {
         refused("", "not JSON: the payload is empty (0 bytes)");
     }
 
     #[test]
-    fn c13_a_payload_in_registry_framing_is_told() {
+    fn c13_a_payload_in_registry_framing_is_reported() {
         let reason = "not JSON: binary data in a schema-registry frame with schema id 42; for Avro, set `format = avro`";
         refused(b"\x00\x00\x00\x00\x2a\x02\x06abc", reason);
     }
 
     #[test]
-    fn c06_syntax_is_checked_behind_the_key_too() {
+    fn c06_syntax_is_checked_after_the_key() {
         refused(
             r#"{"id":"evt-1","amount":}"#,
             "not JSON: expected value at line 1 column 24 (first bytes 7b226964223a226576742d31222c2261… (24 bytes))",
@@ -190,19 +190,19 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_utf_8_are_not_json_wherever_they_stand() {
+    fn invalid_utf_8_anywhere_is_not_json() {
         let reason = read("/id", b"{\"id\":\"evt-1\",\"note\":\"\xc3\x28\"}").unwrap_err().to_string();
         assert!(reason.contains("not JSON: invalid utf-8"), "{reason}");
     }
 
     #[test]
-    fn a_lone_surrogate_is_refused_and_not_replaced() {
+    fn a_lone_surrogate_is_rejected_and_not_replaced() {
         let reason = read("/id", r#"{"id":"\ud800"}"#).unwrap_err().to_string();
         assert!(reason.contains("invalid Unicode in a JSON string"), "{reason}");
     }
 
     #[test]
-    fn c07_integers_of_any_size_are_told_apart() {
+    fn c07_integers_of_any_size_stay_distinct() {
         let ids = [
             "9007199254740992",
             "9007199254740993",
@@ -229,13 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn c08_the_key_twice_is_refused() {
+    fn c08_a_repeated_key_member_is_rejected() {
         let reason = read("/id", r#"{"id":"evt_A","amount":5,"id":"evt_B"}"#).unwrap_err().to_string();
         assert!(reason.contains("duplicate member on the key path: `id`"), "{reason}");
     }
 
     #[test]
-    fn c08_a_parent_of_the_key_twice_is_refused() {
+    fn c08_a_repeated_parent_of_the_key_is_rejected() {
         let reason = read("/data/id", r#"{"data":{"id":1},"data":{"id":2}}"#).unwrap_err().to_string();
         assert!(reason.contains("duplicate member on the key path: `data`"), "{reason}");
     }
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn c08_other_members_twice_are_the_handlers_business() {
+    fn c08_other_repeated_members_are_ignored() {
         assert_eq!(read("/id", r#"{"id":"evt_C","note":1,"note":2,"amount":5}"#), Key::text("evt_C"));
     }
 
@@ -261,7 +261,7 @@ mod tests {
         #![proptest_config(crate::seeded())]
 
         #[test]
-        fn any_text_comes_back_as_it_was(name in "[a-z/~]{1,4}", id in "[^\\x00]{1,20}") {
+        fn any_text_round_trips(name in "[a-z/~]{1,4}", id in "[^\\x00]{1,20}") {
             let payload = serde_json::json!({ "before": [1.5], name.as_str(): id.as_str() }).to_string();
             let pointer = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
             let message = Message::builder().payload(payload).build();
@@ -269,7 +269,7 @@ mod tests {
         }
 
         #[test]
-        fn any_payload_is_read_or_refused(payload in "[\\[\\]{}:,\"\\\\id0-9u ]{0,24}") {
+        fn reading_a_key_never_panics(payload in "[\\[\\]{}:,\"\\\\id0-9u ]{0,24}") {
             let is_json = serde_json::from_str::<serde_json::Value>(&payload).is_ok();
             prop_assert!(is_json || read("/id", payload).is_err());
         }

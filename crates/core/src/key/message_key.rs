@@ -36,19 +36,19 @@ mod tests {
     }
 
     #[test]
-    fn c02_a_key_of_2_mb_is_refused() {
+    fn c02_a_key_of_2_mb_is_rejected() {
         let error = read(vec![b'a'; 2_000_000]).unwrap_err();
         assert_eq!(error.to_string(), "message_key: key too long (2000000 bytes, limit 4096)");
     }
 
     #[test]
-    fn c06_a_null_key_is_told() {
+    fn c06_a_null_key_is_reported() {
         let error = KeySource::MessageKey.read(&Message::builder().build()).unwrap_err();
         assert_eq!(error.to_string(), "message_key: null");
     }
 
     #[test]
-    fn c06_an_empty_key_is_told() {
+    fn c06_an_empty_key_is_reported() {
         assert_eq!(read("").unwrap_err().to_string(), "message_key: empty");
     }
 }

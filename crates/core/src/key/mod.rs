@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn c01_text_with_a_nul_byte_is_refused_and_not_shortened() {
+    fn c01_text_with_a_nul_byte_is_rejected_and_not_shortened() {
         assert_eq!(reason(Key::text("evt\x001")), r"NUL byte in `evt\x001`");
     }
 
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn c02_a_key_over_the_limit_is_refused_whatever_it_holds() {
+    fn c02_an_oversized_key_of_any_kind_is_rejected() {
         let long = "a".repeat(Key::LIMIT + 1);
         let refused = "key too long (4097 bytes, limit 4096)";
         assert_eq!(reason(Key::text(&long)), refused);
@@ -156,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn c09_the_limit_is_for_the_whole_of_a_composite() {
+    fn c09_the_limit_applies_to_the_whole_composite() {
         let part = || Key::text(&"a".repeat(2048));
         let key = Key::composite([part().unwrap(), part().unwrap()]);
         assert_eq!(reason(key), "key too long (4106 bytes, limit 4096)");
     }
 
     #[test]
-    fn c06_an_empty_key_is_refused_in_every_kind() {
+    fn c06_an_empty_key_is_rejected_in_every_kind() {
         let keys = [Key::text(""), Key::bytes(&[]), Key::composite([])];
         assert_eq!(keys.map(reason), ["empty"; 3]);
     }

@@ -100,7 +100,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_number_that_a_double_gives_back_is_written_as_in_rfc_8785() {
+    fn numbers_that_fit_a_double_follow_rfc_8785() {
         for (bits, expected) in APPENDIX_B {
             assert_eq!(canonical(expected), expected);
             assert_eq!(expected.parse::<f64>(), Ok(f64::from_bits(bits)));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn c10_numbers_that_one_double_stands_for_are_told_apart() {
+    fn c10_numbers_that_round_to_one_double_stay_distinct() {
         for [a, b] in [
             ["9007199254740992", "9007199254740993"],
             ["18446744073709551616", "18446744073709551617"],
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exponent_that_cannot_be_counted_is_refused() {
+    fn an_overflowing_exponent_is_rejected() {
         let reason = write("0.5e99999999999999999999", &mut String::new()).unwrap_err().to_string();
         assert_eq!(reason, "the exponent of the number `0.5e99999999999999999999` is too long to compare");
     }
@@ -151,14 +151,14 @@ mod tests {
         #![proptest_config(crate::seeded())]
 
         #[test]
-        fn doubles_are_written_so_that_they_come_back(bits in any::<u64>()) {
+        fn doubles_round_trip(bits in any::<u64>()) {
             let double = f64::from_bits(bits);
             prop_assume!(double.is_finite());
             prop_assert_eq!(canonical(&format!("{double:e}")).parse::<f64>(), Ok(double));
         }
 
         #[test]
-        fn what_is_written_stays_as_it_is(literal in "-?(0|[1-9][0-9]{0,24})(\\.[0-9]{1,24})?([eE][+-]?[0-9]{1,3})?") {
+        fn writing_a_number_is_idempotent(literal in "-?(0|[1-9][0-9]{0,24})(\\.[0-9]{1,24})?([eE][+-]?[0-9]{1,3})?") {
             let once = canonical(&literal);
             prop_assert_eq!(canonical(&once), once);
         }

@@ -32,7 +32,7 @@ mod tests {
     }
 
     #[test]
-    fn c15_positions_of_a_topic_made_anew_are_other_keys() {
+    fn c15_a_recreated_topic_has_different_keys() {
         let key = |topic_id| {
             let position = Position::new("deposits", 3, 42).with_topic_id(Uuid::from_u128(topic_id));
             KeySource::Position.read(&Message::builder().position(position).build()).unwrap()
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_without_positions_is_told_to_take_another_key() {
+    fn a_message_without_a_position_needs_another_key() {
         let error = KeySource::Position.read(&Message::builder().build()).unwrap_err();
         assert_eq!(
             error.to_string(),

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_of_a_key_can_be_typed() {
+    fn a_displayed_key_can_be_parsed() {
         const PARTS: KeySource = KeySource::Composite(&[
             KeySource::Header("odd) \"name\\"),
             KeySource::Uuid(&KeySource::Json("/uuid")),
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_with_the_topics_id_can_be_typed() {
+    fn a_position_with_a_topic_id_can_be_parsed() {
         let position = Position::new("deposits", 3, 42).with_topic_id(Uuid::from_u128(7));
         let key = KeySource::Position.read(&Message::builder().position(position).build()).unwrap();
         assert_eq!(KeyShape::Position.key(&key.to_string()).unwrap(), key);
@@ -190,13 +190,13 @@ mod tests {
 
     /// The same text gives different keys under `header` and `uuid(header)`.
     #[test]
-    fn the_definition_decides_what_a_uuid_is() {
+    fn the_definition_decides_between_text_and_uuid() {
         let stored = |definition| KeyShape::of(definition).unwrap().key(ID).unwrap().stored();
         assert_ne!(stored(r#"header("event_id")"#), stored(r#"uuid(header("event_id"))"#));
     }
 
     #[test]
-    fn what_cannot_be_a_key_of_the_definition_is_refused() {
+    fn input_that_does_not_fit_the_definition_is_rejected() {
         for (definition, input, reason) in [
             (r#"uuid(header("a"))"#, "evt-1", "not a UUID"),
             ("content_hash", "h1:00", "64 hexadecimal digits"),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_definition_is_not_guessed() {
+    fn an_invalid_definition_has_no_shape() {
         const WITH: KeySource =
             KeySource::With(KeyFunction { path: "my::path", read: |_| Err(KeyError::new("none")) });
         assert_eq!(KeyShape::of(&WITH.to_string()), Some(KeyShape::Function));

@@ -201,14 +201,14 @@ mod tests {
     const WITH: KeySource = KeySource::With(KeyFunction { path: "my::path", read: |_| Key::text("x") });
 
     #[test]
-    fn a_payload_is_needed_where_any_part_is_read_from_it() {
+    fn a_key_needs_the_payload_if_any_part_does() {
         const PARTS: KeySource =
             KeySource::Composite(&[KeySource::Header("doc"), KeySource::Uuid(&KeySource::Json("/line"))]);
         const { assert!(PARTS.needs_payload() && KeySource::ContentHash(&[]).needs_payload()) }
     }
 
     #[test]
-    fn no_payload_is_needed_for_what_stands_outside_of_it() {
+    fn metadata_keys_need_no_payload() {
         const PARTS: KeySource = KeySource::Composite(&[
             KeySource::Uuid(&KeySource::Unquoted(&KeySource::Header("doc"))),
             KeySource::HttpHeader("doc"),

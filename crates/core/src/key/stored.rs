@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn c02_long_keys_that_begin_alike_are_two_keys() {
+    fn c02_long_keys_with_one_prefix_stay_distinct() {
         let beginning = "a".repeat(2900);
         assert_ne!(text(&format!("{beginning}1")).stored(), text(&format!("{beginning}2")).stored());
     }
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn c09_pairs_that_a_separator_would_glue_together_are_two_keys() {
+    fn c09_pairs_with_the_same_concatenation_stay_distinct() {
         let pairs = [
             ["doc-7", "12"],
             ["doc-71", "2"],

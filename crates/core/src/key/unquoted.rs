@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn c04_a_lone_quote_is_refused_and_not_repaired() {
+    fn c04_a_lone_quote_is_rejected_and_not_repaired() {
         for id in ["\"evt", "\"", "\"evt\" ", "\"evt\"\""] {
             let reason = reason(id);
             assert!(
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn c04_a_key_that_is_still_in_quotes_is_told_from_others() {
+    fn c04_a_key_that_is_still_quoted_is_detected() {
         let text = |text| Key::text(text).unwrap();
         assert!(text("\"evt-9\"").is_quoted() && text("\"\"").is_quoted());
         assert!(Key::composite([text("a"), text("\"b\"")]).unwrap().is_quoted());
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn c01_a_nul_byte_in_quotes_is_refused() {
+    fn c01_a_nul_byte_in_quotes_is_rejected() {
         assert!(reason(r#""evt\u0000""#).contains("NUL byte"));
     }
 

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn c04_a_uuid_in_json_quotes_is_told() {
+    fn c04_a_uuid_in_json_quotes_is_reported() {
         let reason = read("\"6ba7b810-9dad-11d1-80b4-00c04fd430c8\"").unwrap_err().to_string();
         assert!(reason.contains("the value is JSON-quoted"), "{reason}");
         assert!(reason.ends_with("use `uuid(unquoted(…))`"), "{reason}");
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_key_that_is_not_a_uuid_is_told_in_short() {
+    fn the_error_truncates_a_long_key() {
         for key in [vec![b'a'; 4096], vec![0xff; 4096]] {
             let source = KeySource::Uuid(&KeySource::MessageKey);
             let reason = source.read(&Message::builder().key(key).build()).unwrap_err().to_string();

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_of_known_size_is_filled_without_growing() {
+    fn a_presized_builder_does_not_reallocate() {
         let size = 3 + 5 + (8 + 2 + 1) + (8 + 1);
         let builder = MessageBuilder::with_capacity(size);
         let buffer = builder.buffer.as_ptr();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_filling_makes_no_difference() {
+    fn fields_can_be_set_in_any_order() {
         let headers_last = Message::builder().key("k").payload("p").header("a", "1").header("b", "2").build();
         let mixed = Message::builder().header("a", "1").payload("p").header("b", "2").key("k").build();
         assert_eq!(

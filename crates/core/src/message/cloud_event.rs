@@ -199,13 +199,13 @@ mod tests {
     }
 
     #[test]
-    fn an_attribute_that_is_there_twice_is_refused() {
+    fn a_repeated_attribute_is_rejected() {
         let reason = reason(binary().header("ce_type", "order.lost"));
         assert_eq!(reason, r#"header("ce_type"): repeated (2 headers have this name; expected one)"#);
     }
 
     #[test]
-    fn data_may_be_missing_where_the_handler_says_so() {
+    fn optional_data_may_be_missing() {
         let event = r#"{"id":"1","source":"/x","type":"y"}"#;
         assert_eq!(from::<Option<Order>>(structured(event)).unwrap().data, None);
         assert!(reason(structured(event)).contains("missing field `data`"));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_cloudevent_is_told() {
+    fn other_messages_are_rejected() {
         let reason = reason(Message::builder().payload(r#"{"amount":5}"#));
         assert!(reason.contains("ce_source and ce_id are missing"), "{reason}");
     }

@@ -82,13 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_the_handlers_where_it_takes_a_result() {
+    fn a_result_extractor_receives_the_error() {
         let read = read::<Result<Json<Deposit>, BoxError>>("{}").unwrap();
         assert!(read.unwrap_err().to_string().contains("missing field `account_id`"));
     }
 
     #[test]
-    fn several_values_are_read_as_one() {
+    fn a_tuple_extracts_each_value() {
         let read = read::<(Text, Json<Deposit>)>(r#"{"account_id":7}"#).unwrap();
         assert_eq!(read, (Text(r#"{"account_id":7}"#.into()), Json(Deposit { account_id: 7 })));
     }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn c12_a_tombstone_is_told_where_a_payload_is_needed() {
+    fn c12_a_tombstone_is_reported_where_a_payload_is_needed() {
         let tombstone = Message::builder().build();
         let reasons = [
             from::<Json<Deposit>>(&tombstone).unwrap_err(),
@@ -134,13 +134,13 @@ mod tests {
     }
 
     #[test]
-    fn c13_raw_bytes_are_handed_over_untouched() {
+    fn c13_raw_bytes_are_passed_unchanged() {
         let framed = b"\x00\x00\x00\x00\x2a\x02\x06abc";
         assert_eq!(read(framed), Ok(Payload(framed[..].into())));
     }
 
     #[test]
-    fn json_of_another_shape_is_not_called_no_json() {
+    fn a_type_mismatch_is_not_a_syntax_error() {
         let reason = reason("{}");
         assert!(reason.starts_with("failed to deserialize JSON as `"), "{reason}");
         assert!(reason.ends_with("::Deposit`: missing field `account_id` at line 1 column 2"), "{reason}");

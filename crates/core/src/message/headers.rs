@@ -125,12 +125,12 @@ mod tests {
         #![proptest_config(crate::seeded())]
 
         #[test]
-        fn headers_come_back_as_they_were_sent(headers in headers()) {
+        fn headers_round_trip(headers in headers()) {
             prop_assert_eq!(decoded(&encoded(&headers)), headers);
         }
 
         #[test]
-        fn a_torn_tail_ends_the_headers_where_it_begins(headers in headers(), torn in 0_usize..100) {
+        fn iteration_stops_at_a_truncated_header(headers in headers(), torn in 0_usize..100) {
             let whole = encoded(&headers);
             let torn = whole.as_encoded().len().saturating_sub(torn);
             let some = decoded(&Headers::from_encoded(Bytes::copy_from_slice(&whole.as_encoded()[..torn])));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_read_behind_a_header_that_makes_no_sense() {
+    fn iteration_stops_at_a_malformed_header() {
         let mut headers = HeadersIter(b"\xff\xff\xff\xff\0\0\0\0\0\0\0\0\0\0\0\0");
         assert_eq!((headers.next(), headers.next()), (None, None));
     }

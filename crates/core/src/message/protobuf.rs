@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_refused() {
+    fn a_truncated_message_is_rejected() {
         let plain = deposit().encode_to_vec();
         assert!(read(&plain[..plain.len() - 1]).unwrap_err().starts_with("not Protocol Buffers: "));
         let torn = read(&[0, 0, 0]).unwrap_err();
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_is_no_message() {
+    fn a_tombstone_is_rejected() {
         let tombstone = Message::builder().build();
         let read = Protobuf::<Deposit>::from_message(&tombstone, &Key::text("evt-1").unwrap());
         assert!(read.unwrap_err().to_string().contains("a tombstone"));
@@ -109,7 +109,7 @@ mod tests {
         #![proptest_config(crate::seeded())]
 
         #[test]
-        fn any_bytes_are_read_or_refused(payload in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_never_panics(payload in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = read(&payload);
             let _ = read(&[&[0, 0, 0, 0, 42], &payload[..]].concat());
         }

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read_as_people_write_them() {
+    fn values_are_normalised() {
         for value in ["PLAIN\n", "PLAIN\r\n", "\u{feff}PLAIN", "\"PLAIN\"\r", " 'PLAIN' ", "plain"] {
             assert_eq!(
                 read(&[("KAFKA_SASL_MECHANISM", value)]).get("sasl.mechanism"),

@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offsets_before_effects_cannot_be_configured() {
+    fn reserved_properties_are_rejected() {
         for (property, value) in [
             ("enable.auto.commit", "true"),
             ("enable.auto.offset.store", "true"),
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn the_runtime_keeps_its_own_settings_over_the_users() {
+    fn the_workers_settings_override_the_users() {
         let kafka = Kafka::new("localhost:9092").property("queued.min.messages", "7");
         let config = kafka.consumer("group");
         assert_eq!(config.get("enable.auto.commit"), Some("false"));

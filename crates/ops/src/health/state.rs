@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_is_ready_once_it_reads_all_that_its_groups_gave_it() {
+    fn a_worker_is_ready_once_it_reads_all_assigned_partitions() {
         let (mut state, topic) = (State::default(), Arc::from("t"));
         assert_eq!(problems(&state), [Problem::NotStarted]);
         state.starting();
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn c24_sweeps_that_fail_twice_in_a_row_are_told_and_keep_nobody_from_being_ready() {
+    fn c24_two_failed_sweeps_warn_without_affecting_readiness() {
         let (mut state, _) = reading();
         state.swept("c", Some((1, "timeout".to_owned())));
         assert_eq!(state.report(Instant::now()).warnings, []);
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn standing_by_without_a_partition_is_ready() {
+    fn a_standby_worker_is_ready() {
         let mut state = State::default();
         state.running([Arc::from("g")]);
         state.joined("g");
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn one_group_that_has_no_place_makes_all_unready() {
+    fn one_group_without_an_assignment_makes_the_worker_unready() {
         let mut state = State::default();
         state.running([Arc::from("g"), Arc::from("h")]);
         state.joined("g");
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_partition_is_a_problem_until_it_is_read_or_not_ours() {
+    fn a_halted_partition_is_a_problem_until_it_resumes_or_is_revoked() {
         let (mut state, topic) = reading();
         state.refused("g", &topic, 1, "reset it");
         let refused = Problem::Refused {
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_that_are_moved_here_later_are_no_problem_while_their_starts_can_be_looked_up() {
+    fn later_assignments_keep_the_worker_ready_while_lookups_succeed() {
         let (mut state, topic) = reading();
         state.opening("g", &topic, 1, Instant::now());
         assert_eq!(problems(&state), []);
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_thrown_out_is_not_ready_until_it_has_its_place_again() {
+    fn an_evicted_worker_is_unready_until_it_rejoins() {
         let (mut state, topic) = reading();
         state.evicted("g");
         let report = state.report(Instant::now());
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_fails_for_ten_seconds_on_end_is_a_problem() {
+    fn a_ten_second_database_outage_is_a_problem() {
         let (mut state, _) = reading();
         let start = Instant::now();
         state.database_failed("refused".to_owned(), start);
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_forgotten_with_the_last_partition() {
+    fn closing_the_last_partition_clears_an_outage() {
         let (mut state, topic) = reading();
         let start = Instant::now();
         state.database_failed("refused".to_owned(), start);
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_the_database_fails_for_alone_are_named_until_they_are_dealt_with() {
+    fn stuck_messages_are_reported_until_processed() {
         let (mut state, topic) = reading();
         let stuck =
             Warning::Stuck { consumer: "c", topic, partition: 0, offset: 7, error: "a lock".to_owned() };
@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_is_not_live_and_says_why_once_and_for_all() {
+    fn an_ended_worker_is_not_live_and_keeps_its_first_error() {
         let (mut state, topic) = reading();
         state.stopping(None);
         assert_eq!(problems(&state), [Problem::Stopping { error: None }]);

@@ -93,7 +93,7 @@ mod tests {
 
     /// Tested here because integration tests cannot reconfigure their shared broker.
     #[test]
-    fn settings_of_a_broker_are_judged() {
+    fn broker_settings_are_checked() {
         for (name, value, severity) in [
             ("auto.create.topics.enable", "true", Warning),
             ("auto.create.topics.enable", "false", Ok),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn that_offsets_expire_is_never_said_without_the_database_that_covers_it() {
+    fn offset_expiry_mentions_the_stored_progress() {
         for minutes in ["60", "10080"] {
             let findings = evaluate(&broker("offsets.retention.minutes", minutes));
             assert!(findings[0].meaning.contains("the database's progress"), "{findings:?}");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_cannot_be_read_are_not_taken_for_good_ones() {
+    fn unreadable_settings_are_a_warning() {
         let broker = BrokerFacts { id: 1, settings: Err("Cluster authorization failed".to_owned()) };
         assert_eq!(evaluate(&broker)[0].severity, Warning);
     }

@@ -29,7 +29,7 @@ mod tests {
     use crate::checks::Severity::{Ok, Warning};
 
     #[test]
-    fn a_group_without_members_reads_nothing() {
+    fn an_empty_group_is_a_warning() {
         for (state, severity) in
             [("Stable", Ok), ("Empty", Warning), ("Dead", Warning), ("PreparingRebalance", Warning)]
         {

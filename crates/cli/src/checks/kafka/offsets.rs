@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_that_nothing_explains_is_a_danger_with_both_ways_out() {
+    fn an_offset_without_progress_is_a_danger_with_both_remedies() {
         let findings = evaluate(&facts(&[None], Some(7)));
         let remedy = findings[0].remedy.as_deref().unwrap_or_default();
         assert_eq!((findings[0].check, findings[0].severity), ("progress_missing", Danger));
@@ -219,12 +219,12 @@ mod tests {
     }
 
     #[test]
-    fn a_new_handler_in_a_group_that_runs_is_no_danger() {
+    fn a_new_handler_in_a_running_group_is_no_danger() {
         assert_eq!(checks_of(&[Some(row(10)), None], Some(10)), ["progress"]);
     }
 
     #[test]
-    fn progress_of_another_topic_is_said_once_for_all_partitions() {
+    fn a_recreated_topic_is_reported_once() {
         let other = Identity { topic_id: Uuid::from_u128(2), ..here() };
         let other = Row { identity: other, ..row(10) };
         assert_eq!(checks_of(&[Some(other)], Some(11)), ["topic_recreated"]);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_is_not_in_the_log_is_a_danger() {
+    fn an_offset_out_of_range_is_a_danger() {
         for (next, expected) in [(4, "off_the_log"), (5, "progress"), (20, "progress"), (21, "off_the_log")] {
             assert_eq!(checks_of(&[Some(row(next))], None)[0], expected, "{next}");
         }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_that_get_no_further_are_warned_of_until_they_do() {
+    fn restarts_without_progress_are_a_warning() {
         let mut facts = facts(&[Some(row(10))], None);
         facts.partitions.truncate(1);
         let mut checks_of = |restarts| {
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_worker_copes_with_by_itself_is_not_a_danger() {
+    fn recoverable_differences_are_no_danger() {
         let severities = |rows: &[Option<Row>], committed| {
             evaluate(&facts(rows, committed)).into_iter().map(|finding| finding.severity).max()
         };

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn how_long_records_stay_is_judged() {
+    fn short_retention_is_reported() {
         for (milliseconds, expected) in [
             ("-1", Ok),
             ("604800000", Ok),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compacted_topic_is_not_judged_by_a_retention_that_it_does_not_have() {
+    fn a_compacted_topic_skips_the_retention_check() {
         for (policy, retention) in [("compact", None), ("compact,delete", Some(Danger))] {
             let settings = [("cleanup.policy", policy), ("retention.ms", "1")];
             assert_eq!(severity("cleanup_policy", &settings, 3), Some(Warning), "{policy}");
@@ -253,13 +253,13 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_by_size_is_warned_of() {
+    fn retention_by_size_is_a_warning() {
         assert_eq!(severity("retention_bytes", &[("retention.bytes", "-1")], 3), Some(Ok));
         assert_eq!(severity("retention_bytes", &[("retention.bytes", "1")], 3), Some(Warning));
     }
 
     #[test]
-    fn replicas_are_judged_together_with_how_many_must_have_a_record() {
+    fn min_insync_replicas_is_compared_with_the_replica_count() {
         for (minimum, replication, expected) in [
             ("2", 3, Ok),
             ("1", 3, Warning),
@@ -275,14 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn an_election_that_loses_records_is_a_danger() {
+    fn unclean_leader_election_is_a_danger() {
         let severity =
             |value| severity("unclean_leader_election", &[("unclean.leader.election.enable", value)], 3);
         assert_eq!((severity("true"), severity("false")), (Some(Danger), Some(Ok)));
     }
 
     #[test]
-    fn times_from_the_future_are_warned_of_where_they_are_taken() {
+    fn unbounded_future_timestamps_are_a_warning() {
         let largest = i64::MAX.to_string();
         for (kind, after, expected) in [
             ("CreateTime", &*largest, Warning),
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_codec_that_this_program_lacks_is_a_danger() {
+    fn an_unsupported_codec_is_a_danger() {
         let severity = |codec| severity("compression", &[("compression.type", codec)], 3);
         assert_eq!((severity("zstd"), severity("gzip"), severity("producer")), (Some(Danger), None, None));
     }

@@ -87,14 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_that_is_not_there_is_a_danger_and_nothing_else_is_said_of_it() {
+    fn a_missing_topic_is_the_only_finding() {
         let gone = TopicFacts { size: None, ..facts() };
         assert_eq!((severity("topic", &gone), evaluate(&gone, FEATURES).len()), (Some(Danger), 1));
         assert_eq!(severity("topic", &facts()), Some(Ok));
     }
 
     #[test]
-    fn the_topic_for_copies_is_judged() {
+    fn the_dead_letter_topic_is_checked() {
         let with = |copies| TopicFacts { copies, ..facts() };
         assert_eq!(severity("dead_letter_topic", &with(None)), Some(Ok));
         let fewer = Some(Size { partitions: 2, replication: 1 });
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_cannot_be_read_are_not_taken_for_good_ones() {
+    fn unreadable_settings_are_a_warning() {
         let facts = TopicFacts { settings: Err("Topic authorization failed".to_owned()), ..facts() };
         assert_eq!(severity("topic_settings", &facts), Some(Warning));
     }

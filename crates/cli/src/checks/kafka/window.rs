@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_to_outlast_the_records() {
+    fn keys_must_outlast_the_records() {
         let week = [("cleanup.policy", "delete"), ("retention.ms", WEEK_MS)];
         for (days, expected) in [(None, Ok), (Some(8), Ok), (Some(7), Ok), (Some(6), Danger)] {
             assert_eq!(severity(days, Result::Ok(&week)), Some(expected), "{days:?}");
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_outlasted_is_warned_of() {
+    fn unlimited_topic_retention_is_a_warning() {
         let compacted = [("cleanup.policy", "compact"), ("retention.ms", WEEK_MS)];
         assert_eq!(severity(Some(30), Result::Ok(&compacted)), Some(Warning));
         assert_eq!(severity(Some(30), Err("Topic authorization failed")), Some(Warning));
