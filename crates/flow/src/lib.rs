@@ -3,105 +3,59 @@
 //! [`LogScheduler`] consumes an [`Event`] and emits [`Action`]s for the driver to execute. It reads no clock, does no
 //! I/O and draws no random numbers, so the simulation runs the production code unchanged.
 //!
-//! One scheduler serves one Kafka client. Each partition has one lane ([`LaneId`]) per handler. Depending on its
-//! [`Order`], a lane has one sub-lane or several concurrent ones. A sub-lane runs one job at a time, in offset order,
-//! and each job takes an adaptively sized batch from the front of the backlog. One job
-//! can serve sub-lanes of several partitions. A record is complete once all its handlers have processed it.
-//!
-//! Each lane has one progress row, which never advances past an unfinished record of any sub-lane. Partition state is
-//! keyed by [`Epoch`], so results from an earlier assignment cannot move the offsets of a later one.
-//!
-//! [`queue::QueueScheduler`] does the same for sources that acknowledge single messages.
-//!
-//! Within a job, [`TransactionMachine`] chooses the steps of the transaction.
+//! | Folder | Decides |
+//! |---|---|
+//! | `log` | What runs and what is committed on Kafka: [`LogScheduler`] |
+//! | `queue` | The same for sources that acknowledge single messages: [`queue::QueueScheduler`] |
+//! | `transaction` | The steps of one job's transaction: [`TransactionMachine`] |
+//! | `policy` | Retries, batch sizes and failure limits, for both schedulers |
+//! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |
 
-mod abort_reason;
-mod action;
-mod admission;
-mod assignment;
-mod calls;
-mod circuit;
-mod commit;
-mod config;
-mod contention;
-mod crash;
-mod decision;
-mod dispatch;
-mod drain;
-mod entry;
-mod event;
-mod fingerprint;
-mod finish;
-mod forecast;
 mod ids;
-mod ingest;
-mod lane;
-mod lock_watch;
-mod machine;
+mod log;
 mod offsets;
 mod order;
-mod outage;
-mod park_limit;
-mod partition;
-mod pause;
-mod pending;
-mod processed;
+mod policy;
 pub mod queue;
-mod range;
-mod ready_queue;
 pub mod relay;
-mod retry;
-mod retry_schedule;
-mod running;
-mod save;
-mod scheduler;
-mod sharing;
-mod sizer;
-mod snapshot;
-mod stall;
-pub mod start;
-mod step;
-mod sub_lane;
 #[cfg(test)]
 mod tests;
 mod time;
-pub mod truncation;
-mod truncation_gate;
-mod versions;
-mod watermark;
+mod transaction;
 
-pub use self::abort_reason::AbortReason;
-pub use self::action::{
-    Action, Job, JobPart, JobRecord, OutOfOrderOffsets, ReassignReason, Save, StopReason, Task,
-};
-pub use self::assignment::{AssignmentComparison, AssignmentStatus};
-pub use self::calls::{CallDecision, CallHistory, OnUnknown};
-pub use self::circuit::CircuitBreaker;
-pub use self::config::Config;
-pub use self::contention::{BatchMode, Coordination};
-pub use self::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
-pub use self::decision::{Cause, ClaimStatus, ClaimedRow, Disposition, Place};
-use self::decision::{Claim, ClaimDecision};
-pub use self::entry::{BatchEntry, Intent};
-pub use self::event::{Event, JobReport, LaneStart, Outcome, Saved, SavedResult};
-pub use self::fingerprint::Fingerprint;
-pub use self::forecast::DuplicateForecast;
 use self::ids::SubLaneId;
 pub use self::ids::{Epoch, JobId, LaneId, NextOffset, Offset, OrderKey, TopicPartition};
-pub use self::ingest::IngestThrottle;
-pub use self::lock_watch::{Interruption, LockLimits, LockProbe, LockWatch};
-pub use self::machine::TransactionMachine;
+pub use self::log::action::{
+    Action, Job, JobPart, JobRecord, OutOfOrderOffsets, ReassignReason, Save, StopReason, Task,
+};
+pub use self::log::assignment::{AssignmentComparison, AssignmentStatus};
+pub use self::log::config::Config;
+pub use self::log::event::{Event, JobReport, LaneStart, Outcome, Saved, SavedResult};
+pub use self::log::processed::ProcessedOffsets;
+pub use self::log::range::OutOfRange;
+pub use self::log::scheduler::LogScheduler;
+pub use self::log::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, SubLaneSnapshot};
+pub use self::log::stall::{Idle, IdleCause, StallDetector};
+pub use self::log::truncation_gate::{Arriving, Check, Cleared, TruncationGate};
+pub use self::log::{start, truncation};
 pub use self::offsets::Offsets;
 pub use self::order::Order;
-pub use self::park_limit::{OnFailure, ParkLimiter};
-pub use self::processed::ProcessedOffsets;
-pub use self::range::OutOfRange;
-pub use self::retry::{RetryPolicy, outage_delay, serialization_delay};
-pub use self::retry_schedule::RetrySchedule;
-pub use self::scheduler::LogScheduler;
-pub use self::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, SubLaneSnapshot};
-pub use self::stall::{Idle, IdleCause, StallDetector};
-pub use self::step::{Step, StepResult};
+pub use self::policy::circuit::CircuitBreaker;
+pub use self::policy::contention::{BatchMode, Coordination};
+pub use self::policy::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
+pub use self::policy::ingest::IngestThrottle;
+pub use self::policy::park_limit::{OnFailure, ParkLimiter};
+pub use self::policy::retry::{RetryPolicy, outage_delay, serialization_delay};
+pub use self::policy::retry_schedule::RetrySchedule;
 pub use self::time::Millis;
-pub use self::truncation_gate::{Arriving, Check, Cleared, TruncationGate};
-pub use self::versions::{OnEqual, OnGap, Version, Versions};
+pub use self::transaction::abort_reason::AbortReason;
+pub use self::transaction::calls::{CallDecision, CallHistory, OnUnknown};
+pub use self::transaction::decision::{Cause, ClaimStatus, ClaimedRow, Disposition, Place};
+use self::transaction::decision::{Claim, ClaimDecision};
+pub use self::transaction::entry::{BatchEntry, Intent};
+pub use self::transaction::fingerprint::Fingerprint;
+pub use self::transaction::forecast::DuplicateForecast;
+pub use self::transaction::lock_watch::{Interruption, LockLimits, LockProbe, LockWatch};
+pub use self::transaction::machine::TransactionMachine;
+pub use self::transaction::step::{Step, StepResult};
+pub use self::transaction::versions::{OnEqual, OnGap, Version, Versions};

@@ -3,10 +3,10 @@
 use super::protocol::convicting_crashes;
 use super::scheduler::Link;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
-use crate::admission::TURN_TIMEOUT;
-use crate::contention::Sample;
-use crate::retry::{Next, RetryState};
-use crate::sizer::JobTimes;
+use crate::log::scheduler::admission::TURN_TIMEOUT;
+use crate::policy::contention::Sample;
+use crate::policy::retry::{Next, RetryState};
+use crate::policy::sizer::JobTimes;
 use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};
 
 /// How many messages an open circuit breaker pauses before it also rations untried ones.

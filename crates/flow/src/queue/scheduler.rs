@@ -2,8 +2,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::backlog::Backlog;
 use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
-use crate::contention::ContentionPolicy;
-use crate::sizer::BatchSizer;
+use crate::policy::contention::ContentionPolicy;
+use crate::policy::sizer::BatchSizer;
 use crate::{BatchMode, CircuitBreaker, JobId, Millis, ParkLimiter};
 
 /// The state of the connection to the source.

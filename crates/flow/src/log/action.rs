@@ -1,0 +1,215 @@
+use crate::{
+    BatchMode, Coordination, CrashMarker, Epoch, JobId, LaneId, MAX_CRASHES, NextOffset, Offset, Offsets,
+    TopicPartition,
+};
+
+/// An instruction from the scheduler to the driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action<R> {
+    /// Run a job, and report its result with [`crate::Event::Finished`].
+    Start(Job<R>),
+    /// Cancel a job's handler. The task that owns the connection continues until the transaction ends.
+    Cancel {
+        /// The job.
+        job: JobId,
+    },
+    /// Persist progress that no job's transaction writes. The scheduler waits for [`crate::Event::ProgressSaved`]
+    /// before it requests another save.
+    SaveProgress(Vec<Save>),
+    /// Commit offsets to Kafka. The scheduler waits for [`crate::Event::Committed`] before it requests another commit.
+    Commit(Vec<(TopicPartition, Epoch, NextOffset)>),
+    /// Stop fetching until [`Action::Resume`] or the end of the epoch. Every epoch starts unpaused.
+    Pause {
+        /// The partition.
+        tp: TopicPartition,
+        /// The driver ignores the action if this epoch is no longer current.
+        epoch: Epoch,
+    },
+    /// Resume fetching.
+    Resume {
+        /// The partition.
+        tp: TopicPartition,
+        /// The driver ignores the action if this epoch is no longer current.
+        epoch: Epoch,
+    },
+    /// Reread Kafka's offset and the progress rows, and restart the partition in a new epoch.
+    Reassign {
+        /// The partition.
+        tp: TopicPartition,
+        /// The closed epoch. The driver ignores the action if the partition already has another.
+        epoch: Epoch,
+        /// Why the epoch was closed.
+        reason: ReassignReason,
+    },
+    /// Make a handler's scheduled retries due now, because an outage has ended.
+    RetryParked {
+        /// One of the handler's lanes.
+        lane: LaneId,
+    },
+    /// Report that a handler reached its park limit. It stays paused until [`crate::Event::Paused`] resumes it.
+    ParkLimitReached {
+        /// The lane that reached the limit.
+        lane: LaneId,
+    },
+    /// Report that a handler's batch mode changed.
+    BatchMode {
+        /// The topic's index.
+        topic: u16,
+        /// The handler's index within the topic.
+        handler: u16,
+        /// The new mode.
+        mode: BatchMode,
+    },
+    /// These partitions are drained and may be returned to the group.
+    Released {
+        /// The partitions.
+        tps: Vec<TopicPartition>,
+    },
+    /// Report a fatal condition. The scheduler starts draining, and [`Action::Finished`] follows.
+    Stop {
+        /// The condition.
+        reason: StopReason,
+    },
+    /// All partitions are released and no job runs.
+    Finished,
+}
+
+/// One attempt to process records of one handler and topic in a single transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Job<R> {
+    /// The job's id.
+    pub id: JobId,
+    /// One part per partition, never empty. The job runs their records in this order.
+    pub parts: Vec<JobPart<R>>,
+    /// The attempt number, starting at 1. For [`Task::Park`], the number of attempts already made.
+    pub attempt: u32,
+    /// What to do with the records.
+    pub task: Task,
+    /// Set if the job's only record is suspected of crashing the process.
+    pub crash_marker: Option<CrashMarker>,
+    /// How it coordinates with the handler's other jobs.
+    pub coordination: Coordination,
+}
+
+/// The first records of one sub-lane, and the progress that their job writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobPart<R> {
+    /// The lane it runs in.
+    pub lane: LaneId,
+    /// The sub-lane's index within the lane.
+    pub sub_lane: u16,
+    /// The epoch it belongs to.
+    pub epoch: Epoch,
+    /// One or more records, in offset order. A record that has failed runs alone.
+    pub records: Vec<JobRecord<R>>,
+    /// The offset to which the job's transaction advances the progress row's `next`.
+    pub watermark: NextOffset,
+    /// The progress row's last acknowledged `next`. A lower stored value means that the database lost commits.
+    pub acknowledged: NextOffset,
+    /// The offsets processed out of order.
+    pub ahead: OutOfOrderOffsets,
+}
+
+impl<R> Job<R> {
+    /// Returns the records in the order in which they run, each with the index of its part.
+    pub fn records(&self) -> impl Iterator<Item = (usize, &JobRecord<R>)> {
+        let parts = self.parts.iter().enumerate();
+        parts.flat_map(|(index, part)| part.records.iter().map(move |record| (index, record)))
+    }
+
+    /// Returns how often the job's record crashed a process, if the job parks it for that reason.
+    #[must_use]
+    pub fn crashes(&self) -> Option<u32> {
+        let crashed = self.crash_marker?.after.crashed?;
+        let is_first = self.records().next().is_some_and(|(_, record)| record.offset == crashed.offset);
+        (self.task == Task::Park && is_first && crashed.times >= MAX_CRASHES).then_some(crashed.times)
+    }
+}
+
+/// Offsets processed out of order, at or above the progress row's `next`.
+///
+/// They need their own check, because the database can lose their commits without `next` decreasing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OutOfOrderOffsets {
+    /// The offsets acknowledged in this epoch. The row covers them unless the database lost commits.
+    pub relied: Offsets,
+    /// The offsets that this transaction processes and adds to the row.
+    pub added: Offsets,
+}
+
+/// A record of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JobRecord<R> {
+    /// Its offset.
+    pub offset: Offset,
+    /// The driver's handle to the record.
+    pub handle: R,
+}
+
+/// What to do with a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Task {
+    /// Call the handler.
+    Apply,
+    /// Write a dead letter.
+    Park,
+}
+
+/// A request to advance a progress row, or only to verify it if `watermark` equals `acknowledged`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Save {
+    /// The lane.
+    pub lane: LaneId,
+    /// The epoch it belongs to.
+    pub epoch: Epoch,
+    /// The offset to which the row's `next` advances.
+    pub watermark: NextOffset,
+    /// The progress row's last acknowledged `next`. A lower stored value means that the database lost commits.
+    pub acknowledged: NextOffset,
+    /// See [`OutOfOrderOffsets::relied`].
+    pub relied: Offsets,
+}
+
+/// Why a partition must restart in a new epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ReassignReason {
+    /// The database was restored or failed over to an older state.
+    WentBack,
+    /// The progress was reset, or belongs to another topic.
+    Superseded,
+    /// A handler resumed after it had let go of its records.
+    Resumed,
+}
+
+/// Why the scheduler must stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum StopReason {
+    /// The handler committed or rolled back its own transaction.
+    TransactionEnded {
+        /// The handler's lane.
+        lane: LaneId,
+        /// The record.
+        offset: Offset,
+    },
+    /// A record failed permanently, and its handler has `on_failure = stop`.
+    GivenUp {
+        /// The handler's lane.
+        lane: LaneId,
+        /// The record.
+        offset: Offset,
+    },
+    /// The handler reached its `park_limit`, which suggests a systematic failure.
+    TooManyParked {
+        /// The handler's lane.
+        lane: LaneId,
+        /// The last parked record of the job that reached the limit.
+        offset: Offset,
+    },
+    /// A configuration error prevents this lane from running.
+    Misconfigured {
+        /// The handler's lane.
+        lane: LaneId,
+        /// The record that hit the error, or the job's first if that is unknown.
+        offset: Offset,
+    },
+}

@@ -1,0 +1,224 @@
+use crate::{
+    Epoch, JobId, LaneId, Millis, NextOffset, Offset, OnFailure, Order, OrderKey, Restarts, TopicPartition,
+};
+
+/// An input from the driver to the scheduler.
+#[derive(Clone, Debug)]
+pub enum Event<R> {
+    /// A partition was assigned, and its progress rows have been read.
+    Assigned {
+        /// The partition.
+        tp: TopicPartition,
+        /// The new epoch, higher than all earlier ones of this partition.
+        epoch: Epoch,
+        /// Where reading starts; `None` for the start of a log whose first offset is not known.
+        start: Option<NextOffset>,
+        /// One per handler, in the order of [`LaneId::handler`].
+        lanes: Vec<LaneStart>,
+    },
+    /// A record was fetched. Within an epoch, records arrive in offset order, possibly with gaps.
+    Record {
+        /// The partition.
+        tp: TopicPartition,
+        /// The epoch it was read in.
+        epoch: Epoch,
+        /// The record's offset.
+        offset: Offset,
+        /// The hash of its Kafka key, if it has one.
+        key: Option<OrderKey>,
+        /// How much memory it holds.
+        bytes: usize,
+        /// The driver's handle to the record, returned in [`crate::Job::records`].
+        handle: R,
+    },
+    /// A job ended. The driver reports this exactly once per job, even a cancelled one.
+    Finished {
+        /// The job.
+        job: JobId,
+        /// How it ended.
+        outcome: Outcome,
+        /// The job's timings, counts and failure details.
+        ending: JobReport,
+    },
+    /// The response to [`crate::Action::SaveProgress`].
+    ProgressSaved {
+        /// One result per requested save.
+        saved: Vec<Saved>,
+    },
+    /// The response to [`crate::Action::Commit`]. The driver sends exactly one per request, at the latest when its own
+    /// timeout expires.
+    Committed {
+        /// The requested offsets.
+        offsets: Vec<(TopicPartition, Epoch, NextOffset)>,
+        /// Whether Kafka accepted the commit. `false` if the outcome is unknown.
+        ok: bool,
+    },
+    /// The consumer's position after an empty poll. The driver must send it after all previously fetched records, and
+    /// only if the client knows the position.
+    Position {
+        /// The partition.
+        tp: TopicPartition,
+        /// The epoch the poll belongs to.
+        epoch: Epoch,
+        /// The consumer's position.
+        position: NextOffset,
+    },
+    /// A handler was paused or resumed. Its running jobs finish, and other handlers continue.
+    Paused {
+        /// The topic's index.
+        topic: u16,
+        /// The handler's index within the topic.
+        handler: u16,
+        /// Whether it is paused now.
+        is_paused: bool,
+    },
+    /// The deadline from [`crate::LogScheduler::next_wakeup`] was reached.
+    Tick,
+    /// Partitions are being revoked and should drain. [`crate::Action::Released`] follows for each.
+    Revoke {
+        /// The partitions.
+        tps: Vec<TopicPartition>,
+    },
+    /// The drain timed out. The scheduler cancels handlers and commits the durable offsets.
+    DrainDeadline {
+        /// The partitions.
+        tps: Vec<TopicPartition>,
+    },
+    /// Partitions were lost, so their offsets must no longer be committed.
+    Lost {
+        /// The partitions.
+        tps: Vec<TopicPartition>,
+    },
+    /// Shut down: drain every partition, accept no new ones, then emit [`crate::Action::Finished`].
+    Drain,
+}
+
+/// A handler's progress and options at the time its partition is assigned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
+pub struct LaneStart {
+    /// The progress row's `next`. It may exceed the start offset if Kafka's offset was lower.
+    pub acknowledged: NextOffset,
+    /// Which records of a partition run sequentially.
+    pub order: Order,
+    /// The maximum number of attempts per record.
+    pub attempts: u32,
+    /// What to do with a record that fails permanently.
+    pub on_failure: OnFailure,
+    /// Stops the handler once it parks this many records out of at most twice as many.
+    pub park_limit: Option<u32>,
+    /// Whether reaching that limit only pauses the handler, instead of stopping the scheduler.
+    pub pauses_at_limit: bool,
+    /// Whether the handler has a [`crate::CircuitBreaker`].
+    pub circuit_breaker: bool,
+    /// How many records one job may take. At least 1.
+    pub batch: usize,
+    /// Whether a job may also take records of other partitions.
+    pub shares: bool,
+    /// Whether to park a record whose handler call repeatedly hits database failures.
+    pub parks_stuck: bool,
+    /// The crash-loop state, including this start.
+    pub restarts: Restarts,
+}
+
+/// The timings, counts and failure details of a finished job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
+pub struct JobReport {
+    /// The time spent in handler calls.
+    pub handlers: Millis,
+    /// How many of its records the handler applied.
+    pub applied: usize,
+    /// How many of its records became dead letters.
+    pub parked: usize,
+    /// How many of those will be retried on a schedule.
+    pub scheduled: usize,
+    /// How many records were not attempted, because they are blocked behind a dead letter.
+    pub waiting: usize,
+    /// The retry delay that the handler requested.
+    pub retry_after: Option<Millis>,
+    /// Whether the failure occurred in the handler, after BEGIN and the claim succeeded.
+    pub in_handler: bool,
+    /// Whether the error describes the data, such as a constraint violation. It is no sign of an outage.
+    pub is_data_error: bool,
+    /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed job, the
+    /// index of its last parked record.
+    pub culprit: Option<usize>,
+    /// Whether a batch or a turn failed because of another transaction's locks or writes.
+    pub conflict: bool,
+    /// How long it waited for the handler's turn, if it took one.
+    pub turn_wait: Option<Millis>,
+    /// Whether a peer had fallen back to single messages.
+    pub saw_fallback: bool,
+    /// Whether the handler left state in the transaction that the next message would see.
+    pub left_state: bool,
+    /// Whether the isolation level is above READ COMMITTED.
+    pub uses_snapshot: bool,
+    /// Whether it must wait for earlier messages of its ordering unit, which were stored in the database.
+    pub is_behind_stored: bool,
+    /// How many of its last records it left for the next job, because it ran out of time.
+    pub postponed: usize,
+    /// How many subtransactions of a batch have written, if the server tells.
+    pub subtransactions: Option<u32>,
+}
+
+/// How a job ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Outcome {
+    /// Every record was applied, parked or deduplicated, and the progress row was committed at the job's watermark.
+    Done,
+    /// Every record was skipped, and nothing was written.
+    Skipped,
+    /// The database or the connection failed. The scheduler retries indefinitely, unless `parks_stuck` applies.
+    Environment,
+    /// The commit's outcome is unknown. The scheduler reruns the records, and the inbox deduplicates them.
+    Unknown,
+    /// The handler failed. This counts as an attempt if the record ran alone.
+    Failed,
+    /// A record can never be applied, so `on_failure` applies regardless of remaining attempts.
+    Rejected,
+    /// The job was cancelled before it committed.
+    Cancelled,
+    /// The database lost acknowledged commits from the progress row.
+    WentBack,
+    /// The worker is fenced: the progress row was reset, or belongs to another topic.
+    Superseded,
+    /// The handler ended the transaction itself. A retry could repeat its effects.
+    TransactionEnded,
+    /// A configuration error prevents any message from running.
+    Misconfigured,
+}
+
+/// The response to one [`crate::Save`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Saved {
+    /// The lane.
+    pub lane: LaneId,
+    /// The epoch of the request.
+    pub epoch: Epoch,
+    /// The requested watermark.
+    pub watermark: NextOffset,
+    /// The result.
+    pub result: SavedResult,
+}
+
+/// The result of saving one progress row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SavedResult {
+    /// The row is at or above the watermark.
+    Ok,
+    /// The write failed or its outcome is unknown. The scheduler retries it.
+    Failed,
+    /// See [`Outcome::WentBack`].
+    WentBack,
+    /// See [`Outcome::Superseded`].
+    Superseded,
+}
+
+impl JobReport {
+    /// Returns how many dead letters count towards a park limit. A pause would also stop scheduled retries, so a limit
+    /// that pauses counts only what needs an operator.
+    pub(crate) fn towards_park_limit(&self, pauses: bool) -> usize {
+        self.parked.saturating_sub(if pauses { self.scheduled } else { 0 })
+    }
+}

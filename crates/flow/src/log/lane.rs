@@ -1,0 +1,285 @@
+use std::collections::BTreeSet;
+
+use super::sub_lane::{Bounds, Committed, NextBatch, SubLane};
+use super::watermark::Watermark;
+use crate::log::scheduler::sharing::SharedLimit;
+use crate::policy::retry::Next;
+use crate::{
+    Epoch, JobId, JobReport, LaneId, LaneSnapshot, LaneStart, Millis, NextOffset, Offset, Offsets, Order,
+    OrderKey, OutOfOrderOffsets, Outcome, Restarts, Save,
+};
+
+/// One handler on one partition. Its sub-lanes share one progress row and one watermark.
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
+pub(crate) struct Lane {
+    watermark: Watermark,
+    acknowledged: NextOffset,
+    /// The offsets above `acknowledged` that were committed out of order.
+    ahead: Offsets,
+    order: Order,
+    sub_lanes: Vec<SubLane>,
+    /// Unordered records that no sub-lane has taken yet.
+    free: BTreeSet<Offset>,
+    pub(crate) park_limit: Option<u32>,
+    pub(crate) pauses_at_limit: bool,
+    /// Whether it takes no more records in this epoch, because its handler is paused.
+    pub(crate) is_detached: bool,
+    circuit_breaker: bool,
+    /// Whether the progress row was verified since the last confirmation round.
+    confirmed: bool,
+    restarts: Restarts,
+    /// How many more jobs must succeed to clear the records that crashed processes started with.
+    suspects: usize,
+}
+
+/// A sub-lane's next batch, and the progress that it writes.
+#[derive(Debug)]
+pub(crate) struct LaneJob {
+    pub(crate) turn: NextBatch,
+    pub(crate) watermark: NextOffset,
+    pub(crate) acknowledged: NextOffset,
+    pub(crate) ahead: OutOfOrderOffsets,
+}
+
+impl Lane {
+    pub(crate) fn new(start: Option<NextOffset>, lane: &LaneStart) -> Self {
+        Self {
+            watermark: Watermark::new(start),
+            acknowledged: lane.acknowledged,
+            ahead: Offsets::default(),
+            order: lane.order,
+            sub_lanes: (0..lane.order.sub_lanes()).map(|_| SubLane::new(lane)).collect(),
+            free: BTreeSet::new(),
+            park_limit: lane.park_limit,
+            pauses_at_limit: lane.pauses_at_limit,
+            is_detached: false,
+            circuit_breaker: lane.circuit_breaker,
+            confirmed: true,
+            restarts: lane.restarts,
+            // In a crash loop, the first record of every sub-lane is suspect.
+            suspects: if lane.restarts.got_no_further() { usize::from(lane.order.sub_lanes()) } else { 0 },
+        }
+    }
+
+    pub(crate) fn is_ready(&self, sub_lane: u16) -> bool {
+        self.sub_lanes.get(usize::from(sub_lane)).is_some_and(SubLane::is_ready)
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = JobId> {
+        self.sub_lanes.iter().filter_map(SubLane::running)
+    }
+
+    pub(crate) fn has_passed(&self, offset: Offset) -> bool {
+        self.watermark.has_passed(offset)
+    }
+
+    /// Enqueues a record, and returns the sub-lane to schedule. `None` if the record is unordered and no sub-lane is
+    /// idle.
+    pub(crate) fn fetched(&mut self, offset: Offset, key: Option<OrderKey>) -> Option<u16> {
+        self.watermark.fetched(offset);
+        let sub_lane = self.order.sub_lane(key);
+        match sub_lane.and_then(|sub_lane| self.sub_lane(sub_lane)) {
+            Some(own) => own.queue.insert(offset),
+            None => self.free.insert(offset),
+        };
+        sub_lane.or_else(|| {
+            (0..).zip(&self.sub_lanes).find(|(_, sub_lane)| sub_lane.is_idle()).map(|(number, _)| number)
+        })
+    }
+
+    /// Stops taking records, and returns those that it has not finished.
+    pub(crate) fn detach(&mut self) -> Vec<Offset> {
+        self.is_detached = true;
+        self.watermark.unfinished().collect()
+    }
+
+    pub(crate) fn reached(&mut self, position: NextOffset) {
+        self.watermark.reached(position);
+    }
+
+    /// Returns whether an upcoming record is suspected of crashing the process.
+    pub(crate) fn needs_isolation(&self) -> bool {
+        let is_stuck = self.restarts.got_no_further() && self.watermark.next() <= self.restarts.from;
+        is_stuck || self.suspects > 0 || self.restarts.crashed.is_some_and(|crashed| crashed.times > 0)
+    }
+
+    /// Marks an idle sub-lane ready if it has work, and returns whether it did.
+    pub(crate) fn want(&mut self, sub_lane: u16) -> bool {
+        self.sub_lanes.get_mut(usize::from(sub_lane)).is_some_and(|sub_lane| sub_lane.want(&self.free))
+    }
+
+    /// Ends the back-off of a sub-lane.
+    pub(crate) fn wake(&mut self, sub_lane: u16) {
+        if let Some(sub_lane) = self.sub_lane(sub_lane) {
+            sub_lane.wake();
+        }
+    }
+
+    /// Stops starting jobs. Running jobs continue.
+    pub(crate) fn retire(&mut self) {
+        self.sub_lanes.iter_mut().for_each(SubLane::retire);
+    }
+
+    pub(crate) fn halt(&mut self, sub_lane: u16) {
+        if let Some(sub_lane) = self.sub_lane(sub_lane) {
+            sub_lane.halt();
+        }
+    }
+
+    /// See [`SubLane::shared_limit`]. A lane with a suspect record does not share.
+    pub(crate) fn shared_limit(&self, sub_lane: u16) -> Option<SharedLimit> {
+        self.sub_lanes.get(usize::from(sub_lane)).filter(|_| !self.needs_isolation())?.shared_limit()
+    }
+
+    /// Returns the record that a sub-lane runs next.
+    pub(crate) fn head(&self, sub_lane: u16) -> Option<Offset> {
+        let own = self.sub_lanes.get(usize::from(sub_lane))?.queue.first();
+        own.into_iter().chain(self.free.first()).min().copied()
+    }
+
+    /// Starts the next job of a ready sub-lane.
+    pub(crate) fn start(
+        &mut self,
+        sub_lane: u16,
+        job: JobId,
+        bytes: impl Fn(Offset) -> usize,
+        bounds: Bounds,
+    ) -> Option<LaneJob> {
+        let sub_lane = self.sub_lanes.get_mut(usize::from(sub_lane))?;
+        let turn = sub_lane.start(job, &mut self.free, bytes, bounds, self.restarts)?;
+        // Other sub-lanes' unfinished records cap the watermark, because they may still fail.
+        let watermark = self.watermark.next_without(&turn.offsets);
+        Some(self.run(turn, watermark))
+    }
+
+    fn run(&self, turn: NextBatch, watermark: NextOffset) -> LaneJob {
+        let mut added = Offsets::default();
+        for &offset in turn.offsets.iter().filter(|offset| offset.0 >= watermark.0) {
+            added.insert(self.watermark.gap(offset).unwrap_or(offset), offset.next());
+        }
+        let ahead = OutOfOrderOffsets { relied: self.relied(), added };
+        LaneJob { turn, watermark, acknowledged: self.acknowledged, ahead }
+    }
+
+    /// Returns the out-of-order offsets that the progress row must cover, even if the watermark has since passed them.
+    /// A record must not be applied if the database lost an earlier one with the same Kafka key.
+    fn relied(&self) -> Offsets {
+        self.ahead.clone()
+    }
+
+    /// Marks records as processed. `acknowledged` is the committed watermark, or `None` if the job wrote nothing.
+    pub(crate) fn finished(
+        &mut self,
+        sub_lane: u16,
+        offsets: &[Offset],
+        committed: Committed,
+        acknowledged: Option<NextOffset>,
+    ) {
+        for &offset in offsets {
+            self.restarts.crashed.take_if(|crashed| crashed.offset == offset);
+            let gap = self.watermark.finished(offset);
+            if acknowledged.is_some_and(|next| offset.0 >= next.0) {
+                self.ahead.insert(gap.unwrap_or(offset), offset.next());
+            }
+        }
+        // Only new, persisted progress clears a suspect. Redelivered and skipped records do not advance the progress
+        // row, so the next process would start at the same offset.
+        let is_new =
+            acknowledged.is_some() && offsets.last().map(|last| last.next()) > Some(self.acknowledged);
+        self.suspects = self.suspects.saturating_sub(usize::from(is_new));
+        if let Some(sub_lane) = self.sub_lane(sub_lane) {
+            sub_lane.finished(offsets, committed);
+        }
+        if let Some(next) = acknowledged {
+            self.acknowledge(next);
+        }
+    }
+
+    /// See [`SubLane::attempt`], if the handler has a circuit breaker.
+    pub(crate) fn guarded_attempt(&self, sub_lane: u16) -> Option<(u32, u32)> {
+        self.sub_lanes.get(usize::from(sub_lane)).filter(|_| self.circuit_breaker)?.attempt()
+    }
+
+    pub(crate) fn is_retrying(&self) -> bool {
+        self.sub_lanes.iter().any(|sub_lane| sub_lane.attempt().is_some_and(|(attempt, _)| attempt > 1))
+    }
+
+    /// See [`SubLane::hold`].
+    pub(crate) fn hold(&mut self, sub_lane: u16, ending: JobReport) -> Next {
+        self.sub_lane(sub_lane).map_or(Next::Probe, |sub_lane| sub_lane.hold(ending))
+    }
+
+    /// See [`SubLane::failed`].
+    pub(crate) fn failed(
+        &mut self,
+        sub_lane: u16,
+        offsets: &[Offset],
+        outcome: Outcome,
+        ending: JobReport,
+        seed: u64,
+        job: JobId,
+    ) -> Next {
+        let after = Next::After(Millis(0));
+        self.sub_lane(sub_lane).map_or(after, |sub_lane| sub_lane.failed(offsets, outcome, ending, seed, job))
+    }
+
+    pub(crate) fn shared_job_failed(&mut self, sub_lane: u16, outcome: Outcome, records: usize) {
+        if let Some(sub_lane) = self.sub_lane(sub_lane) {
+            sub_lane.shared_job_failed(outcome, records);
+        }
+    }
+
+    pub(crate) fn wait_until(&mut self, sub_lane: u16, now: Millis, at: Millis) {
+        if let Some(sub_lane) = self.sub_lane(sub_lane) {
+            sub_lane.wait_until(now, at);
+        }
+    }
+
+    /// Records that the progress row is at or above `next`.
+    pub(crate) fn acknowledge(&mut self, next: NextOffset) {
+        self.acknowledged = self.acknowledged.max(next);
+        self.ahead.remove_below(self.acknowledged);
+        self.confirmed = true;
+    }
+
+    /// Returns whether the progress row was verified since the last call.
+    pub(crate) fn take_confirmed(&mut self) -> bool {
+        std::mem::take(&mut self.confirmed)
+    }
+
+    /// Returns whether no ready or running job is about to write the progress row.
+    pub(crate) fn rests(&self) -> bool {
+        !self.sub_lanes.iter().any(|sub_lane| sub_lane.is_ready() || sub_lane.running().is_some())
+    }
+
+    pub(crate) fn is_unsaved(&self) -> bool {
+        self.watermark.next() > Some(self.acknowledged)
+    }
+
+    /// Builds the request that verifies and advances the progress row.
+    pub(crate) fn save(&self, lane: LaneId, epoch: Epoch) -> Save {
+        let acknowledged = self.acknowledged;
+        let watermark = self.watermark.next().map_or(acknowledged, |next| next.max(acknowledged));
+        let relied = self.relied();
+        Save { lane, epoch, watermark, acknowledged, relied }
+    }
+
+    /// Returns the offset that is safe to commit to Kafka: both processed and persisted in the progress row.
+    pub(crate) fn durable(&self) -> Option<NextOffset> {
+        self.watermark.next().map(|next| next.min(self.acknowledged))
+    }
+
+    pub(crate) fn snapshot(&self, is_paused: bool) -> LaneSnapshot {
+        LaneSnapshot {
+            is_paused,
+            next: self.watermark.next(),
+            acknowledged: self.acknowledged,
+            sub_lanes: self.sub_lanes.iter().map(SubLane::snapshot).collect(),
+        }
+    }
+
+    fn sub_lane(&mut self, sub_lane: u16) -> Option<&mut SubLane> {
+        self.sub_lanes.get_mut(usize::from(sub_lane))
+    }
+}

@@ -1,0 +1,282 @@
+use std::collections::BTreeMap;
+
+use super::lane::{Lane, LaneJob};
+use super::sub_lane::{Bounds, Committed};
+use crate::{
+    Action, Config, Coordination, Epoch, Job, JobId, JobPart, JobRecord, LaneId, LaneStart, NextOffset,
+    Offset, OrderKey, PartitionSnapshot, SubLaneId, TopicPartition,
+};
+
+/// The maximum number of failed offset commits during a drain, while the rest of the group waits.
+const DRAIN_COMMITS: u32 = 3;
+
+/// One assignment of one partition.
+#[derive(Debug)]
+pub(crate) struct Partition<R> {
+    pub(crate) tp: TopicPartition,
+    pub(crate) epoch: Epoch,
+    phase: Phase,
+    pub(crate) paused: bool,
+    lanes: Vec<Lane>,
+    committed: Option<NextOffset>,
+    held: BTreeMap<Offset, Held<R>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Open,
+    /// Accepts no records and starts no jobs. `cut` is set once the drain deadline has passed.
+    Draining {
+        commits_left: u32,
+        cut: bool,
+    },
+}
+
+/// A record in memory, until all handlers are done with it.
+#[derive(Debug)]
+struct Held<R> {
+    bytes: usize,
+    handle: R,
+    handlers_left: usize,
+}
+
+impl<R> Partition<R> {
+    pub(crate) fn new(
+        tp: TopicPartition,
+        epoch: Epoch,
+        start: Option<NextOffset>,
+        lanes: &[LaneStart],
+    ) -> Self {
+        Self {
+            tp,
+            epoch,
+            lanes: lanes.iter().map(|lane| Lane::new(start, lane)).collect(),
+            phase: Phase::Open,
+            paused: false,
+            committed: None,
+            held: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn lane(&mut self, lane: LaneId) -> Option<&mut Lane> {
+        self.lanes.get_mut(usize::from(lane.handler))
+    }
+
+    pub(crate) fn lane_ref(&self, lane: LaneId) -> Option<&Lane> {
+        self.lanes.get(usize::from(lane.handler))
+    }
+
+    pub(crate) fn lanes_mut(&mut self) -> impl Iterator<Item = (LaneId, &mut Lane)> {
+        self.lane_ids().zip(&mut self.lanes)
+    }
+
+    pub(crate) fn lanes(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
+        self.lane_ids().zip(&self.lanes)
+    }
+
+    pub(crate) fn lane_ids(&self) -> impl Iterator<Item = LaneId> + use<R> {
+        let tp = self.tp;
+        (0..u16::MAX).take(self.lanes.len()).map(move |handler| LaneId { tp, handler })
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.phase == Phase::Open
+    }
+
+    /// Buffers a record, and returns the sub-lanes to schedule. `None` if it is already buffered or processed.
+    pub(crate) fn fetched(
+        &mut self,
+        offset: Offset,
+        key: Option<OrderKey>,
+        bytes: usize,
+        handle: R,
+    ) -> Option<Vec<SubLaneId>> {
+        if self.attached().all(|lane| lane.has_passed(offset)) {
+            return None;
+        }
+        self.held.insert(offset, Held { bytes, handle, handlers_left: self.attached().count() });
+        let asking = self.lanes_mut().filter(|(_, state)| !state.is_detached).filter_map(|(lane, state)| {
+            let number = state.fetched(offset, key)?;
+            Some(SubLaneId { lane, number })
+        });
+        Some(asking.collect())
+    }
+
+    /// Returns the lanes with an upcoming record that is suspected of crashing the process.
+    pub(crate) fn suspects(&self) -> impl Iterator<Item = LaneId> {
+        self.lanes().filter(|(_, lane)| self.is_open() && lane.needs_isolation()).map(|(id, _)| id)
+    }
+
+    /// Returns whether the record that a sub-lane runs next is no larger than this.
+    pub(crate) fn fits(&self, SubLaneId { lane, number }: SubLaneId, bytes: usize) -> bool {
+        let head = self.lane_ref(lane).and_then(|lane| self.held.get(&lane.head(number)?));
+        head.is_some_and(|held| held.bytes <= bytes)
+    }
+
+    /// Starts the next job of a ready sub-lane, and subtracts its bytes from `bounds`.
+    pub(crate) fn start(
+        &mut self,
+        sub_lane: SubLaneId,
+        id: JobId,
+        bounds: &mut Bounds,
+        coordination: Coordination,
+    ) -> Option<Job<R>>
+    where
+        R: Clone,
+    {
+        let SubLaneId { lane, number } = sub_lane;
+        let epoch = self.epoch;
+        let state = self.lanes.get_mut(usize::from(lane.handler))?;
+        let held = &self.held;
+        let bytes = |offset| held.get(&offset).map_or(usize::MAX, |held| held.bytes);
+        let LaneJob { turn, watermark, acknowledged, ahead } = state.start(number, id, bytes, *bounds)?;
+        bounds.bytes =
+            turn.offsets.iter().fold(bounds.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
+        let records = turn.offsets.iter().filter_map(|&offset| {
+            let handle = held.get(&offset)?.handle.clone();
+            Some(JobRecord { offset, handle })
+        });
+        let part = JobPart {
+            lane,
+            sub_lane: number,
+            epoch,
+            records: records.collect(),
+            watermark,
+            acknowledged,
+            ahead,
+        };
+        Some(Job {
+            id,
+            parts: vec![part],
+            attempt: turn.attempt,
+            task: turn.task,
+            crash_marker: turn.crash_marker,
+            coordination,
+        })
+    }
+
+    /// Marks records as processed by one handler, and returns the number of bytes freed.
+    pub(crate) fn finished(
+        &mut self,
+        SubLaneId { lane, number }: SubLaneId,
+        offsets: &[Offset],
+        committed: Committed,
+        acknowledged: Option<NextOffset>,
+    ) -> usize {
+        if let Some(state) = self.lane(lane) {
+            state.finished(number, offsets, committed, acknowledged);
+            if state.is_detached {
+                return 0;
+            }
+        }
+        offsets.iter().map(|offset| self.let_go(*offset)).sum()
+    }
+
+    /// Detaches a lane, and returns the number of bytes freed.
+    pub(crate) fn detach(&mut self, lane: LaneId) -> usize {
+        let unfinished = self.lane(lane).map(Lane::detach).unwrap_or_default();
+        unfinished.into_iter().map(|offset| self.let_go(offset)).sum()
+    }
+
+    fn attached(&self) -> impl Iterator<Item = &Lane> {
+        self.lanes.iter().filter(|lane| !lane.is_detached)
+    }
+
+    fn let_go(&mut self, offset: Offset) -> usize {
+        let Some(held) = self.held.get_mut(&offset) else { return 0 };
+        held.handlers_left -= 1;
+        if held.handlers_left > 0 {
+            return 0;
+        }
+        self.held.remove(&offset).map_or(0, |held| held.bytes)
+    }
+
+    /// Advances the fetch position. Every record before it must have been passed to `fetched`.
+    pub(crate) fn reached(&mut self, position: NextOffset) {
+        for lane in self.lanes.iter_mut().filter(|lane| !lane.is_detached) {
+            lane.reached(position);
+        }
+    }
+
+    /// Pauses or resumes fetching. `short` means that the scheduler has reached its memory limit.
+    pub(crate) fn regulate(&mut self, config: &Config, short: bool) -> Option<Action<R>> {
+        let Self { tp, epoch, .. } = *self;
+        let records = self.held.len();
+        let mark = if self.paused { config.records_low + 1 } else { config.records_high };
+        let pause = records >= mark || (short && records > 0) || self.attached().next().is_none();
+        if pause == self.paused || !self.is_open() {
+            return None;
+        }
+        self.paused = pause;
+        Some(if pause { Action::Pause { tp, epoch } } else { Action::Resume { tp, epoch } })
+    }
+
+    /// Stops accepting records and starting jobs, and returns the number of bytes freed.
+    ///
+    /// Only the payloads are dropped. Lanes keep their unfinished offsets, or their watermarks would skip them.
+    pub(crate) fn drain(&mut self) -> usize {
+        self.phase = Phase::Draining { commits_left: DRAIN_COMMITS, cut: false };
+        for lane in &mut self.lanes {
+            lane.retire();
+        }
+        self.forget()
+    }
+
+    /// Drops the payloads, and returns the number of bytes freed.
+    pub(crate) fn forget(&mut self) -> usize {
+        std::mem::take(&mut self.held).into_values().map(|held| held.bytes).sum()
+    }
+
+    /// Marks the drain as timed out. Returns `false` if there is no drain or it has already timed out.
+    pub(crate) fn cut(&mut self) -> bool {
+        let Phase::Draining { commits_left, cut: false } = self.phase else { return false };
+        self.phase = Phase::Draining { commits_left: commits_left.min(1), cut: true };
+        true
+    }
+
+    pub(crate) fn is_cut(&self) -> bool {
+        matches!(self.phase, Phase::Draining { cut: true, .. })
+    }
+
+    /// Records the result of an offset commit.
+    pub(crate) fn committed(&mut self, next: NextOffset, ok: bool) {
+        if ok {
+            self.committed = Some(next);
+        } else if let Phase::Draining { commits_left, .. } = &mut self.phase {
+            *commits_left = commits_left.saturating_sub(1);
+        }
+    }
+
+    /// Returns the offset to commit, even if it is unchanged.
+    pub(crate) fn commit(&self) -> Option<(TopicPartition, Epoch, NextOffset)> {
+        let allowed = !matches!(self.phase, Phase::Draining { commits_left: 0, .. });
+        self.durable().filter(|_| allowed).map(|durable| (self.tp, self.epoch, durable))
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = JobId> {
+        self.lanes.iter().flat_map(Lane::running)
+    }
+
+    /// Returns the offset that is safe to commit to Kafka: the minimum over all lanes.
+    pub(crate) fn durable(&self) -> Option<NextOffset> {
+        self.lanes.iter().map(Lane::durable).min().flatten()
+    }
+
+    /// Returns whether the durable offset has changed and a commit is still allowed.
+    pub(crate) fn wants_commit(&self) -> bool {
+        self.commit().is_some_and(|(.., durable)| self.committed != Some(durable))
+    }
+
+    pub(crate) fn snapshot(&self, is_paused: impl Fn(LaneId) -> bool) -> PartitionSnapshot {
+        PartitionSnapshot {
+            tp: self.tp,
+            epoch: self.epoch,
+            records: self.held.len(),
+            paused: self.paused,
+            draining: !self.is_open(),
+            durable: self.durable(),
+            committed: self.committed,
+            lanes: self.lanes().map(|(id, lane)| lane.snapshot(is_paused(id) || lane.is_detached)).collect(),
+        }
+    }
+}

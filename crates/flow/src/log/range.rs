@@ -1,0 +1,89 @@
+use std::fmt;
+
+use crate::NextOffset;
+
+/// An offset outside the log. Its `Display` output includes the distance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OutOfRange {
+    /// The requested offset.
+    pub asked: NextOffset,
+    /// The first offset of the log.
+    pub low: NextOffset,
+    /// The log end offset.
+    pub high: NextOffset,
+}
+
+impl OutOfRange {
+    /// Checks an offset. Returns `None` if it is within the log or at its end.
+    #[must_use]
+    pub fn find(asked: NextOffset, low: NextOffset, high: NextOffset) -> Option<Self> {
+        (asked < low || asked > high).then_some(Self { asked, low, high })
+    }
+
+    /// Checks whether a partition can start at `wanted`, given each handler's progress in `rows`.
+    ///
+    /// Returns `Some` if `wanted` is beyond the log end, or a handler still needs deleted records. It is harmless if
+    /// only Kafka's committed offset is below the log start.
+    #[must_use]
+    pub fn at_start(
+        wanted: NextOffset,
+        rows: impl Iterator<Item = NextOffset>,
+        low: NextOffset,
+        high: NextOffset,
+    ) -> Option<Self> {
+        let lowest = rows.min().filter(|lowest| *lowest < low);
+        Self::find(lowest.unwrap_or(wanted.max(low)), low, high)
+    }
+
+    /// Returns how many offsets below the log start will never be read.
+    #[must_use]
+    pub fn gone(&self) -> u64 {
+        u64::try_from(self.low.0.saturating_sub(self.asked.0)).unwrap_or(0)
+    }
+}
+
+impl fmt::Display for OutOfRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { asked, low, high } = self;
+        write!(f, "requested offset {asked}, but the log is {low}..{high}: ")?;
+        match asked.0.saturating_sub(high.0) {
+            ahead if ahead > 0 => write!(f, "{ahead} ahead of the log end"),
+            _ => write!(f, "{} deleted", self.gone()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c18_offset_off_the_log_says_how_far() {
+        let find = |asked| OutOfRange::find(NextOffset(asked), NextOffset(420), NextOffset(850));
+        assert_eq!(
+            find(300).unwrap().to_string(),
+            "requested offset 300, but the log is 420..850: 120 deleted"
+        );
+        assert_eq!(
+            find(900).unwrap().to_string(),
+            "requested offset 900, but the log is 420..850: 50 ahead of the log end"
+        );
+        assert_eq!((find(420), find(850)), (None, None));
+    }
+
+    #[test]
+    fn c18_what_is_gone_is_missed_by_whoever_has_not_dealt_with_it() {
+        let start = |wanted, rows: &[i64]| {
+            let rows = rows.iter().copied().map(NextOffset);
+            OutOfRange::at_start(NextOffset(wanted), rows, NextOffset(420), NextOffset(850))
+        };
+        let asked = |asked| {
+            Some(OutOfRange { asked: NextOffset(asked), low: NextOffset(420), high: NextOffset(850) })
+        };
+        assert_eq!(start(300, &[500, 300]), asked(300));
+        assert_eq!(start(420, &[300]), asked(300), "though another handler starts at the start of the log");
+        assert_eq!(start(300, &[420, 850]), None, "Kafka's offset alone has fallen off");
+        assert_eq!(start(900, &[900]), asked(900));
+        assert_eq!(start(420, &[]), None);
+    }
+}

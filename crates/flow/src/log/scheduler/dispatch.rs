@@ -1,0 +1,109 @@
+use super::LogScheduler;
+use super::running::Running;
+use super::sharing::SHARED_TIMEOUT;
+use crate::log::partition::Partition;
+use crate::log::sub_lane::Bounds;
+use crate::{Action, BatchMode, JobId, LaneId, SubLaneId, TopicPartition};
+
+/// Dispatch: moves sub-lanes from back-off to the ready queue, and starts their jobs.
+impl<R: Clone> LogScheduler<R> {
+    /// Ends the back-offs that are due.
+    pub(crate) fn wake(&mut self) {
+        while let Some(&(at, sub_lane)) = self.waiting.first()
+            && at <= self.now
+        {
+            self.waiting.pop_first();
+            let partition = self.partitions.get_mut(&sub_lane.lane.tp);
+            if let Some(lane) = partition.and_then(|partition| partition.lane(sub_lane.lane)) {
+                lane.wake(sub_lane.number);
+            }
+            self.want(sub_lane);
+        }
+    }
+
+    /// Queues a sub-lane if it has work, and returns whether it was queued.
+    pub(crate) fn want(&mut self, sub_lane: SubLaneId) -> bool {
+        let SubLaneId { lane, number } = sub_lane;
+        let partition = self.partitions.get_mut(&lane.tp).filter(|partition| partition.is_open());
+        let wants =
+            partition.and_then(|partition| partition.lane(lane)).is_some_and(|lane| lane.want(number));
+        if wants {
+            self.ready.push(sub_lane);
+        }
+        wants
+    }
+
+    /// Requeues a sub-lane that was waiting for a job from an earlier epoch.
+    pub(crate) fn queue(&mut self, sub_lane: SubLaneId) {
+        let SubLaneId { lane, number } = sub_lane;
+        let partition = self.partitions.get_mut(&lane.tp);
+        if partition.and_then(|partition| partition.lane(lane)).is_some_and(|lane| lane.is_ready(number)) {
+            self.ready.push(sub_lane);
+        }
+    }
+
+    /// Removes a partition's sub-lanes from every queue.
+    pub(crate) fn unqueue(&mut self, tp: TopicPartition) {
+        self.ready.remove(tp);
+        for circuit in self.circuits.values_mut() {
+            circuit.held.retain(|sub_lane| sub_lane.lane.tp != tp);
+        }
+        for admission in self.admissions.values_mut() {
+            admission.deferred.retain(|sub_lane| sub_lane.lane.tp != tp);
+        }
+        self.waiting.retain(|(_, sub_lane)| sub_lane.lane.tp != tp);
+    }
+
+    /// Returns whether jobs run one at a time, so that another crash can be attributed to a single record.
+    pub(crate) fn is_isolating(&self) -> bool {
+        self.now < self.isolating_until
+    }
+
+    /// Returns the lanes that have a suspect record.
+    pub(crate) fn suspects(&self) -> impl Iterator<Item = LaneId> {
+        self.partitions.values().flat_map(Partition::suspects)
+    }
+
+    /// Ends crash isolation once no handler that can run has a suspect record.
+    pub(crate) fn end_isolation(&mut self) {
+        if self.is_isolating() && self.suspects().all(|lane| self.is_lane_paused(lane)) {
+            self.isolating_until = self.now;
+        }
+    }
+
+    /// Starts jobs for ready sub-lanes, up to the concurrency limit.
+    pub(crate) fn dispatch(&mut self, actions: &mut Vec<Action<R>>) {
+        let alone = self.is_isolating();
+        let most = if alone { 1 } else { self.config.max_running.max(1) };
+        while self.jobs.len() < most {
+            let Some(sub_lane) = self.ready.pop() else { break };
+            if self.busy.contains(&sub_lane) || self.resuming.contains(&sub_lane.lane.tp) {
+                continue;
+            }
+            let Some((mode, coordination)) = self.admit(sub_lane) else { continue };
+            let batches = matches!(mode, BatchMode::Parallel | BatchMode::Turns) && !alone;
+            let mut bounds = Bounds {
+                records: if batches { usize::MAX } else { 1 },
+                bytes: self.config.batch_bytes,
+                alone,
+            };
+            let shared_limit = self.shared_limit(sub_lane).filter(|_| batches && mode == BatchMode::Parallel);
+            let id = JobId(self.next_job);
+            let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
+            let Some(mut job) = partition.start(sub_lane, id, &mut bounds, coordination) else {
+                // No job will write the progress row, so schedule a save.
+                self.saves.touch([sub_lane.lane]);
+                continue;
+            };
+            if let Some(limit) = shared_limit {
+                self.add_parts(&mut job, limit, bounds, most - self.jobs.len());
+            }
+            self.next_job += 1;
+            let running =
+                Running::new(&job, self.now, (job.parts.len() > 1).then_some(self.now + SHARED_TIMEOUT));
+            self.busy.extend(running.parts.iter().map(|part| part.sub_lane));
+            self.jobs.insert(id, running);
+            actions.push(Action::Start(job));
+        }
+    }
+}

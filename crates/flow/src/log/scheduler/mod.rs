@@ -1,0 +1,258 @@
+//! The log scheduler's state and entry points. Each submodule implements one part of a step.
+
+mod admission;
+mod commit;
+mod dispatch;
+mod drain;
+mod finish;
+mod outage;
+mod pause;
+mod pending;
+mod ready_queue;
+mod running;
+mod save;
+mod sharing;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::pending::{Admission, Circuit, Commits, Saves};
+use self::ready_queue::ReadyQueue;
+use self::running::Running;
+use super::partition::Partition;
+use crate::policy::crash::MAX_ISOLATION;
+use crate::{
+    Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, ParkLimiter,
+    Snapshot, SubLaneId, TopicPartition,
+};
+
+/// Schedules the jobs and offset commits of one Kafka client. `R` is the driver's handle to a record.
+#[derive(Debug)]
+pub struct LogScheduler<R> {
+    pub(crate) config: Config,
+    pub(crate) now: Millis,
+    pub(crate) partitions: BTreeMap<TopicPartition, Partition<R>>,
+    /// The running jobs, including those of closed epochs. Each holds a connection.
+    pub(crate) jobs: BTreeMap<JobId, Running>,
+    pub(crate) commits: Commits,
+    pub(crate) saves: Saves,
+    pub(crate) draining: BTreeSet<TopicPartition>,
+    /// The partitions that start no more jobs, because a detached lane has resumed.
+    pub(crate) resuming: BTreeSet<TopicPartition>,
+    /// The partitions released in the current step.
+    pub(crate) released: Vec<TopicPartition>,
+    pub(crate) lifecycle: Lifecycle,
+    /// The sub-lanes with a running job from any epoch.
+    pub(crate) busy: BTreeSet<SubLaneId>,
+    pub(crate) ready: ReadyQueue,
+    pub(crate) waiting: BTreeSet<(Millis, SubLaneId)>,
+    pub(crate) next_job: u64,
+    /// The park limiters, keyed by topic and handler index and shared across partitions.
+    pub(crate) park_limiters: BTreeMap<(u16, u16), ParkLimiter>,
+    /// The circuit breakers, created on a handler's first failure.
+    pub(crate) circuits: BTreeMap<(u16, u16), Circuit>,
+    /// The batching state of each handler that has run.
+    pub(crate) admissions: BTreeMap<(u16, u16), Admission>,
+    bytes: usize,
+    /// Whether the buffered records have reached the memory limit.
+    short: bool,
+    /// When crash isolation ends at the latest. Until then, only one job runs at a time.
+    pub(crate) isolating_until: Millis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lifecycle {
+    Running,
+    Stopping,
+    Finished,
+}
+
+impl<R: Clone> LogScheduler<R> {
+    /// Creates a scheduler without partitions.
+    #[must_use]
+    pub fn new(config: Config) -> Self {
+        Self {
+            commits: Commits::default(),
+            saves: Saves::default(),
+            config,
+            now: Millis(0),
+            partitions: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            draining: BTreeSet::new(),
+            resuming: BTreeSet::new(),
+            released: Vec::new(),
+            lifecycle: Lifecycle::Running,
+            busy: BTreeSet::new(),
+            ready: ReadyQueue::default(),
+            waiting: BTreeSet::new(),
+            next_job: 0,
+            park_limiters: BTreeMap::new(),
+            circuits: BTreeMap::new(),
+            admissions: BTreeMap::new(),
+            bytes: 0,
+            short: false,
+            isolating_until: Millis(0),
+        }
+    }
+
+    /// Processes an event and appends the resulting actions. `now` is clamped so that time never goes backwards.
+    pub fn step(&mut self, now: Millis, event: Event<R>, actions: &mut Vec<Action<R>>) {
+        self.step_all(now, [event], actions);
+    }
+
+    /// Processes events that arrived together, and only then starts jobs, so that the records of a fetch form batches.
+    pub fn step_all(
+        &mut self,
+        now: Millis,
+        events: impl IntoIterator<Item = Event<R>>,
+        actions: &mut Vec<Action<R>>,
+    ) {
+        self.now = self.now.max(now);
+        for event in events {
+            self.apply(event, actions);
+        }
+        self.reopen_resumed(actions);
+        self.detach_paused(actions);
+        self.update_modes(actions);
+        self.cancel_slow_shared(actions);
+        self.admit_held();
+        self.wake();
+        self.dispatch(actions);
+        self.save(actions);
+        self.commit(actions);
+        self.release(actions);
+    }
+
+    fn apply(&mut self, event: Event<R>, actions: &mut Vec<Action<R>>) {
+        match event {
+            Event::Assigned { tp, epoch, start, lanes } => self.assigned(tp, epoch, start, &lanes, actions),
+            Event::Record { tp, epoch, offset, key, bytes, handle } => {
+                if self.fetched(tp, epoch, offset, key, bytes, handle) {
+                    self.watch_memory(actions);
+                    self.regulate(tp, actions);
+                }
+            }
+            Event::Position { tp, epoch, position } => self.idle(tp, epoch, position),
+            Event::Finished { job, outcome, ending } => self.finished(job, outcome, ending, actions),
+            Event::ProgressSaved { saved } => self.progress_saved(&saved, actions),
+            Event::Committed { offsets, ok } => self.committed(&offsets, ok),
+            Event::Paused { topic, handler, is_paused } => self.set_paused((topic, handler), is_paused),
+            Event::Tick => {}
+            Event::Revoke { tps } => self.revoke(tps, actions),
+            Event::DrainDeadline { tps } => self.cut(&tps, actions),
+            Event::Lost { tps } => self.lost(&tps, actions),
+            Event::Drain => self.drain(actions),
+        }
+    }
+
+    /// Returns when [`Event::Tick`] is due, unless another event arrives first.
+    #[must_use]
+    pub fn next_wakeup(&self) -> Option<Millis> {
+        let retry = self.waiting.first().map(|&(at, ..)| at);
+        let careful = (self.is_isolating() && !self.ready.is_empty()).then_some(self.isolating_until);
+        [retry, careful, self.next_probe(), self.next_save(), self.next_commit()]
+            .into_iter()
+            .chain([self.next_turn_deadline(), self.next_shared_deadline()])
+            .flatten()
+            .min()
+    }
+
+    /// Returns a snapshot of the scheduler's state.
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot {
+            running: self.jobs.len(),
+            bytes: self.bytes,
+            circuit_open: self.paused_lanes(),
+            stopping: self.lifecycle != Lifecycle::Running,
+            partitions: self
+                .partitions
+                .values()
+                .map(|partition| partition.snapshot(|lane| self.is_lane_paused(lane)))
+                .collect(),
+        }
+    }
+
+    /// Returns whether the scheduler wants a partition not to fetch.
+    #[must_use]
+    pub fn is_paused(&self, tp: TopicPartition) -> bool {
+        self.partitions.get(&tp).is_none_or(|partition| partition.paused || !partition.is_open())
+    }
+
+    /// Returns the partition if `epoch` is current and it is not draining.
+    fn open(&mut self, tp: TopicPartition, epoch: Epoch) -> Option<&mut Partition<R>> {
+        self.partitions.get_mut(&tp).filter(|partition| partition.epoch == epoch && partition.is_open())
+    }
+
+    fn assigned(
+        &mut self,
+        tp: TopicPartition,
+        epoch: Epoch,
+        start: Option<NextOffset>,
+        lanes: &[LaneStart],
+        actions: &mut Vec<Action<R>>,
+    ) {
+        let known = self.partitions.get(&tp).is_some_and(|partition| partition.epoch >= epoch);
+        if known || self.lifecycle != Lifecycle::Running {
+            return;
+        }
+        self.close(tp, actions);
+        if lanes.iter().any(|lane| lane.restarts.needs_isolation()) {
+            self.isolating_until = self.now + MAX_ISOLATION;
+        }
+        let partition = Partition::new(tp, epoch, start, lanes);
+        self.saves.touch(partition.lane_ids());
+        self.commits.touch(tp);
+        self.partitions.insert(tp, partition);
+        self.end_isolation();
+        self.schedule_rounds();
+    }
+
+    /// Buffers a record, and returns whether it was accepted as new.
+    fn fetched(
+        &mut self,
+        tp: TopicPartition,
+        epoch: Epoch,
+        offset: Offset,
+        key: Option<OrderKey>,
+        bytes: usize,
+        handle: R,
+    ) -> bool {
+        let Some(partition) = self.open(tp, epoch) else { return false };
+        let Some(asking) = partition.fetched(offset, key, bytes, handle) else { return false };
+        self.bytes += bytes;
+        for sub_lane in asking {
+            self.want(sub_lane);
+        }
+        true
+    }
+
+    fn idle(&mut self, tp: TopicPartition, epoch: Epoch, position: NextOffset) {
+        let Some(partition) = self.open(tp, epoch) else { return };
+        partition.reached(position);
+        let lanes = partition.lane_ids();
+        self.saves.touch(lanes);
+    }
+
+    /// Subtracts dropped records from the memory in use.
+    pub(crate) fn free(&mut self, bytes: usize, actions: &mut Vec<Action<R>>) {
+        self.bytes -= bytes;
+        self.watch_memory(actions);
+    }
+
+    /// Pauses or resumes partitions when memory pressure begins or ends.
+    fn watch_memory(&mut self, actions: &mut Vec<Action<R>>) {
+        let Config { bytes_high, bytes_low, .. } = self.config;
+        let short = if self.short { self.bytes > bytes_low } else { self.bytes >= bytes_high };
+        if short != self.short {
+            self.short = short;
+            let partitions = self.partitions.values_mut();
+            actions.extend(partitions.filter_map(|partition| partition.regulate(&self.config, short)));
+        }
+    }
+
+    /// Pauses or resumes one partition.
+    pub(crate) fn regulate(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
+        let partition = self.partitions.get_mut(&tp);
+        actions.extend(partition.and_then(|partition| partition.regulate(&self.config, self.short)));
+    }
+}

@@ -1,0 +1,97 @@
+//! The work that the log scheduler holds back: waiting sub-lanes, offset commits and progress updates.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::policy::contention::ContentionPolicy;
+use crate::{BatchMode, CircuitBreaker, LaneId, Millis, Offset, SubLaneId, TopicPartition};
+
+/// The batching state of one handler on one topic.
+#[derive(Debug, Default)]
+pub(crate) struct Admission {
+    pub(crate) policy: ContentionPolicy,
+    /// Sub-lanes that are ready, and wait for another job of the handler to end.
+    pub(crate) deferred: Vec<SubLaneId>,
+    /// When the job that has the turn is overdue.
+    pub(crate) turn_deadline: Option<Millis>,
+    /// Whether the handler has left state in a transaction. This lasts as long as the scheduler.
+    pub(crate) leaves_state: bool,
+    /// Whether none of its sub-lanes may run.
+    pub(crate) is_paused: bool,
+    /// Whether its transactions read from one snapshot. Of those that update one progress row concurrently, only one
+    /// could commit, so a lane then runs one job at a time.
+    pub(crate) uses_snapshot: bool,
+    /// When its jobs may serve several partitions again, after a slow one.
+    pub(crate) shares_from: Millis,
+    pub(crate) reported: BatchMode,
+}
+
+impl Admission {
+    pub(crate) fn mode(&self) -> BatchMode {
+        if self.leaves_state { BatchMode::Isolated } else { self.policy.mode() }
+    }
+}
+
+/// One handler's breaker on one topic, and the sub-lanes that wait for it.
+#[derive(Debug, Default)]
+pub(crate) struct Circuit {
+    pub(crate) breaker: CircuitBreaker<(LaneId, Offset)>,
+    pub(crate) held: VecDeque<SubLaneId>,
+}
+
+/// The schedule of Kafka offset commits. A failed commit is superseded by the next one instead of being retried.
+#[derive(Debug, Default)]
+pub(crate) struct Commits {
+    /// Partitions whose durable offset may have moved.
+    pub(crate) touched: BTreeSet<TopicPartition>,
+    pub(crate) in_flight: BTreeSet<TopicPartition>,
+    pub(crate) failed: bool,
+    pub(crate) not_before: Millis,
+    /// When all offsets are next recommitted, including unchanged ones.
+    pub(crate) assert_at: Millis,
+}
+
+impl Commits {
+    pub(crate) fn touch(&mut self, tp: TopicPartition) {
+        self.touched.insert(tp);
+    }
+
+    pub(crate) fn carries(&self, tp: TopicPartition) -> bool {
+        self.in_flight.contains(&tp)
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+}
+
+/// The schedule of progress updates outside jobs: for skipped records, idle positions and periodic verification.
+#[derive(Debug, Default)]
+pub(crate) struct Saves {
+    /// Lanes whose watermark may be above their row.
+    pub(crate) touched: BTreeSet<LaneId>,
+    /// Lanes whose progress row needs verifying, even if their watermark has not moved.
+    pub(crate) unconfirmed: BTreeSet<LaneId>,
+    pub(crate) in_flight: BTreeSet<LaneId>,
+    pub(crate) failed: u32,
+    pub(crate) not_before: Millis,
+    /// When progress rows are next verified.
+    pub(crate) confirm_at: Millis,
+}
+
+impl Saves {
+    pub(crate) fn touch(&mut self, lanes: impl IntoIterator<Item = LaneId>) {
+        self.touched.extend(lanes);
+    }
+
+    pub(crate) fn carries(&self, lane: LaneId) -> bool {
+        self.in_flight.contains(&lane)
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    pub(crate) fn is_wanted(&self) -> bool {
+        !self.touched.is_empty() || !self.unconfirmed.is_empty()
+    }
+}

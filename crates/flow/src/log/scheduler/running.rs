@@ -1,0 +1,59 @@
+//! What the log scheduler keeps about a job until it ends.
+
+use crate::{Epoch, Job, LaneId, Millis, NextOffset, Offset, SubLaneId};
+
+#[derive(Debug)]
+pub(crate) struct Running {
+    pub(crate) parts: Vec<RunningPart>,
+    pub(crate) started: Millis,
+    pub(crate) attempt: u32,
+    /// When a job of several parts is cancelled for being slow.
+    pub(crate) deadline: Option<Millis>,
+}
+
+#[derive(Debug)]
+pub(crate) struct RunningPart {
+    pub(crate) sub_lane: SubLaneId,
+    pub(crate) epoch: Epoch,
+    pub(crate) offsets: Vec<Offset>,
+    pub(crate) watermark: NextOffset,
+}
+
+impl Running {
+    pub(crate) fn new<R>(job: &Job<R>, started: Millis, deadline: Option<Millis>) -> Self {
+        let parts = job.parts.iter().map(|part| RunningPart {
+            sub_lane: SubLaneId { lane: part.lane, number: part.sub_lane },
+            epoch: part.epoch,
+            offsets: part.records.iter().map(|record| record.offset).collect(),
+            watermark: part.watermark,
+        });
+        Self { parts: parts.collect(), started, attempt: job.attempt, deadline }
+    }
+
+    pub(crate) fn lanes(&self) -> impl Iterator<Item = LaneId> {
+        self.parts.iter().map(|part| part.sub_lane.lane)
+    }
+
+    /// Returns the lane and offset of the job's record with this index.
+    pub(crate) fn record(&self, index: usize) -> Option<(LaneId, Offset)> {
+        let records = self
+            .parts
+            .iter()
+            .flat_map(|part| part.offsets.iter().map(|offset| (part.sub_lane.lane, *offset)));
+        records.into_iter().nth(index)
+    }
+
+    pub(crate) fn records(&self) -> usize {
+        self.parts.iter().map(|part| part.offsets.len()).sum()
+    }
+
+    /// Removes the last records, which the job left for the next one.
+    pub(crate) fn postpone(&mut self, mut records: usize) {
+        for RunningPart { offsets, watermark, .. } in self.parts.iter_mut().rev() {
+            let postponed = offsets.split_off(offsets.len().saturating_sub(records));
+            let Some(first) = postponed.first() else { break };
+            *watermark = NextOffset(first.0).min(*watermark);
+            records -= postponed.len();
+        }
+    }
+}

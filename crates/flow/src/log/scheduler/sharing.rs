@@ -1,0 +1,87 @@
+//! Lets sub-lanes of several partitions share a job, when they would otherwise wait for a connection or when
+//! their handler calls cost less than a transaction.
+//!
+//! The job stays within every member's batch size, so only fast handlers share. If it fails or is slow, each member
+//! reruns in a job of its own at no cost in attempts. A fault therefore still blocks only its own partition.
+
+use super::LogScheduler;
+use super::running::Running;
+use crate::log::sub_lane::Bounds;
+use crate::{Action, Job, Millis, SubLaneId};
+
+/// How long one partition's handler call may delay other partitions.
+pub(crate) const SHARED_TIMEOUT: Millis = Millis(1_000);
+/// How long a handler does not share after that timeout, which made it repeat a call.
+pub(crate) const COOLDOWN: Millis = Millis(60_000);
+
+/// How many records a shared job may have.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SharedLimit {
+    /// While connections are short.
+    pub(crate) most: usize,
+    /// While they are not.
+    pub(crate) brief: usize,
+}
+
+impl<R: Clone> LogScheduler<R> {
+    /// Returns how many records a job may have if this sub-lane shares it, or `None` if it must run by itself.
+    pub(crate) fn shared_limit(&self, sub_lane: SubLaneId) -> Option<SharedLimit> {
+        let SubLaneId { lane, number } = sub_lane;
+        let admission = self.admissions.get(&lane.handler_id())?;
+        let is_free = !self.busy.contains(&sub_lane) && !self.resuming.contains(&lane.tp);
+        if !is_free || admission.uses_snapshot || self.now < admission.shares_from {
+            return None;
+        }
+        self.partitions.get(&lane.tp)?.lane_ref(lane)?.shared_limit(number)
+    }
+
+    /// Adds an even share of the waiting lanes to a job, given how many connections are free for them. Adds more while
+    /// the job stays brief.
+    pub(crate) fn add_parts(
+        &mut self,
+        job: &mut Job<R>,
+        mut limit: SharedLimit,
+        mut bounds: Bounds,
+        free: usize,
+    ) {
+        let Some(first) = job.parts.first().map(|part| part.lane) else { return };
+        let (mut records, share) = (job.records().count(), self.ready.len() / free);
+        let others = self
+            .ready
+            .heads()
+            .filter(|other| other.lane != first && other.lane.handler_id() == first.handler_id());
+        let others = others.filter_map(|other| Some((other, self.shared_limit(other)?)));
+        let room = share.max(limit.brief.saturating_sub(records)).min(limit.most.saturating_sub(records));
+        for (sub_lane, own) in others.take(room).collect::<Vec<_>>() {
+            let joint = SharedLimit { most: limit.most.min(own.most), brief: limit.brief.min(own.brief) };
+            if job.parts.len() > share && records >= joint.brief {
+                continue;
+            }
+            bounds.records = joint.most.saturating_sub(records);
+            let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
+            if bounds.records == 0 || !partition.fits(sub_lane, bounds.bytes) {
+                continue;
+            }
+            self.ready.remove_head(sub_lane.lane);
+            let Some(started) = partition.start(sub_lane, job.id, &mut bounds, job.coordination) else {
+                self.saves.touch([sub_lane.lane]);
+                continue;
+            };
+            (limit, records) = (joint, records + started.records().count());
+            job.parts.extend(started.parts);
+        }
+    }
+
+    /// Cancels the shared jobs that have run for too long.
+    pub(crate) fn cancel_slow_shared(&mut self, actions: &mut Vec<Action<R>>) {
+        for (&job, running) in &mut self.jobs {
+            if running.deadline.take_if(|deadline| *deadline <= self.now).is_some() {
+                actions.push(Action::Cancel { job });
+            }
+        }
+    }
+
+    pub(crate) fn next_shared_deadline(&self) -> Option<Millis> {
+        self.jobs.values().filter_map(|Running { deadline, .. }| *deadline).min()
+    }
+}

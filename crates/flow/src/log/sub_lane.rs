@@ -1,0 +1,300 @@
+use std::collections::BTreeSet;
+
+use crate::log::scheduler::sharing::SharedLimit;
+use crate::policy::retry::{Next, RetryPolicy, RetryState};
+use crate::policy::sizer::{BatchSizer, JobTimes};
+use crate::{
+    CrashMarker, JobId, JobReport, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
+    SubLaneSnapshot, Task,
+};
+
+/// A serial queue within a lane. It runs one job at a time, of one or more records.
+#[derive(Debug)]
+pub(crate) struct SubLane {
+    /// The unfinished records.
+    pub(crate) queue: BTreeSet<Offset>,
+    policy: RetryPolicy,
+    state: State,
+    first: RetryState,
+    /// When its first record first had to wait for a retry.
+    retrying_since: Option<Millis>,
+    /// Whether its last job failed.
+    has_failed: bool,
+    /// See [`LaneStart::shares`].
+    shares: bool,
+    sizer: BatchSizer,
+    /// The record in whose handler a batch failed. The records before it run together, and it runs alone.
+    culprit: Option<Offset>,
+    /// The last record of a failed batch whose culprit is unknown. The sub-lane bisects the records up to it.
+    pub(crate) suspect_until: Option<Offset>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Has no work, or may not start any.
+    Idle,
+    /// Waits to be dispatched.
+    Ready,
+    Running(JobId),
+    /// In back-off; its record keeps its place.
+    Waiting(Millis),
+    /// Its record must not be run again.
+    Halted,
+}
+
+/// The limits that the scheduler puts on a job.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bounds {
+    /// How many more records the job may take.
+    pub(crate) records: usize,
+    /// How many more bytes it may take. Its first record may be larger.
+    pub(crate) bytes: usize,
+    /// Whether it is the only job of the process, because its record may crash it.
+    pub(crate) alone: bool,
+}
+
+/// A successful job, as a whole.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Committed {
+    pub(crate) records: usize,
+    pub(crate) took: JobTimes,
+    pub(crate) report: JobReport,
+}
+
+/// The batch that a sub-lane runs next.
+#[derive(Debug)]
+pub(crate) struct NextBatch {
+    /// Sorted and never empty.
+    pub(crate) offsets: Vec<Offset>,
+    pub(crate) attempt: u32,
+    pub(crate) task: Task,
+    pub(crate) crash_marker: Option<CrashMarker>,
+}
+
+impl SubLane {
+    pub(crate) fn new(lane: &LaneStart) -> Self {
+        Self {
+            queue: BTreeSet::new(),
+            policy: RetryPolicy {
+                attempts: lane.attempts.max(1),
+                on_failure: lane.on_failure,
+                parks_stuck: lane.parks_stuck,
+            },
+            state: State::Idle,
+            first: RetryState::default(),
+            retrying_since: None,
+            has_failed: false,
+            shares: lane.shares,
+            sizer: BatchSizer::new(lane.batch),
+            culprit: None,
+            suspect_until: None,
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state == State::Idle
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.state == State::Ready
+    }
+
+    pub(crate) fn running(&self) -> Option<JobId> {
+        match self.state {
+            State::Running(job) => Some(job),
+            _ => None,
+        }
+    }
+
+    /// Marks an idle sub-lane ready if its queue or `free` has records, and returns whether it did.
+    pub(crate) fn want(&mut self, free: &BTreeSet<Offset>) -> bool {
+        if self.state == State::Idle && !(self.queue.is_empty() && free.is_empty()) {
+            self.state = State::Ready;
+            return true;
+        }
+        false
+    }
+
+    /// Ends the back-off.
+    pub(crate) fn wake(&mut self) {
+        if let State::Waiting(_) = self.state {
+            self.state = State::Idle;
+        }
+    }
+
+    /// Stops starting jobs. Running jobs continue.
+    pub(crate) fn retire(&mut self) {
+        if let State::Ready | State::Waiting(_) = self.state {
+            self.state = State::Idle;
+        }
+    }
+
+    pub(crate) fn halt(&mut self) {
+        self.state = State::Halted;
+    }
+
+    /// Starts a batch of the lowest offsets in the queue and in `free`, within the size and byte limits. Returns `None`
+    /// if other sub-lanes have taken all the records.
+    ///
+    /// Records left in `free` have higher offsets than those taken, so a failed record stays first. A record that has
+    /// crashed a process runs alone.
+    pub(crate) fn start(
+        &mut self,
+        job: JobId,
+        free: &mut BTreeSet<Offset>,
+        bytes: impl Fn(Offset) -> usize,
+        Bounds { records, bytes: most_bytes, alone }: Bounds,
+        restarts: Restarts,
+    ) -> Option<NextBatch> {
+        if self.state != State::Ready {
+            return None;
+        }
+        let RetryState { failures, park, .. } = self.first;
+        let most = match self.suspects() {
+            _ if failures > 0 || park => 1,
+            0 => {
+                self.culprit.map_or(self.sizer.limit(), |culprit| self.queue.range(..culprit).count().max(1))
+            }
+            suspects => (suspects / 2).max(1),
+        };
+        let most = most.min(records);
+        let mut offsets: Vec<_> =
+            self.queue.iter().take(most).chain(free.iter().take(most)).copied().collect();
+        offsets.sort_unstable();
+        offsets.truncate(most);
+        let mut left = most_bytes;
+        let fits = |(index, offset): &(usize, &Offset)| {
+            let bytes = bytes(**offset);
+            let fits = *index == 0 || bytes <= left;
+            left = left.saturating_sub(bytes);
+            fits
+        };
+        let fitting = offsets.iter().enumerate().take_while(fits).count();
+        offsets.truncate(fitting);
+        if let Some(at) = offsets.iter().position(|offset| restarts.crashes(*offset) > 0) {
+            offsets.truncate(at.max(1));
+        }
+        let Some(&first) = offsets.first() else {
+            self.state = State::Idle;
+            return None;
+        };
+        let crashes = restarts.crashes(first);
+        if !park && crashes >= MAX_CRASHES && self.policy.on_failure == OnFailure::Park {
+            self.first = RetryState::parking(crashes);
+        }
+        let RetryState { failures, park, .. } = self.first;
+        self.queue.extend(offsets.iter().filter(|offset| free.remove(offset)));
+        self.state = State::Running(job);
+        Some(NextBatch {
+            offsets,
+            attempt: if park { failures } else { failures.saturating_add(1) },
+            task: if park { Task::Park } else { Task::Apply },
+            crash_marker: (alone || crashes > 0).then(|| restarts.crash_marker(first)),
+        })
+    }
+
+    /// Returns the limits of a job that it shares, if it is ready and no failure makes it run by itself.
+    pub(crate) fn shared_limit(&self) -> Option<SharedLimit> {
+        let limit = SharedLimit { most: self.sizer.limit(), brief: self.sizer.brief() };
+        (self.shares && self.is_ready() && !self.has_failed && !self.is_searching()).then_some(limit)
+    }
+
+    /// Returns how many records are left to bisect.
+    fn suspects(&self) -> usize {
+        let Some(last) = self.suspect_until else { return 0 };
+        self.queue.iter().take_while(|offset| **offset <= last).count()
+    }
+
+    /// Returns whether it is still rerunning a failed batch.
+    fn is_searching(&self) -> bool {
+        self.culprit.is_some() || self.suspects() > 0
+    }
+
+    pub(crate) fn finished(&mut self, offsets: &[Offset], committed: Committed) {
+        let Committed { records, took, report: ending } = committed;
+        if records == 1 && (ending.parked > 0 || self.first.failures > 0) && !self.is_searching() {
+            self.sizer.handler_failed();
+        }
+        for offset in offsets {
+            self.queue.remove(offset);
+        }
+        self.culprit.take_if(|culprit| !self.queue.contains(culprit));
+        self.state = State::Idle;
+        self.first = RetryState::default();
+        (self.retrying_since, self.has_failed) = (None, false);
+        if ending.turn_wait.is_some() {
+            self.sizer.end_caution();
+        }
+        let all = Millis(took.all.0.saturating_sub(ending.turn_wait.unwrap_or_default().0));
+        self.sizer.done(records, JobTimes { all, ..took });
+        self.sizer.used_subtransactions(records, ending.subtransactions);
+    }
+
+    /// Returns the current attempt of its first record and how many it may have, unless that record is being parked.
+    pub(crate) fn attempt(&self) -> Option<(u32, u32)> {
+        (!self.first.park).then_some((self.first.failures.saturating_add(1), self.policy.attempts))
+    }
+
+    /// Counts a failure of the first record without enforcing the attempt limit.
+    pub(crate) fn hold(&mut self, ending: JobReport) -> Next {
+        (self.state, self.has_failed) = (State::Idle, true);
+        self.first.hold(ending)
+    }
+
+    /// Records a failed job, and decides what to retry and when.
+    pub(crate) fn failed(
+        &mut self,
+        offsets: &[Offset],
+        outcome: Outcome,
+        ending: JobReport,
+        seed: u64,
+        job: JobId,
+    ) -> Next {
+        (self.state, self.has_failed) = (State::Idle, true);
+        let culprit = ending.culprit.and_then(|index| offsets.get(index).copied());
+        if let (Outcome::Failed | Outcome::Rejected, [_, .., last]) = (outcome, offsets) {
+            // Do not count an attempt, because the record may have failed only as part of a batch.
+            if !self.is_searching() {
+                self.sizer.handler_failed();
+            }
+            (self.culprit, self.suspect_until) = (culprit, culprit.is_none().then_some(*last));
+            return Next::After(Millis(0));
+        }
+        if outcome == Outcome::Environment && offsets.len() > 1 {
+            self.sizer.aborted(offsets.len());
+            (self.culprit, self.suspect_until) = (culprit.filter(|_| !ending.conflict), None);
+            if ending.conflict {
+                return Next::After(Millis(0));
+            }
+        }
+        let in_handler = ending.in_handler && offsets.len() == 1;
+        self.first.failed(self.policy, outcome, JobReport { in_handler, ..ending }, seed, job)
+    }
+
+    /// Records the failure of a job with this many records from several partitions.
+    pub(crate) fn shared_job_failed(&mut self, outcome: Outcome, records: usize) {
+        (self.state, self.has_failed) = (State::Idle, true);
+        if outcome == Outcome::Environment {
+            self.sizer.aborted(records);
+        }
+    }
+
+    pub(crate) fn wait_until(&mut self, now: Millis, at: Millis) {
+        self.retrying_since.get_or_insert(now);
+        self.state = State::Waiting(at);
+    }
+
+    pub(crate) fn snapshot(&self) -> SubLaneSnapshot {
+        SubLaneSnapshot {
+            running: self.running(),
+            waiting_until: match self.state {
+                State::Waiting(until) => Some(until),
+                _ => None,
+            },
+            failures: self.first.failures,
+            retrying: self.retrying_since.zip(self.queue.first().copied()),
+            stuck: self.queue.first().copied().filter(|_| self.first.is_stuck()),
+            halted: self.state == State::Halted,
+        }
+    }
+}

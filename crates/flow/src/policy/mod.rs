@@ -1,0 +1,10 @@
+//! The rules for retries, batches and failing handlers, which apply to every source.
+
+pub(crate) mod circuit;
+pub(crate) mod contention;
+pub(crate) mod crash;
+pub(crate) mod ingest;
+pub(crate) mod park_limit;
+pub(crate) mod retry;
+pub(crate) mod retry_schedule;
+pub(crate) mod sizer;

@@ -1,0 +1,78 @@
+/// What to do with a message that has run out of attempts or can never be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum OnFailure {
+    /// Park it as a dead letter and continue. With [`Order::Key`](crate::Order), later messages with the same Kafka key
+    /// are blocked.
+    Park,
+    /// Retry it indefinitely. Messages ordered after it wait.
+    Block,
+    /// Stop the worker.
+    Stop,
+}
+
+impl OnFailure {
+    /// Describes it for the startup log. `parked` says where dead letters go.
+    #[doc(hidden)]
+    pub fn describe(self, parked: impl FnOnce() -> String) -> String {
+        match self {
+            Self::Park => parked(),
+            Self::Block => "retried until it succeeds, blocking later messages".to_owned(),
+            Self::Stop => "the worker stops".to_owned(),
+        }
+    }
+}
+
+/// Pauses or stops a handler that parks too many messages, so that a bad deployment cannot dead-letter a whole topic.
+#[derive(Debug, Default)]
+pub struct ParkLimiter {
+    parked: u32,
+    dealt_with: u32,
+}
+
+impl ParkLimiter {
+    /// Records a job's counts, and returns whether at least `limit` messages and half of the current window were
+    /// parked. The window then resets, as it does after twice `limit` messages.
+    pub fn trips(&mut self, dealt_with: usize, parked: usize, limit: u32) -> bool {
+        let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
+        self.dealt_with = self.dealt_with.saturating_add(count(dealt_with));
+        self.parked = self.parked.saturating_add(count(parked));
+        let trips = self.parked >= limit && self.parked >= self.dealt_with / 2;
+        if trips || self.dealt_with >= limit.saturating_mul(2) {
+            *self = Self::default();
+        }
+        trips
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns after how many messages the limiter trips if every `nth` is parked.
+    fn trips_after(nth: usize, limit: u32) -> Option<usize> {
+        let mut breaker = ParkLimiter::default();
+        (1..10_000).find(|message| breaker.trips(1, usize::from(message % nth == 0), limit))
+    }
+
+    #[test]
+    fn a_storm_trips_it_and_single_messages_do_not() {
+        assert_eq!(trips_after(1, 100), Some(100));
+        assert_eq!(trips_after(2, 100), Some(200));
+        assert_eq!(trips_after(3, 100), None);
+        assert_eq!(trips_after(1, 1), Some(1));
+    }
+
+    #[test]
+    fn a_storm_after_many_good_messages_trips_it_before_long() {
+        let mut breaker = ParkLimiter::default();
+        assert!(!(0..150).any(|_| breaker.trips(1, 0, 100)));
+        assert!((0..150).any(|_| breaker.trips(1, 1, 100)));
+    }
+
+    #[test]
+    fn one_batch_can_trip_it() {
+        assert!(ParkLimiter::default().trips(500, 500, 100));
+        assert!(!ParkLimiter::default().trips(5_000, 100, 100));
+    }
+}

@@ -1,0 +1,170 @@
+//! The retry policy of every source: Kafka, queues, stored messages and replays.
+
+use crate::{JobId, JobReport, Millis, OnFailure, Outcome};
+
+/// The number of database failures in one record's handler calls after which that record is considered the cause.
+const STUCK: u32 = 20;
+
+/// A handler's options for failed messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetryPolicy {
+    /// The maximum number of attempts per message.
+    pub attempts: u32,
+    /// What to do with a message that fails permanently.
+    pub on_failure: OnFailure,
+    /// Whether to park a message whose handler call repeatedly hits database failures.
+    pub parks_stuck: bool,
+}
+
+/// What to do after a failed job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// Retry after this delay.
+    After(Millis),
+    /// Retry when the circuit breaker allows it.
+    Probe,
+    /// Stop the worker.
+    Stop,
+}
+
+/// The failures of one message.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RetryState {
+    pub(crate) failures: u32,
+    interruptions: u32,
+    /// How often the database failed in its handler.
+    outages: u32,
+    /// Whether its next job parks it.
+    pub(crate) park: bool,
+}
+
+impl RetryState {
+    pub(crate) fn after(failures: u32) -> Self {
+        Self { failures, ..Self::default() }
+    }
+
+    pub(crate) fn parking(failures: u32) -> Self {
+        Self { park: true, ..Self::after(failures) }
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.outages >= STUCK
+    }
+
+    /// Counts a failure without enforcing the attempt limit, because the circuit breaker is open.
+    pub(crate) fn hold(&mut self, ending: JobReport) -> Next {
+        self.failures = self.failures.saturating_add(1);
+        ending.retry_after.map_or(Next::Probe, Next::After)
+    }
+
+    /// Records a failed job, and decides when to retry or park the message.
+    pub(crate) fn failed(
+        &mut self,
+        policy: RetryPolicy,
+        outcome: Outcome,
+        ending: JobReport,
+        seed: u64,
+        job: JobId,
+    ) -> Next {
+        if outcome == Outcome::Environment && ending.in_handler {
+            self.outages = self.outages.saturating_add(1);
+            if self.outages >= STUCK && policy.parks_stuck && !self.park {
+                (self.park, self.failures) = (true, self.outages);
+                return Next::After(Millis(0));
+            }
+        }
+        let cause = match outcome {
+            Outcome::Unknown | Outcome::Cancelled => Cause::Unknown,
+            Outcome::Failed | Outcome::Rejected if !self.park => {
+                self.failures = self.failures.saturating_add(1);
+                self.interruptions = 0;
+                if outcome == Outcome::Rejected || self.failures >= policy.attempts {
+                    match policy.on_failure {
+                        OnFailure::Park => {
+                            self.park = true;
+                            return Next::After(Millis(0));
+                        }
+                        OnFailure::Stop => return Next::Stop,
+                        OnFailure::Block => {}
+                    }
+                }
+                let delay = delay(Cause::Failure, self.failures, seed, job);
+                return Next::After(ending.retry_after.unwrap_or(delay));
+            }
+            // Parking writes a row and calls no handler, so whatever stops it is not the message's fault.
+            _ => Cause::Environment,
+        };
+        self.interruptions = self.interruptions.saturating_add(1);
+        Next::After(delay(cause, self.interruptions, seed, job))
+    }
+}
+
+/// Returns the delay after `failed` consecutive failures of a database or broker, counting from 1.
+#[must_use]
+pub fn outage_delay(failed: u32, seed: u64) -> Millis {
+    delay(Cause::Environment, failed, seed, JobId(failed.into()))
+}
+
+/// Why a job is retried.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Cause {
+    Environment,
+    Unknown,
+    Failure,
+}
+
+/// Returns the retry delay after `failed` consecutive failures, counting from 1.
+///
+/// The delay doubles up to a cap. Its upper half is jittered, so lanes that fail together do not retry together.
+pub(crate) fn delay(cause: Cause, failed: u32, seed: u64, job: JobId) -> Millis {
+    let (first, cap) = match cause {
+        Cause::Environment => (100, 10_000),
+        Cause::Unknown => (50, 10_000),
+        Cause::Failure => (100, 30_000),
+    };
+    let doublings = failed.saturating_sub(1).min(20);
+    let full = (first << doublings).min(cap);
+    let half = full / 2;
+    Millis(half + splitmix64(seed ^ job.0) % (full - half + 1))
+}
+
+/// Returns the delay before a single message is rerun in place after its `failed`th serialization failure, or `None` if
+/// the failure is to be reported. Such failures are routine above READ COMMITTED, and mean that a competing transaction
+/// has committed.
+#[must_use]
+pub fn serialization_delay(failed: u32, seed: u64) -> Option<Millis> {
+    (failed <= 20).then(|| Millis(splitmix64(seed) % (1 << failed.min(8))))
+}
+
+/// <https://prng.di.unimi.it/splitmix64.c>
+fn splitmix64(seed: u64) -> u64 {
+    let mut mixed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    mixed ^ (mixed >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_double_up_to_their_cap() {
+        for (cause, first, cap) in
+            [(Cause::Environment, 100, 10_000), (Cause::Unknown, 50, 10_000), (Cause::Failure, 100, 30_000)]
+        {
+            for failed in 1..40 {
+                let full = (first << (failed - 1).min(20)).min(cap);
+                let Millis(delay) = delay(cause, failed, 7, JobId(u64::from(failed)));
+                assert!((full / 2..=full).contains(&delay), "{cause:?} {failed}: {delay} of {full}");
+            }
+        }
+    }
+
+    #[test]
+    fn jobs_that_fail_together_do_not_return_together() {
+        let delays: std::collections::BTreeSet<_> =
+            (0..50).map(|job| delay(Cause::Environment, 8, 1, JobId(job))).collect();
+        assert!(delays.len() > 40);
+    }
+}

@@ -1,0 +1,564 @@
+use std::ops::Range;
+
+use crate::{
+    AbortReason, BatchEntry, Cause, Claim, ClaimDecision, ClaimStatus, ClaimedRow, Disposition, Intent,
+    NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Step, StepResult, Task, Version, Versions,
+};
+
+/// The most rejections per transaction. `park_limit` is checked only between transactions.
+const MAX_REJECTIONS: u32 = 16;
+
+/// The state machine of one batch's transaction: claim all messages, handle them in order, and commit.
+///
+/// The executor performs [`Self::step`] and reports the result to [`Self::answer`] until the machine ends. It makes no
+/// decisions itself. A failure rolls back the whole batch, and [`Self::culprit`] names the message to rerun alone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
+pub struct TransactionMachine {
+    step: Step,
+    entries: Vec<BatchEntry>,
+    /// Whether the handler takes the whole batch in one call.
+    together: bool,
+    /// Whether the handler records effects instead of executing SQL.
+    recorded: bool,
+    /// Whether the claim inserts the keys.
+    claims: bool,
+    /// How many more rejected messages may be parked without a rollback.
+    rejections_left: u32,
+    /// Whether a message whose key was applied with another payload becomes a dead letter.
+    parks_collisions: bool,
+    /// Whether an event that predates the retention cutoff becomes a dead letter.
+    parks_expired: bool,
+    /// Messages whose event time is unreadable, in order. They may be new, so they are never skipped as late.
+    undated: Vec<usize>,
+    /// Whether messages may become dead letters at all.
+    parks: bool,
+    /// The version rule, if the handler has one.
+    versions: Option<Versions>,
+    /// Whether a message that follows a sequence gap is parked, rather than returned to the caller.
+    keeps_early: bool,
+    /// The decision for each message, available after the claim.
+    decisions: Vec<ClaimDecision>,
+    /// Each early message's index, and the first version that its entity lacks after this batch.
+    gaps: Vec<(usize, i64)>,
+    /// Whether each message's claim is unused and must be released. Set for only one message per key.
+    released: Vec<bool>,
+    /// The message to continue with after claims are released in the middle of the batch.
+    resume_at: Option<usize>,
+    culprit: Option<usize>,
+    /// The messages that are left for the next job.
+    postponed: Vec<Place>,
+}
+
+impl TransactionMachine {
+    /// Creates a machine that calls the handler once per message. A partition's `entries` must be in offset order.
+    #[must_use]
+    pub fn new(entries: Vec<BatchEntry>) -> Self {
+        Self::of(entries, false)
+    }
+
+    /// Creates a machine that calls the handler once for the whole batch. A partition's `entries` must be in offset order.
+    #[must_use]
+    pub fn together(entries: Vec<BatchEntry>) -> Self {
+        Self::of(entries, true)
+    }
+
+    /// Declares that the handler records effects instead of executing SQL.
+    #[must_use]
+    pub fn recorded(self) -> Self {
+        Self { recorded: true, ..self }
+    }
+
+    /// Declares that the keys are only looked up, so there is no claim to release. No message may be applied.
+    #[must_use]
+    pub fn without_claims(self) -> Self {
+        Self { claims: false, ..self }
+    }
+
+    /// Skips messages whose key was applied with another payload, instead of parking them.
+    #[must_use]
+    pub fn skipping_collisions(self) -> Self {
+        Self { parks_collisions: false, ..self }
+    }
+
+    /// Skips events that predate the retention cutoff, instead of parking them.
+    #[must_use]
+    pub fn skipping_expired(self) -> Self {
+        Self { parks_expired: false, ..self }
+    }
+
+    /// Names the messages whose event time is unreadable, in order.
+    #[must_use]
+    pub fn with_undated(self, undated: Vec<usize>) -> Self {
+        Self { undated, ..self }
+    }
+
+    /// Rolls back the transaction if a message would otherwise be parked.
+    #[must_use]
+    pub fn without_parking(self) -> Self {
+        Self { parks: false, ..self }
+    }
+
+    /// Applies events according to this version rule.
+    #[must_use]
+    pub fn versioned(self, versions: Versions) -> Self {
+        Self { versions: Some(versions), ..self }
+    }
+
+    /// Rolls back if a message follows a sequence gap. The caller must keep the message and resubmit it.
+    #[must_use]
+    pub fn giving_back_early(self) -> Self {
+        Self { keeps_early: false, ..self }
+    }
+
+    fn of(entries: Vec<BatchEntry>, together: bool) -> Self {
+        let any = |intent| entries.iter().any(|member| member.intent == intent);
+        let step = match (any(Intent::Apply), any(Intent::Park) || any(Intent::Store)) {
+            (true, _) => Step::Begin(Task::Apply),
+            (false, true) => Step::Begin(Task::Park),
+            (false, false) => Step::End(Ok(())),
+        };
+        Self {
+            step,
+            entries,
+            together,
+            recorded: false,
+            claims: true,
+            rejections_left: MAX_REJECTIONS,
+            parks_collisions: true,
+            parks_expired: true,
+            undated: Vec::new(),
+            parks: true,
+            versions: None,
+            keeps_early: true,
+            decisions: Vec::new(),
+            gaps: Vec::new(),
+            released: Vec::new(),
+            resume_at: None,
+            culprit: None,
+            postponed: Vec::new(),
+        }
+    }
+
+    /// Returns the step to execute.
+    #[must_use]
+    pub fn step(&self) -> Step {
+        self.step
+    }
+
+    /// Returns the message whose handler call failed, if the failure belongs to one call.
+    #[must_use]
+    pub fn culprit(&self) -> Option<usize> {
+        self.culprit
+    }
+
+    /// Returns the lowest offset that this transaction handles or parks in a partition. No other worker may have passed
+    /// it.
+    #[must_use]
+    pub fn ceiling(&self, part: usize) -> Option<Offset> {
+        let fresh = (0..self.entries.len()).filter(|&member| self.is_dealt_with(member));
+        let mut places = fresh.filter_map(|member| self.entries[member].place);
+        places.find(|place| place.part == part).map(|place| place.offset)
+    }
+
+    /// Returns the offsets that this transaction applies in a partition.
+    #[must_use]
+    pub fn applied(&self, part: usize) -> Offsets {
+        let mut applied = Offsets::default();
+        for (member, entry) in self.entries.iter().enumerate() {
+            if let Some(place) = entry.place.filter(|place| place.part == part && self.is_handled(member)) {
+                applied.insert(place.offset, place.offset.next());
+            }
+        }
+        applied
+    }
+
+    /// Lowers the progress that the job was to write for a partition, so that it covers no postponed message.
+    pub fn exclude_postponed(&self, part: usize, watermark: &mut i64, ahead: &mut OutOfOrderOffsets) {
+        if let Some(&Place { offset: Offset(first), .. }) =
+            self.postponed.iter().find(|place| place.part == part)
+        {
+            *watermark = first.min(*watermark);
+            ahead.added.remove_from(NextOffset(first));
+        }
+    }
+
+    /// Returns whether a message is new and goes to the handler. If the handler ends the transaction itself, the
+    /// effects of these messages may have been committed.
+    #[must_use]
+    pub fn is_handled(&self, member: usize) -> bool {
+        self.is(member, ClaimDecision::Fresh, Intent::Apply)
+    }
+
+    /// Returns whether a message is to be parked because its key was applied with another payload.
+    #[must_use]
+    pub fn is_collision(&self, member: usize) -> bool {
+        self.parks_collisions && self.decisions.get(member) == Some(&ClaimDecision::Collision)
+    }
+
+    /// Returns whether a message is to be parked because its event predates the retention cutoff.
+    #[must_use]
+    pub fn is_expired(&self, member: usize) -> bool {
+        self.decisions.get(member) == Some(&ClaimDecision::Expired)
+            && (self.parks_expired || self.undated.binary_search(&member).is_ok())
+    }
+
+    /// Returns whether a message is to be parked behind an earlier one with the same ordering key.
+    #[must_use]
+    pub fn is_blocked(&self, member: usize) -> bool {
+        self.decisions.get(member) == Some(&ClaimDecision::Blocked)
+    }
+
+    /// Returns whether a message is to be parked because its version was applied with another event.
+    #[must_use]
+    pub fn is_version_conflict(&self, member: usize) -> bool {
+        self.decisions.get(member) == Some(&ClaimDecision::VersionConflict)
+    }
+
+    /// Returns whether a message is to be parked because it follows a sequence gap.
+    #[must_use]
+    pub fn is_early(&self, member: usize) -> bool {
+        self.decisions.get(member) == Some(&ClaimDecision::Early)
+    }
+
+    /// Returns the first missing version of an early message's entity.
+    #[must_use]
+    pub fn missing_version(&self, member: usize) -> Option<i64> {
+        self.gaps.iter().find(|(index, _)| *index == member).map(|(_, version)| *version)
+    }
+
+    /// Returns whether a message is to be persisted for background processing.
+    #[must_use]
+    pub fn is_stored(&self, member: usize) -> bool {
+        self.is(member, ClaimDecision::Fresh, Intent::Store)
+    }
+
+    /// Returns the consecutive stored messages that are written together with this one, or `None` if it is not the
+    /// first of them.
+    #[must_use]
+    pub fn stored_run(&self, member: usize) -> Option<Range<usize>> {
+        let is_first = member == 0 || !self.is_stored(member - 1);
+        let run = (member..self.entries.len()).take_while(|next| self.is_stored(*next));
+        is_first.then(|| member..member + run.count())
+    }
+
+    /// Returns whether a message belongs to a sequence that still needs its version.
+    #[must_use]
+    pub fn is_in_sequence(&self, member: usize) -> bool {
+        matches!(self.versions, Some(Versions::Sequence { .. }))
+            && matches!(
+                self.decisions.get(member),
+                Some(
+                    ClaimDecision::Fresh
+                        | ClaimDecision::Early
+                        | ClaimDecision::Blocked
+                        | ClaimDecision::Expired
+                        | ClaimDecision::Collision
+                )
+            )
+    }
+
+    /// Returns the first message that needs parking. With parking disabled, this is the cause of the rollback.
+    #[must_use]
+    pub fn given_up(&self) -> Option<usize> {
+        (0..self.entries.len()).find(|&member| self.is_parked(member))
+    }
+
+    /// Counts the messages that count towards `park_limit` after a successful commit.
+    ///
+    /// Stored and blocked messages never count. Those after a sequence gap count only if too many are waiting
+    /// (`crowded`).
+    #[must_use]
+    pub fn count_given_up(&self, crowded: bool) -> usize {
+        let tells = |member: &usize| {
+            let waits = self.is_blocked(*member) || (self.is_early(*member) && !crowded);
+            self.is_parked(*member) && !self.is_stored(*member) && !waits
+        };
+        (0..self.entries.len()).filter(tells).count()
+    }
+
+    /// Counts the messages that were not attempted because they are blocked behind a dead letter.
+    #[must_use]
+    pub fn count_blocked(&self) -> usize {
+        (0..self.entries.len()).filter(|member| self.is_blocked(*member)).count()
+    }
+
+    /// Returns whether a message's claim must be released.
+    #[must_use]
+    pub fn is_released(&self, member: usize) -> bool {
+        self.released.get(member) == Some(&true)
+    }
+
+    /// Returns why a message arrived again, if it is a duplicate.
+    #[must_use]
+    pub fn cause(&self, member: usize) -> Option<Cause> {
+        match self.decisions.get(member)? {
+            ClaimDecision::Duplicate(cause) => Some(*cause),
+            _ => None,
+        }
+    }
+
+    /// Returns each message's outcome. Valid only after the machine has ended successfully.
+    pub fn dispositions(&self) -> impl Iterator<Item = Disposition> {
+        self.entries.iter().enumerate().map(|(index, member)| {
+            match (member.intent.task(), self.decisions.get(index)) {
+                _ if self.is_collision(index) || self.is_expired(index) => Disposition::Parked,
+                _ if self.is_stored(index) => Disposition::Stored,
+                (Some(task), Some(decision)) => decision.disposition(task),
+                _ if member.intent == Intent::FilterOut => Disposition::Filtered,
+                _ => Disposition::Skipped,
+            }
+        })
+    }
+
+    /// Advances the machine with the result of the current step.
+    pub fn answer(&mut self, answer: StepResult) {
+        self.step = match (self.step, answer) {
+            (Step::Claim, StepResult::Claimed { found, rows }) => self.claimed(&found, &rows),
+            (Step::Call(member), StepResult::Overdue) => self.postpone_from(member + 1),
+            // The result does not match the step, so nothing may be committed.
+            (Step::Claim, StepResult::Done) | (_, StepResult::Claimed { .. } | StepResult::Overdue) => {
+                self.failed(AbortReason::Environment)
+            }
+            (_, StepResult::Done) => self.done(),
+            (_, StepResult::Failed(abort_reason)) => self.failed(abort_reason),
+        };
+    }
+
+    fn done(&mut self) -> Step {
+        match self.step {
+            Step::Begin(_) => Step::Claim,
+            Step::ReleaseClaims => self.resume_at.map_or_else(|| self.first(), |member| self.next(member)),
+            Step::CallTogether => self.next(0),
+            Step::Call(member) | Step::Park(member) => self.next(member + 1),
+            Step::Write => Step::Guard,
+            Step::Guard => Step::Commit,
+            Step::Commit => Step::End(Ok(())),
+            Step::RollBack(abort_reason) => self.rolled_back(abort_reason),
+            Step::ParkInDoubt => Step::End(Err(AbortReason::TransactionEnded)),
+            step @ (Step::Claim | Step::End(_)) => step,
+        }
+    }
+
+    fn claimed(&mut self, found: &[ClaimStatus], rows: &[Option<ClaimedRow>]) -> Step {
+        if found.len() != self.entries.len() {
+            return Step::RollBack(AbortReason::Environment);
+        }
+        self.decisions.clear();
+        // A new key belongs to the first message that is applied under it.
+        let mut taken = vec![None; self.entries.len()];
+        // The ordering keys that a message parked in this batch blocks.
+        let mut halted = vec![false; self.entries.len()];
+        // The version that each entity reaches within this batch.
+        let mut reached = vec![None; self.entries.len()];
+        for (index, (member, found)) in self.entries.iter().zip(found).enumerate() {
+            let holder = member.key.and_then(|key| taken.get(key).copied().flatten());
+            let stamped = found.stamped && is_free(holder);
+            let known = holder.map_or(found.fingerprint, |holder: usize| self.entries[holder].fingerprint);
+            let claim = Claim {
+                keyed: member.key.is_some(),
+                found: ClaimStatus {
+                    stamped,
+                    expired: found.expired && matches!(member.intent, Intent::Apply | Intent::Store),
+                    ..*found
+                },
+                row: member.place.and_then(|place| *rows.get(place.part)?),
+                collides: known
+                    .zip(member.fingerprint)
+                    .is_some_and(|(known, mine)| known.collides_with(mine)),
+                blocked: member.intent.task().is_some()
+                    && (found.blocked || member.order.is_some_and(|order| halted[order])),
+            };
+            let decision = match claim.evaluate(member.place) {
+                Ok(decision) => decision,
+                Err(abort_reason) => return Step::RollBack(abort_reason),
+            };
+            let decision = match (decision, member.intent, member.version.zip(self.versions)) {
+                (ClaimDecision::Fresh, Intent::Apply, Some((Version { entity, number }, versions))) => {
+                    let decision = versions.evaluate(number, reached[entity].or(found.version));
+                    if decision == ClaimDecision::Fresh {
+                        reached[entity] = Some(number);
+                    }
+                    decision
+                }
+                _ => decision,
+            };
+            if let Some(taken) = member.key.and_then(|key| taken.get_mut(key))
+                && keeps_key(decision, member.intent)
+            {
+                *taken = Some(index);
+            }
+            self.decisions.push(decision);
+            // An early message must not block the predecessors that it waits for. Stored messages need no block,
+            // because workers process them in order.
+            let waits = self.is_early(index) || self.is_stored(index);
+            if let Some(order) = member.order.filter(|_| self.is_parked(index) && !waits) {
+                halted[order] = true;
+            }
+        }
+        let gap = |index: usize| {
+            let last = reached[self.entries[index].version?.entity].or(found[index].version);
+            Some((index, last.or(self.versions?.start())?.saturating_add(1)))
+        };
+        self.gaps = (0..self.entries.len()).filter(|index| self.is_early(*index)).filter_map(gap).collect();
+        if !self.keeps_early && (0..self.entries.len()).any(|member| self.is_early(member)) {
+            return Step::RollBack(AbortReason::Cancelled);
+        }
+        if !self.parks && self.given_up().is_some() {
+            return Step::RollBack(AbortReason::Unreadable);
+        }
+        let first = |index: usize| self.entries[index].key == Some(index);
+        let unused =
+            |index: usize| self.claims && first(index) && found[index].stamped && taken[index].is_none();
+        self.released = (0..self.entries.len()).map(unused).collect();
+        if self.released.contains(&true) { Step::ReleaseClaims } else { self.first() }
+    }
+
+    /// Returns the first step after the claim.
+    fn first(&self) -> Step {
+        if self.together && self.any_handled() { Step::CallTogether } else { self.next(0) }
+    }
+
+    fn any_handled(&self) -> bool {
+        (0..self.entries.len()).any(|member| self.is_handled(member))
+    }
+
+    /// Returns the step for the next message that needs work, starting at index `first`.
+    fn next(&self, first: usize) -> Step {
+        let left = || first..self.entries.len();
+        let is_due = |member: &usize| match self.entries[*member].intent {
+            Intent::Apply => !self.together && self.is_handled(*member),
+            Intent::Park | Intent::Store | Intent::Skip | Intent::FilterOut => false,
+        };
+        match left().find(|member| self.is_parked(*member) || is_due(member)) {
+            Some(member) if self.is_parked(member) => Step::Park(member),
+            Some(member) => Step::Call(member),
+            None if self.recorded && self.any_handled() => Step::Write,
+            // Even a batch of duplicates commits: its commit waits for the write-ahead log, which ensures that the
+            // transaction that wrote the keys is durable.
+            None => Step::Guard,
+        }
+    }
+
+    /// Returns whether this transaction handles or parks a message.
+    fn is_dealt_with(&self, member: usize) -> bool {
+        self.is_handled(member) || self.is_parked(member)
+    }
+
+    /// Returns whether this transaction persists a message, as a dead letter or for background processing.
+    fn is_parked(&self, member: usize) -> bool {
+        self.is(member, ClaimDecision::Fresh, Intent::Park)
+            || self.is_stored(member)
+            || self.is_collision(member)
+            || self.is_expired(member)
+            || self.is_blocked(member)
+            || self.is_version_conflict(member)
+            || self.is_early(member)
+    }
+
+    fn is(&self, member: usize, decision: ClaimDecision, intent: Intent) -> bool {
+        let found = (self.decisions.get(member), self.entries.get(member));
+        matches!(found, (Some(of), Some(member)) if (*of, member.intent) == (decision, intent))
+    }
+
+    fn failed(&mut self, abort_reason: AbortReason) -> Step {
+        if let Step::Call(member) = self.step {
+            if abort_reason == AbortReason::Rejected && self.parks_in_place(member) {
+                self.rejections_left -= 1;
+                let step = self.release_keys(member..member + 1);
+                self.entries[member].intent = Intent::Park;
+                return step;
+            }
+            self.culprit = Some(member);
+        }
+        match self.step {
+            // Never park after a failed COMMIT, because the message may have been applied.
+            Step::Begin(_) | Step::Commit => Step::End(Err(abort_reason)),
+            Step::Call(_) | Step::CallTogether | Step::Write | Step::Guard
+                if abort_reason == AbortReason::TransactionEnded && self.calls_the_handler() =>
+            {
+                Step::ParkInDoubt
+            }
+            Step::Claim
+            | Step::ReleaseClaims
+            | Step::Call(_)
+            | Step::CallTogether
+            | Step::Write
+            | Step::Park(_)
+            | Step::Guard => Step::RollBack(abort_reason),
+            Step::RollBack(_) => self.rolled_back(abort_reason),
+            Step::ParkInDoubt => Step::End(Err(AbortReason::TransactionEnded)),
+            Step::End(end) => Step::End(end),
+        }
+    }
+
+    /// Returns whether a rejected message can be parked without a rollback: its handler has written nothing, and no
+    /// later decision assumed that it would be applied.
+    fn parks_in_place(&self, member: usize) -> bool {
+        let BatchEntry { key, order, .. } = self.entries[member];
+        let depends = |later: &BatchEntry| {
+            (key.is_some() && later.key == key) || (order.is_some() && later.order == order)
+        };
+        self.recorded
+            && self.rejections_left > 0
+            && self.parks
+            && self.versions.is_none()
+            && !self.entries[member + 1..].iter().any(depends)
+    }
+
+    /// Ends the batch before this message, so that the earlier ones commit now.
+    fn postpone_from(&mut self, first: usize) -> Step {
+        if first >= self.entries.len() {
+            return self.next(first);
+        }
+        let step = self.release_keys(first..self.entries.len());
+        self.postponed.splice(..0, self.entries.drain(first..).filter_map(|member| member.place));
+        self.decisions.truncate(first);
+        step
+    }
+
+    /// Releases the claims of these messages, then continues with the first of them.
+    fn release_keys(&mut self, range: Range<usize>) -> Step {
+        self.resume_at = Some(range.start);
+        self.released.fill(false);
+        for index in range {
+            let BatchEntry { key, intent, .. } = self.entries[index];
+            self.released[index] = key.is_some() && keeps_key(self.decisions[index], intent);
+        }
+        Step::ReleaseClaims
+    }
+
+    fn calls_the_handler(&self) -> bool {
+        self.entries.iter().any(|member| member.intent == Intent::Apply)
+    }
+
+    fn rolled_back(&mut self, abort_reason: AbortReason) -> Step {
+        match (abort_reason, &*self.entries) {
+            (AbortReason::Rejected, [BatchEntry { intent: Intent::Apply, .. }]) if self.parks => {
+                self.park_rejected()
+            }
+            _ => Step::End(Err(abort_reason)),
+        }
+    }
+
+    /// Parks a rejected message in a new transaction, which contains none of the handler's writes.
+    fn park_rejected(&mut self) -> Step {
+        for member in self.entries.iter_mut().filter(|member| member.intent == Intent::Apply) {
+            member.intent = Intent::Park;
+        }
+        Step::Begin(Task::Park)
+    }
+}
+
+/// Returns whether a message's key stays in the inbox.
+///
+/// A stale message keeps its key, so it is not evaluated again. A late duplicate does not: the topic may have been
+/// recreated while this worker ran, and after the ensuing reset the message would wrongly appear applied.
+fn keeps_key(decision: ClaimDecision, intent: Intent) -> bool {
+    matches!((decision, intent), (ClaimDecision::Fresh | ClaimDecision::Stale, Intent::Apply))
+}
+
+/// Returns whether no earlier message in the batch has taken the key.
+fn is_free(holder: Option<usize>) -> bool {
+    holder.is_none()
+}
