@@ -12,6 +12,7 @@
 //! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |
 
 mod ids;
+mod job;
 mod log;
 mod offsets;
 mod order;
@@ -25,12 +26,11 @@ mod transaction;
 
 use self::ids::SubLaneId;
 pub use self::ids::{Epoch, JobId, LaneId, NextOffset, Offset, OrderKey, TopicPartition};
-pub use self::log::action::{
-    Action, Job, JobPart, JobRecord, OutOfOrderOffsets, ReassignReason, Save, StopReason, Task,
-};
+pub use self::job::{JobReport, Outcome, Task};
+pub use self::log::action::{Action, Job, JobPart, JobRecord, ReassignReason, Save, StopReason};
 pub use self::log::assignment::{AssignmentComparison, AssignmentStatus};
 pub use self::log::config::Config;
-pub use self::log::event::{Event, JobReport, LaneStart, Outcome, Saved, SavedResult};
+pub use self::log::event::{Event, LaneStart, Saved, SavedResult};
 pub use self::log::processed::ProcessedOffsets;
 pub use self::log::range::OutOfRange;
 pub use self::log::scheduler::LogScheduler;
@@ -38,7 +38,7 @@ pub use self::log::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, SubLane
 pub use self::log::stall::{Idle, IdleCause, StallDetector};
 pub use self::log::truncation_gate::{Arriving, Check, Cleared, TruncationGate};
 pub use self::log::{start, truncation};
-pub use self::offsets::Offsets;
+pub use self::offsets::{Offsets, OutOfOrderOffsets};
 pub use self::order::Order;
 pub use self::policy::circuit::CircuitBreaker;
 pub use self::policy::contention::{BatchMode, Coordination};

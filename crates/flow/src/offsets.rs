@@ -70,6 +70,17 @@ impl Offsets {
     }
 }
 
+/// Offsets processed out of order, at or above the progress row's `next`.
+///
+/// They need their own check, because the database can lose their commits without `next` decreasing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OutOfOrderOffsets {
+    /// The offsets acknowledged in this epoch. The row covers them unless the database lost commits.
+    pub relied: Offsets,
+    /// The offsets that this transaction processes and adds to the row.
+    pub added: Offsets,
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

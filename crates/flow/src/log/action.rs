@@ -1,6 +1,6 @@
 use crate::{
     BatchMode, Coordination, CrashMarker, Epoch, JobId, LaneId, MAX_CRASHES, NextOffset, Offset, Offsets,
-    TopicPartition,
+    OutOfOrderOffsets, Task, TopicPartition,
 };
 
 /// An instruction from the scheduler to the driver.
@@ -126,17 +126,6 @@ impl<R> Job<R> {
     }
 }
 
-/// Offsets processed out of order, at or above the progress row's `next`.
-///
-/// They need their own check, because the database can lose their commits without `next` decreasing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OutOfOrderOffsets {
-    /// The offsets acknowledged in this epoch. The row covers them unless the database lost commits.
-    pub relied: Offsets,
-    /// The offsets that this transaction processes and adds to the row.
-    pub added: Offsets,
-}
-
 /// A record of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobRecord<R> {
@@ -144,15 +133,6 @@ pub struct JobRecord<R> {
     pub offset: Offset,
     /// The driver's handle to the record.
     pub handle: R,
-}
-
-/// What to do with a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Task {
-    /// Call the handler.
-    Apply,
-    /// Write a dead letter.
-    Park,
 }
 
 /// A request to advance a progress row, or only to verify it if `watermark` equals `acknowledged`.

@@ -1,5 +1,6 @@
 use crate::{
-    Epoch, JobId, LaneId, Millis, NextOffset, Offset, OnFailure, Order, OrderKey, Restarts, TopicPartition,
+    Epoch, JobId, JobReport, LaneId, NextOffset, Offset, OnFailure, Order, OrderKey, Outcome, Restarts,
+    TopicPartition,
 };
 
 /// An input from the driver to the scheduler.
@@ -121,74 +122,6 @@ pub struct LaneStart {
     pub restarts: Restarts,
 }
 
-/// The timings, counts and failure details of a finished job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
-pub struct JobReport {
-    /// The time spent in handler calls.
-    pub handlers: Millis,
-    /// How many of its records the handler applied.
-    pub applied: usize,
-    /// How many of its records became dead letters.
-    pub parked: usize,
-    /// How many of those will be retried on a schedule.
-    pub scheduled: usize,
-    /// How many records were not attempted, because they are blocked behind a dead letter.
-    pub waiting: usize,
-    /// The retry delay that the handler requested.
-    pub retry_after: Option<Millis>,
-    /// Whether the failure occurred in the handler, after BEGIN and the claim succeeded.
-    pub in_handler: bool,
-    /// Whether the error describes the data, such as a constraint violation. It is no sign of an outage.
-    pub is_data_error: bool,
-    /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed job, the
-    /// index of its last parked record.
-    pub culprit: Option<usize>,
-    /// Whether a batch or a turn failed because of another transaction's locks or writes.
-    pub conflict: bool,
-    /// How long it waited for the handler's turn, if it took one.
-    pub turn_wait: Option<Millis>,
-    /// Whether a peer had fallen back to single messages.
-    pub saw_fallback: bool,
-    /// Whether the handler left state in the transaction that the next message would see.
-    pub left_state: bool,
-    /// Whether the isolation level is above READ COMMITTED.
-    pub uses_snapshot: bool,
-    /// Whether it must wait for earlier messages of its ordering unit, which were stored in the database.
-    pub is_behind_stored: bool,
-    /// How many of its last records it left for the next job, because it ran out of time.
-    pub postponed: usize,
-    /// How many subtransactions of a batch have written, if the server tells.
-    pub subtransactions: Option<u32>,
-}
-
-/// How a job ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Outcome {
-    /// Every record was applied, parked or deduplicated, and the progress row was committed at the job's watermark.
-    Done,
-    /// Every record was skipped, and nothing was written.
-    Skipped,
-    /// The database or the connection failed. The scheduler retries indefinitely, unless `parks_stuck` applies.
-    Environment,
-    /// The commit's outcome is unknown. The scheduler reruns the records, and the inbox deduplicates them.
-    Unknown,
-    /// The handler failed. This counts as an attempt if the record ran alone.
-    Failed,
-    /// A record can never be applied, so `on_failure` applies regardless of remaining attempts.
-    Rejected,
-    /// The job was cancelled before it committed.
-    Cancelled,
-    /// The database lost acknowledged commits from the progress row.
-    WentBack,
-    /// The worker is fenced: the progress row was reset, or belongs to another topic.
-    Superseded,
-    /// The handler ended the transaction itself. A retry could repeat its effects.
-    TransactionEnded,
-    /// A configuration error prevents any message from running.
-    Misconfigured,
-}
-
 /// The response to one [`crate::Save`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Saved {
@@ -213,12 +146,4 @@ pub enum SavedResult {
     WentBack,
     /// See [`Outcome::Superseded`].
     Superseded,
-}
-
-impl JobReport {
-    /// Returns how many dead letters count towards a park limit. A pause would also stop scheduled retries, so a limit
-    /// that pauses counts only what needs an operator.
-    pub(crate) fn towards_park_limit(&self, pauses: bool) -> usize {
-        self.parked.saturating_sub(if pauses { self.scheduled } else { 0 })
-    }
 }

@@ -1,8 +1,7 @@
 use std::collections::BTreeSet;
 
-use super::sub_lane::{Bounds, Committed, NextBatch, SubLane};
+use super::sub_lane::{Bounds, Committed, NextBatch, SharedLimit, SubLane};
 use super::watermark::Watermark;
-use crate::log::scheduler::sharing::SharedLimit;
 use crate::policy::retry::Next;
 use crate::{
     Epoch, JobId, JobReport, LaneId, LaneSnapshot, LaneStart, Millis, NextOffset, Offset, Offsets, Order,

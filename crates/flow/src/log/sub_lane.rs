@@ -1,6 +1,5 @@
 use std::collections::BTreeSet;
 
-use crate::log::scheduler::sharing::SharedLimit;
 use crate::policy::retry::{Next, RetryPolicy, RetryState};
 use crate::policy::sizer::{BatchSizer, JobTimes};
 use crate::{
@@ -51,6 +50,15 @@ pub(crate) struct Bounds {
     pub(crate) bytes: usize,
     /// Whether it is the only job of the process, because its record may crash it.
     pub(crate) alone: bool,
+}
+
+/// How many records a shared job may have.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SharedLimit {
+    /// While connections are short.
+    pub(crate) most: usize,
+    /// While they are not.
+    pub(crate) brief: usize,
 }
 
 /// A successful job, as a whole.

@@ -22,6 +22,8 @@ const SETTLE: u64 = 100;
 const STRIKES: u32 = 3;
 /// How often a cycle measures turns before it settles for single messages.
 const TRIALS: u32 = 4;
+/// How long one job may keep a handler's other sub-lanes waiting for their turn.
+pub(crate) const TURN_TIMEOUT: Millis = Millis(2_000);
 
 /// How a handler's messages share transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

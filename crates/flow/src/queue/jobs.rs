@@ -3,8 +3,7 @@
 use super::protocol::convicting_crashes;
 use super::scheduler::Link;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
-use crate::log::scheduler::admission::TURN_TIMEOUT;
-use crate::policy::contention::Sample;
+use crate::policy::contention::{Sample, TURN_TIMEOUT};
 use crate::policy::retry::{Next, RetryState};
 use crate::policy::sizer::JobTimes;
 use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};

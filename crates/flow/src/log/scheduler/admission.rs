@@ -3,11 +3,8 @@
 use super::LogScheduler;
 use super::pending::Admission;
 use super::running::Running;
-use crate::policy::contention::Sample;
+use crate::policy::contention::{Sample, TURN_TIMEOUT};
 use crate::{Action, BatchMode, Coordination, LaneId, Millis, SubLaneId};
-
-/// How long one job may keep a handler's other sub-lanes waiting for their turn.
-pub(crate) const TURN_TIMEOUT: Millis = Millis(2_000);
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn admission(&mut self, lane: LaneId) -> &mut Admission {

@@ -2,6 +2,7 @@
 
 use super::LogScheduler;
 use super::pending::Circuit;
+use crate::log::partition::Partition;
 use crate::{Action, JobReport, LaneId, Millis};
 
 impl<R: Clone> LogScheduler<R> {
@@ -45,7 +46,7 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Returns the lanes that an open breaker holds back.
     pub(crate) fn paused_lanes(&self) -> Vec<LaneId> {
-        let lanes = self.partitions.values().flat_map(crate::log::partition::Partition::lanes);
+        let lanes = self.partitions.values().flat_map(Partition::lanes);
         let is_blocking = |id: LaneId| {
             self.circuits.get(&id.handler_id()).is_some_and(|circuit| circuit.breaker.is_blocking(self.now))
         };

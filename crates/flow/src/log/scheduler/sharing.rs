@@ -6,22 +6,13 @@
 
 use super::LogScheduler;
 use super::running::Running;
-use crate::log::sub_lane::Bounds;
+use crate::log::sub_lane::{Bounds, SharedLimit};
 use crate::{Action, Job, Millis, SubLaneId};
 
 /// How long one partition's handler call may delay other partitions.
 pub(crate) const SHARED_TIMEOUT: Millis = Millis(1_000);
 /// How long a handler does not share after that timeout, which made it repeat a call.
 pub(crate) const COOLDOWN: Millis = Millis(60_000);
-
-/// How many records a shared job may have.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SharedLimit {
-    /// While connections are short.
-    pub(crate) most: usize,
-    /// While they are not.
-    pub(crate) brief: usize,
-}
 
 impl<R: Clone> LogScheduler<R> {
     /// Returns how many records a job may have if this sub-lane shares it, or `None` if it must run by itself.
