@@ -21,6 +21,7 @@ use crate::store::dead_letters::Reason;
 use crate::store::effects::Call;
 use crate::store::leases::{self, CallLeaseRequest, CallLeaseResult, Lease};
 use crate::store::{Connections, Store};
+use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_flow::{CallDecision, OnUnknown, outage_delay};
 
@@ -33,106 +34,166 @@ pub(super) async fn run<DB: Store>(
     duration: Duration,
     mut cancel: Cancel<'_>,
 ) -> Result<Option<JobDone>, JobFailure> {
-    let (messages, pool) = ([message], connections.pool());
-    let mut phase = CallPhase::Before;
-    let first_run = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
+    let (messages, mut phase) = ([message], CallPhase::Before);
+    let checked = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
     // Only a new message needs the call. Any other outcome is final.
     if !matches!(phase, CallPhase::Due) {
-        return first_run;
+        return checked;
     }
     let DecodedMessage { key: Some(key), stored: Some(stored), each: Some(_), .. } =
         DecodedMessage::of(&handler.spec, message, job)
     else {
-        return first_run;
+        return checked;
     };
-    let arguments = || {
-        let extracted = caught(|| (handler.spec.extract)(message, &key));
-        extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
-    };
-    let idempotency_key = format!("{}:{key}", handler.spec.consumer);
-    let request = CallLeaseRequest {
-        consumer: handler.spec.consumer,
-        key_definition: &handler.key_definition,
-        key: &stored,
-        idempotency_key: &idempotency_key,
-        duration,
-        on_unknown: handler.spec.options.on_unknown,
-        letter: job.letter(),
-    };
-    let since = Instant::now();
-    let Some(CallLeaseResult { idempotency_key, decision, lease, open }) =
-        leases::take(pool, &request).await.map_err(JobFailure::elsewhere)?
-    else {
-        // Another process applied the message in the meantime.
-        return execute::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await;
-    };
-    let (lease, mut effects) = match (decision, lease) {
-        (CallDecision::Skip, Some(lease)) => (lease, DB::Effects::default()),
-        (CallDecision::Make, Some(lease)) => {
-            let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };
-            let leased = Leased { handler, pool, lease, duration, since, call };
-            match leased.make(arguments, cancel.as_mut()).await {
-                Ok(effects) => (lease, effects),
-                Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
-                    return park(handler, connections, message, job, &failure).await;
-                }
-                Err(failure) => return Err(JobFailure::elsewhere(failure.with_key(Some(&key)))),
-            }
+    let call_job = CallJob { handler, connections, message, job, duration };
+    match call_job.call(&key, &stored, cancel.as_mut()).await.map_err(JobFailure::elsewhere)? {
+        CallOutcome::Made(lease, effects) => call_job.write_effects(lease, effects, cancel).await,
+        CallOutcome::AlreadyApplied => {
+            execute::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await
         }
-        (CallDecision::Park, _) => {
-            let text = format!(
-                "the outcome of an earlier external call is unknown; look up idempotency key `{idempotency_key}` at \
-                 the provider, then use `handstamp dlq replay` to call again or `handstamp dlq drop` to discard the \
-                 message"
-            );
-            let failure = Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown);
-            return park(handler, connections, message, job, &failure).await;
-        }
-        _ => {
-            let text = format!(
-                "another process is calling for `{idempotency_key}` or crashed during the call; retrying until its \
-                 lease of {duration:?} ends"
-            );
-            return Err(JobFailure::elsewhere(Failure::new(FailureKind::Cancelled, text)));
-        }
-    };
-    // The external call cannot be undone, so retry only the database transaction.
-    let output = DB::take_output(&mut effects);
-    let mut phase = CallPhase::Made { lease, effects, output };
-    let (mut failures, seed) = (1_u32, uuid::Uuid::now_v7().as_u64_pair().1);
-    loop {
-        let ended = {
-            let execute = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase);
-            let mut since = Instant::now();
-            let (mut execute, mut lost) = (pin!(execute), pin!(lost(pool, lease, duration, &mut since)));
-            tokio::select! {
-                biased;
-                ended = &mut execute => ended,
-                // The transaction detects the lost lease itself.
-                () = &mut lost => execute.await,
-            }
-        };
-        let is_retryable = match &ended {
-            Ok(done) => {
-                leave(pool, lease, done.as_ref()).await;
-                return ended;
-            }
-            Err(failed) => {
-                matches!(failed.failure.kind(), FailureKind::Environment | FailureKind::CommitUnknown)
-            }
-        };
-        let is_cancelled = is_retryable
-            && tokio::select! {
-                biased;
-                () = cancel.as_mut() => true,
-                () = sleep(outage_delay(failures, seed).into()) => false,
-            };
-        if !is_retryable || is_cancelled {
-            log_failure(leases::release(pool, lease, true).await);
-            return ended;
-        }
-        failures = failures.saturating_add(1);
+        CallOutcome::Park(failure) => park(handler, connections, message, job, &failure).await,
     }
+}
+
+/// What follows from the attempt to make a message's external call.
+enum CallOutcome<E> {
+    /// The call took effect, now or earlier, and these effects remain to be written.
+    Made(Lease, E),
+    /// Another process applied the message in the meantime.
+    AlreadyApplied,
+    Park(Failure),
+}
+
+/// The job of a new message that needs an external call.
+struct CallJob<'a, DB: Store> {
+    handler: &'a HandlerInstance<DB>,
+    connections: &'a Connections<DB>,
+    message: &'a Message,
+    job: &'a Job,
+    duration: Duration,
+}
+
+impl<DB: Store> CallJob<'_, DB> {
+    /// Takes the lease, and makes the call if the history of earlier calls allows it.
+    async fn call(
+        &self,
+        key: &Key,
+        stored_key: &[u8],
+        cancel: Cancel<'_>,
+    ) -> Result<CallOutcome<DB::Effects>, Failure> {
+        let Self { handler, connections, message, job, duration } = *self;
+        let pool = connections.pool();
+        let arguments = || {
+            let extracted = caught(|| (handler.spec.extract)(message, key));
+            extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
+        };
+        let idempotency_key = format!("{}:{key}", handler.spec.consumer);
+        let request = CallLeaseRequest {
+            consumer: handler.spec.consumer,
+            key_definition: &handler.key_definition,
+            key: stored_key,
+            idempotency_key: &idempotency_key,
+            duration,
+            on_unknown: handler.spec.options.on_unknown,
+            letter: job.letter(),
+        };
+        let since = Instant::now();
+        let Some(CallLeaseResult { idempotency_key, decision, lease, open }) =
+            leases::take(pool, &request).await?
+        else {
+            return Ok(CallOutcome::AlreadyApplied);
+        };
+        match (decision, lease) {
+            (CallDecision::Skip, Some(lease)) => Ok(CallOutcome::Made(lease, DB::Effects::default())),
+            (CallDecision::Make, Some(lease)) => {
+                let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };
+                let leased = Leased { handler, pool, lease, duration, since, call };
+                match leased.make(arguments, cancel).await {
+                    Ok(effects) => Ok(CallOutcome::Made(lease, effects)),
+                    Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
+                        Ok(CallOutcome::Park(failure))
+                    }
+                    Err(failure) => Err(failure.with_key(Some(key))),
+                }
+            }
+            (CallDecision::Park, _) => Ok(CallOutcome::Park(unknown_outcome(&idempotency_key))),
+            _ => Err(call_in_progress(&idempotency_key, duration)),
+        }
+    }
+
+    /// Commits a call's effects and releases its lease. The call cannot be undone, so only the transaction is retried.
+    async fn write_effects(
+        &self,
+        lease: Lease,
+        mut effects: DB::Effects,
+        mut cancel: Cancel<'_>,
+    ) -> Result<Option<JobDone>, JobFailure> {
+        let pool = self.connections.pool();
+        let output = DB::take_output(&mut effects);
+        let mut phase = CallPhase::Made { lease, effects, output };
+        let (mut failures, seed) = (1_u32, uuid::Uuid::now_v7().as_u64_pair().1);
+        loop {
+            let result = self.execute_renewing(lease, &mut phase, cancel.as_mut()).await;
+            let is_transient = match &result {
+                Ok(done) => {
+                    leave(pool, lease, done.as_ref()).await;
+                    return result;
+                }
+                Err(failed) => {
+                    matches!(failed.failure.kind(), FailureKind::Environment | FailureKind::CommitUnknown)
+                }
+            };
+            let retries = is_transient
+                && tokio::select! {
+                    biased;
+                    () = cancel.as_mut() => false,
+                    () = sleep(outage_delay(failures, seed).into()) => true,
+                };
+            if !retries {
+                log_failure(leases::release(pool, lease, true).await);
+                return result;
+            }
+            failures = failures.saturating_add(1);
+        }
+    }
+
+    /// Runs the inbox transaction once, and renews the lease meanwhile.
+    async fn execute_renewing(
+        &self,
+        lease: Lease,
+        phase: &mut CallPhase<DB>,
+        cancel: Cancel<'_>,
+    ) -> Result<Option<JobDone>, JobFailure> {
+        let Self { handler, connections, message, job, duration } = *self;
+        let messages = [message];
+        let execute = execute::execute(handler, connections, &messages, job, cancel, phase);
+        let mut since = Instant::now();
+        let (mut execute, mut lost) =
+            (pin!(execute), pin!(lost(connections.pool(), lease, duration, &mut since)));
+        tokio::select! {
+            biased;
+            result = &mut execute => result,
+            // The transaction detects the lost lease itself.
+            () = &mut lost => execute.await,
+        }
+    }
+}
+
+fn unknown_outcome(idempotency_key: &str) -> Failure {
+    let text = format!(
+        "the outcome of an earlier external call is unknown; look up idempotency key `{idempotency_key}` at \
+         the provider, then use `handstamp dlq replay` to call again or `handstamp dlq drop` to discard the \
+         message"
+    );
+    Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown)
+}
+
+fn call_in_progress(idempotency_key: &str, lease: Duration) -> Failure {
+    let text = format!(
+        "another process is calling for `{idempotency_key}` or crashed during the call; retrying until its \
+         lease of {lease:?} ends"
+    );
+    Failure::new(FailureKind::Cancelled, text)
 }
 
 /// Releases the lease after its message is processed.
