@@ -129,7 +129,7 @@ fn scheduler(messages: Vec<Message>, batch: usize) {
         let finished = Event::Finished {
             job,
             outcome: Outcome::Done,
-            ending: JobReport { handlers: Millis(1), ..JobReport::default() },
+            report: JobReport { handlers: Millis(1), ..JobReport::default() },
         };
         scheduler.step(Millis(now), finished, &mut actions);
         running = started(&mut actions);
@@ -162,7 +162,7 @@ fn machine(messages: Vec<Message>, batch: usize) {
         });
         let mut machine = TransactionMachine::new(entries.collect());
         loop {
-            machine.answer(match machine.step() {
+            machine.advance(match machine.step() {
                 Step::Claim => {
                     let found = ClaimStatus {
                         stamped: true,
@@ -173,7 +173,7 @@ fn machine(messages: Vec<Message>, batch: usize) {
                         fingerprint: None,
                         version: None,
                     };
-                    StepResult::Claimed { found: vec![found; messages.len()], rows: Vec::new() }
+                    StepResult::Claimed { statuses: vec![found; messages.len()], rows: Vec::new() }
                 }
                 Step::End(_) => break,
                 _ => StepResult::Done,

@@ -14,7 +14,7 @@ impl Offsets {
     }
 
     /// Returns the ranges in ascending order.
-    pub fn spans(&self) -> impl Iterator<Item = (Offset, NextOffset)> {
+    pub fn ranges(&self) -> impl Iterator<Item = (Offset, NextOffset)> {
         self.0.iter().map(|(&first, &end)| (first, end))
     }
 
@@ -39,7 +39,7 @@ impl Offsets {
     /// Returns the offsets in `0..end` that are not in the set.
     pub(crate) fn gaps_below(&self, end: NextOffset) -> Self {
         let (mut gaps, mut at) = (Self::default(), 0);
-        for (first, next) in self.spans().chain([(Offset(end.0), end)]) {
+        for (first, next) in self.ranges().chain([(Offset(end.0), end)]) {
             let first = first.0.min(end.0);
             if at < first {
                 gaps.insert(Offset(at), NextOffset(first));
@@ -89,8 +89,8 @@ mod tests {
 
     use super::*;
 
-    fn members(offsets: &Offsets) -> BTreeSet<i64> {
-        offsets.spans().flat_map(|(first, end)| first.0..end.0).collect()
+    fn elements(offsets: &Offsets) -> BTreeSet<i64> {
+        offsets.ranges().flat_map(|(first, end)| first.0..end.0).collect()
     }
 
     proptest! {
@@ -107,9 +107,9 @@ mod tests {
                     offsets.remove_below(NextOffset(at));
                     expected.retain(|offset| *offset >= at);
                 }
-                prop_assert_eq!(members(&offsets), expected.clone());
-                let spans: Vec<_> = offsets.spans().collect();
-                prop_assert!(spans.windows(2).all(|pair| pair[0].1.0 < pair[1].0.0));
+                prop_assert_eq!(elements(&offsets), expected.clone());
+                let ranges: Vec<_> = offsets.ranges().collect();
+                prop_assert!(ranges.windows(2).all(|pair| pair[0].1.0 < pair[1].0.0));
             }
         }
     }

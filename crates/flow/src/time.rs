@@ -22,7 +22,7 @@ impl From<Millis> for Duration {
 impl Add for Millis {
     type Output = Self;
 
-    fn add(self, span: Self) -> Self {
-        Self(self.0.saturating_add(span.0))
+    fn add(self, duration: Self) -> Self {
+        Self(self.0.saturating_add(duration.0))
     }
 }

@@ -330,7 +330,7 @@ impl<DB: Store> StartResolver<DB> {
         let wanted = start.offset.within(low, high);
         let rows = (0..handlers.len()).filter_map(|index| stored(index).map(|row| NextOffset(row.next)));
         let off = OutOfRange::at_start(NextOffset(wanted), rows, NextOffset(low), NextOffset(high));
-        let gone = off.map_or(0, |off| off.gone());
+        let gone = off.map_or(0, |off| off.deleted());
         if let Some(off) = off {
             if gone == 0 || !self.goes_on(tp) {
                 return Ok(StartOutcome::Refused(self.out_of_range(tp, read, &off)));
@@ -392,7 +392,7 @@ impl<DB: Store> StartResolver<DB> {
             restarts.count = restarts.count.saturating_sub(1);
         }
         let restarts = restarts
-            .and_now(next, Restarts::reach(next, NextOffset(high), options.order, options.batch_size()));
+            .with_start(next, Restarts::reach(next, NextOffset(high), options.order, options.batch_size()));
         counted.insert((tp, consumer.name()), restarts);
         restarts
     }
@@ -410,7 +410,7 @@ impl<DB: Store> StartResolver<DB> {
             read.row(tp, *index)
                 .is_none_or(|row| OutOfRange::find(NextOffset(row.next), off.low, off.high).is_some())
         };
-        let (to, option) = match off.gone() {
+        let (to, option) = match off.deleted() {
             0 => (off.high.to_string(), ""),
             _ => (off.low.to_string(), ", or set `on_out_of_range = earliest` on the handler"),
         };

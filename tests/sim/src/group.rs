@@ -188,7 +188,7 @@ impl World {
                 let is_handled = row.handled_by.is_some_and(|process| process != me);
                 let end = NextOffset(self.kafka.logs[&tp].end);
                 let reach = Restarts::reach(row.next, end, self.knobs.order, self.knobs.batch);
-                row.restarts = Restarts { is_handled, ..row.restarts }.and_now(row.next, reach);
+                row.restarts = Restarts { is_handled, ..row.restarts }.with_start(row.next, reach);
                 self.database.remember(lane, Some(row.tracked), row.restarts, me);
             }
             (lane, row)

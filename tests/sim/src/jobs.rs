@@ -157,7 +157,7 @@ impl World {
         });
         let asked: Vec<_> = asked.collect();
         match self.database.claim(open, &self.trackings(index, id), &asked) {
-            Some((found, rows)) => Some(StepResult::Claimed { found, rows }),
+            Some((found, rows)) => Some(StepResult::Claimed { statuses: found, rows }),
             None => self.wait(),
         }
     }
@@ -376,7 +376,7 @@ impl World {
         self.note(|world| {
             format!("p{index} {id:?} {:?}: {answer:?}", world.processes[index].jobs[&id].machine.step())
         });
-        self.change(index, id, |run| run.machine.answer(answer));
+        self.change(index, id, |run| run.machine.advance(answer));
     }
 
     fn change(&mut self, index: usize, id: JobId, change: impl FnOnce(&mut Run)) {
@@ -427,7 +427,7 @@ impl World {
         let postponed = if end.is_ok() { run.records.len() - run.machine.dispositions().count() } else { 0 };
         self.report.postponed += postponed as u64;
         self.report.turns += u64::from(run.job.coordination == Coordination::TakeTurn);
-        let ending = JobReport {
+        let report = JobReport {
             handlers,
             culprit: run.machine.culprit(),
             postponed,
@@ -435,7 +435,7 @@ impl World {
             saw_fallback: batch > 0 && self.has_fallback(state::consumer(run.first().0)),
             ..JobReport::default()
         };
-        self.processes[index].outcomes.push((id, outcome, ending));
+        self.processes[index].outcomes.push((id, outcome, report));
         self.note(|_| format!("p{index} {id:?} ended: {outcome:?}"));
     }
 }

@@ -202,7 +202,7 @@ impl Row {
 }
 
 fn members(offsets: &Offsets) -> impl Iterator<Item = i64> {
-    offsets.spans().flat_map(|(first, end)| first.0..end.0)
+    offsets.ranges().flat_map(|(first, end)| first.0..end.0)
 }
 
 pub(super) fn consumer(lane: LaneId) -> Consumer {

@@ -18,11 +18,11 @@ pub struct Config {
     /// The maximum size of a batch in bytes. A larger record runs alone.
     pub batch_bytes: usize,
     /// The shortest time between two commits, and between two saves.
-    pub commit_every: Millis,
+    pub commit_interval: Millis,
     /// How often unchanged offsets are recommitted, in case another group member has moved them back.
-    pub assert_every: Millis,
+    pub recommit_interval: Millis,
     /// How often an idle lane's progress row is verified, to detect a database restore while nothing is written.
-    pub confirm_every: Millis,
+    pub confirm_interval: Millis,
     /// The seed for retry jitter.
     pub seed: u64,
     /// The Unix time at zero on the scheduler's clock. Processes use it to change their batch mode together.
@@ -38,9 +38,9 @@ impl Default for Config {
             bytes_high: 32 << 20,
             bytes_low: 24 << 20,
             batch_bytes: 4 << 20,
-            commit_every: Millis(100),
-            assert_every: Millis(5_000),
-            confirm_every: Millis(10_000),
+            commit_interval: Millis(100),
+            recommit_interval: Millis(5_000),
+            confirm_interval: Millis(10_000),
             seed: 0,
             unix_time: Millis(0),
         }
@@ -48,10 +48,10 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Raises the buffer limits, so that one batch of `most` records can be fetched while another runs.
+    /// Raises the buffer limits, so that one batch of `max_batch` records can be fetched while another runs.
     #[must_use]
-    pub fn with_batches_of(self, most: usize) -> Self {
-        let high = self.records_high.max(most.saturating_mul(2));
+    pub fn with_batches_of(self, max_batch: usize) -> Self {
+        let high = self.records_high.max(max_batch.saturating_mul(2));
         Self { records_high: high, records_low: self.records_low.max(high / 2), ..self }
     }
 }

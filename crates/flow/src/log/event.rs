@@ -39,7 +39,7 @@ pub enum Event<R> {
         /// How it ended.
         outcome: Outcome,
         /// The job's timings, counts and failure details.
-        ending: JobReport,
+        report: JobReport,
     },
     /// The response to [`crate::Action::SaveProgress`].
     ProgressSaved {

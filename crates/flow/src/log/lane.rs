@@ -1,8 +1,8 @@
 use std::collections::BTreeSet;
 
-use super::sub_lane::{Bounds, Committed, NextBatch, SharedLimit, SubLane};
+use super::sub_lane::{CommittedJob, JobLimits, NextBatch, SharedLimit, SubLane};
 use super::watermark::Watermark;
-use crate::policy::retry::Next;
+use crate::policy::retry::RetryDecision;
 use crate::{
     Epoch, JobId, JobReport, LaneId, LaneSnapshot, LaneStart, Millis, NextOffset, Offset, Offsets, Order,
     OrderKey, OutOfOrderOffsets, Outcome, Restarts, Save,
@@ -19,7 +19,7 @@ pub(crate) struct Lane {
     order: Order,
     sub_lanes: Vec<SubLane>,
     /// Unordered records that no sub-lane has taken yet.
-    free: BTreeSet<Offset>,
+    unassigned: BTreeSet<Offset>,
     pub(crate) park_limit: Option<u32>,
     pub(crate) pauses_at_limit: bool,
     /// Whether it takes no more records in this epoch, because its handler is paused.
@@ -35,7 +35,7 @@ pub(crate) struct Lane {
 /// A sub-lane's next batch, and the progress that it writes.
 #[derive(Debug)]
 pub(crate) struct LaneJob {
-    pub(crate) turn: NextBatch,
+    pub(crate) batch: NextBatch,
     pub(crate) watermark: NextOffset,
     pub(crate) acknowledged: NextOffset,
     pub(crate) ahead: OutOfOrderOffsets,
@@ -49,7 +49,7 @@ impl Lane {
             ahead: Offsets::default(),
             order: lane.order,
             sub_lanes: (0..lane.order.sub_lanes()).map(|_| SubLane::new(lane)).collect(),
-            free: BTreeSet::new(),
+            unassigned: BTreeSet::new(),
             park_limit: lane.park_limit,
             pauses_at_limit: lane.pauses_at_limit,
             is_detached: false,
@@ -57,7 +57,11 @@ impl Lane {
             confirmed: true,
             restarts: lane.restarts,
             // In a crash loop, the first record of every sub-lane is suspect.
-            suspects: if lane.restarts.got_no_further() { usize::from(lane.order.sub_lanes()) } else { 0 },
+            suspects: if lane.restarts.suggests_crash_loop() {
+                usize::from(lane.order.sub_lanes())
+            } else {
+                0
+            },
         }
     }
 
@@ -80,7 +84,7 @@ impl Lane {
         let sub_lane = self.order.sub_lane(key);
         match sub_lane.and_then(|sub_lane| self.sub_lane(sub_lane)) {
             Some(own) => own.queue.insert(offset),
-            None => self.free.insert(offset),
+            None => self.unassigned.insert(offset),
         };
         sub_lane.or_else(|| {
             (0..).zip(&self.sub_lanes).find(|(_, sub_lane)| sub_lane.is_idle()).map(|(number, _)| number)
@@ -99,13 +103,15 @@ impl Lane {
 
     /// Returns whether an upcoming record is suspected of crashing the process.
     pub(crate) fn needs_isolation(&self) -> bool {
-        let is_stuck = self.restarts.got_no_further() && self.watermark.next() <= self.restarts.from;
+        let is_stuck = self.restarts.suggests_crash_loop() && self.watermark.next() <= self.restarts.from;
         is_stuck || self.suspects > 0 || self.restarts.crashed.is_some_and(|crashed| crashed.times > 0)
     }
 
     /// Marks an idle sub-lane ready if it has work, and returns whether it did.
-    pub(crate) fn want(&mut self, sub_lane: u16) -> bool {
-        self.sub_lanes.get_mut(usize::from(sub_lane)).is_some_and(|sub_lane| sub_lane.want(&self.free))
+    pub(crate) fn mark_ready(&mut self, sub_lane: u16) -> bool {
+        self.sub_lanes
+            .get_mut(usize::from(sub_lane))
+            .is_some_and(|sub_lane| sub_lane.mark_ready(&self.unassigned))
     }
 
     /// Ends the back-off of a sub-lane.
@@ -134,7 +140,7 @@ impl Lane {
     /// Returns the record that a sub-lane runs next.
     pub(crate) fn head(&self, sub_lane: u16) -> Option<Offset> {
         let own = self.sub_lanes.get(usize::from(sub_lane))?.queue.first();
-        own.into_iter().chain(self.free.first()).min().copied()
+        own.into_iter().chain(self.unassigned.first()).min().copied()
     }
 
     /// Starts the next job of a ready sub-lane.
@@ -143,22 +149,22 @@ impl Lane {
         sub_lane: u16,
         job: JobId,
         bytes: impl Fn(Offset) -> usize,
-        bounds: Bounds,
+        limits: JobLimits,
     ) -> Option<LaneJob> {
         let sub_lane = self.sub_lanes.get_mut(usize::from(sub_lane))?;
-        let turn = sub_lane.start(job, &mut self.free, bytes, bounds, self.restarts)?;
+        let batch = sub_lane.start(job, &mut self.unassigned, bytes, limits, self.restarts)?;
         // Other sub-lanes' unfinished records cap the watermark, because they may still fail.
-        let watermark = self.watermark.next_without(&turn.offsets);
-        Some(self.run(turn, watermark))
+        let watermark = self.watermark.next_without(&batch.offsets);
+        Some(self.job_for(batch, watermark))
     }
 
-    fn run(&self, turn: NextBatch, watermark: NextOffset) -> LaneJob {
+    fn job_for(&self, batch: NextBatch, watermark: NextOffset) -> LaneJob {
         let mut added = Offsets::default();
-        for &offset in turn.offsets.iter().filter(|offset| offset.0 >= watermark.0) {
+        for &offset in batch.offsets.iter().filter(|offset| offset.0 >= watermark.0) {
             added.insert(self.watermark.gap(offset).unwrap_or(offset), offset.next());
         }
         let ahead = OutOfOrderOffsets { relied: self.relied(), added };
-        LaneJob { turn, watermark, acknowledged: self.acknowledged, ahead }
+        LaneJob { batch, watermark, acknowledged: self.acknowledged, ahead }
     }
 
     /// Returns the out-of-order offsets that the progress row must cover, even if the watermark has since passed them.
@@ -172,7 +178,7 @@ impl Lane {
         &mut self,
         sub_lane: u16,
         offsets: &[Offset],
-        committed: Committed,
+        committed: CommittedJob,
         acknowledged: Option<NextOffset>,
     ) {
         for &offset in offsets {
@@ -205,8 +211,8 @@ impl Lane {
     }
 
     /// See [`SubLane::hold`].
-    pub(crate) fn hold(&mut self, sub_lane: u16, ending: JobReport) -> Next {
-        self.sub_lane(sub_lane).map_or(Next::Probe, |sub_lane| sub_lane.hold(ending))
+    pub(crate) fn hold(&mut self, sub_lane: u16, report: JobReport) -> RetryDecision {
+        self.sub_lane(sub_lane).map_or(RetryDecision::Probe, |sub_lane| sub_lane.hold(report))
     }
 
     /// See [`SubLane::failed`].
@@ -215,12 +221,12 @@ impl Lane {
         sub_lane: u16,
         offsets: &[Offset],
         outcome: Outcome,
-        ending: JobReport,
+        report: JobReport,
         seed: u64,
         job: JobId,
-    ) -> Next {
-        let after = Next::After(Millis(0));
-        self.sub_lane(sub_lane).map_or(after, |sub_lane| sub_lane.failed(offsets, outcome, ending, seed, job))
+    ) -> RetryDecision {
+        let after = RetryDecision::After(Millis(0));
+        self.sub_lane(sub_lane).map_or(after, |sub_lane| sub_lane.failed(offsets, outcome, report, seed, job))
     }
 
     pub(crate) fn shared_job_failed(&mut self, sub_lane: u16, outcome: Outcome, records: usize) {
@@ -248,7 +254,7 @@ impl Lane {
     }
 
     /// Returns whether no ready or running job is about to write the progress row.
-    pub(crate) fn rests(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         !self.sub_lanes.iter().any(|sub_lane| sub_lane.is_ready() || sub_lane.running().is_some())
     }
 

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use super::lane::{Lane, LaneJob};
-use super::sub_lane::{Bounds, Committed};
+use super::sub_lane::{CommittedJob, JobLimits};
 use crate::{
     Action, Config, Coordination, Epoch, Job, JobId, JobPart, JobRecord, LaneId, LaneStart, NextOffset,
     Offset, OrderKey, PartitionSnapshot, SubLaneId, TopicPartition,
@@ -25,10 +25,10 @@ pub(crate) struct Partition<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// Accepts no records and starts no jobs. `cut` is set once the drain deadline has passed.
+    /// Accepts no records and starts no jobs. `is_overdue` is set once the drain deadline has passed.
     Draining {
         commits_left: u32,
-        cut: bool,
+        is_overdue: bool,
     },
 }
 
@@ -95,11 +95,12 @@ impl<R> Partition<R> {
             return None;
         }
         self.held.insert(offset, Held { bytes, handle, handlers_left: self.attached().count() });
-        let asking = self.lanes_mut().filter(|(_, state)| !state.is_detached).filter_map(|(lane, state)| {
-            let number = state.fetched(offset, key)?;
-            Some(SubLaneId { lane, number })
-        });
-        Some(asking.collect())
+        let runnable =
+            self.lanes_mut().filter(|(_, state)| !state.is_detached).filter_map(|(lane, state)| {
+                let number = state.fetched(offset, key)?;
+                Some(SubLaneId { lane, number })
+            });
+        Some(runnable.collect())
     }
 
     /// Returns the lanes with an upcoming record that is suspected of crashing the process.
@@ -113,12 +114,12 @@ impl<R> Partition<R> {
         head.is_some_and(|held| held.bytes <= bytes)
     }
 
-    /// Starts the next job of a ready sub-lane, and subtracts its bytes from `bounds`.
+    /// Starts the next job of a ready sub-lane, and subtracts its bytes from `limits`.
     pub(crate) fn start(
         &mut self,
         sub_lane: SubLaneId,
         id: JobId,
-        bounds: &mut Bounds,
+        limits: &mut JobLimits,
         coordination: Coordination,
     ) -> Option<Job<R>>
     where
@@ -129,10 +130,10 @@ impl<R> Partition<R> {
         let state = self.lanes.get_mut(usize::from(lane.handler))?;
         let held = &self.held;
         let bytes = |offset| held.get(&offset).map_or(usize::MAX, |held| held.bytes);
-        let LaneJob { turn, watermark, acknowledged, ahead } = state.start(number, id, bytes, *bounds)?;
-        bounds.bytes =
-            turn.offsets.iter().fold(bounds.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
-        let records = turn.offsets.iter().filter_map(|&offset| {
+        let LaneJob { batch, watermark, acknowledged, ahead } = state.start(number, id, bytes, *limits)?;
+        limits.bytes =
+            batch.offsets.iter().fold(limits.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
+        let records = batch.offsets.iter().filter_map(|&offset| {
             let handle = held.get(&offset)?.handle.clone();
             Some(JobRecord { offset, handle })
         });
@@ -148,9 +149,9 @@ impl<R> Partition<R> {
         Some(Job {
             id,
             parts: vec![part],
-            attempt: turn.attempt,
-            task: turn.task,
-            crash_marker: turn.crash_marker,
+            attempt: batch.attempt,
+            task: batch.task,
+            crash_marker: batch.crash_marker,
             coordination,
         })
     }
@@ -160,7 +161,7 @@ impl<R> Partition<R> {
         &mut self,
         SubLaneId { lane, number }: SubLaneId,
         offsets: &[Offset],
-        committed: Committed,
+        committed: CommittedJob,
         acknowledged: Option<NextOffset>,
     ) -> usize {
         if let Some(state) = self.lane(lane) {
@@ -169,20 +170,20 @@ impl<R> Partition<R> {
                 return 0;
             }
         }
-        offsets.iter().map(|offset| self.let_go(*offset)).sum()
+        offsets.iter().map(|offset| self.release_record(*offset)).sum()
     }
 
     /// Detaches a lane, and returns the number of bytes freed.
     pub(crate) fn detach(&mut self, lane: LaneId) -> usize {
         let unfinished = self.lane(lane).map(Lane::detach).unwrap_or_default();
-        unfinished.into_iter().map(|offset| self.let_go(offset)).sum()
+        unfinished.into_iter().map(|offset| self.release_record(offset)).sum()
     }
 
     fn attached(&self) -> impl Iterator<Item = &Lane> {
         self.lanes.iter().filter(|lane| !lane.is_detached)
     }
 
-    fn let_go(&mut self, offset: Offset) -> usize {
+    fn release_record(&mut self, offset: Offset) -> usize {
         let Some(held) = self.held.get_mut(&offset) else { return 0 };
         held.handlers_left -= 1;
         if held.handlers_left > 0 {
@@ -198,12 +199,13 @@ impl<R> Partition<R> {
         }
     }
 
-    /// Pauses or resumes fetching. `short` means that the scheduler has reached its memory limit.
-    pub(crate) fn regulate(&mut self, config: &Config, short: bool) -> Option<Action<R>> {
+    /// Pauses or resumes fetching. `is_memory_full` means that the scheduler has reached its memory limit.
+    pub(crate) fn apply_backpressure(&mut self, config: &Config, is_memory_full: bool) -> Option<Action<R>> {
         let Self { tp, epoch, .. } = *self;
         let records = self.held.len();
-        let mark = if self.paused { config.records_low + 1 } else { config.records_high };
-        let pause = records >= mark || (short && records > 0) || self.attached().next().is_none();
+        let threshold = if self.paused { config.records_low + 1 } else { config.records_high };
+        let pause =
+            records >= threshold || (is_memory_full && records > 0) || self.attached().next().is_none();
         if pause == self.paused || !self.is_open() {
             return None;
         }
@@ -215,27 +217,27 @@ impl<R> Partition<R> {
     ///
     /// Only the payloads are dropped. Lanes keep their unfinished offsets, or their watermarks would skip them.
     pub(crate) fn drain(&mut self) -> usize {
-        self.phase = Phase::Draining { commits_left: DRAIN_COMMITS, cut: false };
+        self.phase = Phase::Draining { commits_left: DRAIN_COMMITS, is_overdue: false };
         for lane in &mut self.lanes {
             lane.retire();
         }
-        self.forget()
+        self.drop_payloads()
     }
 
     /// Drops the payloads, and returns the number of bytes freed.
-    pub(crate) fn forget(&mut self) -> usize {
+    pub(crate) fn drop_payloads(&mut self) -> usize {
         std::mem::take(&mut self.held).into_values().map(|held| held.bytes).sum()
     }
 
     /// Marks the drain as timed out. Returns `false` if there is no drain or it has already timed out.
-    pub(crate) fn cut(&mut self) -> bool {
-        let Phase::Draining { commits_left, cut: false } = self.phase else { return false };
-        self.phase = Phase::Draining { commits_left: commits_left.min(1), cut: true };
+    pub(crate) fn time_out_drain(&mut self) -> bool {
+        let Phase::Draining { commits_left, is_overdue: false } = self.phase else { return false };
+        self.phase = Phase::Draining { commits_left: commits_left.min(1), is_overdue: true };
         true
     }
 
-    pub(crate) fn is_cut(&self) -> bool {
-        matches!(self.phase, Phase::Draining { cut: true, .. })
+    pub(crate) fn is_drain_overdue(&self) -> bool {
+        matches!(self.phase, Phase::Draining { is_overdue: true, .. })
     }
 
     /// Records the result of an offset commit.
@@ -263,7 +265,7 @@ impl<R> Partition<R> {
     }
 
     /// Returns whether the durable offset has changed and a commit is still allowed.
-    pub(crate) fn wants_commit(&self) -> bool {
+    pub(crate) fn needs_commit(&self) -> bool {
         self.commit().is_some_and(|(.., durable)| self.committed != Some(durable))
     }
 

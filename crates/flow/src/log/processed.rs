@@ -24,7 +24,7 @@ impl ProcessedOffsets {
     /// Returns the offset after the highest one that was processed.
     #[must_use]
     pub fn end(&self) -> NextOffset {
-        self.ahead.spans().last().map_or(self.passed, |(_, end)| end.max(self.passed))
+        self.ahead.ranges().last().map_or(self.passed, |(_, end)| end.max(self.passed))
     }
 
     /// Returns the state after moving the consumer to `next`.
@@ -33,7 +33,7 @@ impl ProcessedOffsets {
     #[must_use]
     pub fn reset(&self, next: NextOffset) -> Self {
         let mut done = self.skipped.gaps_below(self.passed);
-        for (first, end) in self.ahead.spans() {
+        for (first, end) in self.ahead.ranges() {
             done.insert(first, end);
         }
         if let Some(log_end) = self.log_end {
@@ -41,7 +41,8 @@ impl ProcessedOffsets {
         }
         let mut ahead = done.clone();
         ahead.remove_below(next);
-        let passed = ahead.spans().next().filter(|(first, _)| first.0 == next.0).map_or(next, |(_, end)| end);
+        let passed =
+            ahead.ranges().next().filter(|(first, _)| first.0 == next.0).map_or(next, |(_, end)| end);
         ahead.remove_below(passed);
         Self { passed, ahead, skipped: done.gaps_below(passed), log_end: None }
     }
@@ -63,7 +64,7 @@ mod tests {
             self.ahead.remove_below(NextOffset(next));
         }
 
-        fn is_dealt_with(&self, offset: i64) -> bool {
+        fn is_processed(&self, offset: i64) -> bool {
             let offset = Offset(offset);
             self.ahead.contains(offset) || (offset.next() <= self.passed && !self.skipped.contains(offset))
         }
@@ -71,22 +72,22 @@ mod tests {
 
     #[test]
     fn what_an_operator_skipped_is_new_when_he_goes_back() {
-        let mut known = ProcessedOffsets::from(NextOffset(0));
-        known.read_to(2);
-        known = known.reset(NextOffset(5));
-        known.read_to(6);
-        known = known.reset(NextOffset(1));
-        let dealt_with: Vec<_> = (0..8).filter(|offset| known.is_dealt_with(*offset)).collect();
-        assert_eq!(dealt_with, [0, 1, 5]);
+        let mut processed = ProcessedOffsets::from(NextOffset(0));
+        processed.read_to(2);
+        processed = processed.reset(NextOffset(5));
+        processed.read_to(6);
+        processed = processed.reset(NextOffset(1));
+        let offsets: Vec<_> = (0..8).filter(|offset| processed.is_processed(*offset)).collect();
+        assert_eq!(offsets, [0, 1, 5]);
     }
 
     #[test]
     fn what_a_log_has_got_since_it_lost_its_end_is_new() {
-        let mut known = ProcessedOffsets::from(NextOffset(0));
-        known.read_to(5);
-        known.log_end = Some(NextOffset(2));
-        known = known.reset(NextOffset(0));
-        assert_eq!((0..8).filter(|offset| known.is_dealt_with(*offset)).collect::<Vec<_>>(), [0, 1]);
+        let mut processed = ProcessedOffsets::from(NextOffset(0));
+        processed.read_to(5);
+        processed.log_end = Some(NextOffset(2));
+        processed = processed.reset(NextOffset(0));
+        assert_eq!((0..8).filter(|offset| processed.is_processed(*offset)).collect::<Vec<_>>(), [0, 1]);
     }
 
     proptest! {
@@ -95,17 +96,17 @@ mod tests {
             begins in 0_i64..10,
             steps in prop::collection::vec((0_i64..30, 0_i64..8), 0..12),
         ) {
-            let (mut known, mut at, mut expected) = (ProcessedOffsets::from(NextOffset(begins)), begins, BTreeSet::new());
+            let (mut processed, mut at, mut expected) = (ProcessedOffsets::from(NextOffset(begins)), begins, BTreeSet::new());
             for (next, count) in steps {
                 for _ in 0..count {
                     expected.insert(at);
                     at += 1;
-                    known.read_to(at);
+                    processed.read_to(at);
                 }
-                known = known.reset(NextOffset(next));
+                processed = processed.reset(NextOffset(next));
                 at = next;
                 for offset in 0..50 {
-                    prop_assert_eq!(known.is_dealt_with(offset), expected.contains(&offset), "{} {:?}", offset, known);
+                    prop_assert_eq!(processed.is_processed(offset), expected.contains(&offset), "{} {:?}", offset, processed);
                 }
             }
         }

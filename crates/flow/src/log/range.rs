@@ -6,7 +6,7 @@ use crate::NextOffset;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutOfRange {
     /// The requested offset.
-    pub asked: NextOffset,
+    pub requested: NextOffset,
     /// The first offset of the log.
     pub low: NextOffset,
     /// The log end offset.
@@ -16,8 +16,8 @@ pub struct OutOfRange {
 impl OutOfRange {
     /// Checks an offset. Returns `None` if it is within the log or at its end.
     #[must_use]
-    pub fn find(asked: NextOffset, low: NextOffset, high: NextOffset) -> Option<Self> {
-        (asked < low || asked > high).then_some(Self { asked, low, high })
+    pub fn find(requested: NextOffset, low: NextOffset, high: NextOffset) -> Option<Self> {
+        (requested < low || requested > high).then_some(Self { requested, low, high })
     }
 
     /// Checks whether a partition can start at `wanted`, given each handler's progress in `rows`.
@@ -37,18 +37,18 @@ impl OutOfRange {
 
     /// Returns how many offsets below the log start will never be read.
     #[must_use]
-    pub fn gone(&self) -> u64 {
-        u64::try_from(self.low.0.saturating_sub(self.asked.0)).unwrap_or(0)
+    pub fn deleted(&self) -> u64 {
+        u64::try_from(self.low.0.saturating_sub(self.requested.0)).unwrap_or(0)
     }
 }
 
 impl fmt::Display for OutOfRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { asked, low, high } = self;
-        write!(f, "requested offset {asked}, but the log is {low}..{high}: ")?;
-        match asked.0.saturating_sub(high.0) {
+        let Self { requested, low, high } = self;
+        write!(f, "requested offset {requested}, but the log is {low}..{high}: ")?;
+        match requested.0.saturating_sub(high.0) {
             ahead if ahead > 0 => write!(f, "{ahead} ahead of the log end"),
-            _ => write!(f, "{} deleted", self.gone()),
+            _ => write!(f, "{} deleted", self.deleted()),
         }
     }
 }
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn c18_offset_off_the_log_says_how_far() {
-        let find = |asked| OutOfRange::find(NextOffset(asked), NextOffset(420), NextOffset(850));
+        let find = |requested| OutOfRange::find(NextOffset(requested), NextOffset(420), NextOffset(850));
         assert_eq!(
             find(300).unwrap().to_string(),
             "requested offset 300, but the log is 420..850: 120 deleted"
@@ -77,13 +77,17 @@ mod tests {
             let rows = rows.iter().copied().map(NextOffset);
             OutOfRange::at_start(NextOffset(wanted), rows, NextOffset(420), NextOffset(850))
         };
-        let asked = |asked| {
-            Some(OutOfRange { asked: NextOffset(asked), low: NextOffset(420), high: NextOffset(850) })
+        let requested = |requested| {
+            Some(OutOfRange { requested: NextOffset(requested), low: NextOffset(420), high: NextOffset(850) })
         };
-        assert_eq!(start(300, &[500, 300]), asked(300));
-        assert_eq!(start(420, &[300]), asked(300), "though another handler starts at the start of the log");
+        assert_eq!(start(300, &[500, 300]), requested(300));
+        assert_eq!(
+            start(420, &[300]),
+            requested(300),
+            "though another handler starts at the start of the log"
+        );
         assert_eq!(start(300, &[420, 850]), None, "Kafka's offset alone has fallen off");
-        assert_eq!(start(900, &[900]), asked(900));
+        assert_eq!(start(900, &[900]), requested(900));
         assert_eq!(start(420, &[]), None);
     }
 }

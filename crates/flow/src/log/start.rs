@@ -231,8 +231,8 @@ fn check_identity(
     stored: &Identity,
     actual: &Identity,
 ) -> Result<(), Refusal> {
-    let told = !stored.cluster.is_empty() && !actual.cluster.is_empty();
-    if told && stored.cluster != actual.cluster {
+    let is_reported = !stored.cluster.is_empty() && !actual.cluster.is_empty();
+    if is_reported && stored.cluster != actual.cluster {
         return Err(Refusal::OtherCluster {
             topic: place.topic.clone(),
             consumer: consumer.to_owned(),
@@ -240,8 +240,8 @@ fn check_identity(
             actual: actual.cluster.clone(),
         });
     }
-    let told = !stored.topic_id.is_nil() && !actual.topic_id.is_nil();
-    if told && stored.topic_id != actual.topic_id {
+    let is_reported = !stored.topic_id.is_nil() && !actual.topic_id.is_nil();
+    if is_reported && stored.topic_id != actual.topic_id {
         return Err(Refusal::TopicRecreated {
             topic: place.topic.clone(),
             consumer: consumer.to_owned(),

@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use crate::policy::retry::{Next, RetryPolicy, RetryState};
+use crate::policy::retry::{RetryDecision, RetryPolicy, RetryState};
 use crate::policy::sizer::{BatchSizer, JobTimes};
 use crate::{
     CrashMarker, JobId, JobReport, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
@@ -43,7 +43,7 @@ enum State {
 
 /// The limits that the scheduler puts on a job.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct JobLimits {
     /// How many more records the job may take.
     pub(crate) records: usize,
     /// How many more bytes it may take. Its first record may be larger.
@@ -56,14 +56,14 @@ pub(crate) struct Bounds {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SharedLimit {
     /// While connections are short.
-    pub(crate) most: usize,
+    pub(crate) max_records: usize,
     /// While they are not.
     pub(crate) brief: usize,
 }
 
 /// A successful job, as a whole.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedJob {
     pub(crate) records: usize,
     pub(crate) took: JobTimes,
     pub(crate) report: JobReport,
@@ -114,9 +114,9 @@ impl SubLane {
         }
     }
 
-    /// Marks an idle sub-lane ready if its queue or `free` has records, and returns whether it did.
-    pub(crate) fn want(&mut self, free: &BTreeSet<Offset>) -> bool {
-        if self.state == State::Idle && !(self.queue.is_empty() && free.is_empty()) {
+    /// Marks an idle sub-lane ready if its queue or `unassigned` has records, and returns whether it did.
+    pub(crate) fn mark_ready(&mut self, unassigned: &BTreeSet<Offset>) -> bool {
+        if self.state == State::Idle && !(self.queue.is_empty() && unassigned.is_empty()) {
             self.state = State::Ready;
             return true;
         }
@@ -141,36 +141,36 @@ impl SubLane {
         self.state = State::Halted;
     }
 
-    /// Starts a batch of the lowest offsets in the queue and in `free`, within the size and byte limits. Returns `None`
-    /// if other sub-lanes have taken all the records.
+    /// Starts a batch of the lowest offsets in the queue and in `unassigned`, within the size and byte limits.
+    /// Returns `None` if other sub-lanes have taken all the records.
     ///
-    /// Records left in `free` have higher offsets than those taken, so a failed record stays first. A record that has
+    /// Records left in `unassigned` have higher offsets than those taken, so a failed record stays first. A record that has
     /// crashed a process runs alone.
     pub(crate) fn start(
         &mut self,
         job: JobId,
-        free: &mut BTreeSet<Offset>,
+        unassigned: &mut BTreeSet<Offset>,
         bytes: impl Fn(Offset) -> usize,
-        Bounds { records, bytes: most_bytes, alone }: Bounds,
+        JobLimits { records, bytes: max_bytes, alone }: JobLimits,
         restarts: Restarts,
     ) -> Option<NextBatch> {
         if self.state != State::Ready {
             return None;
         }
         let RetryState { failures, park, .. } = self.first;
-        let most = match self.suspects() {
+        let max_records = match self.suspects() {
             _ if failures > 0 || park => 1,
             0 => {
                 self.culprit.map_or(self.sizer.limit(), |culprit| self.queue.range(..culprit).count().max(1))
             }
             suspects => (suspects / 2).max(1),
         };
-        let most = most.min(records);
+        let max_records = max_records.min(records);
         let mut offsets: Vec<_> =
-            self.queue.iter().take(most).chain(free.iter().take(most)).copied().collect();
+            self.queue.iter().take(max_records).chain(unassigned.iter().take(max_records)).copied().collect();
         offsets.sort_unstable();
-        offsets.truncate(most);
-        let mut left = most_bytes;
+        offsets.truncate(max_records);
+        let mut left = max_bytes;
         let fits = |(index, offset): &(usize, &Offset)| {
             let bytes = bytes(**offset);
             let fits = *index == 0 || bytes <= left;
@@ -191,7 +191,7 @@ impl SubLane {
             self.first = RetryState::parking(crashes);
         }
         let RetryState { failures, park, .. } = self.first;
-        self.queue.extend(offsets.iter().filter(|offset| free.remove(offset)));
+        self.queue.extend(offsets.iter().filter(|offset| unassigned.remove(offset)));
         self.state = State::Running(job);
         Some(NextBatch {
             offsets,
@@ -203,7 +203,7 @@ impl SubLane {
 
     /// Returns the limits of a job that it shares, if it is ready and no failure makes it run by itself.
     pub(crate) fn shared_limit(&self) -> Option<SharedLimit> {
-        let limit = SharedLimit { most: self.sizer.limit(), brief: self.sizer.brief() };
+        let limit = SharedLimit { max_records: self.sizer.limit(), brief: self.sizer.brief() };
         (self.shares && self.is_ready() && !self.has_failed && !self.is_searching()).then_some(limit)
     }
 
@@ -218,9 +218,9 @@ impl SubLane {
         self.culprit.is_some() || self.suspects() > 0
     }
 
-    pub(crate) fn finished(&mut self, offsets: &[Offset], committed: Committed) {
-        let Committed { records, took, report: ending } = committed;
-        if records == 1 && (ending.parked > 0 || self.first.failures > 0) && !self.is_searching() {
+    pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {
+        let CommittedJob { records, took, report } = committed;
+        if records == 1 && (report.parked > 0 || self.first.failures > 0) && !self.is_searching() {
             self.sizer.handler_failed();
         }
         for offset in offsets {
@@ -230,12 +230,12 @@ impl SubLane {
         self.state = State::Idle;
         self.first = RetryState::default();
         (self.retrying_since, self.has_failed) = (None, false);
-        if ending.turn_wait.is_some() {
+        if report.turn_wait.is_some() {
             self.sizer.end_caution();
         }
-        let all = Millis(took.all.0.saturating_sub(ending.turn_wait.unwrap_or_default().0));
+        let all = Millis(took.all.0.saturating_sub(report.turn_wait.unwrap_or_default().0));
         self.sizer.done(records, JobTimes { all, ..took });
-        self.sizer.used_subtransactions(records, ending.subtransactions);
+        self.sizer.used_subtransactions(records, report.subtransactions);
     }
 
     /// Returns the current attempt of its first record and how many it may have, unless that record is being parked.
@@ -244,9 +244,9 @@ impl SubLane {
     }
 
     /// Counts a failure of the first record without enforcing the attempt limit.
-    pub(crate) fn hold(&mut self, ending: JobReport) -> Next {
+    pub(crate) fn hold(&mut self, report: JobReport) -> RetryDecision {
         (self.state, self.has_failed) = (State::Idle, true);
-        self.first.hold(ending)
+        self.first.hold(report)
     }
 
     /// Records a failed job, and decides what to retry and when.
@@ -254,29 +254,29 @@ impl SubLane {
         &mut self,
         offsets: &[Offset],
         outcome: Outcome,
-        ending: JobReport,
+        report: JobReport,
         seed: u64,
         job: JobId,
-    ) -> Next {
+    ) -> RetryDecision {
         (self.state, self.has_failed) = (State::Idle, true);
-        let culprit = ending.culprit.and_then(|index| offsets.get(index).copied());
+        let culprit = report.culprit.and_then(|index| offsets.get(index).copied());
         if let (Outcome::Failed | Outcome::Rejected, [_, .., last]) = (outcome, offsets) {
             // Do not count an attempt, because the record may have failed only as part of a batch.
             if !self.is_searching() {
                 self.sizer.handler_failed();
             }
             (self.culprit, self.suspect_until) = (culprit, culprit.is_none().then_some(*last));
-            return Next::After(Millis(0));
+            return RetryDecision::After(Millis(0));
         }
         if outcome == Outcome::Environment && offsets.len() > 1 {
             self.sizer.aborted(offsets.len());
-            (self.culprit, self.suspect_until) = (culprit.filter(|_| !ending.conflict), None);
-            if ending.conflict {
-                return Next::After(Millis(0));
+            (self.culprit, self.suspect_until) = (culprit.filter(|_| !report.conflict), None);
+            if report.conflict {
+                return RetryDecision::After(Millis(0));
             }
         }
-        let in_handler = ending.in_handler && offsets.len() == 1;
-        self.first.failed(self.policy, outcome, JobReport { in_handler, ..ending }, seed, job)
+        let in_handler = report.in_handler && offsets.len() == 1;
+        self.first.failed(self.policy, outcome, JobReport { in_handler, ..report }, seed, job)
     }
 
     /// Records the failure of a job with this many records from several partitions.

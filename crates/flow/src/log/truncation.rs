@@ -146,15 +146,15 @@ impl Divergence {
     pub fn recovery(
         self,
         log: Range<i64>,
-        known: &ProcessedOffsets,
+        processed: &ProcessedOffsets,
         handler: Option<Hazard>,
         history: Option<Hazard>,
     ) -> Recovery {
         // Records that the consumer skipped on purpose stay skipped.
-        let start = known.skipped.spans().last().map_or(0, |(_, end)| end.0).min(log.end).max(log.start);
+        let start = processed.skipped.ranges().last().map_or(0, |(_, end)| end.0).min(log.end).max(log.start);
         let (offset, hazard) = match self {
             // Only records that were fetched but not processed are gone.
-            Self::At(offset) if offset >= known.end().0 => (offset, None),
+            Self::At(offset) if offset >= processed.end().0 => (offset, None),
             Self::At(offset) => (offset, handler),
             Self::Somewhere | Self::Unexplained => (start, handler.or(history)),
         };
@@ -239,9 +239,11 @@ mod tests {
     #[test]
     fn a_consumer_rewinds_only_where_its_keys_make_that_safe() {
         use Hazard::{PrunedKeys, Upsert};
-        let known = ProcessedOffsets { passed: NextOffset(200), ..ProcessedOffsets::from(NextOffset(40)) };
-        let decide =
-            |divergence: Divergence, handler, history| divergence.recovery(0..250, &known, handler, history);
+        let processed =
+            ProcessedOffsets { passed: NextOffset(200), ..ProcessedOffsets::from(NextOffset(40)) };
+        let decide = |divergence: Divergence, handler, history| {
+            divergence.recovery(0..250, &processed, handler, history)
+        };
         assert_eq!(decide(Divergence::At(100), None, Some(PrunedKeys)), Recovery::Rewind(100));
         assert_eq!(decide(Divergence::At(200), Some(Upsert), None), Recovery::Rewind(200));
         assert_eq!(decide(Divergence::Somewhere, None, None), Recovery::Rewind(40));

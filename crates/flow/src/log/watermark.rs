@@ -11,21 +11,21 @@ pub(crate) struct Watermark {
     /// Maps each unfinished record to the start of the gap before it.
     unfinished: BTreeMap<Offset, Offset>,
     /// The fetch position, or `None` until the log start is known.
-    horizon: Option<NextOffset>,
+    fetch_position: Option<NextOffset>,
 }
 
 impl Watermark {
     pub(crate) fn new(start: Option<NextOffset>) -> Self {
-        Self { unfinished: BTreeMap::new(), horizon: start }
+        Self { unfinished: BTreeMap::new(), fetch_position: start }
     }
 
     /// Returns whether a record was fetched before, or lies below where reading started.
     pub(crate) fn has_passed(&self, offset: Offset) -> bool {
-        self.horizon >= Some(offset.next())
+        self.fetch_position >= Some(offset.next())
     }
 
     pub(crate) fn fetched(&mut self, offset: Offset) {
-        let gap = self.horizon.map_or(offset, |horizon| offset.min(Offset(horizon.0)));
+        let gap = self.fetch_position.map_or(offset, |fetch_position| offset.min(Offset(fetch_position.0)));
         self.unfinished.insert(offset, gap);
         self.reached(offset.next());
     }
@@ -42,7 +42,7 @@ impl Watermark {
 
     /// Advances the fetch position. Every record before it must have been passed to `fetched`.
     pub(crate) fn reached(&mut self, position: NextOffset) {
-        self.horizon = self.horizon.max(Some(position));
+        self.fetch_position = self.fetch_position.max(Some(position));
     }
 
     /// Returns the unfinished offsets in ascending order.
@@ -62,7 +62,7 @@ impl Watermark {
     }
 
     pub(crate) fn lowest(&self, unfinished: Option<Offset>) -> Option<NextOffset> {
-        unfinished.map(|offset| NextOffset(offset.0)).or(self.horizon)
+        unfinished.map(|offset| NextOffset(offset.0)).or(self.fetch_position)
     }
 }
 

@@ -56,7 +56,7 @@ impl Restarts {
 
     /// Counts a start from a progress row at `next` that has unread records.
     #[must_use]
-    pub fn and_now(self, next: NextOffset, reach: NextOffset) -> Self {
+    pub fn with_start(self, next: NextOffset, reach: NextOffset) -> Self {
         let count = if self.from >= Some(next) { self.count.saturating_add(1) } else { 1 };
         let times = |times: u32| times.saturating_add(u32::from(self.is_handled));
         let crashed = self.crashed.map(|crashed| Crashed { times: times(crashed.times), ..crashed });
@@ -67,11 +67,11 @@ impl Restarts {
     /// Returns whether an upcoming record is suspected of crashing the process.
     #[must_use]
     pub fn needs_isolation(&self) -> bool {
-        self.got_no_further() || self.crashed.is_some_and(|crashed| crashed.times > 0)
+        self.suggests_crash_loop() || self.crashed.is_some_and(|crashed| crashed.times > 0)
     }
 
     /// Returns whether enough consecutive starts made too little progress to rule out a crash loop.
-    pub(crate) fn got_no_further(&self) -> bool {
+    pub(crate) fn suggests_crash_loop(&self) -> bool {
         self.count >= STARTS
     }
 
@@ -97,27 +97,27 @@ mod tests {
 
     #[test]
     fn a_third_start_from_the_same_place_needs_isolation() {
-        let second = Restarts::default().and_now(at(7), at(7)).and_now(at(7), at(7));
+        let second = Restarts::default().with_start(at(7), at(7)).with_start(at(7), at(7));
         assert!(!second.needs_isolation());
-        assert!(second.and_now(at(7), at(7)).needs_isolation());
-        assert!(!second.and_now(at(8), at(8)).needs_isolation());
+        assert!(second.with_start(at(7), at(7)).needs_isolation());
+        assert!(!second.with_start(at(8), at(8)).needs_isolation());
     }
 
     #[test]
     fn a_record_that_a_process_ended_with_needs_isolation_until_it_is_passed() {
-        let ended = Restarts::default().and_now(at(7), at(7)).crash_marker(Offset(9)).before;
-        let started = ended.and_now(at(8), at(8));
+        let ended = Restarts::default().with_start(at(7), at(7)).crash_marker(Offset(9)).before;
+        let started = ended.with_start(at(8), at(8));
         assert_eq!(started.crashed, Some(Crashed { offset: Offset(9), times: 1 }));
         assert!(started.needs_isolation());
-        assert!(!ended.and_now(at(10), at(10)).needs_isolation());
+        assert!(!ended.with_start(at(10), at(10)).needs_isolation());
     }
 
     #[test]
     fn a_handler_that_returns_leaves_the_row_as_it_was() {
-        let ended = Restarts::default().crash_marker(Offset(9)).before.and_now(at(9), at(9));
+        let ended = Restarts::default().crash_marker(Offset(9)).before.with_start(at(9), at(9));
         assert_eq!((ended.crashes(Offset(9)), ended.crashes(Offset(8))), (1, 0));
-        assert_eq!(ended.crash_marker(Offset(9)).after.and_now(at(9), at(9)).crashes(Offset(9)), 1);
-        assert_eq!(ended.crash_marker(Offset(9)).before.and_now(at(9), at(9)).crashes(Offset(9)), 2);
+        assert_eq!(ended.crash_marker(Offset(9)).after.with_start(at(9), at(9)).crashes(Offset(9)), 1);
+        assert_eq!(ended.crash_marker(Offset(9)).before.with_start(at(9), at(9)).crashes(Offset(9)), 2);
         assert_eq!(ended.crash_marker(Offset(8)).after, ended);
     }
 }

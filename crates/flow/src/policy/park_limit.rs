@@ -27,18 +27,18 @@ impl OnFailure {
 #[derive(Debug, Default)]
 pub struct ParkLimiter {
     parked: u32,
-    dealt_with: u32,
+    processed: u32,
 }
 
 impl ParkLimiter {
     /// Records a job's counts, and returns whether at least `limit` messages and half of the current window were
     /// parked. The window then resets, as it does after twice `limit` messages.
-    pub fn trips(&mut self, dealt_with: usize, parked: usize, limit: u32) -> bool {
+    pub fn trips(&mut self, processed: usize, parked: usize, limit: u32) -> bool {
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
-        self.dealt_with = self.dealt_with.saturating_add(count(dealt_with));
+        self.processed = self.processed.saturating_add(count(processed));
         self.parked = self.parked.saturating_add(count(parked));
-        let trips = self.parked >= limit && self.parked >= self.dealt_with / 2;
-        if trips || self.dealt_with >= limit.saturating_mul(2) {
+        let trips = self.parked >= limit && self.parked >= self.processed / 2;
+        if trips || self.processed >= limit.saturating_mul(2) {
             *self = Self::default();
         }
         trips
@@ -51,8 +51,8 @@ mod tests {
 
     /// Returns after how many messages the limiter trips if every `nth` is parked.
     fn trips_after(nth: usize, limit: u32) -> Option<usize> {
-        let mut breaker = ParkLimiter::default();
-        (1..10_000).find(|message| breaker.trips(1, usize::from(message % nth == 0), limit))
+        let mut limiter = ParkLimiter::default();
+        (1..10_000).find(|message| limiter.trips(1, usize::from(message % nth == 0), limit))
     }
 
     #[test]
@@ -65,9 +65,9 @@ mod tests {
 
     #[test]
     fn a_storm_after_many_good_messages_trips_it_before_long() {
-        let mut breaker = ParkLimiter::default();
-        assert!(!(0..150).any(|_| breaker.trips(1, 0, 100)));
-        assert!((0..150).any(|_| breaker.trips(1, 1, 100)));
+        let mut limiter = ParkLimiter::default();
+        assert!(!(0..150).any(|_| limiter.trips(1, 0, 100)));
+        assert!((0..150).any(|_| limiter.trips(1, 1, 100)));
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub struct RetryPolicy {
 
 /// What to do after a failed job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum RetryDecision {
     /// Retry after this delay.
     After(Millis),
     /// Retry when the circuit breaker allows it.
@@ -52,9 +52,9 @@ impl RetryState {
     }
 
     /// Counts a failure without enforcing the attempt limit, because the circuit breaker is open.
-    pub(crate) fn hold(&mut self, ending: JobReport) -> Next {
+    pub(crate) fn hold(&mut self, report: JobReport) -> RetryDecision {
         self.failures = self.failures.saturating_add(1);
-        ending.retry_after.map_or(Next::Probe, Next::After)
+        report.retry_after.map_or(RetryDecision::Probe, RetryDecision::After)
     }
 
     /// Records a failed job, and decides when to retry or park the message.
@@ -62,19 +62,19 @@ impl RetryState {
         &mut self,
         policy: RetryPolicy,
         outcome: Outcome,
-        ending: JobReport,
+        report: JobReport,
         seed: u64,
         job: JobId,
-    ) -> Next {
-        if outcome == Outcome::Environment && ending.in_handler {
+    ) -> RetryDecision {
+        if outcome == Outcome::Environment && report.in_handler {
             self.outages = self.outages.saturating_add(1);
             if self.outages >= STUCK && policy.parks_stuck && !self.park {
                 (self.park, self.failures) = (true, self.outages);
-                return Next::After(Millis(0));
+                return RetryDecision::After(Millis(0));
             }
         }
         let cause = match outcome {
-            Outcome::Unknown | Outcome::Cancelled => Cause::Unknown,
+            Outcome::Unknown | Outcome::Cancelled => RetryCause::Unknown,
             Outcome::Failed | Outcome::Rejected if !self.park => {
                 self.failures = self.failures.saturating_add(1);
                 self.interruptions = 0;
@@ -82,32 +82,32 @@ impl RetryState {
                     match policy.on_failure {
                         OnFailure::Park => {
                             self.park = true;
-                            return Next::After(Millis(0));
+                            return RetryDecision::After(Millis(0));
                         }
-                        OnFailure::Stop => return Next::Stop,
+                        OnFailure::Stop => return RetryDecision::Stop,
                         OnFailure::Block => {}
                     }
                 }
-                let delay = delay(Cause::Failure, self.failures, seed, job);
-                return Next::After(ending.retry_after.unwrap_or(delay));
+                let delay = delay(RetryCause::Failure, self.failures, seed, job);
+                return RetryDecision::After(report.retry_after.unwrap_or(delay));
             }
             // Parking writes a row and calls no handler, so whatever stops it is not the message's fault.
-            _ => Cause::Environment,
+            _ => RetryCause::Environment,
         };
         self.interruptions = self.interruptions.saturating_add(1);
-        Next::After(delay(cause, self.interruptions, seed, job))
+        RetryDecision::After(delay(cause, self.interruptions, seed, job))
     }
 }
 
 /// Returns the delay after `failed` consecutive failures of a database or broker, counting from 1.
 #[must_use]
 pub fn outage_delay(failed: u32, seed: u64) -> Millis {
-    delay(Cause::Environment, failed, seed, JobId(failed.into()))
+    delay(RetryCause::Environment, failed, seed, JobId(failed.into()))
 }
 
 /// Why a job is retried.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Cause {
+pub(crate) enum RetryCause {
     Environment,
     Unknown,
     Failure,
@@ -116,11 +116,11 @@ pub(crate) enum Cause {
 /// Returns the retry delay after `failed` consecutive failures, counting from 1.
 ///
 /// The delay doubles up to a cap. Its upper half is jittered, so lanes that fail together do not retry together.
-pub(crate) fn delay(cause: Cause, failed: u32, seed: u64, job: JobId) -> Millis {
+pub(crate) fn delay(cause: RetryCause, failed: u32, seed: u64, job: JobId) -> Millis {
     let (first, cap) = match cause {
-        Cause::Environment => (100, 10_000),
-        Cause::Unknown => (50, 10_000),
-        Cause::Failure => (100, 30_000),
+        RetryCause::Environment => (100, 10_000),
+        RetryCause::Unknown => (50, 10_000),
+        RetryCause::Failure => (100, 30_000),
     };
     let doublings = failed.saturating_sub(1).min(20);
     let full = (first << doublings).min(cap);
@@ -150,9 +150,11 @@ mod tests {
 
     #[test]
     fn delays_double_up_to_their_cap() {
-        for (cause, first, cap) in
-            [(Cause::Environment, 100, 10_000), (Cause::Unknown, 50, 10_000), (Cause::Failure, 100, 30_000)]
-        {
+        for (cause, first, cap) in [
+            (RetryCause::Environment, 100, 10_000),
+            (RetryCause::Unknown, 50, 10_000),
+            (RetryCause::Failure, 100, 30_000),
+        ] {
             for failed in 1..40 {
                 let full = (first << (failed - 1).min(20)).min(cap);
                 let Millis(delay) = delay(cause, failed, 7, JobId(u64::from(failed)));
@@ -164,7 +166,7 @@ mod tests {
     #[test]
     fn jobs_that_fail_together_do_not_return_together() {
         let delays: std::collections::BTreeSet<_> =
-            (0..50).map(|job| delay(Cause::Environment, 8, 1, JobId(job))).collect();
+            (0..50).map(|job| delay(RetryCause::Environment, 8, 1, JobId(job))).collect();
         assert!(delays.len() > 40);
     }
 }

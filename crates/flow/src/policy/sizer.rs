@@ -7,7 +7,7 @@ const TARGET: Millis = Millis(50);
 /// If BEGIN, claim and COMMIT are slow, the handlers may take this many times as long as they do.
 const SHARE: u64 = 9;
 /// The limit of that allowance. It is well below PostgreSQL's default `deadlock_timeout`.
-const LONGEST: Millis = Millis(250);
+const MAX_DURATION: Millis = Millis(250);
 /// How many records a full batch adds to the limit while the sub-lane is cautious. Otherwise the limit doubles.
 const STEP: usize = 16;
 /// The minimum estimate of the records between failures, after the first failure.
@@ -31,7 +31,7 @@ pub(crate) struct JobTimes {
 /// The number of records that a sub-lane puts into one transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchSizer {
-    most: usize,
+    max_records: usize,
     limit: usize,
     /// Whether the database has aborted a batch since the limit last reached its ceiling.
     is_cautious: bool,
@@ -47,9 +47,9 @@ pub(crate) struct BatchSizer {
 }
 
 impl BatchSizer {
-    pub(crate) fn new(most: usize) -> Self {
+    pub(crate) fn new(max_records: usize) -> Self {
         Self {
-            most: most.max(1),
+            max_records: max_records.max(1),
             limit: 1,
             is_cautious: false,
             gap: None,
@@ -82,10 +82,10 @@ impl BatchSizer {
         self.brief = usize::try_from(brief).unwrap_or(usize::MAX);
         let calls_in = |time: u64| {
             let calls = time.saturating_mul(records as u64).checked_div(handlers.0);
-            calls.and_then(|calls| usize::try_from(calls).ok()).unwrap_or(usize::MAX).min(self.most)
+            calls.and_then(|calls| usize::try_from(calls).ok()).unwrap_or(usize::MAX).min(self.max_records)
         };
         let (fitting, overhead) =
-            (calls_in(rest.saturating_mul(SHARE).clamp(TARGET.0, LONGEST.0)), calls_in(rest));
+            (calls_in(rest.saturating_mul(SHARE).clamp(TARGET.0, MAX_DURATION.0)), calls_in(rest));
         if handlers > Millis(0) {
             self.overhead = (3 * self.overhead + overhead).div_ceil(4);
         }
@@ -224,9 +224,12 @@ mod tests {
             }
             sizer.limit() as u64
         };
-        for (rest, most) in [(0, TARGET.0), (20, 20 * SHARE), (1_000, LONGEST.0)] {
+        for (rest, max_records) in [(0, TARGET.0), (20, 20 * SHARE), (1_000, MAX_DURATION.0)] {
             let limit = settled(rest);
-            assert!((most - STEP as u64..=most + STEP as u64).contains(&limit), "{rest} ms: {limit}");
+            assert!(
+                (max_records - STEP as u64..=max_records + STEP as u64).contains(&limit),
+                "{rest} ms: {limit}"
+            );
         }
     }
 

@@ -161,11 +161,11 @@ impl Backlog {
         rescued
     }
 
-    /// Returns the last message of each unit whose handler will have been failing for `span` at its next retry.
-    pub(super) fn blocked_units(&self, span: Millis) -> Vec<Ticket> {
+    /// Returns the last message of each unit whose handler will have been failing for `duration` at its next retry.
+    pub(super) fn blocked_units(&self, duration: Millis) -> Vec<Ticket> {
         let last = |(at, ticket): &(Millis, Ticket)| {
             let entry = self.entries.get(ticket)?;
-            (entry.retrying_since? + span <= *at).then_some(*self.tails.get(&entry.arrival.unit?)?)
+            (entry.retrying_since? + duration <= *at).then_some(*self.tails.get(&entry.arrival.unit?)?)
         };
         self.waiting.iter().filter_map(last).collect()
     }

@@ -4,7 +4,7 @@ use super::protocol::convicting_crashes;
 use super::scheduler::Link;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
 use crate::policy::contention::{Sample, TURN_TIMEOUT};
-use crate::policy::retry::{Next, RetryState};
+use crate::policy::retry::{RetryDecision, RetryState};
 use crate::policy::sizer::JobTimes;
 use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};
 
@@ -262,19 +262,19 @@ impl QueueScheduler {
             entry.retrying_since.get_or_insert(self.now);
         }
         match next {
-            Next::Stop => self.stop(ticket, QueueStop::GivenUp),
-            Next::After(delay)
+            RetryDecision::Stop => self.stop(ticket, QueueStop::GivenUp),
+            RetryDecision::After(delay)
                 if is_attempt && self.config.defer_after.is_some_and(|longest| delay > longest) =>
             {
                 self.actions.push(QueueAction::Defer { ticket, failures: entry.retry.failures, delay });
                 self.backlog.remove(ticket);
             }
-            Next::After(delay) if job.park.is_some() || job.store.is_some() => {
+            RetryDecision::After(delay) if job.park.is_some() || job.store.is_some() => {
                 self.backlog.schedule(ticket, self.now + delay);
             }
-            Next::Probe if entry.is_rescued => self.backlog.schedule(ticket, self.now),
-            Next::Probe => self.paused.push_back(ticket),
-            Next::After(delay) => {
+            RetryDecision::Probe if entry.is_rescued => self.backlog.schedule(ticket, self.now),
+            RetryDecision::Probe => self.paused.push_back(ticket),
+            RetryDecision::After(delay) => {
                 entry.retry_at =
                     self.now + if report.is_behind_stored { delay.min(MAX_STORED_DELAY) } else { delay };
                 let (retry_at, is_rescued) = (entry.retry_at, entry.is_rescued);

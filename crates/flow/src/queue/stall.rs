@@ -63,8 +63,8 @@ mod tests {
     use super::BacklogProbe::{Clear, Failed, Waiting};
     use super::*;
 
-    /// Probes once per second with a patience of two, and returns the last verdict.
-    fn verdict(probes: &[BacklogProbe], is_busy: bool, idle: u64) -> Option<QueueStall> {
+    /// Probes once per second with a patience of two, and returns the last result.
+    fn last_stall(probes: &[BacklogProbe], is_busy: bool, idle: u64) -> Option<QueueStall> {
         let mut detector = QueueStallDetector::default();
         let step = |(second, probe): (u64, &BacklogProbe)| {
             detector.probed(Millis(second * 1_000), *probe, (is_busy, Millis(idle)), Millis(2_000))
@@ -74,15 +74,15 @@ mod tests {
 
     #[test]
     fn waiting_messages_are_a_stall_only_if_no_worker_is_active() {
-        assert_eq!(verdict(&[Waiting; 3], false, 9_000), Some(QueueStall::Undelivered));
-        assert_eq!(verdict(&[Waiting; 3], false, 1_000), None);
-        assert_eq!(verdict(&[Waiting, Clear, Waiting], false, 9_000), None);
+        assert_eq!(last_stall(&[Waiting; 3], false, 9_000), Some(QueueStall::Undelivered));
+        assert_eq!(last_stall(&[Waiting; 3], false, 1_000), None);
+        assert_eq!(last_stall(&[Waiting, Clear, Waiting], false, 9_000), None);
     }
 
     #[test]
     fn failed_probes_matter_only_to_an_idle_worker() {
-        assert_eq!(verdict(&[Failed; 2], false, 0), Some(QueueStall::Unreachable));
-        assert_eq!(verdict(&[Failed, Waiting, Failed], false, 0), None);
-        assert_eq!(verdict(&[Failed; 2], true, 0), None);
+        assert_eq!(last_stall(&[Failed; 2], false, 0), Some(QueueStall::Unreachable));
+        assert_eq!(last_stall(&[Failed, Waiting, Failed], false, 0), None);
+        assert_eq!(last_stall(&[Failed; 2], true, 0), None);
     }
 }

@@ -11,8 +11,8 @@ const POLL_INTERVAL: Millis = Millis(200);
 /// The delay after a round that the broker did not answer.
 const RETRY_DELAY: Millis = Millis(1_000);
 /// The pause after fruitless work, as a multiple of its duration.
-const REST_FACTOR: u64 = 3;
-const MAX_REST: Millis = Millis(30_000);
+const BACKOFF_FACTOR: u64 = 3;
+const MAX_BACKOFF: Millis = Millis(30_000);
 
 /// Schedules the rounds of one destination's relay.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl RelayScheduler {
             (RoundResult::Empty, None) if !self.is_idle(now) => {}
             (RoundResult::Empty, None) if self.isolated.is_empty() => return POLL_INTERVAL,
             // Each poll reads past the backlogs of the isolated topics.
-            (RoundResult::Empty, None) => return rest(took).clamp(POLL_INTERVAL, RETRY_DELAY),
+            (RoundResult::Empty, None) => return backoff(took).clamp(POLL_INTERVAL, RETRY_DELAY),
         }
         Millis(0)
     }
@@ -179,7 +179,7 @@ impl RelayScheduler {
         let mut topic = IsolatedTopic::after_round(counts, before.size.after(counts, took), now);
         if topic.status == TopicStatus::Suspect {
             topic.status = TopicStatus::Failing;
-            self.probe_at = self.probe_at.max(now + rest(took));
+            self.probe_at = self.probe_at.max(now + backoff(took));
             if counts.acknowledged == 0 {
                 topic.due = now + if topic.is_unconfirmed { RETRY_DELAY } else { Self::REFUSAL_DELAY };
             }
@@ -207,6 +207,6 @@ impl IsolatedTopic {
     }
 }
 
-fn rest(took: Millis) -> Millis {
-    Millis(took.0.saturating_mul(REST_FACTOR)).min(MAX_REST)
+fn backoff(took: Millis) -> Millis {
+    Millis(took.0.saturating_mul(BACKOFF_FACTOR)).min(MAX_BACKOFF)
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Clone, Copy, Debug)]
-enum Happens {
+enum Input {
     Assigned(i32),
     Record(i32, i64),
     Finished(prop::sample::Index, Outcome),
@@ -18,7 +18,7 @@ enum Happens {
     Lost(i32),
 }
 
-fn happens() -> impl Strategy<Value = Happens> {
+fn input() -> impl Strategy<Value = Input> {
     let outcome = prop::sample::select(vec![
         Outcome::Done,
         Outcome::Done,
@@ -33,16 +33,16 @@ fn happens() -> impl Strategy<Value = Happens> {
     ]);
     let saved = prop::sample::select(vec![SavedResult::Ok, SavedResult::Ok, SavedResult::Failed]);
     prop_oneof![
-        2 => (0..3).prop_map(Happens::Assigned),
-        8 => (0..3, 0_i64..3).prop_map(|(partition, gap)| Happens::Record(partition, gap)),
-        8 => (any::<prop::sample::Index>(), outcome).prop_map(|(job, outcome)| Happens::Finished(job, outcome)),
-        3 => saved.prop_map(Happens::Saved),
-        3 => any::<bool>().prop_map(Happens::Committed),
-        2 => (0..3).prop_map(Happens::Idle),
-        4 => (0_u64..2_000).prop_map(Happens::Time),
-        1 => (0..3).prop_map(Happens::Revoked),
-        1 => (0..3).prop_map(Happens::Deadline),
-        1 => (0..3).prop_map(Happens::Lost),
+        2 => (0..3).prop_map(Input::Assigned),
+        8 => (0..3, 0_i64..3).prop_map(|(partition, gap)| Input::Record(partition, gap)),
+        8 => (any::<prop::sample::Index>(), outcome).prop_map(|(job, outcome)| Input::Finished(job, outcome)),
+        3 => saved.prop_map(Input::Saved),
+        3 => any::<bool>().prop_map(Input::Committed),
+        2 => (0..3).prop_map(Input::Idle),
+        4 => (0_u64..2_000).prop_map(Input::Time),
+        1 => (0..3).prop_map(Input::Revoked),
+        1 => (0..3).prop_map(Input::Deadline),
+        1 => (0..3).prop_map(Input::Lost),
     ]
 }
 
@@ -56,7 +56,7 @@ struct Model {
 }
 
 struct World {
-    shell: Shell,
+    driver: TestDriver,
     models: BTreeMap<TopicPartition, Model>,
     running: BTreeMap<JobId, Job<i64>>,
     saves: Vec<Save>,
@@ -69,7 +69,7 @@ impl World {
     fn new(batch: usize, order: Order) -> Self {
         let config = Config { max_running: 2, records_high: 4, records_low: 2, ..Config::default() };
         Self {
-            shell: Shell { batch, order, ..Shell::new(config) },
+            driver: TestDriver { batch, order, ..TestDriver::new(config) },
             models: BTreeMap::new(),
             running: BTreeMap::new(),
             saves: Vec::new(),
@@ -79,16 +79,16 @@ impl World {
         }
     }
 
-    fn go(&mut self, happens: Happens) {
-        match happens {
-            Happens::Assigned(partition) => {
+    fn apply(&mut self, input: Input) {
+        match input {
+            Input::Assigned(partition) => {
                 if !self.models.contains_key(&tp(partition)) {
                     self.epochs += 1;
                     self.models.insert(tp(partition), Model { epoch: self.epochs, ..Model::default() });
-                    self.shell.assign(tp(partition), Epoch(self.epochs), Some(0), 0);
+                    self.driver.assign(tp(partition), Epoch(self.epochs), Some(0), 0);
                 }
             }
-            Happens::Record(partition, gap) => {
+            Input::Record(partition, gap) => {
                 let Some(model) = self.models.get_mut(&tp(partition)) else { return };
                 let offset = model.next + gap;
                 model.next = offset + 1;
@@ -96,48 +96,48 @@ impl World {
                     model.done.insert(offset, false);
                 }
                 let epoch = Epoch(model.epoch);
-                self.shell.keyed_record_of(tp(partition), epoch, offset, key(offset));
+                self.driver.keyed_record_of(tp(partition), epoch, offset, key(offset));
             }
-            Happens::Finished(index, outcome) => {
+            Input::Finished(index, outcome) => {
                 if !self.running.is_empty() {
                     let id = *self.running.keys().nth(index.index(self.running.len())).unwrap();
                     self.finish(id, outcome);
                 }
             }
-            Happens::Saved(result) => {
-                let answer =
+            Input::Saved(result) => {
+                let response =
                     |&Save { lane, epoch, watermark, .. }: &Save| Saved { lane, epoch, watermark, result };
-                let saved: Vec<_> = self.saves.iter().map(answer).collect();
+                let saved: Vec<_> = self.saves.iter().map(response).collect();
                 self.saves.clear();
                 if !saved.is_empty() {
-                    self.shell.feed(Event::ProgressSaved { saved });
+                    self.driver.feed(Event::ProgressSaved { saved });
                 }
             }
-            Happens::Committed(ok) => {
+            Input::Committed(ok) => {
                 let offsets = std::mem::take(&mut self.commit);
                 if !offsets.is_empty() {
-                    self.shell.feed(Event::Committed { offsets, ok });
+                    self.driver.feed(Event::Committed { offsets, ok });
                 }
             }
-            Happens::Idle(partition) => {
+            Input::Idle(partition) => {
                 if let Some(Model { epoch, next, .. }) = self.models.get(&tp(partition)) {
                     let (epoch, position) = (Epoch(*epoch), NextOffset(*next));
-                    self.shell.feed(Event::Position { tp: tp(partition), epoch, position });
+                    self.driver.feed(Event::Position { tp: tp(partition), epoch, position });
                 }
             }
-            Happens::Time(span) => self.shell.after(span),
-            Happens::Revoked(partition) => {
+            Input::Time(duration) => self.driver.after(duration),
+            Input::Revoked(partition) => {
                 if let Some(model) = self.models.get_mut(&tp(partition)) {
                     model.leaving = true;
-                    self.shell.feed(Event::Revoke { tps: vec![tp(partition)] });
+                    self.driver.feed(Event::Revoke { tps: vec![tp(partition)] });
                 }
             }
-            Happens::Deadline(partition) => {
-                self.shell.feed(Event::DrainDeadline { tps: vec![tp(partition)] });
+            Input::Deadline(partition) => {
+                self.driver.feed(Event::DrainDeadline { tps: vec![tp(partition)] });
             }
-            Happens::Lost(partition) => {
+            Input::Lost(partition) => {
                 self.models.remove(&tp(partition));
-                self.shell.feed(Event::Lost { tps: vec![tp(partition)] });
+                self.driver.feed(Event::Lost { tps: vec![tp(partition)] });
             }
         }
         self.settle();
@@ -152,17 +152,17 @@ impl World {
                 model.done.extend(part.offsets().into_iter().map(|offset| (offset, true)));
             }
         }
-        self.shell.finish(id, outcome);
+        self.driver.finish(id, outcome);
     }
 
     /// Executes the scheduler's actions and checks its invariants.
     fn settle(&mut self) {
-        for action in std::mem::take(&mut self.shell.actions) {
+        for action in std::mem::take(&mut self.driver.actions) {
             match action {
                 Action::Start(job) => {
                     assert!(self.running.len() < 2, "more jobs than permits");
                     assert!(job.task == Task::Apply || job.records().count() == 1, "{job:?} parks several");
-                    assert!(job.records().count() <= self.shell.batch, "{job:?} exceeds its batch size");
+                    assert!(job.records().count() <= self.driver.batch, "{job:?} exceeds its batch size");
                     for part in &job.parts {
                         let mut others = self.running.values().flat_map(|other| &other.parts);
                         assert!(
@@ -216,7 +216,7 @@ impl World {
 
     /// Returns whether a required predecessor of these records is neither done nor among them.
     fn overtakes(&self, tp: TopicPartition, offsets: &[i64]) -> bool {
-        let order = self.shell.order;
+        let order = self.driver.order;
         let comes_before = |earlier: i64, offset: i64| match order {
             Order::Partition => true,
             Order::Key => key(earlier).is_some() && key(earlier) == key(offset),
@@ -229,16 +229,16 @@ impl World {
 
     /// Shuts down gracefully.
     fn end(&mut self) {
-        self.shell.feed(Event::Drain);
+        self.driver.feed(Event::Drain);
         self.settle();
         for _ in 0..20 {
             for id in self.running.keys().copied().collect::<Vec<_>>() {
                 self.finish(id, Outcome::Done);
                 self.settle();
             }
-            self.go(Happens::Saved(SavedResult::Ok));
-            self.go(Happens::Committed(true));
-            self.go(Happens::Time(20_000));
+            self.apply(Input::Saved(SavedResult::Ok));
+            self.apply(Input::Committed(true));
+            self.apply(Input::Time(20_000));
         }
     }
 }
@@ -253,16 +253,16 @@ proptest! {
 
     #[test]
     fn no_order_of_events_passes_an_unfinished_record_or_keeps_a_partition(
-        events in prop::collection::vec(happens(), 1..150),
+        events in prop::collection::vec(input(), 1..150),
         batch in prop::sample::select(vec![1_usize, 3, 100]),
         order in prop::sample::select(vec![Order::Partition, Order::Key, Order::None]),
     ) {
         let mut world = World::new(batch, order);
         for event in events {
-            world.go(event);
+            world.apply(event);
         }
         world.end();
-        prop_assert!(world.finished, "{:?}", world.shell.core.snapshot());
+        prop_assert!(world.finished, "{:?}", world.driver.scheduler.snapshot());
         prop_assert!(world.models.is_empty());
     }
 }

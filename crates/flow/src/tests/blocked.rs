@@ -13,7 +13,7 @@ const NEW: ClaimStatus = ClaimStatus {
 const BLOCKED: ClaimStatus = ClaimStatus { blocked: true, ..NEW };
 
 /// Returns a message with a unique key that shares the ordering key of the message at index `order`.
-fn member(index: usize, intent: Intent, order: usize) -> BatchEntry {
+fn entry(index: usize, intent: Intent, order: usize) -> BatchEntry {
     let offset = Offset(i64::try_from(index).expect("a small number"));
     let place = Place { part: 0, offset, acknowledged: NextOffset(0) };
     BatchEntry {
@@ -27,17 +27,17 @@ fn member(index: usize, intent: Intent, order: usize) -> BatchEntry {
 }
 
 /// Runs the machine, and returns the steps after BEGIN, the result and the messages' outcomes.
-fn followed(
+fn run_to_end(
     mut machine: TransactionMachine,
     found: &[ClaimStatus],
 ) -> (Vec<Step>, Result<(), AbortReason>, Vec<Disposition>) {
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
     let mut steps = Vec::new();
     loop {
-        machine.answer(match machine.step() {
+        machine.advance(match machine.step() {
             Step::End(end) => return (steps, end, machine.dispositions().collect()),
             Step::Begin(_) | Step::Commit => StepResult::Done,
-            Step::Claim => StepResult::Claimed { found: found.to_vec(), rows: vec![row] },
+            Step::Claim => StepResult::Claimed { statuses: found.to_vec(), rows: vec![row] },
             Step::RollBack(abort_reason) => StepResult::Failed(abort_reason),
             step => {
                 steps.push(step);
@@ -49,28 +49,28 @@ fn followed(
 
 #[test]
 fn a_message_whose_order_waits_is_parked_without_its_key() {
-    let machine = TransactionMachine::new(vec![member(0, Intent::Apply, 0)]);
-    let (steps, end, dispositions) = followed(machine, &[BLOCKED]);
+    let machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0)]);
+    let (steps, end, dispositions) = run_to_end(machine, &[BLOCKED]);
     assert_eq!(steps, [Step::ReleaseClaims, Step::Park(0), Step::Guard]);
     assert_eq!((end, dispositions), (Ok(()), vec![Parked]));
 }
 
 #[test]
 fn what_follows_a_message_that_is_parked_waits_behind_it_and_other_orders_go_on() {
-    let members = vec![
-        member(0, Intent::Park, 0),
-        member(1, Intent::Apply, 1),
-        member(2, Intent::Apply, 0),
-        BatchEntry { order: None, ..member(3, Intent::Apply, 0) },
+    let entries = vec![
+        entry(0, Intent::Park, 0),
+        entry(1, Intent::Apply, 1),
+        entry(2, Intent::Apply, 0),
+        BatchEntry { order: None, ..entry(3, Intent::Apply, 0) },
     ];
     let dispositions = vec![Parked, Applied, Parked, Applied];
-    let (steps, end, found) = followed(TransactionMachine::new(members.clone()), &[NEW; 4]);
+    let (steps, end, found) = run_to_end(TransactionMachine::new(entries.clone()), &[NEW; 4]);
     assert_eq!(
         steps,
         [Step::ReleaseClaims, Step::Park(0), Step::Call(1), Step::Park(2), Step::Call(3), Step::Guard]
     );
     assert_eq!((end, &found), (Ok(()), &dispositions));
-    let (steps, _, found) = followed(TransactionMachine::together(members), &[NEW; 4]);
+    let (steps, _, found) = run_to_end(TransactionMachine::together(entries), &[NEW; 4]);
     assert_eq!(steps, [Step::ReleaseClaims, Step::CallTogether, Step::Park(0), Step::Park(2), Step::Guard]);
     assert_eq!(found, dispositions);
 }
@@ -80,14 +80,14 @@ fn what_was_dealt_with_before_or_is_left_alone_does_not_wait() {
     let duplicate = ClaimStatus { stamped: false, ..BLOCKED };
     let parked = ClaimStatus { parked: true, ..BLOCKED };
     let late = ClaimStatus { ahead: true, ..BLOCKED };
-    let members = vec![
-        member(0, Intent::Apply, 0),
-        member(1, Intent::Apply, 0),
-        member(2, Intent::Apply, 0),
-        BatchEntry { key: None, ..member(3, Intent::Skip, 0) },
+    let entries = vec![
+        entry(0, Intent::Apply, 0),
+        entry(1, Intent::Apply, 0),
+        entry(2, Intent::Apply, 0),
+        BatchEntry { key: None, ..entry(3, Intent::Skip, 0) },
     ];
     let (_, end, dispositions) =
-        followed(TransactionMachine::new(members), &[duplicate, parked, late, BLOCKED]);
+        run_to_end(TransactionMachine::new(entries), &[duplicate, parked, late, BLOCKED]);
     assert_eq!((end, dispositions), (Ok(()), vec![Duplicate, AlreadyParked, LateDuplicate, Skipped]));
 }
 
@@ -95,22 +95,22 @@ fn what_was_dealt_with_before_or_is_left_alone_does_not_wait() {
 fn a_course_without_parking_keeps_nothing_where_a_message_would_be_parked() {
     let collides = ClaimStatus { stamped: false, fingerprint: Some(Fingerprint::new(1, None)), ..NEW };
     for (intent, found) in [(Intent::Park, NEW), (Intent::Apply, BLOCKED), (Intent::Apply, collides)] {
-        let other = BatchEntry { fingerprint: Some(Fingerprint::new(2, None)), ..member(1, intent, 1) };
-        let machine = TransactionMachine::new(vec![member(0, Intent::Apply, 0), other]).without_parking();
-        let (steps, end, _) = followed(machine, &[NEW, found]);
+        let other = BatchEntry { fingerprint: Some(Fingerprint::new(2, None)), ..entry(1, intent, 1) };
+        let machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0), other]).without_parking();
+        let (steps, end, _) = run_to_end(machine, &[NEW, found]);
         assert_eq!((steps, end), (vec![], Err(AbortReason::Unreadable)), "{intent:?} {found:?}");
     }
 }
 
 #[test]
 fn a_course_without_parking_gives_up_no_message_that_its_handler_rejects() {
-    let mut machine = TransactionMachine::new(vec![member(0, Intent::Apply, 0)]).without_parking();
+    let mut machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0)]).without_parking();
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
-    machine.answer(StepResult::Done);
-    machine.answer(StepResult::Claimed { found: vec![NEW], rows: vec![row] });
+    machine.advance(StepResult::Done);
+    machine.advance(StepResult::Claimed { statuses: vec![NEW], rows: vec![row] });
     assert_eq!(machine.step(), Step::Call(0));
-    machine.answer(StepResult::Failed(AbortReason::Rejected));
+    machine.advance(StepResult::Failed(AbortReason::Rejected));
     assert_eq!(machine.step(), Step::RollBack(AbortReason::Rejected));
-    machine.answer(StepResult::Failed(AbortReason::Rejected));
+    machine.advance(StepResult::Failed(AbortReason::Rejected));
     assert_eq!(machine.step(), Step::End(Err(AbortReason::Rejected)));
 }

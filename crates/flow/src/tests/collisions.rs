@@ -19,7 +19,7 @@ const fn known(fingerprint: Option<i64>) -> ClaimStatus {
 const NEW: ClaimStatus = ClaimStatus { stamped: true, ..known(None) };
 
 /// Returns a message with this offset and fingerprint that shares the first message's key.
-fn member(offset: i64, fingerprint: i64) -> BatchEntry {
+fn entry(offset: i64, fingerprint: i64) -> BatchEntry {
     let place = Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(0) };
     let fingerprint = Some(Fingerprint::new(fingerprint, None));
     BatchEntry {
@@ -42,7 +42,7 @@ fn claimed(
     let mut steps = Vec::new();
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(passed), forgot: false });
     loop {
-        machine.answer(match machine.step() {
+        machine.advance(match machine.step() {
             Step::End(end) => {
                 assert_eq!(end, Ok(()));
                 let writes = steps
@@ -52,7 +52,7 @@ fn claimed(
                 return (steps, machine.dispositions().collect());
             }
             Step::Begin(_) | Step::Commit => StepResult::Done,
-            Step::Claim => StepResult::Claimed { found: found.to_vec(), rows: vec![row] },
+            Step::Claim => StepResult::Claimed { statuses: found.to_vec(), rows: vec![row] },
             step => {
                 steps.push(step);
                 StepResult::Done
@@ -63,50 +63,50 @@ fn claimed(
 
 #[test]
 fn a_known_key_with_another_payload_is_parked_and_the_handler_not_called() {
-    let collided = claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(Some(2))], 0);
+    let collided = claimed(TransactionMachine::new(vec![entry(7, 1)]), &[known(Some(2))], 0);
     assert_eq!(collided, (vec![Step::Park(0), Step::Guard], vec![Disposition::Parked]));
 }
 
 #[test]
 fn a_known_key_with_the_same_payload_is_a_duplicate() {
     let duplicate = (vec![Step::Guard], vec![Disposition::Duplicate]);
-    assert_eq!(claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(Some(1))], 0), duplicate);
+    assert_eq!(claimed(TransactionMachine::new(vec![entry(7, 1)]), &[known(Some(1))], 0), duplicate);
     // The key was stored without a fingerprint.
-    assert_eq!(claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(None)], 0), duplicate);
+    assert_eq!(claimed(TransactionMachine::new(vec![entry(7, 1)]), &[known(None)], 0), duplicate);
     // Collision detection is off.
-    let unasked = BatchEntry { fingerprint: None, ..member(7, 1) };
-    assert_eq!(claimed(TransactionMachine::new(vec![unasked]), &[known(Some(2))], 0), duplicate);
+    let unchecked = BatchEntry { fingerprint: None, ..entry(7, 1) };
+    assert_eq!(claimed(TransactionMachine::new(vec![unchecked]), &[known(Some(2))], 0), duplicate);
 }
 
 #[test]
 fn a_collision_that_is_to_be_skipped_is_told_apart_from_a_duplicate() {
-    let machine = TransactionMachine::new(vec![member(7, 1)]).skipping_collisions();
+    let machine = TransactionMachine::new(vec![entry(7, 1)]).skipping_collisions();
     assert!(!machine.is_collision(0));
     assert_eq!(claimed(machine, &[known(Some(2))], 0), (vec![Step::Guard], vec![Disposition::Collision]));
 }
 
 #[test]
 fn what_was_dealt_with_before_does_not_collide() {
-    let late = claimed(TransactionMachine::new(vec![member(7, 1)]), &[known(Some(2))], 8);
+    let late = claimed(TransactionMachine::new(vec![entry(7, 1)]), &[known(Some(2))], 8);
     assert_eq!(late, (vec![Step::Guard], vec![Disposition::Duplicate]));
 }
 
 #[test]
 fn of_two_payloads_in_one_batch_the_first_is_applied_and_the_second_parked() {
-    let members = || vec![member(7, 1), member(8, 2), member(9, 1)];
+    let entries = || vec![entry(7, 1), entry(8, 2), entry(9, 1)];
     let dispositions = vec![Disposition::Applied, Disposition::Parked, Disposition::Duplicate];
     let steps = vec![Step::Call(0), Step::Park(1), Step::Guard];
-    assert_eq!(claimed(TransactionMachine::new(members()), &[NEW; 3], 0), (steps, dispositions.clone()));
+    assert_eq!(claimed(TransactionMachine::new(entries()), &[NEW; 3], 0), (steps, dispositions.clone()));
     let steps = vec![Step::CallTogether, Step::Park(1), Step::Guard];
-    assert_eq!(claimed(TransactionMachine::together(members()), &[NEW; 3], 0), (steps, dispositions.clone()));
+    assert_eq!(claimed(TransactionMachine::together(entries()), &[NEW; 3], 0), (steps, dispositions.clone()));
     let steps = vec![Step::Call(0), Step::Park(1), Step::Write, Step::Guard];
-    assert_eq!(claimed(TransactionMachine::new(members()).recorded(), &[NEW; 3], 0), (steps, dispositions));
+    assert_eq!(claimed(TransactionMachine::new(entries()).recorded(), &[NEW; 3], 0), (steps, dispositions));
 }
 
 #[test]
 fn a_collision_holds_the_guard_down() {
     let collided = claimed(
-        TransactionMachine::new(vec![member(7, 1), member(8, 1)]),
+        TransactionMachine::new(vec![entry(7, 1), entry(8, 1)]),
         &[known(Some(2)), known(Some(1))],
         0,
     );
@@ -116,7 +116,7 @@ fn a_collision_holds_the_guard_down() {
 #[test]
 fn what_is_not_for_the_handler_needs_no_transaction() {
     let left =
-        TransactionMachine::new(vec![BatchEntry { intent: Intent::FilterOut, key: None, ..member(7, 1) }; 2]);
+        TransactionMachine::new(vec![BatchEntry { intent: Intent::FilterOut, key: None, ..entry(7, 1) }; 2]);
     assert_eq!(left.step(), Step::End(Ok(())));
     let dispositions: Vec<_> = left.dispositions().collect();
     assert_eq!(dispositions, [Disposition::Filtered; 2]);
@@ -126,22 +126,22 @@ fn what_is_not_for_the_handler_needs_no_transaction() {
 #[test]
 fn an_event_older_than_what_is_remembered_is_parked_or_skipped_and_its_key_given_back() {
     let expired = ClaimStatus { expired: true, ..NEW };
-    let parked = claimed(TransactionMachine::new(vec![member(7, 1)]), &[expired], 0);
+    let parked = claimed(TransactionMachine::new(vec![entry(7, 1)]), &[expired], 0);
     assert_eq!(parked, (vec![Step::ReleaseClaims, Step::Park(0), Step::Guard], vec![Disposition::Parked]));
-    let skipped = claimed(TransactionMachine::new(vec![member(7, 1)]).skipping_expired(), &[expired], 0);
+    let skipped = claimed(TransactionMachine::new(vec![entry(7, 1)]).skipping_expired(), &[expired], 0);
     assert_eq!(skipped, (vec![Step::ReleaseClaims, Step::Guard], vec![Disposition::Expired]));
 }
 
 #[test]
 fn what_is_known_or_was_dealt_with_or_cannot_be_read_is_not_judged_by_its_age() {
     let known = ClaimStatus { expired: true, ..known(None) };
-    assert_eq!(claimed(TransactionMachine::new(vec![member(7, 1)]), &[known], 0).1, [Disposition::Duplicate]);
+    assert_eq!(claimed(TransactionMachine::new(vec![entry(7, 1)]), &[known], 0).1, [Disposition::Duplicate]);
     let late = ClaimStatus { expired: true, ..NEW };
     assert_eq!(
-        claimed(TransactionMachine::new(vec![member(7, 1)]), &[late], 8).1,
+        claimed(TransactionMachine::new(vec![entry(7, 1)]), &[late], 8).1,
         [Disposition::LateDuplicate]
     );
-    let unreadable = TransactionMachine::new(vec![BatchEntry { intent: Intent::Park, ..member(7, 1) }]);
+    let unreadable = TransactionMachine::new(vec![BatchEntry { intent: Intent::Park, ..entry(7, 1) }]);
     assert!(!unreadable.is_expired(0));
     assert_eq!(claimed(unreadable, &[late], 0).1, [Disposition::Parked]);
 }

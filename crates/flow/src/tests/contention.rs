@@ -2,7 +2,7 @@ use super::*;
 
 /// Six partitions with an endless backlog, and a model of how long their jobs take.
 struct Bench {
-    shell: Shell,
+    driver: TestDriver,
     running: Vec<(u64, Job<i64>, Outcome, JobReport)>,
     next: [i64; 6],
     call_ms: u64,
@@ -16,10 +16,10 @@ const COMMIT_MS: u64 = 12;
 
 impl Bench {
     fn new(call_ms: u64, shares_rows: bool) -> Self {
-        let mut shell = Shell { batch: 100, ..Shell::new(Config::default()) };
-        (0..6).for_each(|partition| shell.assign(tp(partition), EPOCH, Some(0), 0));
+        let mut driver = TestDriver { batch: 100, ..TestDriver::new(Config::default()) };
+        (0..6).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
         let mut bench = Self {
-            shell,
+            driver,
             running: Vec::new(),
             next: [0; 6],
             call_ms,
@@ -34,16 +34,16 @@ impl Bench {
     fn produce(&mut self, tp: TopicPartition, records: usize) {
         let next = &mut self.next[usize::try_from(tp.partition).expect("not negative")];
         for _ in 0..records {
-            self.shell.record_of(tp, EPOCH, *next);
+            self.driver.record_of(tp, EPOCH, *next);
             *next += 1;
         }
     }
 
     /// Returns the throughput up to `end`, in percent of that of single messages.
     fn run_until(&mut self, end: u64) -> u64 {
-        let (start, mut done) = (self.shell.now.0, 0);
-        while self.shell.now.0 < end {
-            for action in std::mem::take(&mut self.shell.actions) {
+        let (start, mut done) = (self.driver.now.0, 0);
+        while self.driver.now.0 < end {
+            for action in std::mem::take(&mut self.driver.actions) {
                 match action {
                     Action::Start(job) => self.begin(job),
                     Action::BatchMode { mode, .. } => self.mode = mode,
@@ -51,9 +51,9 @@ impl Bench {
                 }
             }
             self.running.sort_by_key(|(at, ..)| *at);
-            let (at, job, outcome, ending) = self.running.remove(0);
-            self.shell.now = Millis(at);
-            self.shell.feed(Event::Finished { job: job.id, outcome, ending });
+            let (at, job, outcome, report) = self.running.remove(0);
+            self.driver.now = Millis(at);
+            self.driver.feed(Event::Finished { job: job.id, outcome, report });
             if outcome == Outcome::Done {
                 done += job.records.len() as u64;
                 self.produce(job.lane.tp, job.records.len());
@@ -67,14 +67,14 @@ impl Bench {
         let conflict = self.shares_rows && is_batch && !self.running.is_empty();
         let (took, outcome) =
             if conflict { (30, Outcome::Environment) } else { (handlers + COMMIT_MS, Outcome::Done) };
-        let ending = JobReport {
+        let report = JobReport {
             handlers: Millis(handlers),
             conflict,
             turn_wait: (job.coordination == Coordination::TakeTurn).then_some(Millis(0)),
             saw_fallback: is_batch && self.peer_fell_back,
             ..JobReport::default()
         };
-        self.running.push((self.shell.now.0 + took, job, outcome, ending));
+        self.running.push((self.driver.now.0 + took, job, outcome, report));
     }
 }
 
@@ -118,7 +118,7 @@ fn a_process_joins_a_peer_in_fallback_but_does_not_signal_it() {
 fn a_turn_that_hangs_does_not_stall_other_partitions() {
     let mut bench = Bench::new(1, true);
     bench.run_until(5_000);
-    assert_eq!(bench.shell.started().len(), 1);
-    bench.shell.after(2_000);
-    assert_eq!(bench.shell.started().len(), 5);
+    assert_eq!(bench.driver.started().len(), 1);
+    bench.driver.after(2_000);
+    assert_eq!(bench.driver.started().len(), 5);
 }

@@ -9,23 +9,23 @@ fn restarts(count: u32, crashed: Option<(i64, u32)>) -> Restarts {
 }
 
 /// Sets up two partitions with three records each and batching enabled.
-fn started_again(restarts: Restarts) -> Shell {
-    let mut shell = Shell { batch: 500, restarts, ..Shell::new(Config::default()) };
+fn restarted(restarts: Restarts) -> TestDriver {
+    let mut driver = TestDriver { batch: 500, restarts, ..TestDriver::new(Config::default()) };
     for partition in 0..2 {
-        shell.assign(tp(partition), EPOCH, Some(0), 0);
+        driver.assign(tp(partition), EPOCH, Some(0), 0);
     }
     for offset in 0..3 {
-        shell.record_of(tp(0), EPOCH, offset);
-        shell.record_of(tp(1), EPOCH, offset);
+        driver.record_of(tp(0), EPOCH, offset);
+        driver.record_of(tp(1), EPOCH, offset);
     }
-    shell
+    driver
 }
 
 #[test]
 fn after_starts_that_got_no_further_one_record_runs_at_a_time_and_the_row_names_it() {
-    let mut shell = started_again(restarts(3, None));
+    let mut driver = restarted(restarts(3, None));
     for _ in 0..2 {
-        let started = shell.started();
+        let started = driver.started();
         assert_eq!(started.len(), 1);
         let job = &started[0];
         let crash_marker = job.crash_marker.expect("it may end the process");
@@ -33,9 +33,9 @@ fn after_starts_that_got_no_further_one_record_runs_at_a_time_and_the_row_names_
         assert_eq!((job.records.len(), crash_marker.before.crashed), (1, Some(named)));
         assert!(crash_marker.before.is_handled);
         assert_eq!(crash_marker.after, restarts(3, None));
-        shell.finish(job.id, Outcome::Done);
+        driver.finish(job.id, Outcome::Done);
     }
-    let started = shell.started();
+    let started = driver.started();
     assert_eq!(started.len(), 2, "every partition has got further");
     assert!(started.iter().all(|job| job.crash_marker.is_none()));
 }
@@ -43,69 +43,69 @@ fn after_starts_that_got_no_further_one_record_runs_at_a_time_and_the_row_names_
 /// Skipped records persist no progress, so a restart would begin at the same offset.
 #[test]
 fn what_is_skipped_clears_nobody() {
-    let mut shell = started_again(restarts(3, None));
+    let mut driver = restarted(restarts(3, None));
     for outcome in [Outcome::Skipped, Outcome::Done, Outcome::Done] {
-        let [job] = &shell.started()[..] else { panic!("one at a time") };
+        let [job] = &driver.started()[..] else { panic!("one at a time") };
         assert!(job.crash_marker.is_some());
-        shell.finish(job.id, outcome);
+        driver.finish(job.id, outcome);
     }
-    assert_eq!(shell.started().len(), 2);
+    assert_eq!(driver.started().len(), 2);
 }
 
 #[test]
 fn each_of_several_records_that_run_at_once_is_suspected() {
-    let mut shell =
-        Shell { order: Order::None, restarts: restarts(3, None), ..Shell::new(Config::default()) };
-    shell.assign(TP, EPOCH, Some(0), 0);
-    (0..100).for_each(|offset| shell.record(offset));
+    let mut driver =
+        TestDriver { order: Order::None, restarts: restarts(3, None), ..TestDriver::new(Config::default()) };
+    driver.assign(TP, EPOCH, Some(0), 0);
+    (0..100).for_each(|offset| driver.record(offset));
     let mut alone = 0;
-    while let [job] = &shell.started()[..] {
+    while let [job] = &driver.started()[..] {
         alone += 1;
-        shell.finish(job.id, Outcome::Done);
+        driver.finish(job.id, Outcome::Done);
     }
     assert_eq!(alone, usize::from(Order::None.sub_lanes()));
 }
 
 #[test]
 fn a_record_that_ended_a_process_keeps_others_from_running_beside_it_until_it_is_passed() {
-    let mut shell = started_again(restarts(1, Some((1, 1))));
+    let mut driver = restarted(restarts(1, Some((1, 1))));
     let mut sizes = Vec::new();
     loop {
-        let started = shell.started();
+        let started = driver.started();
         sizes.push(started.len());
         let [job] = &started[..] else { break };
-        shell.finish(job.id, Outcome::Done);
+        driver.finish(job.id, Outcome::Done);
     }
     assert_eq!(sizes, [1, 1, 1, 1, 2]);
 }
 
 #[test]
 fn a_process_that_lives_for_a_minute_goes_on_as_always() {
-    let mut shell = started_again(restarts(3, None));
-    assert_eq!(shell.started().len(), 1);
-    while shell.started().is_empty() {
-        shell.sleep();
+    let mut driver = restarted(restarts(3, None));
+    assert_eq!(driver.started().len(), 1);
+    while driver.started().is_empty() {
+        driver.sleep();
     }
-    assert_eq!(shell.now, Millis(60_000));
+    assert_eq!(driver.now, Millis(60_000));
 }
 
 #[test]
 fn a_second_start_is_nothing_to_be_careful_about() {
-    let mut shell = started_again(restarts(2, None));
-    let started = shell.started();
+    let mut driver = restarted(restarts(2, None));
+    let started = driver.started();
     assert_eq!(started.len(), 2);
     assert!(started.iter().all(|job| job.crash_marker.is_none()));
 }
 
 #[test]
 fn a_record_that_ended_three_processes_is_parked_and_what_follows_goes_on() {
-    let mut shell = started_again(restarts(1, Some((1, 3))));
+    let mut driver = restarted(restarts(1, Some((1, 3))));
     let mut ran = Vec::new();
-    let mut started = shell.started();
+    let mut started = driver.started();
     while let Some(job) = started.pop() {
         ran.push((job.lane.tp.partition, job.offsets()[0], job.task, job.crashes()));
-        shell.finish(job.id, Outcome::Done);
-        started.extend(shell.started());
+        driver.finish(job.id, Outcome::Done);
+        started.extend(driver.started());
     }
     let of_first: Vec<_> = ran.into_iter().filter(|(partition, ..)| *partition == 0).collect();
     let expected = [(0, 0, Task::Apply, None), (0, 1, Task::Park, Some(3)), (0, 2, Task::Apply, None)];
@@ -114,14 +114,14 @@ fn a_record_that_ended_three_processes_is_parked_and_what_follows_goes_on() {
 
 #[test]
 fn a_handler_that_never_gives_up_is_called_again() {
-    let mut shell = Shell {
+    let mut driver = TestDriver {
         on_failure: OnFailure::Block,
         restarts: restarts(1, Some((0, 7))),
-        ..Shell::new(Config::default())
+        ..TestDriver::new(Config::default())
     };
-    shell.assign(TP, EPOCH, Some(0), 0);
-    shell.record(0);
-    let job = shell.start();
+    driver.assign(TP, EPOCH, Some(0), 0);
+    driver.record(0);
+    let job = driver.start();
     assert_eq!(
         (job.task, job.crash_marker.and_then(|crash_marker| crash_marker.before.crashed)),
         (Task::Apply, Some(Crashed { offset: Offset(0), times: 7 }))
@@ -130,17 +130,20 @@ fn a_handler_that_never_gives_up_is_called_again() {
 
 #[test]
 fn a_record_that_ended_a_process_is_alone_even_later() {
-    let mut shell =
-        Shell { batch: 500, restarts: restarts(1, Some((150, 1))), ..Shell::new(Config::default()) };
-    shell.assign(TP, EPOCH, Some(0), 0);
-    shell.after(60_000);
-    (0..300).for_each(|offset| shell.record(offset));
+    let mut driver = TestDriver {
+        batch: 500,
+        restarts: restarts(1, Some((150, 1))),
+        ..TestDriver::new(Config::default())
+    };
+    driver.assign(TP, EPOCH, Some(0), 0);
+    driver.after(60_000);
+    (0..300).for_each(|offset| driver.record(offset));
     let mut alone = None;
-    while let Some(job) = shell.started().pop() {
+    while let Some(job) = driver.started().pop() {
         if job.crash_marker.is_some() {
             alone = Some(job.offsets());
         }
-        shell.finish(job.id, Outcome::Done);
+        driver.finish(job.id, Outcome::Done);
     }
     assert_eq!(alone, Some(vec![150]));
 }
@@ -149,19 +152,19 @@ fn a_record_that_ended_a_process_is_alone_even_later() {
 fn crashes_until_parked(order: Order, batch: usize, lethal: i64) -> usize {
     let (mut next, mut row, end) = (NextOffset(0), Restarts::default(), NextOffset(lethal + 50));
     let run = |_: &usize| {
-        row = row.and_now(next, Restarts::reach(next, end, order, batch));
-        let mut shell = Shell { order, batch, restarts: row, ..Shell::new(Config::default()) };
-        shell.assign(TP, EPOCH, Some(next.0), next.0);
+        row = row.with_start(next, Restarts::reach(next, end, order, batch));
+        let mut driver = TestDriver { order, batch, restarts: row, ..TestDriver::new(Config::default()) };
+        driver.assign(TP, EPOCH, Some(next.0), next.0);
         (next.0..end.0)
-            .for_each(|offset| shell.keyed_record_of(TP, EPOCH, offset, Some(offset.unsigned_abs())));
+            .for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(offset.unsigned_abs())));
         loop {
-            for job in shell.started() {
+            for job in driver.started() {
                 if job.offsets().contains(&lethal) {
                     row = job.crash_marker.map_or(row, |crash_marker| crash_marker.before);
                     return job.task == Task::Park;
                 }
                 next = next.max(job.watermark);
-                shell.finish(job.id, Outcome::Done);
+                driver.finish(job.id, Outcome::Done);
             }
         }
     };
@@ -180,18 +183,18 @@ fn a_record_anywhere_in_a_backlog_is_found_within_six_crashes() {
 
 #[test]
 fn a_paused_handlers_restarts_isolate_nothing_until_it_resumes() {
-    let mut shell = Shell { restarts: restarts(3, None), ..Shell::new(Config::default()) };
+    let mut driver = TestDriver { restarts: restarts(3, None), ..TestDriver::new(Config::default()) };
     let (paused, other) = (tp(0), TopicPartition { topic: 1, partition: 0 });
     let pause = |is_paused| Event::Paused { topic: paused.topic, handler: 0, is_paused };
-    shell.feed(pause(true));
-    shell.assign(paused, EPOCH, Some(0), 0);
-    shell.restarts = Restarts::default();
-    shell.assign(other, EPOCH, Some(0), 0);
-    shell.record_of(paused, EPOCH, 0);
-    shell.record_of(other, EPOCH, 0);
-    let job = shell.start();
+    driver.feed(pause(true));
+    driver.assign(paused, EPOCH, Some(0), 0);
+    driver.restarts = Restarts::default();
+    driver.assign(other, EPOCH, Some(0), 0);
+    driver.record_of(paused, EPOCH, 0);
+    driver.record_of(other, EPOCH, 0);
+    let job = driver.start();
     assert_eq!((job.lane.tp, job.crash_marker), (other, None));
-    shell.finish(job.id, Outcome::Done);
-    shell.feed(pause(false));
-    assert!(shell.start().crash_marker.is_some());
+    driver.finish(job.id, Outcome::Done);
+    driver.feed(pause(false));
+    assert!(driver.start().crash_marker.is_some());
 }

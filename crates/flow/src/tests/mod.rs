@@ -23,8 +23,8 @@ mod versions;
 use super::*;
 
 /// A test driver: a scheduler and the actions that the test has not consumed yet.
-struct Shell {
-    core: LogScheduler<i64>,
+struct TestDriver {
+    scheduler: LogScheduler<i64>,
     now: Millis,
     actions: Vec<Action<i64>>,
     /// The maximum batch size for subsequently assigned partitions.
@@ -71,10 +71,10 @@ fn tp(partition: i32) -> TopicPartition {
     TopicPartition { topic: 0, partition }
 }
 
-impl Shell {
+impl TestDriver {
     fn new(config: Config) -> Self {
         Self {
-            core: LogScheduler::new(config),
+            scheduler: LogScheduler::new(config),
             now: Millis(0),
             actions: Vec::new(),
             batch: 1,
@@ -93,14 +93,14 @@ impl Shell {
 
     /// Sets up one partition with one handler at offset 0, with the initial offset commit acknowledged.
     fn assigned() -> Self {
-        let mut shell = Self::new(Config::default());
-        shell.assign(TP, EPOCH, Some(0), 0);
-        shell.kafka_answers(true);
-        shell
+        let mut driver = Self::new(Config::default());
+        driver.assign(TP, EPOCH, Some(0), 0);
+        driver.complete_commit(true);
+        driver
     }
 
     fn feed(&mut self, event: Event<i64>) {
-        self.core.step(self.now, event, &mut self.actions);
+        self.scheduler.step(self.now, event, &mut self.actions);
     }
 
     fn assign(&mut self, tp: TopicPartition, epoch: Epoch, start: Option<i64>, row: i64) {
@@ -140,20 +140,20 @@ impl Shell {
         self.finish_as(job, outcome, JobReport::default());
     }
 
-    fn finish_as(&mut self, job: JobId, outcome: Outcome, ending: JobReport) {
-        self.feed(Event::Finished { job, outcome, ending: JobReport { handlers: self.handlers, ..ending } });
+    fn finish_as(&mut self, job: JobId, outcome: Outcome, report: JobReport) {
+        self.feed(Event::Finished { job, outcome, report: JobReport { handlers: self.handlers, ..report } });
     }
 
     /// Advances the clock to the next wake-up, and returns the elapsed time.
     fn sleep(&mut self) -> Millis {
         let before = self.now;
-        self.now = self.core.next_wakeup().expect("something is due");
+        self.now = self.scheduler.next_wakeup().expect("something is due");
         self.feed(Event::Tick);
         Millis(self.now.0 - before.0)
     }
 
-    fn after(&mut self, span: u64) {
-        self.now = self.now + Millis(span);
+    fn after(&mut self, duration: u64) {
+        self.now = self.now + Millis(duration);
         self.feed(Event::Tick);
     }
 
@@ -182,7 +182,7 @@ impl Shell {
     }
 
     /// Responds to the pending commit, and returns its offset.
-    fn kafka_answers(&mut self, ok: bool) -> i64 {
+    fn complete_commit(&mut self, ok: bool) -> i64 {
         let offsets = self.commits().pop().expect("a commit was asked");
         let (.., next) = offsets[0];
         self.feed(Event::Committed { offsets, ok });
@@ -190,21 +190,21 @@ impl Shell {
     }
 
     /// Responds to the pending save, and returns the request.
-    fn database_answers(&mut self, result: SavedResult) -> Save {
+    fn complete_save(&mut self, result: SavedResult) -> Save {
         let saves = self.taken(|action| match action {
             Action::SaveProgress(saves) => Some(saves.clone()),
             _ => None,
         });
         let saves = saves.into_iter().next().expect("a save was asked");
-        let answer = |save: &Save| {
+        let response = |save: &Save| {
             let Save { lane, epoch, watermark, .. } = *save;
             Saved { lane, epoch, watermark, result }
         };
-        self.feed(Event::ProgressSaved { saved: saves.iter().map(answer).collect() });
+        self.feed(Event::ProgressSaved { saved: saves.iter().map(response).collect() });
         saves.into_iter().next().expect("one that was asked")
     }
 
-    fn asked_to_save(&self) -> bool {
+    fn has_save_request(&self) -> bool {
         self.actions.iter().any(|action| matches!(action, Action::SaveProgress(_)))
     }
 

@@ -14,46 +14,46 @@ struct Summary {
 
 /// Processes 200 records on each partition. `fails` is given the time in seconds and an offset.
 fn run(partitions: i32, order: Order, fails: impl Fn(u64, i64) -> bool) -> Summary {
-    let mut shell = Shell {
+    let mut driver = TestDriver {
         order,
         batch: 500,
         attempts: 5,
         park_limit: Some(100),
         circuit_breaker: true,
-        ..Shell::new(Config::default())
+        ..TestDriver::new(Config::default())
     };
     for partition in 0..partitions {
-        shell.assign(tp(partition), EPOCH, Some(0), 0);
-        (0..200).for_each(|offset| shell.record_of(tp(partition), EPOCH, offset));
+        driver.assign(tp(partition), EPOCH, Some(0), 0);
+        (0..200).for_each(|offset| driver.record_of(tp(partition), EPOCH, offset));
     }
     let mut summary = Summary::default();
-    while shell.core.snapshot().bytes > 0 {
-        let jobs = shell.started();
+    while driver.scheduler.snapshot().bytes > 0 {
+        let jobs = driver.started();
         if jobs.is_empty() {
-            shell.sleep();
+            driver.sleep();
         }
-        summary.seconds = shell.now.0 / 1_000;
+        summary.seconds = driver.now.0 / 1_000;
         for job in jobs {
             if job.task == Task::Park {
                 summary.parked.push((job.lane, job.records[0].offset));
-                shell.finish_as(job.id, Outcome::Done, JobReport { parked: 1, ..JobReport::default() });
+                driver.finish_as(job.id, Outcome::Done, JobReport { parked: 1, ..JobReport::default() });
             } else if job.offsets().into_iter().any(|offset| fails(summary.seconds, offset)) {
                 summary.failures += 1;
-                shell.finish(job.id, Outcome::Failed);
+                driver.finish(job.id, Outcome::Failed);
             } else {
-                shell.finish_as(
+                driver.finish_as(
                     job.id,
                     Outcome::Done,
                     JobReport { applied: job.records.len(), ..JobReport::default() },
                 );
             }
         }
-        summary.opened |= !shell.core.snapshot().circuit_open.is_empty();
+        summary.opened |= !driver.scheduler.snapshot().circuit_open.is_empty();
     }
-    let snapshot = shell.core.snapshot();
+    let snapshot = driver.scheduler.snapshot();
     assert!(!snapshot.stopping && snapshot.circuit_open.is_empty(), "{summary:?}");
     summary.retried =
-        !shell.taken(|action| matches!(action, Action::RetryParked { .. }).then_some(())).is_empty();
+        !driver.taken(|action| matches!(action, Action::RetryParked { .. }).then_some(())).is_empty();
     summary
 }
 

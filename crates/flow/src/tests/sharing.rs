@@ -1,24 +1,24 @@
 use super::*;
 
 /// Sets up partitions whose batch size has grown, because each has finished record 0 in 2 ms.
-fn wide(connections: usize, partitions: i32, batch: usize) -> Shell {
-    let mut shell = Shell {
+fn wide(connections: usize, partitions: i32, batch: usize) -> TestDriver {
+    let mut driver = TestDriver {
         batch,
         shares: true,
         handlers: Millis(2),
-        ..Shell::new(Config { max_running: connections, ..Config::default() })
+        ..TestDriver::new(Config { max_running: connections, ..Config::default() })
     };
     for partition in 0..partitions {
-        shell.assign(tp(partition), EPOCH, Some(0), 0);
-        shell.record_of(tp(partition), EPOCH, 0);
-        let job = shell.start();
-        shell.finish(job.id, Outcome::Done);
+        driver.assign(tp(partition), EPOCH, Some(0), 0);
+        driver.record_of(tp(partition), EPOCH, 0);
+        let job = driver.start();
+        driver.finish(job.id, Outcome::Done);
     }
-    shell
+    driver
 }
 
 /// Delivers these offsets of each of the first partitions in one fetch.
-fn fetch(shell: &mut Shell, partitions: i32, offsets: &[i64]) {
+fn fetch(driver: &mut TestDriver, partitions: i32, offsets: &[i64]) {
     let records =
         (0..partitions).flat_map(|partition| offsets.iter().map(move |&offset| (partition, offset)));
     let events = records.map(|(partition, offset)| Event::Record {
@@ -29,82 +29,82 @@ fn fetch(shell: &mut Shell, partitions: i32, offsets: &[i64]) {
         bytes: 10,
         handle: offset,
     });
-    shell.core.step_all(shell.now, events, &mut shell.actions);
+    driver.scheduler.step_all(driver.now, events, &mut driver.actions);
 }
 
 fn shape(job: &Job<i64>) -> Vec<(i32, Vec<i64>)> {
     job.parts.iter().map(|part| (part.lane.tp.partition, part.offsets())).collect()
 }
 
-fn durable(shell: &Shell) -> Vec<i64> {
-    shell.core.snapshot().partitions.iter().map(|partition| partition.durable.unwrap().0).collect()
+fn durable(driver: &TestDriver) -> Vec<i64> {
+    driver.scheduler.snapshot().partitions.iter().map(|partition| partition.durable.unwrap().0).collect()
 }
 
 #[test]
 fn the_records_of_one_fetch_form_one_batch() {
-    let mut shell = wide(2, 1, 100);
-    fetch(&mut shell, 1, &[1, 2, 3]);
-    assert_eq!(shell.start().offsets(), [1, 2, 3]);
+    let mut driver = wide(2, 1, 100);
+    fetch(&mut driver, 1, &[1, 2, 3]);
+    assert_eq!(driver.start().offsets(), [1, 2, 3]);
 }
 
 #[test]
 fn partitions_share_jobs_evenly_and_only_if_connections_are_short() {
     for (connections, expected) in [(1, vec![7]), (3, vec![3, 2, 2]), (7, vec![1; 7])] {
-        let mut shell = wide(connections, 7, 100);
-        fetch(&mut shell, 7, &[1]);
-        let jobs = shell.started();
+        let mut driver = wide(connections, 7, 100);
+        fetch(&mut driver, 7, &[1]);
+        let jobs = driver.started();
         assert_eq!(jobs.iter().map(|job| job.parts.len()).collect::<Vec<_>>(), expected);
         for job in jobs {
-            shell.finish(job.id, Outcome::Done);
+            driver.finish(job.id, Outcome::Done);
         }
-        assert_eq!(durable(&shell), [2; 7]);
+        assert_eq!(durable(&driver), [2; 7]);
     }
 }
 
 #[test]
 fn brief_calls_share_a_job_although_connections_are_free() {
-    let mut shell = wide(8, 6, 100);
-    shell.handlers = Millis(0);
+    let mut driver = wide(8, 6, 100);
+    driver.handlers = Millis(0);
     for (offset, expected) in [(1, vec![1; 6]), (2, vec![2; 3]), (3, vec![4, 2])] {
-        fetch(&mut shell, 6, &[offset]);
-        let jobs = shell.started();
+        fetch(&mut driver, 6, &[offset]);
+        let jobs = driver.started();
         assert_eq!(jobs.iter().map(|job| job.parts.len()).collect::<Vec<_>>(), expected);
         for job in jobs {
-            shell.finish(job.id, Outcome::Done);
+            driver.finish(job.id, Outcome::Done);
         }
     }
 }
 
 #[test]
 fn a_shared_job_keeps_to_the_batch_size_and_the_byte_limit() {
-    let mut shell = wide(1, 3, 3);
-    fetch(&mut shell, 3, &[1, 2]);
-    assert_eq!(shape(&shell.start()), [(0, vec![1, 2]), (1, vec![1])]);
-    let mut shell = wide(1, 3, 100);
-    shell.core.config.batch_bytes = 25;
-    fetch(&mut shell, 3, &[1]);
-    assert_eq!(shape(&shell.start()), [(0, vec![1]), (1, vec![1])]);
-    let mut shell = wide(1, 3, 1);
-    fetch(&mut shell, 3, &[1]);
-    assert_eq!(shape(&shell.start()), [(0, vec![1])]);
+    let mut driver = wide(1, 3, 3);
+    fetch(&mut driver, 3, &[1, 2]);
+    assert_eq!(shape(&driver.start()), [(0, vec![1, 2]), (1, vec![1])]);
+    let mut driver = wide(1, 3, 100);
+    driver.scheduler.config.batch_bytes = 25;
+    fetch(&mut driver, 3, &[1]);
+    assert_eq!(shape(&driver.start()), [(0, vec![1]), (1, vec![1])]);
+    let mut driver = wide(1, 3, 1);
+    fetch(&mut driver, 3, &[1]);
+    assert_eq!(shape(&driver.start()), [(0, vec![1])]);
 }
 
 #[test]
 fn handlers_do_not_share_with_each_other() {
-    let mut shell = Shell {
+    let mut driver = TestDriver {
         lanes: 2,
         batch: 100,
         shares: true,
-        ..Shell::new(Config { max_running: 1, ..Config::default() })
+        ..TestDriver::new(Config { max_running: 1, ..Config::default() })
     };
-    (0..2).for_each(|partition| shell.assign(tp(partition), EPOCH, Some(0), 0));
+    (0..2).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
     let mut shared = 0;
     for offset in 0..2 {
-        fetch(&mut shell, 2, &[offset]);
-        while let Some(job) = shell.started().pop() {
+        fetch(&mut driver, 2, &[offset]);
+        while let Some(job) = driver.started().pop() {
             assert!(job.parts.iter().all(|part| part.lane.handler == job.parts[0].lane.handler));
             shared += usize::from(job.parts.len() > 1);
-            shell.finish(job.id, Outcome::Done);
+            driver.finish(job.id, Outcome::Done);
         }
     }
     assert_eq!(shared, 2);
@@ -114,79 +114,79 @@ fn handlers_do_not_share_with_each_other() {
 fn after_any_failure_each_partition_reruns_by_itself_at_no_cost() {
     use Outcome::{Cancelled, Environment, Failed, Rejected, Superseded, Unknown, WentBack};
     for outcome in [Failed, Rejected, Environment, Unknown, Cancelled, WentBack, Superseded] {
-        let mut shell = wide(1, 2, 100);
-        fetch(&mut shell, 2, &[1]);
-        let job = shell.start();
-        shell.finish(job.id, outcome);
-        assert_eq!(durable(&shell), [1, 1]);
+        let mut driver = wide(1, 2, 100);
+        fetch(&mut driver, 2, &[1]);
+        let job = driver.start();
+        driver.finish(job.id, outcome);
+        assert_eq!(durable(&driver), [1, 1]);
         for partition in 0..2 {
-            let job = shell.start();
+            let job = driver.start();
             assert_eq!((shape(&job), job.attempt, job.task), (vec![(partition, vec![1])], 1, Task::Apply));
-            shell.finish(job.id, Outcome::Done);
+            driver.finish(job.id, Outcome::Done);
         }
-        fetch(&mut shell, 2, &[2]);
-        assert_eq!(shell.start().parts.len(), 2, "{outcome:?}");
+        fetch(&mut driver, 2, &[2]);
+        assert_eq!(driver.start().parts.len(), 2, "{outcome:?}");
     }
 }
 
 #[test]
 fn a_slow_call_delays_other_partitions_for_one_second_and_ends_sharing_for_a_minute() {
-    let mut shell = wide(1, 2, 100);
-    fetch(&mut shell, 2, &[1]);
-    let job = shell.start();
-    while !shell.has(&Action::Cancel { job: job.id }) {
-        shell.sleep();
+    let mut driver = wide(1, 2, 100);
+    fetch(&mut driver, 2, &[1]);
+    let job = driver.start();
+    while !driver.has(&Action::Cancel { job: job.id }) {
+        driver.sleep();
     }
-    assert_eq!(shell.now, Millis(1_000));
-    shell.finish_as(job.id, Outcome::Cancelled, JobReport { in_handler: true, ..JobReport::default() });
+    assert_eq!(driver.now, Millis(1_000));
+    driver.finish_as(job.id, Outcome::Cancelled, JobReport { in_handler: true, ..JobReport::default() });
     for (offset, pause, parts) in [(2, 0, 1), (3, 59_999, 1), (4, 1, 2)] {
-        while let Some(job) = shell.started().pop() {
-            shell.finish(job.id, Outcome::Done);
+        while let Some(job) = driver.started().pop() {
+            driver.finish(job.id, Outcome::Done);
         }
-        shell.after(pause);
-        fetch(&mut shell, 2, &[offset]);
-        let job = shell.start();
+        driver.after(pause);
+        fetch(&mut driver, 2, &[offset]);
+        let job = driver.start();
         assert_eq!(job.parts.len(), parts, "offset {offset}");
-        shell.finish(job.id, Outcome::Done);
+        driver.finish(job.id, Outcome::Done);
     }
 }
 
 #[test]
 fn postponed_records_hold_back_each_of_their_partitions() {
-    let mut shell = wide(1, 3, 100);
-    fetch(&mut shell, 3, &[1, 2]);
-    let job = shell.start();
-    shell.finish_as(job.id, Outcome::Done, JobReport { postponed: 3, ..JobReport::default() });
-    assert_eq!(durable(&shell), [3, 2, 1]);
-    assert_eq!(shape(&shell.start()), [(1, vec![2]), (2, vec![1, 2])]);
+    let mut driver = wide(1, 3, 100);
+    fetch(&mut driver, 3, &[1, 2]);
+    let job = driver.start();
+    driver.finish_as(job.id, Outcome::Done, JobReport { postponed: 3, ..JobReport::default() });
+    assert_eq!(durable(&driver), [3, 2, 1]);
+    assert_eq!(shape(&driver.start()), [(1, vec![2]), (2, vec![1, 2])]);
 }
 
 #[test]
 fn a_commit_counts_only_for_the_partitions_that_are_still_owned() {
-    let mut shell = wide(1, 2, 100);
-    fetch(&mut shell, 2, &[1]);
-    let job = shell.start();
-    shell.feed(Event::Lost { tps: vec![tp(0)] });
-    shell.assign(tp(0), Epoch(2), Some(1), 1);
-    shell.record_of(tp(0), Epoch(2), 1);
-    assert!(shell.has(&Action::Cancel { job: job.id }));
-    shell.finish(job.id, Outcome::Done);
-    assert_eq!((durable(&shell), shape(&shell.start())), (vec![1, 2], vec![(0, vec![1])]));
+    let mut driver = wide(1, 2, 100);
+    fetch(&mut driver, 2, &[1]);
+    let job = driver.start();
+    driver.feed(Event::Lost { tps: vec![tp(0)] });
+    driver.assign(tp(0), Epoch(2), Some(1), 1);
+    driver.record_of(tp(0), Epoch(2), 1);
+    assert!(driver.has(&Action::Cancel { job: job.id }));
+    driver.finish(job.id, Outcome::Done);
+    assert_eq!((durable(&driver), shape(&driver.start())), (vec![1, 2], vec![(0, vec![1])]));
 }
 
 #[test]
 fn a_handler_that_ends_a_shared_transaction_halts_all_its_partitions() {
-    let mut shell = wide(1, 2, 100);
-    fetch(&mut shell, 2, &[1]);
-    let job = shell.start();
-    shell.finish_as(
+    let mut driver = wide(1, 2, 100);
+    fetch(&mut driver, 2, &[1]);
+    let job = driver.start();
+    driver.finish_as(
         job.id,
         Outcome::TransactionEnded,
         JobReport { culprit: Some(1), ..JobReport::default() },
     );
     let lane = LaneId { tp: tp(1), handler: 0 };
-    assert!(shell.has(&Action::Stop { reason: StopReason::TransactionEnded { lane, offset: Offset(1) } }));
-    assert!(shell.started().is_empty());
+    assert!(driver.has(&Action::Stop { reason: StopReason::TransactionEnded { lane, offset: Offset(1) } }));
+    assert!(driver.started().is_empty());
 }
 
 #[test]
@@ -203,8 +203,8 @@ fn each_partition_is_checked_against_its_own_progress_row() {
     let row = |next| Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(next), forgot: false });
     let claimed = |rows| {
         let mut machine = TransactionMachine::new(vec![entry(0, 9, 0), entry(1, 4, 1), entry(1, 5, 2)]);
-        machine.answer(StepResult::Done);
-        machine.answer(StepResult::Claimed { found: vec![new; 3], rows });
+        machine.advance(StepResult::Done);
+        machine.advance(StepResult::Claimed { statuses: vec![new; 3], rows });
         machine
     };
     let late = claimed(vec![row(9), row(5)]);

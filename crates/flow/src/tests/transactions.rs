@@ -7,10 +7,10 @@ const REJECTED: StepResult = StepResult::Failed(AbortReason::Rejected);
 
 /// Returns a machine for one message with a key.
 fn machine(intent: Intent) -> TransactionMachine {
-    TransactionMachine::new(vec![member(7, intent, Some(0))])
+    TransactionMachine::new(vec![entry(7, intent, Some(0))])
 }
 
-fn member(offset: i64, intent: Intent, key: Option<usize>) -> BatchEntry {
+fn entry(offset: i64, intent: Intent, key: Option<usize>) -> BatchEntry {
     let place = Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(0) };
     BatchEntry { intent, place: Some(place), key, order: None, fingerprint: None, version: None }
 }
@@ -18,7 +18,7 @@ fn member(offset: i64, intent: Intent, key: Option<usize>) -> BatchEntry {
 /// Returns a claim result in which all offsets below `passed` are already processed.
 fn claimed(found: &[ClaimStatus], passed: i64) -> StepResult {
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(passed), forgot: false });
-    StepResult::Claimed { found: found.to_vec(), rows: vec![row] }
+    StepResult::Claimed { statuses: found.to_vec(), rows: vec![row] }
 }
 
 const NEW: ClaimStatus = ClaimStatus {
@@ -50,21 +50,21 @@ const PARKED: ClaimStatus = ClaimStatus {
 };
 
 /// Returns the step that follows these results.
-fn after(mut machine: TransactionMachine, answers: &[StepResult]) -> Step {
-    for answer in answers {
-        machine.answer(answer.clone());
+fn after(mut machine: TransactionMachine, results: &[StepResult]) -> Step {
+    for result in results {
+        machine.advance(result.clone());
     }
     machine.step()
 }
 
 /// Returns the step that follows a new message's claim and then these results.
-fn after_call(answers: &[StepResult]) -> Step {
-    after(machine(Intent::Apply), &[&[DONE, claimed(&[NEW], 0)], answers].concat())
+fn after_call(results: &[StepResult]) -> Step {
+    after(machine(Intent::Apply), &[&[DONE, claimed(&[NEW], 0)], results].concat())
 }
 
-fn end(mut machine: TransactionMachine, answers: &[StepResult]) -> Vec<Disposition> {
-    for answer in answers {
-        machine.answer(answer.clone());
+fn end(mut machine: TransactionMachine, results: &[StepResult]) -> Vec<Disposition> {
+    for result in results {
+        machine.advance(result.clone());
     }
     assert_eq!(machine.step(), Step::End(Ok(())));
     machine.dispositions().collect()
@@ -75,16 +75,16 @@ fn handler_is_called_between_claim_and_guard() {
     assert_eq!(after_call(&[]), Step::Call(0));
     assert_eq!(after_call(&[DONE]), Step::Guard);
     assert_eq!(after_call(&[DONE, DONE]), Step::Commit);
-    let answers = [DONE, claimed(&[NEW], 0), DONE, DONE, DONE];
-    assert_eq!(end(machine(Intent::Apply), &answers), [Disposition::Applied]);
+    let results = [DONE, claimed(&[NEW], 0), DONE, DONE, DONE];
+    assert_eq!(end(machine(Intent::Apply), &results), [Disposition::Applied]);
 }
 
 #[test]
 fn what_is_known_is_committed_without_the_handler() {
     for (found, disposition) in [(KNOWN, Disposition::Duplicate), (PARKED, Disposition::AlreadyParked)] {
-        let answers = [DONE, claimed(&[found], 0), DONE, DONE];
-        assert_eq!(after(machine(Intent::Apply), &answers[..2]), Step::Guard);
-        assert_eq!(end(machine(Intent::Apply), &answers), [disposition]);
+        let results = [DONE, claimed(&[found], 0), DONE, DONE];
+        assert_eq!(after(machine(Intent::Apply), &results[..2]), Step::Guard);
+        assert_eq!(end(machine(Intent::Apply), &results), [disposition]);
     }
 }
 
@@ -92,8 +92,8 @@ fn what_is_known_is_committed_without_the_handler() {
 fn what_comes_again_is_told_from_what_was_published_again() {
     let cause = |found, passed| {
         let mut machine = machine(Intent::Apply);
-        machine.answer(DONE);
-        machine.answer(claimed(&[found], passed));
+        machine.advance(DONE);
+        machine.advance(claimed(&[found], passed));
         machine.cause(0)
     };
     assert_eq!(cause(KNOWN, 8), Some(Cause::Redelivery));
@@ -109,13 +109,13 @@ fn what_comes_again_is_told_from_what_was_published_again() {
 
 #[test]
 fn skipped_tombstones_need_no_transaction() {
-    let skipped = TransactionMachine::new(vec![member(7, Intent::Skip, None); 2]);
+    let skipped = TransactionMachine::new(vec![entry(7, Intent::Skip, None); 2]);
     assert_eq!(end(skipped, &[]), [Disposition::Skipped; 2]);
 }
 
 #[test]
 fn message_without_a_key_is_parked_after_it_was_judged() {
-    let keyless = TransactionMachine::new(vec![member(7, Intent::Park, None)]);
+    let keyless = TransactionMachine::new(vec![entry(7, Intent::Park, None)]);
     assert_eq!(after(keyless.clone(), &[]), Step::Begin(Task::Park));
     assert_eq!(after(keyless.clone(), &[DONE]), Step::Claim);
     assert_eq!(after(keyless, &[DONE, claimed(&[KNOWN], 0)]), Step::Park(0));
@@ -140,8 +140,8 @@ fn rejected_message_is_parked_in_a_second_transaction() {
     assert_eq!(after_call(&[REJECTED]), Step::RollBack(AbortReason::Rejected));
     assert_eq!(after_call(&[REJECTED, REJECTED]), Step::Begin(Task::Park));
     let parked = [DONE, claimed(&[NEW], 0), DONE, DONE, DONE, DONE];
-    let answers = [&[DONE, claimed(&[NEW], 0), REJECTED, REJECTED][..], &parked].concat();
-    assert_eq!(end(machine(Intent::Apply), &answers), [Disposition::Parked]);
+    let results = [&[DONE, claimed(&[NEW], 0), REJECTED, REJECTED][..], &parked].concat();
+    assert_eq!(end(machine(Intent::Apply), &results), [Disposition::Parked]);
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn transaction_ended_by_the_handler_is_listed_once_and_stops() {
     let ended = [DONE, StepResult::Failed(AbortReason::TransactionEnded)];
     assert_eq!(after_call(&ended), Step::ParkInDoubt);
     assert_eq!(after_call(&ended[1..]), Step::ParkInDoubt, "also if it failed afterwards");
-    for listed in [DONE, StepResult::Failed(AbortReason::Environment)] {
-        let ended = [&ended[..], &[listed]].concat();
+    for parked in [DONE, StepResult::Failed(AbortReason::Environment)] {
+        let ended = [&ended[..], &[parked]].concat();
         assert_eq!(after_call(&ended), Step::End(Err(AbortReason::TransactionEnded)));
     }
 }
@@ -171,7 +171,7 @@ fn transaction_ended_by_the_handler_is_listed_once_and_stops() {
 fn reset_or_restore_is_noticed_before_the_handler_is_called() {
     let place = Place { part: 0, offset: Offset(7), acknowledged: NextOffset(5) };
     let claim =
-        |row| Claim { keyed: true, found: NEW, row, collides: false, blocked: false }.evaluate(Some(place));
+        |row| Claim { keyed: true, status: NEW, row, collides: false, blocked: false }.evaluate(Some(place));
     let row = |next| Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(5), forgot: false });
     assert_eq!(claim(None), Err(AbortReason::Superseded));
     assert_eq!(claim(row(4)), Err(AbortReason::WentBack));
@@ -184,14 +184,14 @@ fn reset_or_restore_is_noticed_before_the_handler_is_called() {
 #[test]
 fn forgotten_key_is_a_late_duplicate_below_what_was_passed() {
     let row = Some(ClaimedRow { next: NextOffset(2), passed: NextOffset(8), forgot: false });
-    let claim = Claim { keyed: true, found: NEW, row, collides: false, blocked: false };
+    let claim = Claim { keyed: true, status: NEW, row, collides: false, blocked: false };
     let evaluate =
         |offset| claim.evaluate(Some(Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(2) }));
     assert_eq!(evaluate(7), Ok(ClaimDecision::LateDuplicate));
     assert_eq!(evaluate(8), Ok(ClaimDecision::Fresh));
     let ahead = Claim {
         keyed: true,
-        found: ClaimStatus { ahead: true, ..NEW },
+        status: ClaimStatus { ahead: true, ..NEW },
         row,
         collides: false,
         blocked: false,
@@ -200,7 +200,7 @@ fn forgotten_key_is_a_late_duplicate_below_what_was_passed() {
     assert_eq!(ahead.evaluate(Some(place)), Ok(ClaimDecision::LateDuplicate), "or dealt with out of turn");
 }
 
-fn answers() -> impl Strategy<Value = Vec<StepResult>> {
+fn results() -> impl Strategy<Value = Vec<StepResult>> {
     let abort_reason = prop::sample::select(vec![
         AbortReason::Environment,
         AbortReason::Unknown,
@@ -211,12 +211,12 @@ fn answers() -> impl Strategy<Value = Vec<StepResult>> {
         AbortReason::TransactionEnded,
     ]);
     let found = prop::sample::select(vec![NEW, NEW, NEW, KNOWN, PARKED]);
-    let answer = prop_oneof![
+    let result = prop_oneof![
         12 => Just(StepResult::Done),
         4 => prop::collection::vec(found, 1..4).prop_map(|found| claimed(&found, 0)),
         2 => abort_reason.prop_map(StepResult::Failed),
     ];
-    prop::collection::vec(answer, 1..30)
+    prop::collection::vec(result, 1..30)
 }
 
 fn intents() -> impl Strategy<Value = Vec<Intent>> {
@@ -226,22 +226,22 @@ fn intents() -> impl Strategy<Value = Vec<Intent>> {
 proptest! {
     /// This must hold even for results that do not match the step.
     #[test]
-    fn nothing_is_committed_that_was_not_claimed_and_guarded(answers in answers(), intents in intents()) {
-        let members = (0..).zip(&intents).map(|(offset, &intent)| member(offset, intent, Some(0)));
-        let mut machine = TransactionMachine::new(members.collect());
+    fn nothing_is_committed_that_was_not_claimed_and_guarded(results in results(), intents in intents()) {
+        let entries = (0..).zip(&intents).map(|(offset, &intent)| entry(offset, intent, Some(0)));
+        let mut machine = TransactionMachine::new(entries.collect());
         let mut claimed = false;
         let mut guarded = false;
-        for answer in answers {
+        for result in results {
             let step = machine.step();
             match step {
                 Step::Begin(_) => (claimed, guarded) = (false, false),
-                Step::Claim => claimed = matches!(answer, StepResult::Claimed { .. }),
-                Step::Guard => guarded = answer == StepResult::Done,
+                Step::Claim => claimed = matches!(result, StepResult::Claimed { .. }),
+                Step::Guard => guarded = result == StepResult::Done,
                 Step::Commit => prop_assert!(claimed && guarded),
                 _ => {}
             }
-            machine.answer(answer.clone());
-            if let (Step::Commit, StepResult::Done) = (step, answer) {
+            machine.advance(result.clone());
+            if let (Step::Commit, StepResult::Done) = (step, result) {
                 prop_assert_eq!(machine.step(), Step::End(Ok(())));
             }
         }
@@ -250,14 +250,14 @@ proptest! {
 
 #[test]
 fn what_is_stored_is_new_and_holds_up_nothing_of_its_order() {
-    let of_one_order = |offset| BatchEntry { order: Some(0), ..member(offset, Intent::Store, None) };
+    let of_one_order = |offset| BatchEntry { order: Some(0), ..entry(offset, Intent::Store, None) };
     let mut machine =
-        TransactionMachine::new(vec![of_one_order(7), of_one_order(8), member(9, Intent::Store, Some(2))]);
+        TransactionMachine::new(vec![of_one_order(7), of_one_order(8), entry(9, Intent::Store, Some(2))]);
     assert_eq!(machine.step(), Step::Begin(Task::Park));
-    machine.answer(DONE);
-    machine.answer(claimed(&[NEW, NEW, KNOWN], 0));
+    machine.advance(DONE);
+    machine.advance(claimed(&[NEW, NEW, KNOWN], 0));
     assert_eq!(machine.step(), Step::Park(0));
-    machine.answer(DONE);
+    machine.advance(DONE);
     assert_eq!(machine.step(), Step::Park(1));
     let left = after(machine.clone(), &[DONE]);
     assert_eq!((left, machine.ceiling(0)), (Step::Guard, Some(Offset(7))));

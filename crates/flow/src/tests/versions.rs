@@ -26,7 +26,7 @@ fn run_one(versions: Versions, number: i64, last: Option<i64>, known: bool) -> D
 }
 
 fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bool) -> Vec<Disposition> {
-    let member = |(index, number): (usize, &i64)| BatchEntry {
+    let entry = |(index, number): (usize, &i64)| BatchEntry {
         intent: Intent::Apply,
         place: Some(Place {
             part: 0,
@@ -39,7 +39,7 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
         version: Some(Version { entity: 0, number: *number }),
     };
     let mut machine =
-        TransactionMachine::new(numbers.iter().enumerate().map(member).collect()).versioned(versions);
+        TransactionMachine::new(numbers.iter().enumerate().map(entry).collect()).versioned(versions);
     let found = ClaimStatus {
         stamped: !known,
         parked: false,
@@ -53,13 +53,14 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
     loop {
         match machine.step() {
             Step::Claim => {
-                machine.answer(StepResult::Claimed { found: vec![found; numbers.len()], rows: vec![row] });
+                machine
+                    .advance(StepResult::Claimed { statuses: vec![found; numbers.len()], rows: vec![row] });
             }
             Step::End(result) => {
                 assert_eq!(result, Ok(()));
                 return machine.dispositions().collect();
             }
-            _ => machine.answer(StepResult::Done),
+            _ => machine.advance(StepResult::Done),
         }
     }
 }

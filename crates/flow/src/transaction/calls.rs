@@ -44,10 +44,10 @@ pub enum CallDecision {
 }
 
 impl CallHistory {
-    /// Decides on the next call. `asked_for` means that an operator has requested a retry since the last call, which
+    /// Decides on the next call. `is_requested` means that an operator has requested a retry since the last call, which
     /// overrides `on_unknown`.
     #[must_use]
-    pub fn evaluate(self, on_unknown: OnUnknown, asked_for: bool) -> CallDecision {
+    pub fn evaluate(self, on_unknown: OnUnknown, is_requested: bool) -> CallDecision {
         let may_repeat = match on_unknown {
             OnUnknown::Retry => self.age < RETRY_HORIZON,
             OnUnknown::Park => false,
@@ -57,7 +57,7 @@ impl CallHistory {
             // Wait even if confirmed, because the current caller will write its recorded effects.
             Self { under_way: true, .. } => CallDecision::Wait,
             Self { confirmed: true, .. } => CallDecision::Skip,
-            Self { open: 1.., .. } if !may_repeat && !asked_for => CallDecision::Park,
+            Self { open: 1.., .. } if !may_repeat && !is_requested => CallDecision::Park,
             _ => CallDecision::Make,
         }
     }

@@ -25,7 +25,7 @@ pub struct ClaimStatus {
 pub(crate) struct Claim {
     pub(crate) keyed: bool,
     /// The claim's result, with `stamped` cleared if an earlier message in the batch took the key.
-    pub(crate) found: ClaimStatus,
+    pub(crate) status: ClaimStatus,
     pub(crate) row: Option<ClaimedRow>,
     /// Whether its key was applied with another payload.
     pub(crate) collides: bool,
@@ -156,11 +156,11 @@ impl Claim {
             if row.forgot {
                 return Err(AbortReason::WentBack);
             }
-            late = self.found.ahead || place.offset.next() <= row.passed;
+            late = self.status.ahead || place.offset.next() <= row.passed;
         }
-        Ok(if self.found.parked {
+        Ok(if self.status.parked {
             ClaimDecision::AlreadyParked
-        } else if self.keyed && !self.found.stamped {
+        } else if self.keyed && !self.status.stamped {
             // A processed offset is a redelivery, even if another payload has since taken its key.
             match (late, self.collides) {
                 (true, _) => ClaimDecision::Duplicate(Cause::Redelivery),
@@ -169,7 +169,7 @@ impl Claim {
             }
         } else if late {
             ClaimDecision::LateDuplicate
-        } else if self.found.expired {
+        } else if self.status.expired {
             ClaimDecision::Expired
         } else if self.blocked {
             ClaimDecision::Blocked

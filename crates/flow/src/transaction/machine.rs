@@ -10,7 +10,7 @@ const MAX_REJECTIONS: u32 = 16;
 
 /// The state machine of one batch's transaction: claim all messages, handle them in order, and commit.
 ///
-/// The executor performs [`Self::step`] and reports the result to [`Self::answer`] until the machine ends. It makes no
+/// The executor performs [`Self::step`] and reports the result to [`Self::advance`] until the machine ends. It makes no
 /// decisions itself. A failure rolls back the whole batch, and [`Self::culprit`] names the message to rerun alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
@@ -107,12 +107,12 @@ impl TransactionMachine {
 
     /// Rolls back if a message follows a sequence gap. The caller must keep the message and resubmit it.
     #[must_use]
-    pub fn giving_back_early(self) -> Self {
+    pub fn returning_early(self) -> Self {
         Self { keeps_early: false, ..self }
     }
 
     fn of(entries: Vec<BatchEntry>, together: bool) -> Self {
-        let any = |intent| entries.iter().any(|member| member.intent == intent);
+        let any = |intent| entries.iter().any(|entry| entry.intent == intent);
         let step = match (any(Intent::Apply), any(Intent::Park) || any(Intent::Store)) {
             (true, _) => Step::Begin(Task::Apply),
             (false, true) => Step::Begin(Task::Park),
@@ -156,8 +156,8 @@ impl TransactionMachine {
     /// it.
     #[must_use]
     pub fn ceiling(&self, part: usize) -> Option<Offset> {
-        let fresh = (0..self.entries.len()).filter(|&member| self.is_dealt_with(member));
-        let mut places = fresh.filter_map(|member| self.entries[member].place);
+        let fresh = (0..self.entries.len()).filter(|&index| self.is_processed(index));
+        let mut places = fresh.filter_map(|index| self.entries[index].place);
         places.find(|place| place.part == part).map(|place| place.offset)
     }
 
@@ -165,8 +165,8 @@ impl TransactionMachine {
     #[must_use]
     pub fn applied(&self, part: usize) -> Offsets {
         let mut applied = Offsets::default();
-        for (member, entry) in self.entries.iter().enumerate() {
-            if let Some(place) = entry.place.filter(|place| place.part == part && self.is_handled(member)) {
+        for (index, entry) in self.entries.iter().enumerate() {
+            if let Some(place) = entry.place.filter(|place| place.part == part && self.is_handled(index)) {
                 applied.insert(place.offset, place.offset.next());
             }
         }
@@ -186,68 +186,68 @@ impl TransactionMachine {
     /// Returns whether a message is new and goes to the handler. If the handler ends the transaction itself, the
     /// effects of these messages may have been committed.
     #[must_use]
-    pub fn is_handled(&self, member: usize) -> bool {
-        self.is(member, ClaimDecision::Fresh, Intent::Apply)
+    pub fn is_handled(&self, index: usize) -> bool {
+        self.is(index, ClaimDecision::Fresh, Intent::Apply)
     }
 
     /// Returns whether a message is to be parked because its key was applied with another payload.
     #[must_use]
-    pub fn is_collision(&self, member: usize) -> bool {
-        self.parks_collisions && self.decisions.get(member) == Some(&ClaimDecision::Collision)
+    pub fn is_collision(&self, index: usize) -> bool {
+        self.parks_collisions && self.decisions.get(index) == Some(&ClaimDecision::Collision)
     }
 
     /// Returns whether a message is to be parked because its event predates the retention cutoff.
     #[must_use]
-    pub fn is_expired(&self, member: usize) -> bool {
-        self.decisions.get(member) == Some(&ClaimDecision::Expired)
-            && (self.parks_expired || self.undated.binary_search(&member).is_ok())
+    pub fn is_expired(&self, index: usize) -> bool {
+        self.decisions.get(index) == Some(&ClaimDecision::Expired)
+            && (self.parks_expired || self.undated.binary_search(&index).is_ok())
     }
 
     /// Returns whether a message is to be parked behind an earlier one with the same ordering key.
     #[must_use]
-    pub fn is_blocked(&self, member: usize) -> bool {
-        self.decisions.get(member) == Some(&ClaimDecision::Blocked)
+    pub fn is_blocked(&self, index: usize) -> bool {
+        self.decisions.get(index) == Some(&ClaimDecision::Blocked)
     }
 
     /// Returns whether a message is to be parked because its version was applied with another event.
     #[must_use]
-    pub fn is_version_conflict(&self, member: usize) -> bool {
-        self.decisions.get(member) == Some(&ClaimDecision::VersionConflict)
+    pub fn is_version_conflict(&self, index: usize) -> bool {
+        self.decisions.get(index) == Some(&ClaimDecision::VersionConflict)
     }
 
     /// Returns whether a message is to be parked because it follows a sequence gap.
     #[must_use]
-    pub fn is_early(&self, member: usize) -> bool {
-        self.decisions.get(member) == Some(&ClaimDecision::Early)
+    pub fn is_early(&self, index: usize) -> bool {
+        self.decisions.get(index) == Some(&ClaimDecision::Early)
     }
 
     /// Returns the first missing version of an early message's entity.
     #[must_use]
-    pub fn missing_version(&self, member: usize) -> Option<i64> {
-        self.gaps.iter().find(|(index, _)| *index == member).map(|(_, version)| *version)
+    pub fn missing_version(&self, index: usize) -> Option<i64> {
+        self.gaps.iter().find(|(early, _)| *early == index).map(|(_, version)| *version)
     }
 
     /// Returns whether a message is to be persisted for background processing.
     #[must_use]
-    pub fn is_stored(&self, member: usize) -> bool {
-        self.is(member, ClaimDecision::Fresh, Intent::Store)
+    pub fn is_stored(&self, index: usize) -> bool {
+        self.is(index, ClaimDecision::Fresh, Intent::Store)
     }
 
     /// Returns the consecutive stored messages that are written together with this one, or `None` if it is not the
     /// first of them.
     #[must_use]
-    pub fn stored_run(&self, member: usize) -> Option<Range<usize>> {
-        let is_first = member == 0 || !self.is_stored(member - 1);
-        let run = (member..self.entries.len()).take_while(|next| self.is_stored(*next));
-        is_first.then(|| member..member + run.count())
+    pub fn stored_run(&self, index: usize) -> Option<Range<usize>> {
+        let is_first = index == 0 || !self.is_stored(index - 1);
+        let run = (index..self.entries.len()).take_while(|next| self.is_stored(*next));
+        is_first.then(|| index..index + run.count())
     }
 
     /// Returns whether a message belongs to a sequence that still needs its version.
     #[must_use]
-    pub fn is_in_sequence(&self, member: usize) -> bool {
+    pub fn is_in_sequence(&self, index: usize) -> bool {
         matches!(self.versions, Some(Versions::Sequence { .. }))
             && matches!(
-                self.decisions.get(member),
+                self.decisions.get(index),
                 Some(
                     ClaimDecision::Fresh
                         | ClaimDecision::Early
@@ -260,8 +260,8 @@ impl TransactionMachine {
 
     /// Returns the first message that needs parking. With parking disabled, this is the cause of the rollback.
     #[must_use]
-    pub fn given_up(&self) -> Option<usize> {
-        (0..self.entries.len()).find(|&member| self.is_parked(member))
+    pub fn first_parked(&self) -> Option<usize> {
+        (0..self.entries.len()).find(|&index| self.is_parked(index))
     }
 
     /// Counts the messages that count towards `park_limit` after a successful commit.
@@ -269,30 +269,30 @@ impl TransactionMachine {
     /// Stored and blocked messages never count. Those after a sequence gap count only if too many are waiting
     /// (`crowded`).
     #[must_use]
-    pub fn count_given_up(&self, crowded: bool) -> usize {
-        let tells = |member: &usize| {
-            let waits = self.is_blocked(*member) || (self.is_early(*member) && !crowded);
-            self.is_parked(*member) && !self.is_stored(*member) && !waits
+    pub fn count_towards_park_limit(&self, crowded: bool) -> usize {
+        let counts = |index: &usize| {
+            let waits = self.is_blocked(*index) || (self.is_early(*index) && !crowded);
+            self.is_parked(*index) && !self.is_stored(*index) && !waits
         };
-        (0..self.entries.len()).filter(tells).count()
+        (0..self.entries.len()).filter(counts).count()
     }
 
     /// Counts the messages that were not attempted because they are blocked behind a dead letter.
     #[must_use]
     pub fn count_blocked(&self) -> usize {
-        (0..self.entries.len()).filter(|member| self.is_blocked(*member)).count()
+        (0..self.entries.len()).filter(|index| self.is_blocked(*index)).count()
     }
 
     /// Returns whether a message's claim must be released.
     #[must_use]
-    pub fn is_released(&self, member: usize) -> bool {
-        self.released.get(member) == Some(&true)
+    pub fn is_released(&self, index: usize) -> bool {
+        self.released.get(index) == Some(&true)
     }
 
     /// Returns why a message arrived again, if it is a duplicate.
     #[must_use]
-    pub fn cause(&self, member: usize) -> Option<Cause> {
-        match self.decisions.get(member)? {
+    pub fn cause(&self, index: usize) -> Option<Cause> {
+        match self.decisions.get(index)? {
             ClaimDecision::Duplicate(cause) => Some(*cause),
             _ => None,
         }
@@ -300,22 +300,22 @@ impl TransactionMachine {
 
     /// Returns each message's outcome. Valid only after the machine has ended successfully.
     pub fn dispositions(&self) -> impl Iterator<Item = Disposition> {
-        self.entries.iter().enumerate().map(|(index, member)| {
-            match (member.intent.task(), self.decisions.get(index)) {
+        self.entries.iter().enumerate().map(|(index, entry)| {
+            match (entry.intent.task(), self.decisions.get(index)) {
                 _ if self.is_collision(index) || self.is_expired(index) => Disposition::Parked,
                 _ if self.is_stored(index) => Disposition::Stored,
                 (Some(task), Some(decision)) => decision.disposition(task),
-                _ if member.intent == Intent::FilterOut => Disposition::Filtered,
+                _ if entry.intent == Intent::FilterOut => Disposition::Filtered,
                 _ => Disposition::Skipped,
             }
         })
     }
 
     /// Advances the machine with the result of the current step.
-    pub fn answer(&mut self, answer: StepResult) {
-        self.step = match (self.step, answer) {
-            (Step::Claim, StepResult::Claimed { found, rows }) => self.claimed(&found, &rows),
-            (Step::Call(member), StepResult::Overdue) => self.postpone_from(member + 1),
+    pub fn advance(&mut self, result: StepResult) {
+        self.step = match (self.step, result) {
+            (Step::Claim, StepResult::Claimed { statuses, rows }) => self.claimed(&statuses, &rows),
+            (Step::Call(index), StepResult::Overdue) => self.postpone_from(index + 1),
             // The result does not match the step, so nothing may be committed.
             (Step::Claim, StepResult::Done) | (_, StepResult::Claimed { .. } | StepResult::Overdue) => {
                 self.failed(AbortReason::Environment)
@@ -328,9 +328,9 @@ impl TransactionMachine {
     fn done(&mut self) -> Step {
         match self.step {
             Step::Begin(_) => Step::Claim,
-            Step::ReleaseClaims => self.resume_at.map_or_else(|| self.first(), |member| self.next(member)),
+            Step::ReleaseClaims => self.resume_at.map_or_else(|| self.first(), |index| self.next(index)),
             Step::CallTogether => self.next(0),
-            Step::Call(member) | Step::Park(member) => self.next(member + 1),
+            Step::Call(index) | Step::Park(index) => self.next(index + 1),
             Step::Write => Step::Guard,
             Step::Guard => Step::Commit,
             Step::Commit => Step::End(Ok(())),
@@ -340,42 +340,42 @@ impl TransactionMachine {
         }
     }
 
-    fn claimed(&mut self, found: &[ClaimStatus], rows: &[Option<ClaimedRow>]) -> Step {
-        if found.len() != self.entries.len() {
+    fn claimed(&mut self, statuses: &[ClaimStatus], rows: &[Option<ClaimedRow>]) -> Step {
+        if statuses.len() != self.entries.len() {
             return Step::RollBack(AbortReason::Environment);
         }
         self.decisions.clear();
         // A new key belongs to the first message that is applied under it.
         let mut taken = vec![None; self.entries.len()];
         // The ordering keys that a message parked in this batch blocks.
-        let mut halted = vec![false; self.entries.len()];
+        let mut blocked_orders = vec![false; self.entries.len()];
         // The version that each entity reaches within this batch.
         let mut reached = vec![None; self.entries.len()];
-        for (index, (member, found)) in self.entries.iter().zip(found).enumerate() {
-            let holder = member.key.and_then(|key| taken.get(key).copied().flatten());
-            let stamped = found.stamped && is_free(holder);
-            let known = holder.map_or(found.fingerprint, |holder: usize| self.entries[holder].fingerprint);
+        for (index, (entry, status)) in self.entries.iter().zip(statuses).enumerate() {
+            let holder = entry.key.and_then(|key| taken.get(key).copied().flatten());
+            let stamped = status.stamped && is_free(holder);
+            let applied = holder.map_or(status.fingerprint, |holder: usize| self.entries[holder].fingerprint);
             let claim = Claim {
-                keyed: member.key.is_some(),
-                found: ClaimStatus {
+                keyed: entry.key.is_some(),
+                status: ClaimStatus {
                     stamped,
-                    expired: found.expired && matches!(member.intent, Intent::Apply | Intent::Store),
-                    ..*found
+                    expired: status.expired && matches!(entry.intent, Intent::Apply | Intent::Store),
+                    ..*status
                 },
-                row: member.place.and_then(|place| *rows.get(place.part)?),
-                collides: known
-                    .zip(member.fingerprint)
-                    .is_some_and(|(known, mine)| known.collides_with(mine)),
-                blocked: member.intent.task().is_some()
-                    && (found.blocked || member.order.is_some_and(|order| halted[order])),
+                row: entry.place.and_then(|place| *rows.get(place.part)?),
+                collides: applied
+                    .zip(entry.fingerprint)
+                    .is_some_and(|(applied, own)| applied.collides_with(own)),
+                blocked: entry.intent.task().is_some()
+                    && (status.blocked || entry.order.is_some_and(|order| blocked_orders[order])),
             };
-            let decision = match claim.evaluate(member.place) {
+            let decision = match claim.evaluate(entry.place) {
                 Ok(decision) => decision,
                 Err(abort_reason) => return Step::RollBack(abort_reason),
             };
-            let decision = match (decision, member.intent, member.version.zip(self.versions)) {
+            let decision = match (decision, entry.intent, entry.version.zip(self.versions)) {
                 (ClaimDecision::Fresh, Intent::Apply, Some((Version { entity, number }, versions))) => {
-                    let decision = versions.evaluate(number, reached[entity].or(found.version));
+                    let decision = versions.evaluate(number, reached[entity].or(status.version));
                     if decision == ClaimDecision::Fresh {
                         reached[entity] = Some(number);
                     }
@@ -383,8 +383,8 @@ impl TransactionMachine {
                 }
                 _ => decision,
             };
-            if let Some(taken) = member.key.and_then(|key| taken.get_mut(key))
-                && keeps_key(decision, member.intent)
+            if let Some(taken) = entry.key.and_then(|key| taken.get_mut(key))
+                && keeps_key(decision, entry.intent)
             {
                 *taken = Some(index);
             }
@@ -392,24 +392,24 @@ impl TransactionMachine {
             // An early message must not block the predecessors that it waits for. Stored messages need no block,
             // because workers process them in order.
             let waits = self.is_early(index) || self.is_stored(index);
-            if let Some(order) = member.order.filter(|_| self.is_parked(index) && !waits) {
-                halted[order] = true;
+            if let Some(order) = entry.order.filter(|_| self.is_parked(index) && !waits) {
+                blocked_orders[order] = true;
             }
         }
         let gap = |index: usize| {
-            let last = reached[self.entries[index].version?.entity].or(found[index].version);
+            let last = reached[self.entries[index].version?.entity].or(statuses[index].version);
             Some((index, last.or(self.versions?.start())?.saturating_add(1)))
         };
         self.gaps = (0..self.entries.len()).filter(|index| self.is_early(*index)).filter_map(gap).collect();
-        if !self.keeps_early && (0..self.entries.len()).any(|member| self.is_early(member)) {
+        if !self.keeps_early && (0..self.entries.len()).any(|index| self.is_early(index)) {
             return Step::RollBack(AbortReason::Cancelled);
         }
-        if !self.parks && self.given_up().is_some() {
+        if !self.parks && self.first_parked().is_some() {
             return Step::RollBack(AbortReason::Unreadable);
         }
         let first = |index: usize| self.entries[index].key == Some(index);
         let unused =
-            |index: usize| self.claims && first(index) && found[index].stamped && taken[index].is_none();
+            |index: usize| self.claims && first(index) && statuses[index].stamped && taken[index].is_none();
         self.released = (0..self.entries.len()).map(unused).collect();
         if self.released.contains(&true) { Step::ReleaseClaims } else { self.first() }
     }
@@ -420,19 +420,19 @@ impl TransactionMachine {
     }
 
     fn any_handled(&self) -> bool {
-        (0..self.entries.len()).any(|member| self.is_handled(member))
+        (0..self.entries.len()).any(|index| self.is_handled(index))
     }
 
     /// Returns the step for the next message that needs work, starting at index `first`.
     fn next(&self, first: usize) -> Step {
-        let left = || first..self.entries.len();
-        let is_due = |member: &usize| match self.entries[*member].intent {
-            Intent::Apply => !self.together && self.is_handled(*member),
+        let remaining = || first..self.entries.len();
+        let is_due = |index: &usize| match self.entries[*index].intent {
+            Intent::Apply => !self.together && self.is_handled(*index),
             Intent::Park | Intent::Store | Intent::Skip | Intent::FilterOut => false,
         };
-        match left().find(|member| self.is_parked(*member) || is_due(member)) {
-            Some(member) if self.is_parked(member) => Step::Park(member),
-            Some(member) => Step::Call(member),
+        match remaining().find(|index| self.is_parked(*index) || is_due(index)) {
+            Some(index) if self.is_parked(index) => Step::Park(index),
+            Some(index) => Step::Call(index),
             None if self.recorded && self.any_handled() => Step::Write,
             // Even a batch of duplicates commits: its commit waits for the write-ahead log, which ensures that the
             // transaction that wrote the keys is durable.
@@ -441,35 +441,35 @@ impl TransactionMachine {
     }
 
     /// Returns whether this transaction handles or parks a message.
-    fn is_dealt_with(&self, member: usize) -> bool {
-        self.is_handled(member) || self.is_parked(member)
+    fn is_processed(&self, index: usize) -> bool {
+        self.is_handled(index) || self.is_parked(index)
     }
 
     /// Returns whether this transaction persists a message, as a dead letter or for background processing.
-    fn is_parked(&self, member: usize) -> bool {
-        self.is(member, ClaimDecision::Fresh, Intent::Park)
-            || self.is_stored(member)
-            || self.is_collision(member)
-            || self.is_expired(member)
-            || self.is_blocked(member)
-            || self.is_version_conflict(member)
-            || self.is_early(member)
+    fn is_parked(&self, index: usize) -> bool {
+        self.is(index, ClaimDecision::Fresh, Intent::Park)
+            || self.is_stored(index)
+            || self.is_collision(index)
+            || self.is_expired(index)
+            || self.is_blocked(index)
+            || self.is_version_conflict(index)
+            || self.is_early(index)
     }
 
-    fn is(&self, member: usize, decision: ClaimDecision, intent: Intent) -> bool {
-        let found = (self.decisions.get(member), self.entries.get(member));
-        matches!(found, (Some(of), Some(member)) if (*of, member.intent) == (decision, intent))
+    fn is(&self, index: usize, decision: ClaimDecision, intent: Intent) -> bool {
+        let actual = (self.decisions.get(index), self.entries.get(index));
+        matches!(actual, (Some(decided), Some(entry)) if (*decided, entry.intent) == (decision, intent))
     }
 
     fn failed(&mut self, abort_reason: AbortReason) -> Step {
-        if let Step::Call(member) = self.step {
-            if abort_reason == AbortReason::Rejected && self.parks_in_place(member) {
+        if let Step::Call(index) = self.step {
+            if abort_reason == AbortReason::Rejected && self.parks_in_place(index) {
                 self.rejections_left -= 1;
-                let step = self.release_keys(member..member + 1);
-                self.entries[member].intent = Intent::Park;
+                let step = self.release_keys(index..index + 1);
+                self.entries[index].intent = Intent::Park;
                 return step;
             }
-            self.culprit = Some(member);
+            self.culprit = Some(index);
         }
         match self.step {
             // Never park after a failed COMMIT, because the message may have been applied.
@@ -494,8 +494,8 @@ impl TransactionMachine {
 
     /// Returns whether a rejected message can be parked without a rollback: its handler has written nothing, and no
     /// later decision assumed that it would be applied.
-    fn parks_in_place(&self, member: usize) -> bool {
-        let BatchEntry { key, order, .. } = self.entries[member];
+    fn parks_in_place(&self, index: usize) -> bool {
+        let BatchEntry { key, order, .. } = self.entries[index];
         let depends = |later: &BatchEntry| {
             (key.is_some() && later.key == key) || (order.is_some() && later.order == order)
         };
@@ -503,7 +503,7 @@ impl TransactionMachine {
             && self.rejections_left > 0
             && self.parks
             && self.versions.is_none()
-            && !self.entries[member + 1..].iter().any(depends)
+            && !self.entries[index + 1..].iter().any(depends)
     }
 
     /// Ends the batch before this message, so that the earlier ones commit now.
@@ -512,7 +512,7 @@ impl TransactionMachine {
             return self.next(first);
         }
         let step = self.release_keys(first..self.entries.len());
-        self.postponed.splice(..0, self.entries.drain(first..).filter_map(|member| member.place));
+        self.postponed.splice(..0, self.entries.drain(first..).filter_map(|entry| entry.place));
         self.decisions.truncate(first);
         step
     }
@@ -529,7 +529,7 @@ impl TransactionMachine {
     }
 
     fn calls_the_handler(&self) -> bool {
-        self.entries.iter().any(|member| member.intent == Intent::Apply)
+        self.entries.iter().any(|entry| entry.intent == Intent::Apply)
     }
 
     fn rolled_back(&mut self, abort_reason: AbortReason) -> Step {
@@ -543,8 +543,8 @@ impl TransactionMachine {
 
     /// Parks a rejected message in a new transaction, which contains none of the handler's writes.
     fn park_rejected(&mut self) -> Step {
-        for member in self.entries.iter_mut().filter(|member| member.intent == Intent::Apply) {
-            member.intent = Intent::Park;
+        for entry in self.entries.iter_mut().filter(|entry| entry.intent == Intent::Apply) {
+            entry.intent = Intent::Park;
         }
         Step::Begin(Task::Park)
     }

@@ -44,7 +44,7 @@ pub enum StepResult {
     /// The claim succeeded.
     Claimed {
         /// One status per message, in batch order.
-        found: Vec<ClaimStatus>,
+        statuses: Vec<ClaimStatus>,
         /// Each partition's progress row, if its identity and incarnation match.
         rows: Vec<Option<ClaimedRow>>,
     },

@@ -128,7 +128,7 @@ async fn execute_once<DB: Store>(
     };
     // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
     let direct = matches!(job.origin, Origin::Direct);
-    let machine = if direct { machine.giving_back_early() } else { machine };
+    let machine = if direct { machine.returning_early() } else { machine };
     let executor = Executor {
         context: &context,
         handler,
@@ -208,10 +208,10 @@ impl<DB: Store> Executor<'_, DB> {
             match machine.step() {
                 Step::Begin(task) => match self.begin(task).await {
                     Ok(inbox) => {
-                        machine.answer(StepResult::Done);
+                        machine.advance(StepResult::Done);
                         self.run_transaction(&mut machine, inbox).await;
                     }
-                    Err(failure) => machine.answer(self.failed(failure)),
+                    Err(failure) => machine.advance(self.failed(failure)),
                 },
                 Step::End(Ok(())) => return Ok(Some(self.into_done(&machine))),
                 Step::End(Err(AbortReason::Unregistered)) => return Ok(None),
@@ -226,7 +226,7 @@ impl<DB: Store> Executor<'_, DB> {
                         culprit: machine.culprit(),
                     });
                 }
-                _ => machine.answer(self.failed(out_of_order())),
+                _ => machine.advance(self.failed(out_of_order())),
             }
         }
     }
@@ -248,7 +248,7 @@ impl<DB: Store> Executor<'_, DB> {
             dispositions,
             scheduled: parked.iter().filter(|parked| has_schedule && parked.reason == Reason::Failed).count(),
             parked,
-            given_up: machine.count_given_up(crowded == Some(true)),
+            given_up: machine.count_towards_park_limit(crowded == Some(true)),
             blocked: machine.count_blocked(),
             duplicates: duplicates.collect(),
             quoted: keys.filter(|key| key.is_quoted()).count(),
@@ -270,20 +270,20 @@ impl<DB: Store> Executor<'_, DB> {
         let consumer = match claimed {
             Ok(Some(consumer)) => consumer,
             Ok(None) => {
-                machine.answer(StepResult::Failed(AbortReason::Unregistered));
+                machine.advance(StepResult::Failed(AbortReason::Unregistered));
                 inbox.abandon().await;
-                return machine.answer(StepResult::Done);
+                return machine.advance(StepResult::Done);
             }
             Err(failure) => {
-                machine.answer(self.failed(failure));
-                return machine.answer(self.roll_back(inbox).await);
+                machine.advance(self.failed(failure));
+                return machine.advance(self.roll_back(inbox).await);
             }
         };
         loop {
             if let Some(role) = role_for(machine.step()).filter(|_| self.restores_role)
                 && let Err(failure) = inbox.use_role(role).await
             {
-                machine.answer(self.failed(failure));
+                machine.advance(self.failed(failure));
             }
             let answer = match machine.step() {
                 Step::ReleaseClaims => self.release_claims(machine, consumer, &mut inbox).await,
@@ -297,17 +297,17 @@ impl<DB: Store> Executor<'_, DB> {
                     let begun = Instant::now();
                     let committed = inbox.commit().await;
                     self.times.commit += begun.elapsed();
-                    return machine.answer(self.answer(committed));
+                    return machine.advance(self.answer(committed));
                 }
-                Step::RollBack(_) => return machine.answer(self.roll_back(inbox).await),
+                Step::RollBack(_) => return machine.advance(self.roll_back(inbox).await),
                 Step::ParkInDoubt => {
                     drop(inbox);
                     self.park_in_doubt(machine, consumer).await;
-                    return machine.answer(StepResult::Done);
+                    return machine.advance(StepResult::Done);
                 }
                 Step::Begin(_) | Step::Claim | Step::End(_) => return,
             };
-            machine.answer(answer);
+            machine.advance(answer);
         }
     }
 
@@ -362,9 +362,9 @@ impl<DB: Store> Executor<'_, DB> {
         if self.restores_role {
             inbox.save_role().await?;
         }
-        machine.answer(StepResult::Claimed { found: claim.found, rows: claim.rows.clone() });
+        machine.advance(StepResult::Claimed { statuses: claim.found, rows: claim.rows.clone() });
         if let Step::RollBack(abort_reason) = machine.step() {
-            self.failure = Some(match machine.given_up() {
+            self.failure = Some(match machine.first_parked() {
                 Some(index) if abort_reason == AbortReason::Unreadable => self.unreadable(machine, index),
                 _ if abort_reason == AbortReason::Cancelled => {
                     let gap = (0..self.batch.len()).find_map(|index| self.gap(machine, index));

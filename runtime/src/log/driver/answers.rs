@@ -47,7 +47,7 @@ impl<DB: Store> Driver<DB> {
     pub(super) fn job_ended(&mut self, id: JobId, ended: Ended) {
         let Some(running) = self.running.remove(&id) else { return };
         let Running { lane, ref records, attempt, started, .. } = running;
-        let (outcome, ending) = summarise(&ended, records.len());
+        let (outcome, report) = summarise(&ended, records.len());
         let (consumer, topic) = (self.consumer(lane).name(), Arc::clone(self.topics.name(lane.tp)));
         let position = |index: usize| Position::new(Arc::clone(&topic), records[index].0, records[index].1.0);
         let job = JobInfo {
@@ -76,7 +76,7 @@ impl<DB: Store> Driver<DB> {
                 }
             }
         }
-        self.step(Event::Finished { job: id, outcome, ending });
+        self.step(Event::Finished { job: id, outcome, report });
     }
 
     fn progress_saved(&mut self, saved: &[Saved]) {

@@ -125,7 +125,7 @@ fn out_of_range(
             "group `{}` resumes at offset {next} of {topic}[{number}], whose log is {low}..{high}",
             facts.group
         ),
-        if off.gone() > 0 {
+        if off.deleted() > 0 {
             "records were deleted before they were applied. The handler's `on_out_of_range` decides whether \
              workers continue"
         } else {
@@ -254,10 +254,10 @@ mod tests {
             evaluate(&facts).remove(0).check
         };
         let twice = Restarts::default()
-            .and_now(NextOffset(10), NextOffset(10))
-            .and_now(NextOffset(10), NextOffset(10));
+            .with_start(NextOffset(10), NextOffset(10))
+            .with_start(NextOffset(10), NextOffset(10));
         assert_eq!(checks_of(twice), "progress");
-        assert_eq!(checks_of(twice.and_now(NextOffset(10), NextOffset(10))), "restarts");
+        assert_eq!(checks_of(twice.with_start(NextOffset(10), NextOffset(10))), "restarts");
         let before = Restarts { count: 9, from: Some(NextOffset(9)), ..Restarts::default() };
         assert_eq!(checks_of(before), "progress");
     }

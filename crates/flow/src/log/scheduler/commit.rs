@@ -6,20 +6,20 @@ impl<R: Clone> LogScheduler<R> {
     /// Requests an offset commit if one is due.
     pub(crate) fn commit(&mut self, actions: &mut Vec<Action<R>>) {
         let partitions = &self.partitions;
-        let wants = |tp: &TopicPartition| partitions.get(tp).is_some_and(Partition::wants_commit);
-        self.commits.touched.retain(wants);
+        let needs_commit = |tp: &TopicPartition| partitions.get(tp).is_some_and(Partition::needs_commit);
+        self.commits.touched.retain(needs_commit);
         if !self.commits.is_idle() {
             return;
         }
-        let all = self.now >= self.commits.assert_at;
-        let some = self.now >= self.commits.not_before || self.must_hurry_commit();
-        let offsets: Vec<_> = if all {
-            self.commits.assert_at = self.now + self.config.assert_every;
+        let is_recommit_due = self.now >= self.commits.recommit_at;
+        let is_commit_due = self.now >= self.commits.not_before || self.must_hurry_commit();
+        let offsets: Vec<_> = if is_recommit_due {
+            self.commits.recommit_at = self.now + self.config.recommit_interval;
             // Omit unchanged draining partitions, or a commit in flight could delay their release indefinitely.
             let partitions = self.partitions.values();
-            let asserted = partitions.filter(|partition| partition.is_open() || partition.wants_commit());
-            asserted.filter_map(Partition::commit).collect()
-        } else if some {
+            let recommitted = partitions.filter(|partition| partition.is_open() || partition.needs_commit());
+            recommitted.filter_map(Partition::commit).collect()
+        } else if is_commit_due {
             let touched = self.commits.touched.iter();
             touched.filter_map(|tp| self.partitions.get(tp)?.commit()).collect()
         } else {
@@ -29,7 +29,7 @@ impl<R: Clone> LogScheduler<R> {
             return;
         }
         self.commits.in_flight = offsets.iter().map(|&(tp, ..)| tp).collect();
-        self.commits.not_before = self.now + self.config.commit_every;
+        self.commits.not_before = self.now + self.config.commit_interval;
         actions.push(Action::Commit(offsets));
     }
 
@@ -37,7 +37,7 @@ impl<R: Clone> LogScheduler<R> {
         self.commits.in_flight.clear();
         self.commits.failed = !ok;
         if !ok {
-            self.commits.not_before = self.now + self.config.commit_every;
+            self.commits.not_before = self.now + self.config.commit_interval;
         }
         for &(tp, epoch, next) in offsets {
             let current = self.partitions.get_mut(&tp).filter(|partition| partition.epoch == epoch);
@@ -53,14 +53,14 @@ impl<R: Clone> LogScheduler<R> {
             return None;
         }
         let wanted = (!self.commits.touched.is_empty()).then_some(self.commits.not_before);
-        Some(wanted.map_or(self.commits.assert_at, |at| at.min(self.commits.assert_at)))
+        Some(wanted.map_or(self.commits.recommit_at, |at| at.min(self.commits.recommit_at)))
     }
 
     /// Starts the recommit and confirmation timers when the first partition is assigned.
-    pub(crate) fn schedule_rounds(&mut self) {
+    pub(crate) fn start_timers(&mut self) {
         if self.partitions.len() == 1 {
-            self.commits.assert_at = self.now + self.config.assert_every;
-            self.saves.confirm_at = self.now + self.config.confirm_every;
+            self.commits.recommit_at = self.now + self.config.recommit_interval;
+            self.saves.confirm_at = self.now + self.config.confirm_interval;
         }
     }
 

@@ -2,7 +2,7 @@ use super::LogScheduler;
 use super::running::Running;
 use super::sharing::SHARED_TIMEOUT;
 use crate::log::partition::Partition;
-use crate::log::sub_lane::Bounds;
+use crate::log::sub_lane::JobLimits;
 use crate::{Action, BatchMode, JobId, LaneId, SubLaneId, TopicPartition};
 
 /// Dispatch: moves sub-lanes from back-off to the ready queue, and starts their jobs.
@@ -17,24 +17,24 @@ impl<R: Clone> LogScheduler<R> {
             if let Some(lane) = partition.and_then(|partition| partition.lane(sub_lane.lane)) {
                 lane.wake(sub_lane.number);
             }
-            self.want(sub_lane);
+            self.schedule(sub_lane);
         }
     }
 
     /// Queues a sub-lane if it has work, and returns whether it was queued.
-    pub(crate) fn want(&mut self, sub_lane: SubLaneId) -> bool {
+    pub(crate) fn schedule(&mut self, sub_lane: SubLaneId) -> bool {
         let SubLaneId { lane, number } = sub_lane;
         let partition = self.partitions.get_mut(&lane.tp).filter(|partition| partition.is_open());
-        let wants =
-            partition.and_then(|partition| partition.lane(lane)).is_some_and(|lane| lane.want(number));
-        if wants {
+        let is_ready =
+            partition.and_then(|partition| partition.lane(lane)).is_some_and(|lane| lane.mark_ready(number));
+        if is_ready {
             self.ready.push(sub_lane);
         }
-        wants
+        is_ready
     }
 
     /// Requeues a sub-lane that was waiting for a job from an earlier epoch.
-    pub(crate) fn queue(&mut self, sub_lane: SubLaneId) {
+    pub(crate) fn requeue(&mut self, sub_lane: SubLaneId) {
         let SubLaneId { lane, number } = sub_lane;
         let partition = self.partitions.get_mut(&lane.tp);
         if partition.and_then(|partition| partition.lane(lane)).is_some_and(|lane| lane.is_ready(number)) {
@@ -43,7 +43,7 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Removes a partition's sub-lanes from every queue.
-    pub(crate) fn unqueue(&mut self, tp: TopicPartition) {
+    pub(crate) fn dequeue(&mut self, tp: TopicPartition) {
         self.ready.remove(tp);
         for circuit in self.circuits.values_mut() {
             circuit.held.retain(|sub_lane| sub_lane.lane.tp != tp);
@@ -74,15 +74,15 @@ impl<R: Clone> LogScheduler<R> {
     /// Starts jobs for ready sub-lanes, up to the concurrency limit.
     pub(crate) fn dispatch(&mut self, actions: &mut Vec<Action<R>>) {
         let alone = self.is_isolating();
-        let most = if alone { 1 } else { self.config.max_running.max(1) };
-        while self.jobs.len() < most {
+        let max_jobs = if alone { 1 } else { self.config.max_running.max(1) };
+        while self.jobs.len() < max_jobs {
             let Some(sub_lane) = self.ready.pop() else { break };
             if self.busy.contains(&sub_lane) || self.resuming.contains(&sub_lane.lane.tp) {
                 continue;
             }
             let Some((mode, coordination)) = self.admit(sub_lane) else { continue };
             let batches = matches!(mode, BatchMode::Parallel | BatchMode::Turns) && !alone;
-            let mut bounds = Bounds {
+            let mut limits = JobLimits {
                 records: if batches { usize::MAX } else { 1 },
                 bytes: self.config.batch_bytes,
                 alone,
@@ -90,13 +90,13 @@ impl<R: Clone> LogScheduler<R> {
             let shared_limit = self.shared_limit(sub_lane).filter(|_| batches && mode == BatchMode::Parallel);
             let id = JobId(self.next_job);
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            let Some(mut job) = partition.start(sub_lane, id, &mut bounds, coordination) else {
+            let Some(mut job) = partition.start(sub_lane, id, &mut limits, coordination) else {
                 // No job will write the progress row, so schedule a save.
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };
             if let Some(limit) = shared_limit {
-                self.add_parts(&mut job, limit, bounds, most - self.jobs.len());
+                self.add_parts(&mut job, limit, limits, max_jobs - self.jobs.len());
             }
             self.next_job += 1;
             let running =

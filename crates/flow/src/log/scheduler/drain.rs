@@ -16,7 +16,7 @@ impl<R: Clone> LogScheduler<R> {
             freed += partition.drain();
             self.saves.touch(partition.lane_ids());
             self.draining.insert(tp);
-            self.unqueue(tp);
+            self.dequeue(tp);
             self.commits.touch(tp);
         }
         // Free the memory last, or the end of memory pressure would resume partitions about to be revoked.
@@ -24,10 +24,10 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Cancels running handlers at the drain deadline. The drain then waits only for the final offset commit.
-    pub(crate) fn cut(&mut self, tps: &[TopicPartition], actions: &mut Vec<Action<R>>) {
+    pub(crate) fn time_out_drain(&mut self, tps: &[TopicPartition], actions: &mut Vec<Action<R>>) {
         for tp in tps {
             let Some(partition) = self.partitions.get_mut(tp) else { continue };
-            if partition.cut() {
+            if partition.time_out_drain() {
                 actions.extend(partition.running().map(|job| Action::Cancel { job }));
             }
         }
@@ -73,15 +73,15 @@ impl<R: Clone> LogScheduler<R> {
     /// Removes a partition. Its jobs count towards the concurrency limit until they end.
     pub(crate) fn close(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
         let Some(mut partition) = self.partitions.remove(&tp) else { return };
-        if !partition.is_cut() {
+        if !partition.is_drain_overdue() {
             actions.extend(partition.running().map(|job| Action::Cancel { job }));
         }
-        self.unqueue(tp);
+        self.dequeue(tp);
         self.resuming.remove(&tp);
         if self.draining.remove(&tp) {
             self.released.push(tp);
         }
-        self.free(partition.forget(), actions);
+        self.free(partition.drop_payloads(), actions);
     }
 
     /// Releases drained partitions, and reports when a shutdown is complete.
@@ -102,10 +102,10 @@ impl<R: Clone> LogScheduler<R> {
 
     fn is_drained(&self, tp: TopicPartition) -> bool {
         let Some(partition) = self.partitions.get(&tp) else { return true };
-        let settled = partition.is_cut()
+        let settled = partition.is_drain_overdue()
             || partition.lanes().all(|(lane, state)| {
-                state.running().next().is_none() && !state.is_unsaved() && !self.saves.carries(lane)
+                state.running().next().is_none() && !state.is_unsaved() && !self.saves.is_in_flight(lane)
             });
-        settled && !partition.wants_commit() && !self.commits.carries(tp)
+        settled && !partition.needs_commit() && !self.commits.is_in_flight(tp)
     }
 }

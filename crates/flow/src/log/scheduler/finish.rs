@@ -4,9 +4,9 @@ use super::LogScheduler;
 use super::running::{Running, RunningPart};
 use super::sharing::COOLDOWN;
 use crate::log::lane::Lane;
-use crate::log::sub_lane::Committed;
+use crate::log::sub_lane::CommittedJob;
 use crate::policy::contention::Sample;
-use crate::policy::retry::Next;
+use crate::policy::retry::RetryDecision;
 use crate::policy::sizer::JobTimes;
 use crate::{
     Action, JobId, JobReport, LaneId, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId,
@@ -17,24 +17,24 @@ impl<R: Clone> LogScheduler<R> {
         &mut self,
         id: JobId,
         outcome: Outcome,
-        ending: JobReport,
+        report: JobReport,
         actions: &mut Vec<Action<R>>,
     ) {
         let Some(mut job) = self.jobs.remove(&id) else { return };
-        let Some((lane, offset)) = job.record(ending.culprit.unwrap_or(0)).or_else(|| job.record(0)) else {
+        let Some((lane, offset)) = job.record(report.culprit.unwrap_or(0)).or_else(|| job.record(0)) else {
             return;
         };
-        job.postpone(ending.postponed);
+        job.postpone(report.postponed);
         let took =
-            JobTimes { all: Millis(self.now.0.saturating_sub(job.started.0)), handlers: ending.handlers };
+            JobTimes { all: Millis(self.now.0.saturating_sub(job.started.0)), handlers: report.handlers };
         for part in &job.parts {
             self.busy.remove(&part.sub_lane);
             self.saves.touch([part.sub_lane.lane]);
             self.commits.touch(part.sub_lane.lane.tp);
         }
         self.readmit(lane);
-        self.admission(lane).leaves_state |= ending.left_state;
-        self.admission(lane).uses_snapshot |= ending.uses_snapshot;
+        self.admission(lane).leaves_state |= report.left_state;
+        self.admission(lane).uses_snapshot |= report.uses_snapshot;
 
         let stop = match outcome {
             Outcome::TransactionEnded => Some(StopReason::TransactionEnded { lane, offset }),
@@ -50,20 +50,20 @@ impl<R: Clone> LogScheduler<R> {
             return self.stop(reason, actions);
         }
         let (is_shared, records) = (job.parts.len() > 1, job.records());
-        if is_shared && job.deadline.is_none() && ending.in_handler {
+        if is_shared && job.deadline.is_none() && report.in_handler {
             self.admission(lane).shares_from = self.now + COOLDOWN;
         }
         job.parts.retain(|part| {
             let is_current = self.current(part).is_some();
             if !is_current {
-                self.queue(part.sub_lane);
+                self.requeue(part.sub_lane);
             }
             is_current
         });
         let Some(first) = job.parts.first() else { return };
         match outcome {
             Outcome::Done | Outcome::Skipped => {
-                let committed = Committed { records, took, report: ending };
+                let committed = CommittedJob { records, took, report };
                 self.succeeded(&job, outcome, committed, (lane, offset), actions);
             }
             // The failure may belong to any of the partitions, and recurs in that one's own job.
@@ -72,14 +72,14 @@ impl<R: Clone> LogScheduler<R> {
                     if let Some(state) = self.current(part) {
                         state.shared_job_failed(part.sub_lane.number, outcome, records);
                     }
-                    self.want(part.sub_lane);
+                    self.schedule(part.sub_lane);
                 }
             }
             Outcome::WentBack => return self.reassign(lane.tp, ReassignReason::WentBack, actions),
             Outcome::Superseded => return self.reassign(lane.tp, ReassignReason::Superseded, actions),
-            _ => self.failed(first.sub_lane, id, &first.offsets, outcome, ending, actions),
+            _ => self.failed(first.sub_lane, id, &first.offsets, outcome, report, actions),
         }
-        if ending.conflict {
+        if report.conflict {
             self.observe(lane, Sample { committed: 0, took, has_backlog: true, saw_fallback: false });
         }
     }
@@ -95,11 +95,11 @@ impl<R: Clone> LogScheduler<R> {
         &mut self,
         job: &Running,
         outcome: Outcome,
-        committed: Committed,
+        committed: CommittedJob,
         (lane, offset): (LaneId, Offset),
         actions: &mut Vec<Action<R>>,
     ) {
-        let Committed { records, took, report } = committed;
+        let CommittedJob { records, took, report } = committed;
         let (mut has_backlog, mut limit, mut pauses) = (false, None, false);
         for RunningPart { sub_lane, offsets, watermark, .. } in &job.parts {
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
@@ -110,8 +110,8 @@ impl<R: Clone> LogScheduler<R> {
             let freed = partition.finished(*sub_lane, offsets, committed, acknowledged);
             self.end_isolation();
             self.free(freed, actions);
-            self.regulate(sub_lane.lane.tp, actions);
-            has_backlog |= self.want(*sub_lane);
+            self.apply_backpressure(sub_lane.lane.tp, actions);
+            has_backlog |= self.schedule(*sub_lane);
         }
         self.observe(
             lane,
@@ -137,7 +137,7 @@ impl<R: Clone> LogScheduler<R> {
         job: JobId,
         offsets: &[Offset],
         outcome: Outcome,
-        ending: JobReport,
+        report: JobReport,
         actions: &mut Vec<Action<R>>,
     ) {
         let (seed, now) = (self.config.seed, self.now);
@@ -146,7 +146,7 @@ impl<R: Clone> LogScheduler<R> {
         let open = partition.is_open();
         let Some(state) = partition.lane(lane) else { return };
         let is_held = if let (Outcome::Failed, [offset], Some((attempt, attempts))) =
-            (outcome, offsets, state.guarded_attempt(number).filter(|_| !ending.is_data_error))
+            (outcome, offsets, state.guarded_attempt(number).filter(|_| !report.is_data_error))
         {
             self.circuits.entry(lane.handler_id()).or_default().breaker.failed(
                 now,
@@ -158,20 +158,20 @@ impl<R: Clone> LogScheduler<R> {
             false
         };
         let next = if is_held {
-            state.hold(number, ending)
+            state.hold(number, report)
         } else {
-            state.failed(number, offsets, outcome, ending, seed, job)
+            state.failed(number, offsets, outcome, report, seed, job)
         };
         let delay = match next {
-            Next::Probe => {
+            RetryDecision::Probe => {
                 if open {
                     state.wait_until(number, now, Millis(u64::MAX));
                     self.circuits.entry(lane.handler_id()).or_default().held.push_back(sub_lane);
                 }
                 return;
             }
-            Next::After(delay) => delay,
-            Next::Stop => {
+            RetryDecision::After(delay) => delay,
+            RetryDecision::Stop => {
                 state.halt(number);
                 let offset = offsets.first().copied().unwrap_or(Offset(0));
                 return self.stop(StopReason::GivenUp { lane, offset }, actions);
@@ -181,7 +181,7 @@ impl<R: Clone> LogScheduler<R> {
             return;
         }
         if delay == Millis(0) {
-            self.want(sub_lane);
+            self.schedule(sub_lane);
         } else {
             state.wait_until(number, now, now + delay);
             self.waiting.insert((now + delay, sub_lane));

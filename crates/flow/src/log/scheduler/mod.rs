@@ -54,7 +54,7 @@ pub struct LogScheduler<R> {
     pub(crate) admissions: BTreeMap<(u16, u16), Admission>,
     bytes: usize,
     /// Whether the buffered records have reached the memory limit.
-    short: bool,
+    is_memory_full: bool,
     /// When crash isolation ends at the latest. Until then, only one job runs at a time.
     pub(crate) isolating_until: Millis,
 }
@@ -89,7 +89,7 @@ impl<R: Clone> LogScheduler<R> {
             circuits: BTreeMap::new(),
             admissions: BTreeMap::new(),
             bytes: 0,
-            short: false,
+            is_memory_full: false,
             isolating_until: Millis(0),
         }
     }
@@ -128,17 +128,17 @@ impl<R: Clone> LogScheduler<R> {
             Event::Record { tp, epoch, offset, key, bytes, handle } => {
                 if self.fetched(tp, epoch, offset, key, bytes, handle) {
                     self.watch_memory(actions);
-                    self.regulate(tp, actions);
+                    self.apply_backpressure(tp, actions);
                 }
             }
             Event::Position { tp, epoch, position } => self.idle(tp, epoch, position),
-            Event::Finished { job, outcome, ending } => self.finished(job, outcome, ending, actions),
+            Event::Finished { job, outcome, report } => self.finished(job, outcome, report, actions),
             Event::ProgressSaved { saved } => self.progress_saved(&saved, actions),
             Event::Committed { offsets, ok } => self.committed(&offsets, ok),
             Event::Paused { topic, handler, is_paused } => self.set_paused((topic, handler), is_paused),
             Event::Tick => {}
             Event::Revoke { tps } => self.revoke(tps, actions),
-            Event::DrainDeadline { tps } => self.cut(&tps, actions),
+            Event::DrainDeadline { tps } => self.time_out_drain(&tps, actions),
             Event::Lost { tps } => self.lost(&tps, actions),
             Event::Drain => self.drain(actions),
         }
@@ -148,8 +148,8 @@ impl<R: Clone> LogScheduler<R> {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Millis> {
         let retry = self.waiting.first().map(|&(at, ..)| at);
-        let careful = (self.is_isolating() && !self.ready.is_empty()).then_some(self.isolating_until);
-        [retry, careful, self.next_probe(), self.next_save(), self.next_commit()]
+        let isolation_end = (self.is_isolating() && !self.ready.is_empty()).then_some(self.isolating_until);
+        [retry, isolation_end, self.next_probe(), self.next_save(), self.next_commit()]
             .into_iter()
             .chain([self.next_turn_deadline(), self.next_shared_deadline()])
             .flatten()
@@ -162,7 +162,7 @@ impl<R: Clone> LogScheduler<R> {
         Snapshot {
             running: self.jobs.len(),
             bytes: self.bytes,
-            circuit_open: self.paused_lanes(),
+            circuit_open: self.circuit_open_lanes(),
             stopping: self.lifecycle != Lifecycle::Running,
             partitions: self
                 .partitions
@@ -204,7 +204,7 @@ impl<R: Clone> LogScheduler<R> {
         self.commits.touch(tp);
         self.partitions.insert(tp, partition);
         self.end_isolation();
-        self.schedule_rounds();
+        self.start_timers();
     }
 
     /// Buffers a record, and returns whether it was accepted as new.
@@ -218,10 +218,10 @@ impl<R: Clone> LogScheduler<R> {
         handle: R,
     ) -> bool {
         let Some(partition) = self.open(tp, epoch) else { return false };
-        let Some(asking) = partition.fetched(offset, key, bytes, handle) else { return false };
+        let Some(runnable) = partition.fetched(offset, key, bytes, handle) else { return false };
         self.bytes += bytes;
-        for sub_lane in asking {
-            self.want(sub_lane);
+        for sub_lane in runnable {
+            self.schedule(sub_lane);
         }
         true
     }
@@ -242,17 +242,22 @@ impl<R: Clone> LogScheduler<R> {
     /// Pauses or resumes partitions when memory pressure begins or ends.
     fn watch_memory(&mut self, actions: &mut Vec<Action<R>>) {
         let Config { bytes_high, bytes_low, .. } = self.config;
-        let short = if self.short { self.bytes > bytes_low } else { self.bytes >= bytes_high };
-        if short != self.short {
-            self.short = short;
+        let is_memory_full =
+            if self.is_memory_full { self.bytes > bytes_low } else { self.bytes >= bytes_high };
+        if is_memory_full != self.is_memory_full {
+            self.is_memory_full = is_memory_full;
             let partitions = self.partitions.values_mut();
-            actions.extend(partitions.filter_map(|partition| partition.regulate(&self.config, short)));
+            actions.extend(
+                partitions.filter_map(|partition| partition.apply_backpressure(&self.config, is_memory_full)),
+            );
         }
     }
 
     /// Pauses or resumes one partition.
-    pub(crate) fn regulate(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
+    pub(crate) fn apply_backpressure(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
         let partition = self.partitions.get_mut(&tp);
-        actions.extend(partition.and_then(|partition| partition.regulate(&self.config, self.short)));
+        actions.extend(
+            partition.and_then(|partition| partition.apply_backpressure(&self.config, self.is_memory_full)),
+        );
     }
 }

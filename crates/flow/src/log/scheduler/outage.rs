@@ -45,7 +45,7 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Returns the lanes that an open breaker holds back.
-    pub(crate) fn paused_lanes(&self) -> Vec<LaneId> {
+    pub(crate) fn circuit_open_lanes(&self) -> Vec<LaneId> {
         let lanes = self.partitions.values().flat_map(Partition::lanes);
         let is_blocking = |id: LaneId| {
             self.circuits.get(&id.handler_id()).is_some_and(|circuit| circuit.breaker.is_blocking(self.now))

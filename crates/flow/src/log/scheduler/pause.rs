@@ -53,7 +53,7 @@ impl<R: Clone> LogScheduler<R> {
         for lane in paused.map(|(id, _)| id).collect::<Vec<_>>() {
             let freed = self.partitions.get_mut(&lane.tp).map_or(0, |partition| partition.detach(lane));
             self.free(freed, actions);
-            self.regulate(lane.tp, actions);
+            self.apply_backpressure(lane.tp, actions);
         }
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct Commits {
     pub(crate) failed: bool,
     pub(crate) not_before: Millis,
     /// When all offsets are next recommitted, including unchanged ones.
-    pub(crate) assert_at: Millis,
+    pub(crate) recommit_at: Millis,
 }
 
 impl Commits {
@@ -55,7 +55,7 @@ impl Commits {
         self.touched.insert(tp);
     }
 
-    pub(crate) fn carries(&self, tp: TopicPartition) -> bool {
+    pub(crate) fn is_in_flight(&self, tp: TopicPartition) -> bool {
         self.in_flight.contains(&tp)
     }
 
@@ -83,7 +83,7 @@ impl Saves {
         self.touched.extend(lanes);
     }
 
-    pub(crate) fn carries(&self, lane: LaneId) -> bool {
+    pub(crate) fn is_in_flight(&self, lane: LaneId) -> bool {
         self.in_flight.contains(&lane)
     }
 
@@ -91,7 +91,7 @@ impl Saves {
         self.in_flight.is_empty()
     }
 
-    pub(crate) fn is_wanted(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         !self.touched.is_empty() || !self.unconfirmed.is_empty()
     }
 }

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::LogScheduler;
-use crate::policy::retry::{self, Cause};
+use crate::policy::retry::{self, RetryCause};
 use crate::{Action, JobId, LaneId, Millis, ReassignReason, Save, Saved, SavedResult};
 
 impl<R: Clone> LogScheduler<R> {
@@ -12,17 +12,17 @@ impl<R: Clone> LogScheduler<R> {
             return;
         }
         if self.now >= self.saves.confirm_at && !self.partitions.is_empty() {
-            self.saves.confirm_at = self.now + self.config.confirm_every;
+            self.saves.confirm_at = self.now + self.config.confirm_interval;
             self.select_unconfirmed();
         }
-        if !self.saves.is_wanted() || !(self.now >= self.saves.not_before || self.must_hurry_save()) {
+        if !self.saves.is_pending() || !(self.now >= self.saves.not_before || self.must_hurry_save()) {
             return;
         }
         let lanes: BTreeSet<_> = self.saves.touched.union(&self.saves.unconfirmed).copied().collect();
         self.saves.unconfirmed.clear();
         let saves: Vec<_> = lanes.iter().filter_map(|&lane| self.save_of(lane)).collect();
         self.saves.in_flight = saves.iter().map(|save| save.lane).collect();
-        self.saves.not_before = self.now + self.config.commit_every;
+        self.saves.not_before = self.now + self.config.commit_interval;
         if !saves.is_empty() {
             actions.push(Action::SaveProgress(saves));
         }
@@ -34,7 +34,7 @@ impl<R: Clone> LogScheduler<R> {
         self.saves.failed = if failed { self.saves.failed.saturating_add(1) } else { 0 };
         if failed {
             let wait =
-                retry::delay(Cause::Environment, self.saves.failed, self.config.seed, JobId(self.now.0));
+                retry::delay(RetryCause::Environment, self.saves.failed, self.config.seed, JobId(self.now.0));
             self.saves.not_before = self.now + wait;
         }
         for &Saved { lane, epoch, watermark, result } in saved {
@@ -59,7 +59,7 @@ impl<R: Clone> LogScheduler<R> {
         if !self.saves.is_idle() || self.partitions.is_empty() {
             return None;
         }
-        let wanted = self.saves.is_wanted().then_some(self.saves.not_before);
+        let wanted = self.saves.is_pending().then_some(self.saves.not_before);
         Some(wanted.map_or(self.saves.confirm_at, |at| at.min(self.saves.confirm_at)))
     }
 
@@ -67,16 +67,16 @@ impl<R: Clone> LogScheduler<R> {
     fn select_unsaved(&mut self) {
         let partitions = &self.partitions;
         self.saves.touched.retain(|lane| {
-            let state = partitions.get(&lane.tp).filter(|partition| !partition.is_cut());
+            let state = partitions.get(&lane.tp).filter(|partition| !partition.is_drain_overdue());
             let state = state.and_then(|partition| partition.lane_ref(*lane));
-            state.is_some_and(|state| state.rests() && state.is_unsaved())
+            state.is_some_and(|state| state.is_idle() && state.is_unsaved())
         });
     }
 
     fn select_unconfirmed(&mut self) {
         for partition in self.partitions.values_mut().filter(|partition| partition.is_open()) {
             for (lane, state) in partition.lanes_mut() {
-                if !state.take_confirmed() && state.rests() {
+                if !state.take_confirmed() && state.is_idle() {
                     self.saves.unconfirmed.insert(lane);
                 }
             }

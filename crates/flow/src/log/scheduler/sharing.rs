@@ -6,7 +6,7 @@
 
 use super::LogScheduler;
 use super::running::Running;
-use crate::log::sub_lane::{Bounds, SharedLimit};
+use crate::log::sub_lane::{JobLimits, SharedLimit};
 use crate::{Action, Job, Millis, SubLaneId};
 
 /// How long one partition's handler call may delay other partitions.
@@ -32,7 +32,7 @@ impl<R: Clone> LogScheduler<R> {
         &mut self,
         job: &mut Job<R>,
         mut limit: SharedLimit,
-        mut bounds: Bounds,
+        mut limits: JobLimits,
         free: usize,
     ) {
         let Some(first) = job.parts.first().map(|part| part.lane) else { return };
@@ -42,19 +42,23 @@ impl<R: Clone> LogScheduler<R> {
             .heads()
             .filter(|other| other.lane != first && other.lane.handler_id() == first.handler_id());
         let others = others.filter_map(|other| Some((other, self.shared_limit(other)?)));
-        let room = share.max(limit.brief.saturating_sub(records)).min(limit.most.saturating_sub(records));
+        let room =
+            share.max(limit.brief.saturating_sub(records)).min(limit.max_records.saturating_sub(records));
         for (sub_lane, own) in others.take(room).collect::<Vec<_>>() {
-            let joint = SharedLimit { most: limit.most.min(own.most), brief: limit.brief.min(own.brief) };
+            let joint = SharedLimit {
+                max_records: limit.max_records.min(own.max_records),
+                brief: limit.brief.min(own.brief),
+            };
             if job.parts.len() > share && records >= joint.brief {
                 continue;
             }
-            bounds.records = joint.most.saturating_sub(records);
+            limits.records = joint.max_records.saturating_sub(records);
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            if bounds.records == 0 || !partition.fits(sub_lane, bounds.bytes) {
+            if limits.records == 0 || !partition.fits(sub_lane, limits.bytes) {
                 continue;
             }
             self.ready.remove_head(sub_lane.lane);
-            let Some(started) = partition.start(sub_lane, job.id, &mut bounds, job.coordination) else {
+            let Some(started) = partition.start(sub_lane, job.id, &mut limits, job.coordination) else {
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };

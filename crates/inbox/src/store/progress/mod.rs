@@ -147,7 +147,7 @@ fn decode_anchor(bytes: Option<&[u8]>) -> Option<Anchor> {
 
 /// Formats offsets as a PostgreSQL `int8multirange`, such as `{[0,5),[7,9)}`.
 pub(super) fn multirange(offsets: &Offsets) -> String {
-    let spans = offsets.spans().map(|(first, end)| format!("[{first},{end})"));
+    let spans = offsets.ranges().map(|(first, end)| format!("[{first},{end})"));
     format!("{{{}}}", spans.collect::<Vec<_>>().join(","))
 }
 
