@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use handstamp_sim::Promise;
+use handstamp_sim::Invariant;
 use handstamp_sim::seeds::Search;
 use serde::Serialize;
 use serde_json::json;
@@ -132,7 +132,7 @@ fn on_a_database(scratch: &Path) -> Result<Search> {
     services::require()?;
     let moves = |root: &Path| guard::moves_past_what_was_rolled_back(&fs::read_to_string(root.join(GUARD))?);
     let is_caught = !moves(Path::new(ROOT))? && moves(scratch)?;
-    Ok(Search { caught_by: is_caught.then_some(Promise::OffsetsBehind), ..Search::default() })
+    Ok(Search { caught_by: is_caught.then_some(Invariant::OffsetsBehind), ..Search::default() })
 }
 
 fn output(command: &mut Command) -> Result<Vec<u8>> {

@@ -8,7 +8,8 @@ use handstamp_flow::{
 use super::kafka::{Payload, TopicId};
 use super::locks::Lock;
 use super::state::{
-    Effect, Key, Letter, OrderKey, ProcessId, Refused, Remembered, Row, State, Tracked, consumer, key,
+    DeadLetter, Effect, Key, OrderKey, ProcessId, Row, RowConflict, State, StoredPayload, Tracked, consumer,
+    key,
 };
 
 /// A model of the database: committed state, open transactions and their locks.
@@ -28,20 +29,20 @@ pub(super) type TransactionId = u64;
 pub(super) struct Transaction {
     /// The inserted keys. They stay locked until the transaction ends, even if their claims are released.
     locked: BTreeSet<Key>,
-    keys: BTreeMap<Key, Remembered>,
+    keys: BTreeMap<Key, StoredPayload>,
     /// The claim statement's snapshot, which stays fixed while it waits for a lock.
-    seen: Option<Seen>,
+    snapshot: Option<ClaimSnapshot>,
     pub(super) effects: Vec<Effect>,
-    pub(super) letters: Vec<Letter>,
+    pub(super) dead_letters: Vec<DeadLetter>,
     /// The Kafka keys that this transaction blocks or confirms as blocked. They stay locked until it ends.
-    blocked: BTreeMap<OrderKey, BTreeSet<Letter>>,
+    blocked: BTreeMap<OrderKey, BTreeSet<DeadLetter>>,
     pub(super) progress: BTreeMap<LaneId, Row>,
     condition: Condition,
     locks: BTreeSet<Lock>,
 }
 
 #[derive(Clone, Debug)]
-struct Seen {
+struct ClaimSnapshot {
     rows: Vec<Option<Row>>,
     /// Whether each record has a dead letter.
     parked: Vec<bool>,
@@ -50,7 +51,7 @@ struct Seen {
 
 /// One record in a claim request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct ClaimItem {
     /// The index of its partition in the request.
     pub(super) part: usize,
     pub(super) offset: Offset,
@@ -66,7 +67,7 @@ pub(super) struct Asked {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Condition {
     #[default]
-    Sound,
+    Active,
     /// A statement failed, so COMMIT will silently roll back.
     Aborted,
     /// The handler ended the transaction, so later statements autocommit.
@@ -118,19 +119,19 @@ impl Database {
         &mut self,
         id: TransactionId,
         parts: &[Tracking],
-        asked: &[Asked],
+        items: &[ClaimItem],
     ) -> Option<(Vec<ClaimStatus>, Vec<Option<ClaimedRow>>)> {
         // All partitions belong to one consumer, and so have the same keys.
         let lane = parts[0].lane;
-        let seen = self.transaction(id).seen.clone().unwrap_or_else(|| self.look(parts, asked));
-        self.transaction_mut(id).seen = Some(seen.clone());
-        let Seen { rows, parked, blocked } = seen;
-        let keyed = asked.iter().zip(&parked).filter(|(_, parked)| !**parked);
-        let keyed = keyed.filter_map(|(asked, _)| Some((key(lane, asked.event?), asked)));
-        let mut keys: BTreeMap<Key, Remembered> = BTreeMap::new();
-        for (key, asked) in keyed {
-            let remembered = keys.entry(key).or_default();
-            *remembered = remembered.or_else(|| asked.applies.then_some(asked.payload));
+        let snapshot = self.transaction(id).snapshot.clone().unwrap_or_else(|| self.snapshot(parts, items));
+        self.transaction_mut(id).snapshot = Some(snapshot.clone());
+        let ClaimSnapshot { rows, parked, blocked } = snapshot;
+        let keyed = items.iter().zip(&parked).filter(|(_, parked)| !**parked);
+        let keyed = keyed.filter_map(|(item, _)| Some((key(lane, item.event?), item)));
+        let mut keys: BTreeMap<Key, StoredPayload> = BTreeMap::new();
+        for (key, item) in keyed {
+            let stored = keys.entry(key).or_default();
+            *stored = stored.or_else(|| item.applies.then_some(item.payload));
         }
         for (key, payload) in keys {
             if self.others(id).any(|other| other.locked.contains(&key)) {
@@ -143,45 +144,45 @@ impl Database {
             }
         }
         let new = &self.transaction(id).keys;
-        let known = |event| self.state.inbox.get(&key(lane, event)).copied().flatten();
-        let found = asked.iter().zip(parked).zip(blocked).map(|((asked, parked), blocked)| ClaimStatus {
-            stamped: asked.event.is_some_and(|event| new.contains_key(&key(lane, event))),
+        let stored_payload = |event| self.state.inbox.get(&key(lane, event)).copied().flatten();
+        let statuses = items.iter().zip(parked).zip(blocked).map(|((item, parked), blocked)| ClaimStatus {
+            stamped: item.event.is_some_and(|event| new.contains_key(&key(lane, event))),
             parked,
-            ahead: rows[asked.part].as_ref().is_some_and(|row| row.ahead.contains(&asked.offset.0)),
-            expired: asked.event.is_some_and(|event| self.state.is_expired(lane, event)),
+            ahead: rows[item.part].as_ref().is_some_and(|row| row.ahead.contains(&item.offset.0)),
+            expired: item.event.is_some_and(|event| self.state.is_expired(lane, event)),
             blocked,
-            fingerprint: asked.event.and_then(known).map(|raw| Fingerprint::new(raw, None)),
+            fingerprint: item.event.and_then(stored_payload).map(|raw| Fingerprint::new(raw, None)),
             version: None,
         });
-        let found: Vec<_> = found.collect();
+        let statuses: Vec<_> = statuses.collect();
         let rows = rows.iter().zip(parts).map(|(row, part)| {
             let row = row.as_ref()?;
             Some(ClaimedRow { next: row.next, passed: row.passed, forgot: !row.has(&part.ahead.relied) })
         });
-        Some((found, rows.collect()))
+        Some((statuses, rows.collect()))
     }
 
-    fn look(&self, parts: &[Tracking], asked: &[Asked]) -> Seen {
+    fn snapshot(&self, parts: &[Tracking], items: &[ClaimItem]) -> ClaimSnapshot {
         let rows: Vec<_> = parts.iter().map(|part| self.state.row(part.lane, part.tracked)).collect();
-        let parked = asked.iter().map(|Asked { part, offset, .. }| {
+        let parked = items.iter().map(|ClaimItem { part, offset, .. }| {
             let lane = parts[*part].lane;
             let past = rows[*part].as_ref().filter(|row| row.is_past(*offset));
             let letter = past.map(|row| (lane, row.tracked.topic, *offset));
             letter.is_some_and(|letter| {
-                self.state.letters.contains(&letter) || self.state.listed.contains(&letter)
+                self.state.dead_letters.contains(&letter) || self.state.in_doubt.contains(&letter)
             })
         });
         let parked = parked.collect();
         let waits = |order: u64| self.state.blocked.contains_key(&(consumer(parts[0].lane), order));
-        let blocked = asked.iter().map(|asked| asked.order.is_some_and(waits)).collect();
-        Seen { rows, parked, blocked }
+        let blocked = items.iter().map(|item| item.order.is_some_and(waits)).collect();
+        ClaimSnapshot { rows, parked, blocked }
     }
 
     /// Writes a handler's effect, or returns `false` if the transaction is aborted. Writes after the handler ends its
     /// transaction would autocommit; no guarantee covers them, so the model discards them.
     pub(super) fn apply(&mut self, id: TransactionId, effect: Effect) -> bool {
         let transaction = self.transaction_mut(id);
-        if transaction.condition == Condition::Sound {
+        if transaction.condition == Condition::Active {
             transaction.effects.push(effect);
         }
         transaction.condition != Condition::Aborted
@@ -204,7 +205,7 @@ impl Database {
     /// Aborts the transaction, as a failed statement does even if the handler swallows the error.
     pub(super) fn abort(&mut self, id: TransactionId) {
         let transaction = self.transaction_mut(id);
-        if transaction.condition == Condition::Sound {
+        if transaction.condition == Condition::Active {
             transaction.condition = Condition::Aborted;
         }
     }
@@ -216,10 +217,10 @@ impl Database {
         let mut written = std::mem::replace(self.transaction_mut(id), ended);
         // These dead letters commit without progress, so their records are redelivered. They stay listed whatever the
         // outcome.
-        self.state.listed.extend(std::mem::take(&mut written.letters));
+        self.state.in_doubt.extend(std::mem::take(&mut written.dead_letters));
         let applied: BTreeSet<_> = written.effects.iter().map(|effect| key(effect.lane, effect.id)).collect();
-        self.state.spoilt.extend(written.keys.keys().filter(|key| !applied.contains(*key)));
-        self.keep(written)
+        self.state.unapplied_keys.extend(written.keys.keys().filter(|key| !applied.contains(*key)));
+        self.persist(written)
     }
 
     /// Simulates a ROLLBACK by the handler.
@@ -228,26 +229,26 @@ impl Database {
     }
 
     /// Releases a claim. Transactions that wait for the key's lock keep waiting.
-    pub(super) fn give_back(&mut self, id: TransactionId, key: Key) {
+    pub(super) fn release_claim(&mut self, id: TransactionId, key: Key) {
         self.transaction_mut(id).keys.remove(&key);
     }
 
     /// Writes a dead letter. Returns `false` when blocked by a lock.
-    pub(super) fn park(&mut self, id: TransactionId, letter: Letter) -> bool {
-        if self.others(id).any(|other| other.letters.contains(&letter)) {
+    pub(super) fn park(&mut self, id: TransactionId, letter: DeadLetter) -> bool {
+        if self.others(id).any(|other| other.dead_letters.contains(&letter)) {
             return false;
         }
-        self.transaction_mut(id).letters.push(letter);
+        self.transaction_mut(id).dead_letters.push(letter);
         true
     }
 
     /// Blocks a Kafka key behind a dead letter. With `behind`, does so only if the key is still blocked. Returns
     /// whether the key is blocked, or `None` while waiting for a lock.
-    pub(super) fn hold_up(
+    pub(super) fn block_order(
         &mut self,
         id: TransactionId,
         order: OrderKey,
-        letter: Letter,
+        letter: DeadLetter,
         behind: bool,
     ) -> Option<bool> {
         if self.others(id).any(|other| other.blocked.contains_key(&order)) {
@@ -271,15 +272,15 @@ impl Database {
         match self.transaction(id).condition {
             Condition::Aborted => return Guard::Aborted,
             Condition::Ended => return Guard::Ended,
-            Condition::Sound if self.is_locked(id, tracking.lane) => return Guard::Blocked,
-            Condition::Sound => {}
+            Condition::Active if self.is_locked(id, tracking.lane) => return Guard::Blocked,
+            Condition::Active => {}
         }
         let &Tracking { lane, tracked, watermark, acknowledged, ceiling, .. } = tracking;
         let Tracking { ahead, applied, .. } = tracking;
         let row = match self.state.checked(lane, tracked, acknowledged, &ahead.relied) {
             Ok(row) => row,
-            Err(Refused::WentBack) => return Guard::WentBack,
-            Err(Refused::Superseded) => return Guard::Superseded,
+            Err(RowConflict::WentBack) => return Guard::WentBack,
+            Err(RowConflict::Superseded) => return Guard::Superseded,
         };
         let is_applied = |offset: &i64| applied.contains(Offset(*offset));
         if ceiling.is_some_and(|offset| offset.next() <= row.passed) || row.ahead.iter().any(is_applied) {
@@ -292,17 +293,17 @@ impl Database {
     /// Executes COMMIT, and returns the committed writes. An aborted or ended transaction reports no error.
     pub(super) fn commit(&mut self, id: TransactionId) -> Transaction {
         let written = self.transactions.remove(&id).unwrap_or_default();
-        if written.condition == Condition::Aborted { Transaction::default() } else { self.keep(written) }
+        if written.condition == Condition::Aborted { Transaction::default() } else { self.persist(written) }
     }
 
-    fn keep(&mut self, written: Transaction) -> Transaction {
+    fn persist(&mut self, written: Transaction) -> Transaction {
         self.state.inbox.extend(written.keys.clone());
         for effect in &written.effects {
             self.state.wrote(*effect);
         }
-        self.state.letters.extend(&written.letters);
-        for (order, letters) in &written.blocked {
-            self.state.blocked.entry(*order).or_default().extend(letters);
+        self.state.dead_letters.extend(&written.dead_letters);
+        for (order, dead_letters) in &written.blocked {
+            self.state.blocked.entry(*order).or_default().extend(dead_letters);
         }
         self.state.progress.extend(written.progress.clone());
         written
@@ -323,8 +324,8 @@ impl Database {
                 self.state.progress.insert(lane, row.raised(watermark, &ahead.added));
                 SavedResult::Ok
             }
-            Err(Refused::WentBack) => SavedResult::WentBack,
-            Err(Refused::Superseded) => SavedResult::Superseded,
+            Err(RowConflict::WentBack) => SavedResult::WentBack,
+            Err(RowConflict::Superseded) => SavedResult::Superseded,
         })
     }
 
@@ -348,7 +349,7 @@ impl Database {
     }
 
     /// Persists a progress row's crash-loop state. Returns `false` while the row is locked.
-    pub(super) fn remember(
+    pub(super) fn save_restarts(
         &mut self,
         lane: LaneId,
         tracked: Option<Tracked>,

@@ -5,7 +5,7 @@ use super::world::{Orphan, Phase, World};
 
 impl World {
     /// Injects one fault, chosen by this seed's weights.
-    pub(super) fn strike(&mut self) {
+    pub(super) fn inject_fault(&mut self) {
         type Fault = fn(&mut World);
         let faults = self.knobs.faults;
         let choices: [(u64, Fault); 13] = [
@@ -20,7 +20,7 @@ impl World {
             (faults.rewind, Self::rewind),
             (faults.expire, Self::expire),
             (faults.recreate, Self::recreate_topic),
-            (faults.forget, Self::forget_key),
+            (faults.prune, Self::prune_key),
             (faults.release, Self::release_order),
         ];
         let total: u64 = choices.iter().map(|(weight, _)| weight).sum();
@@ -37,8 +37,8 @@ impl World {
     }
 
     /// Ends the fault phase, and brings the database and all processes back up.
-    pub(super) fn calm(&mut self) {
-        self.note(|_| "all is quiet now".to_owned());
+    pub(super) fn end_faults(&mut self) {
+        self.trace(|_| "the faults have ended".to_owned());
         self.phase = Phase::Quiet;
         self.database.down_until = self.now;
         for index in 0..self.processes.len() {
@@ -74,7 +74,7 @@ impl World {
     /// Tells the oracle that a process's isolated records were interrupted. The next owner cannot distinguish that from
     /// a crash.
     pub(super) fn interrupted(&mut self, index: usize) {
-        for run in self.processes[index].jobs.values().filter(|run| run.is_named) {
+        for run in self.processes[index].jobs.values().filter(|run| run.has_crash_marker) {
             self.oracle.interrupted(run.first());
         }
     }
@@ -94,15 +94,15 @@ impl World {
             let commits = offsets.into_iter().map(|(tp, epoch, next)| process.commit_of(tp, epoch, next));
             self.kafka.stray.push(commits.collect());
         }
-        self.note(|_| format!("p{index} is killed"));
+        self.trace(|_| format!("p{index} is killed"));
     }
 
     fn freeze_one(&mut self) {
         let index = self.any_process();
-        if self.processes[index].runs(self.now) {
+        if self.processes[index].is_running(self.now) {
             self.report.freezes += 1;
             self.freeze(index);
-            self.note(|world| format!("p{index} is frozen until {:?}", world.processes[index].frozen_until));
+            self.trace(|world| format!("p{index} is frozen until {:?}", world.processes[index].frozen_until));
         }
     }
 
@@ -123,19 +123,19 @@ impl World {
         self.report.database_crashes += 1;
         let ticks = self.random.between(0, 50);
         self.database.crash(self.now + Millis(ticks * self.knobs.tick));
-        self.note(|_| "the database crashes".to_owned());
+        self.trace(|_| "the database crashes".to_owned());
     }
 
     fn restore_database(&mut self) {
         self.report.restores += 1;
-        self.oracle.going_back(&self.database.state);
+        self.oracle.before_restore(&self.database.state);
         self.database.restore();
         // The restore brings back crash markers that were set at the time of the backup.
         let rows = self.database.state.progress.iter().filter(|(_, row)| row.handled_by.is_some());
         for (lane, crashed) in rows.filter_map(|(lane, row)| Some((*lane, row.restarts.crashed?))) {
             self.oracle.interrupted((lane, crashed.offset));
         }
-        self.note(|world| format!("the database is restored: {:?}", world.database.state.progress));
+        self.trace(|world| format!("the database is restored: {:?}", world.database.state.progress));
     }
 
     fn reset_progress(&mut self) {
@@ -147,7 +147,7 @@ impl World {
         let next = NextOffset(self.random.below(row.next.0.unsigned_abs() + 1).cast_signed());
         if self.database.reset(lane, row.tracked.topic, next) {
             self.report.resets += 1;
-            self.note(|_| format!("progress of {lane:?} is reset to {next}"));
+            self.trace(|_| format!("progress of {lane:?} is reset to {next}"));
         }
     }
 
@@ -160,7 +160,7 @@ impl World {
         let order = self.random.pick(&waiting);
         if self.database.release(order) {
             self.report.released += 1;
-            self.note(|_| format!("{order:?} does not wait any more"));
+            self.trace(|_| format!("{order:?} is unblocked"));
         }
     }
 
@@ -171,7 +171,7 @@ impl World {
             let before = committed.0;
             committed.0 = self.random.below(before.unsigned_abs() + 1).cast_signed();
             self.report.offsets_moved_back += 1;
-            self.note(|world| {
+            self.trace(|world| {
                 format!("Kafka's {before} for {tp:?} is moved to {:?}", world.kafka.committed[&tp])
             });
         }
@@ -181,7 +181,7 @@ impl World {
         let tp = self.any_tp();
         if self.kafka.committed.remove(&tp).is_some() {
             self.report.offsets_expired += 1;
-            self.note(|_| format!("Kafka's offset for {tp:?} expires"));
+            self.trace(|_| format!("Kafka's offset for {tp:?} expires"));
         }
     }
 }

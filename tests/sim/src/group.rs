@@ -7,8 +7,8 @@ use handstamp_flow::{
 use super::database::Tracking;
 use super::kafka::{self, Commit, Kind, Record};
 use super::knobs::Knobs;
-use super::oracle::Verdict;
-use super::process::{Leaving, Stage};
+use super::oracle::CheckResult;
+use super::process::{Revocation, Stage};
 use super::world::World;
 
 /// The Kafka keys of consecutive records. Some keys share a sub-lane, and some records have none.
@@ -36,14 +36,14 @@ impl World {
     pub(super) fn produce(&mut self) {
         let tps: Vec<_> = self.kafka.logs.keys().copied().collect();
         let tp = self.random.pick(&tps);
-        let rates = self.knobs.records_of;
-        let twin = self.random.chance(rates.duplicate) && !self.produced.is_empty();
-        let record = if twin {
+        let rates = self.knobs.record_rates;
+        let is_duplicate = self.random.chance(rates.duplicate) && !self.produced.is_empty();
+        let record = if is_duplicate {
             let earlier = self.random.index(self.produced.len());
             let (original, record) = self.produced[earlier];
             // Each topic has its own consumers, so an event from another topic would not be a duplicate.
             let known = original.topic == tp.topic && !self.retired.contains(&record.id);
-            if known { self.sent_again(record) } else { self.new_record() }
+            if known { self.republish(record) } else { self.new_record() }
         } else {
             self.new_record()
         };
@@ -55,19 +55,19 @@ impl World {
         log.records.insert(offset, record);
         log.end = offset + 1 + marker.cast_signed();
         self.produced.push((tp, record));
-        self.note(|_| format!("produced {tp:?}@{offset} {record:?}"));
+        self.trace(|_| format!("produced {tp:?}@{offset} {record:?}"));
     }
 
     /// Republishes a record, with a changed payload about one time in five. It draws no random number, which keeps the
     /// regression seeds valid.
-    fn sent_again(&self, record: Record) -> Record {
-        let another =
+    fn republish(&self, record: Record) -> Record {
+        let is_changed =
             self.produced.len().is_multiple_of(5) && matches!(record.kind, Kind::Plain | Kind::Flaky);
-        Record { payload: record.payload + i64::from(another), ..record }
+        Record { payload: record.payload + i64::from(is_changed), ..record }
     }
 
     fn new_record(&mut self) -> Record {
-        let rates = self.knobs.records_of;
+        let rates = self.knobs.record_rates;
         let kinds = [
             (rates.tombstone, Kind::Tombstone),
             (rates.poison, Kind::Poison),
@@ -76,9 +76,9 @@ impl World {
             (rates.unreadable, Kind::Keyless),
             (rates.unreadable, Kind::Garbled),
             (rates.unreadable, Kind::KeptTombstone),
-            (rates.hiding, Kind::Hiding),
-            (rates.ending, Kind::Committing),
-            (rates.ending, Kind::RollingBack),
+            (rates.swallows_error, Kind::SwallowsError),
+            (rates.ends_transaction, Kind::Committing),
+            (rates.ends_transaction, Kind::RollingBack),
         ];
         let kind = kinds.into_iter().find(|&(rate, _)| self.random.chance(rate));
         let id = self.produced.len() as u64;
@@ -89,22 +89,22 @@ impl World {
     }
 
     /// Assigns an unowned partition to a random member.
-    pub(super) fn give(&mut self, tp: TopicPartition) {
+    pub(super) fn assign(&mut self, tp: TopicPartition) {
         let members =
             self.processes.iter().enumerate().filter(|(_, process)| process.member && process.alive);
         let members: Vec<_> = members.map(|(index, _)| index).collect();
         let index = self.random.pick(&members);
         // A member receives no new partitions during a rebalance.
         let process = &mut self.processes[index];
-        if !process.assignments.contains_key(&tp) && !process.waits() {
+        if !process.assignments.contains_key(&tp) && !process.is_rebalancing() {
             self.kafka.owners.insert(tp, Some(index));
             process.assign(tp);
-            self.note(|_| format!("{tp:?} is given to p{index}"));
+            self.trace(|_| format!("{tp:?} is assigned to p{index}"));
         }
     }
 
     pub(super) fn evict(&mut self, index: usize) {
-        self.note(|_| format!("p{index} is thrown out of the group"));
+        self.trace(|_| format!("p{index} is evicted from the group"));
         self.interrupted(index);
         self.kafka.evict(index);
         self.processes[index].member = false;
@@ -124,29 +124,29 @@ impl World {
         let deadline = self.now + self.knobs.drain;
         let process = &mut self.processes[index];
         let Some(assignment) = process.assignments.get_mut(&tp) else { return };
-        if process.member && assignment.leaving.is_none() {
-            assignment.leaving = Some(Leaving { deadline, cut: false });
+        if process.member && assignment.revocation.is_none() {
+            assignment.revocation = Some(Revocation { deadline, is_overdue: false });
             process.events.push_back(Event::Revoke { tps: vec![tp] });
             self.interrupted(index);
             self.report.revocations += 1;
-            self.note(|_| format!("{tp:?} is taken back from p{index}"));
+            self.trace(|_| format!("{tp:?} is revoked from p{index}"));
         }
     }
 
-    pub(super) fn cut(&mut self, index: usize, tp: TopicPartition) {
+    pub(super) fn time_out_drain(&mut self, index: usize, tp: TopicPartition) {
         let process = &mut self.processes[index];
-        if let Some(leaving) = process.assignments.get_mut(&tp).and_then(|at| at.leaving.as_mut()) {
-            leaving.cut = true;
+        if let Some(revocation) = process.assignments.get_mut(&tp).and_then(|at| at.revocation.as_mut()) {
+            revocation.is_overdue = true;
             process.events.push_back(Event::DrainDeadline { tps: vec![tp] });
             self.report.drains_cut += 1;
         }
     }
 
     /// Resolves a partition's start offset. The first call reads Kafka's offset, and a later one the progress rows.
-    pub(super) fn locate(&mut self, index: usize, tp: TopicPartition) {
+    pub(super) fn resolve_start(&mut self, index: usize, tp: TopicPartition) {
         let Some(assignment) = self.processes[index].assignments.get_mut(&tp) else { return };
-        let Stage::Asked(committed) = assignment.stage else {
-            assignment.stage = Stage::Asked(self.kafka.committed.get(&tp).copied());
+        let Stage::OffsetRead(committed) = assignment.stage else {
+            assignment.stage = Stage::OffsetRead(self.kafka.committed.get(&tp).copied());
             return;
         };
         if self.database.down_until > self.now {
@@ -159,7 +159,7 @@ impl World {
         let progress = lanes.iter().map(|&lane| Progress {
             consumer: "consumer",
             row: state.start_row(lane),
-            known: state.knows(lane),
+            known: state.has_progress(lane),
             first: First::Beginning,
         });
         let place = Place { topic: "topic".to_owned(), partition: tp.partition };
@@ -169,7 +169,7 @@ impl World {
             // Simulate an operator running `handstamp progress reset --to-start`.
             self.report.refused_starts += 1;
             if let Some(assignment) = self.processes[index].assignments.get_mut(&tp) {
-                assignment.stage = Stage::Wanted;
+                assignment.stage = Stage::Unresolved;
             }
             for lane in lanes {
                 self.database.reset(lane, topic, NextOffset(0));
@@ -189,7 +189,7 @@ impl World {
                 let end = NextOffset(self.kafka.logs[&tp].end);
                 let reach = Restarts::reach(row.next, end, self.knobs.order, self.knobs.batch);
                 row.restarts = Restarts { is_handled, ..row.restarts }.with_start(row.next, reach);
-                self.database.remember(lane, Some(row.tracked), row.restarts, me);
+                self.database.save_restarts(lane, Some(row.tracked), row.restarts, me);
             }
             (lane, row)
         });
@@ -216,13 +216,13 @@ impl World {
             assignment.stage = Stage::Fetching;
             assignment.position = start.map_or(0, |next| next.0);
         }
-        self.note(|_| format!("p{index} reads {tp:?} from {start:?} in {epoch:?}"));
+        self.trace(|_| format!("p{index} reads {tp:?} from {start:?} in {epoch:?}"));
     }
 
     pub(super) fn poll(&mut self, index: usize, tp: TopicPartition) {
         let process = &mut self.processes[index];
         let Some(assignment) = process.assignments.get_mut(&tp) else { return };
-        if assignment.paused && !self.random.chance(self.knobs.trouble.early_record) {
+        if assignment.paused && !self.random.chance(self.knobs.failure_rates.early_record) {
             return;
         }
         let next = self.kafka.logs[&tp].records.range(assignment.position..).next();
@@ -240,21 +240,21 @@ impl World {
         let process = &mut self.processes[index];
         if let Some(assignment) = process.assignments.get_mut(&tp) {
             assignment.position = end;
-            assignment.told = Some(end);
+            assignment.reported_position = Some(end);
             let (epoch, position) = (assignment.epoch, NextOffset(end));
             process.events.push_back(Event::Position { tp, epoch, position });
         }
     }
 
-    pub(super) fn commit_offsets(&mut self, index: usize) -> Verdict {
+    pub(super) fn commit_offsets(&mut self, index: usize) -> CheckResult {
         let Some(offsets) = self.processes[index].commit.take() else { return Ok(()) };
         let quiet = self.is_quiet();
-        let trouble = self.knobs.trouble;
+        let failure_rates = self.knobs.failure_rates;
         let process = &self.processes[index];
         let plain: Vec<_> =
             offsets.iter().map(|&(tp, epoch, next)| process.commit_of(tp, epoch, next)).collect();
-        let late = !quiet && self.random.chance(trouble.offset_commit_late);
-        let failed = !quiet && self.random.chance(trouble.offset_commit_failed);
+        let late = !quiet && self.random.chance(failure_rates.offset_commit_late);
+        let failed = !quiet && self.random.chance(failure_rates.offset_commit_failed);
         let mut ok = self.processes[index].member;
         if late {
             self.kafka.stray.push(plain);
@@ -274,7 +274,7 @@ impl World {
     }
 
     /// Stores committed offsets. Kafka accepts them from any member, for any partition.
-    pub(super) fn accept(&mut self, offsets: &[Commit]) -> Verdict {
+    pub(super) fn accept(&mut self, offsets: &[Commit]) -> CheckResult {
         for &Commit { tp, next, topic } in offsets {
             let lanes = self.lanes(tp);
             // Kafka cannot detect a commit meant for a deleted topic. The next start refuses to trust it.
@@ -284,18 +284,18 @@ impl World {
             }
             let before = self.kafka.committed.insert(tp, next);
             self.report.offsets_moved_back += u64::from(before > Some(next));
-            self.note(|_| format!("Kafka has {next} for {tp:?}"));
+            self.trace(|_| format!("Kafka has {next} for {tp:?}"));
         }
         Ok(())
     }
 
-    pub(super) fn save(&mut self, index: usize) -> Verdict {
+    pub(super) fn save(&mut self, index: usize) -> CheckResult {
         let Some(saves) = self.processes[index].save.take() else { return Ok(()) };
         let down = self.database.down_until > self.now;
         let fails = |world: &mut Self| {
-            down || (!world.is_quiet() && world.random.chance(world.knobs.trouble.save_failed))
+            down || (!world.is_quiet() && world.random.chance(world.knobs.failure_rates.save_failed))
         };
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for save in saves {
             let tracking = Tracking {
                 lane: save.lane,
@@ -315,9 +315,9 @@ impl World {
             // Some saves succeed but report a failure.
             let result = result.filter(|_| !fails(self)).unwrap_or(SavedResult::Failed);
             let Save { lane, epoch, watermark, .. } = save;
-            answers.push(Saved { lane, epoch, watermark, result });
+            results.push(Saved { lane, epoch, watermark, result });
         }
-        self.feed(index, Event::ProgressSaved { saved: answers })
+        self.feed(index, Event::ProgressSaved { saved: results })
     }
 
     pub(super) fn freeze(&mut self, index: usize) {

@@ -2,7 +2,7 @@ use handstamp_flow::{AbortReason, StepResult};
 
 use super::database::TransactionId;
 use super::kafka::{Kind, Record};
-use super::oracle::{Broken, Verdict};
+use super::oracle::{Breach, CheckResult};
 use super::state::Effect;
 use super::world::World;
 
@@ -14,7 +14,7 @@ impl World {
         open: TransactionId,
         effect: Effect,
         record: Record,
-    ) -> Result<StepResult, Broken> {
+    ) -> Result<StepResult, Breach> {
         let fails = match record.kind {
             Kind::Poison => Some(AbortReason::Handler),
             Kind::Flaky if self.random.chance(500) => Some(AbortReason::Handler),
@@ -28,29 +28,29 @@ impl World {
             let ended = self.database.is_ended(open);
             return Ok(StepResult::Failed(if ended { AbortReason::TransactionEnded } else { abort_reason }));
         }
-        let mended = self.mended.contains(&record.id);
+        let fixed = self.fixed.contains(&record.id);
         Ok(match record.kind {
-            Kind::Hiding => {
+            Kind::SwallowsError => {
                 self.report.errors_hidden += 1;
                 self.database.abort(open);
                 StepResult::Done
             }
-            Kind::Committing if !mended => {
+            Kind::Committing if !fixed => {
                 self.report.transactions_ended += 1;
                 self.commit_inside(open)?;
-                self.after_the_end()
+                self.result_after_end()
             }
-            Kind::RollingBack if !mended => {
+            Kind::RollingBack if !fixed => {
                 self.report.transactions_ended += 1;
                 self.database.roll_back_inside(open);
-                self.after_the_end()
+                self.result_after_end()
             }
             _ => StepResult::Done,
         })
     }
 
     /// Returns the result of a handler that ended its transaction. If it also fails, that is detected immediately.
-    fn after_the_end(&mut self) -> StepResult {
+    fn result_after_end(&mut self) -> StepResult {
         if self.random.chance(300) {
             StepResult::Failed(AbortReason::TransactionEnded)
         } else {
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    fn commit_inside(&mut self, open: TransactionId) -> Verdict {
+    fn commit_inside(&mut self, open: TransactionId) -> CheckResult {
         let committed = self.database.commit_inside(open);
         self.committed(&committed)
     }

@@ -3,10 +3,10 @@ use handstamp_flow::{
     Step, StepResult, Task,
 };
 
-use super::database::{Asked, Guard, Tracking, Transaction, TransactionId};
+use super::database::{ClaimItem, Guard, Tracking, Transaction, TransactionId};
 use super::kafka::{Kind, Record};
 use super::knobs::Handlers;
-use super::oracle::{Broken, Verdict};
+use super::oracle::{Breach, CheckResult};
 use super::process::{Run, intent, is_keyed, ordered};
 use super::state::{self, Effect};
 use super::world::{Orphan, Phase, World};
@@ -17,24 +17,24 @@ impl World {
         self.phase != Phase::Faults
     }
 
-    pub(super) fn advance(&mut self, index: usize, id: JobId) -> Verdict {
+    pub(super) fn advance(&mut self, index: usize, id: JobId) -> CheckResult {
         let Some(run) = self.processes[index].jobs.get(&id) else { return Ok(()) };
         if let Step::End(end) = run.machine.step() {
             self.end(index, id, end);
-        } else if let Some(answer) = self.work(index, id, run.machine.step())? {
-            self.answer(index, id, answer);
+        } else if let Some(result) = self.run_step(index, id, run.machine.step())? {
+            self.complete_step(index, id, result);
         }
         Ok(())
     }
 
     /// Advances a step. Returns `None` while the step is in progress.
-    fn work(&mut self, index: usize, id: JobId, step: Step) -> Result<Option<StepResult>, Broken> {
+    fn run_step(&mut self, index: usize, id: JobId, step: Step) -> Result<Option<StepResult>, Breach> {
         let Some(run) = self.processes[index].jobs.get(&id) else { return Ok(None) };
         let open = run.transaction.filter(|&open| self.database.is_open(open));
         if let Some(crash_marker) =
-            run.job.crash_marker.filter(|_| run.job.task == Task::Apply && !run.is_named)
+            run.job.crash_marker.filter(|_| run.job.task == Task::Apply && !run.has_crash_marker)
         {
-            return Ok(self.name(index, id, crash_marker.before));
+            return Ok(self.write_crash_marker(index, id, crash_marker.before));
         }
         if let Step::Begin(task) = step {
             return Ok(Some(self.begin(index, id, task)));
@@ -46,22 +46,22 @@ impl World {
         Ok(match step {
             Step::Claim => self.claim(index, id, open),
             Step::ReleaseClaims => {
-                for effect in self.effects(index, id, |run, member| run.machine.is_released(member)) {
-                    self.database.give_back(open, state::key(effect.lane, effect.id));
+                for effect in self.effects(index, id, |run, entry| run.machine.is_released(entry)) {
+                    self.database.release_claim(open, state::key(effect.lane, effect.id));
                 }
                 Some(StepResult::Done)
             }
-            Step::Call(member) if self.knobs.handlers == Handlers::Recording => {
-                Some(self.record(index, id, member))
+            Step::Call(entry) if self.knobs.handlers == Handlers::Recording => {
+                Some(self.record(index, id, entry))
             }
-            Step::Call(member) => return self.call(index, id, open, &[member]),
+            Step::Call(entry) => return self.call(index, id, open, &[entry]),
             Step::CallTogether | Step::Write => {
                 let run = &self.processes[index].jobs[&id];
                 let all: Vec<_> =
-                    (0..run.records.len()).filter(|&member| run.machine.is_handled(member)).collect();
+                    (0..run.records.len()).filter(|&entry| run.machine.is_handled(entry)).collect();
                 return self.call(index, id, open, &all);
             }
-            Step::Park(member) => self.park(index, id, open, member),
+            Step::Park(entry) => self.park(index, id, open, entry),
             Step::Guard => self.guard(index, id, open),
             Step::Commit => return self.commit(index, id, open).map(Some),
             Step::RollBack(abort_reason) => {
@@ -70,21 +70,21 @@ impl World {
             }
             Step::ParkInDoubt => {
                 self.database.roll_back(open);
-                Some(self.list(index, id))
+                Some(self.park_in_doubt(index, id))
             }
             Step::Begin(_) | Step::End(_) => None,
         })
     }
 
     /// Writes the crash marker to the progress row.
-    fn name(&mut self, index: usize, id: JobId, restarts: Restarts) -> Option<StepResult> {
-        if self.is_down() || self.trouble(self.knobs.trouble.environment) {
+    fn write_crash_marker(&mut self, index: usize, id: JobId, restarts: Restarts) -> Option<StepResult> {
+        if self.is_down() || self.fails(self.knobs.failure_rates.environment) {
             return Some(StepResult::Failed(AbortReason::Environment));
         }
-        if !self.remember(index, id, restarts) {
+        if !self.save_restarts(index, id, restarts) {
             return self.wait();
         }
-        self.change(index, id, |run| run.is_named = true);
+        self.change(index, id, |run| run.has_crash_marker = true);
         // If the partition was lost before the marker was written, its next owner cannot tell that from a crash.
         let (lane, offset) = self.processes[index].jobs[&id].first();
         if self.kafka.owners[&lane.tp] != Some(index) {
@@ -93,17 +93,17 @@ impl World {
         None
     }
 
-    fn remember(&mut self, index: usize, id: JobId, restarts: Restarts) -> bool {
+    fn save_restarts(&mut self, index: usize, id: JobId, restarts: Restarts) -> bool {
         let process = &self.processes[index];
         let part = &process.jobs[&id].job.parts[0];
-        self.database.remember(part.lane, process.tracked(part.lane, part.epoch), restarts, process.id)
+        self.database.save_restarts(part.lane, process.tracked(part.lane, part.epoch), restarts, process.id)
     }
 
     /// Returns the effect that the handler writes for a record.
-    fn effect(&self, index: usize, id: JobId, member: usize) -> Effect {
+    fn effect(&self, index: usize, id: JobId, entry: usize) -> Effect {
         let process = &self.processes[index];
         let run = &process.jobs[&id];
-        let (part, JobRecord { offset, handle }) = run.records[member];
+        let (part, JobRecord { offset, handle }) = run.records[entry];
         let part = &run.job.parts[part];
         let tracked = process.tracked(part.lane, part.epoch);
         let topic = tracked.map_or(handle.topic, |tracked| tracked.topic);
@@ -120,8 +120,8 @@ impl World {
 
     fn effects(&self, index: usize, id: JobId, of: impl Fn(&Run, usize) -> bool) -> Vec<Effect> {
         let run = &self.processes[index].jobs[&id];
-        let members = (0..run.records.len()).filter(|&member| of(run, member));
-        members.map(|member| self.effect(index, id, member)).collect()
+        let entries = (0..run.records.len()).filter(|&entry| of(run, entry));
+        entries.map(|entry| self.effect(index, id, entry)).collect()
     }
 
     /// Returns the progress that a job writes for each of its partitions, as far as it has run.
@@ -147,7 +147,7 @@ impl World {
     fn claim(&mut self, index: usize, id: JobId, open: TransactionId) -> Option<StepResult> {
         let run = &self.processes[index].jobs[&id];
         let task = run.job.task;
-        let asked = run.records.iter().map(|(part, JobRecord { offset, handle })| Asked {
+        let items = run.records.iter().map(|(part, JobRecord { offset, handle })| ClaimItem {
             part: *part,
             offset: *offset,
             event: is_keyed(handle.kind).then_some(handle.id),
@@ -155,18 +155,19 @@ impl World {
             order: ordered(self.knobs.order, handle.key),
             applies: intent(handle.kind, task) == Intent::Apply,
         });
-        let asked: Vec<_> = asked.collect();
-        match self.database.claim(open, &self.trackings(index, id), &asked) {
-            Some((found, rows)) => Some(StepResult::Claimed { statuses: found, rows }),
+        let items: Vec<_> = items.collect();
+        match self.database.claim(open, &self.trackings(index, id), &items) {
+            Some((statuses, rows)) => Some(StepResult::Claimed { statuses, rows }),
             None => self.wait(),
         }
     }
 
-    fn park(&mut self, index: usize, id: JobId, open: TransactionId, member: usize) -> Option<StepResult> {
-        let effect = self.effect(index, id, member);
+    fn park(&mut self, index: usize, id: JobId, open: TransactionId, entry: usize) -> Option<StepResult> {
+        let effect = self.effect(index, id, entry);
         if let Some(key) = ordered(self.knobs.order, effect.key) {
-            let behind = self.processes[index].jobs[&id].machine.is_blocked(member);
-            match self.database.hold_up(open, (state::consumer(effect.lane), key), effect.place(), behind) {
+            let behind = self.processes[index].jobs[&id].machine.is_blocked(entry);
+            match self.database.block_order(open, (state::consumer(effect.lane), key), effect.place(), behind)
+            {
                 None => return self.wait(),
                 Some(false) => return Some(StepResult::Failed(AbortReason::Cancelled)),
                 Some(true) => self.report.blocked += u64::from(behind),
@@ -183,14 +184,14 @@ impl World {
             match self.database.guard(open, tracking) {
                 Guard::Blocked => return self.wait(),
                 Guard::Passed => {}
-                refused => return Some(StepResult::Failed(self.refusal(refused))),
+                guard => return Some(StepResult::Failed(self.abort_reason(guard))),
             }
         }
         Some(StepResult::Done)
     }
 
     fn begin(&mut self, index: usize, id: JobId, task: Task) -> StepResult {
-        if self.is_down() || self.trouble(self.knobs.trouble.environment) {
+        if self.is_down() || self.fails(self.knobs.failure_rates.environment) {
             self.report.environment_errors += 1;
             return StepResult::Failed(AbortReason::Environment);
         }
@@ -208,12 +209,12 @@ impl World {
         index: usize,
         id: JobId,
         open: TransactionId,
-        members: &[usize],
-    ) -> Result<Option<StepResult>, Broken> {
+        entries: &[usize],
+    ) -> Result<Option<StepResult>, Breach> {
         let run = &self.processes[index].jobs[&id];
         let (cancelled, left) = (run.cancelled, run.work_left);
-        let records: Vec<Record> = members.iter().map(|&member| run.records[member].1.handle).collect();
-        if cancelled && !self.random.chance(self.knobs.trouble.deaf_to_cancel) {
+        let records: Vec<Record> = entries.iter().map(|&entry| run.records[entry].1.handle).collect();
+        if cancelled && !self.random.chance(self.knobs.failure_rates.ignores_cancel) {
             return Ok(Some(StepResult::Failed(AbortReason::Cancelled)));
         }
         let left = left.unwrap_or_else(|| self.random.between(0, 3));
@@ -221,19 +222,19 @@ impl World {
             self.change(index, id, |run| run.work_left = Some(left - 1));
             return Ok(None);
         }
-        if let Err(answer) = self.lock_rows(index, id, open, &records) {
-            return Ok(answer);
+        if let Err(result) = self.lock_rows(index, id, open, &records) {
+            return Ok(result);
         }
         self.change(index, id, |run| run.work_left = None);
         if records.iter().any(|record| record.kind == Kind::Lethal) {
             self.kill(index);
             return Ok(None);
         }
-        for (&member, record) in members.iter().zip(records) {
-            let effect = self.effect(index, id, member);
-            let answer = self.handle(open, effect, record)?;
-            if answer != StepResult::Done {
-                return Ok(Some(answer));
+        for (&entry, record) in entries.iter().zip(records) {
+            let effect = self.effect(index, id, entry);
+            let result = self.handle(open, effect, record)?;
+            if result != StepResult::Done {
+                return Ok(Some(result));
             }
         }
         let may_postpone = self.knobs.shared_rows > 0
@@ -243,17 +244,17 @@ impl World {
     }
 
     /// Simulates a synchronous `Effects` handler. It can reject the record now, or its writes can fail later.
-    fn record(&self, index: usize, id: JobId, member: usize) -> StepResult {
+    fn record(&self, index: usize, id: JobId, entry: usize) -> StepResult {
         let run = &self.processes[index].jobs[&id];
-        match run.records[member].1.handle.kind {
+        match run.records[entry].1.handle.kind {
             _ if run.cancelled => StepResult::Failed(AbortReason::Cancelled),
             Kind::Rejected => StepResult::Failed(AbortReason::Rejected),
             _ => StepResult::Done,
         }
     }
 
-    fn refusal(&mut self, refused: Guard) -> AbortReason {
-        match refused {
+    fn abort_reason(&mut self, guard: Guard) -> AbortReason {
+        match guard {
             Guard::WentBack => AbortReason::WentBack,
             Guard::Superseded => AbortReason::Superseded,
             Guard::Aborted => AbortReason::Handler,
@@ -266,8 +267,8 @@ impl World {
         }
     }
 
-    fn commit(&mut self, index: usize, id: JobId, open: TransactionId) -> Result<StepResult, Broken> {
-        if self.trouble(self.knobs.trouble.unknown_commit) {
+    fn commit(&mut self, index: usize, id: JobId, open: TransactionId) -> Result<StepResult, Breach> {
+        if self.fails(self.knobs.failure_rates.unknown_commit) {
             self.report.unknown_commits += 1;
             match self.random.below(3) {
                 0 => self.commit_transaction(open)?,
@@ -278,7 +279,7 @@ impl World {
             self.change(index, id, |run| run.transaction = None);
             return Ok(StepResult::Failed(AbortReason::Unknown));
         }
-        if self.trouble(self.knobs.trouble.environment) {
+        if self.fails(self.knobs.failure_rates.environment) {
             // The server rejects the COMMIT and rolls back.
             self.database.roll_back(open);
             self.report.environment_errors += 1;
@@ -288,12 +289,12 @@ impl World {
         Ok(StepResult::Done)
     }
 
-    fn list(&mut self, index: usize, id: JobId) -> StepResult {
+    fn park_in_doubt(&mut self, index: usize, id: JobId) -> StepResult {
         if self.is_down() {
             return StepResult::Failed(AbortReason::Environment);
         }
-        let handled = self.effects(index, id, |run, member| run.machine.is_handled(member));
-        self.database.state.listed.extend(handled.iter().map(Effect::place));
+        let handled = self.effects(index, id, |run, entry| run.machine.is_handled(entry));
+        self.database.state.in_doubt.extend(handled.iter().map(Effect::place));
         StepResult::Done
     }
 
@@ -310,7 +311,7 @@ impl World {
             }
             Step::RollBack(AbortReason::Handler) => StepResult::Failed(AbortReason::Environment),
             Step::RollBack(abort_reason) => StepResult::Failed(abort_reason),
-            Step::ParkInDoubt => self.list(index, id),
+            Step::ParkInDoubt => self.park_in_doubt(index, id),
             _ => {
                 self.report.environment_errors += 1;
                 StepResult::Failed(AbortReason::Environment)
@@ -330,7 +331,7 @@ impl World {
         StepResult::Failed(AbortReason::Environment)
     }
 
-    pub(super) fn end_orphan(&mut self, index: usize) -> Verdict {
+    pub(super) fn end_orphan(&mut self, index: usize) -> CheckResult {
         let orphan = self.orphans.swap_remove(index);
         if orphan.sent && self.database.is_open(orphan.transaction) && self.random.chance(500) {
             return self.commit_transaction(orphan.transaction);
@@ -339,15 +340,15 @@ impl World {
         Ok(())
     }
 
-    fn commit_transaction(&mut self, open: TransactionId) -> Verdict {
+    fn commit_transaction(&mut self, open: TransactionId) -> CheckResult {
         let committed = self.database.commit(open);
         self.committed(&committed)
     }
 
-    pub(super) fn committed(&mut self, committed: &Transaction) -> Verdict {
-        self.note(|_| format!("committed {committed:?}"));
+    pub(super) fn committed(&mut self, committed: &Transaction) -> CheckResult {
+        self.trace(|_| format!("committed {committed:?}"));
         self.report.applied += committed.effects.len() as u64;
-        self.report.parked += committed.letters.len() as u64;
+        self.report.parked += committed.dead_letters.len() as u64;
         self.oracle.database_committed(&self.kafka, &self.database.state, committed)
     }
 
@@ -355,7 +356,7 @@ impl World {
         self.database.down_until > self.now
     }
 
-    fn trouble(&mut self, per_mille: u64) -> bool {
+    fn fails(&mut self, per_mille: u64) -> bool {
         !self.is_quiet() && self.random.chance(per_mille)
     }
 
@@ -364,7 +365,7 @@ impl World {
             step,
             Step::Begin(_) | Step::Commit | Step::RollBack(_) | Step::ParkInDoubt | Step::End(_)
         );
-        statement && self.trouble(self.knobs.trouble.environment)
+        statement && self.fails(self.knobs.failure_rates.environment)
     }
 
     /// Waits for a lock, occasionally failing with `lock_timeout`.
@@ -372,11 +373,11 @@ impl World {
         self.random.chance(20).then_some(StepResult::Failed(AbortReason::Environment))
     }
 
-    fn answer(&mut self, index: usize, id: JobId, answer: StepResult) {
-        self.note(|world| {
-            format!("p{index} {id:?} {:?}: {answer:?}", world.processes[index].jobs[&id].machine.step())
+    fn complete_step(&mut self, index: usize, id: JobId, result: StepResult) {
+        self.trace(|world| {
+            format!("p{index} {id:?} {:?}: {result:?}", world.processes[index].jobs[&id].machine.step())
         });
-        self.change(index, id, |run| run.machine.advance(answer));
+        self.change(index, id, |run| run.machine.advance(result));
     }
 
     fn change(&mut self, index: usize, id: JobId, change: impl FnOnce(&mut Run)) {
@@ -387,12 +388,12 @@ impl World {
 
     /// Ends a job, and queues its outcome for the scheduler.
     fn end(&mut self, index: usize, id: JobId, end: Result<(), AbortReason>) {
-        let named = self.processes[index].jobs.get(&id).filter(|run| run.is_named);
-        if let Some(run) = named
+        let marked = self.processes[index].jobs.get(&id).filter(|run| run.has_crash_marker);
+        if let Some(run) = marked
             && let Some(crash_marker) = run.job.crash_marker
         {
             let place = run.first();
-            if self.is_down() || !self.remember(index, id, crash_marker.after) {
+            if self.is_down() || !self.save_restarts(index, id, crash_marker.after) {
                 // The crash marker stays set, although the process survived.
                 self.oracle.interrupted(place);
             }
@@ -407,10 +408,10 @@ impl World {
         let outcome = match end {
             Ok(()) => {
                 let dispositions: Vec<_> = run.machine.dispositions().collect();
-                let known = dispositions.iter().filter(|disposition| is_known(**disposition));
-                self.report.skipped += known.count() as u64;
-                let members = 0..run.records.len();
-                let collisions = members.filter(|&member| run.machine.is_collision(member));
+                let skipped = dispositions.iter().filter(|disposition| is_skipped(**disposition));
+                self.report.skipped += skipped.count() as u64;
+                let entries = 0..run.records.len();
+                let collisions = entries.filter(|&entry| run.machine.is_collision(entry));
                 self.report.collisions += collisions.count() as u64;
                 Outcome::of(&dispositions)
             }
@@ -420,7 +421,7 @@ impl World {
             }
         };
         if outcome == Outcome::TransactionEnded {
-            self.mended.extend(run.records.iter().map(|(_, record)| record.handle.id));
+            self.fixed.extend(run.records.iter().map(|(_, record)| record.handle.id));
         }
         // Attribute the whole duration to handlers, because the model ignores transaction overhead.
         let handlers = Millis(self.now.0 - run.begun.0);
@@ -436,10 +437,10 @@ impl World {
             ..JobReport::default()
         };
         self.processes[index].outcomes.push((id, outcome, report));
-        self.note(|_| format!("p{index} {id:?} ended: {outcome:?}"));
+        self.trace(|_| format!("p{index} {id:?} ended: {outcome:?}"));
     }
 }
 
-fn is_known(disposition: Disposition) -> bool {
+fn is_skipped(disposition: Disposition) -> bool {
     matches!(disposition, Disposition::Duplicate | Disposition::LateDuplicate | Disposition::AlreadyParked)
 }

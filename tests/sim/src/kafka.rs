@@ -69,7 +69,7 @@ pub(super) enum Kind {
     /// Parked without a key.
     KeptTombstone,
     /// The handler swallows a statement's error.
-    Hiding,
+    SwallowsError,
     /// The handler commits its own transaction, until it is fixed.
     Committing,
     /// The handler rolls back its own transaction, until it is fixed.

@@ -12,7 +12,7 @@ pub(super) struct Knobs {
     pub(super) faulty_steps: u64,
     /// How far the clock may move in one step.
     pub(super) tick: u64,
-    pub(super) core: Config,
+    pub(super) config: Config,
     /// Which records of a partition run sequentially.
     pub(super) order: Order,
     pub(super) attempts: u32,
@@ -24,9 +24,9 @@ pub(super) struct Knobs {
     /// How many application rows all handlers share. With 0 they share none.
     pub(super) shared_rows: u64,
     pub(super) drain: Millis,
-    pub(super) records_of: Records,
+    pub(super) record_rates: Records,
     pub(super) faults: Faults,
-    pub(super) trouble: Trouble,
+    pub(super) failure_rates: FailureRates,
     /// The probability of postponing each kind of move, per mille.
     pub(super) slow: Slow,
 }
@@ -58,8 +58,8 @@ pub(super) struct Records {
     pub(super) flaky: u64,
     pub(super) rejected: u64,
     pub(super) unreadable: u64,
-    pub(super) hiding: u64,
-    pub(super) ending: u64,
+    pub(super) swallows_error: u64,
+    pub(super) ends_transaction: u64,
 }
 
 /// The number of faults per thousand steps, and the weight of each kind.
@@ -76,20 +76,20 @@ pub(super) struct Faults {
     pub(super) rewind: u64,
     pub(super) expire: u64,
     pub(super) recreate: u64,
-    pub(super) forget: u64,
+    pub(super) prune: u64,
     pub(super) release: u64,
 }
 
 /// The failure rates of individual operations, per mille.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Trouble {
+pub(super) struct FailureRates {
     pub(super) environment: u64,
     pub(super) unknown_commit: u64,
     pub(super) offset_commit_failed: u64,
     pub(super) offset_commit_late: u64,
     pub(super) save_failed: u64,
     pub(super) early_record: u64,
-    pub(super) deaf_to_cancel: u64,
+    pub(super) ignores_cancel: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -98,7 +98,7 @@ pub(super) struct Slow {
     pub(super) poll: u64,
     /// Delays detecting that a topic was recreated.
     pub(super) notice: u64,
-    pub(super) core: u64,
+    pub(super) scheduler: u64,
     pub(super) offsets: u64,
     pub(super) assignment: u64,
     pub(super) producer: u64,
@@ -116,7 +116,7 @@ impl Knobs {
             records: random.between(10, 150),
             faulty_steps: random.between(300, 5_000),
             tick: random.pick(&[1, 5, 20, 100]),
-            core: Config {
+            config: Config {
                 max_running: random.pick(&[1, 2, 4, 8]),
                 records_high,
                 records_low: records_high / 2,
@@ -133,7 +133,7 @@ impl Knobs {
             lethal: false,
             shared_rows: 0,
             drain: Millis(random.pick(&[20, 500, 10_000])),
-            records_of: Records {
+            record_rates: Records {
                 gap: random.between(0, 300),
                 duplicate: rare(random, 200),
                 tombstone: rare(random, 200),
@@ -141,31 +141,31 @@ impl Knobs {
                 flaky: if random.chance(150) { random.between(300, 900) } else { rare(random, 200) },
                 rejected: rare(random, 60),
                 unreadable: rare(random, 30),
-                hiding: rare(random, 60),
-                ending: if random.chance(500) { 0 } else { rare(random, 30) },
+                swallows_error: rare(random, 60),
+                ends_transaction: if random.chance(500) { 0 } else { rare(random, 30) },
             },
             faults: Faults::draw(random),
-            trouble: Trouble {
+            failure_rates: FailureRates {
                 environment: rare(random, 60),
                 unknown_commit: rare(random, 200),
                 offset_commit_failed: rare(random, 300),
                 offset_commit_late: rare(random, 200),
                 save_failed: rare(random, 200),
                 early_record: rare(random, 300),
-                deaf_to_cancel: rare(random, 1000),
+                ignores_cancel: rare(random, 1000),
             },
             slow: Slow {
                 database: speed(random),
                 poll: speed(random),
                 notice: speed(random),
-                core: speed(random),
+                scheduler: speed(random),
                 offsets: speed(random),
                 assignment: speed(random),
                 producer: speed(random),
             },
         };
         // Derive these from an existing number, because another draw would invalidate the regression seeds.
-        let drawn = knobs.core.seed;
+        let drawn = knobs.config.seed;
         let handlers = match drawn % 8 {
             0 | 4 => Handlers::Together,
             1 => Handlers::Recording,
@@ -201,7 +201,7 @@ impl Faults {
             rewind: rare(random, 10),
             expire: rare(random, 4),
             recreate: if random.chance(500) { 0 } else { rare(random, 4) },
-            forget: rare(random, 40),
+            prune: rare(random, 40),
             release: rare(random, 100),
         };
         for _ in 0..random.pick(&[0, 1, 2, 3]) {
@@ -228,9 +228,9 @@ impl Faults {
     }
 }
 
-/// Draws a rate up to `most`, which is 0 in a third of all seeds.
-fn rare(random: &mut Random, most: u64) -> u64 {
-    if random.chance(333) { 0 } else { random.between(1, most) }
+/// Draws a rate up to `max`, which is 0 in a third of all seeds.
+fn rare(random: &mut Random, max: u64) -> u64 {
+    if random.chance(333) { 0 } else { random.between(1, max) }
 }
 
 fn speed(random: &mut Random) -> u64 {

@@ -33,7 +33,7 @@ mod topics;
 mod world;
 
 use self::queue::QueueWorld;
-pub use self::report::{Promise, Report, Violation};
+pub use self::report::{Invariant, Report, Violation};
 use self::world::World;
 
 /// Seeds that reproduce known bugs.
@@ -42,13 +42,13 @@ const REGRESSIONS: &str = include_str!("regressions.txt");
 /// Runs one seed. With `trace`, prints its parameters and every step.
 pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let (mut world, mut queue) = (World::new(seed, trace), QueueWorld::new(seed, trace));
-    let verdict = world
+    let result = world
         .run()
-        .and_then(|()| queue.run().map_err(|(promise, facts)| (promise, format!("queue: {facts}"))));
+        .and_then(|()| queue.run().map_err(|(invariant, details)| (invariant, format!("queue: {details}"))));
     let mut report = Report { queue_steps: queue.steps, ..world.report };
-    let violation = verdict.err().map(|(promise, facts)| {
+    let violation = result.err().map(|(invariant, details)| {
         report.violations = 1;
-        Violation { seed, step: report.steps + report.queue_steps, promise, facts }
+        Violation { seed, step: report.steps + report.queue_steps, invariant, details }
     });
     (report, violation)
 }

@@ -1,8 +1,8 @@
 use handstamp_flow::{Event, JobId, TopicPartition};
 
-use super::oracle::Verdict;
+use super::oracle::CheckResult;
 use super::process::{Process, Stage};
-use super::report::Promise;
+use super::report::Invariant;
 use super::world::{Phase, World};
 
 /// An atomic step of the simulation.
@@ -15,11 +15,11 @@ pub(super) enum Move {
     Evict(usize),
     Restart(usize),
     Rejoin(usize),
-    Locate(usize, TopicPartition),
+    ResolveStart(usize, TopicPartition),
     Poll(usize, TopicPartition),
     Idle(usize, TopicPartition),
-    LookAgain(usize, TopicPartition),
-    Cut(usize, TopicPartition),
+    Reopen(usize, TopicPartition),
+    TimeOutDrain(usize, TopicPartition),
     Deliver(usize),
     Report(usize),
     Advance(usize, JobId),
@@ -49,7 +49,7 @@ impl World {
                 if self.phase != Phase::Shutdown {
                     moves.push(Move::Restart(index));
                 }
-            } else if process.runs(self.now) {
+            } else if process.is_running(self.now) {
                 self.moves_of(index, process, &mut moves);
             } else if process.member {
                 moves.push(Move::Evict(index));
@@ -62,32 +62,32 @@ impl World {
 
     fn moves_of(&self, index: usize, process: &Process, moves: &mut Vec<Move>) {
         for (&tp, assignment) in &process.assignments {
-            match assignment.leaving {
-                Some(leaving) if !leaving.cut && leaving.deadline <= self.now => {
-                    moves.push(Move::Cut(index, tp));
+            match assignment.revocation {
+                Some(revocation) if !revocation.is_overdue && revocation.deadline <= self.now => {
+                    moves.push(Move::TimeOutDrain(index, tp));
                 }
                 Some(_) => {}
-                None if assignment.stage != Stage::Fetching => moves.push(Move::Locate(index, tp)),
-                None if process.waits() => {}
+                None if assignment.stage != Stage::Fetching => moves.push(Move::ResolveStart(index, tp)),
+                None if process.is_rebalancing() => {}
                 None => {
                     let log = &self.kafka.logs[&tp];
                     if self.is_stale(index, tp) {
-                        moves.push(Move::LookAgain(index, tp));
+                        moves.push(Move::Reopen(index, tp));
                     }
                     if assignment.position > log.end {
                         continue;
                     }
-                    let early = self.phase == Phase::Faults && self.knobs.trouble.early_record > 0;
+                    let early = self.phase == Phase::Faults && self.knobs.failure_rates.early_record > 0;
                     let more = log.records.range(assignment.position..).next().is_some();
                     if more && (early || !assignment.paused) {
                         moves.push(Move::Poll(index, tp));
-                    } else if !more && assignment.told != Some(log.end) {
+                    } else if !more && assignment.reported_position != Some(log.end) {
                         moves.push(Move::Idle(index, tp));
                     }
                 }
             }
         }
-        if !process.member && !process.waits() {
+        if !process.member && !process.is_rebalancing() {
             moves.push(Move::Rejoin(index));
         }
         if !process.events.is_empty() {
@@ -103,29 +103,31 @@ impl World {
         if process.save.is_some() {
             moves.push(Move::Save(index));
         }
-        if process.core.next_wakeup().is_some_and(|at| at <= self.now) {
+        if process.scheduler.next_wakeup().is_some_and(|at| at <= self.now) {
             moves.push(Move::Wake(index));
         }
     }
 
     /// Returns the probability of postponing this move, per mille.
-    pub(super) fn laziness(&self, chosen: Move) -> u64 {
+    pub(super) fn delay_rate(&self, chosen: Move) -> u64 {
         let slow = &self.knobs.slow;
         match chosen {
             Move::Advance(..) | Move::Save(_) | Move::EndOrphan(_) => slow.database,
             Move::Poll(..) | Move::Idle(..) => slow.poll,
-            Move::LookAgain(..) => slow.notice,
-            Move::Deliver(_) | Move::Report(_) | Move::Wake(_) => slow.core,
+            Move::Reopen(..) => slow.notice,
+            Move::Deliver(_) | Move::Report(_) | Move::Wake(_) => slow.scheduler,
             Move::CommitOffsets(_) | Move::ArriveStray(_) => slow.offsets,
-            Move::Assign(_) | Move::Locate(..) | Move::Evict(_) | Move::Restart(_) | Move::Rejoin(_) => {
-                slow.assignment
-            }
+            Move::Assign(_)
+            | Move::ResolveStart(..)
+            | Move::Evict(_)
+            | Move::Restart(_)
+            | Move::Rejoin(_) => slow.assignment,
             Move::Produce => slow.producer,
-            Move::Cut(..) => 0,
+            Move::TimeOutDrain(..) => 0,
         }
     }
 
-    pub(super) fn make(&mut self, chosen: Move) -> Verdict {
+    pub(super) fn execute(&mut self, chosen: Move) -> CheckResult {
         match chosen {
             Move::Produce => self.produce(),
             Move::EndOrphan(index) => return self.end_orphan(index),
@@ -133,15 +135,15 @@ impl World {
                 let offsets = self.kafka.stray.swap_remove(index);
                 return self.accept(&offsets);
             }
-            Move::Assign(tp) => self.give(tp),
+            Move::Assign(tp) => self.assign(tp),
             Move::Evict(index) => self.evict(index),
             Move::Restart(index) => self.restart(index),
             Move::Rejoin(index) => self.rejoin(index),
-            Move::Locate(index, tp) => self.locate(index, tp),
+            Move::ResolveStart(index, tp) => self.resolve_start(index, tp),
             Move::Poll(index, tp) => self.poll(index, tp),
             Move::Idle(index, tp) => self.idle(index, tp),
-            Move::LookAgain(index, tp) => self.look_again(index, tp),
-            Move::Cut(index, tp) => self.cut(index, tp),
+            Move::Reopen(index, tp) => self.reopen(index, tp),
+            Move::TimeOutDrain(index, tp) => self.time_out_drain(index, tp),
             Move::Deliver(index) => {
                 if let Some(event) = self.processes[index].events.pop_front() {
                     return self.feed(index, event);
@@ -158,8 +160,11 @@ impl World {
             Move::Save(index) => return self.save(index),
             Move::Wake(index) => {
                 self.feed(index, Event::Tick)?;
-                if self.processes[index].core.next_wakeup().is_some_and(|at| at <= self.now) {
-                    return Err((Promise::Liveness, format!("p{index} asks to be woken without end")));
+                if self.processes[index].scheduler.next_wakeup().is_some_and(|at| at <= self.now) {
+                    return Err((
+                        Invariant::Liveness,
+                        format!("p{index} keeps requesting an immediate wakeup"),
+                    ));
                 }
             }
         }

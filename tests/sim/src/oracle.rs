@@ -4,8 +4,8 @@ use handstamp_flow::{LaneId, MAX_CRASHES, NextOffset, Offset, Order, TopicPartit
 
 use super::database::Transaction;
 use super::kafka::{Kafka, Kind, Record};
-use super::report::Promise;
-use super::state::{self, Effect, Letter, Row, State};
+use super::report::Invariant;
+use super::state::{self, DeadLetter, Effect, Row, State};
 
 /// Checks every commit against the produced records. It never inspects a scheduler's state.
 #[derive(Debug)]
@@ -20,9 +20,9 @@ pub(super) struct Oracle {
 }
 
 /// A violated invariant and its details.
-pub(super) type Broken = (Promise, String);
+pub(super) type Breach = (Invariant, String);
 
-pub(super) type Verdict = Result<(), Broken>;
+pub(super) type CheckResult = Result<(), Breach>;
 
 impl Oracle {
     pub(super) fn new(order: Order) -> Self {
@@ -38,49 +38,52 @@ impl Oracle {
         kafka: &Kafka,
         state: &State,
         committed: &Transaction,
-    ) -> Verdict {
+    ) -> CheckResult {
         for effect in &committed.effects {
             let times = state.applied(effect.lane, effect.id);
             if times > 1 {
-                return Err((Promise::NoneTwice, format!("{effect:?} is there {times} times")));
+                return Err((Invariant::NoneTwice, format!("{effect:?} was applied {times} times")));
             }
             if effect.failed {
-                return Err((Promise::FailureLeavesNothing, format!("{effect:?} is there")));
+                return Err((Invariant::FailureLeavesNothing, format!("{effect:?} was committed")));
             }
         }
         // Ignore offsets under a deleted topic's progress row, because they may refer to the recreated topic.
         let effects = committed.effects.iter().filter(|effect| effect.topic == kafka.topic(effect.lane.tp));
-        let letters = committed.letters.iter().filter(|(lane, topic, _)| *topic == kafka.topic(lane.tp));
+        let dead_letters =
+            committed.dead_letters.iter().filter(|(lane, topic, _)| *topic == kafka.topic(lane.tp));
         for effect in effects.clone() {
-            self.waited_its_turn(state, effect)?;
-            self.came_in_order(state, effect, committed.effects.len())?;
+            self.check_not_blocked(state, effect)?;
+            self.check_order(state, effect, committed.effects.len())?;
         }
-        for (lane, _, offset) in letters.clone() {
+        for (lane, _, offset) in dead_letters.clone() {
             let record = kafka.logs[&lane.tp].records.get(&offset.0);
             // Another payload was applied under the key, or a handler's own COMMIT stored the key.
             let collides = |record: &Record| {
-                let is_spoilt = state.spoilt.contains(&state::key(*lane, record.id));
-                (is_spoilt || state.applied(*lane, record.id) > 0) && !state.applied_as(*lane, record)
+                let is_unapplied = state.unapplied_keys.contains(&state::key(*lane, record.id));
+                (is_unapplied || state.applied(*lane, record.id) > 0) && !state.applied_as(*lane, record)
             };
             let waits = |record: &Record| {
-                self.awaited(state, *lane, record.key).is_some() || state.is_expired(*lane, record.id)
+                self.blockers(state, *lane, record.key).is_some() || state.is_expired(*lane, record.id)
             };
             let seems_lethal = self.interrupted.get(&(*lane, *offset)) >= Some(&MAX_CRASHES);
             let is_good =
                 |record: &Record| !record.kind.may_be_parked() && !collides(record) && !waits(record);
             if !seems_lethal && record.is_some_and(is_good) {
-                return Err((Promise::OnlyBadParked, format!("{lane:?} gave up a good record at {offset}")));
+                return Err((Invariant::OnlyBadParked, format!("{lane:?} parked a good record at {offset}")));
             }
         }
-        for place in effects.map(Effect::place).chain(letters.copied()) {
-            if state.letters.contains(&place) && state.effects.iter().any(|effect| effect.place() == place) {
-                return Err((Promise::ParkedOrApplied, format!("{place:?} is both")));
+        for place in effects.map(Effect::place).chain(dead_letters.copied()) {
+            if state.dead_letters.contains(&place)
+                && state.effects.iter().any(|effect| effect.place() == place)
+            {
+                return Err((Invariant::ParkedOrApplied, format!("{place:?} is both parked and applied")));
             }
         }
         committed.progress.iter().try_for_each(|(lane, row)| self.row_moved(kafka, state, *lane, row))
     }
 
-    pub(super) fn row_moved(&mut self, kafka: &Kafka, state: &State, lane: LaneId, row: &Row) -> Verdict {
+    pub(super) fn row_moved(&mut self, kafka: &Kafka, state: &State, lane: LaneId, row: &Row) -> CheckResult {
         // Progress for a deleted topic is unused and harmless.
         if row.tracked.topic != kafka.topic(lane.tp) {
             return Ok(());
@@ -88,8 +91,8 @@ impl Oracle {
         let (next, lowest) = (row.next, self.lowest_unsettled(kafka, state, lane));
         if next > lowest {
             return Err((
-                Promise::OffsetsBehind,
-                format!("row of {lane:?} is {next}, {lowest} is not dealt with"),
+                Invariant::OffsetsBehind,
+                format!("row of {lane:?} is {next}, {lowest} is unprocessed"),
             ));
         }
         Ok(())
@@ -101,19 +104,19 @@ impl Oracle {
         state: &State,
         lanes: impl Iterator<Item = LaneId>,
         next: NextOffset,
-    ) -> Verdict {
+    ) -> CheckResult {
         for lane in lanes {
             let lowest = self.lowest_unsettled(kafka, state, lane);
             if next > lowest && self.excused.get(&lane.tp) < Some(&next) {
-                let facts = format!("Kafka has {next} for {lane:?}, {lowest} is not dealt with");
-                return Err((Promise::OffsetsBehind, facts));
+                let details = format!("Kafka has {next} for {lane:?}, {lowest} is unprocessed");
+                return Err((Invariant::OffsetsBehind, details));
             }
         }
         Ok(())
     }
 
     /// Prepares for a database restore.
-    pub(super) fn going_back(&mut self, state: &State) {
+    pub(super) fn before_restore(&mut self, state: &State) {
         self.settled.clear();
         for (lane, row) in &state.progress {
             // Use `passed`, because a reset lowers `next` while processes still hold its old value.
@@ -128,7 +131,7 @@ impl Oracle {
     }
 
     /// Clears the state of a recreated topic.
-    pub(super) fn start_over(&mut self, topic: u16) {
+    pub(super) fn topic_recreated(&mut self, topic: u16) {
         self.settled.retain(|lane, _| lane.tp.topic != topic);
         self.excused.retain(|tp, _| tp.topic != topic);
     }
@@ -140,32 +143,37 @@ impl Oracle {
         let open = log.records.range(*from..).find(|&(&offset, record)| {
             record.kind != Kind::Tombstone
                 && !state.applied_as(lane, record)
-                && !state.spoilt.contains(&state::key(lane, record.id))
-                && !state.letters.contains(&(lane, topic, Offset(offset)))
+                && !state.unapplied_keys.contains(&state::key(lane, record.id))
+                && !state.dead_letters.contains(&(lane, topic, Offset(offset)))
         });
         *from = open.map_or(log.end, |(&offset, _)| offset);
         NextOffset(*from)
     }
 
     /// Returns the unresolved dead letters that block this Kafka key.
-    fn awaited<'s>(&self, state: &'s State, lane: LaneId, key: Option<u64>) -> Option<&'s BTreeSet<Letter>> {
+    fn blockers<'s>(
+        &self,
+        state: &'s State,
+        lane: LaneId,
+        key: Option<u64>,
+    ) -> Option<&'s BTreeSet<DeadLetter>> {
         state.blocked.get(&(state::consumer(lane), key.filter(|_| self.order == Order::Key)?))
     }
 
     /// Checks that no earlier record with the effect's Kafka key is an unresolved dead letter.
-    fn waited_its_turn(&self, state: &State, effect: &Effect) -> Verdict {
+    fn check_not_blocked(&self, state: &State, effect: &Effect) -> CheckResult {
         let first = (effect.lane, effect.topic, Offset(0));
-        let awaited = self.awaited(state, effect.lane, effect.key);
-        match awaited.and_then(|letters| letters.range(first..effect.place()).next()) {
+        let blockers = self.blockers(state, effect.lane, effect.key);
+        match blockers.and_then(|dead_letters| dead_letters.range(first..effect.place()).next()) {
             Some((.., offset)) => {
-                Err((Promise::Order, format!("{effect:?} did not wait for the one at {offset}")))
+                Err((Invariant::Order, format!("{effect:?} did not wait for the one at {offset}")))
             }
             None => Ok(()),
         }
     }
 
     /// Checks that the last transaction's effects and their predecessor respect the configured order.
-    fn came_in_order(&self, state: &State, of: &Effect, last: usize) -> Verdict {
+    fn check_order(&self, state: &State, of: &Effect, last: usize) -> CheckResult {
         let ordered = |other: &Effect| match self.order {
             Order::Partition => true,
             Order::Key => of.key.is_some() && other.key == of.key,
@@ -175,7 +183,7 @@ impl Oracle {
             state.effects.iter().rev().filter(|other| (other.lane, other.topic) == (of.lane, of.topic));
         let latest: Vec<_> = same.filter(|other| ordered(other)).take(last + 1).collect();
         match latest.windows(2).find(|pair| pair[1].offset >= pair[0].offset) {
-            Some(pair) => Err((Promise::Order, format!("{:?} came after {:?}", pair[0], pair[1]))),
+            Some(pair) => Err((Invariant::Order, format!("{:?} came after {:?}", pair[0], pair[1]))),
             None => Ok(()),
         }
     }

@@ -15,7 +15,7 @@ use super::state::{ProcessId, Tracked};
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) id: ProcessId,
-    pub(super) core: LogScheduler<Record>,
+    pub(super) scheduler: LogScheduler<Record>,
     pub(super) alive: bool,
     pub(super) frozen_until: Millis,
     /// Whether the coordinator considers it a group member.
@@ -41,23 +41,23 @@ pub(super) struct Assignment {
     pub(super) stage: Stage,
     pub(super) position: i64,
     /// The last position reported to the scheduler after an empty poll.
-    pub(super) told: Option<i64>,
+    pub(super) reported_position: Option<i64>,
     pub(super) paused: bool,
     /// Set during a revocation, while the poll thread waits for [`Action::Released`].
-    pub(super) leaving: Option<Leaving>,
+    pub(super) revocation: Option<Revocation>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Leaving {
+pub(super) struct Revocation {
     pub(super) deadline: Millis,
-    pub(super) cut: bool,
+    pub(super) is_overdue: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    Wanted,
+    Unresolved,
     /// Kafka's offset has been read, the rows have not.
-    Asked(Option<NextOffset>),
+    OffsetRead(Option<NextOffset>),
     Fetching,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Run {
     pub(super) work_left: Option<u64>,
     pub(super) cancelled: bool,
     /// Whether the job's crash marker has been written.
-    pub(super) is_named: bool,
+    pub(super) has_crash_marker: bool,
     /// Whether it gave up waiting for an application row or a turn.
     pub(super) conflict: bool,
 }
@@ -89,7 +89,7 @@ impl Run {
         let records: Vec<_> = job.records().map(|(part, record)| (part, *record)).collect();
         let first =
             |is_like: &dyn Fn(&Record) -> bool| records.iter().position(|(_, other)| is_like(&other.handle));
-        let members = records.iter().map(|&(part, JobRecord { offset, handle })| BatchEntry {
+        let entries = records.iter().map(|&(part, JobRecord { offset, handle })| BatchEntry {
             intent: intent(handle.kind, job.task),
             place: Some(Place { part, offset, acknowledged: job.parts[part].acknowledged }),
             key: first(&|other| other.id == handle.id).filter(|_| is_keyed(handle.kind)),
@@ -97,11 +97,11 @@ impl Run {
             fingerprint: is_keyed(handle.kind).then_some(Fingerprint::new(handle.payload, None)),
             version: None,
         });
-        let members = members.collect();
+        let entries = entries.collect();
         let machine = match knobs.handlers {
-            Handlers::Each => TransactionMachine::new(members),
-            Handlers::Together => TransactionMachine::together(members),
-            Handlers::Recording => TransactionMachine::new(members).recorded(),
+            Handlers::Each => TransactionMachine::new(entries),
+            Handlers::Together => TransactionMachine::together(entries),
+            Handlers::Recording => TransactionMachine::new(entries).recorded(),
         };
         Self {
             job,
@@ -111,7 +111,7 @@ impl Run {
             transaction: None,
             work_left: None,
             cancelled: false,
-            is_named: false,
+            has_crash_marker: false,
             conflict: false,
         }
     }
@@ -140,7 +140,7 @@ impl Process {
     pub(super) fn new(knobs: &Knobs, id: ProcessId) -> Self {
         Self {
             id,
-            core: LogScheduler::new(knobs.core.clone()),
+            scheduler: LogScheduler::new(knobs.config.clone()),
             alive: true,
             frozen_until: Millis(0),
             member: true,
@@ -156,13 +156,13 @@ impl Process {
         }
     }
 
-    pub(super) fn runs(&self, now: Millis) -> bool {
+    pub(super) fn is_running(&self, now: Millis) -> bool {
         self.alive && self.frozen_until <= now
     }
 
     /// Returns whether the poll thread is blocked in a rebalance callback.
-    pub(super) fn waits(&self) -> bool {
-        self.assignments.values().any(|assignment| assignment.leaving.is_some())
+    pub(super) fn is_rebalancing(&self) -> bool {
+        self.assignments.values().any(|assignment| assignment.revocation.is_some())
     }
 
     pub(super) fn commit_of(&self, tp: TopicPartition, epoch: Epoch, next: NextOffset) -> Commit {
@@ -176,7 +176,7 @@ impl Process {
     }
 
     /// Returns whether a job of the same sub-lane runs.
-    pub(super) fn runs_beside(&self, part: &JobPart<Record>) -> bool {
+    pub(super) fn runs_sub_lane_of(&self, part: &JobPart<Record>) -> bool {
         let mut running = self.jobs.values().flat_map(|run| &run.job.parts);
         running.any(|other| (other.lane, other.sub_lane) == (part.lane, part.sub_lane))
     }
@@ -186,11 +186,11 @@ impl Process {
         self.epochs += 1;
         let assignment = Assignment {
             epoch: Epoch(self.epochs),
-            stage: Stage::Wanted,
+            stage: Stage::Unresolved,
             position: 0,
-            told: None,
+            reported_position: None,
             paused: false,
-            leaving: None,
+            revocation: None,
         };
         self.assignments.insert(tp, assignment);
     }
@@ -219,7 +219,7 @@ impl Process {
                 Action::Resume { tp, epoch } => self.pause(tp, epoch, false),
                 Action::Reassign { tp, epoch, .. } => {
                     let current = self.assignments.get(&tp).filter(|assignment| assignment.epoch == epoch);
-                    if current.is_some_and(|assignment| assignment.leaving.is_none()) {
+                    if current.is_some_and(|assignment| assignment.revocation.is_none()) {
                         self.assign(tp);
                     }
                 }

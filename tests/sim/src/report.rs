@@ -103,14 +103,14 @@ impl AddAssign for Report {
 pub struct Violation {
     pub seed: u64,
     pub step: u64,
-    pub promise: Promise,
-    pub facts: String,
+    pub invariant: Invariant,
+    pub details: String,
 }
 
 /// The invariants that the simulation checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Promise {
+pub enum Invariant {
     NoneLost,
     NoneTwice,
     /// Neither Kafka's offset nor the progress row ever passes an unprocessed record.
@@ -122,7 +122,8 @@ pub enum Promise {
     /// Database failures never cause a good record to be parked.
     OnlyBadParked,
     Order,
-    OneJobPerTrack,
+    #[serde(rename = "one_job_per_track")]
+    OneJobPerSubLane,
     /// Everything drains once the faults are over.
     Liveness,
     /// A queue message is acknowledged only after it is applied or parked.
@@ -139,7 +140,7 @@ pub enum Promise {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, step, promise, facts } = self;
-        write!(f, "seed {seed}, step {step}: {promise:?}: {facts}")
+        let Self { seed, step, invariant, details } = self;
+        write!(f, "seed {seed}, step {step}: {invariant:?}: {details}")
     }
 }

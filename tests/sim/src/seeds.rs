@@ -7,12 +7,12 @@ use std::thread;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Promise, Report, Violation};
+use crate::{Invariant, Report, Violation};
 
 /// The result of looking for a mutant's first violation.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub struct Search {
-    pub caught_by: Option<Promise>,
+    pub caught_by: Option<Invariant>,
     pub first_seed: Option<u64>,
     /// How many seeds ran.
     pub seeds: u64,
@@ -31,8 +31,8 @@ impl Search {
             }
         }
         match found.or_else(|| first_violation(seeds)) {
-            Some((Violation { promise, seed, .. }, seeds)) => {
-                Self { caught_by: Some(promise), first_seed: Some(seed), seeds, lost_seeds }
+            Some((Violation { invariant, seed, .. }, seeds)) => {
+                Self { caught_by: Some(invariant), first_seed: Some(seed), seeds, lost_seeds }
             }
             None => Self { seeds, lost_seeds, ..Self::default() },
         }

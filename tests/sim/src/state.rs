@@ -8,7 +8,7 @@ use super::kafka::{self, Payload, Record, TopicId};
 /// The database's committed state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
-    pub(super) inbox: BTreeMap<Key, Remembered>,
+    pub(super) inbox: BTreeMap<Key, StoredPayload>,
     /// The handlers' effects. There is no unique constraint, so duplicates are visible.
     pub(super) effects: Vec<Effect>,
     applied: BTreeMap<Key, u32>,
@@ -16,14 +16,14 @@ pub(super) struct State {
     payloads: BTreeSet<(Key, Payload)>,
     /// Keys that a handler's own COMMIT stored before their records were applied. They look like any other key, so
     /// their records are listed for an operator.
-    pub(super) spoilt: BTreeSet<Key>,
+    pub(super) unapplied_keys: BTreeSet<Key>,
     /// Each consumer's retention cutoff, as an event id.
-    pub(super) forgotten_before: BTreeMap<Consumer, u64>,
-    pub(super) letters: BTreeSet<Letter>,
+    pub(super) pruned_before: BTreeMap<Consumer, u64>,
+    pub(super) dead_letters: BTreeSet<DeadLetter>,
     /// Dead letters from handlers that ended their own transaction.
-    pub(super) listed: BTreeSet<Letter>,
+    pub(super) in_doubt: BTreeSet<DeadLetter>,
     /// The Kafka keys that unresolved dead letters block.
-    pub(super) blocked: BTreeMap<OrderKey, BTreeSet<Letter>>,
+    pub(super) blocked: BTreeMap<OrderKey, BTreeSet<DeadLetter>>,
     pub(super) progress: BTreeMap<LaneId, Row>,
 }
 
@@ -40,7 +40,7 @@ pub(super) type Key = (Consumer, u64);
 pub(super) type OrderKey = (Consumer, u64);
 
 /// The payload stored with a key, or `None` if none was applied under it.
-pub(super) type Remembered = Option<Payload>;
+pub(super) type StoredPayload = Option<Payload>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Effect {
@@ -57,7 +57,7 @@ pub(super) struct Effect {
 }
 
 /// A dead letter's position, with the topic id from the progress row.
-pub(super) type Letter = (LaneId, TopicId, Offset);
+pub(super) type DeadLetter = (LaneId, TopicId, Offset);
 
 /// The identity of a progress row, which a process reads on assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub(super) struct Row {
 
 /// Why an update of a progress row is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum RowConflict {
     WentBack,
     Superseded,
 }
@@ -101,9 +101,9 @@ impl State {
         tracked: Option<Tracked>,
         acknowledged: NextOffset,
         relied: &Offsets,
-    ) -> Result<Row, Refused> {
-        let row = self.row(lane, tracked).ok_or(Refused::Superseded)?;
-        if row.next < acknowledged || !row.has(relied) { Err(Refused::WentBack) } else { Ok(row) }
+    ) -> Result<Row, RowConflict> {
+        let row = self.row(lane, tracked).ok_or(RowConflict::Superseded)?;
+        if row.next < acknowledged || !row.has(relied) { Err(RowConflict::WentBack) } else { Ok(row) }
     }
 
     /// Returns the progress row in the form used to resolve the start offset.
@@ -116,13 +116,13 @@ impl State {
         self.progress.get(&lane).map(start)
     }
 
-    pub(super) fn knows(&self, lane: LaneId) -> bool {
+    pub(super) fn has_progress(&self, lane: LaneId) -> bool {
         self.progress.keys().any(|other| consumer(*other) == consumer(lane))
     }
 
     /// Returns whether an event predates the retention cutoff.
     pub(super) fn is_expired(&self, lane: LaneId, id: u64) -> bool {
-        self.forgotten_before.get(&consumer(lane)).is_some_and(|first| id < *first)
+        self.pruned_before.get(&consumer(lane)).is_some_and(|first| id < *first)
     }
 
     pub(super) fn wrote(&mut self, effect: Effect) {
@@ -144,7 +144,7 @@ impl State {
 
 impl Effect {
     /// Returns the position that a dead letter for its record would have.
-    pub(super) fn place(&self) -> Letter {
+    pub(super) fn place(&self) -> DeadLetter {
         (self.lane, self.topic, self.offset)
     }
 }
@@ -172,27 +172,27 @@ impl Row {
         for offset in &self.ahead {
             ahead.insert(Offset(*offset), Offset(*offset).next());
         }
-        let known = ProcessedOffsets {
+        let processed = ProcessedOffsets {
             passed: self.passed,
             ahead,
             skipped: std::mem::take(&mut self.skipped),
             log_end: None,
         };
-        let ProcessedOffsets { passed, ahead, skipped, .. } = known.reset(next);
-        (self.passed, self.skipped, self.ahead) = (passed, skipped, members(&ahead).collect());
+        let ProcessedOffsets { passed, ahead, skipped, .. } = processed.reset(next);
+        (self.passed, self.skipped, self.ahead) = (passed, skipped, elements(&ahead).collect());
         (self.next, self.floor, self.restarts, self.handled_by) = (next, next, Restarts::default(), None);
     }
 
     pub(super) fn raised(mut self, watermark: NextOffset, added: &Offsets) -> Self {
         (self.next, self.passed) = (self.next.max(watermark), self.passed.max(watermark));
-        self.ahead.extend(members(added));
+        self.ahead.extend(elements(added));
         self.ahead.retain(|offset| *offset >= self.next.0);
         self
     }
 
     /// Returns whether all these offsets were processed, in or out of order.
     pub(super) fn has(&self, relied: &Offsets) -> bool {
-        members(relied).all(|offset| offset < self.next.0 || self.ahead.contains(&offset))
+        elements(relied).all(|offset| offset < self.next.0 || self.ahead.contains(&offset))
     }
 
     /// Returns whether a record was processed, in or out of order.
@@ -201,7 +201,7 @@ impl Row {
     }
 }
 
-fn members(offsets: &Offsets) -> impl Iterator<Item = i64> {
+fn elements(offsets: &Offsets) -> impl Iterator<Item = i64> {
     offsets.ranges().flat_map(|(first, end)| first.0..end.0)
 }
 

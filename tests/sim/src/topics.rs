@@ -13,8 +13,8 @@ impl World {
         let topic = self.any_tp().topic;
         self.report.topics_recreated += 1;
         self.kafka.recreate(topic);
-        self.oracle.start_over(topic);
-        self.note(|_| format!("topic {topic} is deleted and made anew"));
+        self.oracle.topic_recreated(topic);
+        self.trace(|_| format!("topic {topic} is recreated"));
     }
 
     /// Returns whether a process still reads a partition under a deleted topic's id.
@@ -27,17 +27,17 @@ impl World {
     }
 
     /// Drops and reassigns a partition, as a worker does when it finds a changed topic id or an offset out of range.
-    pub(super) fn look_again(&mut self, index: usize, tp: TopicPartition) {
+    pub(super) fn reopen(&mut self, index: usize, tp: TopicPartition) {
         let process = &mut self.processes[index];
         if process.assignments.get(&tp).is_some_and(|at| at.stage == Stage::Fetching) {
             process.events.push_back(Event::Lost { tps: vec![tp] });
             process.assign(tp);
-            self.note(|_| format!("p{index} finds that {tp:?} is not what it was"));
+            self.trace(|_| format!("p{index} finds that {tp:?} was recreated"));
         }
     }
 
     /// Prunes a key if all records that carry it have been processed.
-    pub(super) fn forget_key(&mut self) {
+    pub(super) fn prune_key(&mut self) {
         if self.produced.is_empty() {
             return;
         }
@@ -53,15 +53,14 @@ impl World {
             if self.database.state.inbox.contains_key(&key) && self.is_passed_everywhere(lane, record.id) {
                 self.database.state.inbox.remove(&key);
                 if self.is_read_up_to(lane, record.id) {
-                    let first =
-                        self.database.state.forgotten_before.entry(state::consumer(lane)).or_default();
+                    let first = self.database.state.pruned_before.entry(state::consumer(lane)).or_default();
                     *first = (*first).max(record.id + 1);
                 } else {
                     // The retention cutoff does not cover this event, so a republished copy would look new.
                     self.retired.insert(record.id);
                 }
                 self.report.keys_forgotten += 1;
-                self.note(|_| format!("{lane:?} forgets {}", record.id));
+                self.trace(|_| format!("{lane:?} prunes {}", record.id));
             }
         }
     }

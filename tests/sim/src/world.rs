@@ -5,10 +5,10 @@ use handstamp_flow::{Action, Event, LaneId, Millis, NextOffset, TopicPartition};
 use super::database::{Database, TransactionId};
 use super::kafka::{Kafka, Record};
 use super::knobs::Knobs;
-use super::oracle::{Oracle, Verdict};
+use super::oracle::{CheckResult, Oracle};
 use super::process::Process;
 use super::random::Random;
-use super::report::{Promise, Report};
+use super::report::{Invariant, Report};
 
 /// The whole simulated system, with a clock that advances slightly at each step.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(super) struct World {
     pub(super) report: Report,
     pub(super) produced: Vec<(TopicPartition, Record)>,
     /// Events whose handlers have been fixed.
-    pub(super) mended: BTreeSet<u64>,
+    pub(super) fixed: BTreeSet<u64>,
     /// Events that are never republished, because their keys may have been pruned.
     pub(super) retired: BTreeSet<u64>,
     pub(super) phase: Phase,
@@ -62,7 +62,7 @@ impl World {
             oracle: Oracle::new(knobs.order),
             report: Report { seeds: 1, ..Report::default() },
             produced: Vec::new(),
-            mended: BTreeSet::new(),
+            fixed: BTreeSet::new(),
             retired: BTreeSet::new(),
             phase: Phase::Faults,
             trace,
@@ -71,12 +71,12 @@ impl World {
     }
 
     /// Runs the fault, quiet and shutdown phases.
-    pub(super) fn run(&mut self) -> Verdict {
-        self.note(|world| format!("{:#?}", world.knobs));
+    pub(super) fn run(&mut self) -> CheckResult {
+        self.trace(|world| format!("{:#?}", world.knobs));
         while self.report.steps < self.knobs.faulty_steps {
             self.step()?;
         }
-        self.calm();
+        self.end_faults();
         self.until("drain", |world| world.is_drained() && world.is_known_by_owners())?;
         self.phase = Phase::Shutdown;
         for process in &mut self.processes {
@@ -84,7 +84,10 @@ impl World {
         }
         self.until("finish", |world| world.processes.iter().all(|process| process.finished))?;
         if !self.is_drained() {
-            return Err((Promise::Liveness, "a clean end leaves something to be delivered again".to_owned()));
+            return Err((
+                Invariant::Liveness,
+                "a graceful shutdown left records to be redelivered".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -94,25 +97,26 @@ impl World {
         (0..handlers).map(move |handler| LaneId { tp, handler })
     }
 
-    pub(super) fn note(&self, text: impl FnOnce(&Self) -> String) {
+    pub(super) fn trace(&self, text: impl FnOnce(&Self) -> String) {
         if self.trace {
             println!("{:>6} {:>8} ms  {}", self.report.steps, self.now.0, text(self));
         }
     }
 
     /// Sends an event to a process's scheduler, and executes the resulting actions.
-    pub(super) fn feed(&mut self, index: usize, event: Event<Record>) -> Verdict {
+    pub(super) fn feed(&mut self, index: usize, event: Event<Record>) -> CheckResult {
         let mut actions = Vec::new();
-        self.note(|_| format!("p{index} <- {event:?}"));
+        self.trace(|_| format!("p{index} <- {event:?}"));
         let process = &mut self.processes[index];
-        process.core.step(self.now, event, &mut actions);
+        process.scheduler.step(self.now, event, &mut actions);
         for action in &actions {
-            self.note(|_| format!("p{index} -> {action:?}"));
+            self.trace(|_| format!("p{index} -> {action:?}"));
             if let Action::Start(job) = action
-                && let Some(part) = job.parts.iter().find(|part| self.processes[index].runs_beside(part))
+                && let Some(part) = job.parts.iter().find(|part| self.processes[index].runs_sub_lane_of(part))
             {
-                let facts = format!("p{index} runs two jobs of track {} of {:?}", part.sub_lane, part.lane);
-                return Err((Promise::OneJobPerTrack, facts));
+                let details =
+                    format!("p{index} runs two jobs of sub-lane {} of {:?}", part.sub_lane, part.lane);
+                return Err((Invariant::OneJobPerSubLane, details));
             }
             self.report.reassignments += u64::from(matches!(action, Action::Reassign { .. }));
         }
@@ -124,7 +128,7 @@ impl World {
         Ok(())
     }
 
-    fn until(&mut self, what: &str, done: impl Fn(&mut Self) -> bool) -> Verdict {
+    fn until(&mut self, what: &str, done: impl Fn(&mut Self) -> bool) -> CheckResult {
         // Limit steps rather than time, so that slow I/O is not a liveness violation.
         let records = self.kafka.logs.values().map(|log| log.records.len() as u64).sum::<u64>();
         let unproduced = self.knobs.records.saturating_sub(self.produced.len() as u64);
@@ -163,40 +167,42 @@ impl World {
         }
         self.kafka.logs.iter().all(|(&tp, log)| {
             let owner = self.kafka.owners[&tp].map(|index| &self.processes[index]);
-            let known = owner.map(|owner| owner.core.snapshot().partitions).unwrap_or_default();
+            let known = owner.map(|owner| owner.scheduler.snapshot().partitions).unwrap_or_default();
             known.iter().any(|known| known.tp == tp && known.durable == Some(NextOffset(log.end)))
         })
     }
 
     /// Diagnoses a run that does not finish: either records were lost, or liveness is violated.
-    fn stuck(&mut self, what: &str) -> (Promise, String) {
-        let mut promise = Promise::Liveness;
-        let mut facts = vec![format!("did not {what}")];
+    fn stuck(&mut self, what: &str) -> (Invariant, String) {
+        let mut invariant = Invariant::Liveness;
+        let mut details = vec![format!("did not {what}")];
         for (tp, log) in &self.kafka.logs {
             let committed = self.kafka.committed.get(tp).copied();
             let owner = self.kafka.owners[tp];
-            facts.push(format!("{tp:?} ends at {}, Kafka has {committed:?}, owner {owner:?}", log.end));
+            details.push(format!("{tp:?} ends at {}, Kafka has {committed:?}, owner {owner:?}", log.end));
             for lane in self.lanes(*tp) {
                 let row = self.database.state.progress.get(&lane).map(|row| row.next);
                 let lowest = self.oracle.lowest_unsettled(&self.kafka, &self.database.state, lane);
-                facts.push(format!("{lane:?}: row {row:?}, dealt with below {lowest}"));
+                details.push(format!("{lane:?}: row {row:?}, processed below {lowest}"));
                 if lowest.0 < log.end && committed.min(row) > Some(lowest) {
-                    promise = Promise::NoneLost;
+                    invariant = Invariant::NoneLost;
                 }
             }
         }
         for (index, process) in self.processes.iter().enumerate() {
-            self.note(|_| format!("p{index} {:#?} {:#?}", process.core.snapshot(), process.assignments));
+            self.trace(|_| {
+                format!("p{index} {:#?} {:#?}", process.scheduler.snapshot(), process.assignments)
+            });
         }
-        (promise, facts.join("; "))
+        (invariant, details.join("; "))
     }
 
-    fn step(&mut self) -> Verdict {
+    fn step(&mut self) -> CheckResult {
         self.report.steps += 1;
         let tick = self.random.between(0, self.knobs.tick);
         self.now = self.now + Millis(tick);
         if self.phase == Phase::Faults && self.random.chance(self.knobs.faults.rate) {
-            self.strike();
+            self.inject_fault();
             return Ok(());
         }
         let moves = self.moves();
@@ -204,26 +210,27 @@ impl World {
             return self.sleep();
         }
         let chosen = self.random.pick(&moves);
-        if self.phase == Phase::Faults && self.random.chance(self.laziness(chosen)) {
+        if self.phase == Phase::Faults && self.random.chance(self.delay_rate(chosen)) {
             return Ok(());
         }
-        self.make(chosen)
+        self.execute(chosen)
     }
 
     /// Advances the clock to the next deadline when no move is possible.
-    fn sleep(&mut self) -> Verdict {
+    fn sleep(&mut self) -> CheckResult {
         let due = self.processes.iter().filter(|process| process.alive).flat_map(|process| {
             let thaw = (process.frozen_until > self.now).then_some(process.frozen_until);
-            let cut = process.assignments.values().filter_map(|assignment| assignment.leaving);
-            let cut = cut.filter(|leaving| !leaving.cut).map(|leaving| leaving.deadline);
-            let wake = process.core.next_wakeup();
-            [thaw, wake].into_iter().flatten().chain(cut)
+            let deadlines = process.assignments.values().filter_map(|assignment| assignment.revocation);
+            let deadlines =
+                deadlines.filter(|revocation| !revocation.is_overdue).map(|revocation| revocation.deadline);
+            let wake = process.scheduler.next_wakeup();
+            [thaw, wake].into_iter().flatten().chain(deadlines)
         });
         let due = due.filter(|&due| due > self.now).min();
         match due {
             Some(due) => self.now = due,
             None if self.phase == Phase::Faults => {}
-            None => return Err(self.stuck("go on, although nothing is due")),
+            None => return Err(self.stuck("continue, although nothing is due")),
         }
         Ok(())
     }

@@ -87,7 +87,7 @@ fn slow_answers_do_not_keep_a_partition_from_being_released() {
     let job = driver.start();
     driver.finish(job.id, Outcome::Done);
     driver.feed(Event::Revoke { tps: vec![TP] });
-    // Longer than `assert_every` and `confirm_every`.
+    // Longer than `recommit_interval` and `confirm_interval`.
     driver.after(60_000);
     driver.complete_commit(true);
     assert!(released(&driver));

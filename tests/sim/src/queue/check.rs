@@ -1,10 +1,10 @@
 //! Reports violated invariants.
 
-use crate::report::Promise;
+use crate::report::Invariant;
 
 /// The error is a violated invariant and its details.
-pub(crate) type Checked<T = ()> = Result<T, (Promise, String)>;
+pub(crate) type Checked<T = ()> = Result<T, (Invariant, String)>;
 
-pub(super) fn ensure(holds: bool, promise: Promise, facts: impl FnOnce() -> String) -> Checked {
-    if holds { Ok(()) } else { Err((promise, facts())) }
+pub(super) fn ensure(holds: bool, invariant: Invariant, details: impl FnOnce() -> String) -> Checked {
+    if holds { Ok(()) } else { Err((invariant, details())) }
 }

@@ -7,7 +7,7 @@ use super::broker::Receipt;
 use super::check::{Checked, ensure};
 use super::scenario::{Behaviour, Faults, Scenario};
 use crate::random::Random;
-use crate::report::Promise;
+use crate::report::Invariant;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Row {
@@ -96,13 +96,13 @@ impl Transaction<'_> {
                 && messages[*earlier].unit == message.unit
                 && !self.dropped.contains(earlier)
         });
-        ensure(overtaken.is_none(), Promise::Order, || format!("message {index} overtook {overtaken:?}"))?;
+        ensure(overtaken.is_none(), Invariant::Order, || format!("message {index} overtook {overtaken:?}"))?;
         if job.store.is_some() {
             let Scenario { limits, config, .. } = self.scenario;
             let has_reason =
                 limits.deliveries.is_some() || limits.max_hold.is_some() || config.order == Order::Key;
             let is_justified = has_reason && config.retry.on_failure == OnFailure::Park;
-            return ensure(is_justified, Promise::OnlyBadParked, || format!("{job:?} stored {message:?}"));
+            return ensure(is_justified, Invariant::OnlyBadParked, || format!("{job:?} stored {message:?}"));
         }
         if job.park.is_none() && message.behaviour != Behaviour::Malformed {
             report.applied += 1;
@@ -111,7 +111,7 @@ impl Transaction<'_> {
         report.parked += 1;
         let is_justified =
             job.tickets.len() == 1 && job.park.is_none_or(|reason| self.may_park(receipt, reason));
-        ensure(is_justified, Promise::OnlyBadParked, || {
+        ensure(is_justified, Invariant::OnlyBadParked, || {
             format!("{job:?} parked {message:?} with {:?}", self.rows[index])
         })
     }

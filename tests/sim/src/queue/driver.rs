@@ -11,7 +11,7 @@ use super::database::{Row, Transaction};
 use super::scenario::{Behaviour, Faults, Scenario};
 use super::timeline::{Input, Occurrence, Timeline};
 use crate::random::Random;
-use crate::report::Promise;
+use crate::report::Invariant;
 
 const LONG_POLL: u64 = 10_000;
 /// The longest that a request takes to fail.
@@ -101,7 +101,7 @@ impl Driver {
 
     pub(super) fn handle(&mut self, env: &mut Environment, input: Input) -> Checked {
         let now = env.time.now;
-        ensure(self.exit_by.is_none_or(|at| now <= at), Promise::Liveness, || "a shutdown overran".into())?;
+        ensure(self.exit_by.is_none_or(|at| now <= at), Invariant::Liveness, || "a shutdown overran".into())?;
         match input {
             Input::Event(event) => self.step(env, event)?,
             Input::Poll => self.poll(env)?,
@@ -154,9 +154,9 @@ impl Driver {
         self.has_exited = self.scheduler.is_finished();
         let jobs = self.running.len() + self.waiting.len();
         let is_bounded = self.items.len() <= config.max_messages && jobs <= config.max_running + 1;
-        ensure(is_bounded, Promise::Bounded, || format!("{} messages, {jobs} jobs", self.items.len()))?;
+        ensure(is_bounded, Invariant::Bounded, || format!("{} messages, {jobs} jobs", self.items.len()))?;
         let is_clean = !self.has_exited || (jobs == 0 && self.items.is_empty());
-        ensure(is_clean, Promise::DriverContract, || "a shutdown left jobs or messages behind".into())
+        ensure(is_clean, Invariant::DriverContract, || "a shutdown left jobs or messages behind".into())
     }
 
     fn send(&self, env: &mut Environment, delay: u64, input: Input) {
@@ -172,7 +172,7 @@ impl Driver {
         self.items
             .get(&ticket)
             .copied()
-            .ok_or_else(|| (Promise::DriverContract, format!("{ticket:?} is forgotten")))
+            .ok_or_else(|| (Invariant::DriverContract, format!("{ticket:?} is forgotten")))
     }
 
     fn receipts(&self, tickets: &[Ticket]) -> Checked<Vec<(Ticket, Receipt)>> {
@@ -196,7 +196,7 @@ impl Driver {
         let now = env.time.now;
         match action {
             QueueAction::Open => {
-                ensure(!self.knows_outage, Promise::NoReceiveInOutage, || "reconnected".into())?;
+                ensure(!self.knows_outage, Invariant::NoReceiveInOutage, || "reconnected".into())?;
                 let limits = (!env.fails()).then_some(env.scenario.limits);
                 self.reply(env, Input::Event(QueueEvent::Opened(limits)));
             }
@@ -209,7 +209,7 @@ impl Driver {
                 let mut others =
                     self.running.values().chain(&self.waiting).flat_map(|(other, _)| &other.tickets);
                 let is_new = !others.any(|ticket| job.tickets.contains(ticket));
-                ensure(is_new, Promise::DriverContract, || format!("{job:?} repeats a running message"))?;
+                ensure(is_new, Invariant::DriverContract, || format!("{job:?} repeats a running message"))?;
                 let batch = job.tickets.iter().map(|ticket| self.receipt(*ticket)).collect::<Checked<_>>()?;
                 self.waiting.push_back((job, batch));
             }
@@ -220,7 +220,7 @@ impl Driver {
             QueueAction::Ack(tickets) => {
                 let receipts = self.receipts(&tickets)?;
                 for &(ticket, Receipt { message, .. }) in &receipts {
-                    ensure(env.rows[message].is_processed, Promise::AckAfterCommit, || {
+                    ensure(env.rows[message].is_processed, Invariant::AckAfterCommit, || {
                         format!("message {message}")
                     })?;
                     self.forget_identity(ticket);
@@ -236,7 +236,9 @@ impl Driver {
             }
             QueueAction::Forget(ticket) => self.forget(ticket),
             QueueAction::Close(tickets) => {
-                ensure(self.receive.is_none(), Promise::DriverContract, || "closed during a receive".into())?;
+                ensure(self.receive.is_none(), Invariant::DriverContract, || {
+                    "closed during a receive".into()
+                })?;
                 self.settle(env, &self.receipts(&tickets)?, |broker, receipt| {
                     broker.extend(now, receipt, Millis(0))
                 })?;
@@ -251,14 +253,14 @@ impl Driver {
                 self.send(env, delay, Input::Event(QueueEvent::Probed(works)));
             }
             QueueAction::Stop(_, reason) => {
-                ensure(env.scenario.config.park_limit.is_some(), Promise::Liveness, || {
+                ensure(env.scenario.config.park_limit.is_some(), Invariant::Liveness, || {
                     format!("stopped: {reason:?}")
                 })?;
             }
             QueueAction::Prefetch(messages) => {
                 let is_valid =
                     self.prefetch.is_some() && (1..=env.scenario.config.max_messages).contains(&messages);
-                ensure(is_valid, Promise::Bounded, || format!("a prefetch of {messages}"))?;
+                ensure(is_valid, Invariant::Bounded, || format!("a prefetch of {messages}"))?;
                 self.prefetch = Some(messages);
             }
             QueueAction::ParkLimitReached => unreachable!("this handler stops at its park limit"),
@@ -268,11 +270,13 @@ impl Driver {
     }
 
     fn start_receive(&mut self, env: &mut Environment, room: usize) -> Checked {
-        ensure(!self.knows_outage, Promise::NoReceiveInOutage, || "received".into())?;
+        ensure(!self.knows_outage, Invariant::NoReceiveInOutage, || "received".into())?;
         let is_valid = room > 0 && self.receive.is_none() && self.connection != Connection::Closed;
-        ensure(is_valid, Promise::DriverContract, || format!("receive of {room} on {:?}", self.connection))?;
+        ensure(is_valid, Invariant::DriverContract, || {
+            format!("receive of {room} on {:?}", self.connection)
+        })?;
         let bytes: usize = self.items.values().map(|item| env.scenario.messages[item.message].bytes).sum();
-        ensure(bytes < env.scenario.config.max_bytes, Promise::Bounded, || {
+        ensure(bytes < env.scenario.config.max_bytes, Invariant::Bounded, || {
             format!("received at {bytes} bytes")
         })?;
         self.prefetch = self.prefetch.or(env.scenario.limits.prefetch);
@@ -320,7 +324,7 @@ impl Driver {
         receipts: &[(Ticket, Receipt)],
         request: impl Fn(&mut Broker, Receipt) -> Settlement,
     ) -> Checked<Vec<(Ticket, Settlement)>> {
-        ensure(self.connection != Connection::Closed, Promise::DriverContract, || {
+        ensure(self.connection != Connection::Closed, Invariant::DriverContract, || {
             "settled after closing".into()
         })?;
         let settle = |&(ticket, receipt)| {
@@ -332,7 +336,7 @@ impl Driver {
             let is_expected = result == Settlement::Done
                 || env.rows[receipt.message].is_processed
                 || env.scenario.faults == Faults::All;
-            ensure(is_expected, Promise::HoldsKept, || format!("{receipt:?} expired"))?;
+            ensure(is_expected, Invariant::HoldsKept, || format!("{receipt:?} expired"))?;
             // The response may be lost too.
             Ok((ticket, if env.fails() { Settlement::Failed } else { result }))
         };

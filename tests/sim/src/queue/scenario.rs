@@ -143,8 +143,8 @@ fn messages(random: &mut Random, faults: Faults, may_order: bool) -> Vec<Message
     let bad_rate = if faults == Faults::All { random.pick(&[0, 50, 200]) } else { 0 };
     let (gap, mut sent, mut messages) = (random.pick(&[1, 100, 1_000]), random.below(1_000), Vec::new());
     // With few messages, most workers are idle.
-    let most = if faults == Faults::DatabaseOutage { random.pick(&[1, 40]) } else { 40 };
-    for _ in 0..random.between(1, most) {
+    let max_messages = if faults == Faults::DatabaseOutage { random.pick(&[1, 40]) } else { 40 };
+    for _ in 0..random.between(1, max_messages) {
         sent += random.below(gap);
         let bad = random.pick(&[Slow, FailsOnce, Fails, Rejects, BreaksConnection, Crashes, Malformed]);
         messages.push(Message {

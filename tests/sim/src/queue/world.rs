@@ -9,7 +9,7 @@ use super::driver::{Driver, Environment};
 use super::scenario::{Faults, SAFE_LIMIT, Scenario};
 use super::timeline::{Input, Occurrence, Timeline};
 use crate::random::Random;
-use crate::report::Promise;
+use crate::report::Invariant;
 
 /// Separates this simulation's random numbers from those of the Kafka simulation.
 const STREAM: u64 = 0x7175_6575_6573;
@@ -66,7 +66,7 @@ impl QueueWorld {
                 && broker.dropped.contains(&message)
         };
         let lost = (0..rows.len()).find(|&message| !rows[message].is_processed && !is_excused(message));
-        ensure(lost.is_none(), Promise::NoneLost, || format!("{:?} lost message {lost:?}", scenario.faults))
+        ensure(lost.is_none(), Invariant::NoneLost, || format!("{:?} lost message {lost:?}", scenario.faults))
     }
 
     fn step(&mut self) -> Checked {
@@ -74,12 +74,15 @@ impl QueueWorld {
         *steps += 1;
         let wakeup = drivers.iter().filter_map(|driver| Some((driver.wakeup?, driver.id))).min();
         let Some(occurrence) = env.time.advance(wakeup).filter(|_| env.time.now < TIME_LIMIT) else {
-            return Err((Promise::Liveness, format!("stalled with {} messages left", env.broker.remaining)));
+            return Err((
+                Invariant::Liveness,
+                format!("stalled with {} messages left", env.broker.remaining),
+            ));
         };
         if env.time.now / 1_000 != second.0 {
             *second = (env.time.now / 1_000, *steps);
         }
-        ensure(*steps - second.1 < MAX_STEPS_PER_SECOND, Promise::Liveness, || "a worker spins".into())?;
+        ensure(*steps - second.1 < MAX_STEPS_PER_SECOND, Invariant::Liveness, || "a worker spins".into())?;
         match occurrence {
             // A worker does not start without its database.
             Occurrence::Spawn if env.scenario.database_outage.contains(&env.time.now) => {
