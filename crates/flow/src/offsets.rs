@@ -95,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_has_what_was_inserted_and_not_removed_in_spans_that_do_not_touch(
+        fn matches_a_set_and_keeps_its_ranges_apart(
             steps in prop::collection::vec((any::<bool>(), 0_i64..50, 1_i64..6), 0..40),
         ) {
             let (mut offsets, mut expected) = (Offsets::default(), BTreeSet::new());

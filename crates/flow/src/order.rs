@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_one_writes_at_a_time_every_order_is_the_partitions() {
+    fn a_single_writer_uses_partition_order() {
         for order in [Order::Partition, Order::Key, Order::None] {
             assert_eq!(order.with_writers(1), Order::Partition);
             assert_eq!(order.with_writers(2), order);

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_refused_is_tried_again_soon_at_first_and_once_a_day_at_last() {
+    fn refused_copies_back_off_from_seconds_to_a_day() {
         let day = i64::from(LATEST);
         assert_eq!(retry_in_seconds(RefusalScope::Topic, 30 * day), SOONEST);
         let letters = [-5, 0, 60, 7_200, 30 * day, i64::MAX]

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c17_a_pattern_begins_with_a_caret_and_leaves_out_dead_letters_and_topics_of_kafka_itself() {
+    fn c17_a_pattern_needs_a_caret_and_skips_dead_letter_and_internal_topics() {
         let topics = ["orders.eu", "orders.us", "orders.eu.dlq", "orders-old", "__consumer_offsets"];
         let matched = |pattern: &str| {
             assert_eq!(unusable(pattern), None);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kafka_refuses_is_no_topic() {
+    fn invalid_topic_names_are_rejected() {
         for name in ["", ".", "..", r"orders\..*", "a b", "a/b", "ä"] {
             assert!(unusable(name).is_some(), "{name}");
         }

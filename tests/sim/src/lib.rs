@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_promise_holds_on_three_hundred_seeds() {
+    fn every_invariant_holds_on_three_hundred_seeds() {
         for seed in regressions().map(|(seed, _)| seed).chain(0..300) {
             let (_, violation) = run(seed, false);
             if let Some(violation) = violation {

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_skipped_is_new_when_he_goes_back() {
+    fn skipped_offsets_are_new_after_a_reset_back() {
         let mut processed = ProcessedOffsets::from(NextOffset(0));
         processed.read_to(2);
         processed = processed.reset(NextOffset(5));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_log_has_got_since_it_lost_its_end_is_new() {
+    fn offsets_after_a_truncation_are_new() {
         let mut processed = ProcessedOffsets::from(NextOffset(0));
         processed.read_to(5);
         processed.log_end = Some(NextOffset(2));
@@ -92,7 +92,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_knows_what_was_read_wherever_it_was_sent(
+        fn history_survives_any_resets(
             begins in 0_i64..10,
             steps in prop::collection::vec((0_i64..30, 0_i64..8), 0..12),
         ) {

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c18_offset_off_the_log_says_how_far() {
+    fn c18_an_offset_out_of_range_reports_the_distance() {
         let find = |requested| OutOfRange::find(NextOffset(requested), NextOffset(420), NextOffset(850));
         assert_eq!(
             find(300).unwrap().to_string(),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn c18_what_is_gone_is_missed_by_whoever_has_not_dealt_with_it() {
+    fn c18_deleted_records_matter_only_if_a_handler_needs_them() {
         let start = |wanted, rows: &[i64]| {
             let rows = rows.iter().copied().map(NextOffset);
             OutOfRange::at_start(NextOffset(wanted), rows, NextOffset(420), NextOffset(850))

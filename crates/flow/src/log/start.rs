@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn offset_moved_forward_by_hand_is_noted_and_the_row_wins() {
+    fn offset_moved_forward_manually_is_noted_and_the_row_wins() {
         let start = start(Some(60), &[row(50)]).unwrap();
         assert_eq!(start.offset, at(50));
         let note = start.notes[0].to_string();
@@ -375,19 +375,19 @@ mod tests {
     }
 
     #[test]
-    fn offset_of_somebody_else_is_refused_though_other_partitions_have_been_decided_about() {
+    fn foreign_offset_is_refused_even_if_other_partitions_have_rows() {
         let refusal = start(Some(7), &[no_row(true, First::Beginning)]).unwrap_err();
         assert!(matches!(refusal, Refusal::UnknownProgress { committed: NextOffset(7), .. }), "{refusal}");
     }
 
     #[test]
-    fn new_consumer_starts_where_it_says() {
+    fn new_consumer_follows_start_at() {
         assert_eq!(offset(None, &[no_row(false, First::Beginning)]), StartOffset::Beginning);
         assert_eq!(offset(None, &[no_row(false, First::End)]), StartOffset::End);
     }
 
     #[test]
-    fn offset_without_any_progress_is_refused_with_both_ways_out() {
+    fn offset_without_any_progress_is_refused_with_both_remedies() {
         let refusal = start(Some(7), &[no_row(false, First::Beginning)]).unwrap_err();
         let text = refusal.to_string();
         assert!(text.contains("`handstamp progress adopt audit --topic deposits`"), "{text}");
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_a_broker_does_not_tell_are_not_compared() {
+    fn unreported_ids_are_not_compared() {
         assert!(decide(&place(), None, &identity("", Uuid::nil()), &[row(5)]).is_ok());
     }
 }

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_claimed_before_the_start_of_the_log_is_known() {
+    fn is_unknown_until_the_log_start_is_known() {
         assert_eq!(Watermark::new(None).next(), None);
     }
 

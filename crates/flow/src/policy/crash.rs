@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_third_start_from_the_same_place_needs_isolation() {
+    fn a_third_start_from_the_same_offset_needs_isolation() {
         let second = Restarts::default().with_start(at(7), at(7)).with_start(at(7), at(7));
         assert!(!second.needs_isolation());
         assert!(second.with_start(at(7), at(7)).needs_isolation());
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_a_process_ended_with_needs_isolation_until_it_is_passed() {
+    fn a_crashing_record_needs_isolation_until_it_is_processed() {
         let ended = Restarts::default().with_start(at(7), at(7)).crash_marker(Offset(9)).before;
         let started = ended.with_start(at(8), at(8));
         assert_eq!(started.crashed, Some(Crashed { offset: Offset(9), times: 1 }));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_that_returns_leaves_the_row_as_it_was() {
+    fn a_handler_that_returns_adds_no_crash() {
         let ended = Restarts::default().crash_marker(Offset(9)).before.with_start(at(9), at(9));
         assert_eq!((ended.crashes(Offset(9)), ended.crashes(Offset(8))), (1, 0));
         assert_eq!(ended.crash_marker(Offset(9)).after.with_start(at(9), at(9)).crashes(Offset(9)), 1);

@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_storm_trips_it_and_single_messages_do_not() {
+    fn trips_when_half_of_the_messages_are_parked() {
         assert_eq!(trips_after(1, 100), Some(100));
         assert_eq!(trips_after(2, 100), Some(200));
         assert_eq!(trips_after(3, 100), None);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_storm_after_many_good_messages_trips_it_before_long() {
+    fn earlier_successes_delay_it_only_briefly() {
         let mut limiter = ParkLimiter::default();
         assert!(!(0..150).any(|_| limiter.trips(1, 0, 100)));
         assert!((0..150).any(|_| limiter.trips(1, 1, 100)));

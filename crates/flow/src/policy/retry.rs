@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_that_fail_together_do_not_return_together() {
+    fn jitter_spreads_simultaneous_retries() {
         let delays: std::collections::BTreeSet<_> =
             (0..50).map(|job| delay(RetryCause::Environment, 8, 1, JobId(job))).collect();
         assert!(delays.len() > 40);

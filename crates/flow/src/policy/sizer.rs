@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_grows_the_transaction_up_to_the_most() {
+    fn a_backlog_grows_the_batch_to_its_maximum() {
         assert_eq!(settle(&mut BatchSizer::new(500), |_| QUICK), 500);
     }
 
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_may_take_one_stays_at_one() {
+    fn a_maximum_of_one_never_grows() {
         assert_eq!(settle(&mut BatchSizer::new(1), |_| QUICK), 1);
         assert_eq!(settle(&mut BatchSizer::new(0), |_| QUICK), 1);
     }
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_record_does_not_make_the_transactions_that_follow_small() {
+    fn one_slow_record_at_most_halves_the_limit() {
         let mut sizer = BatchSizer::new(500);
         settle(&mut sizer, |_| QUICK);
         sizer.done(1, took(1_000, 1_000));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn where_commits_are_slow_handlers_may_take_nine_times_as_long_but_not_for_ever() {
+    fn slow_commits_allow_longer_batches_up_to_a_cap() {
         let settled = |rest: u64| {
             let mut sizer = BatchSizer::new(5_000);
             for _ in 0..1_000 {
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_alone_says_nothing_about_transactions_of_many() {
+    fn an_aborted_single_record_keeps_the_limit() {
         let mut sizer = BatchSizer::new(500);
         settle(&mut sizer, |_| QUICK);
         sizer.aborted(1);

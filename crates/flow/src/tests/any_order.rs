@@ -252,7 +252,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn no_order_of_events_passes_an_unfinished_record_or_keeps_a_partition(
+    fn no_event_order_skips_a_record_or_leaks_a_partition(
         events in prop::collection::vec(input(), 1..150),
         batch in prop::sample::select(vec![1_usize, 3, 100]),
         order in prop::sample::select(vec![Order::Partition, Order::Key, Order::None]),

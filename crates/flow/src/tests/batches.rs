@@ -22,7 +22,7 @@ fn with_running_batch(records: i64) -> (TestDriver, Job<i64>) {
 }
 
 #[test]
-fn a_backlog_is_taken_many_at_a_time_in_order() {
+fn a_backlog_is_batched_in_order() {
     let (mut driver, job) = with_running_batch(10);
     assert_eq!(job.offsets(), (1..10).collect::<Vec<_>>());
     assert_eq!((job.watermark, job.attempt, job.task), (NextOffset(10), 1, Task::Apply));
@@ -32,13 +32,13 @@ fn a_backlog_is_taken_many_at_a_time_in_order() {
 }
 
 #[test]
-fn a_record_that_comes_alone_does_not_wait_for_others() {
+fn a_single_record_starts_at_once() {
     let mut driver = with_backlog(0..1);
     assert_eq!(driver.start().offsets(), [0]);
 }
 
 #[test]
-fn records_that_come_while_a_batch_runs_are_behind_its_watermark() {
+fn a_batch_watermark_excludes_later_records() {
     let (mut driver, job) = with_running_batch(3);
     driver.record(3);
     driver.finish(job.id, Outcome::Done);
@@ -47,7 +47,7 @@ fn records_that_come_while_a_batch_runs_are_behind_its_watermark() {
 }
 
 #[test]
-fn a_batch_takes_no_more_bytes_than_it_may_and_one_record_always() {
+fn a_batch_obeys_the_byte_limit_but_takes_at_least_one_record() {
     let config = Config { batch_bytes: 25, ..Config::default() };
     let mut driver = TestDriver { batch: 100, ..TestDriver::new(config) };
     driver.assign(TP, EPOCH, Some(0), 0);
@@ -69,7 +69,7 @@ fn a_batch_takes_no_more_bytes_than_it_may_and_one_record_always() {
 }
 
 #[test]
-fn after_a_failure_each_runs_alone_and_only_the_one_at_fault_pays() {
+fn a_failed_batch_costs_only_the_failing_record_an_attempt() {
     for outcome in [Outcome::Failed, Outcome::Rejected] {
         let (mut driver, batch) = with_running_batch(4);
         driver.finish(batch.id, outcome);
@@ -137,7 +137,7 @@ fn halve(records: i64, poison: &[i64]) -> (u32, u32, Vec<i64>) {
 }
 
 #[test]
-fn a_handler_that_takes_all_at_once_is_given_halves_until_the_poison_is_found() {
+fn a_batch_with_an_unknown_culprit_is_bisected() {
     for poison in 1..=64 {
         let (jobs, failed, parked) = halve(64, &[poison]);
         assert_eq!(parked, [poison]);
@@ -147,14 +147,14 @@ fn a_handler_that_takes_all_at_once_is_given_halves_until_the_poison_is_found() 
 }
 
 #[test]
-fn several_poisons_in_a_batch_are_found_one_after_the_other() {
+fn bisection_finds_several_poison_records() {
     let (_, failed, parked) = halve(64, &[3, 4, 40, 64]);
     assert_eq!(parked, [3, 4, 40, 64]);
     assert!(failed <= 4 * 6, "{failed} batches failed");
 }
 
 #[test]
-fn what_is_the_databases_fault_is_tried_again_in_smaller_batches_and_never_parked() {
+fn database_failures_shrink_batches_and_park_nothing() {
     let (mut driver, batch) = with_running_batch(9);
     assert_eq!(batch.offsets().len(), 8);
     driver.finish(batch.id, Outcome::Environment);
@@ -171,7 +171,7 @@ fn what_is_the_databases_fault_is_tried_again_in_smaller_batches_and_never_parke
 }
 
 #[test]
-fn a_batch_whose_commit_is_unknown_is_run_again_whole() {
+fn a_batch_with_an_unknown_commit_is_rerun_whole() {
     let (mut driver, batch) = with_running_batch(5);
     driver.finish(batch.id, Outcome::Unknown);
     driver.sleep();
@@ -180,7 +180,7 @@ fn a_batch_whose_commit_is_unknown_is_run_again_whole() {
 }
 
 #[test]
-fn a_batch_whose_handler_ended_the_transaction_is_not_run_again() {
+fn a_batch_whose_handler_ended_the_transaction_is_not_rerun() {
     let (mut driver, batch) = with_running_batch(5);
     driver.finish(batch.id, Outcome::TransactionEnded);
     assert!(driver.started().is_empty());
@@ -269,7 +269,7 @@ fn of_two_messages_with_one_key_the_first_is_applied() {
 }
 
 #[test]
-fn a_known_key_does_not_hold_the_guard_down() {
+fn a_duplicate_does_not_lower_the_guard_ceiling() {
     let entries = vec![entry(0, Intent::Apply, 0), entry(1, Intent::Apply, 1)];
     let (taken, machine) = steps(entries, &[KNOWN, NEW], None);
     assert_eq!((taken.contains(&Step::Guard), machine.ceiling(0)), (true, Some(Offset(1))));
@@ -277,7 +277,7 @@ fn a_known_key_does_not_hold_the_guard_down() {
 }
 
 #[test]
-fn a_message_that_cannot_be_read_is_parked_beside_the_others_and_gives_its_key_back() {
+fn an_unreadable_message_is_parked_in_its_batch_and_releases_its_claim() {
     let entries = vec![entry(0, Intent::Park, 0), entry(1, Intent::Apply, 1)];
     let (taken, machine) = steps(entries, &[NEW; 2], None);
     assert!(taken.contains(&Step::ReleaseClaims) && taken.contains(&Step::Park(0)));
@@ -294,14 +294,14 @@ fn a_parked_message_leaves_its_key_to_a_later_one_that_is_applied() {
 }
 
 #[test]
-fn a_twin_of_an_applied_message_that_cannot_be_read_is_a_duplicate() {
+fn an_unreadable_copy_of_an_applied_message_is_a_duplicate() {
     let entries = vec![entry(0, Intent::Apply, 0), entry(1, Intent::Park, 0)];
     let (_, machine) = steps(entries, &[NEW; 2], None);
     assert_eq!(dispositions(&machine), [Disposition::Applied, Disposition::Duplicate]);
 }
 
 #[test]
-fn a_rejected_message_among_others_is_not_given_up_with_them() {
+fn a_rejection_in_a_batch_rolls_back_without_parking() {
     let entries = vec![entry(0, Intent::Apply, 0), entry(1, Intent::Apply, 1)];
     let mut machine = TransactionMachine::new(entries);
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
@@ -318,7 +318,7 @@ fn a_rejected_message_among_others_is_not_given_up_with_them() {
 }
 
 #[test]
-fn an_ended_transaction_is_listed_with_those_it_was_for() {
+fn an_ended_transaction_parks_its_new_messages_as_in_doubt() {
     let entries = vec![entry(0, Intent::Apply, 0), entry(1, Intent::Apply, 1)];
     let mut machine = TransactionMachine::new(entries);
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
@@ -333,7 +333,7 @@ fn an_ended_transaction_is_listed_with_those_it_was_for() {
 }
 
 #[test]
-fn a_handler_that_takes_all_at_once_is_called_once_before_dead_letters_are_written() {
+fn a_batch_handler_is_called_once_before_dead_letters_are_written() {
     let entries = [Intent::Apply, Intent::Park, Intent::Apply, Intent::Apply].into_iter().enumerate();
     let entries: Vec<_> =
         (0..).zip(entries).map(|(offset, (key, intent))| entry(offset, intent, key)).collect();
@@ -357,7 +357,7 @@ fn a_handler_that_takes_all_at_once_is_called_once_before_dead_letters_are_writt
 }
 
 #[test]
-fn what_handlers_record_is_written_once_behind_all_of_them() {
+fn recorded_effects_are_written_once_after_all_calls() {
     let intents = [Intent::Apply, Intent::Park, Intent::Apply].into_iter().enumerate();
     let entries = || (0..).zip(intents.clone()).map(|(offset, (key, intent))| entry(offset, intent, key));
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
@@ -391,7 +391,7 @@ fn what_handlers_record_is_written_once_behind_all_of_them() {
 }
 
 #[test]
-fn if_what_was_recorded_cannot_be_written_nothing_is_kept() {
+fn a_failed_write_of_recorded_effects_rolls_back() {
     let ended = |abort_reason| {
         let mut machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0)]).recorded();
         let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });

@@ -48,7 +48,7 @@ fn run_to_end(
 }
 
 #[test]
-fn a_message_whose_order_waits_is_parked_without_its_key() {
+fn a_blocked_message_is_parked_without_its_key() {
     let machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0)]);
     let (steps, end, dispositions) = run_to_end(machine, &[BLOCKED]);
     assert_eq!(steps, [Step::ReleaseClaims, Step::Park(0), Step::Guard]);
@@ -56,7 +56,7 @@ fn a_message_whose_order_waits_is_parked_without_its_key() {
 }
 
 #[test]
-fn what_follows_a_message_that_is_parked_waits_behind_it_and_other_orders_go_on() {
+fn a_parked_message_blocks_only_its_ordering_key() {
     let entries = vec![
         entry(0, Intent::Park, 0),
         entry(1, Intent::Apply, 1),
@@ -76,7 +76,7 @@ fn what_follows_a_message_that_is_parked_waits_behind_it_and_other_orders_go_on(
 }
 
 #[test]
-fn what_was_dealt_with_before_or_is_left_alone_does_not_wait() {
+fn processed_and_skipped_messages_are_not_blocked() {
     let duplicate = ClaimStatus { stamped: false, ..BLOCKED };
     let parked = ClaimStatus { parked: true, ..BLOCKED };
     let late = ClaimStatus { ahead: true, ..BLOCKED };
@@ -92,7 +92,7 @@ fn what_was_dealt_with_before_or_is_left_alone_does_not_wait() {
 }
 
 #[test]
-fn a_course_without_parking_keeps_nothing_where_a_message_would_be_parked() {
+fn without_parking_a_message_that_needs_it_rolls_back() {
     let collides = ClaimStatus { stamped: false, fingerprint: Some(Fingerprint::new(1, None)), ..NEW };
     for (intent, found) in [(Intent::Park, NEW), (Intent::Apply, BLOCKED), (Intent::Apply, collides)] {
         let other = BatchEntry { fingerprint: Some(Fingerprint::new(2, None)), ..entry(1, intent, 1) };
@@ -103,7 +103,7 @@ fn a_course_without_parking_keeps_nothing_where_a_message_would_be_parked() {
 }
 
 #[test]
-fn a_course_without_parking_gives_up_no_message_that_its_handler_rejects() {
+fn without_parking_a_rejected_message_is_not_parked() {
     let mut machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0)]).without_parking();
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
     machine.advance(StepResult::Done);

@@ -79,14 +79,14 @@ fn a_known_key_with_the_same_payload_is_a_duplicate() {
 }
 
 #[test]
-fn a_collision_that_is_to_be_skipped_is_told_apart_from_a_duplicate() {
+fn a_skipped_collision_is_not_reported_as_a_duplicate() {
     let machine = TransactionMachine::new(vec![entry(7, 1)]).skipping_collisions();
     assert!(!machine.is_collision(0));
     assert_eq!(claimed(machine, &[known(Some(2))], 0), (vec![Step::Guard], vec![Disposition::Collision]));
 }
 
 #[test]
-fn what_was_dealt_with_before_does_not_collide() {
+fn a_processed_offset_does_not_collide() {
     let late = claimed(TransactionMachine::new(vec![entry(7, 1)]), &[known(Some(2))], 8);
     assert_eq!(late, (vec![Step::Guard], vec![Disposition::Duplicate]));
 }
@@ -104,7 +104,7 @@ fn of_two_payloads_in_one_batch_the_first_is_applied_and_the_second_parked() {
 }
 
 #[test]
-fn a_collision_holds_the_guard_down() {
+fn a_collision_lowers_the_guard_ceiling() {
     let collided = claimed(
         TransactionMachine::new(vec![entry(7, 1), entry(8, 1)]),
         &[known(Some(2)), known(Some(1))],
@@ -114,7 +114,7 @@ fn a_collision_holds_the_guard_down() {
 }
 
 #[test]
-fn what_is_not_for_the_handler_needs_no_transaction() {
+fn filtered_messages_need_no_transaction() {
     let left =
         TransactionMachine::new(vec![BatchEntry { intent: Intent::FilterOut, key: None, ..entry(7, 1) }; 2]);
     assert_eq!(left.step(), Step::End(Ok(())));
@@ -124,7 +124,7 @@ fn what_is_not_for_the_handler_needs_no_transaction() {
 }
 
 #[test]
-fn an_event_older_than_what_is_remembered_is_parked_or_skipped_and_its_key_given_back() {
+fn an_expired_event_is_parked_or_skipped_and_releases_its_claim() {
     let expired = ClaimStatus { expired: true, ..NEW };
     let parked = claimed(TransactionMachine::new(vec![entry(7, 1)]), &[expired], 0);
     assert_eq!(parked, (vec![Step::ReleaseClaims, Step::Park(0), Step::Guard], vec![Disposition::Parked]));
@@ -133,7 +133,7 @@ fn an_event_older_than_what_is_remembered_is_parked_or_skipped_and_its_key_given
 }
 
 #[test]
-fn what_is_known_or_was_dealt_with_or_cannot_be_read_is_not_judged_by_its_age() {
+fn duplicates_and_unreadable_messages_do_not_expire() {
     let known = ClaimStatus { expired: true, ..known(None) };
     assert_eq!(claimed(TransactionMachine::new(vec![entry(7, 1)]), &[known], 0).1, [Disposition::Duplicate]);
     let late = ClaimStatus { expired: true, ..NEW };

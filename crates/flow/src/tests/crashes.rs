@@ -22,7 +22,7 @@ fn restarted(restarts: Restarts) -> TestDriver {
 }
 
 #[test]
-fn after_starts_that_got_no_further_one_record_runs_at_a_time_and_the_row_names_it() {
+fn a_crash_loop_runs_one_record_at_a_time_with_a_crash_marker() {
     let mut driver = restarted(restarts(3, None));
     for _ in 0..2 {
         let started = driver.started();
@@ -42,7 +42,7 @@ fn after_starts_that_got_no_further_one_record_runs_at_a_time_and_the_row_names_
 
 /// Skipped records persist no progress, so a restart would begin at the same offset.
 #[test]
-fn what_is_skipped_clears_nobody() {
+fn skipped_records_clear_no_suspect() {
     let mut driver = restarted(restarts(3, None));
     for outcome in [Outcome::Skipped, Outcome::Done, Outcome::Done] {
         let [job] = &driver.started()[..] else { panic!("one at a time") };
@@ -53,7 +53,7 @@ fn what_is_skipped_clears_nobody() {
 }
 
 #[test]
-fn each_of_several_records_that_run_at_once_is_suspected() {
+fn every_concurrent_record_is_a_suspect() {
     let mut driver =
         TestDriver { order: Order::None, restarts: restarts(3, None), ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
@@ -67,7 +67,7 @@ fn each_of_several_records_that_run_at_once_is_suspected() {
 }
 
 #[test]
-fn a_record_that_ended_a_process_keeps_others_from_running_beside_it_until_it_is_passed() {
+fn isolation_lasts_until_the_crashing_record_is_processed() {
     let mut driver = restarted(restarts(1, Some((1, 1))));
     let mut sizes = Vec::new();
     loop {
@@ -80,7 +80,7 @@ fn a_record_that_ended_a_process_keeps_others_from_running_beside_it_until_it_is
 }
 
 #[test]
-fn a_process_that_lives_for_a_minute_goes_on_as_always() {
+fn isolation_ends_after_a_minute() {
     let mut driver = restarted(restarts(3, None));
     assert_eq!(driver.started().len(), 1);
     while driver.started().is_empty() {
@@ -90,7 +90,7 @@ fn a_process_that_lives_for_a_minute_goes_on_as_always() {
 }
 
 #[test]
-fn a_second_start_is_nothing_to_be_careful_about() {
+fn a_second_start_needs_no_isolation() {
     let mut driver = restarted(restarts(2, None));
     let started = driver.started();
     assert_eq!(started.len(), 2);
@@ -98,7 +98,7 @@ fn a_second_start_is_nothing_to_be_careful_about() {
 }
 
 #[test]
-fn a_record_that_ended_three_processes_is_parked_and_what_follows_goes_on() {
+fn a_record_is_parked_after_three_crashes() {
     let mut driver = restarted(restarts(1, Some((1, 3))));
     let mut ran = Vec::new();
     let mut started = driver.started();
@@ -113,7 +113,7 @@ fn a_record_that_ended_three_processes_is_parked_and_what_follows_goes_on() {
 }
 
 #[test]
-fn a_handler_that_never_gives_up_is_called_again() {
+fn a_blocking_handler_retries_a_crashing_record() {
     let mut driver = TestDriver {
         on_failure: OnFailure::Block,
         restarts: restarts(1, Some((0, 7))),
@@ -129,7 +129,7 @@ fn a_handler_that_never_gives_up_is_called_again() {
 }
 
 #[test]
-fn a_record_that_ended_a_process_is_alone_even_later() {
+fn a_crashing_record_runs_alone_after_isolation_ends() {
     let mut driver = TestDriver {
         batch: 500,
         restarts: restarts(1, Some((150, 1))),

@@ -5,7 +5,7 @@ fn released(driver: &TestDriver) -> bool {
 }
 
 #[test]
-fn drain_finishes_what_runs_and_commits_nothing_behind_it() {
+fn drain_finishes_running_jobs_and_commits_no_further() {
     let mut driver = TestDriver::assigned();
     for offset in 0..3 {
         driver.record(offset);
@@ -35,7 +35,7 @@ fn drain_saves_skipped_records_before_it_commits_them() {
 }
 
 #[test]
-fn drain_that_a_handler_stops_saves_what_is_dealt_with() {
+fn drain_after_a_handler_stop_saves_processed_offsets() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     driver.record(1);
@@ -65,7 +65,7 @@ fn drain_deadline_cancels_handlers_and_commits_what_is_durable() {
 }
 
 #[test]
-fn drain_gives_up_commits_that_keep_failing() {
+fn drain_abandons_commits_that_keep_failing() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();
@@ -81,7 +81,7 @@ fn drain_gives_up_commits_that_keep_failing() {
 }
 
 #[test]
-fn slow_answers_do_not_keep_a_partition_from_being_released() {
+fn slow_responses_do_not_block_a_release() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();
@@ -106,7 +106,7 @@ fn lost_partition_commits_nothing() {
 }
 
 #[test]
-fn partition_that_is_not_ours_is_released_at_once() {
+fn unowned_partition_is_released_at_once() {
     let mut driver = TestDriver::new(Config::default());
     driver.feed(Event::Revoke { tps: vec![TP] });
     assert!(released(&driver));

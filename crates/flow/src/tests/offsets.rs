@@ -132,14 +132,14 @@ fn failed_commit_is_superseded_by_the_newest() {
 }
 
 #[test]
-fn offsets_are_asserted_again_while_nothing_moves() {
+fn unchanged_offsets_are_recommitted() {
     let mut driver = TestDriver::assigned();
     assert_eq!(driver.sleep(), Config::default().recommit_interval);
     assert_eq!(driver.complete_commit(true), 0);
 }
 
 #[test]
-fn resting_row_is_read_again() {
+fn idle_progress_row_is_verified() {
     let mut driver = TestDriver::assigned();
     // The first round skips the progress row, because the assignment has just verified it.
     for _ in 0..2 {
@@ -153,7 +153,7 @@ fn resting_row_is_read_again() {
 }
 
 #[test]
-fn row_that_went_back_closes_the_epoch() {
+fn lost_commits_close_the_epoch() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     driver.record(1);

@@ -74,7 +74,7 @@ fn job_of_a_lost_partition_keeps_its_permit_until_it_ends() {
 }
 
 #[test]
-fn next_epoch_of_a_lane_waits_for_the_job_of_the_last() {
+fn new_epoch_waits_for_the_job_of_the_previous_one() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();
@@ -87,7 +87,7 @@ fn next_epoch_of_a_lane_waits_for_the_job_of_the_last() {
 }
 
 #[test]
-fn core_sleeps_exactly_until_something_is_due() {
+fn scheduler_wakes_exactly_at_its_next_deadline() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();

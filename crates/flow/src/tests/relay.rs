@@ -103,7 +103,7 @@ fn a_failing_topic_at_the_head_costs_the_others_one_round() {
 }
 
 #[test]
-fn a_topic_that_fails_whole_rounds_is_told_apart_from_the_others() {
+fn a_topic_that_fails_whole_rounds_is_isolated() {
     let broker = all_or_nothing(|topics| if topics.contains(&0) { TIMEOUT } else { 10 });
     let mut relay = Relay::default();
     relay.write((0..30_000).map(|event| event % 3));

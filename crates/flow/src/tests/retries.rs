@@ -43,7 +43,7 @@ fn neither_the_environment_nor_an_unknown_commit_is_an_attempt() {
 }
 
 #[test]
-fn parking_that_fails_is_tried_for_ever() {
+fn failed_parking_is_retried_indefinitely() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();
@@ -59,7 +59,7 @@ fn parking_that_fails_is_tried_for_ever() {
 }
 
 #[test]
-fn unknown_commit_is_asked_again_soon() {
+fn unknown_commit_is_retried_soon() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();
@@ -69,7 +69,7 @@ fn unknown_commit_is_asked_again_soon() {
 }
 
 #[test]
-fn transaction_ended_by_its_handler_is_never_run_again() {
+fn transaction_ended_by_its_handler_is_never_rerun() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();
@@ -93,7 +93,7 @@ fn failing_permanently(on_failure: OnFailure) -> TestDriver {
 }
 
 #[test]
-fn a_record_that_blocks_is_tried_for_ever_and_nothing_overtakes_it() {
+fn a_blocking_record_is_retried_indefinitely_and_never_overtaken() {
     let mut driver = failing_permanently(OnFailure::Block);
     let mut last = Millis(0);
     for attempt in 1..30 {
@@ -133,7 +133,7 @@ fn a_record_that_stops_its_worker_is_neither_parked_nor_passed() {
 }
 
 #[test]
-fn a_handler_that_asks_for_time_is_given_it() {
+fn a_requested_retry_delay_is_used() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     let job = driver.start();
@@ -149,7 +149,7 @@ fn a_handler_that_asks_for_time_is_given_it() {
 }
 
 #[test]
-fn a_storm_of_parked_records_stops_the_worker_behind_what_is_parked() {
+fn the_park_limit_stops_the_worker_after_the_parked_records() {
     let mut driver = TestDriver::new(Config::default());
     (driver.park_limit, driver.batch) = (Some(3), 10);
     driver.assign(TP, EPOCH, Some(0), 0);
@@ -168,7 +168,7 @@ fn a_storm_of_parked_records_stops_the_worker_behind_what_is_parked() {
 }
 
 #[test]
-fn what_waits_behind_a_parked_record_speaks_neither_for_the_handler_nor_against_it() {
+fn blocked_records_do_not_affect_the_park_limit() {
     let mut driver = TestDriver::new(Config::default());
     (driver.park_limit, driver.batch) = (Some(3), 1);
     driver.assign(TP, EPOCH, Some(0), 0);
@@ -208,7 +208,7 @@ fn fails_alone(driver: &mut TestDriver) -> usize {
 }
 
 #[test]
-fn a_record_that_the_database_fails_for_alone_is_named_and_goes_on_being_tried() {
+fn a_stuck_record_is_reported_and_retried() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     assert_eq!((fails_alone(&mut driver), stuck(&driver)), (20, Some(Offset(0))));
@@ -219,7 +219,7 @@ fn a_record_that_the_database_fails_for_alone_is_named_and_goes_on_being_tried()
 }
 
 #[test]
-fn a_record_that_the_database_fails_for_alone_is_parked_where_the_handler_says_so() {
+fn a_stuck_record_is_parked_if_configured() {
     let mut driver = TestDriver { parks_stuck: true, ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.record(0);
@@ -228,7 +228,7 @@ fn a_record_that_the_database_fails_for_alone_is_parked_where_the_handler_says_s
 }
 
 #[test]
-fn an_outage_before_the_handler_is_no_record_s_fault() {
+fn an_outage_before_the_handler_makes_no_record_stuck() {
     let mut driver = TestDriver { parks_stuck: true, ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.record(0);

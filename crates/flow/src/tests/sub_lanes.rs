@@ -21,12 +21,12 @@ fn offsets(jobs: &[Job<i64>]) -> Vec<i64> {
 }
 
 #[test]
-fn records_of_different_keys_run_side_by_side() {
+fn records_of_different_keys_run_concurrently() {
     assert_eq!(offsets(&by_key(&[1, 2, 3]).started()), [0, 1, 2]);
 }
 
 #[test]
-fn records_of_one_key_run_one_after_the_other() {
+fn records_of_one_key_run_sequentially() {
     let mut driver = by_key(&[1, 1, 1]);
     for offset in 0..3 {
         let started = driver.started();
@@ -36,7 +36,7 @@ fn records_of_one_key_run_one_after_the_other() {
 }
 
 #[test]
-fn a_record_that_fails_holds_up_its_key_alone() {
+fn a_failing_record_blocks_only_its_key() {
     let mut driver = by_key(&[1, 2, 1, 2]);
     let jobs = driver.started();
     driver.finish(jobs[0].id, Outcome::Failed);
@@ -62,13 +62,13 @@ fn a_record_that_is_parked_lets_those_of_its_key_pass() {
 }
 
 #[test]
-fn records_without_a_key_wait_for_nobody() {
+fn records_without_a_key_are_unordered() {
     let mut driver = driver(Order::Key, &[Some(1), None, None, Some(1)]);
     assert_eq!(offsets(&driver.started()), [0, 1, 2]);
 }
 
 #[test]
-fn without_an_order_a_record_goes_to_whichever_track_has_time() {
+fn an_unordered_record_goes_to_an_idle_sub_lane() {
     let mut driver = driver(Order::None, &[Some(1); 40]);
     let jobs = driver.started();
     let sub_lanes = i64::try_from(jobs.len()).expect("few");
@@ -82,7 +82,7 @@ fn without_an_order_a_record_goes_to_whichever_track_has_time() {
 }
 
 #[test]
-fn a_track_of_no_order_takes_its_backlog_many_at_a_time() {
+fn an_unordered_backlog_is_batched() {
     let mut driver = TestDriver { batch: 100, ..driver(Order::None, &[]) };
     driver.assign(TP, Epoch(2), Some(0), 0);
     for offset in 0..60 {
@@ -95,7 +95,7 @@ fn a_track_of_no_order_takes_its_backlog_many_at_a_time() {
 }
 
 #[test]
-fn a_batch_that_fails_is_looked_through_in_its_own_track() {
+fn a_failed_batch_is_rerun_in_its_own_sub_lane() {
     let mut driver = TestDriver { batch: 100, ..driver(Order::None, &[]) };
     driver.assign(TP, Epoch(2), Some(0), 0);
     for offset in 0..60 {
@@ -118,7 +118,7 @@ fn a_batch_that_fails_is_looked_through_in_its_own_track() {
 }
 
 #[test]
-fn no_track_raises_the_row_above_what_another_has_not_finished() {
+fn the_watermark_stays_below_records_of_other_sub_lanes() {
     let mut driver = by_key(&[1, 2, 1, 3]);
     let jobs = driver.started();
     let watermarks: Vec<_> = jobs.iter().map(|job| (job.offsets()[0], job.watermark.0)).collect();
@@ -132,7 +132,7 @@ fn no_track_raises_the_row_above_what_another_has_not_finished() {
 }
 
 #[test]
-fn what_was_acknowledged_to_one_track_is_demanded_by_the_next_job_of_another() {
+fn sub_lanes_share_the_acknowledged_offset() {
     let mut driver = by_key(&[1, 2]);
     let jobs = driver.started();
     assert!(jobs.iter().all(|job| job.acknowledged == NextOffset(0)));
@@ -150,7 +150,7 @@ fn ranges(offsets: &Offsets) -> Vec<(i64, i64)> {
 }
 
 #[test]
-fn what_is_done_out_of_turn_is_given_to_the_row_and_demanded_until_it_is_passed() {
+fn out_of_order_offsets_are_stored_and_verified_until_passed() {
     let mut driver = by_key(&[1, 2]);
     let jobs = driver.started();
     driver.keyed_record_of(TP, EPOCH, 4, Some(3));
@@ -174,7 +174,7 @@ fn what_is_done_out_of_turn_is_given_to_the_row_and_demanded_until_it_is_passed(
 }
 
 #[test]
-fn what_is_skipped_out_of_turn_is_not_demanded() {
+fn skipped_out_of_order_offsets_are_not_verified() {
     let mut driver = by_key(&[1, 2]);
     let jobs = driver.started();
     driver.finish(jobs[1].id, Outcome::Skipped);
@@ -183,7 +183,7 @@ fn what_is_skipped_out_of_turn_is_not_demanded() {
 }
 
 #[test]
-fn the_row_is_brought_up_once_all_tracks_rest() {
+fn progress_is_saved_once_all_sub_lanes_are_idle() {
     let mut driver = by_key(&[1, 2]);
     let jobs = driver.started();
     driver.finish(jobs[0].id, Outcome::Done);
@@ -196,7 +196,7 @@ fn the_row_is_brought_up_once_all_tracks_rest() {
 }
 
 #[test]
-fn a_track_that_finds_nothing_left_does_not_keep_the_row_from_being_brought_up() {
+fn an_empty_sub_lane_does_not_block_a_save() {
     let mut driver =
         TestDriver { order: Order::None, ..TestDriver::new(Config { max_running: 1, ..Config::default() }) };
     driver.assign(tp(0), EPOCH, Some(0), 0);
@@ -220,7 +220,7 @@ fn a_track_that_finds_nothing_left_does_not_keep_the_row_from_being_brought_up()
 }
 
 #[test]
-fn partitions_take_turns_however_many_tracks_they_have() {
+fn partitions_take_turns_however_many_sub_lanes_they_have() {
     let mut driver =
         TestDriver { order: Order::None, ..TestDriver::new(Config { max_running: 1, ..Config::default() }) };
     for partition in 0..2 {
@@ -261,7 +261,7 @@ fn one_slow_key_stops_the_partition_only_when_its_limit_of_records_is_reached() 
 }
 
 #[test]
-fn a_row_that_went_back_calls_off_every_track() {
+fn lost_commits_cancel_every_sub_lane() {
     let mut driver = by_key(&[1, 2, 3]);
     let jobs = driver.started();
     driver.finish(jobs[1].id, Outcome::WentBack);
@@ -272,7 +272,7 @@ fn a_row_that_went_back_calls_off_every_track() {
 }
 
 #[test]
-fn next_epoch_of_a_key_waits_for_its_job_of_the_last_and_other_keys_do_not() {
+fn in_a_new_epoch_only_keys_with_an_old_job_wait() {
     let mut driver = by_key(&[1]);
     let job = driver.start();
     driver.feed(Event::Lost { tps: vec![TP] });
@@ -286,7 +286,7 @@ fn next_epoch_of_a_key_waits_for_its_job_of_the_last_and_other_keys_do_not() {
 }
 
 #[test]
-fn a_drain_waits_for_every_track_and_commits_below_the_lowest_that_is_left() {
+fn a_drain_waits_for_every_sub_lane_and_commits_no_unfinished_record() {
     let mut driver = by_key(&[1, 2, 3]);
     let jobs = driver.started();
     driver.feed(Event::Revoke { tps: vec![TP] });

@@ -80,7 +80,7 @@ fn handler_is_called_between_claim_and_guard() {
 }
 
 #[test]
-fn what_is_known_is_committed_without_the_handler() {
+fn duplicate_is_committed_without_the_handler() {
     for (found, disposition) in [(KNOWN, Disposition::Duplicate), (PARKED, Disposition::AlreadyParked)] {
         let results = [DONE, claimed(&[found], 0), DONE, DONE];
         assert_eq!(after(machine(Intent::Apply), &results[..2]), Step::Guard);
@@ -89,7 +89,7 @@ fn what_is_known_is_committed_without_the_handler() {
 }
 
 #[test]
-fn what_comes_again_is_told_from_what_was_published_again() {
+fn redelivery_is_distinguished_from_republish() {
     let cause = |found, passed| {
         let mut machine = machine(Intent::Apply);
         machine.advance(DONE);
@@ -114,7 +114,7 @@ fn skipped_tombstones_need_no_transaction() {
 }
 
 #[test]
-fn message_without_a_key_is_parked_after_it_was_judged() {
+fn message_without_a_key_is_parked_after_the_claim() {
     let keyless = TransactionMachine::new(vec![entry(7, Intent::Park, None)]);
     assert_eq!(after(keyless.clone(), &[]), Step::Begin(Task::Park));
     assert_eq!(after(keyless.clone(), &[DONE]), Step::Claim);
@@ -122,14 +122,14 @@ fn message_without_a_key_is_parked_after_it_was_judged() {
 }
 
 #[test]
-fn parked_message_gives_its_key_back() {
+fn parked_message_releases_its_claim() {
     let parked = machine(Intent::Park);
     assert_eq!(after(parked.clone(), &[DONE, claimed(&[NEW], 0)]), Step::ReleaseClaims);
     assert_eq!(after(parked, &[DONE, claimed(&[NEW], 0), DONE]), Step::Park(0));
 }
 
 #[test]
-fn late_duplicate_gives_its_key_back() {
+fn late_duplicate_releases_its_claim() {
     let late = machine(Intent::Apply);
     assert_eq!(after(late.clone(), &[DONE, claimed(&[NEW], 8)]), Step::ReleaseClaims);
     assert_eq!(after(late, &[DONE, claimed(&[NEW], 8), DONE]), Step::Guard);
@@ -145,7 +145,7 @@ fn rejected_message_is_parked_in_a_second_transaction() {
 }
 
 #[test]
-fn lost_connection_is_blamed_instead_of_the_handler() {
+fn lost_connection_replaces_the_handler_error() {
     let failed = [StepResult::Failed(AbortReason::Handler), StepResult::Failed(AbortReason::Environment)];
     assert_eq!(after_call(&failed), Step::End(Err(AbortReason::Environment)));
 }
@@ -157,7 +157,7 @@ fn unknown_commit_is_never_parked() {
 }
 
 #[test]
-fn transaction_ended_by_the_handler_is_listed_once_and_stops() {
+fn transaction_ended_by_the_handler_is_parked_once_and_stops() {
     let ended = [DONE, StepResult::Failed(AbortReason::TransactionEnded)];
     assert_eq!(after_call(&ended), Step::ParkInDoubt);
     assert_eq!(after_call(&ended[1..]), Step::ParkInDoubt, "also if it failed afterwards");
@@ -182,7 +182,7 @@ fn reset_or_restore_is_noticed_before_the_handler_is_called() {
 }
 
 #[test]
-fn forgotten_key_is_a_late_duplicate_below_what_was_passed() {
+fn pruned_key_at_a_processed_offset_is_a_late_duplicate() {
     let row = Some(ClaimedRow { next: NextOffset(2), passed: NextOffset(8), forgot: false });
     let claim = Claim { keyed: true, status: NEW, row, collides: false, blocked: false };
     let evaluate =
@@ -249,7 +249,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_stored_is_new_and_holds_up_nothing_of_its_order() {
+fn stored_messages_are_new_and_block_nothing() {
     let of_one_order = |offset| BatchEntry { order: Some(0), ..entry(offset, Intent::Store, None) };
     let mut machine =
         TransactionMachine::new(vec![of_one_order(7), of_one_order(8), entry(9, Intent::Store, Some(2))]);

@@ -66,7 +66,7 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
 }
 
 #[test]
-fn c30_only_what_is_newer_is_applied() {
+fn c30_only_newer_versions_are_applied() {
     use Disposition::{Applied, Parked, Stale};
     assert_eq!(run(newer(OnEqual::Skip), &[5, 6, 6, 4, 7], None), [Applied, Applied, Stale, Stale, Applied]);
     assert_eq!(run(newer(OnEqual::Apply), &[5, 5, 4], Some(5)), [Applied, Applied, Stale]);
@@ -74,7 +74,7 @@ fn c30_only_what_is_newer_is_applied() {
 }
 
 #[test]
-fn a_sequence_begins_at_its_first_and_skips_nothing() {
+fn a_sequence_starts_at_its_first_version_and_skips_none() {
     use Disposition::{Applied, Parked, Stale};
     assert_eq!(run(SEQUENCE, &[2, 1, 2, 3, 3, 5], None), [Parked, Applied, Applied, Applied, Stale, Parked]);
     assert_eq!(run(SEQUENCE, &[0], None), [Parked], "nothing below the first can have been applied");
@@ -87,7 +87,7 @@ proptest! {
     /// Every event arrives at least once, in any order and batch size. Parked events are replayed once they are next in
     /// the sequence.
     #[test]
-    fn sequences_are_applied_in_order_however_they_come(
+    fn sequences_are_applied_in_order_from_any_arrival_order(
         events in (1_i64..40).prop_flat_map(|count| {
             let again = proptest::collection::vec(1..=count, 0..20);
             again.prop_map(move |again| (1..=count).chain(again).collect::<Vec<_>>()).prop_shuffle()
@@ -118,7 +118,7 @@ proptest! {
     /// One event never arrives, and redeliveries keep their keys. Nothing after the gap is applied, and duplicates are
     /// detected regardless of version.
     #[test]
-    fn nothing_behind_a_gap_is_applied_and_duplicates_are_told_by_their_keys(
+    fn a_gap_blocks_later_versions_and_keys_identify_duplicates(
         (lost, events) in (2_i64..40).prop_flat_map(|count| {
             let all = (1..=count).collect::<Vec<_>>();
             let again = proptest::collection::vec(1..=count, 0..20);
@@ -143,7 +143,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_newest_is_there_in_the_end(events in proptest::collection::vec(0_i64..20, 1..40), batch in 1_usize..10) {
+    fn the_newest_version_wins(events in proptest::collection::vec(0_i64..20, 1..40), batch in 1_usize..10) {
         let mut last = None;
         for numbers in events.chunks(batch) {
             for (number, disposition) in numbers.iter().zip(run(newer(OnEqual::Skip), numbers, last)) {

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c29_a_call_that_may_have_worked_is_never_made_again_blindly() {
+    fn c29_a_call_with_an_unknown_outcome_follows_on_unknown() {
         let (fresh, lost) = (CallHistory::default(), CallHistory { open: 1, ..CallHistory::default() });
         for on_unknown in [OnUnknown::Retry, OnUnknown::Park, OnUnknown::Check] {
             assert_eq!(fresh.evaluate(on_unknown, false), CallDecision::Make);
