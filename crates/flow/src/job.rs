@@ -75,7 +75,7 @@ pub struct JobReport {
     pub is_behind_stored: bool,
     /// How many of its last records it left for the next job, because it ran out of time.
     pub postponed: usize,
-    /// How many subtransactions of a batch have written, if the server tells.
+    /// How many subtransactions of a batch have written, if the server reports it.
     pub subtransactions: Option<u32>,
 }
 

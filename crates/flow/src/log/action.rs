@@ -157,7 +157,7 @@ pub enum ReassignReason {
     WentBack,
     /// The progress was reset, or belongs to another topic.
     Superseded,
-    /// A handler resumed after it had let go of its records.
+    /// A handler resumed after it had dropped its records.
     Resumed,
 }
 

@@ -86,7 +86,7 @@ mod tests {
             requested(300),
             "though another handler starts at the start of the log"
         );
-        assert_eq!(start(300, &[420, 850]), None, "Kafka's offset alone has fallen off");
+        assert_eq!(start(300, &[420, 850]), None, "only Kafka's offset is below the log start");
         assert_eq!(start(900, &[900]), requested(900));
         assert_eq!(start(420, &[]), None);
     }

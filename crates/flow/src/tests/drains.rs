@@ -61,7 +61,7 @@ fn drain_deadline_cancels_handlers_and_commits_what_is_durable() {
     driver.feed(Event::DrainDeadline { tps: vec![TP] });
     assert!(driver.has(&Action::Cancel { job: stuck.id }));
     assert_eq!(driver.complete_commit(false), 1);
-    assert!(released(&driver), "a commit that fails after the deadline holds nobody up");
+    assert!(released(&driver), "a commit that fails after the deadline delays nothing");
 }
 
 #[test]

@@ -183,7 +183,7 @@ impl TestDriver {
 
     /// Responds to the pending commit, and returns its offset.
     fn complete_commit(&mut self, ok: bool) -> i64 {
-        let offsets = self.commits().pop().expect("a commit was asked");
+        let offsets = self.commits().pop().expect("a commit was requested");
         let (.., next) = offsets[0];
         self.feed(Event::Committed { offsets, ok });
         next.0
@@ -195,13 +195,13 @@ impl TestDriver {
             Action::SaveProgress(saves) => Some(saves.clone()),
             _ => None,
         });
-        let saves = saves.into_iter().next().expect("a save was asked");
+        let saves = saves.into_iter().next().expect("a save was requested");
         let response = |save: &Save| {
             let Save { lane, epoch, watermark, .. } = *save;
             Saved { lane, epoch, watermark, result }
         };
         self.feed(Event::ProgressSaved { saved: saves.iter().map(response).collect() });
-        saves.into_iter().next().expect("one that was asked")
+        saves.into_iter().next().expect("a save has a lane")
     }
 
     fn has_save_request(&self) -> bool {

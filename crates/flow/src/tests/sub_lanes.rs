@@ -76,7 +76,7 @@ fn an_unordered_record_goes_to_an_idle_sub_lane() {
     driver.finish(jobs[3].id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [sub_lanes]);
     driver.finish(jobs[5].id, Outcome::Failed);
-    assert!(driver.started().is_empty(), "one that is tried again holds up its own track");
+    assert!(driver.started().is_empty(), "a retry blocks its own sub-lane");
     driver.finish(jobs[2].id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [sub_lanes + 1]);
 }
@@ -142,7 +142,7 @@ fn sub_lanes_share_the_acknowledged_offset() {
     assert_eq!((third.watermark, third.acknowledged), (NextOffset(1), NextOffset(1)));
     driver.finish(jobs[1].id, Outcome::Done);
     driver.keyed_record_of(TP, EPOCH, 3, Some(4));
-    assert_eq!(driver.start().acknowledged, NextOffset(1), "nobody has seen more in the row");
+    assert_eq!(driver.start().acknowledged, NextOffset(1), "no job has seen a higher row");
 }
 
 fn ranges(offsets: &Offsets) -> Vec<(i64, i64)> {
@@ -213,7 +213,7 @@ fn an_empty_sub_lane_does_not_block_a_save() {
     driver.finish(last.id, Outcome::Skipped);
     let other = driver.start();
     assert_eq!((last.offsets(), other.lane.tp), (vec![2], tp(1)));
-    assert!(!driver.has_save_request(), "a track is still in line");
+    assert!(!driver.has_save_request(), "a sub-lane is still ready");
     driver.finish(other.id, Outcome::Done);
     let save = driver.complete_save(SavedResult::Ok);
     assert_eq!((save.lane.tp, save.watermark), (tp(0), NextOffset(3)));

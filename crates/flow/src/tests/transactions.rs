@@ -100,9 +100,9 @@ fn redelivery_is_distinguished_from_republish() {
     assert_eq!(
         cause(ClaimStatus { ahead: true, ..KNOWN }, 0),
         Some(Cause::Redelivery),
-        "dealt with out of turn"
+        "processed out of order"
     );
-    assert_eq!(cause(KNOWN, 7), Some(Cause::Republish), "its own record was not dealt with");
+    assert_eq!(cause(KNOWN, 7), Some(Cause::Republish), "its own record was not processed");
     assert_eq!(cause(NEW, 0), None);
     assert_eq!(cause(NEW, 8), None, "a late duplicate is another matter");
 }
@@ -197,7 +197,7 @@ fn pruned_key_at_a_processed_offset_is_a_late_duplicate() {
         blocked: false,
     };
     let place = Place { part: 0, offset: Offset(9), acknowledged: NextOffset(2) };
-    assert_eq!(ahead.evaluate(Some(place)), Ok(ClaimDecision::LateDuplicate), "or dealt with out of turn");
+    assert_eq!(ahead.evaluate(Some(place)), Ok(ClaimDecision::LateDuplicate), "or processed out of order");
 }
 
 fn results() -> impl Strategy<Value = Vec<StepResult>> {

@@ -80,7 +80,7 @@ mod tests {
                 CallHistory { confirmed: true, ..lost }.evaluate(on_unknown, false),
                 CallDecision::Skip
             );
-            assert_eq!(lost.evaluate(on_unknown, true), CallDecision::Make, "somebody has found out");
+            assert_eq!(lost.evaluate(on_unknown, true), CallDecision::Make, "an operator requested it");
         }
         assert_eq!(lost.evaluate(OnUnknown::Retry, false), CallDecision::Make);
         assert_eq!(lost.evaluate(OnUnknown::Check, false), CallDecision::Make, "it asks before it calls");

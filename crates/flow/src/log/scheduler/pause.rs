@@ -1,6 +1,6 @@
-//! Pauses one handler of a group without holding up the others.
+//! Pauses one handler of a group without blocking the others.
 //!
-//! A paused lane buffers records until that would stop its partition from fetching. It then detaches: it lets go of its
+//! A paused lane buffers records until that would stop its partition from fetching. It then detaches: it drops its
 //! records and keeps its watermark. When the handler resumes, the partition finishes its running jobs and is read
 //! again from its progress rows.
 

@@ -1,7 +1,7 @@
 //! Lets sub-lanes of several partitions share a job, when they would otherwise wait for a connection or when
 //! their handler calls cost less than a transaction.
 //!
-//! The job stays within every member's batch size, so only fast handlers share. If it fails or is slow, each member
+//! The job stays within every sub-lane's batch size, so only fast handlers share. If it fails or is slow, each one
 //! reruns in a job of its own at no cost in attempts. A fault therefore still blocks only its own partition.
 
 use super::LogScheduler;
