@@ -67,7 +67,7 @@ mod tests {
         let mut record = |owned, expected| comparison.record(partitions(owned), partitions(expected));
         assert_eq!(record(1, 1), Undecided);
         for owned in [1, 2] {
-            assert!((1..DIFFERING_LOOKUPS).all(|_| record(owned, 3) == Undecided));
+            assert!((0..5).all(|_| record(owned, 3) == Undecided));
         }
         assert_eq!(record(2, 3), Missed);
     }

@@ -149,18 +149,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_their_cap() {
-        for (cause, first, cap) in [
-            (RetryCause::Environment, 100, 10_000),
-            (RetryCause::Unknown, 50, 10_000),
-            (RetryCause::Failure, 100, 30_000),
+    fn a_failing_handler_backs_off_from_a_tenth_of_a_second_to_half_a_minute() {
+        for (failed, expected) in [
+            (1, 50..=100),
+            (2, 100..=200),
+            (5, 800..=1_600),
+            (10, 15_000..=30_000),
+            (u32::MAX, 15_000..=30_000),
         ] {
-            for failed in 1..40 {
-                let full = (first << (failed - 1).min(20)).min(cap);
-                let Millis(delay) = delay(cause, failed, 7, JobId(u64::from(failed)));
-                assert!((full / 2..=full).contains(&delay), "{cause:?} {failed}: {delay} of {full}");
-            }
+            let Millis(delay) = delay(RetryCause::Failure, failed, 7, JobId(1));
+            assert!(expected.contains(&delay), "failure {failed}: {delay} ms");
         }
+    }
+
+    #[test]
+    fn an_outage_is_retried_at_least_every_ten_seconds() {
+        assert!((50..=100).contains(&outage_delay(1, 7).0));
+        assert!((5_000..=10_000).contains(&outage_delay(u32::MAX, 7).0));
     }
 
     #[test]

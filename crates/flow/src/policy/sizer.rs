@@ -177,7 +177,7 @@ mod tests {
         settle(&mut sizer, |_| QUICK);
         sizer.aborted(100);
         sizer.done(50, QUICK);
-        assert_eq!(sizer.limit(), 50 + STEP);
+        assert_eq!(sizer.limit(), 66);
     }
 
     #[test]
@@ -190,7 +190,7 @@ mod tests {
     fn slow_handlers_keep_the_transaction_short() {
         let limit =
             settle(&mut BatchSizer::new(500), |records| took(10 * records as u64, 10 * records as u64));
-        assert!((1..=5 + STEP).contains(&limit), "{limit}");
+        assert!((1..=21).contains(&limit), "{limit}");
         assert_eq!(
             settle(&mut BatchSizer::new(500), |records| took(200 * records as u64, 200 * records as u64)),
             1
@@ -224,12 +224,9 @@ mod tests {
             }
             sizer.limit() as u64
         };
-        for (rest, max_records) in [(0, TARGET.0), (20, 20 * SHARE), (1_000, MAX_DURATION.0)] {
+        for (rest, expected) in [(0, 34..=66), (20, 164..=196), (1_000, 234..=266)] {
             let limit = settled(rest);
-            assert!(
-                (max_records - STEP as u64..=max_records + STEP as u64).contains(&limit),
-                "{rest} ms: {limit}"
-            );
+            assert!(expected.contains(&limit), "{rest} ms: {limit}");
         }
     }
 
