@@ -8,10 +8,10 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::config::{LogConfig, Subscription, groups};
-use super::copies::{self, Forwarding};
 use super::driver::{Driver, Parts};
+use super::forwarding::{self, Forwarding};
+use super::retention::{self, ExcludedTopic};
 use super::topics::{Matching, Patterns, unusable};
-use super::windows::{self, ExcludedTopic};
 use crate::context::{StopSignal, WorkerContext, seed, stopped, unix_time};
 use crate::error::WorkerError;
 use crate::startup::register;
@@ -150,7 +150,7 @@ impl<DB: Store> LogSupervisor<DB> {
             })
         };
         WorkerError::joined(tokio::task::spawn_blocking(check).await)?;
-        self.excluded = windows::check(&mut self.reading, &self.kafka).await?;
+        self.excluded = retention::check(&mut self.reading, &self.kafka).await?;
         Ok(())
     }
 
@@ -180,7 +180,7 @@ impl<DB: Store> LogSupervisor<DB> {
 
     /// Runs until shutdown or a fatal error.
     pub(crate) async fn run(mut self, stopping: watch::Receiver<bool>) -> Result<(), WorkerError> {
-        tokio::spawn(windows::look_for_expiry(self.kafka.clone()));
+        tokio::spawn(retention::look_for_expiry(self.kafka.clone()));
         while let Some(matching) = self.read_until_change(&stopping).await? {
             self.matching = matching;
             let resubscribe = async {
@@ -218,7 +218,7 @@ impl<DB: Store> LogSupervisor<DB> {
         }
         let mut forwarding = JoinSet::new();
         if self.copies {
-            tokio::spawn(copies::look_for_topics(self.kafka.clone(), topics(&self.reading)));
+            tokio::spawn(forwarding::look_for_topics(self.kafka.clone(), topics(&self.reading)));
             let forwarder = DlqForwarder::new(&self.kafka)
                 .map_err(|error| WorkerError::Configuration(error.to_string()))?;
             let ids = self.scopes.borrow().iter().map(|scope| scope.id).collect();

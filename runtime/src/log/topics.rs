@@ -7,7 +7,7 @@ use std::time::Duration;
 use regex_lite::Regex;
 
 use super::config::Subscription;
-use super::windows::{self, ExcludedTopic};
+use super::retention::{self, ExcludedTopic};
 use crate::error::WorkerError;
 use handstamp_inbox::handler::StartAt;
 use handstamp_inbox::store::Store;
@@ -129,7 +129,7 @@ impl<'a, DB: Store> Patterns<'a, DB> {
         loop {
             tokio::time::sleep(kafka.refresh_interval().max(Duration::from_millis(100))).await;
             match self.matching(kafka).await {
-                Ok(now) if now != *matching || windows::fits_any(refused, kafka).await => return now,
+                Ok(now) if now != *matching || retention::fits_any(refused, kafka).await => return now,
                 _ => {}
             }
         }

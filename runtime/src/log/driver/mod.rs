@@ -1,6 +1,6 @@
 mod access;
 mod actions;
-mod answers;
+mod completions;
 mod inputs;
 mod partitions;
 mod stalls;
@@ -14,11 +14,11 @@ use sqlx::Pool;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::access::AccessTracker;
 use super::completion::{Completion, Row};
 use super::jobs::Failures;
 use super::ownership::Owned;
-use super::report::Log;
+use super::reporter::access::AccessTracker;
+use super::reporter::log::Log;
 use super::start::{Handler, StartResolver};
 use crate::context::sleep_until;
 use crate::error::WorkerError;

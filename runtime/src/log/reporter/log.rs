@@ -13,13 +13,13 @@ use handstamp_kafka::{ClientError, LookupError};
 
 /// One client's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(crate) struct Log {
     group: Arc<str>,
     limiter: Limiter,
 }
 
 impl Log {
-    pub(super) fn new(group: Arc<str>) -> Self {
+    pub(crate) fn new(group: Arc<str>) -> Self {
         Self { group, limiter: Limiter::default() }
     }
 
@@ -27,7 +27,7 @@ impl Log {
         self.limiter.should_log(kind, Instant::now())
     }
 
-    pub(super) fn waiting_for_group(&self, session: Duration) {
+    pub(crate) fn waiting_for_group(&self, session: Duration) {
         info!(
             group = &*self.group,
             "no partitions yet: if a group member crashed, the broker waits for its session to expire ({}, \
@@ -36,13 +36,13 @@ impl Log {
         );
     }
 
-    pub(super) fn owned(&mut self, partitions: usize) {
+    pub(crate) fn owned(&mut self, partitions: usize) {
         if partitions == 0 {
             info!(group = &*self.group, "the group has assigned no partitions to this worker: standing by");
         }
     }
 
-    pub(super) fn started(&mut self, position: &Position, notes: &[String]) {
+    pub(crate) fn started(&mut self, position: &Position, notes: &[String]) {
         for note in notes {
             warn!(group = &*self.group, partition = %format_args!("{}[{}]", position.topic, position.partition), "{note}");
         }
@@ -52,13 +52,13 @@ impl Log {
         );
     }
 
-    pub(super) fn opening_failed(&mut self, cause: &str) {
+    pub(crate) fn opening_failed(&mut self, cause: &str) {
         if let Some(repeats) = self.should_log("opening") {
             warn!(group = &*self.group, repeats, "failed to resolve start offsets; retrying: {cause}");
         }
     }
 
-    pub(super) fn unchecked(&mut self, topic: &str, partition: i32, cause: &str) {
+    pub(crate) fn unchecked(&mut self, topic: &str, partition: i32, cause: &str) {
         if let Some(repeats) = self.should_log("unchecked") {
             warn!(
                 group = &*self.group,
@@ -67,15 +67,15 @@ impl Log {
         }
     }
 
-    pub(super) fn refused(&self, topic: &str, partition: i32, reason: &str) {
+    pub(crate) fn refused(&self, topic: &str, partition: i32, reason: &str) {
         error!(group = &*self.group, "{topic}[{partition}] is halted: {reason}");
     }
 
-    pub(super) fn truncated(&self, topic: &str, partition: i32, message: &str) {
+    pub(crate) fn truncated(&self, topic: &str, partition: i32, message: &str) {
         error!(group = &*self.group, "{topic}[{partition}]: {message}");
     }
 
-    pub(super) fn reassigned(&self, topic: &str, partition: i32, reason: ReassignReason) {
+    pub(crate) fn reassigned(&self, topic: &str, partition: i32, reason: ReassignReason) {
         let reason = match reason {
             ReassignReason::WentBack => {
                 "the database lost commits in a restore or failover; resuming from its stored progress"
@@ -88,30 +88,30 @@ impl Log {
         warn!(group = &*self.group, "{topic}[{partition}]: {reason}");
     }
 
-    pub(super) fn stalled(&self, position: &Position) {
+    pub(crate) fn stalled(&self, position: &Position) {
         error!(group = &*self.group, %position, "the Kafka client stopped fetching a partition that has records; rebuilding it");
     }
 
-    pub(super) fn unreachable(&mut self, position: &Position, cause: &LookupError) {
+    pub(crate) fn unreachable(&mut self, position: &Position, cause: &LookupError) {
         if let Some(repeats) = self.should_log("unreachable") {
             error!(group = &*self.group, %position, repeats, "cannot reach the leader of an idle partition: {cause}");
         }
     }
 
-    pub(super) fn open_transaction(&mut self, position: &Position) {
+    pub(crate) fn open_transaction(&mut self, position: &Position) {
         if let Some(repeats) = self.should_log("open transaction") {
             warn!(group = &*self.group, %position, repeats, "waiting for a producer to commit or abort its Kafka transaction");
         }
     }
 
-    pub(super) fn stopped(&self, position: &Position) {
+    pub(crate) fn stopped(&self, position: &Position) {
         error!(
             group = &*self.group, %position,
             "stopped consuming at this message or its batch; waiting for running handlers"
         );
     }
 
-    pub(super) fn committed(&mut self, error: Option<&LookupError>) {
+    pub(crate) fn committed(&mut self, error: Option<&LookupError>) {
         match error {
             Some(cause) => {
                 if let Some(repeats) = self.should_log("commit") {
@@ -131,13 +131,13 @@ impl Log {
         }
     }
 
-    pub(super) fn broker_answers(&mut self) {
+    pub(crate) fn broker_answers(&mut self) {
         if self.limiter.reset("broker") {
             info!(group = &*self.group, "the brokers are reachable again");
         }
     }
 
-    pub(super) fn trouble(&mut self, trouble: &ClientError) {
+    pub(crate) fn trouble(&mut self, trouble: &ClientError) {
         let (kind, text) = match trouble {
             ClientError::Broker { code } => (
                 "broker",
@@ -171,7 +171,7 @@ impl Log {
         }
     }
 
-    pub(super) fn not_closed(&self) {
+    pub(crate) fn not_closed(&self) {
         warn!(
             group = &*self.group,
             "timed out leaving the consumer group; it will rebalance after the session timeout"
