@@ -31,7 +31,7 @@ pub(crate) struct WorkerContext<DB: Store> {
 
 impl<DB: Store> WorkerContext<DB> {
     /// Returns a startup error, or waits until the failed step should be repeated.
-    pub(crate) async fn outlast(&self, error: WorkerError) -> Result<(), WorkerError> {
+    pub(crate) async fn wait_to_retry(&self, error: WorkerError) -> Result<(), WorkerError> {
         if !(self.waits_for_brokers && matches!(error, WorkerError::Kafka(_) | WorkerError::Source(_))) {
             return Err(error);
         }

@@ -14,10 +14,10 @@ use handstamp_kafka::LookupError;
 
 /// The result of one spawned task.
 pub(super) enum Completion {
-    Job(JobId, Ended),
+    Job(JobId, JobResult),
     Saved(Vec<Saved>),
     Committed(Vec<(TopicPartition, Epoch, NextOffset)>, Result<(), LookupError>),
-    Opened(Opened),
+    Resolved(ResolvedStarts),
     TopicIds(Vec<Option<Uuid>>),
     /// For each topic, whether describing it was denied. `None` if the request failed.
     AccessProbed(Option<Vec<bool>>),
@@ -28,11 +28,11 @@ pub(super) enum Completion {
 }
 
 /// How a job ended.
-pub(super) type Ended = Result<JobDone, JobFailure>;
+pub(super) type JobResult = Result<JobDone, JobFailure>;
 
 /// A lane's progress row.
 #[derive(Clone, Debug)]
-pub(super) struct Row {
+pub(super) struct ProgressRow {
     pub(super) consumer: ConsumerId,
     pub(super) partition: Arc<TrackedPartition>,
     /// The newest record fetched in this epoch or before it.
@@ -40,9 +40,9 @@ pub(super) struct Row {
 }
 
 /// The result of one attempt to resolve start offsets.
-pub(super) struct Opened {
+pub(super) struct ResolvedStarts {
     pub(super) ticket: Ticket,
-    pub(super) found: Vec<(TopicPartition, StartOutcome)>,
+    pub(super) outcomes: Vec<(TopicPartition, StartOutcome)>,
     /// Why some partitions are unresolved. The resolver keeps retrying them.
     pub(super) error: Option<String>,
     /// Rows that were rewound after log truncation, each with its message.
@@ -51,21 +51,21 @@ pub(super) struct Opened {
 
 /// A partition's start offset, or the reason for halting it.
 pub(super) enum StartOutcome {
-    /// `gone` counts the offsets that Kafka deleted before they were read.
+    /// `deleted` counts the offsets that Kafka deleted before they were read.
     Start {
-        at: i64,
+        offset: i64,
         leader_epoch: i32,
-        gone: u64,
+        deleted: u64,
         lanes: Vec<OpenLane>,
         notes: Vec<String>,
     },
-    Refused(String),
+    Halted(String),
 }
 
 /// A lane's progress row and its initial scheduler state.
 #[derive(Clone)]
 pub(super) struct OpenLane {
-    pub(super) row: Row,
+    pub(super) row: ProgressRow,
     pub(super) start: LaneStart,
     /// Whether the log has records beyond the row's watermark.
     pub(super) has_backlog: bool,

@@ -19,19 +19,19 @@ use handstamp_ops::metrics::{RelayMetrics, RelayResult};
 use handstamp_ops::tasks::MaintenanceTask;
 
 /// The maximum number of dead letters per batch.
-const BATCH: u32 = 100;
+const MAX_BATCH: u32 = 100;
 /// The time limit for one batch, which locks its dead letters (on SQLite, the whole database).
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval for dead letters left by other processes, which trigger no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// `SOONEST` and `LATEST` bound the retry delay of a refused copy, in seconds.
-const SOONEST: i32 = 10;
-const LATEST: i32 = 24 * 60 * 60;
+/// `MIN_RETRY_DELAY` and `MAX_RETRY_DELAY` bound the retry delay of a refused copy, in seconds.
+const MIN_RETRY_DELAY: i32 = 10;
+const MAX_RETRY_DELAY: i32 = 24 * 60 * 60;
 
 /// The state of one pass over all uncopied dead letters, oldest first.
 #[derive(Debug, Default)]
-struct Walk {
+struct Cursor {
     /// The id of the last dead letter visited.
     after: i64,
     /// Topics to skip for the rest of this pass. Each further refusal would take a second.
@@ -39,7 +39,7 @@ struct Walk {
 }
 
 /// Warns about unusable dead-letter topics at startup, rather than at the first dead letter.
-pub(super) async fn look_for_topics(kafka: Kafka, topics: BTreeSet<Arc<str>>) {
+pub(super) async fn check_topics(kafka: Kafka, topics: BTreeSet<Arc<str>>) {
     for topic in topics {
         let found = match dlq_topic(&topic) {
             Ok(copies) => {
@@ -66,7 +66,7 @@ pub(super) struct Forwarding<DB: Store> {
     forwarder: DlqForwarder,
     consumers: Vec<ConsumerId>,
     parked: Arc<Notify>,
-    walk: Walk,
+    cursor: Cursor,
     log: Limiter,
     metrics: RelayMetrics,
 }
@@ -78,8 +78,8 @@ impl<DB: Store> Forwarding<DB> {
         consumers: Vec<ConsumerId>,
         parked: Arc<Notify>,
     ) -> Self {
-        let (walk, log) = Default::default();
-        Self { pool, forwarder, consumers, parked, walk, log, metrics: RelayMetrics::new() }
+        let (cursor, log) = Default::default();
+        Self { pool, forwarder, consumers, parked, cursor, log, metrics: RelayMetrics::new() }
     }
 }
 
@@ -89,9 +89,15 @@ impl<DB: Store> MaintenanceTask for Forwarding<DB> {
     const RETRY_DELAY: Duration = POLL_INTERVAL;
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        let mut walk = std::mem::take(&mut self.walk);
-        let batch =
-            one_batch(&self.pool, &self.forwarder, &self.consumers, &mut walk, &mut self.log, &self.metrics);
+        let mut cursor = std::mem::take(&mut self.cursor);
+        let batch = forward_batch(
+            &self.pool,
+            &self.forwarder,
+            &self.consumers,
+            &mut cursor,
+            &mut self.log,
+            &self.metrics,
+        );
         if timeout(BATCH_TIMEOUT, batch)
             .await
             .map_err(|_| "timed out; check that a broker is reachable")??
@@ -99,7 +105,7 @@ impl<DB: Store> MaintenanceTask for Forwarding<DB> {
         {
             return Ok(POLL_INTERVAL);
         }
-        self.walk = walk;
+        self.cursor = cursor;
         Ok(Duration::ZERO)
     }
 
@@ -110,24 +116,24 @@ impl<DB: Store> MaintenanceTask for Forwarding<DB> {
 
 /// Forwards the next batch and returns its size. Dead letters that cannot be copied stay in the database for a later
 /// pass.
-async fn one_batch<DB: Store>(
+async fn forward_batch<DB: Store>(
     pool: &Pool<DB>,
-    copier: &DlqForwarder,
+    forwarder: &DlqForwarder,
     consumers: &[ConsumerId],
-    walk: &mut Walk,
+    cursor: &mut Cursor,
     log: &mut Limiter,
     metrics: &RelayMetrics,
 ) -> Result<usize, String> {
-    let taken = dead_letters::Uncopied::take(pool, consumers, walk.after, BATCH).await.map_err(text)?;
-    let letters = taken.letters.len();
+    let batch = dead_letters::Uncopied::take(pool, consumers, cursor.after, MAX_BATCH).await.map_err(text)?;
+    let letters = batch.letters.len();
     let mut done = Vec::new();
     let mut refusals = Vec::new();
     let mut failed = None;
     // Leave time to record what was sent, or a slow broker would get the same copies again and again.
     let deadline = Instant::now() + BATCH_TIMEOUT / 2;
-    for letter in taken.letters.iter().take_while(|_| Instant::now() < deadline) {
-        let Some(topic) = letter.topic.as_deref().filter(|topic| !walk.refused.contains(*topic)) else {
-            walk.after = letter.id;
+    for letter in batch.letters.iter().take_while(|_| Instant::now() < deadline) {
+        let Some(topic) = letter.topic.as_deref().filter(|topic| !cursor.refused.contains(*topic)) else {
+            cursor.after = letter.id;
             continue;
         };
         let added = headers(letter);
@@ -138,7 +144,7 @@ async fn one_batch<DB: Store>(
             headers: &letter.headers,
             added: &added,
         };
-        match copier.copy(&copy).await {
+        match forwarder.copy(&copy).await {
             Ok(()) => done.push(letter.id),
             Err(error) => {
                 let Some(refused) = error.refused() else {
@@ -148,7 +154,7 @@ async fn one_batch<DB: Store>(
                 };
                 metrics.copied(RelayResult::Refused);
                 if refused == RefusalScope::Topic {
-                    walk.refused.insert(topic.to_owned());
+                    cursor.refused.insert(topic.to_owned());
                 }
                 if let Some(repeats) = log.should_log(&error.to_string(), Instant::now()) {
                     warn!(
@@ -156,13 +162,13 @@ async fn one_batch<DB: Store>(
                         repeats, "failed to copy a dead letter to Kafka; it remains in the database: {error}"
                     );
                 }
-                let retry_in_seconds = retry_in_seconds(refused, now() - letter.parked_at);
+                let retry_in_seconds = retry_delay(refused, now() - letter.parked_at);
                 refusals.push(Refusal { letter: letter.id, error: error.to_string(), retry_in_seconds });
             }
         }
-        walk.after = letter.id;
+        cursor.after = letter.id;
     }
-    taken.done(&done, &refusals).await.map_err(text)?;
+    batch.done(&done, &refusals).await.map_err(text)?;
     for _ in &done {
         metrics.copied(RelayResult::Copied);
     }
@@ -171,10 +177,12 @@ async fn one_batch<DB: Store>(
 
 /// Returns the retry delay in seconds. A refused record waits for half its age, so a prompt fix to the topic takes
 /// effect soon and a lasting refusal costs little.
-fn retry_in_seconds(refused: RefusalScope, has_waited: i64) -> i32 {
+fn retry_delay(refused: RefusalScope, age: i64) -> i32 {
     match refused {
-        RefusalScope::Topic => SOONEST,
-        RefusalScope::Record => i32::try_from(has_waited / 2).unwrap_or(LATEST).clamp(SOONEST, LATEST),
+        RefusalScope::Topic => MIN_RETRY_DELAY,
+        RefusalScope::Record => {
+            i32::try_from(age / 2).unwrap_or(MAX_RETRY_DELAY).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
+        }
     }
 }
 
@@ -210,10 +218,10 @@ mod tests {
 
     #[test]
     fn refused_copies_back_off_from_seconds_to_a_day() {
-        let day = i64::from(LATEST);
-        assert_eq!(retry_in_seconds(RefusalScope::Topic, 30 * day), SOONEST);
-        let letters = [-5, 0, 60, 7_200, 30 * day, i64::MAX]
-            .map(|waited| retry_in_seconds(RefusalScope::Record, waited));
-        assert_eq!(letters, [SOONEST, SOONEST, 30, 3_600, LATEST, LATEST]);
+        let day = i64::from(MAX_RETRY_DELAY);
+        assert_eq!(retry_delay(RefusalScope::Topic, 30 * day), MIN_RETRY_DELAY);
+        let letters =
+            [-5, 0, 60, 7_200, 30 * day, i64::MAX].map(|waited| retry_delay(RefusalScope::Record, waited));
+        assert_eq!(letters, [MIN_RETRY_DELAY, MIN_RETRY_DELAY, 30, 3_600, MAX_RETRY_DELAY, MAX_RETRY_DELAY]);
     }
 }

@@ -7,7 +7,7 @@ use sqlx::Pool;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument as _;
 
-use super::completion::{Completion, Ended, Row};
+use super::completion::{Completion, JobResult, ProgressRow};
 use crate::isolation::Permit;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
@@ -25,28 +25,28 @@ pub(super) const UNRECORDED: &str = "the cause was not recorded";
 
 /// The latest failure of each sub-lane's first message, kept for its dead letter.
 #[derive(Debug, Default)]
-pub(super) struct Failures(BTreeMap<(LaneId, u16), NotedFailure>);
+pub(super) struct LastFailures(BTreeMap<(LaneId, u16), LastFailure>);
 
 #[derive(Debug)]
-struct NotedFailure {
+struct LastFailure {
     offset: Offset,
     reason: Reason,
     error: String,
     key: Option<String>,
 }
 
-impl Failures {
-    pub(super) fn note(&mut self, sub_lane: (LaneId, u16), offset: Offset, failed: &JobFailure) {
+impl LastFailures {
+    pub(super) fn record(&mut self, sub_lane: (LaneId, u16), offset: Offset, failed: &JobFailure) {
         let Some(reason) = failed.park_reason() else { return };
         let (error, key) = (failed.failure.to_string(), failed.failure.key().map(str::to_owned));
-        self.0.insert(sub_lane, NotedFailure { offset, reason, error, key });
+        self.0.insert(sub_lane, LastFailure { offset, reason, error, key });
     }
 
-    fn find(&self, lane: LaneId, offset: Offset) -> Option<&NotedFailure> {
+    fn find(&self, lane: LaneId, offset: Offset) -> Option<&LastFailure> {
         self.0
             .range((lane, 0)..=(lane, u16::MAX))
-            .map(|(_, noted)| noted)
-            .find(|noted| noted.offset == offset)
+            .map(|(_, failure)| failure)
+            .find(|failure| failure.offset == offset)
     }
 
     /// Returns the recorded error for a record.
@@ -60,7 +60,7 @@ impl Failures {
 
     pub(super) fn park(&self, sub_lane: (LaneId, u16), offset: Option<Offset>, attempts: u32) -> apply::Task {
         let (reason, error) = match self.0.get(&sub_lane) {
-            Some(noted) if Some(noted.offset) == offset => (noted.reason, noted.error.clone()),
+            Some(failure) if Some(failure.offset) == offset => (failure.reason, failure.error.clone()),
             _ => (Reason::Failed, UNRECORDED.to_owned()),
         };
         apply::Task::Park { reason, error, attempts }
@@ -68,13 +68,13 @@ impl Failures {
 }
 
 /// Sends a job's result to the driver on drop, even if the task panics.
-struct Report {
+struct CompletionGuard {
     job: JobId,
-    ended: Option<Ended>,
-    answer: mpsc::UnboundedSender<Completion>,
+    ended: Option<JobResult>,
+    completion_sender: mpsc::UnboundedSender<Completion>,
 }
 
-impl Drop for Report {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         let ended = if let Some(ended) = self.ended.take() {
             ended
@@ -84,7 +84,7 @@ impl Drop for Report {
                 "the message's task ended without a result",
             )))
         };
-        let _gone = self.answer.send(Completion::Job(self.job, ended));
+        let _closed = self.completion_sender.send(Completion::Job(self.job, ended));
     }
 }
 
@@ -95,16 +95,16 @@ pub(super) async fn run<DB: Store>(
     consumer: Arc<Consumer<DB>>,
     connections: Connections<DB>,
     job: Job<Arc<Message>>,
-    rows: Option<Vec<Row>>,
+    rows: Option<Vec<ProgressRow>>,
     task: apply::Task,
     cancelled: oneshot::Receiver<()>,
-    answer: mpsc::UnboundedSender<Completion>,
+    completion_sender: mpsc::UnboundedSender<Completion>,
 ) {
-    let mut report = Report { job: job.id, ended: None, answer };
+    let mut guard = CompletionGuard { job: job.id, ended: None, completion_sender };
     let Some(rows) = rows else {
         let failure =
             Failure::new(FailureKind::Superseded, "the partition was revoked before the message ran");
-        report.ended = Some(Err(JobFailure::elsewhere(failure)));
+        guard.ended = Some(Err(JobFailure::elsewhere(failure)));
         return;
     };
     // A dropped sender is not a cancellation.
@@ -119,12 +119,12 @@ pub(super) async fn run<DB: Store>(
         permit = Permit::acquire(crash_marker.is_some()) => permit,
         () = &mut cancelled => {
             let failure = Failure::new(FailureKind::Cancelled, "cancelled while another message ran in isolation");
-            report.ended = Some(Err(JobFailure::elsewhere(failure)));
+            guard.ended = Some(Err(JobFailure::elsewhere(failure)));
             return;
         }
     };
     // A job with a crash marker has one record.
-    let remember = async |restarts| {
+    let save_restarts = async |restarts| {
         let row = &rows[0];
         let partition = Arc::clone(&row.partition);
         progress::save_restarts(
@@ -150,11 +150,11 @@ pub(super) async fn run<DB: Store>(
     let span = spans::apply(consumer.name(), &group, &messages, job.attempt);
     let marked = async {
         if let Some(crash_marker) = crash_marker {
-            remember(crash_marker.before).await.map_err(JobFailure::elsewhere)?;
+            save_restarts(crash_marker.before).await.map_err(JobFailure::elsewhere)?;
         }
         let ended = consumer.run(&connections, &messages, &apply, cancelled).instrument(span).await;
         if let Some(crash_marker) = crash_marker
-            && let Err(error) = remember(crash_marker.after).await
+            && let Err(error) = save_restarts(crash_marker.after).await
         {
             tracing::debug!(%error, "failed to clear the crash marker; a crash now would be attributed to a processed message");
         }
@@ -166,18 +166,18 @@ pub(super) async fn run<DB: Store>(
             std::future::pending::<()>().await;
         }
     };
-    report.ended = Some(permit.run(marked, leave).await);
+    guard.ended = Some(permit.run(marked, leave).await);
 }
 
 /// Saves progress outside a message's transaction. A save whose epoch has ended has no row and is reported as failed.
 pub(super) async fn save<DB: Store>(
     pool: Pool<DB>,
-    asked: Vec<Save>,
-    rows: Vec<Option<Row>>,
-    answer: mpsc::UnboundedSender<Completion>,
+    saves: Vec<Save>,
+    rows: Vec<Option<ProgressRow>>,
+    completion_sender: mpsc::UnboundedSender<Completion>,
 ) {
-    let found: Vec<_> = asked.iter().zip(rows).collect();
-    let writes: Vec<_> = found
+    let requests: Vec<_> = saves.iter().zip(rows).collect();
+    let writes: Vec<_> = requests
         .iter()
         .filter_map(|(save, row)| {
             let row = row.clone()?;
@@ -200,7 +200,7 @@ pub(super) async fn save<DB: Store>(
         }
     }
     .into_iter();
-    let saved = found
+    let saved = requests
         .into_iter()
         .map(|(save, row)| Saved {
             lane: save.lane,
@@ -209,7 +209,7 @@ pub(super) async fn save<DB: Store>(
             result: row.and_then(|_| written.next()).unwrap_or(SavedResult::Failed),
         })
         .collect();
-    let _gone = answer.send(Completion::Saved(saved));
+    let _closed = completion_sender.send(Completion::Saved(saved));
 }
 
 fn result(saved: progress::Saved) -> SavedResult {

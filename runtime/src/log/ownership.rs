@@ -10,7 +10,7 @@ use handstamp_ops::metrics::PartitionCounts;
 
 /// The partitions assigned to this client, and the state of each.
 #[derive(Debug, Default)]
-pub(super) struct Owned {
+pub(super) struct OwnedPartitions {
     partitions: BTreeMap<TopicPartition, Partition>,
     revoking: Vec<Revoking>,
     last: u64,
@@ -29,7 +29,7 @@ enum Stage {
     /// The partition is being read.
     Open(Epoch),
     /// The partition is halted for this reason.
-    Refused(String),
+    Halted(String),
 }
 
 /// Identifies a start offset lookup, so that the driver can cancel it and ignore stale results.
@@ -53,18 +53,18 @@ struct Revoking {
     cancelled: bool,
 }
 
-impl Owned {
+impl OwnedPartitions {
     /// Marks partitions as opening, and returns the ticket for their start offset lookup.
     pub(super) fn opening(&mut self, tps: &[TopicPartition]) -> Ticket {
         self.last += 1;
         let ticket = Ticket { number: self.last, wanted: Arc::new(AtomicBool::new(true)) };
         for tp in tps {
-            let refused = match self.partitions.get(tp).map(|partition| &partition.stage) {
-                Some(Stage::Refused(reason) | Stage::Opening(Some(reason))) => Some(reason.clone()),
+            let halted = match self.partitions.get(tp).map(|partition| &partition.stage) {
+                Some(Stage::Halted(reason) | Stage::Opening(Some(reason))) => Some(reason.clone()),
                 _ => None,
             };
             self.remove(*tp);
-            let stage = Stage::Opening(refused);
+            let stage = Stage::Opening(halted);
             self.partitions.insert(*tp, Partition { ticket: ticket.clone(), stage });
         }
         ticket
@@ -88,27 +88,27 @@ impl Owned {
     }
 
     /// Marks a partition as halted. Returns whether the reason is new.
-    pub(super) fn refused(&mut self, tp: TopicPartition, reason: &str) -> bool {
+    pub(super) fn halted(&mut self, tp: TopicPartition, reason: &str) -> bool {
         let Some(partition) = self.partitions.get_mut(&tp) else { return false };
-        let known = match &partition.stage {
-            Stage::Refused(before) | Stage::Opening(Some(before)) => before == reason,
+        let is_repeated = match &partition.stage {
+            Stage::Halted(before) | Stage::Opening(Some(before)) => before == reason,
             Stage::Opening(None) | Stage::Open(_) => false,
         };
-        partition.stage = Stage::Refused(reason.to_owned());
-        !known
+        partition.stage = Stage::Halted(reason.to_owned());
+        !is_repeated
     }
 
     pub(super) fn epoch(&self, tp: TopicPartition) -> Option<Epoch> {
         match self.partitions.get(&tp)?.stage {
             Stage::Open(epoch) => Some(epoch),
-            Stage::Opening(_) | Stage::Refused(_) => None,
+            Stage::Opening(_) | Stage::Halted(_) => None,
         }
     }
 
     pub(super) fn open(&self) -> impl Iterator<Item = (TopicPartition, Epoch)> {
         self.partitions.iter().filter_map(|(tp, partition)| match partition.stage {
             Stage::Open(epoch) => Some((*tp, epoch)),
-            Stage::Opening(_) | Stage::Refused(_) => None,
+            Stage::Opening(_) | Stage::Halted(_) => None,
         })
     }
 
@@ -118,7 +118,7 @@ impl Owned {
         for partition in self.partitions.values() {
             match partition.stage {
                 // A halted partition still counts as halted during its periodic retry.
-                Stage::Refused(_) | Stage::Opening(Some(_)) => stages.refused += 1,
+                Stage::Halted(_) | Stage::Opening(Some(_)) => stages.refused += 1,
                 Stage::Opening(None) => stages.opening += 1,
                 Stage::Open(_) => {}
             }
@@ -127,9 +127,9 @@ impl Owned {
     }
 
     /// Returns the halted partitions, to retry in case an operator has fixed them.
-    pub(super) fn all_refused(&self) -> Vec<TopicPartition> {
-        let refused = |partition: &Partition| matches!(partition.stage, Stage::Refused(_));
-        self.partitions.iter().filter(|(_, partition)| refused(partition)).map(|(tp, _)| *tp).collect()
+    pub(super) fn all_halted(&self) -> Vec<TopicPartition> {
+        let halted = |partition: &Partition| matches!(partition.stage, Stage::Halted(_));
+        self.partitions.iter().filter(|(_, partition)| halted(partition)).map(|(tp, _)| *tp).collect()
     }
 
     /// Removes a partition that this worker no longer owns. Returns whether it was open.
@@ -151,7 +151,7 @@ impl Owned {
         deadline: Instant,
     ) {
         self.revoking.push(Revoking { waiting, released: Some(released), deadline, cancelled: false });
-        self.answer();
+        self.release_drained();
     }
 
     /// Marks partitions as drained.
@@ -161,10 +161,10 @@ impl Owned {
                 revoking.waiting.remove(tp);
             }
         }
-        self.answer();
+        self.release_drained();
     }
 
-    fn answer(&mut self) {
+    fn release_drained(&mut self) {
         self.revoking.retain_mut(|revoking| {
             if !revoking.waiting.is_empty() {
                 return true;

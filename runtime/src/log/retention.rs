@@ -36,12 +36,12 @@ pub(super) async fn check<DB: Store>(
     kafka: &Kafka,
 ) -> Result<Vec<ExcludedTopic<DB>>, WorkerError> {
     let results = evaluate(subscriptions.iter(), kafka).await?;
-    let mut refused = Vec::new();
+    let mut excluded = Vec::new();
     for (subscription, result) in std::mem::take(subscriptions).into_iter().zip(results) {
         match result {
             RetentionCheck::Refusal(reason) if subscription.by_pattern => {
                 error!("topic `{}` matches a pattern but is skipped: {reason}", subscription.topic);
-                refused.push(ExcludedTopic { subscription, reason });
+                excluded.push(ExcludedTopic { subscription, reason });
                 continue;
             }
             RetentionCheck::Refusal(text) => return Err(WorkerError::Configuration(text)),
@@ -50,12 +50,12 @@ pub(super) async fn check<DB: Store>(
         }
         subscriptions.push(subscription);
     }
-    Ok(refused)
+    Ok(excluded)
 }
 
 /// Returns whether any excluded topic now passes the retention check. A failed lookup does not count as passing.
-pub(super) async fn fits_any<DB: Store>(refused: &[ExcludedTopic<DB>], kafka: &Kafka) -> bool {
-    let results = evaluate(refused.iter().map(|refused| &refused.subscription), kafka).await;
+pub(super) async fn fits_any<DB: Store>(excluded: &[ExcludedTopic<DB>], kafka: &Kafka) -> bool {
+    let results = evaluate(excluded.iter().map(|excluded| &excluded.subscription), kafka).await;
     results.is_ok_and(|results| results.contains(&RetentionCheck::Fine))
 }
 
@@ -76,17 +76,17 @@ async fn evaluate<DB: Store>(
         return Ok(results);
     }
     let topics: Vec<&str> = limited.iter().map(|(_, subscription, _)| &*subscription.topic).collect();
-    let answers = topic_retention(kafka, &topics).await;
-    for ((index, subscription, window), answer) in limited.into_iter().zip(answers) {
+    let lookups = topic_retention(kafka, &topics).await;
+    for ((index, subscription, window), lookup) in limited.into_iter().zip(lookups) {
         let (consumer, topic) = (subscription.consumer.name(), &subscription.topic);
         results[index] =
-            retention::evaluate(consumer, topic, window, handstamp_kafka::source_retention(&answer));
+            retention::evaluate(consumer, topic, window, handstamp_kafka::source_retention(&lookup));
     }
     Ok(results)
 }
 
 /// Warns if Kafka's retention of committed offsets is short.
-pub(super) async fn look_for_expiry(kafka: Kafka) {
+pub(super) async fn warn_of_offset_expiry(kafka: Kafka) {
     if let Some(text) = offsets_retention(&kafka).await.and_then(retention::offsets_expire) {
         warn!(brokers = kafka.brokers(), "{text}");
     }

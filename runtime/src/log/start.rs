@@ -6,7 +6,7 @@ use sqlx::Pool;
 use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 
-use super::completion::{Completion, OpenLane, Opened, Row, StartOutcome};
+use super::completion::{Completion, OpenLane, ProgressRow, ResolvedStarts, StartOutcome};
 use super::log_check::{FreshRanges, LogCheck, RowStatus};
 use super::ownership::Ticket;
 use handstamp_flow::OutOfRange;
@@ -20,8 +20,8 @@ use handstamp_inbox::store::progress::{self, Progress, RestartUpdate, TrackedPar
 use handstamp_inbox::store::{Store, pending};
 use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
 
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A type-erased handler and its consumer id.
 pub(super) type Handler<DB> = (Arc<Consumer<DB>>, ConsumerId);
@@ -40,7 +40,7 @@ pub(super) struct StartResolver<DB: Store> {
 }
 
 /// The state read from Kafka and the database for one attempt.
-struct Read {
+struct StartState {
     cluster: Arc<str>,
     /// Topic ids, indexed by topic.
     ids: Vec<Result<Uuid, String>>,
@@ -57,57 +57,57 @@ impl<DB: Store> StartResolver<DB> {
         &self,
         mut tps: Vec<TopicPartition>,
         ticket: Ticket,
-        answer: UnboundedSender<Completion>,
+        completion_sender: UnboundedSender<Completion>,
     ) {
-        let mut pause = FIRST_PAUSE;
+        let mut delay = FIRST_RETRY_DELAY;
         while ticket.is_wanted() {
             let mut rewound = Vec::new();
-            let (found, error) = self.look(&mut tps, &mut rewound).await;
-            let opened = Opened { ticket: ticket.clone(), found, error, rewound };
-            if answer.send(Completion::Opened(opened)).is_err() || tps.is_empty() {
+            let (outcomes, error) = self.resolve(&mut tps, &mut rewound).await;
+            let opened = ResolvedStarts { ticket: ticket.clone(), outcomes, error, rewound };
+            if completion_sender.send(Completion::Resolved(opened)).is_err() || tps.is_empty() {
                 break;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
         }
     }
 
     /// Makes one attempt to resolve each partition. Those that fail stay in `tps` for a retry and do not block the
     /// others. Returns the results and the first error.
-    async fn look(
+    async fn resolve(
         &self,
         tps: &mut Vec<TopicPartition>,
         rewound: &mut Vec<(TopicPartition, String)>,
     ) -> (Vec<(TopicPartition, StartOutcome)>, Option<String>) {
         let read = match self.read(tps).await {
-            Ok(read) => self.begin(tps, read).await,
+            Ok(read) => self.create_first_rows(tps, read).await,
             Err(error) => Err(error),
         };
         let mut read = match read {
             Ok(read) => read,
             Err(error) => return (Vec::new(), Some(error)),
         };
-        let (mut found, mut left, mut reason) = (Vec::new(), Vec::new(), None);
+        let (mut outcomes, mut unresolved, mut reason) = (Vec::new(), Vec::new(), None);
         let (check, mut logs) = (self.log_check(), FreshRanges::new(&self.broker));
         for (index, &tp) in tps.iter().enumerate() {
             match self.decide(tp, &mut read, logs.of(&tps[index..]).await, &check, rewound).await {
-                Ok(decided) => found.push((tp, decided)),
+                Ok(decided) => outcomes.push((tp, decided)),
                 Err(error) => {
-                    left.push(tp);
+                    unresolved.push(tp);
                     reason.get_or_insert(error);
                 }
             }
         }
-        *tps = left;
-        self.count_starts(&found).await;
-        (found, reason)
+        *tps = unresolved;
+        self.count_starts(&outcomes).await;
+        (outcomes, reason)
     }
 
     /// Records these starts, so that the next owner can detect a crash loop.
-    async fn count_starts(&self, found: &[(TopicPartition, StartOutcome)]) {
-        let lanes = found.iter().flat_map(|(_, found)| match found {
+    async fn count_starts(&self, outcomes: &[(TopicPartition, StartOutcome)]) {
+        let lanes = outcomes.iter().flat_map(|(_, outcome)| match outcome {
             StartOutcome::Start { lanes, .. } => &lanes[..],
-            StartOutcome::Refused(_) => &[],
+            StartOutcome::Halted(_) => &[],
         });
         let rows = lanes.filter(|lane| lane.has_backlog).map(|lane| RestartUpdate {
             consumer: lane.row.consumer,
@@ -119,7 +119,7 @@ impl<DB: Store> StartResolver<DB> {
         }
     }
 
-    async fn read(&self, tps: &[TopicPartition]) -> Result<Read, String> {
+    async fn read(&self, tps: &[TopicPartition]) -> Result<StartState, String> {
         let cluster = self.broker.cluster_id().await.map_err(text)?.into();
         let mut ids = Vec::new();
         for (id, topic) in self.broker.topic_ids().await.map_err(text)?.into_iter().zip(self.topics.names()) {
@@ -144,11 +144,11 @@ impl<DB: Store> StartResolver<DB> {
                 }
             }
         }
-        self.adopt_topic_ids(Read { cluster, ids, committed, rows, draining }).await
+        self.adopt_topic_ids(StartState { cluster, ids, committed, rows, draining }).await
     }
 
     /// Stores the ids that topics have gained through a broker upgrade.
-    async fn adopt_topic_ids(&self, mut read: Read) -> Result<Read, String> {
+    async fn adopt_topic_ids(&self, mut read: StartState) -> Result<StartState, String> {
         for (&(topic, handler), rows) in &mut read.rows {
             if let Some(&Ok(topic_id)) = read.ids.get(usize::from(topic))
                 && !topic_id.is_nil()
@@ -170,12 +170,16 @@ impl<DB: Store> StartResolver<DB> {
     ///
     /// With `start_at = latest`, every partition then starts at the same moment, whichever worker reads it. It also
     /// keeps a partition that is opened later from being mistaken for a newly added one.
-    async fn begin(&self, tps: &[TopicPartition], mut read: Read) -> Result<Read, String> {
+    async fn create_first_rows(
+        &self,
+        tps: &[TopicPartition],
+        mut read: StartState,
+    ) -> Result<StartState, String> {
         let topics: BTreeSet<u16> = tps.iter().map(|tp| tp.topic).collect();
         for topic in topics {
             let handlers = &self.handlers[usize::from(topic)];
-            let begins = |index: usize| read.rows.get(&(topic, index)).is_none_or(Vec::is_empty);
-            let new: Vec<_> = (0..handlers.len()).filter(|index| begins(*index)).collect();
+            let is_new = |index: usize| read.rows.get(&(topic, index)).is_none_or(Vec::is_empty);
+            let new: Vec<_> = (0..handlers.len()).filter(|index| is_new(*index)).collect();
             // Skip the topic for now if its id lookup failed.
             let Some(actual) =
                 read.identity(TopicPartition { topic, partition: 0 }).ok().filter(|_| !new.is_empty())
@@ -185,45 +189,47 @@ impl<DB: Store> StartResolver<DB> {
             let partitions = self.broker.partitions(topic).await.map_err(text)?;
             // With `start_at = earliest`, the start does not depend on timing, so an unreachable partition can be
             // skipped instead of blocking the others.
-            let patient = new.iter().all(|index| handlers[*index].0.options().start_at == StartAt::Earliest);
+            let skips_unreachable =
+                new.iter().all(|index| handlers[*index].0.options().start_at == StartAt::Earliest);
             let mut rows = Vec::new();
             let offsets = self.broker.committed(partitions.clone()).await.map_err(text)?;
             let logs = self.broker.log_ranges(partitions).await;
             for (tp, committed) in offsets {
                 let committed = match committed {
                     Ok(committed) => committed.map(NextOffset),
-                    Err(_) if patient => continue,
+                    Err(_) if skips_unreachable => continue,
                     Err(error) => return Err(text(error)),
                 };
                 // A halted partition gets no row until an operator intervenes.
-                let Ok(start) = start::decide(&self.place(tp), committed, &actual, &self.known(tp, &read))
+                let Ok(start) =
+                    start::decide(&self.place(tp), committed, &actual, &self.progress_of(tp, &read))
                 else {
                     continue;
                 };
                 let LogRange { low, high, .. } = match logs.of(tp) {
                     Ok(range) => range,
-                    Err(_) if patient => continue,
+                    Err(_) if skips_unreachable => continue,
                     Err(error) => return Err(text(error)),
                 };
-                let at = start.offset.within(low, high).max(low);
+                let offset = start.offset.within(low, high).max(low);
                 let partition = self.tracked(tp, &read, actual.topic_id);
-                rows.extend(new.iter().map(|index| (handlers[*index].1, partition.clone(), at)));
+                rows.extend(new.iter().map(|index| (handlers[*index].1, partition.clone(), offset)));
             }
             progress::begin(&self.pool, &rows).await.map_err(text)?;
             for index in new {
-                let found = progress::read(
+                let stored = progress::read(
                     &self.pool,
                     handlers[index].1,
                     self.topics.name(TopicPartition { topic, partition: 0 }),
                 );
-                read.rows.insert((topic, index), found.await.map_err(text)?);
+                read.rows.insert((topic, index), stored.await.map_err(text)?);
             }
         }
         Ok(read)
     }
 
     /// Returns each handler's stored progress on this partition.
-    fn known(&self, tp: TopicPartition, read: &Read) -> Vec<start::Progress<'_>> {
+    fn progress_of(&self, tp: TopicPartition, read: &StartState) -> Vec<start::Progress<'_>> {
         let of = |(index, (consumer, _)): (usize, &Handler<DB>)| {
             let rows = read.rows_of(tp, index);
             let row = rows.iter().find(|row| row.partition.partition == tp.partition);
@@ -248,7 +254,7 @@ impl<DB: Store> StartResolver<DB> {
         Place { topic: self.topics.name(tp).to_string(), partition: tp.partition }
     }
 
-    fn tracked(&self, tp: TopicPartition, read: &Read, topic_id: Uuid) -> TrackedPartition {
+    fn tracked(&self, tp: TopicPartition, read: &StartState, topic_id: Uuid) -> TrackedPartition {
         TrackedPartition {
             topic: Arc::clone(self.topics.name(tp)),
             partition: tp.partition,
@@ -266,7 +272,7 @@ impl<DB: Store> StartResolver<DB> {
     async fn decide(
         &self,
         tp: TopicPartition,
-        read: &mut Read,
+        read: &mut StartState,
         logs: &LogRanges,
         check: &LogCheck,
         rewound: &mut Vec<(TopicPartition, String)>,
@@ -283,12 +289,12 @@ impl<DB: Store> StartResolver<DB> {
             Some(Err(error)) => return Err(error.to_string()),
             None => return Err("the broker did not return the group's committed offset".to_owned()),
         };
-        let resolve = |committed, read: &Read| {
-            start::decide(&self.place(tp), committed, &actual, &self.known(tp, read))
+        let resolve = |committed, read: &StartState| {
+            start::decide(&self.place(tp), committed, &actual, &self.progress_of(tp, read))
         };
         let mut start = match resolve(committed, read) {
             Ok(start) => start,
-            Err(refusal) => return Ok(StartOutcome::Refused(refusal.to_string())),
+            Err(refusal) => return Ok(StartOutcome::Halted(refusal.to_string())),
         };
         let log = logs.of(tp).map_err(text)?;
         let mut halted = Vec::new();
@@ -307,7 +313,7 @@ impl<DB: Store> StartResolver<DB> {
             }
         }
         if !halted.is_empty() {
-            return Ok(StartOutcome::Refused(halted.join("; ")));
+            return Ok(StartOutcome::Halted(halted.join("; ")));
         }
         self.start(tp, read, check, &start, log).await
     }
@@ -316,7 +322,7 @@ impl<DB: Store> StartResolver<DB> {
     async fn start(
         &self,
         tp: TopicPartition,
-        read: &Read,
+        read: &StartState,
         check: &LogCheck,
         start: &start::Start,
         log: LogRange,
@@ -329,28 +335,28 @@ impl<DB: Store> StartResolver<DB> {
         // restart at a later end.
         let wanted = start.offset.within(low, high);
         let rows = (0..handlers.len()).filter_map(|index| stored(index).map(|row| NextOffset(row.next)));
-        let off = OutOfRange::at_start(NextOffset(wanted), rows, NextOffset(low), NextOffset(high));
-        let gone = off.map_or(0, |off| off.deleted());
-        if let Some(off) = off {
-            if gone == 0 || !self.goes_on(tp) {
-                return Ok(StartOutcome::Refused(self.out_of_range(tp, read, &off)));
+        let outside = OutOfRange::at_start(NextOffset(wanted), rows, NextOffset(low), NextOffset(high));
+        let deleted = outside.map_or(0, |outside| outside.deleted());
+        if let Some(outside) = outside {
+            if deleted == 0 || !self.accepts_gap(tp) {
+                return Ok(StartOutcome::Halted(self.out_of_range(tp, read, &outside)));
             }
             for (index, (consumer, id)) in handlers.iter().enumerate() {
                 if let Some(row) = stored(index).filter(|row| row.next < low) {
                     progress::skip_gap(&self.pool, (consumer.name(), *id), row, low).await.map_err(text)?;
                 }
             }
-            notes.push(format!("{off}: resuming at the earliest offset (on_out_of_range = earliest)"));
+            notes.push(format!("{outside}: resuming at the earliest offset (on_out_of_range = earliest)"));
         }
-        let at = wanted.max(low);
+        let offset = wanted.max(low);
         let mut lanes = Vec::with_capacity(handlers.len());
         for (index, (consumer, id)) in handlers.iter().enumerate() {
             let row = if let Some(row) = stored(index) {
                 Progress { next: row.next.max(low), ..row.clone() }
             } else {
                 let partition = self.tracked(tp, read, read.identity(tp)?.topic_id);
-                let row = progress::create(&self.pool, *id, &partition, at).await.map_err(text)?;
-                if row.next != at {
+                let row = progress::create(&self.pool, *id, &partition, offset).await.map_err(text)?;
+                if row.next != offset {
                     return Err("another worker created the progress row concurrently".to_owned());
                 }
                 row
@@ -359,19 +365,19 @@ impl<DB: Store> StartResolver<DB> {
             let has_backlog = row.next < high;
             let restarts = self.count_start(tp, &**consumer, &row, high);
             if restarts.needs_isolation() {
-                notes.push(careful(consumer.name(), &restarts));
+                notes.push(isolation_note(consumer.name(), &restarts));
             }
             let anchor = match row.anchor.filter(|anchor| anchor.end >= row.next) {
                 Some(anchor) => Some(anchor),
                 None => check.anchor_before(tp, row.next, log).await?,
             };
             lanes.push(OpenLane {
-                row: Row { consumer: *id, partition: Arc::new(row.partition), anchor },
+                row: ProgressRow { consumer: *id, partition: Arc::new(row.partition), anchor },
                 has_backlog,
                 start: lane_start(&**consumer, next, restarts),
             });
         }
-        Ok(StartOutcome::Start { at, leader_epoch, gone, lanes, notes })
+        Ok(StartOutcome::Start { offset, leader_epoch, deleted, lanes, notes })
     }
 
     /// Returns a row's crash history with this start added.
@@ -398,21 +404,21 @@ impl<DB: Store> StartResolver<DB> {
     }
 
     /// Whether all handlers of the partition accept a gap.
-    fn goes_on(&self, tp: TopicPartition) -> bool {
+    fn accepts_gap(&self, tp: TopicPartition) -> bool {
         let mut handlers = self.handlers[usize::from(tp.topic)].iter();
         handlers.all(|(consumer, _)| consumer.options().on_out_of_range == OnOutOfRange::Earliest)
     }
 
     /// Explains an out-of-range halt, with the reset command for each affected handler.
-    fn out_of_range(&self, tp: TopicPartition, read: &Read, off: &OutOfRange) -> String {
+    fn out_of_range(&self, tp: TopicPartition, read: &StartState, outside: &OutOfRange) -> String {
         let handlers = &self.handlers[usize::from(tp.topic)];
-        let is_off = |(index, _): &(usize, &Handler<DB>)| {
+        let is_outside = |(index, _): &(usize, &Handler<DB>)| {
             read.row(tp, *index)
-                .is_none_or(|row| OutOfRange::find(NextOffset(row.next), off.low, off.high).is_some())
+                .is_none_or(|row| OutOfRange::find(NextOffset(row.next), outside.low, outside.high).is_some())
         };
-        let (to, option) = match off.deleted() {
-            0 => (off.high.to_string(), ""),
-            _ => (off.low.to_string(), ", or set `on_out_of_range = earliest` on the handler"),
+        let (to, option) = match outside.deleted() {
+            0 => (outside.high.to_string(), ""),
+            _ => (outside.low.to_string(), ", or set `on_out_of_range = earliest` on the handler"),
         };
         let command = |(_, (consumer, _)): (usize, &Handler<DB>)| {
             let (name, topic) = (consumer.name(), self.topics.name(tp));
@@ -422,17 +428,17 @@ impl<DB: Store> StartResolver<DB> {
             )
         };
         // If only Kafka's committed offset is out of range, list every handler.
-        let none_is_off = !handlers.iter().enumerate().any(|handler| is_off(&handler));
-        let to_decide = handlers.iter().enumerate().filter(|handler| none_is_off || is_off(handler));
-        let commands: Vec<_> = to_decide.map(command).collect();
+        let none_is_outside = !handlers.iter().enumerate().any(|handler| is_outside(&handler));
+        let affected = handlers.iter().enumerate().filter(|handler| none_is_outside || is_outside(handler));
+        let commands: Vec<_> = affected.map(command).collect();
         let commands = commands.join(" and ");
         format!(
-            "offset out of range: {off}. Check which records are missing, then resume with {commands}{option}"
+            "offset out of range: {outside}. Check which records are missing, then resume with {commands}{option}"
         )
     }
 }
 
-impl Read {
+impl StartState {
     /// Returns the current topic id and cluster id.
     fn identity(&self, tp: TopicPartition) -> Result<Identity, String> {
         let topic_id = self.ids.get(usize::from(tp.topic)).cloned().unwrap_or_else(|| Ok(Uuid::nil()))?;
@@ -469,7 +475,7 @@ fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, rest
 }
 
 /// Returns the log message that explains crash isolation.
-fn careful(consumer: &str, restarts: &Restarts) -> String {
+fn isolation_note(consumer: &str, restarts: &Restarts) -> String {
     let why = match restarts.crashed {
         Some(Crashed { offset, times }) if times > 0 => {
             format!("a worker crashed {times} time(s) while `{consumer}` handled offset {offset}")

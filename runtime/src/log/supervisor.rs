@@ -38,26 +38,26 @@ impl<DB: Store> LogConfig<DB> {
                 "`.copy_dead_letters()` copies only Kafka records, and the worker reads no topic".to_owned(),
             );
         }
-        for (index, one) in self.subscriptions.iter().enumerate() {
-            let handler = one.consumer.spec().path;
-            if one.consumer.spec().key.has_message_id() {
+        for (index, subscription) in self.subscriptions.iter().enumerate() {
+            let handler = subscription.consumer.spec().path;
+            if subscription.consumer.spec().key.has_message_id() {
                 return refuse(format!(
                     "`{handler}` has `key = message_id`, but Kafka records have no id; use the producer's id"
                 ));
             }
-            if let Some(why) = unusable(&one.topic) {
+            if let Some(why) = unusable(&subscription.topic) {
                 return refuse(format!("`{handler}`: {why}"));
             }
             for other in
                 self.subscriptions[..index].iter().filter(|other| other.consumer.spec().path == handler)
             {
-                if one.topic == other.topic {
+                if subscription.topic == other.topic {
                     return refuse(format!(
                         "`{handler}` subscribes to topic `{}` twice; remove one subscription",
-                        one.topic
+                        subscription.topic
                     ));
                 }
-                if one.group != other.group {
+                if subscription.group != other.group {
                     return refuse(format!("`{handler}` is assigned to two groups; choose one"));
                 }
             }
@@ -105,7 +105,7 @@ impl<DB: Store> LogSupervisor<DB> {
             if this.context.waits_for_brokers && this.is_denied().await {
                 return Err(error);
             }
-            this.context.outlast(error).await?;
+            this.context.wait_to_retry(error).await?;
         }
         Ok(Some(this))
     }
@@ -164,8 +164,8 @@ impl<DB: Store> LogSupervisor<DB> {
             let topics: Vec<_> = self
                 .reading
                 .iter()
-                .filter(|one| one.consumer.name() == consumer.name())
-                .map(|one| &*one.topic)
+                .filter(|subscription| subscription.consumer.name() == consumer.name())
+                .map(|subscription| &*subscription.topic)
                 .collect();
             let registration = consumer.registration(Some(group), &topics);
             register(&self.context.pool, consumer, &registration, &[], &self.scopes)
@@ -180,7 +180,7 @@ impl<DB: Store> LogSupervisor<DB> {
 
     /// Runs until shutdown or a fatal error.
     pub(crate) async fn run(mut self, stopping: watch::Receiver<bool>) -> Result<(), WorkerError> {
-        tokio::spawn(retention::look_for_expiry(self.kafka.clone()));
+        tokio::spawn(retention::warn_of_offset_expiry(self.kafka.clone()));
         while let Some(matching) = self.read_until_change(&stopping).await? {
             self.matching = matching;
             let resubscribe = async {
@@ -218,7 +218,7 @@ impl<DB: Store> LogSupervisor<DB> {
         }
         let mut forwarding = JoinSet::new();
         if self.copies {
-            tokio::spawn(forwarding::look_for_topics(self.kafka.clone(), topics(&self.reading)));
+            tokio::spawn(forwarding::check_topics(self.kafka.clone(), topics(&self.reading)));
             let forwarder = DlqForwarder::new(&self.kafka)
                 .map_err(|error| WorkerError::Configuration(error.to_string()))?;
             let ids = self.scopes.borrow().iter().map(|scope| scope.id).collect();
@@ -248,15 +248,17 @@ impl<DB: Store> LogSupervisor<DB> {
     /// Starts a group's poll thread, and returns its driver.
     fn driver(&self, group: Arc<str>, parked: &Arc<Notify>) -> Result<Driver<DB>, WorkerError> {
         let Self { context, kafka, .. } = self;
-        let own = || self.reading.iter().filter(|one| one.group == group);
-        let handler = |one: &Subscription<DB>| {
-            let id = self.scopes.borrow().iter().find(|scope| scope.name == one.consumer.name())?.id;
-            Some((Arc::clone(&one.consumer), id))
+        let own = || self.reading.iter().filter(|subscription| subscription.group == group);
+        let handler = |subscription: &Subscription<DB>| {
+            let id = self.scopes.borrow().iter().find(|scope| scope.name == subscription.consumer.name())?.id;
+            Some((Arc::clone(&subscription.consumer), id))
         };
         let topics = Vec::from_iter(topics(own()));
         let handlers = topics
             .iter()
-            .map(|topic| own().filter(|one| one.topic == *topic).filter_map(handler).collect())
+            .map(|topic| {
+                own().filter(|subscription| subscription.topic == *topic).filter_map(handler).collect()
+            })
             .collect();
         let topics = Topics::new(topics);
         let drain_limit = context.intervals.drain.min(kafka.max_poll_interval() / 4);
@@ -266,7 +268,7 @@ impl<DB: Store> LogSupervisor<DB> {
             .name("handstamp-poll".to_owned())
             .spawn(move || poll.run())
             .map_err(|error| WorkerError::Configuration(format!("failed to start a thread: {error}")))?;
-        let batch = own().map(|one| one.consumer.options().batch_size()).max().unwrap_or(1);
+        let batch = own().map(|subscription| subscription.consumer.options().batch_size()).max().unwrap_or(1);
         let config = Config {
             max_running: context.max_running,
             seed: seed(),
@@ -281,7 +283,7 @@ impl<DB: Store> LogSupervisor<DB> {
             broker,
             kafka: kafka.clone(),
             inputs,
-            core: LogScheduler::new(config.with_batches_of(batch)),
+            scheduler: LogScheduler::new(config.with_batches_of(batch)),
             drain_limit,
             intervals: context.intervals,
             session_timeout: kafka.session_timeout(),

@@ -14,7 +14,7 @@ use handstamp_inbox::store::Store;
 use handstamp_kafka::{self as kafka, Kafka, NotReady};
 
 /// Kafka's maximum length for a topic name.
-const LONGEST: usize = 249;
+const MAX_NAME_LENGTH: usize = 249;
 
 /// Returns the reason if `topic` is neither a valid topic name nor a valid pattern.
 pub(super) fn unusable(topic: &str) -> Option<String> {
@@ -26,7 +26,7 @@ pub(super) fn unusable(topic: &str) -> Option<String> {
     }
     let why = if topic.is_empty() || topic == "." || topic == ".." {
         "the name is empty".to_owned()
-    } else if topic.len() > LONGEST {
+    } else if topic.len() > MAX_NAME_LENGTH {
         "it is longer than 249 bytes".to_owned()
     } else if topic.as_bytes().iter().any(stray) {
         let why = "a name may contain only letters, digits, `.`, `_` and `-`";
@@ -54,21 +54,25 @@ impl<'a, DB: Store> Patterns<'a, DB> {
     /// Returns `Configuration` if a pattern is combined with `start_at = latest`, which would skip the first records of
     /// topics created later.
     pub(super) fn new(subscriptions: &'a [Subscription<DB>]) -> Result<Self, WorkerError> {
-        let skips =
-            |one: &&Subscription<DB>| one.by_pattern && one.consumer.options().start_at == StartAt::Latest;
+        let skips = |subscription: &&Subscription<DB>| {
+            subscription.by_pattern && subscription.consumer.options().start_at == StartAt::Latest
+        };
         match subscriptions.iter().find(skips) {
-            Some(one) => Err(WorkerError::Configuration(format!(
+            Some(subscription) => Err(WorkerError::Configuration(format!(
                 "`{}` reads the topics that match `{}` with `start_at = latest`, and would skip the first \
                  records of topics created later: remove `start_at`, or name the topics",
-                one.consumer.name(),
-                one.topic
+                subscription.consumer.name(),
+                subscription.topic
             ))),
             None => Ok(Self { subscriptions }),
         }
     }
 
     fn patterns(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.subscriptions.iter().filter(|one| one.by_pattern).map(|one| &one.topic)
+        self.subscriptions
+            .iter()
+            .filter(|subscription| subscription.by_pattern)
+            .map(|subscription| &subscription.topic)
     }
 
     /// Returns the topics that match any pattern. Contacts the brokers only if there is a pattern.
@@ -77,8 +81,8 @@ impl<'a, DB: Store> Patterns<'a, DB> {
         if patterns.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let asked = kafka.clone();
-        let names = tokio::task::spawn_blocking(move || kafka::topic_names(&asked))
+        let kafka = kafka.clone();
+        let names = tokio::task::spawn_blocking(move || kafka::topic_names(&kafka))
             .await
             .map_err(|panic| WorkerError::Internal(panic.to_string()))?;
         let names = names.map_err(|not_ready| match not_ready {
@@ -91,16 +95,17 @@ impl<'a, DB: Store> Patterns<'a, DB> {
 
     /// Expands patterns into one subscription per handler and topic, even if several patterns match that topic.
     pub(super) fn on(&self, matching: &Matching) -> Vec<Subscription<DB>> {
-        let named = self.subscriptions.iter().filter(|one| !one.by_pattern);
-        let mut subscriptions: Vec<_> = named.map(|one| one.on(&one.topic)).collect();
-        for one in self.subscriptions.iter().filter(|one| one.by_pattern) {
-            let Ok(pattern) = Regex::new(&one.topic) else { continue };
+        let named = self.subscriptions.iter().filter(|subscription| !subscription.by_pattern);
+        let mut subscriptions: Vec<_> =
+            named.map(|subscription| subscription.on(&subscription.topic)).collect();
+        for subscription in self.subscriptions.iter().filter(|subscription| subscription.by_pattern) {
+            let Ok(pattern) = Regex::new(&subscription.topic) else { continue };
             for topic in matching.iter().filter(|topic| matches(&pattern, topic)) {
-                let is_it = |other: &Subscription<DB>| {
-                    other.topic == *topic && other.consumer.name() == one.consumer.name()
+                let is_same = |other: &Subscription<DB>| {
+                    other.topic == *topic && other.consumer.name() == subscription.consumer.name()
                 };
-                if !subscriptions.iter().any(is_it) {
-                    subscriptions.push(one.on(topic));
+                if !subscriptions.iter().any(is_same) {
+                    subscriptions.push(subscription.on(topic));
                 }
             }
         }
@@ -121,7 +126,7 @@ impl<'a, DB: Store> Patterns<'a, DB> {
         &self,
         kafka: &Kafka,
         matching: &Matching,
-        refused: &[ExcludedTopic<DB>],
+        excluded: &[ExcludedTopic<DB>],
     ) -> Matching {
         if self.patterns().next().is_none() {
             return std::future::pending().await;
@@ -129,7 +134,7 @@ impl<'a, DB: Store> Patterns<'a, DB> {
         loop {
             tokio::time::sleep(kafka.refresh_interval().max(Duration::from_millis(100))).await;
             match self.matching(kafka).await {
-                Ok(now) if now != *matching || retention::fits_any(refused, kafka).await => return now,
+                Ok(now) if now != *matching || retention::fits_any(excluded, kafka).await => return now,
                 _ => {}
             }
         }

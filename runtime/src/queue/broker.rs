@@ -109,7 +109,7 @@ impl<DB: Store> BrokerFeed<DB> {
             } else {
                 WorkerError::Source
             };
-            context.outlast(kind(text)).await?;
+            context.wait_to_retry(kind(text)).await?;
         }
         if this.has_limit() {
             this.start_gate.hold_handlers(&this.binding);
@@ -138,7 +138,7 @@ impl<DB: Store> BrokerFeed<DB> {
         let terms = lock(&self.terms).clone();
         let keys_by_position = self.binding.consumer.spec().key.has_message_id() && terms.group.is_some();
         // The first bookmark keeps `start_at = latest` in force if the broker loses the group.
-        let backlog = limited(self.source.backlog()).await.ok();
+        let backlog = with_request_timeout(self.source.backlog()).await.ok();
         let report = QueueReport { backlog: backlog.as_ref(), ..self.report(&terms) };
         for other in readers::register(&self.binding.context.pool, report, keys_by_position)
             .await
@@ -168,7 +168,7 @@ impl<DB: Store> BrokerFeed<DB> {
     }
 
     async fn try_open(&self, demand: &Demand) -> Result<(), SourceError> {
-        let mut terms = limited(self.source.open(demand)).await?;
+        let mut terms = with_request_timeout(self.source.open(demand)).await?;
         terms.warnings.extend(terms::warnings(&terms, demand));
         if let Err(reason) = terms::check(self.binding.consumer.spec(), &terms) {
             self.close().await;
@@ -303,7 +303,7 @@ impl<DB: Store> BrokerFeed<DB> {
     }
 }
 
-pub(super) async fn limited<T>(
+pub(super) async fn with_request_timeout<T>(
     request: impl Future<Output = Result<T, SourceError>>,
 ) -> Result<T, SourceError> {
     timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out()))
@@ -378,7 +378,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
                     .map_err(SourceError::unavailable)
             };
             self.may_receive.get_or_try_init(prepare).await?;
-            limited(self.source.receive(room, wait)).await
+            with_request_timeout(self.source.receive(room, wait)).await
         };
         let received = tokio::select! {
             biased;
@@ -442,7 +442,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     async fn close(&self) {
         self.is_open.send_replace(false);
         self.start_gate.release_handlers();
-        let _unanswered = timeout(CLOSE_TIMEOUT, self.source.close()).await;
+        let _abandoned = timeout(CLOSE_TIMEOUT, self.source.close()).await;
     }
 
     async fn first_messages_are_safe(&self) {

@@ -37,7 +37,7 @@ enum Completion<R> {
 struct QueueDriver<F: Feed> {
     feed: Arc<F>,
     scheduler: QueueScheduler,
-    zero: Instant,
+    clock_origin: Instant,
     tasks: JoinSet<Completion<F::Receipt>>,
     /// Writes that the scheduler does not wait for, but a shutdown does.
     writes: JoinSet<()>,
@@ -74,7 +74,7 @@ pub(crate) async fn run<F: Feed>(
     let mut rescue: Option<watch::Receiver<()>> = None;
     let mut now = Instant::now();
     while !driver.scheduler.is_finished() {
-        let wakeup = driver.scheduler.next_wakeup().map(|at| driver.zero + Duration::from(at));
+        let wakeup = driver.scheduler.next_wakeup().map(|at| driver.clock_origin + Duration::from(at));
         let event = tokio::select! {
             biased;
             _ = stopping.wait_for(|stop| *stop), if !is_stopping => {
@@ -94,7 +94,7 @@ pub(crate) async fn run<F: Feed>(
         if matches!(&event, QueueEvent::Received(arrivals) if !arrivals.is_empty()) {
             arrived_by.get_or_insert(now + ARRIVAL_TIME);
         }
-        let actions = driver.scheduler.step(driver.zero.elapsed().into(), event);
+        let actions = driver.scheduler.step(driver.clock_origin.elapsed().into(), event);
         let rescues = &driver.feed.binding().context.rescues;
         rescue = driver.scheduler.is_rescuing().then(|| rescue.take().unwrap_or_else(|| rescues.subscribe()));
         for action in actions {
@@ -121,7 +121,7 @@ impl<F: Feed> QueueDriver<F> {
             scheduler: QueueScheduler::new(*config, feed.limits()),
             circuit: CircuitReporter::new(consumer.name(), &context.health),
             retries: RetryReporter::new(consumer.name(), name, &context.health),
-            zero: Instant::now(),
+            clock_origin: Instant::now(),
             tasks: JoinSet::new(),
             writes: JoinSet::new(),
             prefetch: None,
@@ -153,9 +153,9 @@ impl<F: Feed> QueueDriver<F> {
                     }
                 }
             }
-            Completion::Settled(how, asked, results) => {
+            Completion::Settled(how, requested, results) => {
                 let results = results.into_iter().chain(std::iter::repeat(Settlement::Failed));
-                let results = asked.into_iter().zip(results).map(|((ticket, item), result)| {
+                let results = requested.into_iter().zip(results).map(|((ticket, item), result)| {
                     // The result says nothing about a receipt that has replaced this one.
                     let is_current =
                         self.items.get(&ticket).is_some_and(|current| Arc::ptr_eq(current, &item));
@@ -339,9 +339,9 @@ impl<F: Feed> QueueDriver<F> {
         for (started, messages, first) in self.running.values() {
             lock(log).check_running(consumer, name, &first.message, *messages, started.elapsed());
         }
-        let overdue = snapshot
-            .retrying
-            .filter(|(since, _)| Duration::from(*since) + context.intervals.retrying <= self.zero.elapsed());
+        let overdue = snapshot.retrying.filter(|(since, _)| {
+            Duration::from(*since) + context.intervals.retrying <= self.clock_origin.elapsed()
+        });
         self.retries
             .set(overdue.map(|(_, ticket)| (self.feed.describe(&self.items[&ticket]), self.cause(ticket).1)));
         self.circuit.set(snapshot.is_circuit_open);

@@ -65,7 +65,7 @@ pub(crate) struct HeldFeed<DB: Store> {
     only_replays: bool,
     lease: Duration,
     search: tokio::sync::Mutex<HeldSearch>,
-    zero: Instant,
+    clock_origin: Instant,
     /// The order key of each message finished since the last search.
     finished: Mutex<Vec<Option<Vec<u8>>>>,
     has_finished: Notify,
@@ -103,7 +103,7 @@ impl<DB: Store> HeldFeed<DB> {
             only_replays,
             lease: if only_replays { SHORT_LEASE } else { LEASE },
             search,
-            zero: Instant::now(),
+            clock_origin: Instant::now(),
             finished,
             has_finished,
             retry_all_at: Mutex::new(Instant::now()),
@@ -114,9 +114,9 @@ impl<DB: Store> HeldFeed<DB> {
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
     async fn lease(&self, room: usize, cancel: &watch::Receiver<bool>) -> Vec<DeadLetter> {
         let Binding { context, consumer, id, name, log, .. } = &self.binding;
-        let (mut search, mut not_before) = (self.search.lock().await, self.zero);
+        let (mut search, mut not_before) = (self.search.lock().await, self.clock_origin);
         loop {
-            let due = not_before.max(self.zero + Duration::from(search.due()));
+            let due = not_before.max(self.clock_origin + Duration::from(search.due()));
             tokio::select! {
                 biased;
                 () = stopped(cancel.clone()) => return Vec::new(),
@@ -128,7 +128,7 @@ impl<DB: Store> HeldFeed<DB> {
                 search.expect_more();
             }
             let (finished, now): (Vec<_>, _) =
-                (finished.into_iter().flatten().collect(), self.zero.elapsed().into());
+                (finished.into_iter().flatten().collect(), self.clock_origin.elapsed().into());
             let request = LeaseRequest {
                 consumer: *id,
                 count: room.min(MAX_LEASED),
@@ -300,11 +300,11 @@ impl<DB: Store> HeldFeed<DB> {
     }
 
     async fn renew(&self, items: &Items<Self>) -> Result<(), Failure> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let scheduled = held::renew(&self.binding.context.pool, &ids(items), self.lease).await?;
         for lease in items.iter().map(|item| &item.receipt).filter(|lease| lease.is_valid()) {
             *lock(&lease.until) =
-                if scheduled.contains(&lease.letter.id) { asked + self.lease } else { asked };
+                if scheduled.contains(&lease.letter.id) { requested_at + self.lease } else { requested_at };
         }
         Ok(())
     }

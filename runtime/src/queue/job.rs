@@ -32,7 +32,7 @@ pub(super) async fn run<F: Feed>(
     if job.store.is_some() {
         return JobResult::Ended(feed.run(items, job, task, cancel).await);
     }
-    let turn = async {
+    let admission = async {
         let _overdue = tokio::time::timeout(RESCUE_WAIT, feed.binding().context.rescues.closed()).await;
         let slot = OptionFuture::from(feed.slots().map(Semaphore::acquire)).await;
         Ok((slot, Permit::acquire(job.isolated).await))
@@ -44,7 +44,7 @@ pub(super) async fn run<F: Feed>(
             tracing::debug!(%error, "failed to record that a suspect message no longer runs alone");
         }
     };
-    let ended = match until_abandoned(&cancel, turn).await {
+    let ended = match until_abandoned(&cancel, admission).await {
         Ok((_slot, permit)) => permit.run(marked(feed, job, items, task, cancel), leave).await,
         Err(failure) => Err(failure),
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::broker::{BrokerFeed, limited, timed_out};
+use super::broker::{BrokerFeed, timed_out, with_request_timeout};
 use super::feed::Binding;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
@@ -21,7 +21,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct QueueMonitor<DB: Store> {
     feed: Arc<BrokerFeed<DB>>,
     detector: QueueStallDetector,
-    zero: Instant,
+    clock_origin: Instant,
     catch_up_at: Instant,
     /// Each reconnect gets time to show its effect.
     reconnect_at: Instant,
@@ -33,7 +33,7 @@ impl<DB: Store> QueueMonitor<DB> {
         Self {
             feed: Arc::clone(feed),
             detector: QueueStallDetector::default(),
-            zero: now,
+            clock_origin: now,
             catch_up_at: now,
             reconnect_at: now,
         }
@@ -47,8 +47,12 @@ impl<DB: Store> QueueMonitor<DB> {
             Ok(Backlog { messages: Some(1..), is_approximate: false, .. }) => BacklogProbe::Waiting,
             Ok(_) => BacklogProbe::Clear,
         };
-        let stall =
-            self.detector.probed(self.zero.elapsed().into(), probe, (is_busy, idle.into()), patience.into());
+        let stall = self.detector.probed(
+            self.clock_origin.elapsed().into(),
+            probe,
+            (is_busy, idle.into()),
+            patience.into(),
+        );
         let stalled = stall.map(|stall| match (stall, backlog) {
             (QueueStall::Unreachable, Err(error)) => {
                 format!("cannot tell whether messages are waiting: {error}")
@@ -89,7 +93,7 @@ impl<DB: Store> MaintenanceTask for QueueMonitor<DB> {
             feed.failed("fetch the queue's backlog", error);
         } else if self.catch_up_at <= Instant::now() {
             self.catch_up_at = Instant::now() + intervals.catch_up;
-            let fetched = limited(feed.source.done_until()).await;
+            let fetched = with_request_timeout(feed.source.done_until()).await;
             done_until = fetched
                 .inspect_err(|error| feed.failed("fetch the queue's catch-up time", error))
                 .unwrap_or_default();

@@ -84,18 +84,18 @@ impl<DB: Store> WorkerConfig<DB> {
         let sources = self.queues.len();
         #[cfg(feature = "kafka")]
         let sources = sources + self.log.check()?;
-        for (index, one) in self.consumers.iter().enumerate() {
-            let name = one.name();
-            if let Some(Err(error)) = one.spec().format.map(|format| format.check()) {
+        for (index, consumer) in self.consumers.iter().enumerate() {
+            let name = consumer.name();
+            if let Some(Err(error)) = consumer.spec().format.map(|format| format.check()) {
                 return refuse(format!("consumer `{name}`: {error}"));
             }
             let Some(other) = self.consumers[..index].iter().find(|other| other.name() == name) else {
                 continue;
             };
-            let (here, there) = (one.spec().path, other.spec().path);
-            if here != there {
+            let (path, other_path) = (consumer.spec().path, other.spec().path);
+            if path != other_path {
                 return refuse(format!(
-                    "`{there}` and `{here}` both set consumer = \"{name}\", so each would skip the other's \
+                    "`{other_path}` and `{path}` both set consumer = \"{name}\", so each would skip the other's \
                      messages as duplicates; give one of them another name"
                 ));
             }

@@ -95,8 +95,8 @@ impl<DB: Store> Supervisor<DB> {
         startup::check_database(&pool).await?;
         let batched: Vec<_> = consumers
             .iter()
-            .filter(|(one, workers)| one.options().batch_size() > 1 && *workers == 0)
-            .map(|(one, _)| one.name())
+            .filter(|(consumer, workers)| consumer.options().batch_size() > 1 && *workers == 0)
+            .map(|(consumer, _)| consumer.name())
             .collect();
         batching::check_row_security(&pool, &batched).await;
         names::describe();

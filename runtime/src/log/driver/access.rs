@@ -12,7 +12,7 @@ impl<DB: Store> Driver<DB> {
     /// Handles the periodic metadata probe. `hidden` says for each topic whether describing it was denied.
     pub(super) fn access_probed(&mut self, hidden: Option<&[bool]>) {
         let Some(hidden) = hidden else { return self.access.probe_failed() };
-        let (now, partitions) = (Instant::now(), self.core.snapshot().partitions);
+        let (now, partitions) = (Instant::now(), self.scheduler.snapshot().partitions);
         if hidden.contains(&true) {
             self.access.denied(&Denial::Topic, now);
         }

@@ -41,18 +41,19 @@ impl<DB: Store> Driver<DB> {
                 }
             }
             Action::SaveProgress(saves) => {
-                let (pool, answer) = (self.connections.pool().clone(), self.answer.clone());
+                let (pool, completion_sender) =
+                    (self.connections.pool().clone(), self.completion_sender.clone());
                 let rows = saves.iter().map(|save| self.row(save.lane, save.epoch)).collect();
-                tokio::spawn(jobs::save(pool, saves, rows, answer));
+                tokio::spawn(jobs::save(pool, saves, rows, completion_sender));
             }
             Action::Commit(offsets) => {
-                let (broker, answer) = (self.broker.clone(), self.answer.clone());
+                let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
                 tokio::spawn(async move {
-                    let asked = offsets.iter().map(|(tp, _, next)| (*tp, next.0)).collect();
+                    let requested = offsets.iter().map(|(tp, _, next)| (*tp, next.0)).collect();
                     failpoint::reached(Point::BeforeOffsetCommit);
-                    let result = broker.commit(asked).await;
+                    let result = broker.commit(requested).await;
                     failpoint::reached(Point::AfterOffsetCommit);
-                    let _gone = answer.send(Completion::Committed(offsets, result));
+                    let _closed = completion_sender.send(Completion::Committed(offsets, result));
                 });
             }
             Action::Pause { tp, epoch } => self.broker.command(Command::Pause(tp, epoch)),
@@ -84,17 +85,17 @@ impl<DB: Store> Driver<DB> {
                 | StopReason::Misconfigured { lane, offset }) = reason;
                 let position = self.position(lane.tp, offset.0);
                 self.log.stopped(&position);
-                if let Some(error) = self.why_stopped(reason, position) {
-                    self.stopped.get_or_insert(error);
+                if let Some(error) = self.stop_error(reason, position) {
+                    self.error.get_or_insert(error);
                 }
-                self.begin_to_stop();
+                self.begin_shutdown();
             }
             Action::Finished => self.finished = true,
         }
     }
 
     /// Returns the error for `run`, or `None` if `job_failed` has already recorded it.
-    fn why_stopped(&self, reason: StopReason, position: Position) -> Option<WorkerError> {
+    fn stop_error(&self, reason: StopReason, position: Position) -> Option<WorkerError> {
         match reason {
             StopReason::GivenUp { lane, offset } => Some(WorkerError::GivenUp {
                 consumer: self.consumer(lane).name().to_owned(),
@@ -137,7 +138,7 @@ impl<DB: Store> Driver<DB> {
         };
         let consumer = self.consumer(lane);
         let rows = job.parts.iter().map(|part| self.row(part.lane, part.epoch)).collect();
-        let (connections, answer) = (self.connections.clone(), self.answer.clone());
+        let (connections, completion_sender) = (self.connections.clone(), self.completion_sender.clone());
         tokio::spawn(jobs::run(
             Arc::clone(&self.group),
             consumer,
@@ -146,7 +147,7 @@ impl<DB: Store> Driver<DB> {
             rows,
             task,
             cancelled,
-            answer,
+            completion_sender,
         ));
     }
 }

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::{Driver, Running};
 use crate::error::WorkerError;
-use crate::log::completion::{Completion, Ended};
+use crate::log::completion::{Completion, JobResult};
 use crate::notice::Notice;
 use handstamp_core::message::Position;
 use handstamp_flow::{Event, JobId, Offset, Saved, SavedResult};
@@ -13,8 +13,8 @@ use handstamp_ops::job_log::JobInfo;
 
 /// Handles the results of spawned tasks.
 impl<DB: Store> Driver<DB> {
-    pub(super) fn answered(&mut self, answer: Completion) {
-        match answer {
+    pub(super) fn complete(&mut self, completion: Completion) {
+        match completion {
             Completion::Job(job, ended) => self.job_ended(job, ended),
             Completion::Saved(saved) => {
                 self.progress_saved(&saved);
@@ -32,7 +32,7 @@ impl<DB: Store> Driver<DB> {
                 });
                 self.step(Event::Committed { offsets, ok: result.is_ok() });
             }
-            Completion::Opened(opened) => self.opened(opened),
+            Completion::Resolved(opened) => self.opened(opened),
             Completion::TopicIds(ids) => self.compare_topic_ids(&ids),
             Completion::AccessProbed(hidden) => self.access_probed(hidden.as_deref()),
             Completion::Checked(check, is_intact) => self.checked(check, is_intact),
@@ -44,7 +44,7 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    pub(super) fn job_ended(&mut self, id: JobId, ended: Ended) {
+    pub(super) fn job_ended(&mut self, id: JobId, ended: JobResult) {
         let Some(running) = self.running.remove(&id) else { return };
         let Running { lane, ref records, attempt, started, .. } = running;
         let (outcome, report) = summarise(&ended, records.len());
@@ -82,11 +82,11 @@ impl<DB: Store> Driver<DB> {
     fn progress_saved(&mut self, saved: &[Saved]) {
         // A partition that we no longer own has no row, so its failed save is not a database error.
         let failed =
-            |one: &Saved| one.result == SavedResult::Failed && self.row(one.lane, one.epoch).is_some();
+            |save: &Saved| save.result == SavedResult::Failed && self.row(save.lane, save.epoch).is_some();
         if saved.iter().any(failed) {
             self.metrics.save_failed();
             self.health.database_failed(&"failed to save progress");
-        } else if saved.iter().any(|one| one.result == SavedResult::Ok) {
+        } else if saved.iter().any(|save| save.result == SavedResult::Ok) {
             self.health.database_works();
         }
     }
@@ -96,13 +96,13 @@ impl<DB: Store> Driver<DB> {
         let consumer = self.consumer(*lane);
         let (name, kind, error) = (consumer.name(), failed.failure.kind(), failed.failure.to_string());
         if !running.is_shared {
-            self.failures.note((*lane, *sub_lane), Offset(position.offset), failed);
+            self.failures.record((*lane, *sub_lane), Offset(position.offset), failed);
         }
         if kind == FailureKind::TransactionEnded {
             self.parked.notify_one();
         }
         if matches!(kind, FailureKind::TransactionEnded | FailureKind::Configuration) {
-            self.stopped.get_or_insert_with(|| match kind {
+            self.error.get_or_insert_with(|| match kind {
                 FailureKind::TransactionEnded => WorkerError::TransactionEnded {
                     consumer: name.to_owned(),
                     handler: consumer.registration(None, &[]).handler.to_owned(),

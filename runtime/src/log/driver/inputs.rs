@@ -14,17 +14,17 @@ use handstamp_kafka::{ClientError, Fetched, Input};
 use handstamp_ops::metrics::Rebalance;
 
 /// The delay before reopening partitions that librdkafka failed to assign.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const ASSIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The approximate overhead per record in bytes, for the scheduler's maps and the allocator.
 const BOOKKEEPING: usize = 300;
 
 /// Handles input from the poll thread.
 impl<DB: Store> Driver<DB> {
-    pub(super) fn take(&mut self, input: Input) {
+    pub(super) fn handle_input(&mut self, input: Input) {
         match input {
             Input::Records(records) => {
-                self.log.broker_answers();
+                self.log.broker_responded();
                 self.fetched(records);
             }
             Input::Positions(positions) => {
@@ -35,7 +35,7 @@ impl<DB: Store> Driver<DB> {
                 }
             }
             Input::Owned(tps) => {
-                self.heard_of_group = true;
+                self.has_joined = true;
                 self.access.group_accepted();
                 self.metrics.rebalanced(Rebalance::Assigned);
                 self.log.owned(tps.len());
@@ -44,7 +44,7 @@ impl<DB: Store> Driver<DB> {
                     self.step(Event::Lost { tps: tps.clone() });
                     self.open(&tps);
                 }
-                self.measure();
+                self.report_state();
                 // Report the join last: until its partitions are registered, the member would look like a healthy
                 // standby.
                 self.health.update(|health| health.joined(&self.group));
@@ -52,7 +52,7 @@ impl<DB: Store> Driver<DB> {
             Input::Revoking { tps, released } => {
                 self.metrics.rebalanced(Rebalance::Revoked);
                 let open: BTreeSet<TopicPartition> =
-                    tps.iter().copied().filter(|tp| self.forget(*tp)).collect();
+                    tps.iter().copied().filter(|tp| self.remove_partition(*tp)).collect();
                 self.owned.revoking(open.clone(), released, Instant::now() + self.drain_limit);
                 self.step(Event::Revoke { tps: open.into_iter().collect() });
             }
@@ -61,7 +61,7 @@ impl<DB: Store> Driver<DB> {
                 self.access.group_lost();
                 self.health.update(|health| health.evicted(&self.group));
                 for tp in &tps {
-                    self.forget(*tp);
+                    self.remove_partition(*tp);
                 }
                 self.owned.released(&tps);
                 self.step(Event::Lost { tps });
@@ -71,21 +71,21 @@ impl<DB: Store> Driver<DB> {
                 self.start_checks();
             }
             Input::NotAssigned(tps) => {
-                let ours: Vec<TopicPartition> =
+                let owned: Vec<TopicPartition> =
                     tps.into_iter().filter(|tp| self.owned.contains(*tp)).collect();
-                self.step(Event::Lost { tps: ours.clone() });
-                self.open_after(REFUSED_PAUSE, &ours);
+                self.step(Event::Lost { tps: owned.clone() });
+                self.open_after(ASSIGN_RETRY_DELAY, &owned);
             }
-            Input::Error(trouble) => {
-                if let ClientError::Rebuilt { error } = &trouble {
+            Input::Error(client_error) => {
+                if let ClientError::Rebuilt { error } = &client_error {
                     self.metrics.rebuilt();
                     let (group, error) = (Arc::clone(&self.group), error.clone());
                     self.observers.notify(&Notice::ClientRebuilt { group, error });
                 }
-                if let ClientError::Denied(denial) = &trouble {
+                if let ClientError::Denied(denial) = &client_error {
                     self.access.denied(denial, Instant::now().into_std());
                 }
-                self.log.trouble(&trouble);
+                self.log.client_error(&client_error);
             }
             Input::Closed => self.poll_thread_ended(),
         }
@@ -106,7 +106,7 @@ impl<DB: Store> Driver<DB> {
             bytes: record.message.size() + BOOKKEEPING,
             handle: record.message,
         });
-        self.core.step_all(now, events, &mut self.actions);
+        self.scheduler.step_all(now, events, &mut self.actions);
         self.perform();
     }
 
@@ -129,7 +129,7 @@ impl<DB: Store> Driver<DB> {
     }
 
     /// Removes a partition that this worker no longer owns. Returns whether it was open.
-    pub(super) fn forget(&mut self, tp: TopicPartition) -> bool {
+    pub(super) fn remove_partition(&mut self, tp: TopicPartition) -> bool {
         let open = self.owned.remove(tp);
         self.gate.close(tp);
         self.metrics.closed(tp);

@@ -14,11 +14,11 @@ use sqlx::Pool;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::completion::{Completion, Row};
-use super::jobs::Failures;
-use super::ownership::Owned;
+use super::completion::{Completion, ProgressRow};
+use super::jobs::LastFailures;
+use super::ownership::OwnedPartitions;
 use super::reporter::access::AccessTracker;
-use super::reporter::log::Log;
+use super::reporter::log::GroupLog;
 use super::start::{Handler, StartResolver};
 use crate::context::sleep_until;
 use crate::error::WorkerError;
@@ -43,7 +43,7 @@ use handstamp_ops::tasks::pauses::{Paused, Pauses};
 /// How long a handover waits for the database to record it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the first assignment before logging an explanation.
-const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
+const JOIN_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// How long the client may take to leave the group.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -57,7 +57,7 @@ pub(super) struct Parts<DB: Store> {
     pub(super) broker: Broker,
     pub(super) kafka: Kafka,
     pub(super) inputs: mpsc::Receiver<Input>,
-    pub(super) core: LogScheduler<Arc<Message>>,
+    pub(super) scheduler: LogScheduler<Arc<Message>>,
     pub(super) drain_limit: Duration,
     pub(super) intervals: Intervals,
     pub(super) session_timeout: Duration,
@@ -77,7 +77,7 @@ pub(super) struct Driver<DB: Store> {
     connections: Connections<DB>,
     broker: Broker,
     inputs: mpsc::Receiver<Input>,
-    core: LogScheduler<Arc<Message>>,
+    scheduler: LogScheduler<Arc<Message>>,
     actions: Vec<Action<Arc<Message>>>,
     drain_limit: Duration,
     intervals: Intervals,
@@ -86,11 +86,11 @@ pub(super) struct Driver<DB: Store> {
     health: Health,
     pauses: Pauses,
     parked: Arc<tokio::sync::Notify>,
-    opening: Arc<StartResolver<DB>>,
-    answers: mpsc::UnboundedReceiver<Completion>,
-    answer: mpsc::UnboundedSender<Completion>,
-    zero: Instant,
-    owned: Owned,
+    resolver: Arc<StartResolver<DB>>,
+    completions: mpsc::UnboundedReceiver<Completion>,
+    completion_sender: mpsc::UnboundedSender<Completion>,
+    clock_origin: Instant,
+    owned: OwnedPartitions,
     stalls: StallDetector,
     gate: TruncationGate<Fetched>,
     /// How many rounds of the gate's checks are running.
@@ -105,17 +105,17 @@ pub(super) struct Driver<DB: Store> {
     retries: Vec<Vec<RetryReporter>>,
     epochs: u64,
     /// The progress rows of each partition and epoch, one per lane.
-    rows: BTreeMap<(TopicPartition, Epoch), Vec<Row>>,
+    rows: BTreeMap<(TopicPartition, Epoch), Vec<ProgressRow>>,
     running: BTreeMap<JobId, Running>,
-    failures: Failures,
-    log: Log,
+    failures: LastFailures,
+    log: GroupLog,
     job_log: JobLog,
     metrics: GroupMetrics,
-    heard_of_group: bool,
+    has_joined: bool,
     drain_deadline: Option<Instant>,
     stopping: bool,
     finished: bool,
-    stopped: Option<WorkerError>,
+    error: Option<WorkerError>,
 }
 
 struct Running {
@@ -133,9 +133,9 @@ struct Running {
 
 impl<DB: Store> Driver<DB> {
     pub(super) fn new(parts: Parts<DB>) -> Self {
-        let (answer, answers) = mpsc::unbounded_channel();
-        let Parts { group, topics, handlers, pool, broker, inputs, core, drain_limit, .. } = parts;
-        let opening = Arc::new(StartResolver {
+        let (completion_sender, completions) = mpsc::unbounded_channel();
+        let Parts { group, topics, handlers, pool, broker, inputs, scheduler, drain_limit, .. } = parts;
+        let resolver = Arc::new(StartResolver {
             topics: topics.clone(),
             handlers: handlers.clone(),
             pool: pool.clone(),
@@ -144,8 +144,8 @@ impl<DB: Store> Driver<DB> {
             counted: Mutex::default(),
             group: Arc::clone(&group),
         });
-        let goes_by_key = |(consumer, _): &Handler<DB>| consumer.options().order == Order::Key;
-        let by_key = handlers.iter().map(|of_topic| of_topic.iter().any(goes_by_key)).collect();
+        let orders_by_key = |(consumer, _): &Handler<DB>| consumer.options().order == Order::Key;
+        let by_key = handlers.iter().map(|of_topic| of_topic.iter().any(orders_by_key)).collect();
         let metrics =
             GroupMetrics::new(&group, topics.all().zip(handlers.iter().map(|handlers| names(handlers))));
         let consumers: BTreeSet<_> = handlers.iter().flat_map(|handlers| names(handlers)).collect();
@@ -163,7 +163,7 @@ impl<DB: Store> Driver<DB> {
             by_key,
             metrics,
             job_log: JobLog::new(Some(Arc::clone(&group)), &parts.health),
-            log: Log::new(Arc::clone(&group)),
+            log: GroupLog::new(Arc::clone(&group)),
             session_timeout: parts.session_timeout,
             observers: parts.observers,
             health: parts.health,
@@ -171,8 +171,8 @@ impl<DB: Store> Driver<DB> {
             intervals: parts.intervals,
             parked: parts.parked,
             actions: Vec::new(),
-            zero: Instant::now(),
-            owned: Owned::default(),
+            clock_origin: Instant::now(),
+            owned: OwnedPartitions::default(),
             stalls: StallDetector::new(Millis::from(parts.intervals.idle)),
             gate: TruncationGate::default(),
             check_rounds: 0,
@@ -181,44 +181,44 @@ impl<DB: Store> Driver<DB> {
             epochs: 0,
             rows: BTreeMap::new(),
             running: BTreeMap::new(),
-            failures: Failures::default(),
-            heard_of_group: false,
+            failures: LastFailures::default(),
+            has_joined: false,
             drain_deadline: None,
             stopping: false,
             finished: false,
-            stopped: None,
+            error: None,
             group,
             topics,
             handlers,
             connections: Connections::keeping(&pool),
             broker,
             inputs,
-            core,
+            scheduler,
             drain_limit,
-            opening,
-            answers,
-            answer,
+            resolver,
+            completions,
+            completion_sender,
         }
     }
 
     /// Runs until shutdown or a fatal error.
     pub(super) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<(), WorkerError> {
-        let mut look = tokio::time::interval(self.intervals.inspect);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut explain = self.zero + EXPLAIN_AFTER;
-        let (mut answers, mut paused) = (Vec::new(), self.pauses.subscribe());
+        let mut inspection = tokio::time::interval(self.intervals.inspect);
+        inspection.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut explain = self.clock_origin + JOIN_NOTICE_DELAY;
+        let (mut completions, mut paused) = (Vec::new(), self.pauses.subscribe());
         while !self.finished {
-            let wake = self.core.next_wakeup().map(|at| self.zero + Duration::from_millis(at.0));
+            let wake = self.scheduler.next_wakeup().map(|at| self.clock_origin + Duration::from_millis(at.0));
             tokio::select! {
                 // Check rare events first, so that a backlog cannot delay a shutdown or a deadline.
                 biased;
                 _ = stop.wait_for(|stop| *stop), if !self.stopping => {
-                    self.begin_to_stop();
+                    self.begin_shutdown();
                     self.step(Event::Drain);
                 }
                 () = sleep_until(self.drain_deadline) => {
                     self.drain_deadline = None;
-                    let tps = self.core.snapshot().partitions.iter().map(|partition| partition.tp).collect();
+                    let tps = self.scheduler.snapshot().partitions.iter().map(|partition| partition.tp).collect();
                     self.step(Event::DrainDeadline { tps });
                 }
                 () = sleep_until(self.owned.deadline()) => {
@@ -229,18 +229,18 @@ impl<DB: Store> Driver<DB> {
                     let paused = paused.borrow_and_update().clone();
                     self.pause_handlers(&paused);
                 }
-                _ = look.tick() => self.look(),
-                () = tokio::time::sleep_until(explain), if !self.heard_of_group => {
+                _ = inspection.tick() => self.inspect(),
+                () = tokio::time::sleep_until(explain), if !self.has_joined => {
                     self.log.waiting_for_group(self.session_timeout);
-                    explain = Instant::now() + self.session_timeout.max(EXPLAIN_AFTER);
+                    explain = Instant::now() + self.session_timeout.max(JOIN_NOTICE_DELAY);
                 }
-                _ = self.answers.recv_many(&mut answers, 256) => {
-                    for answer in answers.drain(..) {
-                        self.answered(answer);
+                _ = self.completions.recv_many(&mut completions, 256) => {
+                    for completion in completions.drain(..) {
+                        self.complete(completion);
                     }
                 }
                 input = self.inputs.recv() => match input {
-                    Some(input) => self.take(input),
+                    Some(input) => self.handle_input(input),
                     None => self.poll_thread_ended(),
                 },
                 () = sleep_until(wake) => self.step(Event::Tick),
@@ -251,14 +251,14 @@ impl<DB: Store> Driver<DB> {
             }
         }
         self.close().await;
-        self.stopped.map_or(Ok(()), Err)
+        self.error.map_or(Ok(()), Err)
     }
 
     /// Handles an unexpected exit of the poll thread. Running jobs finish on their own, and Kafka redelivers their
     /// records.
     fn poll_thread_ended(&mut self) {
         self.finished = true;
-        self.stopped
+        self.error
             .get_or_insert_with(|| WorkerError::Internal("the poll thread exited unexpectedly".to_owned()));
     }
 
@@ -270,8 +270,8 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    fn begin_to_stop(&mut self) {
-        self.health.update(|health| health.stopping(self.stopped.as_ref().map(ToString::to_string)));
+    fn begin_shutdown(&mut self) {
+        self.health.update(|health| health.stopping(self.error.as_ref().map(ToString::to_string)));
         self.stopping = true;
         self.drain_deadline = Some(Instant::now() + self.drain_limit);
     }
@@ -293,14 +293,14 @@ impl<DB: Store> Driver<DB> {
     }
 
     fn step(&mut self, event: Event<Arc<Message>>) {
-        self.core.step(self.now(), event, &mut self.actions);
+        self.scheduler.step(self.now(), event, &mut self.actions);
     }
 
     fn now(&self) -> Millis {
-        Millis::from(self.zero.elapsed())
+        Millis::from(self.clock_origin.elapsed())
     }
 
-    fn row(&self, lane: LaneId, epoch: Epoch) -> Option<Row> {
+    fn row(&self, lane: LaneId, epoch: Epoch) -> Option<ProgressRow> {
         self.rows.get(&(lane.tp, epoch))?.get(usize::from(lane.handler)).cloned()
     }
 

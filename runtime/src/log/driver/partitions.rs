@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use super::{Driver, Running};
-use crate::log::completion::{Completion, Opened, StartOutcome};
+use crate::log::completion::{Completion, ResolvedStarts, StartOutcome};
 use crate::log::jobs::UNRECORDED;
 use crate::log::start;
 use crate::notice::Notice;
@@ -22,7 +22,7 @@ impl<DB: Store> Driver<DB> {
         self.open_after(Duration::ZERO, tps);
     }
 
-    pub(super) fn open_after(&mut self, pause: Duration, tps: &[TopicPartition]) {
+    pub(super) fn open_after(&mut self, delay: Duration, tps: &[TopicPartition]) {
         let ticket = self.owned.opening(tps);
         for tp in tps {
             self.gate.close(*tp);
@@ -32,14 +32,15 @@ impl<DB: Store> Driver<DB> {
                 health.opening(&self.group, self.topics.name(*tp), tp.partition, Instant::now());
             }
         });
-        let (opening, answer, tps) = (Arc::clone(&self.opening), self.answer.clone(), tps.to_vec());
+        let (resolver, completion_sender, tps) =
+            (Arc::clone(&self.resolver), self.completion_sender.clone(), tps.to_vec());
         tokio::spawn(async move {
-            tokio::time::sleep(pause).await;
-            opening.run(tps, ticket, answer).await;
+            tokio::time::sleep(delay).await;
+            resolver.run(tps, ticket, completion_sender).await;
         });
     }
 
-    pub(super) fn opened(&mut self, opened: Opened) {
+    pub(super) fn opened(&mut self, opened: ResolvedStarts) {
         let mut starts = Vec::new();
         self.health.update(|health| health.record_start_lookup(&self.group, opened.error.as_deref()));
         if let Some(error) = &opened.error {
@@ -50,12 +51,12 @@ impl<DB: Store> Driver<DB> {
             self.log.truncated(self.topics.name(*tp), tp.partition, message);
             self.metrics.reopened(ReopenReason::Truncated, 1);
         }
-        for (tp, found) in opened.found {
+        for (tp, found) in opened.outcomes {
             if !self.owned.is_opening(tp, &opened.ticket) {
                 continue;
             }
             match found {
-                StartOutcome::Start { at, leader_epoch, gone, lanes, notes } => {
+                StartOutcome::Start { offset: at, leader_epoch, deleted: gone, lanes, notes } => {
                     self.epochs += 1;
                     let epoch = Epoch(self.epochs);
                     self.owned.opened(tp, epoch);
@@ -75,7 +76,7 @@ impl<DB: Store> Driver<DB> {
                     let lanes = lanes.iter().map(|lane| lane.start).collect();
                     self.step(Event::Assigned { tp, epoch, start: Some(NextOffset(at)), lanes });
                 }
-                StartOutcome::Refused(reason) => self.refuse(tp, &reason),
+                StartOutcome::Halted(reason) => self.halt(tp, &reason),
             }
         }
         if !starts.is_empty() {
@@ -84,11 +85,11 @@ impl<DB: Store> Driver<DB> {
     }
 
     /// Halts a partition until an operator intervenes.
-    pub(super) fn refuse(&mut self, tp: TopicPartition, reason: &str) {
+    pub(super) fn halt(&mut self, tp: TopicPartition, reason: &str) {
         let topic = Arc::clone(self.topics.name(tp));
         self.metrics.closed(tp);
         self.gate.close(tp);
-        if self.owned.refused(tp, reason) {
+        if self.owned.halted(tp, reason) {
             self.metrics.refused();
             self.health.update(|health| health.refused(&self.group, &topic, tp.partition, reason));
             self.log.refused(&topic, tp.partition, reason);
@@ -103,29 +104,29 @@ impl<DB: Store> Driver<DB> {
     }
 
     /// Runs the periodic inspection: updates metrics, retries halted partitions and checks for recreated topics.
-    pub(super) fn look(&mut self) {
-        self.measure();
+    pub(super) fn inspect(&mut self) {
+        self.report_state();
         if self.stopping {
             return;
         }
         self.connections.release_idle();
         self.gate.retry_failed();
         self.start_checks();
-        let refused = self.owned.all_refused();
+        let refused = self.owned.all_halted();
         if !refused.is_empty() {
             self.open(&refused);
         }
-        let (broker, answer) = (self.broker.clone(), self.answer.clone());
+        let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
         tokio::spawn(async move {
             let ids = broker.topic_ids().await;
             let hidden = ids
                 .as_ref()
                 .map(|ids| ids.iter().map(|id| id.err().and_then(Denial::of).is_some()).collect());
-            let _gone = answer.send(Completion::AccessProbed(hidden.ok()));
+            let _closed = completion_sender.send(Completion::AccessProbed(hidden.ok()));
             match ids {
                 Ok(ids) => {
                     let ids = ids.into_iter().map(Result::ok).collect();
-                    let _gone = answer.send(Completion::TopicIds(ids));
+                    let _closed = completion_sender.send(Completion::TopicIds(ids));
                 }
                 // No broker responded, so re-add the bootstrap brokers. The next inspection checks the topics again.
                 Err(error) if error.is_unanswered() => broker.readd_brokers(),
@@ -134,8 +135,8 @@ impl<DB: Store> Driver<DB> {
         });
     }
 
-    pub(super) fn measure(&mut self) {
-        let snapshot = self.core.snapshot();
+    pub(super) fn report_state(&mut self) {
+        let snapshot = self.scheduler.snapshot();
         let Self { metrics, owned, topics, broker, .. } = self;
         let end = |tp| broker.known_end(tp);
         metrics.update_gauges(&snapshot, owned.stages(), |tp| Arc::clone(topics.name(tp)), end);
@@ -192,12 +193,12 @@ impl<DB: Store> Driver<DB> {
             }
             if stored.topic_id.is_nil() {
                 // Reopening the partition stores the topic id.
-                self.open_again(vec![(tp, epoch)]);
+                self.reopen(vec![(tp, epoch)]);
             } else {
                 let name = self.handlers[usize::from(tp.topic)].first().map_or("", |(c, _)| c.name());
                 let reason = start::recreated(name, stored, *actual);
                 self.step(Event::Lost { tps: vec![tp] });
-                self.refuse(tp, &reason);
+                self.halt(tp, &reason);
             }
         }
     }
@@ -218,7 +219,7 @@ impl<DB: Store> Driver<DB> {
         self.owned.released(tps);
     }
 
-    pub(super) fn open_again(&mut self, tps: Vec<(TopicPartition, Epoch)>) {
+    pub(super) fn reopen(&mut self, tps: Vec<(TopicPartition, Epoch)>) {
         let current = tps.into_iter().filter(|(tp, epoch)| self.owned.epoch(*tp) == Some(*epoch));
         let tps: Vec<TopicPartition> = current.map(|(tp, _)| tp).collect();
         if !tps.is_empty() {

@@ -20,16 +20,16 @@ impl<DB: Store> Driver<DB> {
         if due.is_empty() {
             return;
         }
-        let (broker, answer) = (self.broker.clone(), self.answer.clone());
+        let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
         tokio::spawn(async move {
             let logs = broker.log_ranges(due.iter().map(|idle| idle.tp).collect()).await;
             let probes = due.into_iter().map(|idle| (idle, logs.of(idle.tp))).collect();
-            let _gone = answer.send(Completion::Probed(probes));
+            let _closed = completion_sender.send(Completion::Probed(probes));
         });
     }
 
     pub(super) fn probed(&mut self, probes: Vec<(Idle, Result<LogRange, LookupError>)>) {
-        self.stalls.observe(self.now(), &self.core.snapshot());
+        self.stalls.observe(self.now(), &self.scheduler.snapshot());
         let mut rebuild = None;
         for (idle @ Idle { tp, epoch, next }, log) in probes {
             let position = self.position(tp, next);
@@ -51,7 +51,7 @@ impl<DB: Store> Driver<DB> {
             }
         }
         self.start_checks();
-        self.measure();
+        self.report_state();
         if let Some(rebuild) = rebuild {
             self.broker.command(rebuild);
         }

@@ -45,11 +45,11 @@ impl<DB: Store> Driver<DB> {
             return;
         }
         self.check_rounds += 1;
-        let (resolver, answer) = (Arc::clone(&self.opening), self.answer.clone());
+        let (resolver, completion_sender) = (Arc::clone(&self.resolver), self.completion_sender.clone());
         tokio::spawn(async move {
-            let report = |check, result| drop(answer.send(Completion::Checked(check, result)));
+            let report = |check, result| drop(completion_sender.send(Completion::Checked(check, result)));
             resolver.log_check().accepted(&resolver.broker, checks, report).await;
-            let _gone = answer.send(Completion::CheckRoundEnded);
+            let _closed = completion_sender.send(Completion::CheckRoundEnded);
         });
     }
 
@@ -59,7 +59,7 @@ impl<DB: Store> Driver<DB> {
         match is_intact {
             Ok(true) => {
                 let Some(cleared) = self.gate.intact(check) else { return };
-                if cleared.was_paused && !self.core.is_paused(tp) {
+                if cleared.was_paused && !self.scheduler.is_paused(tp) {
                     self.broker.command(Command::Resume(tp, epoch));
                 }
                 self.accept_records(cleared.records);
@@ -78,7 +78,7 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn reopen_out_of_range(&mut self, tp: TopicPartition, epoch: Epoch) {
         self.metrics.reopened(ReopenReason::OffsetOutOfRange, 1);
-        self.open_again(vec![(tp, epoch)]);
+        self.reopen(vec![(tp, epoch)]);
     }
 
     fn anchor(&self, tp: TopicPartition, epoch: Epoch) -> Option<Anchor> {

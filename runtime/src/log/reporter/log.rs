@@ -13,12 +13,12 @@ use handstamp_kafka::{ClientError, LookupError};
 
 /// One client's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
 #[derive(Debug)]
-pub(crate) struct Log {
+pub(crate) struct GroupLog {
     group: Arc<str>,
     limiter: Limiter,
 }
 
-impl Log {
+impl GroupLog {
     pub(crate) fn new(group: Arc<str>) -> Self {
         Self { group, limiter: Limiter::default() }
     }
@@ -131,14 +131,14 @@ impl Log {
         }
     }
 
-    pub(crate) fn broker_answers(&mut self) {
+    pub(crate) fn broker_responded(&mut self) {
         if self.limiter.reset("broker") {
             info!(group = &*self.group, "the brokers are reachable again");
         }
     }
 
-    pub(crate) fn trouble(&mut self, trouble: &ClientError) {
-        let (kind, text) = match trouble {
+    pub(crate) fn client_error(&mut self, error: &ClientError) {
+        let (kind, text) = match error {
             ClientError::Broker { code } => (
                 "broker",
                 format!(

@@ -110,18 +110,18 @@ pub async fn a_slow_handler_keeps_its_messages(queue: &impl TestQueue) {
     let scene = Scene::new(queue, &[]).await;
     let workers = [scene.start(Fault::None), scene.start(Fault::None)];
     let controls = workers.each_ref().map(|worker| Arc::clone(&worker.controls));
-    until("both workers receive", async || controls.iter().all(|one| one.lock().receives > 0)).await;
+    until("both workers receive", async || controls.iter().all(|control| control.lock().receives > 0)).await;
     queue.publish(&sent).await;
-    until("the handler hangs", async || controls.iter().any(|one| one.lock().hangs > 0)).await;
+    until("the handler hangs", async || controls.iter().any(|control| control.lock().hangs > 0)).await;
     sleep((3 * scene.hold).min(Duration::from_secs(25))).await;
-    for one in &controls {
-        one.lock().is_fixed = true;
+    for control in &controls {
+        control.lock().is_fixed = true;
     }
     scene.until_applied(sent.len()).await;
     let [first, second] = workers;
     first.stop().await.expect("a clean shutdown");
     scene.verify(second, &sent, &[]).await;
-    assert_eq!(controls.iter().map(|one| one.lock().received.len()).sum::<usize>(), sent.len());
+    assert_eq!(controls.iter().map(|control| control.lock().received.len()).sum::<usize>(), sent.len());
 }
 
 /// A worker resumes with expired deliveries after another may have taken over.
