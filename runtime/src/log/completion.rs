@@ -5,6 +5,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::ownership::Ticket;
+use super::start_error::StartError;
 use handstamp_flow::truncation::{Anchor, LogRange};
 use handstamp_flow::{Check, Epoch, Idle, JobId, LaneStart, NextOffset, Saved, TopicPartition};
 use handstamp_inbox::apply::{JobDone, JobFailure};
@@ -22,7 +23,7 @@ pub(super) enum Completion {
     /// For each topic, whether describing it was denied. `None` if the request failed.
     AccessProbed(Option<Vec<bool>>),
     /// Whether a log still has what was accepted from it.
-    Checked(Check, Result<bool, String>),
+    Checked(Check, Result<bool, StartError>),
     CheckRoundEnded,
     Probed(Vec<(Idle, Result<LogRange, LookupError>)>),
 }
@@ -44,7 +45,7 @@ pub(super) struct ResolvedStarts {
     pub(super) ticket: Ticket,
     pub(super) outcomes: Vec<(TopicPartition, StartOutcome)>,
     /// Why some partitions are unresolved. The resolver keeps retrying them.
-    pub(super) error: Option<String>,
+    pub(super) error: Option<StartError>,
     /// Rows that were rewound after log truncation, each with its message.
     pub(super) rewound: Vec<(TopicPartition, String)>,
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
+use super::start_error::StartError;
 use handstamp_flow::truncation::{Anchor, Divergence, Hazard, LogRange, Recovery};
 use handstamp_flow::{Check, TopicPartition};
 use handstamp_inbox::apply::Consumer;
@@ -35,7 +36,7 @@ impl LogCheck {
         tp: TopicPartition,
         row: &Progress,
         log: LogRange,
-    ) -> Result<RowStatus, String> {
+    ) -> Result<RowStatus, StartError> {
         let unexplained = (row.log_end.is_some() || row.next > log.high).then_some(Divergence::Unexplained);
         let Some(divergence) = self.compare(tp, row.anchor, log).await?.or(unexplained) else {
             return Ok(RowStatus::Intact);
@@ -54,7 +55,7 @@ impl LogCheck {
             Divergence::Somewhere | Divergence::Unexplained => "at an unknown offset".to_owned(),
         };
         let fact = format!("the log was truncated {place} after `{name}` had reached {}", row.next);
-        Ok(match recovery.await.map_err(|error| error.to_string())? {
+        Ok(match recovery.await? {
             Recovery::Rewind(offset) => RowStatus::Rewound(format!(
                 "{fact}: reading again from {}; the inbox skips duplicates",
                 offset.min(row.next)
@@ -74,7 +75,7 @@ impl LogCheck {
         &self,
         broker: &Broker,
         checks: Vec<(Check, Option<Anchor>)>,
-        report: impl Fn(Check, Result<bool, String>),
+        report: impl Fn(Check, Result<bool, StartError>),
     ) {
         let tps: Vec<_> = checks.iter().map(|(check, _)| check.tp).collect();
         let mut logs = FreshRanges::new(broker);
@@ -83,7 +84,7 @@ impl LogCheck {
             let is_intact = match logs.of(check.tp) {
                 Ok(log) if !(log.low..=log.high).contains(&check.next) => Ok(false),
                 Ok(log) => self.compare(check.tp, anchor, log).await.map(|divergence| divergence.is_none()),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(error.into()),
             };
             report(check, is_intact);
         }
@@ -94,7 +95,7 @@ impl LogCheck {
         tp: TopicPartition,
         anchor: Option<Anchor>,
         log: LogRange,
-    ) -> Result<Option<Divergence>, String> {
+    ) -> Result<Option<Divergence>, StartError> {
         let Some(anchor) = anchor else { return Ok(None) };
         self.sample(move |sampler| anchor.compare(log, |offset| sampler.first_from(tp, offset))).await
     }
@@ -105,7 +106,7 @@ impl LogCheck {
         tp: TopicPartition,
         next: i64,
         log: LogRange,
-    ) -> Result<Option<Anchor>, String> {
+    ) -> Result<Option<Anchor>, StartError> {
         if next <= log.low {
             return Ok(None);
         }
@@ -116,7 +117,7 @@ impl LogCheck {
     async fn sample<T: Send + 'static, E: ToString>(
         &self,
         read: impl FnOnce(&mut Sampler) -> Result<T, E> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, StartError> {
         let sampler = Arc::clone(&self.0);
         let task = tokio::task::spawn_blocking(move || {
             let mut sampler = sampler.lock().unwrap_or_else(PoisonError::into_inner);
@@ -124,7 +125,7 @@ impl LogCheck {
         });
         task.await
             .unwrap_or_else(|panic| Err(panic.to_string()))
-            .map_err(|error| format!("failed to check the log for truncation: {error}"))
+            .map_err(|cause| StartError::Sampling { cause })
     }
 }
 

@@ -11,6 +11,7 @@ mod ownership;
 mod reporter;
 mod retention;
 mod start;
+mod start_error;
 mod supervisor;
 mod topics;
 

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::completion::{Completion, OpenLane, ProgressRow, ResolvedStarts, StartOutcome};
 use super::log_check::{FreshRanges, LogCheck, RowStatus};
 use super::ownership::Ticket;
+use super::start_error::StartError;
 use handstamp_flow::OutOfRange;
 use handstamp_flow::start::{self, Identity, Place, Refusal};
 use handstamp_flow::truncation::LogRange;
@@ -43,7 +44,7 @@ pub(super) struct StartResolver<DB: Store> {
 struct StartState {
     cluster: Arc<str>,
     /// Topic ids, indexed by topic.
-    ids: Vec<Result<Uuid, String>>,
+    ids: Vec<Result<Uuid, StartError>>,
     committed: BTreeMap<TopicPartition, Committed>,
     /// Indexed by topic, then by handler.
     rows: BTreeMap<(u16, usize), Vec<Progress>>,
@@ -78,7 +79,7 @@ impl<DB: Store> StartResolver<DB> {
         &self,
         tps: &mut Vec<TopicPartition>,
         rewound: &mut Vec<(TopicPartition, String)>,
-    ) -> (Vec<(TopicPartition, StartOutcome)>, Option<String>) {
+    ) -> (Vec<(TopicPartition, StartOutcome)>, Option<StartError>) {
         let read = match self.read(tps).await {
             Ok(read) => self.create_first_rows(tps, read).await,
             Err(error) => Err(error),
@@ -119,22 +120,23 @@ impl<DB: Store> StartResolver<DB> {
         }
     }
 
-    async fn read(&self, tps: &[TopicPartition]) -> Result<StartState, String> {
-        let cluster = self.broker.cluster_id().await.map_err(text)?.into();
+    async fn read(&self, tps: &[TopicPartition]) -> Result<StartState, StartError> {
+        let cluster = self.broker.cluster_id().await?.into();
         let mut ids = Vec::new();
-        for (id, topic) in self.broker.topic_ids().await.map_err(text)?.into_iter().zip(self.topics.names()) {
-            ids.push(id.map_err(|code| format!("topic `{topic}`: {code}")));
+        for (id, topic) in self.broker.topic_ids().await?.into_iter().zip(self.topics.names()) {
+            ids.push(
+                id.map_err(|code| StartError::TopicId { topic: topic.to_owned(), cause: code.to_string() }),
+            );
         }
-        let committed = self.broker.committed(tps.to_vec()).await.map_err(text)?.into_iter().collect();
+        let committed = self.broker.committed(tps.to_vec()).await?.into_iter().collect();
         let (mut rows, mut draining) = (BTreeMap::new(), BTreeMap::new());
         for tp in tps {
             for (handler, (consumer, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
                 if let std::collections::btree_map::Entry::Vacant(entry) = rows.entry((tp.topic, handler)) {
                     let topic = self.topics.name(*tp);
-                    entry.insert(progress::read(&self.pool, *id, topic).await.map_err(text)?);
+                    entry.insert(progress::read(&self.pool, *id, topic).await?);
                     if consumer.options().workers.is_none() && consumer.options().order != Order::None {
-                        let stored =
-                            pending::stored_partitions(&self.pool, *id, topic).await.map_err(text)?;
+                        let stored = pending::stored_partitions(&self.pool, *id, topic).await?;
                         draining.extend(
                             stored
                                 .into_iter()
@@ -148,7 +150,7 @@ impl<DB: Store> StartResolver<DB> {
     }
 
     /// Stores the ids that topics have gained through a broker upgrade.
-    async fn adopt_topic_ids(&self, mut read: StartState) -> Result<StartState, String> {
+    async fn adopt_topic_ids(&self, mut read: StartState) -> Result<StartState, StartError> {
         for (&(topic, handler), rows) in &mut read.rows {
             if let Some(&Ok(topic_id)) = read.ids.get(usize::from(topic))
                 && !topic_id.is_nil()
@@ -159,8 +161,8 @@ impl<DB: Store> StartResolver<DB> {
             {
                 let (_, id) = self.handlers[usize::from(topic)][handler];
                 let identified = TrackedPartition { topic_id, ..row.partition.clone() };
-                progress::adopt_topic_id(&self.pool, id, &identified).await.map_err(text)?;
-                *rows = progress::read(&self.pool, id, &identified.topic).await.map_err(text)?;
+                progress::adopt_topic_id(&self.pool, id, &identified).await?;
+                *rows = progress::read(&self.pool, id, &identified.topic).await?;
             }
         }
         Ok(read)
@@ -174,7 +176,7 @@ impl<DB: Store> StartResolver<DB> {
         &self,
         tps: &[TopicPartition],
         mut read: StartState,
-    ) -> Result<StartState, String> {
+    ) -> Result<StartState, StartError> {
         let topics: BTreeSet<u16> = tps.iter().map(|tp| tp.topic).collect();
         for topic in topics {
             let handlers = &self.handlers[usize::from(topic)];
@@ -186,19 +188,19 @@ impl<DB: Store> StartResolver<DB> {
             else {
                 continue;
             };
-            let partitions = self.broker.partitions(topic).await.map_err(text)?;
+            let partitions = self.broker.partitions(topic).await?;
             // With `start_at = earliest`, the start does not depend on timing, so an unreachable partition can be
             // skipped instead of blocking the others.
             let skips_unreachable =
                 new.iter().all(|index| handlers[*index].0.options().start_at == StartAt::Earliest);
             let mut rows = Vec::new();
-            let offsets = self.broker.committed(partitions.clone()).await.map_err(text)?;
+            let offsets = self.broker.committed(partitions.clone()).await?;
             let logs = self.broker.log_ranges(partitions).await;
             for (tp, committed) in offsets {
                 let committed = match committed {
                     Ok(committed) => committed.map(NextOffset),
                     Err(_) if skips_unreachable => continue,
-                    Err(error) => return Err(text(error)),
+                    Err(error) => return Err(error.into()),
                 };
                 // A halted partition gets no row until an operator intervenes.
                 let Ok(start) =
@@ -209,20 +211,20 @@ impl<DB: Store> StartResolver<DB> {
                 let LogRange { low, high, .. } = match logs.of(tp) {
                     Ok(range) => range,
                     Err(_) if skips_unreachable => continue,
-                    Err(error) => return Err(text(error)),
+                    Err(error) => return Err(error.into()),
                 };
                 let offset = start.offset.within(low, high).max(low);
                 let partition = self.tracked(tp, &read, actual.topic_id);
                 rows.extend(new.iter().map(|index| (handlers[*index].1, partition.clone(), offset)));
             }
-            progress::begin(&self.pool, &rows).await.map_err(text)?;
+            progress::begin(&self.pool, &rows).await?;
             for index in new {
                 let stored = progress::read(
                     &self.pool,
                     handlers[index].1,
                     self.topics.name(TopicPartition { topic, partition: 0 }),
                 );
-                read.rows.insert((topic, index), stored.await.map_err(text)?);
+                read.rows.insert((topic, index), stored.await?);
             }
         }
         Ok(read)
@@ -276,19 +278,13 @@ impl<DB: Store> StartResolver<DB> {
         logs: &LogRanges,
         check: &LogCheck,
         rewound: &mut Vec<(TopicPartition, String)>,
-    ) -> Result<StartOutcome, String> {
-        if let Some(name) = read.draining.get(&tp) {
-            return Err(format!(
-                "`{name}` must apply its stored messages before it resumes without `mode = stored`; \
-                 `handstamp stats {name}` counts them, and the dead letters that may block them"
-            ));
+    ) -> Result<StartOutcome, StartError> {
+        if let Some(&consumer) = read.draining.get(&tp) {
+            return Err(StartError::HasStoredMessages { consumer });
         }
         let actual = read.identity(tp)?;
-        let committed = match read.committed.get(&tp) {
-            Some(Ok(committed)) => committed.map(NextOffset),
-            Some(Err(error)) => return Err(error.to_string()),
-            None => return Err("the broker did not return the group's committed offset".to_owned()),
-        };
+        let committed =
+            read.committed.get(&tp).ok_or(StartError::NoCommittedOffset)?.clone()?.map(NextOffset);
         let resolve = |committed, read: &StartState| {
             start::decide(&self.place(tp), committed, &actual, &self.progress_of(tp, read))
         };
@@ -296,7 +292,7 @@ impl<DB: Store> StartResolver<DB> {
             Ok(start) => start,
             Err(refusal) => return Ok(StartOutcome::Halted(refusal.to_string())),
         };
-        let log = logs.of(tp).map_err(text)?;
+        let log = logs.of(tp)?;
         let mut halted = Vec::new();
         for (index, (consumer, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
             let Some(row) = read.row(tp, index) else { continue };
@@ -305,10 +301,10 @@ impl<DB: Store> StartResolver<DB> {
                 RowStatus::Halted(reason) => halted.push(reason),
                 RowStatus::Rewound(message) => {
                     rewound.push((tp, message));
-                    let rows = progress::read(&self.pool, *id, self.topics.name(tp)).await.map_err(text)?;
+                    let rows = progress::read(&self.pool, *id, self.topics.name(tp)).await?;
                     read.rows.insert((tp.topic, index), rows);
                     // The group's offset belongs to the lost records.
-                    start = resolve(None, read).map_err(text)?;
+                    start = resolve(None, read)?;
                 }
             }
         }
@@ -326,7 +322,7 @@ impl<DB: Store> StartResolver<DB> {
         check: &LogCheck,
         start: &start::Start,
         log: LogRange,
-    ) -> Result<StartOutcome, String> {
+    ) -> Result<StartOutcome, StartError> {
         let handlers = &self.handlers[usize::from(tp.topic)];
         let stored = |handler| read.row(tp, handler);
         let LogRange { low, high, leader_epoch } = log;
@@ -343,7 +339,7 @@ impl<DB: Store> StartResolver<DB> {
             }
             for (index, (consumer, id)) in handlers.iter().enumerate() {
                 if let Some(row) = stored(index).filter(|row| row.next < low) {
-                    progress::skip_gap(&self.pool, (consumer.name(), *id), row, low).await.map_err(text)?;
+                    progress::skip_gap(&self.pool, (consumer.name(), *id), row, low).await?;
                 }
             }
             notes.push(format!("{outside}: resuming at the earliest offset (on_out_of_range = earliest)"));
@@ -355,9 +351,9 @@ impl<DB: Store> StartResolver<DB> {
                 Progress { next: row.next.max(low), ..row.clone() }
             } else {
                 let partition = self.tracked(tp, read, read.identity(tp)?.topic_id);
-                let row = progress::create(&self.pool, *id, &partition, offset).await.map_err(text)?;
+                let row = progress::create(&self.pool, *id, &partition, offset).await?;
                 if row.next != offset {
-                    return Err("another worker created the progress row concurrently".to_owned());
+                    return Err(StartError::RowCreatedConcurrently);
                 }
                 row
             };
@@ -440,7 +436,7 @@ impl<DB: Store> StartResolver<DB> {
 
 impl StartState {
     /// Returns the current topic id and cluster id.
-    fn identity(&self, tp: TopicPartition) -> Result<Identity, String> {
+    fn identity(&self, tp: TopicPartition) -> Result<Identity, StartError> {
         let topic_id = self.ids.get(usize::from(tp.topic)).cloned().unwrap_or_else(|| Ok(Uuid::nil()))?;
         Ok(Identity { cluster: self.cluster.to_string(), topic_id })
     }
@@ -491,9 +487,4 @@ fn isolation_note(consumer: &str, restarts: &Restarts) -> String {
 pub(super) fn recreated(consumer: &str, row: &TrackedPartition, actual: Uuid) -> String {
     let (topic, consumer) = (row.topic.to_string(), consumer.to_owned());
     Refusal::TopicRecreated { topic, consumer, stored: row.topic_id, actual }.to_string()
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "made for map_err")]
-fn text(error: impl ToString) -> String {
-    error.to_string()
 }

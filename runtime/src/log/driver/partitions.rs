@@ -42,7 +42,8 @@ impl<DB: Store> Driver<DB> {
 
     pub(super) fn opened(&mut self, opened: ResolvedStarts) {
         let mut starts = Vec::new();
-        self.health.update(|health| health.record_start_lookup(&self.group, opened.error.as_deref()));
+        let error = opened.error.as_ref().map(ToString::to_string);
+        self.health.update(|health| health.record_start_lookup(&self.group, error.as_deref()));
         if let Some(error) = &opened.error {
             self.log.opening_failed(error);
             self.metrics.lookup_failed();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::Driver;
 use crate::log::completion::Completion;
+use crate::log::start_error::StartError;
 use handstamp_flow::truncation::Anchor;
 use handstamp_flow::{Arriving, Check, Epoch, TopicPartition};
 use handstamp_inbox::store::Store;
@@ -54,7 +55,7 @@ impl<DB: Store> Driver<DB> {
     }
 
     /// `is_intact` says whether the log still has everything that was accepted, and the offset after it.
-    pub(super) fn checked(&mut self, check: Check, is_intact: Result<bool, String>) {
+    pub(super) fn checked(&mut self, check: Check, is_intact: Result<bool, StartError>) {
         let Check { tp, epoch, .. } = check;
         match is_intact {
             Ok(true) => {

@@ -7,13 +7,14 @@ use handstamp_core::duration;
 use handstamp_ops::limiter::Limiter;
 use tracing::{error, info, warn};
 
+use crate::log::start_error::StartError;
 use handstamp_core::message::Position;
 use handstamp_flow::ReassignReason;
 use handstamp_kafka::{ClientError, LookupError};
 
 /// One client's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
 #[derive(Debug)]
-pub(crate) struct GroupLog {
+pub(in crate::log) struct GroupLog {
     group: Arc<str>,
     limiter: Limiter,
 }
@@ -52,13 +53,13 @@ impl GroupLog {
         );
     }
 
-    pub(crate) fn opening_failed(&mut self, cause: &str) {
+    pub(crate) fn opening_failed(&mut self, cause: &StartError) {
         if let Some(repeats) = self.should_log("opening") {
             warn!(group = &*self.group, repeats, "failed to resolve start offsets; retrying: {cause}");
         }
     }
 
-    pub(crate) fn unchecked(&mut self, topic: &str, partition: i32, cause: &str) {
+    pub(crate) fn unchecked(&mut self, topic: &str, partition: i32, cause: &StartError) {
         if let Some(repeats) = self.should_log("unchecked") {
             warn!(
                 group = &*self.group,
