@@ -218,10 +218,10 @@ mod tests {
 
     #[test]
     fn refused_copies_back_off_from_seconds_to_a_day() {
-        let day = i64::from(MAX_RETRY_DELAY);
-        assert_eq!(retry_delay(RefusalScope::Topic, 30 * day), MIN_RETRY_DELAY);
+        let day = 86_400;
+        assert_eq!(retry_delay(RefusalScope::Topic, 30 * day), 10);
         let letters =
             [-5, 0, 60, 7_200, 30 * day, i64::MAX].map(|waited| retry_delay(RefusalScope::Record, waited));
-        assert_eq!(letters, [MIN_RETRY_DELAY, MIN_RETRY_DELAY, 30, 3_600, MAX_RETRY_DELAY, MAX_RETRY_DELAY]);
+        assert_eq!(letters, [10, 10, 30, 3_600, 86_400, 86_400]);
     }
 }
