@@ -93,6 +93,7 @@ mod avro;
 pub mod docs;
 mod error;
 mod isolation;
+mod job_report;
 #[cfg(feature = "kafka")]
 mod log;
 mod notice;

@@ -16,7 +16,7 @@ use super::start_gate::StartGate;
 use super::terms;
 use crate::context::{WorkerContext, stopped};
 use crate::error::WorkerError;
-use crate::notice::Notice;
+use crate::job_report::{LoggedJob, MessageOrigin};
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
@@ -500,7 +500,6 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         let mut ended =
             handler.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
 
-        let id = |index: usize| messages[index].id().map(str::to_owned);
         let position = &|index: usize| self.describe(&items[index]);
         let info = JobInfo {
             consumer,
@@ -510,37 +509,15 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             took: started.elapsed(),
             position,
         };
-        match &mut ended {
-            Ok(done) => {
-                mark_redeliveries(done, items);
-                lock(log).done(info, done);
-                for (index, &disposition) in done.dispositions.iter().enumerate() {
-                    context.observers.notify(&Notice::QueueDone {
-                        consumer,
-                        source: Arc::clone(name),
-                        id: id(index),
-                        disposition,
-                    });
-                }
-            }
-            Err(failed) if lock(log).failed(info, failed) => {
-                let (source, kind, error) =
-                    (Arc::clone(name), failed.failure.kind(), failed.failure.to_string());
-                context.observers.notify(&Notice::QueueFailed {
-                    consumer,
-                    source,
-                    id: id(failed.at),
-                    kind,
-                    error,
-                    attempt,
-                });
-            }
-            Err(failed) => failed
-                .sharing
-                .left_state
-                .into_iter()
-                .for_each(|state| lock(&self.batch_mode).left_state(state)),
+        if let Ok(done) = &mut ended {
+            mark_redeliveries(done, items);
         }
+        let logged = LoggedJob::log(&mut lock(log), info, &ended);
+        let origin = |index: usize| MessageOrigin::Queue {
+            source: Arc::clone(name),
+            id: messages[index].id().map(str::to_owned),
+        };
+        logged.notify(&context.observers, info, origin, |state| lock(&self.batch_mode).left_state(state));
         JobEnd::of(&ended, messages.len())
     }
 
