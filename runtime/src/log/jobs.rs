@@ -58,9 +58,9 @@ impl LastFailures {
         self.find(lane, offset)?.key.as_deref()
     }
 
-    pub(super) fn park(&self, sub_lane: (LaneId, u16), offset: Option<Offset>, attempts: u32) -> apply::Task {
+    pub(super) fn park(&self, sub_lane: (LaneId, u16), offset: Offset, attempts: u32) -> apply::Task {
         let (reason, error) = match self.0.get(&sub_lane) {
-            Some(failure) if Some(failure.offset) == offset => (failure.reason, failure.error.clone()),
+            Some(failure) if failure.offset == offset => (failure.reason, failure.error.clone()),
             _ => (Reason::Failed, UNRECORDED.to_owned()),
         };
         apply::Task::Park { reason, error, attempts }
@@ -193,14 +193,14 @@ pub(super) async fn save<DB: Store>(
         .collect();
     failpoint::reached(Point::InProgressSave);
     let mut written = match progress::save(&pool, &writes).await {
-        Ok(saved) => saved.into_iter().map(result).collect(),
+        Ok(rows) => rows.into_iter().map(result).collect(),
         Err(error) => {
             tracing::debug!(%error, "failed to save progress; retrying");
             vec![SavedResult::Failed; writes.len()]
         }
     }
     .into_iter();
-    let saved = requests
+    let results = requests
         .into_iter()
         .map(|(save, row)| Saved {
             lane: save.lane,
@@ -209,7 +209,7 @@ pub(super) async fn save<DB: Store>(
             result: row.and_then(|_| written.next()).unwrap_or(SavedResult::Failed),
         })
         .collect();
-    let _closed = completion_sender.send(Completion::Saved(saved));
+    let _closed = completion_sender.send(Completion::Saved(results));
 }
 
 fn result(saved: progress::Saved) -> SavedResult {

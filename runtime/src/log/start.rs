@@ -7,6 +7,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 
 use super::completion::{Completion, OpenLane, ProgressRow, ResolvedStarts, StartOutcome};
+use super::handlers::{Handler, Handlers};
 use super::log_check::{FreshRanges, LogCheck, RowStatus};
 use super::ownership::Ticket;
 use super::start_error::StartError;
@@ -16,7 +17,6 @@ use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{Crashed, LaneStart, NextOffset, Order, Restarts, TopicPartition};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::handler::{OnOutOfRange, OnStuck, StartAt};
-use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::progress::{self, Progress, RestartUpdate, TrackedPartition};
 use handstamp_inbox::store::{Store, pending};
 use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
@@ -24,14 +24,10 @@ use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// A type-erased handler and its consumer id.
-pub(super) type Handler<DB> = (Arc<Consumer<DB>>, ConsumerId);
-
 /// Resolves start offsets by applying the rules of the `flow` crate to the state of Kafka and the database.
 pub(super) struct StartResolver<DB: Store> {
     pub(super) topics: Topics,
-    /// Indexed by topic, then by handler.
-    pub(super) handlers: Vec<Vec<Handler<DB>>>,
+    pub(super) handlers: Arc<Handlers<DB>>,
     pub(super) pool: Pool<DB>,
     pub(super) broker: Broker,
     pub(super) kafka: Kafka,
@@ -131,7 +127,7 @@ impl<DB: Store> StartResolver<DB> {
         let committed = self.broker.committed(tps.to_vec()).await?.into_iter().collect();
         let (mut rows, mut draining) = (BTreeMap::new(), BTreeMap::new());
         for tp in tps {
-            for (handler, (consumer, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
+            for (handler, (consumer, id)) in self.handlers.of_topic(tp.topic).iter().enumerate() {
                 if let std::collections::btree_map::Entry::Vacant(entry) = rows.entry((tp.topic, handler)) {
                     let topic = self.topics.name(*tp);
                     entry.insert(progress::read(&self.pool, *id, topic).await?);
@@ -159,7 +155,7 @@ impl<DB: Store> StartResolver<DB> {
                         && (row.partition.cluster == read.cluster || row.partition.cluster.is_empty())
                 })
             {
-                let (_, id) = self.handlers[usize::from(topic)][handler];
+                let (_, id) = self.handlers.of_topic(topic)[handler];
                 let identified = TrackedPartition { topic_id, ..row.partition.clone() };
                 progress::adopt_topic_id(&self.pool, id, &identified).await?;
                 *rows = progress::read(&self.pool, id, &identified.topic).await?;
@@ -179,7 +175,7 @@ impl<DB: Store> StartResolver<DB> {
     ) -> Result<StartState, StartError> {
         let topics: BTreeSet<u16> = tps.iter().map(|tp| tp.topic).collect();
         for topic in topics {
-            let handlers = &self.handlers[usize::from(topic)];
+            let handlers = self.handlers.of_topic(topic);
             let is_new = |index: usize| read.rows.get(&(topic, index)).is_none_or(Vec::is_empty);
             let new: Vec<_> = (0..handlers.len()).filter(|index| is_new(*index)).collect();
             // Skip the topic for now if its id lookup failed.
@@ -249,7 +245,7 @@ impl<DB: Store> StartResolver<DB> {
                 first: consumer.options().start_at.first(),
             }
         };
-        self.handlers[usize::from(tp.topic)].iter().enumerate().map(of).collect()
+        self.handlers.of_topic(tp.topic).iter().enumerate().map(of).collect()
     }
 
     fn place(&self, tp: TopicPartition) -> Place {
@@ -294,7 +290,7 @@ impl<DB: Store> StartResolver<DB> {
         };
         let log = logs.of(tp)?;
         let mut halted = Vec::new();
-        for (index, (consumer, id)) in self.handlers[usize::from(tp.topic)].iter().enumerate() {
+        for (index, (consumer, id)) in self.handlers.of_topic(tp.topic).iter().enumerate() {
             let Some(row) = read.row(tp, index) else { continue };
             match check.row(&self.pool, &**consumer, tp, row, log).await? {
                 RowStatus::Intact => {}
@@ -323,7 +319,7 @@ impl<DB: Store> StartResolver<DB> {
         start: &start::Start,
         log: LogRange,
     ) -> Result<StartOutcome, StartError> {
-        let handlers = &self.handlers[usize::from(tp.topic)];
+        let handlers = self.handlers.of_topic(tp.topic);
         let stored = |handler| read.row(tp, handler);
         let LogRange { low, high, leader_epoch } = log;
         let mut notes: Vec<String> = start.notes.iter().map(ToString::to_string).collect();
@@ -401,13 +397,13 @@ impl<DB: Store> StartResolver<DB> {
 
     /// Whether all handlers of the partition accept a gap.
     fn accepts_gap(&self, tp: TopicPartition) -> bool {
-        let mut handlers = self.handlers[usize::from(tp.topic)].iter();
+        let mut handlers = self.handlers.of_topic(tp.topic).iter();
         handlers.all(|(consumer, _)| consumer.options().on_out_of_range == OnOutOfRange::Earliest)
     }
 
     /// Explains an out-of-range halt, with the reset command for each affected handler.
     fn out_of_range(&self, tp: TopicPartition, read: &StartState, outside: &OutOfRange) -> String {
-        let handlers = &self.handlers[usize::from(tp.topic)];
+        let handlers = self.handlers.of_topic(tp.topic);
         let is_outside = |(index, _): &(usize, &Handler<DB>)| {
             read.row(tp, *index)
                 .is_none_or(|row| OutOfRange::find(NextOffset(row.next), outside.low, outside.high).is_some())

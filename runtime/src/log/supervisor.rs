@@ -10,6 +10,7 @@ use tracing::{info, warn};
 use super::config::{LogConfig, Subscription, groups};
 use super::driver::{Driver, Parts};
 use super::forwarding::{self, Forwarding};
+use super::handlers::Handlers;
 use super::retention::{self, ExcludedTopic};
 use super::topics::{Matching, Patterns, unusable};
 use crate::context::{StopSignal, WorkerContext, seed, stopped, unix_time};
@@ -275,23 +276,18 @@ impl<DB: Store> LogSupervisor<DB> {
             unix_time: unix_time(),
             ..Config::default()
         };
-        Ok(Driver::new(Parts {
+        let parts = Parts {
             group,
             topics,
-            handlers,
-            pool: context.pool.clone(),
+            handlers: Handlers::new(handlers),
             broker,
             kafka: kafka.clone(),
             inputs,
             scheduler: LogScheduler::new(config.with_batches_of(batch)),
             drain_limit,
-            intervals: context.intervals,
-            session_timeout: kafka.session_timeout(),
-            observers: context.observers.clone(),
-            health: context.health.clone(),
-            pauses: context.pauses.clone(),
             parked: Arc::clone(parked),
-        }))
+        };
+        Ok(Driver::new(context, parts))
     }
 }
 

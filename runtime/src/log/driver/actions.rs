@@ -1,22 +1,20 @@
+//! Executes the scheduler's actions.
+
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-use tokio::time::Instant;
-
-use super::{Driver, Running};
+use super::Driver;
 use crate::error::WorkerError;
 use crate::log::completion::Completion;
 use crate::log::jobs;
+use crate::log::running::RunningJob;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::{Message, Position};
-use handstamp_flow::{Action, Job, JobPart, StopReason, Task, TopicPartition};
+use handstamp_flow::{Action, Job, StopReason, Task, TopicPartition};
 use handstamp_inbox::apply;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::Command;
 use handstamp_ops::circuit;
-use handstamp_ops::metrics::ReopenReason;
 
-/// Executes the scheduler's actions.
 impl<DB: Store> Driver<DB> {
     pub(super) fn perform(&mut self) {
         // Some actions cause the scheduler to emit further actions.
@@ -36,14 +34,14 @@ impl<DB: Store> Driver<DB> {
         match action {
             Action::Start(job) => self.start(job),
             Action::Cancel { job } => {
-                if let Some(cancel) = self.running.get_mut(&job).and_then(|running| running.cancel.take()) {
-                    let _ended = cancel.send(());
+                if let Some(running) = self.running.get_mut(&job) {
+                    running.cancel();
                 }
             }
             Action::SaveProgress(saves) => {
                 let (pool, completion_sender) =
                     (self.connections.pool().clone(), self.completion_sender.clone());
-                let rows = saves.iter().map(|save| self.row(save.lane, save.epoch)).collect();
+                let rows = saves.iter().map(|save| self.rows.get(save.lane, save.epoch).cloned()).collect();
                 tokio::spawn(jobs::save(pool, saves, rows, completion_sender));
             }
             Action::Commit(offsets) => {
@@ -59,38 +57,35 @@ impl<DB: Store> Driver<DB> {
             Action::Pause { tp, epoch } => self.broker.command(Command::Pause(tp, epoch)),
             Action::Resume { tp, epoch } => self.broker.command(Command::Resume(tp, epoch)),
             Action::Reassign { tp, epoch, reason } => {
-                self.log.reassigned(self.topics.name(tp), tp.partition, reason);
-                self.metrics.reopened(ReopenReason::Scheduler(reason), 1);
+                self.reporter.reassigned(tp, reason);
                 if self.owned.epoch(tp) == Some(epoch) {
                     reopened.push(tp);
                 }
             }
             Action::RetryParked { lane } => {
-                let (_, consumer) = self.handlers[usize::from(lane.tp.topic)][usize::from(lane.handler)];
+                let consumer = self.handlers.consumer_id(lane);
                 tokio::spawn(circuit::retry_parked(self.connections.pool().clone(), consumer));
             }
             Action::ParkLimitReached { lane } => {
-                let consumer = self.consumer(lane);
+                let consumer = self.handlers.consumer(lane);
                 self.pauses
                     .park_limit_reached(consumer.name(), consumer.options().park_limit.unwrap_or_default());
             }
-            Action::BatchMode { topic, handler, mode } => {
-                self.batch_modes[usize::from(topic)][usize::from(handler)].set(mode);
-            }
+            Action::BatchMode { topic, handler, mode } => self.reporter.batch_mode(topic, handler, mode),
             Action::Released { tps } => self.drained.extend(tps),
             Action::Stop { reason } => {
                 let (StopReason::TransactionEnded { lane, offset }
                 | StopReason::GivenUp { lane, offset }
                 | StopReason::TooManyParked { lane, offset }
                 | StopReason::Misconfigured { lane, offset }) = reason;
-                let position = self.position(lane.tp, offset.0);
-                self.log.stopped(&position);
+                let position = self.reporter.position(lane.tp, offset.0);
+                self.reporter.stopped_at(&position);
                 if let Some(error) = self.stop_error(reason, position) {
-                    self.error.get_or_insert(error);
+                    self.shutdown.fail(error);
                 }
                 self.begin_shutdown();
             }
-            Action::Finished => self.finished = true,
+            Action::Finished => self.shutdown.finish(),
         }
     }
 
@@ -98,12 +93,12 @@ impl<DB: Store> Driver<DB> {
     fn stop_error(&self, reason: StopReason, position: Position) -> Option<WorkerError> {
         match reason {
             StopReason::GivenUp { lane, offset } => Some(WorkerError::GivenUp {
-                consumer: self.consumer(lane).name().to_owned(),
+                consumer: self.handlers.consumer(lane).name().to_owned(),
                 error: self.failures.of(lane, offset).unwrap_or(jobs::UNRECORDED).to_owned(),
                 position,
             }),
             StopReason::TooManyParked { lane, .. } => {
-                let consumer = self.consumer(lane);
+                let consumer = self.handlers.consumer(lane);
                 let limit = consumer.options().park_limit.unwrap_or_default();
                 Some(WorkerError::TooManyParked { consumer: consumer.name().to_owned(), limit })
             }
@@ -111,23 +106,9 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    pub(super) fn start(&mut self, job: Job<Arc<Message>>) {
-        let (cancel, cancelled) = oneshot::channel();
-        let JobPart { lane, sub_lane, ref records, .. } = job.parts[0];
-        let first = records.first().map(|record| record.offset);
-        let running = Running {
-            lane,
-            sub_lane,
-            records: job
-                .records()
-                .map(|(part, record)| (job.parts[part].lane.tp.partition, record.offset))
-                .collect(),
-            is_shared: job.parts.len() > 1,
-            first: Arc::clone(&records[0].handle),
-            attempt: job.attempt,
-            started: Instant::now(),
-            cancel: Some(cancel),
-        };
+    fn start(&mut self, job: Job<Arc<Message>>) {
+        let (running, cancelled) = RunningJob::new(&job);
+        let (lane, sub_lane, first) = (running.lane, running.sub_lane, running.records[0].1);
         self.running.insert(job.id, running);
         let task = match job.task {
             Task::Apply => apply::Task::Apply,
@@ -136,8 +117,8 @@ impl<DB: Store> Driver<DB> {
                 None => self.failures.park((lane, sub_lane), first, job.attempt),
             },
         };
-        let consumer = self.consumer(lane);
-        let rows = job.parts.iter().map(|part| self.row(part.lane, part.epoch)).collect();
+        let consumer = Arc::clone(self.handlers.consumer(lane));
+        let rows = job.parts.iter().map(|part| self.rows.get(part.lane, part.epoch).cloned()).collect();
         let (connections, completion_sender) = (self.connections.clone(), self.completion_sender.clone());
         tokio::spawn(jobs::run(
             Arc::clone(&self.group),

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use super::Driver;
 use crate::log::completion::Completion;
 use crate::log::start_error::StartError;
-use handstamp_flow::truncation::Anchor;
 use handstamp_flow::{Arriving, Check, Epoch, TopicPartition};
 use handstamp_inbox::store::Store;
 use handstamp_kafka::{Command, Fetched};
-use handstamp_ops::metrics::ReopenReason;
 
 /// The most rounds of checks that run at once. Each has a Kafka client of its own.
 const MAX_ROUNDS: usize = 4;
@@ -36,12 +34,12 @@ impl<DB: Store> Driver<DB> {
     }
 
     pub(super) fn start_checks(&mut self) {
-        if self.check_rounds >= MAX_ROUNDS || self.stopping {
+        if self.check_rounds >= MAX_ROUNDS || self.shutdown.has_begun() {
             return;
         }
         let due = self.gate.due();
         let checks: Vec<_> =
-            due.into_iter().map(|check| (check, self.anchor(check.tp, check.epoch))).collect();
+            due.into_iter().map(|check| (check, self.rows.newest_anchor(check.tp, check.epoch))).collect();
         if checks.is_empty() {
             return;
         }
@@ -71,18 +69,13 @@ impl<DB: Store> Driver<DB> {
             Ok(false) => self.reopen_out_of_range(tp, epoch),
             Err(error) => {
                 self.gate.failed(check);
-                self.metrics.lookup_failed();
-                self.log.unchecked(self.topics.name(tp), tp.partition, &error);
+                self.reporter.log_check_failed(tp, &error);
             }
         }
     }
 
     pub(super) fn reopen_out_of_range(&mut self, tp: TopicPartition, epoch: Epoch) {
-        self.metrics.reopened(ReopenReason::OffsetOutOfRange, 1);
+        self.reporter.out_of_range();
         self.reopen(vec![(tp, epoch)]);
-    }
-
-    fn anchor(&self, tp: TopicPartition, epoch: Epoch) -> Option<Anchor> {
-        self.rows.get(&(tp, epoch)).into_iter().flatten().filter_map(|row| row.anchor).max()
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use handstamp_kafka::Denial;
 
 #[derive(Debug, Default)]
-pub(crate) struct AccessTracker {
+pub(super) struct AccessTracker {
     /// The latest TLS or authentication failure since a probe succeeded.
     rejection: Option<String>,
     probe_failed: bool,
@@ -18,7 +18,7 @@ pub(crate) struct AccessTracker {
 }
 
 impl AccessTracker {
-    pub(crate) fn denied(&mut self, denial: &Denial, now: Instant) {
+    pub(super) fn denied(&mut self, denial: &Denial, now: Instant) {
         match denial {
             Denial::Connection(reason) => self.rejection = Some(reason.clone()),
             Denial::Topic => self.topic_denied = true,
@@ -27,33 +27,33 @@ impl AccessTracker {
     }
 
     /// Records that the group accepted a join or a commit.
-    pub(crate) fn group_accepted(&mut self) {
+    pub(super) fn group_accepted(&mut self) {
         (self.group_denied_at, self.is_member) = (None, true);
     }
 
-    pub(crate) fn group_lost(&mut self) {
+    pub(super) fn group_lost(&mut self) {
         self.is_member = false;
     }
 
     /// Clears a group denial that the membership has outlasted by a session: heartbeats must be accepted again.
-    pub(crate) fn expire_group_denial(&mut self, now: Instant, session_timeout: Duration) {
+    pub(super) fn expire_group_denial(&mut self, now: Instant, session_timeout: Duration) {
         self.group_denied_at
             .take_if(|at| self.is_member && now.saturating_duration_since(*at) > session_timeout);
     }
 
-    pub(crate) fn probe_failed(&mut self) {
+    pub(super) fn probe_failed(&mut self) {
         self.probe_failed = true;
     }
 
     /// Records a metadata response, along with the topics that the client is not fetching successfully.
-    pub(crate) fn probe_succeeded(&mut self, unreadable: Vec<String>) {
+    pub(super) fn probe_succeeded(&mut self, unreadable: Vec<String>) {
         (self.rejection, self.probe_failed) = (None, false);
         self.topic_denied &= !unreadable.is_empty();
         self.denied_topics = if self.topic_denied { unreadable } else { Vec::new() };
     }
 
     /// Describes each current denial.
-    pub(crate) fn errors(&self) -> impl Iterator<Item = String> {
+    pub(super) fn errors(&self) -> impl Iterator<Item = String> {
         // One failed handshake, as during a broker restart, does not count while requests succeed.
         let connection = self.rejection.clone().filter(|_| self.probe_failed);
         let topics = self

@@ -14,13 +14,13 @@ use handstamp_kafka::{ClientError, LookupError};
 
 /// One client's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
 #[derive(Debug)]
-pub(in crate::log) struct GroupLog {
+pub(super) struct GroupLog {
     group: Arc<str>,
     limiter: Limiter,
 }
 
 impl GroupLog {
-    pub(crate) fn new(group: Arc<str>) -> Self {
+    pub(super) fn new(group: Arc<str>) -> Self {
         Self { group, limiter: Limiter::default() }
     }
 
@@ -28,7 +28,7 @@ impl GroupLog {
         self.limiter.should_log(kind, Instant::now())
     }
 
-    pub(crate) fn waiting_for_group(&self, session: Duration) {
+    pub(super) fn waiting_for_group(&self, session: Duration) {
         info!(
             group = &*self.group,
             "no partitions yet: if a group member crashed, the broker waits for its session to expire ({}, \
@@ -37,13 +37,13 @@ impl GroupLog {
         );
     }
 
-    pub(crate) fn owned(&mut self, partitions: usize) {
+    pub(super) fn owned(&mut self, partitions: usize) {
         if partitions == 0 {
             info!(group = &*self.group, "the group has assigned no partitions to this worker: standing by");
         }
     }
 
-    pub(crate) fn started(&mut self, position: &Position, notes: &[String]) {
+    pub(super) fn started(&mut self, position: &Position, notes: &[String]) {
         for note in notes {
             warn!(group = &*self.group, partition = %format_args!("{}[{}]", position.topic, position.partition), "{note}");
         }
@@ -53,13 +53,13 @@ impl GroupLog {
         );
     }
 
-    pub(crate) fn opening_failed(&mut self, cause: &StartError) {
+    pub(super) fn opening_failed(&mut self, cause: &StartError) {
         if let Some(repeats) = self.should_log("opening") {
             warn!(group = &*self.group, repeats, "failed to resolve start offsets; retrying: {cause}");
         }
     }
 
-    pub(crate) fn unchecked(&mut self, topic: &str, partition: i32, cause: &StartError) {
+    pub(super) fn unchecked(&mut self, topic: &str, partition: i32, cause: &StartError) {
         if let Some(repeats) = self.should_log("unchecked") {
             warn!(
                 group = &*self.group,
@@ -68,15 +68,15 @@ impl GroupLog {
         }
     }
 
-    pub(crate) fn refused(&self, topic: &str, partition: i32, reason: &str) {
+    pub(super) fn refused(&self, topic: &str, partition: i32, reason: &str) {
         error!(group = &*self.group, "{topic}[{partition}] is halted: {reason}");
     }
 
-    pub(crate) fn truncated(&self, topic: &str, partition: i32, message: &str) {
+    pub(super) fn truncated(&self, topic: &str, partition: i32, message: &str) {
         error!(group = &*self.group, "{topic}[{partition}]: {message}");
     }
 
-    pub(crate) fn reassigned(&self, topic: &str, partition: i32, reason: ReassignReason) {
+    pub(super) fn reassigned(&self, topic: &str, partition: i32, reason: ReassignReason) {
         let reason = match reason {
             ReassignReason::WentBack => {
                 "the database lost commits in a restore or failover; resuming from its stored progress"
@@ -89,30 +89,30 @@ impl GroupLog {
         warn!(group = &*self.group, "{topic}[{partition}]: {reason}");
     }
 
-    pub(crate) fn stalled(&self, position: &Position) {
+    pub(super) fn stalled(&self, position: &Position) {
         error!(group = &*self.group, %position, "the Kafka client stopped fetching a partition that has records; rebuilding it");
     }
 
-    pub(crate) fn unreachable(&mut self, position: &Position, cause: &LookupError) {
+    pub(super) fn unreachable(&mut self, position: &Position, cause: &LookupError) {
         if let Some(repeats) = self.should_log("unreachable") {
             error!(group = &*self.group, %position, repeats, "cannot reach the leader of an idle partition: {cause}");
         }
     }
 
-    pub(crate) fn open_transaction(&mut self, position: &Position) {
+    pub(super) fn open_transaction(&mut self, position: &Position) {
         if let Some(repeats) = self.should_log("open transaction") {
             warn!(group = &*self.group, %position, repeats, "waiting for a producer to commit or abort its Kafka transaction");
         }
     }
 
-    pub(crate) fn stopped(&self, position: &Position) {
+    pub(super) fn stopped(&self, position: &Position) {
         error!(
             group = &*self.group, %position,
             "stopped consuming at this message or its batch; waiting for running handlers"
         );
     }
 
-    pub(crate) fn committed(&mut self, error: Option<&LookupError>) {
+    pub(super) fn committed(&mut self, error: Option<&LookupError>) {
         match error {
             Some(cause) => {
                 if let Some(repeats) = self.should_log("commit") {
@@ -132,13 +132,13 @@ impl GroupLog {
         }
     }
 
-    pub(crate) fn broker_responded(&mut self) {
+    pub(super) fn broker_responded(&mut self) {
         if self.limiter.reset("broker") {
             info!(group = &*self.group, "the brokers are reachable again");
         }
     }
 
-    pub(crate) fn client_error(&mut self, error: &ClientError) {
+    pub(super) fn client_error(&mut self, error: &ClientError) {
         let (kind, text) = match error {
             ClientError::Broker { code } => (
                 "broker",
@@ -172,7 +172,7 @@ impl GroupLog {
         }
     }
 
-    pub(crate) fn not_closed(&self) {
+    pub(super) fn not_closed(&self) {
         warn!(
             group = &*self.group,
             "timed out leaving the consumer group; it will rebalance after the session timeout"

@@ -1,4 +1,167 @@
-//! Reports what a driver does.
+//! Reports what a driver does to the log, the metrics, the health report and the observers.
 
-pub(super) mod access;
-pub(super) mod log;
+mod access;
+mod inspection;
+mod jobs;
+mod log;
+mod partitions;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+
+use self::access::AccessTracker;
+use self::log::GroupLog;
+use crate::context::WorkerContext;
+use crate::error::WorkerError;
+use crate::notice::{Notice, Observers};
+use handstamp_core::message::Position;
+use handstamp_flow::{LaneId, TopicPartition};
+use handstamp_inbox::store::Store;
+use handstamp_kafka::{ClientError, Denial, Topics};
+use handstamp_ops::batching::BatchModeReporter;
+use handstamp_ops::circuit::CircuitReporter;
+use handstamp_ops::health::Health;
+use handstamp_ops::job_log::JobLog;
+use handstamp_ops::metrics::{GroupMetrics, Rebalance};
+use handstamp_ops::retrying::RetryReporter;
+
+/// The reports of one consumer group's driver.
+pub(super) struct GroupReporter {
+    group: Arc<str>,
+    topics: Topics,
+    /// Indexed by topic, then by handler, as are `batch_modes` and `retries`.
+    consumers: Vec<Vec<&'static str>>,
+    session_timeout: Duration,
+    /// How long a message may be retried before that is a problem.
+    retry_patience: Duration,
+    observers: Observers,
+    health: Health,
+    /// Wakes the task that forwards dead letters.
+    parked: Arc<Notify>,
+    access: AccessTracker,
+    circuits: Vec<CircuitReporter>,
+    batch_modes: Vec<Vec<BatchModeReporter>>,
+    retries: Vec<Vec<RetryReporter>>,
+    log: GroupLog,
+    job_log: JobLog,
+    metrics: GroupMetrics,
+}
+
+impl GroupReporter {
+    pub(super) fn new<DB: Store>(
+        context: &WorkerContext<DB>,
+        group: &Arc<str>,
+        topics: &Topics,
+        consumers: Vec<Vec<&'static str>>,
+        session_timeout: Duration,
+        parked: Arc<Notify>,
+    ) -> Self {
+        let health = &context.health;
+        let metrics = GroupMetrics::new(group, topics.all().zip(consumers.clone()));
+        let retries = topics.all().zip(&consumers).map(|(topic, names)| {
+            names.iter().map(|&name| RetryReporter::new(name, topic, health)).collect()
+        });
+        let batch_modes = topics
+            .all()
+            .zip(&consumers)
+            .map(|(topic, names)| names.iter().map(|&name| BatchModeReporter::new(name, topic)).collect());
+        let distinct: BTreeSet<_> = consumers.iter().flatten().copied().collect();
+        Self {
+            retries: retries.collect(),
+            batch_modes: batch_modes.collect(),
+            circuits: distinct.into_iter().map(|name| CircuitReporter::new(name, health)).collect(),
+            job_log: JobLog::new(Some(Arc::clone(group)), health),
+            log: GroupLog::new(Arc::clone(group)),
+            access: AccessTracker::default(),
+            group: Arc::clone(group),
+            topics: topics.clone(),
+            retry_patience: context.intervals.retrying,
+            observers: context.observers.clone(),
+            health: health.clone(),
+            consumers,
+            session_timeout,
+            parked,
+            metrics,
+        }
+    }
+
+    pub(super) fn position(&self, tp: TopicPartition, offset: i64) -> Position {
+        Position::new(Arc::clone(self.topics.name(tp)), tp.partition, offset)
+    }
+
+    fn consumer(&self, lane: LaneId) -> &'static str {
+        self.consumers[usize::from(lane.tp.topic)][usize::from(lane.handler)]
+    }
+
+    /// Explains why there is no assignment yet. Returns how long the wait may last.
+    pub(super) fn waiting_for_group(&self) -> Duration {
+        self.log.waiting_for_group(self.session_timeout);
+        self.session_timeout
+    }
+
+    pub(super) fn assigned(&mut self, partitions: usize) {
+        self.access.group_accepted();
+        self.metrics.rebalanced(Rebalance::Assigned);
+        self.log.owned(partitions);
+    }
+
+    pub(super) fn joined(&self) {
+        self.health.update(|health| health.joined(&self.group));
+    }
+
+    pub(super) fn revoking(&self) {
+        self.metrics.rebalanced(Rebalance::Revoked);
+    }
+
+    pub(super) fn evicted(&mut self) {
+        self.metrics.rebalanced(Rebalance::Lost);
+        self.access.group_lost();
+        self.health.update(|health| health.evicted(&self.group));
+    }
+
+    pub(super) fn fetched(&mut self) {
+        self.log.broker_responded();
+    }
+
+    pub(super) fn client_error(&mut self, client_error: &ClientError) {
+        if let ClientError::Rebuilt { error } = client_error {
+            self.metrics.rebuilt();
+            let (group, error) = (Arc::clone(&self.group), error.clone());
+            self.observers.notify(&Notice::ClientRebuilt { group, error });
+        }
+        if let ClientError::Denied(denial) = client_error {
+            self.access.denied(denial, tokio::time::Instant::now().into_std());
+        }
+        self.log.client_error(client_error);
+    }
+
+    /// Handles the periodic metadata probe. `hidden` says for each topic whether describing it was denied, and
+    /// `is_failing` whether fetching from it fails.
+    pub(super) fn access_probed(&mut self, hidden: Option<&[bool]>, is_failing: impl Fn(u16) -> bool) {
+        let Some(hidden) = hidden else { return self.access.probe_failed() };
+        let now = Instant::now();
+        if hidden.contains(&true) {
+            self.access.denied(&Denial::Topic, now);
+        }
+        self.access.expire_group_denial(now, self.session_timeout);
+        let topics = (0..).zip(self.topics.names().zip(hidden));
+        let unreadable = topics.filter(|(index, (_, hidden))| **hidden || is_failing(*index));
+        self.access.probe_succeeded(unreadable.map(|(_, (name, _))| name.to_owned()).collect());
+    }
+
+    /// Reports the record that stops the worker.
+    pub(super) fn stopped_at(&self, position: &Position) {
+        self.log.stopped(position);
+    }
+
+    pub(super) fn stopping(&self, error: Option<&WorkerError>) {
+        self.health.update(|health| health.stopping(error.map(ToString::to_string)));
+    }
+
+    pub(super) fn close_timed_out(&self) {
+        self.log.not_closed();
+    }
+}

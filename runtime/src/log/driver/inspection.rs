@@ -1,0 +1,135 @@
+//! The periodic inspection: reports the driver's state, and probes its topics and idle partitions.
+
+use uuid::Uuid;
+
+use super::Driver;
+use crate::log::completion::Completion;
+use crate::log::start;
+use handstamp_flow::truncation::LogRange;
+use handstamp_flow::{Event, Idle, IdleCause, LaneId, Snapshot};
+use handstamp_inbox::store::Store;
+use handstamp_kafka::{Command, Denial, LookupError};
+
+impl<DB: Store> Driver<DB> {
+    /// Updates metrics, retries halted partitions and checks for recreated topics.
+    pub(super) fn inspect(&mut self) {
+        self.report_state();
+        if self.shutdown.has_begun() {
+            return;
+        }
+        self.connections.release_idle();
+        self.gate.retry_failed();
+        self.start_checks();
+        let halted = self.owned.all_halted();
+        if !halted.is_empty() {
+            self.open(&halted);
+        }
+        self.probe_topics();
+    }
+
+    pub(super) fn report_state(&mut self) {
+        let snapshot = self.scheduler.snapshot();
+        self.reporter.update_gauges(&snapshot, &self.owned, |tp| self.broker.known_end(tp));
+        self.probe_idle(&snapshot);
+        self.reporter.update_health(&snapshot, &self.owned, &self.stalls, &self.failures);
+        self.reporter.update_retries(&snapshot, self.now(), &self.failures);
+        for job in self.running.values() {
+            self.reporter.job_running(self.handlers.consumer(job.lane), job);
+        }
+    }
+
+    fn probe_topics(&self) {
+        let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
+        tokio::spawn(async move {
+            let ids = broker.topic_ids().await;
+            let hidden = ids
+                .as_ref()
+                .map(|ids| ids.iter().map(|id| id.err().and_then(Denial::of).is_some()).collect());
+            let _closed = completion_sender.send(Completion::AccessProbed(hidden.ok()));
+            match ids {
+                Ok(ids) => {
+                    let ids = ids.into_iter().map(Result::ok).collect();
+                    let _closed = completion_sender.send(Completion::TopicIds(ids));
+                }
+                // No broker responded, so re-add the bootstrap brokers. The next inspection checks the topics again.
+                Err(error) if error.is_unanswered() => broker.readd_brokers(),
+                Err(_) => {}
+            }
+        });
+    }
+
+    pub(super) fn access_probed(&mut self, hidden: Option<&[bool]>) {
+        let partitions = self.scheduler.snapshot().partitions;
+        // A denied fetch resets the known end offset, and any successful fetch restores it, even an empty one.
+        self.reporter.access_probed(hidden, |topic| {
+            partitions
+                .iter()
+                .any(|partition| partition.tp.topic == topic && self.broker.known_end(partition.tp).is_none())
+        });
+    }
+
+    pub(super) fn compare_topic_ids(&mut self, ids: &[Option<Uuid>]) {
+        let open: Vec<_> = self.owned.open().collect();
+        for (tp, epoch) in open {
+            let Some(Some(actual)) = ids.get(usize::from(tp.topic)) else { continue };
+            let first = LaneId { tp, handler: 0 };
+            let Some(row) = self.rows.get(first, epoch) else { continue };
+            let stored = &row.partition;
+            if actual.is_nil() || stored.topic_id == *actual {
+                continue;
+            }
+            if stored.topic_id.is_nil() {
+                // Reopening the partition stores the topic id.
+                self.reopen(vec![(tp, epoch)]);
+            } else {
+                let reason = start::recreated(self.handlers.consumer(first).name(), stored, *actual);
+                self.step(Event::Lost { tps: vec![tp] });
+                self.halt(tp, &reason);
+            }
+        }
+    }
+
+    fn probe_idle(&mut self, snapshot: &Snapshot) {
+        self.stalls.observe(self.now(), snapshot);
+        let due = self.stalls.due(self.now());
+        if due.is_empty() {
+            return;
+        }
+        let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
+        tokio::spawn(async move {
+            let logs = broker.log_ranges(due.iter().map(|idle| idle.tp).collect()).await;
+            let probes = due.into_iter().map(|idle| (idle, logs.of(idle.tp))).collect();
+            let _closed = completion_sender.send(Completion::Probed(probes));
+        });
+    }
+
+    /// Evaluates the probes of idle partitions, and rebuilds the client if one has stalled.
+    pub(super) fn probed(&mut self, probes: Vec<(Idle, Result<LogRange, LookupError>)>) {
+        self.stalls.observe(self.now(), &self.scheduler.snapshot());
+        let mut rebuild = None;
+        for (idle @ Idle { tp, epoch, .. }, log) in probes {
+            if let Ok(log) = &log {
+                self.gate.probed(tp, epoch, log.leader_epoch);
+            }
+            match self.stalls.probed(self.now(), idle, log.clone().ok(), self.broker.known_end(tp)) {
+                Some(IdleCause::Stalled) => {
+                    self.reporter.stalled(idle);
+                    rebuild = Some(Command::Rebuild(tp));
+                }
+                Some(IdleCause::OffsetOutOfRange) => self.reopen_out_of_range(tp, epoch),
+                Some(IdleCause::OpenTransaction) => self.reporter.behind_open_transaction(idle),
+                Some(IdleCause::Unreachable) => {
+                    if let Err(error) = &log {
+                        self.reporter.unreachable(idle, error);
+                    }
+                }
+                None => {}
+            }
+        }
+        self.start_checks();
+        self.report_state();
+        if let Some(rebuild) = rebuild {
+            self.broker.command(rebuild);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Reports the results of jobs, progress saves and offset commits.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::GroupReporter;
+use crate::job_report::{LoggedJob, MessageOrigin};
+use crate::log::completion::JobResult;
+use crate::log::running::RunningJob;
+use crate::notice::Notice;
+use handstamp_core::message::Position;
+use handstamp_flow::{BatchMode, Epoch, NextOffset, TopicPartition};
+use handstamp_inbox::apply::{Consumer, JobFailure};
+use handstamp_inbox::failure::FailureKind;
+use handstamp_inbox::store::Store;
+use handstamp_kafka::LookupError;
+use handstamp_ops::job_log::JobInfo;
+
+impl GroupReporter {
+    /// Returns the job's failure, if it counts as one.
+    pub(crate) fn job_ended<'a>(
+        &mut self,
+        job: &RunningJob,
+        result: &'a JobResult,
+    ) -> Option<&'a JobFailure> {
+        let RunningJob { lane, ref records, attempt, started, .. } = *job;
+        let topic = self.topics.name(lane.tp);
+        let position = |index: usize| Position::new(Arc::clone(topic), records[index].0, records[index].1.0);
+        let info = JobInfo {
+            consumer: self.consumer(lane),
+            metrics: self.metrics.lane(lane),
+            messages: records.len(),
+            attempt,
+            took: started.elapsed(),
+            position: &|index| position(index).to_string(),
+        };
+        let logged = LoggedJob::log(&mut self.job_log, info, result);
+        let (has_parked, failure) = match logged {
+            LoggedJob::Done(done) => (!done.parked.is_empty(), None),
+            LoggedJob::Failed(failed) => {
+                (failed.failure.kind() == FailureKind::TransactionEnded, Some(failed))
+            }
+            LoggedJob::Rerun(_) => (false, None),
+        };
+        if has_parked {
+            self.parked.notify_one();
+        }
+        let batch_mode = &mut self.batch_modes[usize::from(lane.tp.topic)][usize::from(lane.handler)];
+        let origin = |index| MessageOrigin::Log(position(index));
+        logged.notify(&self.observers, info, origin, |state| batch_mode.left_state(state));
+        failure
+    }
+
+    /// Reports the job if it has outlived its handler's timeout.
+    pub(crate) fn job_running<DB: Store>(&mut self, consumer: &Consumer<DB>, job: &RunningJob) {
+        let RunningJob { lane, records, first, started, .. } = job;
+        let position = self.position(lane.tp, records[0].1.0);
+        self.job_log.check_running(consumer, &position, first, records.len(), started.elapsed());
+    }
+
+    pub(crate) fn batch_mode(&mut self, topic: u16, handler: u16, mode: BatchMode) {
+        self.batch_modes[usize::from(topic)][usize::from(handler)].set(mode);
+    }
+
+    pub(crate) fn saved(&self) {
+        self.health.database_works();
+    }
+
+    pub(crate) fn save_failed(&self) {
+        self.metrics.save_failed();
+        self.health.database_failed(&"failed to save progress");
+    }
+
+    pub(crate) fn committed(
+        &mut self,
+        offsets: &[(TopicPartition, Epoch, NextOffset)],
+        error: Option<&LookupError>,
+    ) {
+        match error.map(LookupError::denial) {
+            None => self.access.group_accepted(),
+            Some(Some(denial)) => self.access.denied(&denial, Instant::now()),
+            Some(None) => {}
+        }
+        self.log.committed(error);
+        self.metrics.committed(error.is_none());
+        let positions = offsets.iter().map(|(tp, _, next)| self.position(*tp, next.0));
+        self.observers.notify(&Notice::OffsetsCommitted {
+            group: Arc::clone(&self.group),
+            offsets: positions.collect(),
+            error: error.map(ToString::to_string),
+        });
+    }
+}
