@@ -48,7 +48,6 @@ struct QueueDriver<F: Feed> {
     identities: HashMap<String, Ticket>,
     /// The latest failure of each message, kept for its dead letter.
     causes: HashMap<Ticket, (Reason, String)>,
-    /// The start, size and first message of each running job.
     running: BTreeMap<JobId, RunningJob<F::Receipt>>,
     next_ticket: u64,
     cancel_receive: StopSignal,
@@ -58,7 +57,11 @@ struct QueueDriver<F: Feed> {
     error: Option<WorkerError>,
 }
 
-type RunningJob<R> = (Instant, usize, Arc<Item<R>>);
+struct RunningJob<R> {
+    started: Instant,
+    messages: usize,
+    first: Arc<Item<R>>,
+}
 
 /// Runs an open feed until shutdown or a fatal error.
 pub(crate) async fn run<F: Feed>(
@@ -301,7 +304,10 @@ impl<F: Feed> QueueDriver<F> {
             }
         };
         let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
-        self.running.insert(job.id, (Instant::now(), items.len(), Arc::clone(&items[0])));
+        self.running.insert(
+            job.id,
+            RunningJob { started: Instant::now(), messages: items.len(), first: Arc::clone(&items[0]) },
+        );
         // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.
         let running = tokio::spawn(async move {
             let result = job::run(&*feed, &job, &items, task, cancel).await;
@@ -336,7 +342,7 @@ impl<F: Feed> QueueDriver<F> {
             let key = consumer.logged_key(&item.message);
             lock(log).stuck(consumer.name(), &self.feed.describe(item), key.as_deref(), error);
         }
-        for (started, messages, first) in self.running.values() {
+        for RunningJob { started, messages, first } in self.running.values() {
             lock(log).check_running(consumer, name, &first.message, *messages, started.elapsed());
         }
         let overdue = snapshot.retrying.filter(|(since, _)| {

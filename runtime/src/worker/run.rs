@@ -180,8 +180,14 @@ impl<DB: Store> Supervisor<DB> {
     }
 
     fn new(context: WorkerContext<DB>) -> Self {
-        let (scopes, drivers, stop_drivers, maintenance, stop_maintenance) = Default::default();
-        Self { context: Arc::new(context), scopes, drivers, stop_drivers, maintenance, stop_maintenance }
+        Self {
+            context: Arc::new(context),
+            scopes: watch::Sender::default(),
+            drivers: Vec::new(),
+            stop_drivers: StopSignal::default(),
+            maintenance: Vec::new(),
+            stop_maintenance: StopSignal::default(),
+        }
     }
 
     fn maintain(&mut self, task: impl MaintenanceTask + 'static) {

@@ -3,7 +3,7 @@ use super::*;
 /// Six partitions with an endless backlog, and a model of how long their jobs take.
 struct Bench {
     driver: TestDriver,
-    running: Vec<(u64, Job<i64>, Outcome, JobReport)>,
+    running: Vec<RunningJob>,
     next: [i64; 6],
     call_ms: u64,
     /// Whether a batch fails if another job is running.
@@ -13,6 +13,13 @@ struct Bench {
 }
 
 const COMMIT_MS: u64 = 12;
+
+struct RunningJob {
+    ends_at: u64,
+    job: Job<i64>,
+    outcome: Outcome,
+    report: JobReport,
+}
 
 impl Bench {
     fn new(call_ms: u64, shares_rows: bool) -> Self {
@@ -50,9 +57,9 @@ impl Bench {
                     _ => {}
                 }
             }
-            self.running.sort_by_key(|(at, ..)| *at);
-            let (at, job, outcome, report) = self.running.remove(0);
-            self.driver.now = Millis(at);
+            self.running.sort_by_key(|running| running.ends_at);
+            let RunningJob { ends_at, job, outcome, report } = self.running.remove(0);
+            self.driver.now = Millis(ends_at);
             self.driver.feed(Event::Finished { job: job.id, outcome, report });
             if outcome == Outcome::Done {
                 done += job.records.len() as u64;
@@ -74,7 +81,7 @@ impl Bench {
             saw_fallback: is_batch && self.peer_fell_back,
             ..JobReport::default()
         };
-        self.running.push((self.driver.now.0 + took, job, outcome, report));
+        self.running.push(RunningJob { ends_at: self.driver.now.0 + took, job, outcome, report });
     }
 }
 
@@ -111,7 +118,7 @@ fn a_process_joins_a_peer_in_fallback_but_does_not_signal_it() {
     let mut bench = Bench { peer_fell_back: true, ..Bench::new(1, false) };
     bench.run_until(10_000);
     assert_eq!(bench.mode, BatchMode::Single);
-    assert!(bench.running.iter().all(|(_, job, ..)| job.coordination == Coordination::Independent));
+    assert!(bench.running.iter().all(|running| running.job.coordination == Coordination::Independent));
 }
 
 #[test]
