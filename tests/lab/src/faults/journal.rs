@@ -142,10 +142,10 @@ impl Journal {
                 }
             }
             WorkerEvent::Done { partition, offset, ending } => {
-                state.done(process, *partition, *offset, *ending)
+                state.done(process, *partition, *offset, *ending);
             }
             WorkerEvent::Retried { error } => {
-                *state.counts.environment.entry(error.clone()).or_default() += 1
+                *state.counts.environment.entry(error.clone()).or_default() += 1;
             }
             WorkerEvent::Failed { partition, offset, kind, error, .. } => {
                 *state.counts.failures.entry(kind.clone()).or_default() += 1;

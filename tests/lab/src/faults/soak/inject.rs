@@ -92,7 +92,7 @@ impl<'a> Injector<'a> {
             }
             FaultKind::KillWorker(worker) => self.restart(testbed, worker, Signal::Kill, duration).await?,
             FaultKind::StopWorker(worker) => {
-                self.restart(testbed, worker, Signal::Terminate, duration).await?
+                self.restart(testbed, worker, Signal::Terminate, duration).await?;
             }
             FaultKind::FreezeWorker(worker) => self.slots[worker].lock().await.freeze(duration).await?,
             FaultKind::KillBroker => {
