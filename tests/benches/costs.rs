@@ -165,7 +165,7 @@ fn machine(messages: Vec<Message>, batch: usize) {
             machine.advance(match machine.step() {
                 Step::Claim => {
                     let found = ClaimStatus {
-                        stamped: true,
+                        inserted: true,
                         parked: false,
                         expired: false,
                         ahead: false,

@@ -256,7 +256,7 @@ impl<DB: Store> Inbox<DB> {
         Ok(claim)
     }
 
-    /// Reports each key that is not committed as stamped, without inserting it.
+    /// Reports each key that is not committed as inserted, without writing it.
     async fn look_up(&mut self, request: &ClaimRequest<'_>) -> sqlx::Result<Claim> {
         let (connection, mark) = self.transaction.parts();
         let keyless: Vec<_> =
@@ -265,7 +265,7 @@ impl<DB: Store> Inbox<DB> {
         let Some(consumer) = claim.consumer else { return Ok(claim) };
         claim.ages = DB::recall(connection, consumer, request, &mut claim.found).await?;
         for ((found, age), message) in claim.found.iter_mut().zip(&claim.ages).zip(request.messages) {
-            found.stamped = message.key.is_some() && !found.parked && age.is_none();
+            found.inserted = message.key.is_some() && !found.parked && age.is_none();
         }
         Ok(claim)
     }
@@ -282,7 +282,7 @@ impl<DB: Store> Inbox<DB> {
                     .fingerprint
                     .zip(message.fingerprint)
                     .is_some_and(|(known, mine)| known.collides_with(mine));
-                let is_new = found.stamped || message.key.is_none() || collides;
+                let is_new = found.inserted || message.key.is_none() || collides;
                 let entity = message.entity.filter(|_| is_new && !found.parked)?;
                 Some((entity, found))
             })
@@ -317,7 +317,7 @@ impl<DB: Store> Inbox<DB> {
             .iter()
             .zip(&mut claim.found)
             .filter_map(|(message, found)| {
-                let time = message.event_time.filter(|_| found.stamped && !found.parked)?;
+                let time = message.event_time.filter(|_| found.inserted && !found.parked)?;
                 Some((time, found))
             })
             .collect();

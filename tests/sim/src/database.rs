@@ -146,7 +146,7 @@ impl Database {
         let new = &self.transaction(id).keys;
         let stored_payload = |event| self.state.inbox.get(&key(lane, event)).copied().flatten();
         let statuses = items.iter().zip(parked).zip(blocked).map(|((item, parked), blocked)| ClaimStatus {
-            stamped: item.event.is_some_and(|event| new.contains_key(&key(lane, event))),
+            inserted: item.event.is_some_and(|event| new.contains_key(&key(lane, event))),
             parked,
             ahead: rows[item.part].as_ref().is_some_and(|row| row.ahead.contains(&item.offset.0)),
             expired: item.event.is_some_and(|event| self.state.is_expired(lane, event)),
@@ -157,7 +157,7 @@ impl Database {
         let statuses: Vec<_> = statuses.collect();
         let rows = rows.iter().zip(parts).map(|(row, part)| {
             let row = row.as_ref()?;
-            Some(ClaimedRow { next: row.next, passed: row.passed, forgot: !row.has(&part.ahead.relied) })
+            Some(ClaimedRow { next: row.next, passed: row.passed, lost_ahead: !row.has(&part.ahead.relied) })
         });
         Some((statuses, rows.collect()))
     }

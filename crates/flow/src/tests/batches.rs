@@ -210,7 +210,7 @@ fn steps(
     let mut taken = Vec::new();
     while !matches!(machine.step(), Step::End(_)) {
         taken.push(machine.step());
-        let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+        let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
         machine.advance(match machine.step() {
             Step::Claim => StepResult::Claimed { statuses: found.to_vec(), rows: vec![row] },
             Step::Call(index) if Some(index) == fails => StepResult::Failed(AbortReason::Handler),
@@ -222,7 +222,7 @@ fn steps(
 }
 
 const NEW: ClaimStatus = ClaimStatus {
-    stamped: true,
+    inserted: true,
     parked: false,
     ahead: false,
     expired: false,
@@ -231,7 +231,7 @@ const NEW: ClaimStatus = ClaimStatus {
     version: None,
 };
 const KNOWN: ClaimStatus = ClaimStatus {
-    stamped: false,
+    inserted: false,
     parked: false,
     ahead: false,
     expired: false,
@@ -304,7 +304,7 @@ fn an_unreadable_copy_of_an_applied_message_is_a_duplicate() {
 fn a_rejection_in_a_batch_rolls_back_without_parking() {
     let entries = vec![entry(0, Intent::Apply, 0), entry(1, Intent::Apply, 1)];
     let mut machine = TransactionMachine::new(entries);
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     let rejected = StepResult::Failed(AbortReason::Rejected);
     for result in [
         StepResult::Done,
@@ -321,7 +321,7 @@ fn a_rejection_in_a_batch_rolls_back_without_parking() {
 fn an_ended_transaction_parks_its_new_messages_as_in_doubt() {
     let entries = vec![entry(0, Intent::Apply, 0), entry(1, Intent::Apply, 1)];
     let mut machine = TransactionMachine::new(entries);
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     let claimed = StepResult::Claimed { statuses: vec![NEW, KNOWN], rows: vec![row] };
     for result in
         [StepResult::Done, claimed, StepResult::Done, StepResult::Failed(AbortReason::TransactionEnded)]
@@ -341,7 +341,7 @@ fn a_batch_handler_is_called_once_before_dead_letters_are_written() {
     let mut taken = Vec::new();
     while !matches!(machine.step(), Step::End(_)) {
         taken.push(machine.step());
-        let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+        let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
         machine.advance(match machine.step() {
             Step::Claim => StepResult::Claimed { statuses: vec![NEW, NEW, KNOWN, NEW], rows: vec![row] },
             _ => StepResult::Done,
@@ -360,7 +360,7 @@ fn a_batch_handler_is_called_once_before_dead_letters_are_written() {
 fn recorded_effects_are_written_once_after_all_calls() {
     let intents = [Intent::Apply, Intent::Park, Intent::Apply].into_iter().enumerate();
     let entries = || (0..).zip(intents.clone()).map(|(offset, (key, intent))| entry(offset, intent, key));
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     let run_to_end = |found: ClaimStatus| {
         let (mut machine, mut taken) = (TransactionMachine::new(entries().collect()).recorded(), Vec::new());
         while !matches!(machine.step(), Step::End(_)) {
@@ -394,7 +394,7 @@ fn recorded_effects_are_written_once_after_all_calls() {
 fn a_failed_write_of_recorded_effects_rolls_back() {
     let ended = |abort_reason| {
         let mut machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0)]).recorded();
-        let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+        let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
         let claimed = StepResult::Claimed { statuses: vec![NEW], rows: vec![row] };
         for result in [StepResult::Done, claimed, StepResult::Done, StepResult::Failed(abort_reason)] {
             machine.advance(result);

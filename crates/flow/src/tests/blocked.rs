@@ -2,7 +2,7 @@ use super::Disposition::{AlreadyParked, Applied, Duplicate, LateDuplicate, Parke
 use super::*;
 
 const NEW: ClaimStatus = ClaimStatus {
-    stamped: true,
+    inserted: true,
     parked: false,
     ahead: false,
     expired: false,
@@ -31,7 +31,7 @@ fn run_to_end(
     mut machine: TransactionMachine,
     found: &[ClaimStatus],
 ) -> (Vec<Step>, Result<(), AbortReason>, Vec<Disposition>) {
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     let mut steps = Vec::new();
     loop {
         machine.advance(match machine.step() {
@@ -77,7 +77,7 @@ fn a_parked_message_blocks_only_its_ordering_key() {
 
 #[test]
 fn processed_and_skipped_messages_are_not_blocked() {
-    let duplicate = ClaimStatus { stamped: false, ..BLOCKED };
+    let duplicate = ClaimStatus { inserted: false, ..BLOCKED };
     let parked = ClaimStatus { parked: true, ..BLOCKED };
     let late = ClaimStatus { ahead: true, ..BLOCKED };
     let entries = vec![
@@ -93,7 +93,7 @@ fn processed_and_skipped_messages_are_not_blocked() {
 
 #[test]
 fn without_parking_a_message_that_needs_it_rolls_back() {
-    let collides = ClaimStatus { stamped: false, fingerprint: Some(Fingerprint::new(1, None)), ..NEW };
+    let collides = ClaimStatus { inserted: false, fingerprint: Some(Fingerprint::new(1, None)), ..NEW };
     for (intent, found) in [(Intent::Park, NEW), (Intent::Apply, BLOCKED), (Intent::Apply, collides)] {
         let other = BatchEntry { fingerprint: Some(Fingerprint::new(2, None)), ..entry(1, intent, 1) };
         let machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0), other]).without_parking();
@@ -105,7 +105,7 @@ fn without_parking_a_message_that_needs_it_rolls_back() {
 #[test]
 fn without_parking_a_rejected_message_is_not_parked() {
     let mut machine = TransactionMachine::new(vec![entry(0, Intent::Apply, 0)]).without_parking();
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     machine.advance(StepResult::Done);
     machine.advance(StepResult::Claimed { statuses: vec![NEW], rows: vec![row] });
     assert_eq!(machine.step(), Step::Call(0));

@@ -6,7 +6,7 @@ const fn known(fingerprint: Option<i64>) -> ClaimStatus {
         None => None,
     };
     ClaimStatus {
-        stamped: false,
+        inserted: false,
         parked: false,
         ahead: false,
         expired: false,
@@ -16,7 +16,7 @@ const fn known(fingerprint: Option<i64>) -> ClaimStatus {
     }
 }
 
-const NEW: ClaimStatus = ClaimStatus { stamped: true, ..known(None) };
+const NEW: ClaimStatus = ClaimStatus { inserted: true, ..known(None) };
 
 /// Returns a message with this offset and fingerprint that shares the first message's key.
 fn entry(offset: i64, fingerprint: i64) -> BatchEntry {
@@ -40,7 +40,7 @@ fn claimed(
     passed: i64,
 ) -> (Vec<Step>, Vec<Disposition>) {
     let mut steps = Vec::new();
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(passed), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(passed), lost_ahead: false });
     loop {
         machine.advance(match machine.step() {
             Step::End(end) => {

@@ -199,8 +199,8 @@ fn each_partition_is_checked_against_its_own_progress_row() {
         fingerprint: None,
         version: None,
     };
-    let new = ClaimStatus { stamped: true, ..ClaimStatus::default() };
-    let row = |next| Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(next), forgot: false });
+    let new = ClaimStatus { inserted: true, ..ClaimStatus::default() };
+    let row = |next| Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(next), lost_ahead: false });
     let claimed = |rows| {
         let mut machine = TransactionMachine::new(vec![entry(0, 9, 0), entry(1, 4, 1), entry(1, 5, 2)]);
         machine.advance(StepResult::Done);

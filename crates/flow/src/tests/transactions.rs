@@ -17,12 +17,12 @@ fn entry(offset: i64, intent: Intent, key: Option<usize>) -> BatchEntry {
 
 /// Returns a claim result in which all offsets below `passed` are already processed.
 fn claimed(found: &[ClaimStatus], passed: i64) -> StepResult {
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(passed), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(passed), lost_ahead: false });
     StepResult::Claimed { statuses: found.to_vec(), rows: vec![row] }
 }
 
 const NEW: ClaimStatus = ClaimStatus {
-    stamped: true,
+    inserted: true,
     parked: false,
     ahead: false,
     expired: false,
@@ -31,7 +31,7 @@ const NEW: ClaimStatus = ClaimStatus {
     version: None,
 };
 const KNOWN: ClaimStatus = ClaimStatus {
-    stamped: false,
+    inserted: false,
     parked: false,
     ahead: false,
     expired: false,
@@ -40,7 +40,7 @@ const KNOWN: ClaimStatus = ClaimStatus {
     version: None,
 };
 const PARKED: ClaimStatus = ClaimStatus {
-    stamped: false,
+    inserted: false,
     parked: true,
     ahead: false,
     expired: false,
@@ -172,18 +172,18 @@ fn reset_or_restore_is_noticed_before_the_handler_is_called() {
     let place = Place { part: 0, offset: Offset(7), acknowledged: NextOffset(5) };
     let claim =
         |row| Claim { keyed: true, status: NEW, row, collides: false, blocked: false }.evaluate(Some(place));
-    let row = |next| Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(5), forgot: false });
+    let row = |next| Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(5), lost_ahead: false });
     assert_eq!(claim(None), Err(AbortReason::Superseded));
     assert_eq!(claim(row(4)), Err(AbortReason::WentBack));
     assert_eq!(claim(row(5)), Ok(ClaimDecision::Fresh));
     // The row's `next` is as expected, but its out-of-order offsets are lost.
-    let forgot = row(5).map(|row| ClaimedRow { forgot: true, ..row });
-    assert_eq!(claim(forgot), Err(AbortReason::WentBack));
+    let lost_ahead = row(5).map(|row| ClaimedRow { lost_ahead: true, ..row });
+    assert_eq!(claim(lost_ahead), Err(AbortReason::WentBack));
 }
 
 #[test]
 fn pruned_key_at_a_processed_offset_is_a_late_duplicate() {
-    let row = Some(ClaimedRow { next: NextOffset(2), passed: NextOffset(8), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(2), passed: NextOffset(8), lost_ahead: false });
     let claim = Claim { keyed: true, status: NEW, row, collides: false, blocked: false };
     let evaluate =
         |offset| claim.evaluate(Some(Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(2) }));

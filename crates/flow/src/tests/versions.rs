@@ -41,7 +41,7 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
     let mut machine =
         TransactionMachine::new(numbers.iter().enumerate().map(entry).collect()).versioned(versions);
     let found = ClaimStatus {
-        stamped: !known,
+        inserted: !known,
         parked: false,
         ahead: false,
         expired: false,
@@ -49,7 +49,7 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
         fingerprint: None,
         version: last,
     };
-    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), forgot: false });
+    let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     loop {
         match machine.step() {
             Step::Claim => {
@@ -125,9 +125,9 @@ proptest! {
             (1..=count, again.prop_map(move |again| [&all[..], &again].concat()).prop_shuffle())
         }),
     ) {
-        let (mut applied, mut waiting, mut stamped) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut applied, mut waiting, mut inserted) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for number in events.into_iter().filter(|number| *number != lost) {
-            let known = !stamped.insert(number);
+            let known = !inserted.insert(number);
             let disposition = run_one(SEQUENCE, number, applied.last().copied(), known && !waiting.contains(&number));
             match disposition {
                 Disposition::Applied => applied.push(number),

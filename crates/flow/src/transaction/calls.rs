@@ -23,7 +23,7 @@ pub struct CallHistory {
     /// The number of calls that may have taken effect.
     pub open: u32,
     /// Whether a call appears to be in progress.
-    pub under_way: bool,
+    pub in_progress: bool,
     /// Whether a call is confirmed to have taken effect.
     pub confirmed: bool,
     /// The age of the oldest open call.
@@ -55,7 +55,7 @@ impl CallHistory {
         };
         match self {
             // Wait even if confirmed, because the current caller will write its recorded effects.
-            Self { under_way: true, .. } => CallDecision::Wait,
+            Self { in_progress: true, .. } => CallDecision::Wait,
             Self { confirmed: true, .. } => CallDecision::Skip,
             Self { open: 1.., .. } if !may_repeat && !is_requested => CallDecision::Park,
             _ => CallDecision::Make,
@@ -73,7 +73,7 @@ mod tests {
         for on_unknown in [OnUnknown::Retry, OnUnknown::Park, OnUnknown::Check] {
             assert_eq!(fresh.evaluate(on_unknown, false), CallDecision::Make);
             assert_eq!(
-                CallHistory { under_way: true, ..lost }.evaluate(on_unknown, true),
+                CallHistory { in_progress: true, ..lost }.evaluate(on_unknown, true),
                 CallDecision::Wait
             );
             assert_eq!(

@@ -5,7 +5,7 @@ use crate::{AbortReason, Fingerprint, NextOffset, Offset, Outcome, Task};
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct ClaimStatus {
     /// Whether this transaction inserted the key. Messages that share a key all report the same value.
-    pub stamped: bool,
+    pub inserted: bool,
     /// Whether a dead letter exists for the message's position.
     pub parked: bool,
     /// Whether the record was processed out of order, above the progress row's `next`.
@@ -24,7 +24,7 @@ pub struct ClaimStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Claim {
     pub(crate) keyed: bool,
-    /// The claim's result, with `stamped` cleared if an earlier message in the batch took the key.
+    /// The claim's result, with `inserted` cleared if an earlier message in the batch took the key.
     pub(crate) status: ClaimStatus,
     pub(crate) row: Option<ClaimedRow>,
     /// Whether its key was applied with another payload.
@@ -41,7 +41,7 @@ pub struct ClaimedRow {
     /// The highest `next` ever reached.
     pub passed: NextOffset,
     /// Whether the row is missing out-of-order offsets that were committed above `next`.
-    pub forgot: bool,
+    pub lost_ahead: bool,
 }
 
 /// The position of a message whose progress is tracked.
@@ -153,14 +153,14 @@ impl Claim {
             if row.next < place.acknowledged {
                 return Err(AbortReason::WentBack);
             }
-            if row.forgot {
+            if row.lost_ahead {
                 return Err(AbortReason::WentBack);
             }
             late = self.status.ahead || place.offset.next() <= row.passed;
         }
         Ok(if self.status.parked {
             ClaimDecision::AlreadyParked
-        } else if self.keyed && !self.status.stamped {
+        } else if self.keyed && !self.status.inserted {
             // A processed offset is a redelivery, even if another payload has since taken its key.
             match (late, self.collides) {
                 (true, _) => ClaimDecision::Duplicate(Cause::Redelivery),

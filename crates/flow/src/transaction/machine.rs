@@ -353,12 +353,12 @@ impl TransactionMachine {
         let mut reached = vec![None; self.entries.len()];
         for (index, (entry, status)) in self.entries.iter().zip(statuses).enumerate() {
             let holder = entry.key.and_then(|key| taken.get(key).copied().flatten());
-            let stamped = status.stamped && is_free(holder);
+            let inserted = status.inserted && is_free(holder);
             let applied = holder.map_or(status.fingerprint, |holder: usize| self.entries[holder].fingerprint);
             let claim = Claim {
                 keyed: entry.key.is_some(),
                 status: ClaimStatus {
-                    stamped,
+                    inserted,
                     expired: status.expired && matches!(entry.intent, Intent::Apply | Intent::Store),
                     ..*status
                 },
@@ -409,7 +409,7 @@ impl TransactionMachine {
         }
         let first = |index: usize| self.entries[index].key == Some(index);
         let unused =
-            |index: usize| self.claims && first(index) && statuses[index].stamped && taken[index].is_none();
+            |index: usize| self.claims && first(index) && statuses[index].inserted && taken[index].is_none();
         self.released = (0..self.entries.len()).map(unused).collect();
         if self.released.contains(&true) { Step::ReleaseClaims } else { self.first() }
     }

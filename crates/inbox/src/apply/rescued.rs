@@ -48,7 +48,7 @@ pub(super) async fn first_waiting<DB: Store>(
         if !found.blocked {
             continue;
         }
-        let runs = decoded.intent == Intent::Apply && (found.stamped || decoded.stored.is_none());
+        let runs = decoded.intent == Intent::Apply && (found.inserted || decoded.stored.is_none());
         let is_stored = decoded.intent == Intent::Store;
         let follows_stored = match decoded.order_key {
             None => true,

@@ -88,7 +88,7 @@ impl FromRow for LockedLease {
         let age = row.at::<Option<i64>>(4)?.and_then(|seconds| seconds.try_into().ok()).unwrap_or(0);
         let calls = CallHistory {
             open: row.at::<i32>(0)?.unsigned_abs(),
-            under_way: row.at(1)?,
+            in_progress: row.at(1)?,
             confirmed: row.at(2)?,
             age: Duration::from_secs(age),
         };

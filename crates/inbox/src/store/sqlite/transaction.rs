@@ -121,7 +121,7 @@ impl ClaimStore for Sqlite {
                 None => false,
             };
             found.push(ClaimStatus {
-                stamped: false,
+                inserted: false,
                 parked,
                 ahead: is_ahead,
                 expired: false,
@@ -131,7 +131,7 @@ impl ClaimStore for Sqlite {
             });
         }
         for (found, asked) in found.iter_mut().zip(request.messages) {
-            found.stamped = asked.key.is_some_and(|key| new.contains(key));
+            found.inserted = asked.key.is_some_and(|key| new.contains(key));
         }
         claim.ages = Self::recall(connection, id, request, &mut found).await?;
         Ok(Claim { found, rows: stored.into_iter().map(|stored| Some(stored?.0)).collect(), ..claim })
@@ -264,7 +264,7 @@ async fn progress_row(
     .fetch_optional(connection)
     .await?;
     let Some((next, passed, ahead)) = row else { return Ok(None) };
-    let row = ClaimedRow { next: NextOffset(next), passed: NextOffset(passed), forgot: false };
+    let row = ClaimedRow { next: NextOffset(next), passed: NextOffset(passed), lost_ahead: false };
     Ok(Some((row, progress::offsets(ahead.as_deref().unwrap_or_default())?)))
 }
 

@@ -89,7 +89,7 @@ impl ClaimItem<'_> {
 
     /// Returns the key if it was in the inbox before this claim.
     pub(crate) fn known_key(&self, found: ClaimStatus) -> Option<&[u8]> {
-        self.key.filter(|_| !found.stamped && !found.parked)
+        self.key.filter(|_| !found.inserted && !found.parked)
     }
 }
 
@@ -173,13 +173,13 @@ pub enum GuardFailure {
 impl GuardFailure {
     /// Returns what is wrong with a progress row, unless it has all that the worker expects.
     pub(crate) fn of_row(tracking: &Tracking, row: Option<ClaimedRow>) -> Option<Self> {
-        let Some(ClaimedRow { next: NextOffset(stored), forgot, .. }) = row else {
+        let Some(ClaimedRow { next: NextOffset(stored), lost_ahead, .. }) = row else {
             return Some(Self::Superseded);
         };
         if stored < tracking.acknowledged {
             return Some(Self::WentBack { stored, acknowledged: tracking.acknowledged });
         }
-        forgot.then_some(Self::Forgot { stored })
+        lost_ahead.then_some(Self::Forgot { stored })
     }
 }
 

@@ -114,21 +114,24 @@ async fn claim_any(
     let claimed = Claimed::verify(connection, &row, request.by_day).await?;
     let keys = |column| row.try_get::<Vec<Vec<u8>>, _>(column).map(HashSet::<_>::from_iter);
     let numbers = |column| row.try_get::<Vec<i64>, _>(column);
-    let (stamped, blocked) = (keys("stamped")?, keys("blocked")?);
+    let (inserted, blocked) = (keys("stamped")?, keys("blocked")?);
     let (parked, ahead) =
         (HashSet::<_>::from_iter(numbers("parked")?), HashSet::<_>::from_iter(numbers("ahead")?));
     let found = (1..).zip(messages).map(|(number, message)| ClaimStatus {
-        stamped: message.key.is_some_and(|key| stamped.contains(key)),
+        inserted: message.key.is_some_and(|key| inserted.contains(key)),
         parked: parked.contains(&number),
         ahead: ahead.contains(&number),
         blocked: message.order_key.is_some_and(|key| blocked.contains(key)),
         ..ClaimStatus::default()
     });
     let mut rows = vec![None; partitions.len()];
-    for &[part, next, passed, forgot] in numbers("rows")?.as_chunks().0 {
+    for &[part, next, passed, lost_ahead] in numbers("rows")?.as_chunks().0 {
         if let Some(row) = usize::try_from(part - 1).ok().and_then(|part| rows.get_mut(part)) {
-            *row =
-                Some(ClaimedRow { next: NextOffset(next), passed: NextOffset(passed), forgot: forgot == 1 });
+            *row = Some(ClaimedRow {
+                next: NextOffset(next),
+                passed: NextOffset(passed),
+                lost_ahead: lost_ahead == 1,
+            });
         }
     }
     let consumer = row.try_get::<Option<i16>, _>("consumer")?.map(ConsumerId);

@@ -47,7 +47,7 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::
         claimed.batch = request.starts_batch.then(|| BatchEntry::read(row)).transpose()?;
     }
     let found = request.messages.iter().map(|message| ClaimStatus {
-        stamped: message.key.is_some_and(|key| new.as_ref().is_none_or(|new| new.contains(key))),
+        inserted: message.key.is_some_and(|key| new.as_ref().is_none_or(|new| new.contains(key))),
         ..ClaimStatus::default()
     });
     // The statement has shown that the real rows lead to the same decisions.
@@ -55,7 +55,7 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::
         Some(ClaimedRow {
             next: NextOffset(tracking.acknowledged),
             passed: NextOffset(i64::MIN),
-            forgot: false,
+            lost_ahead: false,
         })
     });
     let claim = Claim {

@@ -93,10 +93,10 @@ pub(super) async fn diagnose(connection: &mut PgConnection, guard: &Guard<'_>) -
         .bind(multirange(&tracking.ahead.relied))
         .fetch_optional(&mut *connection)
         .await?;
-        let row = row.map(|(next, passed, forgot)| ClaimedRow {
+        let row = row.map(|(next, passed, lost_ahead)| ClaimedRow {
             next: NextOffset(next),
             passed: NextOffset(passed),
-            forgot,
+            lost_ahead,
         });
         if let Some(failure) = GuardFailure::of_row(tracking, row) {
             return Ok(failure);

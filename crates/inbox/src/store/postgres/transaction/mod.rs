@@ -148,7 +148,7 @@ impl ClaimStore for Postgres {
         }
         // COMMIT waits for a synchronous standby only if the transaction wrote WAL. A duplicate without a progress row
         // writes none, and would be acknowledged before the original is replicated. Taking a row lock writes WAL.
-        if request.partitions.is_empty() && !claim.found.iter().any(|found| found.stamped) {
+        if request.partitions.is_empty() && !claim.found.iter().any(|found| found.inserted) {
             let lock = query("SELECT FROM handstamp.consumers WHERE name = $1 FOR KEY SHARE");
             lock.bind(request.consumer).execute(connection).await?;
         }
