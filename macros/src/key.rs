@@ -31,6 +31,7 @@ const FORMS: [&str; 11] = [
 ];
 
 /// The validated source of a message's key.
+#[expect(clippy::enum_variant_names, reason = "the variants are named after the key forms")]
 pub enum Key {
     Header(LitStr),
     /// A header with a case-insensitive name.

@@ -43,7 +43,7 @@ pub(crate) struct Consumer {
     pub acknowledging: tokio::sync::Mutex<()>,
     pub is_consuming: AtomicBool,
     /// Whether the queue had no other consumer when this one started.
-    pub was_first_consumer: AtomicBool,
+    pub started_first: AtomicBool,
     pub ack_failed: AtomicBool,
 }
 
@@ -65,7 +65,7 @@ impl Consumer {
             tags_changed: Notify::new(),
             acknowledging: tokio::sync::Mutex::default(),
             is_consuming: AtomicBool::default(),
-            was_first_consumer: AtomicBool::default(),
+            started_first: AtomicBool::default(),
             ack_failed: AtomicBool::default(),
         }
     }
@@ -103,7 +103,7 @@ impl Consumer {
         stream: &mut Option<lapin::Consumer>,
         to: &Deliveries,
     ) -> Result<Infallible, SourceError> {
-        self.was_first_consumer.store(self.wait_for_predecessor().await?, Ordering::Relaxed);
+        self.started_first.store(self.wait_for_predecessor().await?, Ordering::Relaxed);
         *self.waiting_since.lock().await = None;
         loop {
             let count = self.tags().start_consumer();
@@ -111,7 +111,7 @@ impl Consumer {
             let stream = stream.insert(self.consume(count).await?);
             self.is_consuming.store(true, Ordering::Relaxed);
             self.forward(stream, to).await?;
-            self.was_first_consumer.store(false, Ordering::Relaxed);
+            self.started_first.store(false, Ordering::Relaxed);
             call(self.channel.basic_cancel(stream.tag(), BasicCancelOptions::default())).await?;
             // A later acknowledgement would cover any delivery that was skipped here.
             while let Some(delivery) = stream.next().await {

@@ -127,7 +127,7 @@ impl Session {
         // does not count standbys, so a single consumer may be another.
         let is_alone = match (queue.consumer_count(), consumer.single_active) {
             (1, Some(false)) => true,
-            (1, None) => is_active || consumer.was_first_consumer.load(Ordering::Relaxed),
+            (1, None) => is_active || consumer.started_first.load(Ordering::Relaxed),
             (1.., Some(true)) => is_active,
             _ => false,
         };

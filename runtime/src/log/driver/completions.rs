@@ -55,7 +55,7 @@ impl<DB: Store> Driver<DB> {
                 error: failed.failure.to_string(),
             }),
             FailureKind::Configuration => {
-                self.shutdown.fail(WorkerError::Configuration(failed.failure.to_string()))
+                self.shutdown.fail(WorkerError::Configuration(failed.failure.to_string()));
             }
             _ => {}
         }
