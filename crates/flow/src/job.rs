@@ -1,5 +1,7 @@
 //! What a job is asked to do and how it ended, for every source.
 
+use std::time::Duration;
+
 use crate::Millis;
 
 /// What to do with a record.
@@ -42,6 +44,8 @@ pub enum Outcome {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
 pub struct JobReport {
+    /// How long BEGIN took.
+    pub round_trip: Duration,
     /// The time spent in handler calls.
     pub handlers: Millis,
     /// How many of its records the handler applied.

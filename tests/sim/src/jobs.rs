@@ -429,6 +429,8 @@ impl World {
         self.report.postponed += postponed as u64;
         self.report.turns += u64::from(run.job.coordination == Coordination::TakeTurn);
         let report = JobReport {
+            // From idle to saturated, so that jobs are sometimes spaced apart.
+            round_trip: std::time::Duration::from_micros(100 + 1_000 * (handlers.0 % 4)),
             handlers,
             culprit: run.machine.culprit(),
             postponed,

@@ -137,6 +137,12 @@ impl Lane {
         self.sub_lanes.get(usize::from(sub_lane)).filter(|_| !self.needs_isolation())?.shared_limit()
     }
 
+    /// Returns how many records a sub-lane could run.
+    pub(crate) fn waiting_records(&self, sub_lane: u16) -> usize {
+        self.sub_lanes.get(usize::from(sub_lane)).map_or(0, |sub_lane| sub_lane.queue.len())
+            + self.unassigned.len()
+    }
+
     /// Returns the record that a sub-lane runs next.
     pub(crate) fn head(&self, sub_lane: u16) -> Option<Offset> {
         let own = self.sub_lanes.get(usize::from(sub_lane))?.queue.first();

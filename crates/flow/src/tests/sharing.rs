@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use super::*;
 
 /// Sets up partitions whose batch size has grown, because each has finished record 0 in 2 ms.
@@ -211,4 +213,48 @@ fn each_partition_is_checked_against_its_own_progress_row() {
     assert_eq!((late.ceiling(0), late.ceiling(1)), (Some(Offset(9)), Some(Offset(5))));
     assert_eq!(claimed(vec![row(9), row(2)]).step(), Step::RollBack(AbortReason::WentBack));
     assert_eq!(claimed(vec![row(9), None]).step(), Step::RollBack(AbortReason::Superseded));
+}
+
+/// Sets up 40 partitions and 8 connections, after calls of 1 ms and round trips that rose from 100 µs to `usual`.
+/// One job is running.
+fn after_round_trips(usual: u64, batch: usize) -> (TestDriver, Job<i64>) {
+    let mut driver = wide(8, 40, batch);
+    driver.handlers = Millis(1);
+    for offset in 1..=60 {
+        let round_trip = Duration::from_micros(if offset == 1 { 100 } else { usual });
+        driver.record_of(tp(39), EPOCH, offset);
+        let job = driver.start();
+        driver.finish_as(job.id, Outcome::Done, JobReport { round_trip, ..JobReport::default() });
+    }
+    driver.record_of(tp(39), EPOCH, 61);
+    let running = driver.start();
+    (driver, running)
+}
+
+#[test]
+fn a_small_job_waits_while_round_trips_queue() {
+    let (mut driver, _running) = after_round_trips(2_000, 100);
+    fetch(&mut driver, 5, &[1]);
+    driver.after(9);
+    assert!(driver.started().is_empty());
+    assert_eq!(driver.sleep(), Millis(1));
+    assert_eq!(driver.start().parts.len(), 5);
+}
+
+#[test]
+fn a_small_job_starts_when_the_running_job_ends() {
+    let (mut driver, running) = after_round_trips(2_000, 100);
+    fetch(&mut driver, 5, &[1]);
+    assert!(driver.started().is_empty());
+    driver.finish(running.id, Outcome::Done);
+    assert_eq!(driver.start().parts.len(), 5);
+}
+
+#[test]
+fn jobs_do_not_wait_on_an_idle_machine_or_when_they_are_full() {
+    for (usual, batch, partitions) in [(110, 100, 5), (2_000, 100, 30), (2_000, 1, 1)] {
+        let (mut driver, _running) = after_round_trips(usual, batch);
+        fetch(&mut driver, partitions, &[1]);
+        assert!(!driver.started().is_empty(), "{usual} µs, batches of {batch}");
+    }
 }

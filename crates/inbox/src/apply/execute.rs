@@ -327,7 +327,10 @@ impl<DB: Store> Executor<'_, DB> {
             },
             flow::Task::Park => (connections.link().await?, connections.housekeeping()),
         };
-        Inbox::begin(connection, connections, consumer, job.attempt, options).await
+        let started = Instant::now();
+        let inbox = Inbox::begin(connection, connections, consumer, job.attempt, options).await;
+        self.times.begin = started.elapsed();
+        inbox
     }
 
     /// Claims the batch's keys. Returns `None` if the consumer is not registered.

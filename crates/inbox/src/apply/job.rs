@@ -183,6 +183,8 @@ pub struct Duplicate {
 /// The duration of each phase of a job. Zero for phases that did not run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times {
+    /// The round trip that began the last transaction.
+    pub begin: Duration,
     /// Time spent claiming keys, including waiting for concurrent claims.
     pub claim: Duration,
     /// Time spent calling handlers and writing their recorded effects.
@@ -264,6 +266,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
     match ended {
         Ok(done) => {
             let report = JobReport {
+                round_trip: done.times.begin,
                 handlers: done.times.handlers.into(),
                 applied: done.dispositions.iter().filter(|it| **it == Disposition::Applied).count(),
                 parked: done.given_up,

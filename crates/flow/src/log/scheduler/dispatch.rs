@@ -76,7 +76,7 @@ impl<R: Clone> LogScheduler<R> {
         let alone = self.is_isolating();
         let max_jobs = if alone { 1 } else { self.config.max_running.max(1) };
         while self.jobs.len() < max_jobs {
-            let Some(sub_lane) = self.ready.pop() else { break };
+            let Some(sub_lane) = self.next_ready() else { break };
             if self.busy.contains(&sub_lane) || self.resuming.contains(&sub_lane.lane.tp) {
                 continue;
             }

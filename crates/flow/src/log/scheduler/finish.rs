@@ -117,6 +117,7 @@ impl<R: Clone> LogScheduler<R> {
             lane,
             Sample { committed: records as u64, took, has_backlog, saw_fallback: report.saw_fallback },
         );
+        self.admission(lane).pacer.observe(report.round_trip, report.handlers, records);
         self.applied(lane, report, job.attempt > 1, actions);
         // The few records that an open breaker releases must not end the worker in a long outage.
         let limit = limit.filter(|_| job.attempt == 1 || !self.is_circuit_open(lane));

@@ -6,6 +6,7 @@ mod dispatch;
 mod drain;
 mod finish;
 mod outage;
+mod pacing;
 mod pause;
 mod pending;
 mod ready_queue;
@@ -153,6 +154,7 @@ impl<R: Clone> LogScheduler<R> {
             .into_iter()
             .chain([self.next_turn_deadline(), self.next_shared_deadline()])
             .flatten()
+            .chain(self.paced_handlers().map(|(_, until)| until))
             .min()
     }
 

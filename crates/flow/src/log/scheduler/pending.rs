@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::pacing::Pacer;
 use crate::policy::contention::ContentionPolicy;
 use crate::{BatchMode, CircuitBreaker, LaneId, Millis, Offset, SubLaneId, TopicPartition};
 
@@ -9,6 +10,7 @@ use crate::{BatchMode, CircuitBreaker, LaneId, Millis, Offset, SubLaneId, TopicP
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     pub(crate) policy: ContentionPolicy,
+    pub(crate) pacer: Pacer,
     /// Sub-lanes that are ready, and wait for another job of the handler to end.
     pub(crate) deferred: Vec<SubLaneId>,
     /// When the job that has the turn is overdue.

@@ -35,11 +35,6 @@ impl ReadyQueue {
             .filter_map(|&lane| Some(SubLaneId { lane, number: *self.sub_lanes.get(&lane)?.front()? }))
     }
 
-    /// Removes the longest-waiting sub-lane of the next lane.
-    pub(crate) fn pop(&mut self) -> Option<SubLaneId> {
-        self.remove_head(*self.lanes.front()?)
-    }
-
     /// Removes a lane's longest-waiting sub-lane.
     pub(crate) fn remove_head(&mut self, lane: LaneId) -> Option<SubLaneId> {
         self.lanes.remove(self.lanes.iter().position(|queued| *queued == lane)?);

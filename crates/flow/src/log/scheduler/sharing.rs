@@ -23,7 +23,8 @@ impl<R: Clone> LogScheduler<R> {
         if !is_free || admission.uses_snapshot || self.now < admission.shares_from {
             return None;
         }
-        self.partitions.get(&lane.tp)?.lane_ref(lane)?.shared_limit(number)
+        let limit = self.partitions.get(&lane.tp)?.lane_ref(lane)?.shared_limit(number)?;
+        Some(SharedLimit { brief: limit.brief.max(admission.pacer.min_records()), ..limit })
     }
 
     /// Adds an even share of the waiting lanes to a job, given how many connections are free for them. Adds more while
