@@ -4,6 +4,7 @@ pub(crate) mod circuit;
 pub(crate) mod contention;
 pub(crate) mod crash;
 pub(crate) mod ingest;
+pub(crate) mod pacer;
 pub(crate) mod park_limit;
 pub(crate) mod retry;
 pub(crate) mod retry_schedule;

@@ -218,8 +218,12 @@ fn each_partition_is_checked_against_its_own_progress_row() {
 /// Sets up 40 partitions and 8 connections, after calls of 1 ms and round trips that rose from 100 µs to `usual`.
 /// One job is running.
 fn after_round_trips(usual: u64, batch: usize) -> (TestDriver, Job<i64>) {
+    after_calls(Millis(1), usual, batch)
+}
+
+fn after_calls(call: Millis, usual: u64, batch: usize) -> (TestDriver, Job<i64>) {
     let mut driver = wide(8, 40, batch);
-    driver.handlers = Millis(1);
+    driver.handlers = call;
     for offset in 1..=60 {
         let round_trip = Duration::from_micros(if offset == 1 { 100 } else { usual });
         driver.record_of(tp(39), EPOCH, offset);
@@ -256,5 +260,22 @@ fn jobs_do_not_wait_on_an_idle_machine_or_when_they_are_full() {
         let (mut driver, _running) = after_round_trips(usual, batch);
         fetch(&mut driver, partitions, &[1]);
         assert!(!driver.started().is_empty(), "{usual} µs, batches of {batch}");
+    }
+}
+
+#[test]
+fn slow_calls_neither_wait_nor_share_while_round_trips_queue() {
+    let (mut driver, _running) = after_calls(Millis(10), 2_000, 100);
+    fetch(&mut driver, 5, &[1]);
+    assert_eq!(driver.started().len(), 5);
+}
+
+#[test]
+fn a_job_without_a_transaction_does_not_make_round_trips_look_slow() {
+    let (mut driver, running) = after_round_trips(110, 100);
+    driver.finish(running.id, Outcome::Skipped);
+    for partition in 0..2 {
+        driver.record_of(tp(partition), EPOCH, 1);
+        assert_eq!(shape(&driver.start()), [(partition, vec![1])]);
     }
 }

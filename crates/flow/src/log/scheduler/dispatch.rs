@@ -75,8 +75,12 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn dispatch(&mut self, actions: &mut Vec<Action<R>>) {
         let alone = self.is_isolating();
         let max_jobs = if alone { 1 } else { self.config.max_running.max(1) };
+        let mut paced = None;
         while self.jobs.len() < max_jobs {
-            let Some(sub_lane) = self.next_ready() else { break };
+            let waits = paced.get_or_insert_with(|| self.paced_handlers());
+            let Some(sub_lane) = self.ready.pop(|lane| !waits.contains_key(&lane.handler_id())) else {
+                break;
+            };
             if self.busy.contains(&sub_lane) || self.resuming.contains(&sub_lane.lane.tp) {
                 continue;
             }
@@ -104,6 +108,7 @@ impl<R: Clone> LogScheduler<R> {
             self.busy.extend(running.parts.iter().map(|part| part.sub_lane));
             self.jobs.insert(id, running);
             actions.push(Action::Start(job));
+            paced = None;
         }
     }
 }

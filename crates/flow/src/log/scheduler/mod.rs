@@ -154,7 +154,7 @@ impl<R: Clone> LogScheduler<R> {
             .into_iter()
             .chain([self.next_turn_deadline(), self.next_shared_deadline()])
             .flatten()
-            .chain(self.paced_handlers().map(|(_, until)| until))
+            .chain(self.paced_handlers().into_values())
             .min()
     }
 

@@ -35,6 +35,16 @@ impl ReadyQueue {
             .filter_map(|&lane| Some(SubLaneId { lane, number: *self.sub_lanes.get(&lane)?.front()? }))
     }
 
+    /// Returns whether several sub-lanes of a lane are queued.
+    pub(crate) fn has_several(&self, lane: LaneId) -> bool {
+        self.sub_lanes.get(&lane).is_some_and(|sub_lanes| sub_lanes.len() > 1)
+    }
+
+    /// Removes the longest-waiting sub-lane of the next lane that may run.
+    pub(crate) fn pop(&mut self, may_run: impl Fn(LaneId) -> bool) -> Option<SubLaneId> {
+        self.remove_head(self.lanes.iter().copied().find(|lane| may_run(*lane))?)
+    }
+
     /// Removes a lane's longest-waiting sub-lane.
     pub(crate) fn remove_head(&mut self, lane: LaneId) -> Option<SubLaneId> {
         self.lanes.remove(self.lanes.iter().position(|queued| *queued == lane)?);
