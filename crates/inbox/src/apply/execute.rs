@@ -549,10 +549,7 @@ impl<DB: Store> Executor<'_, DB> {
         let sequence = sequence.map(|version| (&*version.entity, version.number));
         let key = decoded.stored.as_deref();
         let letter = park_cause.letter(self.context, decoded.message, consumer, key, order_key, sequence);
-        let written = match park::block_successors(inbox.transaction(), &letter).await {
-            Ok(()) => park::write(inbox.transaction(), &letter).await,
-            Err(failure) => Err(failure),
-        };
+        let written = park::write_blocking(inbox.transaction(), &letter).await;
         let ParkCause { reason, error, .. } = park_cause;
         let written = written.map(|letter| self.parked.push(ParkedMessage { reason, error, letter }));
         if written.is_ok() && machine.is_early(index) && self.crowded.is_none() {

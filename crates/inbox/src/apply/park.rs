@@ -71,11 +71,26 @@ impl ParkCause {
     }
 }
 
+/// Writes a dead letter that blocks later messages with its order key. Returns its id, unless the message already has
+/// one.
+pub(super) async fn write_blocking<DB: Store>(
+    transaction: &mut Transaction<DB>,
+    letter: &NewDeadLetter<'_>,
+) -> Result<Option<i64>, Failure> {
+    block_successors(transaction, letter).await?;
+    let id = write(transaction, letter).await?;
+    // The message's row may lack the order key, and nothing would then lift the block.
+    if let (None, Some(order_key)) = (id, letter.order_key) {
+        order_keys::unblock_if_unused::<DB>(transaction.connection(), letter.consumer, order_key).await?;
+    }
+    Ok(id)
+}
+
 /// Blocks later messages with the dead letter's order key. For a `Blocked` message, checks that the block still exists.
 ///
 /// # Errors
 /// Fails with `Cancelled` if the block was lifted, so that the message can run now.
-pub(super) async fn block_successors<DB: Store>(
+async fn block_successors<DB: Store>(
     transaction: &mut Transaction<DB>,
     letter: &NewDeadLetter<'_>,
 ) -> Result<(), Failure> {

@@ -58,6 +58,22 @@ async fn a_parked_message_blocks_only_its_kafka_key() {
     assert_eq!(assigned.run(&by_key, &event("b1", "b", 2)).await.unwrap(), Duplicate);
 }
 
+#[tokio::test]
+async fn parking_a_message_that_is_stored_without_an_order_key_blocks_nothing() {
+    let database = new_database().await;
+    let by_key = Consumer::of::<ByKey>(&());
+    let assigned = Assigned::new(&database.pool, &by_key).await;
+    assigned.run_task(&by_key, &event("a1", "a", 0), failed()).await.unwrap();
+    // The row as a deploy with `mode = stored` and `order = none` leaves it.
+    execute(&database, "DELETE FROM {blocked}").await;
+    execute(&database, "UPDATE {dead_letters} SET reason = 'stored', order_key = NULL").await;
+    execute(&database, "UPDATE {progress} SET next = 0, passed = 0").await;
+
+    assigned.run_task(&by_key, &event("a1", "a", 0), failed()).await.unwrap();
+    execute(&database, "INSERT INTO effect (event) VALUES ('account')").await;
+    assert_eq!(assigned.run(&by_key, &event("a2", "a", 1)).await.unwrap(), Applied);
+}
+
 /// One message of a key with much traffic would stop the worker, and all other keys with it.
 #[tokio::test]
 async fn blocked_messages_do_not_count_as_handler_failures() {
