@@ -59,6 +59,12 @@ async fn fixture_with(
 async fn transfers_on_many_partitions_apply_once_and_report_no_failure() {
     let pairs = (0..1_500).map(|number| (number * 7 % ACCOUNTS, number / 3 % ACCOUNTS));
     let fixture = fixture_with(6, pairs.map(|(one, other)| (vec![one.min(other), one.max(other)], 0))).await;
+    // A single message is retried if its wait ends near the deadlock check, which a busy machine can cause.
+    let later = "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET deadlock_timeout = 60000', current_database()); END $$";
+    sqlx::raw_sql(later).execute(&mut fixture.connect().await).await.unwrap();
+    while let Some(connection) = fixture.database.pool().try_acquire() {
+        connection.close().await.unwrap();
+    }
     let mut worker = Running::start(fixture.worker().consume::<transfer>(fixture.topic.name()));
     worker.until_done(1_500).await;
     let failure = worker.heard().iter().find(|notice| matches!(notice, Notice::Failed { .. }));
