@@ -272,8 +272,12 @@ fn slow_calls_neither_wait_nor_share_while_round_trips_queue() {
 
 #[test]
 fn a_job_without_a_transaction_does_not_make_round_trips_look_slow() {
-    let (mut driver, running) = after_round_trips(110, 100);
-    driver.finish(running.id, Outcome::Skipped);
+    let mut driver = wide(8, 3, 100);
+    for (offset, outcome, millis) in [(1, Outcome::Done, 1), (2, Outcome::Skipped, 0)] {
+        driver.record_of(tp(2), EPOCH, offset);
+        let (job, round_trip) = (driver.start(), Duration::from_millis(millis));
+        driver.finish_as(job.id, outcome, JobReport { round_trip, ..JobReport::default() });
+    }
     for partition in 0..2 {
         driver.record_of(tp(partition), EPOCH, 1);
         assert_eq!(shape(&driver.start()), [(partition, vec![1])]);
