@@ -13,7 +13,7 @@ use crate::spelling::{nearest, suggest};
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 31] = [
+const OPTIONS: [&str; 32] = [
     "consumer",
     "key",
     "format",
@@ -38,6 +38,7 @@ const OPTIONS: [&str; 31] = [
     "park_limit",
     "start_at",
     "on_collision",
+    "volatile",
     "on_late",
     "on_stuck",
     "inbox",

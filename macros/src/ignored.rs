@@ -1,4 +1,4 @@
-//! Parses the fields that `content_hash` excludes: `(ignore = ["/trace_id", …])`.
+//! Parses the fields that a hash excludes: `content_hash(ignore = ["/trace_id", …])` and `volatile = ["/sent_at", …]`.
 
 use syn::parse::ParseStream;
 use syn::punctuated::Punctuated;
@@ -27,7 +27,7 @@ pub fn ignored(input: ParseStream) -> Result<Vec<LitStr>> {
     if name != "ignore" || content.parse::<Token![=]>().is_err() {
         return Err(Error::new(name.span(), expected));
     }
-    let pointers = list(&content)?;
+    let pointers = list(&content, "ignore", EXAMPLE, "write `content_hash`")?;
     content.parse::<Option<Token![,]>>()?;
     if content.is_empty() {
         Ok(pointers)
@@ -36,26 +36,36 @@ pub fn ignored(input: ParseStream) -> Result<Vec<LitStr>> {
     }
 }
 
+/// Parses the value of the `volatile` option.
+pub fn volatile(input: ParseStream) -> Result<Vec<LitStr>> {
+    list(input, "volatile", "`volatile = [\"/sent_at\"]`", "remove the option")
+}
+
+/// Formats a list of pointers in attribute syntax.
+pub fn list_to_source(pointers: &[LitStr]) -> String {
+    let pointers: Vec<String> = pointers.iter().map(|pointer| format!("{:?}", pointer.value())).collect();
+    format!("[{}]", pointers.join(", "))
+}
+
 /// Formats `content_hash` in attribute syntax.
 pub fn to_source(pointers: &[LitStr]) -> String {
-    let pointers: Vec<String> = pointers.iter().map(|pointer| format!("{:?}", pointer.value())).collect();
     if pointers.is_empty() {
         "content_hash".to_owned()
     } else {
-        format!("content_hash(ignore = [{}])", pointers.join(", "))
+        format!("content_hash(ignore = {})", list_to_source(pointers))
     }
 }
 
-fn list(input: ParseStream) -> Result<Vec<LitStr>> {
+fn list(input: ParseStream, name: &str, example: &str, if_empty: &str) -> Result<Vec<LitStr>> {
     if !input.peek(token::Bracket) {
-        let message = format!("`ignore` must be a list of JSON pointers, as in {EXAMPLE}");
+        let message = format!("`{name}` must be a list of JSON pointers, as in {example}");
         return Err(Error::new(input.span(), message));
     }
     let content;
     let brackets = bracketed!(content in input);
     let pointers = Punctuated::<LitStr, Token![,]>::parse_terminated_with(&content, ignorable)?;
     if pointers.is_empty() {
-        return Err(Error::new(brackets.span.join(), "the `ignore` list is empty; write `content_hash`"));
+        return Err(Error::new(brackets.span.join(), format!("the `{name}` list is empty; {if_empty}")));
     }
     let pointers: Vec<LitStr> = pointers.into_iter().collect();
     for (index, pointer) in pointers.iter().enumerate() {

@@ -16,13 +16,14 @@ use crate::pointer;
 use crate::recipe::{RECIPES, Recipe};
 use crate::spelling::suggest;
 
-const FORMS: [&str; 11] = [
+const FORMS: [&str; 12] = [
     "header",
     "http_header",
     "json",
     "message_key",
     "message_id",
     "cloudevents",
+    "debezium",
     "content_hash",
     "position",
     "uuid",
@@ -42,6 +43,7 @@ pub enum Key {
     /// The id that a queue broker assigned.
     MessageId,
     CloudEvents,
+    Debezium,
     /// A hash of the payload, excluding the fields at these pointers.
     ContentHash(Vec<LitStr>),
     Position,
@@ -73,6 +75,7 @@ impl Parse for Key {
             "message_key" => without_arguments(input, &form, Self::MessageKey),
             "message_id" => without_arguments(input, &form, Self::MessageId),
             "cloudevents" => without_arguments(input, &form, Self::CloudEvents),
+            "debezium" => without_arguments(input, &form, Self::Debezium),
             "position" => without_arguments(input, &form, Self::Position),
             "content_hash" => ignored(input).map(Self::ContentHash),
             other => match RECIPES.iter().find(|recipe| recipe.name == other) {
@@ -166,6 +169,7 @@ fn uuid(input: ParseStream) -> Result<Key> {
         Key::CloudEvents => {
             "`uuid` cannot wrap `cloudevents`, which combines `source` and `id`; remove `uuid`"
         }
+        Key::Debezium => "`uuid` cannot wrap `debezium`; for the outbox router, write `uuid(header(\"id\"))`",
         Key::Position => "`uuid` cannot wrap `position`; remove `uuid`",
         Key::ContentHash(_) => {
             "`uuid` cannot wrap `content_hash`, which is already stored in 33 bytes; remove `uuid`"
@@ -242,6 +246,7 @@ impl Key {
             Self::MessageKey => quote!(MessageKey),
             Self::MessageId => quote!(MessageId),
             Self::CloudEvents => quote!(CloudEvents),
+            Self::Debezium => quote!(Debezium),
             Self::ContentHash(ignored) => quote!(ContentHash(&[#(#ignored),*])),
             Self::Position => quote!(Position),
             Self::Uuid(inner) => {
@@ -295,7 +300,7 @@ impl Key {
     }
 
     pub fn reads_json(&self) -> bool {
-        self.contains(|key| matches!(key, Self::Json(_) | Self::ContentHash(_)))
+        self.contains(|key| matches!(key, Self::Json(_) | Self::ContentHash(_) | Self::Debezium))
     }
 
     /// Returns whether the key includes a content hash or a position, which rules out collisions by definition.
@@ -319,6 +324,7 @@ impl fmt::Display for Key {
             Self::MessageKey => f.write_str("message_key"),
             Self::MessageId => f.write_str("message_id"),
             Self::CloudEvents => f.write_str("cloudevents"),
+            Self::Debezium => f.write_str("debezium"),
             Self::ContentHash(ignored) => f.write_str(&ignored::to_source(ignored)),
             Self::Position => f.write_str("position"),
             Self::Uuid(inner) => write!(f, "uuid({inner})"),

@@ -99,8 +99,10 @@ fn settings(options: &Options) -> Vec<Setting> {
         Some(retention) => Some(retention.milliseconds),
         None => options.slowest_source().map(Source::required_retention),
     };
+    // With `volatile`, the user has named what varies, so the rest can be compared.
+    let varies = |key: &Key| key.payload_varies() && !options.volatile.is_assigned();
     let ignores_collisions = !options.on_collision.is_assigned()
-        && options.key.value.as_ref().is_some_and(|key| key.cannot_collide() || key.payload_varies());
+        && options.key.value.as_ref().is_some_and(|key| key.cannot_collide() || varies(key));
     [
         options.order.value.map(Setting::Order),
         options.attempts.value.map(Setting::Attempts),
@@ -114,6 +116,7 @@ fn settings(options: &Options) -> Vec<Setting> {
         options.on_tombstone.value.map(Setting::OnTombstone),
         options.on_out_of_range.value.map(Setting::OnOutOfRange),
         options.on_collision.value.map(Setting::OnCollision),
+        options.volatile.value.clone().map(Setting::Volatile),
         options.on_late.value.map(Setting::OnLate),
         options.on_stuck.value.map(Setting::OnStuck),
         options.inbox.value.map(|()| Setting::ByDay),

@@ -13,6 +13,7 @@ use crate::duration::{self, DAY_MS};
 use crate::errors::Errors;
 use crate::filter::Filter;
 use crate::format::Format;
+use crate::ignored;
 use crate::key::Key;
 use crate::keyword::Keyword::{
     self, Apply, Block, Earliest, Latest, Off, Park, Partition, ReadCommitted, RepeatableRead, Retry,
@@ -50,6 +51,7 @@ pub struct Options {
     pub on_tombstone: Parsed<Keyword>,
     pub on_out_of_range: Parsed<Keyword>,
     pub on_collision: Parsed<Keyword>,
+    pub volatile: Parsed<Vec<LitStr>>,
     pub on_late: Parsed<Keyword>,
     pub on_stuck: Parsed<Keyword>,
     /// The only value is `by_day`.
@@ -109,6 +111,7 @@ impl Options {
             on_tombstone: keyword("on_tombstone", &[Skip, Park], settings),
             on_out_of_range: keyword("on_out_of_range", &[Stop, Earliest], settings),
             on_collision: keyword("on_collision", &[Park, Skip, Off], settings),
+            volatile: args.read("volatile", ignored::volatile, settings),
             on_late: keyword("on_late", &[Park, Apply, Skip], settings),
             on_stuck: keyword("on_stuck", &[Wait, Park], settings),
             inbox: args.read("inbox", inbox, settings),

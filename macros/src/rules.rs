@@ -7,7 +7,7 @@ use crate::errors::Errors;
 use crate::filter::Filter;
 use crate::format::Format;
 use crate::key::Key;
-use crate::keyword::Keyword::{self, Block, Park, Partition, Stop};
+use crate::keyword::Keyword::{self, Block, Off, Park, Partition, Stop};
 use crate::options::{Mode, Options, ValueErrors};
 use crate::version::Version;
 
@@ -45,6 +45,10 @@ fn check_protobuf(options: &Options, errors: &mut Errors) {
     if !matches!(format.value, Some(Format::Protobuf(_))) {
         return;
     }
+    options.volatile.reject(
+        "`volatile` cannot ignore fields with `format = protobuf`; use `on_collision = skip`",
+        errors,
+    );
     for (site, reads_json) in [
         (&key.site, key.value.as_ref().is_some_and(Key::reads_json)),
         (&when.site, when.value.as_ref().is_some_and(Filter::reads_json)),
@@ -163,6 +167,7 @@ fn check_upsert_mode(options: &Options, errors: &mut Errors) {
         &options.retention.site,
         &options.redelivered_by.site,
         &options.on_collision.site,
+        &options.volatile.site,
         &options.on_late.site,
         &options.event_time.site,
         &options.inbox.site,
@@ -206,9 +211,14 @@ fn check_daily_tables(options: &Options, errors: &mut Errors) {
 
 fn check_collisions(options: &Options, errors: &mut Errors) {
     if options.key.value.as_ref().is_some_and(Key::cannot_collide) {
-        let message =
-            "a key that contains `content_hash` or `position` cannot collide; remove `on_collision`";
-        options.on_collision.reject(message, errors);
+        for site in [&options.on_collision.site, &options.volatile.site] {
+            let name = site.name;
+            let message =
+                format!("a key that contains `content_hash` or `position` cannot collide; remove `{name}`");
+            site.reject(message, errors);
+        }
+    } else if options.on_collision.is(&Off) {
+        options.volatile.reject("`on_collision = off` compares no payloads; remove it or `volatile`", errors);
     }
 }
 
@@ -269,10 +279,27 @@ mod tests {
     }
 
     #[test]
+    fn volatile_needs_json_pointers_and_a_collision_check() {
+        for (attribute, error) in [
+            (r#"volatile = "/a""#, "`volatile` must be a list"),
+            ("volatile = []", "the `volatile` list is empty"),
+            (r#"volatile = ["a.b"]"#, r#"write "/a/b""#),
+            (r#"volatile = ["/a"], on_collision = off"#, "compares no payloads"),
+            (r#"volatile = ["/a"], key = content_hash"#, "cannot collide; remove `volatile`"),
+            (r#"volatile = ["/a"], format = protobuf"#, "`format = protobuf`"),
+            (r#"volatile = ["/a"], mode = upsert("safe")"#, "stores no keys"),
+        ] {
+            let errors = errors(attribute);
+            assert!(matches!(&*errors, [only] if only.contains(error)), "{attribute}: {errors:?}");
+        }
+    }
+
+    #[test]
     fn protobuf_rejects_nested_json_fields() {
         for option in [
             "key = (message_key, uuid(stripe))",
             "key = content_hash",
+            "key = debezium",
             r#"when = header("a") == "b" || !(json("/c") == 1)"#,
             r#"sequence(header("version"), per = json("/id"))"#,
         ] {

@@ -7,8 +7,8 @@ use proc_macro2::TokenStream;
 use quote::{ToTokens as _, quote};
 use syn::{LitStr, Path};
 
-use crate::duration;
 use crate::keyword::Keyword;
+use crate::{duration, ignored};
 
 /// A validated option. Omitted options use the runtime's defaults.
 pub enum Setting {
@@ -26,6 +26,8 @@ pub enum Setting {
     OnTombstone(Keyword),
     OnOutOfRange(Keyword),
     OnCollision(Keyword),
+    /// The pointers that the collision check ignores.
+    Volatile(Vec<LitStr>),
     OnLate(Keyword),
     OnStuck(Keyword),
     RetentionMs(u64),
@@ -57,6 +59,7 @@ impl Setting {
             Self::OnTombstone(keyword) => quote!(.on_tombstone(#root::handler::OnTombstone::#keyword)),
             Self::OnOutOfRange(keyword) => quote!(.on_out_of_range(#root::handler::OnOutOfRange::#keyword)),
             Self::OnCollision(keyword) => quote!(.on_collision(#root::handler::OnCollision::#keyword)),
+            Self::Volatile(pointers) => quote!(.volatile(&[#(#pointers),*])),
             Self::OnLate(keyword) => quote!(.on_late(#root::handler::OnLate::#keyword)),
             Self::Isolation(keyword) => quote!(.isolation(#root::handler::Isolation::#keyword)),
             Self::OnStuck(keyword) => quote!(.on_stuck(#root::handler::OnStuck::#keyword)),
@@ -91,6 +94,7 @@ impl fmt::Display for Setting {
             Self::OnTombstone(keyword) => write!(f, "on_tombstone = {keyword}"),
             Self::OnOutOfRange(keyword) => write!(f, "on_out_of_range = {keyword}"),
             Self::OnCollision(keyword) => write!(f, "on_collision = {keyword}"),
+            Self::Volatile(pointers) => write!(f, "volatile = {}", ignored::list_to_source(pointers)),
             Self::OnLate(keyword) => write!(f, "on_late = {keyword}"),
             Self::Isolation(keyword) => write!(f, "isolation = {keyword}"),
             Self::OnStuck(keyword) => write!(f, "on_stuck = {keyword}"),

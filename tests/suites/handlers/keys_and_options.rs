@@ -35,6 +35,7 @@ handlers! {
     nested: (message_key, (position, uuid(json("/id"))));
     message_key: message_key;
     cloudevents: cloudevents;
+    debezium: debezium;
     position: position;
     uuid: uuid(header(r"event_id"));
     http_header: http_header("X-Request-Id");
@@ -101,6 +102,16 @@ async fn blocking(_: &mut PgConnection) -> sqlx::Result<()> {
     Ok(())
 }
 
+#[idempotent(consumer = "counts", key = stripe, volatile = ["/pending_webhooks"])]
+async fn counts(_: &mut PgConnection) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[test]
+fn volatile_enables_the_collision_check_for_stripe() {
+    assert_eq!(<counts as Handler>::OPTIONS, Options::new().volatile(&["/pending_webhooks"]));
+}
+
 const DAY: u64 = 86_400_000;
 
 #[test]
@@ -115,6 +126,7 @@ fn keys_and_options_expand_as_written() {
             r#"Composite([MessageKey, Position, Uuid(Json("/id"))])"#,
             "MessageKey",
             "CloudEvents",
+            "Debezium",
             "Position",
             r#"Uuid(Header("event_id"))"#,
             r#"HttpHeader("X-Request-Id")"#,

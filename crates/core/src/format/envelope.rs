@@ -17,7 +17,7 @@ struct Connect<'a> {
 }
 
 /// Returns the payload of a Kafka Connect envelope, or `None` if `json` is something else.
-pub(super) fn connect_payload(json: &[u8]) -> Result<Option<&[u8]>, String> {
+pub(crate) fn connect_payload(json: &[u8]) -> Result<Option<&[u8]>, String> {
     // serde would also read the struct from an array.
     if !json.trim_ascii_start().starts_with(b"{") {
         return Ok(None);

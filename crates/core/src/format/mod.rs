@@ -10,7 +10,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-pub(crate) use self::envelope::{holds_json, string_content};
+pub(crate) use self::envelope::{connect_payload, holds_json, string_content};
 pub use self::registry::{Datum, Registry, RegistryError, RegistryLookup};
 use crate::excerpt::Excerpt;
 
@@ -76,7 +76,7 @@ impl Format {
 
     /// Returns the format that `json` appears to be wrapped in, to suggest it in an error.
     pub(crate) fn detect(json: &[u8]) -> Option<Self> {
-        match envelope::connect_payload(json) {
+        match connect_payload(json) {
             Ok(Some(payload)) => Some(Self { json_string: holds_json(payload), ..Self::CONNECT }),
             _ => holds_json(json).then_some(Self::JSON_STRING),
         }
@@ -123,7 +123,7 @@ impl Format {
         };
         let json = match self.container {
             Container::Protobuf(required) => return protobuf(payload, required),
-            Container::Connect => envelope::connect_payload(json)?.unwrap_or(json),
+            Container::Connect => connect_payload(json)?.unwrap_or(json),
             Container::Avro { .. } if !frame::is_structured(json) && !holds_json(json) => {
                 return Err(format!(
                     "the payload has no schema-registry frame (first bytes {}); produce it with a registry serializer",

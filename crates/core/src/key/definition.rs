@@ -1,7 +1,7 @@
 use std::fmt::{self, Write};
 
 use super::field::{Field, Literal};
-use super::{KeySource, cloudevents};
+use super::{KeySource, cloudevents, debezium};
 
 impl fmt::Display for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -20,6 +20,7 @@ impl fmt::Display for KeySource {
             Self::MessageKey => f.write_str("message_key"),
             Self::MessageId => f.write_str("message_id"),
             Self::CloudEvents => f.write_str(cloudevents::NAME),
+            Self::Debezium => f.write_str(debezium::NAME),
             Self::Position => f.write_str("position"),
             Self::Uuid(inner) => write!(f, "uuid({inner})"),
             Self::Unquoted(inner) => write!(f, "unquoted({inner})"),
@@ -55,6 +56,7 @@ mod tests {
         pinned(KeySource::MessageKey, "message_key");
         pinned(KeySource::MessageId, "message_id");
         pinned(KeySource::CloudEvents, "cloudevents");
+        pinned(KeySource::Debezium, "debezium");
         pinned(KeySource::Position, "position");
         pinned(KeySource::ContentHash(&[]), "content_hash");
         pinned(KeySource::With(KeyFunction { path: "my::path", read: |_| Key::text("x") }), "with(my::path)");

@@ -1,8 +1,8 @@
 use uuid::Uuid;
 
 use super::{
-    ContentMode, JsonLookup, Key, KeyError, KeySource, Value, content_mode, http_attribute, resolve_pointer,
-    timestamp,
+    ContentMode, JsonLookup, Key, KeyError, KeySource, Value, content_mode, debezium, http_attribute,
+    resolve_pointer, timestamp,
 };
 use crate::excerpt::Excerpt;
 use crate::message::Message;
@@ -28,8 +28,8 @@ impl EventTime {
     }
 }
 
-/// Reads the time that the `event_time` option names. Defaults to the `time` of a `CloudEvent`, or the timestamp of a
-/// version 7 UUID key.
+/// Reads the time that the `event_time` option names. Defaults to the `time` of a `CloudEvent`, the commit time of a
+/// change event, or the timestamp of a version 7 UUID key.
 pub fn event_time(named: Option<&KeySource>, source: &KeySource, key: &Key, message: &Message) -> EventTime {
     if let Some(named) = named {
         return read(named, message).unwrap_or_else(|| EventTime::unreadable(format!("{named}: missing")));
@@ -40,6 +40,7 @@ pub fn event_time(named: Option<&KeySource>, source: &KeySource, key: &Key, mess
             Ok(ContentMode::HttpBinary) => parse(source, http_attribute("ce-time", message)),
             _ => read(&KeySource::Header("ce_time"), message),
         },
+        (KeySource::Debezium, _) => read(&debezium::EVENT_TIME, message),
         (_, Value::Composite(_)) => key_time(key).map(|_| EventTime::InCompositeKey),
         _ => key_time(key).map(EventTime::At),
     };

@@ -100,7 +100,7 @@ fn cloud_event_form(message: &Message) -> Option<Vec<u8>> {
     Some(parts.flat_map(|part| (part.len() as u64).to_be_bytes().into_iter().chain(part)).collect())
 }
 
-fn hash(bytes: &[u8]) -> i64 {
+pub(super) fn hash(bytes: &[u8]) -> i64 {
     let digest: [u8; 32] = Sha256::digest(bytes).into();
     digest.first_chunk().copied().map_or(0, i64::from_be_bytes)
 }

@@ -3,6 +3,7 @@
 mod canonical;
 mod cloudevents;
 mod content_hash;
+mod debezium;
 mod definition;
 mod display;
 mod document;
@@ -22,6 +23,7 @@ mod stored;
 pub mod timestamp;
 mod unquoted;
 mod uuid;
+mod volatile;
 
 use crate::excerpt::Excerpt;
 use ::uuid::Uuid;
@@ -35,6 +37,7 @@ pub(crate) use json::{Lookup as JsonLookup, resolve as resolve_pointer};
 pub use shape::KeyShape;
 pub use source::{KeyFunction, KeySource};
 pub use stored::Kind;
+pub use volatile::fingerprint_without;
 
 /// An event's identity within one consumer: a UUID, text, bytes, a hash, or a composite of several keys.
 ///

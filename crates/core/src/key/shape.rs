@@ -1,7 +1,7 @@
 use uuid::Uuid;
 
 use super::source::FORMAT_SEPARATOR;
-use super::{Key, KeyError, Value};
+use super::{Key, KeyError, Value, debezium};
 
 /// The structure of the keys that a definition produces. The CLI uses it to parse a [`Key`] from its display form.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +65,7 @@ fn read(rest: &mut &str) -> Option<KeyShape> {
         "message_key" | "message_id" => return Some(KeyShape::Text),
         "position" => return Some(KeyShape::Position),
         "cloudevents" => return Some(KeyShape::Composite(vec![KeyShape::Text, KeyShape::Text])),
+        debezium::NAME => return Some(KeyShape::Composite(vec![KeyShape::Text; debezium::PARTS])),
         "content_hash" if !tail.starts_with('(') => return Some(KeyShape::ContentHash),
         "content_hash" => KeyShape::ContentHash,
         "header" | "http_header" | "json" | "unquoted" => KeyShape::Text,

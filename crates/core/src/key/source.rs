@@ -1,6 +1,8 @@
 use std::fmt;
 
-use super::{Field, Key, KeyError, cloudevents, content_hash, message_key, position, unquoted, uuid};
+use super::{
+    Field, Key, KeyError, cloudevents, content_hash, debezium, message_key, position, unquoted, uuid,
+};
 use crate::format::Format;
 use crate::message::Message;
 
@@ -49,6 +51,9 @@ pub enum KeySource {
     /// `message_id`: the id that a queue broker gave the message. Weaker than a producer's id, because a republished
     /// event gets a new one.
     MessageId,
+    /// `debezium`: a change event from Debezium's PostgreSQL connector, by the connector's name, the table, the LSN, the
+    /// operation and the message key. A row of a snapshot has the snapshot's time instead of an LSN.
+    Debezium,
 }
 
 /// A user-defined key function and its path.
@@ -81,6 +86,7 @@ impl KeySource {
             Self::Uuid(text) => uuid::parse(&text.read(message)?),
             Self::Unquoted(text) => unquoted::unquote(text.read(message)?),
             Self::ContentHash(ignored) => content_hash::read(ignored, message),
+            Self::Debezium => debezium::read(message),
             Self::MessageKey => message_key::read(message),
             Self::MessageId => message.id().map_or_else(
                 || Err(KeyError::new("the message has no broker id; use a key from a header or the payload")),
@@ -150,6 +156,13 @@ impl KeySource {
         }
     }
 
+    pub(super) fn has_debezium(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::has_debezium),
+            _ => matches!(self, Self::Debezium),
+        }
+    }
+
     /// Appends the names used in `header(…)` to `into`.
     #[doc(hidden)]
     pub fn headers(&self, into: &mut Vec<&'static str>) {
@@ -165,7 +178,7 @@ impl KeySource {
     #[must_use]
     pub const fn needs_payload(&self) -> bool {
         match self {
-            Self::Json(_) | Self::ContentHash(_) => true,
+            Self::Json(_) | Self::ContentHash(_) | Self::Debezium => true,
             Self::Uuid(inner) | Self::Unquoted(inner) => inner.needs_payload(),
             Self::Composite(parts) => {
                 let mut parts = *parts;

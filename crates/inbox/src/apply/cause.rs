@@ -18,7 +18,8 @@ pub(super) fn collision(key: Option<&Key>, attempts: u32) -> ParkCause {
     let key = key.map(|key| format!(" {}", key.readable())).unwrap_or_default();
     let error = format!(
         "key{key} was already applied with another payload. If these are different events, fix the producer \
-         to give each its own key; if they are the same event, set `on_collision = skip`"
+         to give each its own key; if they are the same event, name the members that vary in `volatile`, which \
+         applies to keys stored from then on, or set `on_collision = skip`"
     );
     ParkCause { reason: Reason::Collision, error, attempts }
 }

@@ -38,7 +38,7 @@ pub use handstamp_flow::Disposition;
 use crate::failure::{Failure, FailureKind};
 use crate::handler::Handler;
 use crate::store::results;
-use handstamp_core::key::fingerprint;
+use handstamp_core::key::fingerprint_without;
 use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_flow::AbortReason;
 
@@ -171,8 +171,8 @@ where
 {
     let message = &format::decode(H::FORMAT, message).await?;
     let key = call::caught(|| H::KEY.read(message)).map_err(|error| Failure::new(FailureKind::Key, error))?;
-    let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), fingerprint(&H::KEY, message)).await?
-    else {
+    let fingerprint = fingerprint_without(H::OPTIONS.volatile, &H::KEY, message);
+    let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), fingerprint).await? else {
         return Ok(None);
     };
     let result = serde_json::from_str(&result).map_err(|error| {

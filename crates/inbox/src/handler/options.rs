@@ -41,6 +41,7 @@ pub struct Options {
     #[doc(hidden)]
     pub on_out_of_range: OnOutOfRange,
     pub(crate) on_collision: OnCollision,
+    pub(crate) volatile: &'static [&'static str],
     pub(crate) on_late: OnLate,
     #[doc(hidden)]
     pub on_stuck: OnStuck,
@@ -155,6 +156,7 @@ impl Options {
             on_tombstone: OnTombstone::Skip,
             on_out_of_range: OnOutOfRange::Stop,
             on_collision: OnCollision::Park,
+            volatile: &[],
             on_late: OnLate::Park,
             on_stuck: OnStuck::Wait,
             retention: None,
@@ -275,6 +277,13 @@ impl Options {
     #[must_use]
     pub const fn on_collision(mut self, on_collision: OnCollision) -> Self {
         self.on_collision = on_collision;
+        self
+    }
+
+    /// Sets the JSON pointers of the members that the collision check ignores.
+    #[must_use]
+    pub const fn volatile(mut self, pointers: &'static [&'static str]) -> Self {
+        self.volatile = pointers;
         self
     }
 

@@ -29,6 +29,7 @@ mod stats;
 mod testing;
 mod upgrades;
 mod versions;
+mod volatile;
 mod webhooks;
 
 use super::{

@@ -65,18 +65,19 @@ pub async fn read<DB: Store>(
                                      UNION ALL
                                      SELECT at, fingerprint, canonical FROM handstamp.inbox_by_day
                                      WHERE consumer = (SELECT id FROM consumer) AND key = $2) AS keys
-                     WHERE coalesce(fingerprint = $3 OR coalesce(canonical, fingerprint) = $4, true))")
+                     WHERE coalesce(fingerprint IN ($3, $5) OR coalesce(canonical, fingerprint) = $4, true))")
     .sqlite(
         "SELECT r.result FROM handstamp.results r JOIN handstamp.consumers c ON c.id = r.consumer
          WHERE c.name = $1 AND r.event_key = $2
            AND EXISTS (SELECT 1 FROM handstamp.inbox i
                        WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
-                         AND coalesce(i.fingerprint = $3 OR coalesce(i.canonical, i.fingerprint) = $4, 1))",
+                         AND coalesce(i.fingerprint IN ($3, $5) OR coalesce(i.canonical, i.fingerprint) = $4, 1))",
     )
     .bind(consumer)
     .bind(key)
     .bind(fingerprint.raw)
     .bind(fingerprint.canonical)
+    .bind(fingerprint.primary())
     .fetch_optional(&mut *acquire(pool).await?)
     .timed::<DB>("reading a stored result")
     .await

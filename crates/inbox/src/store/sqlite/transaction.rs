@@ -327,7 +327,7 @@ async fn stamp(
     )
     .bind(consumer.0)
     .bind(key)
-    .bind(fingerprint.map(|fingerprint| fingerprint.raw))
+    .bind(fingerprint.map(Fingerprint::primary))
     .bind(fingerprint.and_then(Fingerprint::distinct_canonical))
     .execute(connection)
     .await?;

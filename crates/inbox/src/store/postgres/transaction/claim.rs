@@ -189,7 +189,7 @@ SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer, ARRAY (
 /// adds back.
 pub(super) fn columns(fingerprints: &[Option<Fingerprint>]) -> (Vec<Option<i64>>, Vec<Option<i64>>) {
     let split = |both: &Option<Fingerprint>| {
-        (both.map(|both| both.raw), both.and_then(Fingerprint::distinct_canonical))
+        (both.map(Fingerprint::primary), both.and_then(Fingerprint::distinct_canonical))
     };
     let (raw, mut canonical): (Vec<_>, Vec<_>) = fingerprints.iter().map(split).unzip();
     canonical.truncate(canonical.iter().rposition(Option::is_some).map_or(0, |last| last + 1));

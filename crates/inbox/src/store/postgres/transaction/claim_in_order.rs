@@ -72,7 +72,7 @@ fn one(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<
     let (table, conditions, message) =
         (table(request), conditions(request, parameters)?, request.messages[0]);
     let (key, fingerprint) = (parameters.add(message.key)?, message.remembered());
-    let raw = parameters.add(fingerprint.map(|fingerprint| fingerprint.raw))?;
+    let raw = parameters.add(fingerprint.map(handstamp_flow::Fingerprint::primary))?;
     let canonical = parameters.add(fingerprint.and_then(handstamp_flow::Fingerprint::distinct_canonical))?;
     Ok(format!(
         "INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
