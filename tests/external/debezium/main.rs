@@ -1,5 +1,6 @@
 //! Runs Debezium's PostgreSQL connector and outbox router, with the table and settings of `docs/sources/debezium.md`.
 
+mod changes;
 mod connect;
 
 use std::collections::BTreeMap;
