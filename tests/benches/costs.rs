@@ -172,6 +172,7 @@ fn machine(messages: Vec<Message>, batch: usize) {
                         blocked: false,
                         fingerprint: None,
                         version: None,
+                        other_version: None,
                     };
                     StepResult::Claimed { statuses: vec![found; messages.len()], rows: Vec::new() }
                 }

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use crate::key::{KeyError, KeySource, timestamp};
 use crate::message::Message;
-use handstamp_flow::Versions;
+use handstamp_flow::{VersionForm, Versions, WrittenVersion};
 
 /// A handler's version check. `#[idempotent]` generates it from `newer(…)` or `sequence(…)`.
 ///
@@ -30,7 +30,7 @@ pub struct EntityVersion {
     pub number: i64,
 }
 
-/// Numbers and times cannot be compared, so an entity has a version of each kind.
+/// An entity has a version of each kind.
 const NUMBER: u8 = 0;
 const TIME: u8 = 1;
 
@@ -39,14 +39,22 @@ impl EntityVersion {
         self.entity.first() == Some(&TIME)
     }
 
+    /// Returns the entity's id without the kind of its version. In a `sequence`, that is its stored key.
+    pub fn id(&self) -> &[u8] {
+        self.entity.get(1..).unwrap_or_default()
+    }
+
     /// Creates a place in the sequence of the entity with this stored key.
     pub fn in_sequence(key: &[u8], number: i64) -> Self {
         Self { entity: [&[NUMBER], key].concat(), number }
     }
+}
 
-    /// Returns the stored key of an entity of a `sequence`.
-    pub fn sequence_key(&self) -> &[u8] {
-        self.entity.get(1..).unwrap_or_default()
+/// Returns where an entity's version of the other kind is stored.
+pub fn other_kind(entity: &[u8]) -> Vec<u8> {
+    match entity {
+        [NUMBER, id @ ..] => [&[TIME], id].concat(),
+        _ => [&[NUMBER], entity.get(1..).unwrap_or_default()].concat(),
     }
 }
 
@@ -77,6 +85,27 @@ impl VersionGuard {
         }
         entity.extend(self.per.read(message)?.stored());
         Ok(EntityVersion { entity, number })
+    }
+
+    /// Returns a version with its form.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn written(&self, version: &EntityVersion) -> WrittenVersion {
+        let form = match self.versions {
+            Versions::Newer { .. } if version.is_time() => VersionForm::Date,
+            Versions::Newer { .. } if !self.reads_lsn() => VersionForm::Number,
+            _ => VersionForm::Counter,
+        };
+        WrittenVersion { form, number: version.number }
+    }
+
+    /// An LSN can grow a thousandfold between two changes of a row, which would look like a change of unit.
+    fn reads_lsn(&self) -> bool {
+        let (KeySource::Json(name) | KeySource::Header(name) | KeySource::HttpHeader(name)) = self.version
+        else {
+            return false;
+        };
+        name.as_bytes().last_chunk::<3>().is_some_and(|end| end.eq_ignore_ascii_case(b"lsn"))
     }
 
     /// Hashes the definition to namespace the versions of `newer`. Versions from a different field are not comparable

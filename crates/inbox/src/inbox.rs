@@ -23,6 +23,7 @@ use crate::store::{Connections, Store, outbox, outgoing, results, retention};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
 use handstamp_core::record::Record;
+use handstamp_core::version::other_kind;
 use handstamp_flow::{ClaimedRow, Interruption, Versions};
 
 /// The timeout for checking whether a failed handler ended its transaction. The rollback that follows has its own
@@ -272,7 +273,7 @@ impl<DB: Store> Inbox<DB> {
 
     /// Reads the versions of the new messages' entities and locks them until the transaction ends.
     async fn lock_versions(&mut self, request: &ClaimRequest<'_>, claim: &mut Claim) -> Result<(), Failure> {
-        let (entities, mut found): (Vec<_>, Vec<_>) = request
+        let (mut entities, mut found): (Vec<_>, Vec<_>) = request
             .messages
             .iter()
             .zip(&mut claim.found)
@@ -288,11 +289,17 @@ impl<DB: Store> Inbox<DB> {
             })
             .unzip();
         let Some(consumer) = claim.consumer.filter(|_| !entities.is_empty()) else { return Ok(()) };
+        // `newer`, which has no initial version, locks an entity's number and its date, so that a transaction with one
+        // form waits for a transaction with the other.
+        let others: Vec<_> =
+            entities.iter().filter(|_| request.start.is_none()).map(|entity| other_kind(entity)).collect();
+        entities.extend(others.iter().map(Vec::as_slice));
         let versions = DB::hold_versions(self.transaction.connection(), consumer, &entities, request.start)
             .timed::<DB>("reading versions")
             .await?;
-        for (found, version) in found.iter_mut().zip(versions) {
-            found.version = version;
+        let mut other_versions = versions.iter().skip(found.len());
+        for (found, version) in found.iter_mut().zip(&versions) {
+            (found.version, found.other_version) = (*version, other_versions.next().copied().flatten());
         }
         Ok(())
     }

@@ -153,6 +153,7 @@ impl Database {
             blocked,
             fingerprint: item.event.and_then(stored_payload).map(|raw| Fingerprint::new(raw, None)),
             version: None,
+            other_version: None,
         });
         let statuses: Vec<_> = statuses.collect();
         let rows = rows.iter().zip(parts).map(|(row, part)| {

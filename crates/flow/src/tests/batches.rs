@@ -229,6 +229,7 @@ const NEW: ClaimStatus = ClaimStatus {
     blocked: false,
     fingerprint: None,
     version: None,
+    other_version: None,
 };
 const KNOWN: ClaimStatus = ClaimStatus {
     inserted: false,
@@ -238,6 +239,7 @@ const KNOWN: ClaimStatus = ClaimStatus {
     blocked: false,
     fingerprint: None,
     version: None,
+    other_version: None,
 };
 
 fn entry(offset: i64, intent: Intent, key: usize) -> BatchEntry {

@@ -9,6 +9,7 @@ const NEW: ClaimStatus = ClaimStatus {
     blocked: false,
     fingerprint: None,
     version: None,
+    other_version: None,
 };
 const BLOCKED: ClaimStatus = ClaimStatus { blocked: true, ..NEW };
 

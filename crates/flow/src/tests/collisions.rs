@@ -13,6 +13,7 @@ const fn known(fingerprint: Option<i64>) -> ClaimStatus {
         blocked: false,
         fingerprint,
         version: None,
+        other_version: None,
     }
 }
 

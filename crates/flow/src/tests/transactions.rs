@@ -29,6 +29,7 @@ const NEW: ClaimStatus = ClaimStatus {
     blocked: false,
     fingerprint: None,
     version: None,
+    other_version: None,
 };
 const KNOWN: ClaimStatus = ClaimStatus {
     inserted: false,
@@ -38,6 +39,7 @@ const KNOWN: ClaimStatus = ClaimStatus {
     blocked: false,
     fingerprint: None,
     version: None,
+    other_version: None,
 };
 const PARKED: ClaimStatus = ClaimStatus {
     inserted: false,
@@ -47,6 +49,7 @@ const PARKED: ClaimStatus = ClaimStatus {
     blocked: false,
     fingerprint: None,
     version: None,
+    other_version: None,
 };
 
 /// Returns the step that follows these results.

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::super::{
     BatchEntry, ClaimStatus, ClaimedRow, Disposition, Intent, NextOffset, Offset, OnEqual, OnGap, Place,
-    Step, StepResult, TransactionMachine, Version, Versions,
+    Step, StepResult, TransactionMachine, Version, VersionForm, Versions, WrittenVersion,
 };
 
 const SEQUENCE: Versions = Versions::Sequence { first: 1, gaps: OnGap::Buffer };
@@ -36,7 +36,10 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
         key: Some(index),
         order: None,
         fingerprint: None,
-        version: Some(Version { entity: 0, number: *number }),
+        version: Some(Version {
+            entity: 0,
+            written: WrittenVersion { form: VersionForm::Number, number: *number },
+        }),
     };
     let mut machine =
         TransactionMachine::new(numbers.iter().enumerate().map(entry).collect()).versioned(versions);
@@ -48,6 +51,7 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
         blocked: false,
         fingerprint: None,
         version: last,
+        other_version: None,
     };
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     loop {
@@ -84,6 +88,33 @@ fn a_sequence_starts_at_its_first_version_and_skips_none() {
 }
 
 proptest! {
+    /// Times arrive in any order and unit. Each applied one is at least as late as all before it, and none that is later
+    /// is skipped.
+    #[test]
+    fn an_older_time_never_wins_in_another_unit(
+        events in proptest::collection::vec((0_i64..6_000, 0_usize..4), 1..20),
+        batch in 1_usize..10,
+    ) {
+        let (mut last, mut latest) = (None, 0);
+        for events in events.chunks(batch) {
+            let written = |(after, unit): &(i64, usize)| {
+                let milliseconds = 1_700_000_000_000 + after;
+                [milliseconds / 1_000, milliseconds, milliseconds * 1_000, milliseconds * 1_000_000][*unit]
+            };
+            let numbers: Vec<_> = events.iter().map(written).collect();
+            for (event, disposition) in events.iter().zip(run(newer(OnEqual::Skip), &numbers, last)) {
+                match disposition {
+                    Disposition::Applied => {
+                        prop_assert!(event.0 >= latest);
+                        (last, latest) = (Some(written(event)), event.0);
+                    }
+                    Disposition::Stale => prop_assert!(event.0 / 1_000 <= latest / 1_000),
+                    _ => {}
+                }
+            }
+        }
+    }
+
     /// Every event arrives at least once, in any order and batch size. Parked events are replayed once they are next in
     /// the sequence.
     #[test]

@@ -18,6 +18,8 @@ pub struct ClaimStatus {
     pub fingerprint: Option<Fingerprint>,
     /// The entity's last applied version, if requested and present.
     pub version: Option<i64>,
+    /// With `newer`, the entity's last applied date if the message has a number, and the reverse.
+    pub other_version: Option<i64>,
 }
 
 /// The inputs to one message's claim decision.

@@ -1,8 +1,10 @@
 use std::ops::Range;
 
+use super::version_form::LastVersions;
 use crate::{
     AbortReason, BatchEntry, Cause, Claim, ClaimDecision, ClaimStatus, ClaimedRow, Disposition, Intent,
-    NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Step, StepResult, Task, Version, Versions,
+    NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Step, StepResult, Task, Version, VersionForm,
+    Versions, WrittenVersion,
 };
 
 /// The most rejections per transaction. `park_limit` is checked only between transactions.
@@ -37,10 +39,14 @@ pub struct TransactionMachine {
     versions: Option<Versions>,
     /// Whether a message that follows a sequence gap is parked, rather than returned to the caller.
     keeps_early: bool,
+    /// Whether the message comes from the dead letters instead of a producer.
+    is_replay: bool,
     /// The decision for each message, available after the claim.
     decisions: Vec<ClaimDecision>,
     /// Each early message's index, and the first version that its entity lacks after this batch.
     gaps: Vec<(usize, i64)>,
+    /// Each message whose version has another form than its entity's, and the entity's version.
+    form_conflicts: Vec<(usize, WrittenVersion)>,
     /// Whether each message's claim is unused and must be released. Set for only one message per key.
     released: Vec<bool>,
     /// The message to continue with after claims are released in the middle of the batch.
@@ -111,6 +117,12 @@ impl TransactionMachine {
         Self { keeps_early: false, ..self }
     }
 
+    /// Declares a replay, which may change the form of its entity's version.
+    #[must_use]
+    pub fn replaying(self) -> Self {
+        Self { is_replay: true, ..self }
+    }
+
     fn of(entries: Vec<BatchEntry>, together: bool) -> Self {
         let any = |intent| entries.iter().any(|entry| entry.intent == intent);
         let step = match (any(Intent::Apply), any(Intent::Park) || any(Intent::Store)) {
@@ -131,8 +143,10 @@ impl TransactionMachine {
             parks: true,
             versions: None,
             keeps_early: true,
+            is_replay: false,
             decisions: Vec::new(),
             gaps: Vec::new(),
+            form_conflicts: Vec::new(),
             released: Vec::new(),
             resume_at: None,
             culprit: None,
@@ -209,10 +223,16 @@ impl TransactionMachine {
         self.decisions.get(index) == Some(&ClaimDecision::Blocked)
     }
 
-    /// Returns whether a message is to be parked because its version was applied with another event.
+    /// Returns whether a message is to be parked because its version was applied with another event, or has another form.
     #[must_use]
     pub fn is_version_conflict(&self, index: usize) -> bool {
         self.decisions.get(index) == Some(&ClaimDecision::VersionConflict)
+    }
+
+    /// Returns the entity's last version if it has another form than the message's.
+    #[must_use]
+    pub fn form_conflict(&self, index: usize) -> Option<WrittenVersion> {
+        self.form_conflicts.iter().find(|(conflict, _)| *conflict == index).map(|(_, last)| *last)
     }
 
     /// Returns whether a message is to be parked because it follows a sequence gap.
@@ -345,12 +365,13 @@ impl TransactionMachine {
             return Step::RollBack(AbortReason::Environment);
         }
         self.decisions.clear();
+        self.form_conflicts.clear();
         // A new key belongs to the first message that is applied under it.
         let mut taken = vec![None; self.entries.len()];
         // The ordering keys that a message parked in this batch blocks.
         let mut blocked_orders = vec![false; self.entries.len()];
-        // The version that each entity reaches within this batch.
-        let mut reached = vec![None; self.entries.len()];
+        // The number and the date that each entity reaches within this batch.
+        let mut reached = vec![[None; 2]; self.entries.len()];
         for (index, (entry, status)) in self.entries.iter().zip(statuses).enumerate() {
             let holder = entry.key.and_then(|key| taken.get(key).copied().flatten());
             let inserted = status.inserted && is_free(holder);
@@ -374,12 +395,12 @@ impl TransactionMachine {
                 Err(abort_reason) => return Step::RollBack(abort_reason),
             };
             let decision = match (decision, entry.intent, entry.version.zip(self.versions)) {
-                (ClaimDecision::Fresh, Intent::Apply, Some((Version { entity, number }, versions))) => {
-                    let decision = versions.evaluate(number, reached[entity].or(status.version));
-                    if decision == ClaimDecision::Fresh {
-                        reached[entity] = Some(number);
-                    }
-                    decision
+                (ClaimDecision::Fresh, Intent::Apply, Some((Version { entity, written }, versions))) => {
+                    advance_version(versions, written, &mut reached[entity], status, self.is_replay)
+                        .unwrap_or_else(|last| {
+                            self.form_conflicts.push((index, last));
+                            ClaimDecision::VersionConflict
+                        })
                 }
                 _ => decision,
             };
@@ -397,7 +418,7 @@ impl TransactionMachine {
             }
         }
         let gap = |index: usize| {
-            let last = reached[self.entries[index].version?.entity].or(statuses[index].version);
+            let last = reached[self.entries[index].version?.entity][0].or(statuses[index].version);
             Some((index, last.or(self.versions?.start())?.saturating_add(1)))
         };
         self.gaps = (0..self.entries.len()).filter(|index| self.is_early(*index)).filter_map(gap).collect();
@@ -548,6 +569,33 @@ impl TransactionMachine {
         }
         Step::Begin(Task::Park)
     }
+}
+
+/// Classifies a new event by its version, and records that in `reached` if the event is to be applied.
+///
+/// # Errors
+/// Returns the entity's last version if that has another form.
+fn advance_version(
+    versions: Versions,
+    event: WrittenVersion,
+    reached: &mut [Option<i64>; 2],
+    status: &ClaimStatus,
+    is_replay: bool,
+) -> Result<ClaimDecision, WrittenVersion> {
+    let [number, date] = reached;
+    let (own, other) = if event.form == VersionForm::Date { (date, number) } else { (number, date) };
+    let last = LastVersions {
+        own: own.or(status.version).map(|number| WrittenVersion { number, ..event }),
+        other: other
+            .or(status.other_version)
+            .map(|number| WrittenVersion { form: event.other_form(), number }),
+    };
+    let as_numbers = versions.evaluate(event.number, last.own.map(|own| own.number));
+    let decision = last.check(event, as_numbers, is_replay)?;
+    if decision == ClaimDecision::Fresh {
+        *own = Some(event.number);
+    }
+    Ok(decision)
 }
 
 /// Returns whether a message's key stays in the inbox.

@@ -9,4 +9,5 @@ pub(crate) mod forecast;
 pub(crate) mod lock_watch;
 pub(crate) mod machine;
 pub(crate) mod step;
+pub(crate) mod version_form;
 pub(crate) mod versions;

@@ -1,6 +1,6 @@
 use std::cmp::Ordering;
 
-use crate::ClaimDecision;
+use crate::{ClaimDecision, WrittenVersion};
 
 /// The rule that selects an entity's events by their version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -47,7 +47,7 @@ pub struct Version {
     /// The index of the batch's first message about the same entity, possibly this one.
     pub entity: usize,
     /// The version.
-    pub number: i64,
+    pub written: WrittenVersion,
 }
 
 impl Versions {

@@ -5,6 +5,7 @@ use time::OffsetDateTime;
 use crate::failure::Reason;
 use handstamp_core::key::{EventTime, Key};
 use handstamp_core::version::EntityVersion;
+use handstamp_flow::{VersionForm, WrittenVersion};
 
 /// Why a message is written to `dead_letters`: it failed, must wait, or is stored for later.
 pub(super) struct ParkCause {
@@ -50,13 +51,28 @@ pub(super) fn blocked() -> ParkCause {
 }
 
 /// Describes an event whose version another event already used.
-pub(super) fn version_conflict(stated: &EntityVersion, attempts: u32) -> ParkCause {
-    let version = if stated.is_time() { date(stated.number.into()) } else { stated.number.to_string() };
+pub(super) fn version_conflict(stated: WrittenVersion, attempts: u32) -> ParkCause {
+    let version = readable(stated);
     let error = format!(
         "version conflict: another event was already applied as version {version}, or it is the initial \
          version; if both events are valid, give them distinct versions or set `equal = apply`"
     );
     ParkCause { reason: Reason::Version, error, attempts }
+}
+
+/// Describes an event whose version is written in another form than its entity's last one.
+pub(super) fn form_conflict(stated: WrittenVersion, last: WrittenVersion, attempts: u32) -> ParkCause {
+    let error = format!(
+        "version {} has another form than the entity's last version, {}. `handstamp dlq replay` applies it only if \
+         both are times and it is the later one. Otherwise fix the producer, or give the new form a field of its own",
+        readable(stated),
+        readable(last)
+    );
+    ParkCause { reason: Reason::Version, error, attempts }
+}
+
+fn readable(WrittenVersion { form, number }: WrittenVersion) -> String {
+    if form == VersionForm::Date { date(number.into()) } else { number.to_string() }
 }
 
 /// A message that arrived before an earlier version of its entity.
@@ -70,8 +86,7 @@ pub(super) struct Gap<'a> {
 impl Gap<'_> {
     fn summary(&self) -> String {
         let version = self.stated.number;
-        let entity =
-            self.entity.as_ref().map_or_else(|| hex::encode(self.stated.sequence_key()), Key::readable);
+        let entity = self.entity.as_ref().map_or_else(|| hex::encode(self.stated.id()), Key::readable);
         // A later message of the same batch may have filled the gap.
         let missing = self.missing.min(version - 1);
         format!("sequence gap: version {version} of entity {entity} is waiting for version {missing}")
@@ -84,7 +99,7 @@ impl Gap<'_> {
 
     /// Describes the message when it is parked.
     pub(super) fn parked(&self, consumer: &str) -> ParkCause {
-        let (previous, entity) = (self.stated.number - 1, hex::encode(self.stated.sequence_key()));
+        let (previous, entity) = (self.stated.number - 1, hex::encode(self.stated.id()));
         let error = format!(
             "{}. It runs once all earlier versions are applied or dropped. If they will never arrive, skip them with \
              `handstamp set-version {consumer} {entity} --as stored --to {previous} --reason gap`",

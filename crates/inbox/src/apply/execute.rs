@@ -4,14 +4,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::call::{Cancel, HandlerStep, Work, cancelled};
-use super::cause::{Gap, ParkCause, blocked, collision, late, version_conflict};
+use super::cause::{Gap, ParkCause, blocked, collision, form_conflict, late, version_conflict};
 use super::context::{BatchContext, CallPhase};
 use super::instance::HandlerInstance;
 use super::learned::{CHANGES_ROLE, UNOBSERVED};
 use super::read::{DecodedMessage, OrderKey};
 use super::sharing::BatchMonitor;
 use super::spec::Input;
-use super::{Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, ParkedMessage, Times};
+use super::{
+    Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, ParkedMessage, Times,
+    UnusableValue,
+};
 use super::{park, rescued};
 use crate::failure::{Condition, Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
@@ -24,7 +27,7 @@ use crate::store::versions::{self, Reached};
 use crate::store::{Begin, Connections, Guard, GuardedPartition, Inbox, Store};
 use handstamp_core::key::{EventTime, Key};
 use handstamp_core::message::{Message, Span};
-use handstamp_core::version::{EntityVersion, VersionGuard};
+use handstamp_core::version::VersionGuard;
 use handstamp_flow::{
     self as flow, AbortReason, BatchEntry, Coordination, OnFailure, Step, StepResult, TransactionMachine,
     Version,
@@ -126,6 +129,7 @@ async fn execute_once<DB: Store>(
         Some(guard) => machine.versioned(guard.versions),
         None => machine,
     };
+    let machine = if job.letter().is_some() { machine.replaying() } else { machine };
     // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
     let direct = matches!(job.origin, Origin::Direct);
     let machine = if direct { machine.returning_early() } else { machine };
@@ -167,9 +171,9 @@ fn entries<DB: Store>(
             .map(|key| *first.entry(key).or_insert(index)),
         order: decoded.order_key.as_ref().map(|order_key| *orders.entry(order_key).or_insert(index)),
         fingerprint: decoded.fingerprint,
-        version: decoded.version.as_ref().map(|EntityVersion { entity, number }| Version {
-            entity: *entities.entry(entity).or_insert(index),
-            number: *number,
+        version: decoded.version.as_ref().zip(spec.versions).map(|(version, guard)| Version {
+            entity: *entities.entry(version.id()).or_insert(index),
+            written: guard.written(version),
         }),
     });
     entries.collect()
@@ -238,9 +242,12 @@ impl<DB: Store> Executor<'_, DB> {
         // Postponed messages have no disposition. The job that processes them counts them.
         let processed = &batch[..dispositions.len()];
         let keys = processed.iter().filter_map(|decoded| decoded.key.as_ref());
-        let unusable = processed
-            .iter()
-            .flat_map(|decoded| decoded.unusable().chain(handler.mixed_versions(decoded.version.as_ref())));
+        let mixed =
+            (0..processed.len()).filter_map(|index| machine.form_conflict(index)).map(|_| UnusableValue {
+                option: "newer",
+                problem: "an entity's versions arrive in different forms; such events are parked".to_owned(),
+            });
+        let unusable = processed.iter().flat_map(DecodedMessage::unusable).chain(mixed);
         let duplicates =
             (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: machine.cause(index)?, age }));
         let has_schedule = handler.spec.options.retry_schedule().is_some();
@@ -415,9 +422,13 @@ impl<DB: Store> Executor<'_, DB> {
             return blocked();
         }
         if let Some(version) = decoded.as_ref().and_then(|decoded| decoded.version.as_ref())
+            && let Some(guard) = self.handler.spec.versions
             && machine.is_version_conflict(index)
         {
-            return version_conflict(version, attempts);
+            return match machine.form_conflict(index) {
+                Some(last) => form_conflict(guard.written(version), last, attempts),
+                None => version_conflict(guard.written(version), attempts),
+            };
         }
         decoded.and_then(|decoded| decoded.park_cause.take()).unwrap_or_else(|| ParkCause {
             reason: Reason::Failed,

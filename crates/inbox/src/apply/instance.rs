@@ -1,18 +1,17 @@
 //! A handler's state in one process.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::HandlerSpec;
 use super::ingest::IngestGate;
 use super::sharing::COUNT_INTERVAL;
 use super::spec::Invoke;
-use super::{HandlerSpec, UnusableValue};
 use crate::handler::{Format, KeySource, Options};
 use crate::store::Store;
 use crate::store::days::{BY_DAY, KnownDays};
 use crate::store::footprint::FootprintRecorder;
 use handstamp_core::message::Span;
-use handstamp_core::version::EntityVersion;
 use handstamp_flow::DuplicateForecast;
 
 /// A handler, and what its earlier jobs have learned.
@@ -23,8 +22,6 @@ pub(super) struct HandlerInstance<DB: Store> {
     pub(super) key_definition: String,
     /// A cache of the daily tables known to exist, for `inbox = by_day`.
     pub(super) days: KnownDays,
-    /// Whether the first version that this process read was a date.
-    versions_are_times: OnceLock<bool>,
     forecast: Mutex<DuplicateForecast>,
     pub(super) ingest: Arc<IngestGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
@@ -45,7 +42,6 @@ impl<DB: Store> HandlerInstance<DB> {
         Self {
             key_definition: key_definition(&spec.key, spec.format, &spec.options),
             days: KnownDays::default(),
-            versions_are_times: OnceLock::new(),
             forecast: Mutex::default(),
             ingest: Arc::new(IngestGate::new()),
             footprint: FootprintRecorder::default(),
@@ -58,16 +54,5 @@ impl<DB: Store> HandlerInstance<DB> {
 
     pub(super) fn forecast(&self) -> MutexGuard<'_, DuplicateForecast> {
         self.forecast.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Detects a producer that switches between numbers and dates, which `newer` cannot compare.
-    pub(super) fn mixed_versions(&self, version: Option<&EntityVersion>) -> Option<UnusableValue> {
-        let is_time = version?.is_time();
-        (*self.versions_are_times.get_or_init(|| is_time) != is_time).then(|| UnusableValue {
-            option: "newer",
-            problem:
-                "versions arrive both as numbers and as dates, and each is compared only with its own kind"
-                    .to_owned(),
-        })
     }
 }

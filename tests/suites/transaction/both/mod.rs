@@ -28,6 +28,7 @@ mod sequence_model;
 mod stats;
 mod testing;
 mod upgrades;
+mod version_forms;
 mod versions;
 mod volatile;
 mod webhooks;

@@ -243,15 +243,6 @@ async fn dropping_an_early_message_skips_no_earlier_version() {
 }
 
 #[tokio::test]
-async fn versions_that_mix_numbers_and_dates_are_reported() {
-    let (database, consumer) = (new_database().await, Consumer::of::<latest>(&()));
-    let assigned = Assigned::new(&database.pool, &consumer).await;
-    let events = [event("a", "1", 1_700_000_000), event("b", "1", r#""2020-01-01 00:00:00+00""#)];
-    let done = assigned.run_whole(&consumer, events, 0).await.unwrap();
-    assert_eq!(done.unusable.iter().map(|value| value.option).collect::<Vec<_>>(), ["newer"]);
-}
-
-#[tokio::test]
 async fn a_sequence_gap_names_the_entity_and_the_missing_version() {
     let (database, consumer) = (new_database().await, Consumer::of::<counted>(&()));
     let assigned = Assigned::new(&database.pool, &consumer).await;

@@ -128,6 +128,7 @@ impl ClaimStore for Sqlite {
                 blocked,
                 fingerprint: None,
                 version: None,
+                other_version: None,
             });
         }
         for (found, asked) in found.iter_mut().zip(request.messages) {
