@@ -50,6 +50,6 @@ impl Connect {
                 "worker.properties",
                 "connector.properties",
             ]);
-        ChildProcess::spawn_heard(java, |line| println!("connect: {line}"))
+        ChildProcess::spawn_with_callback(java, |line| println!("connect: {line}"))
     }
 }
