@@ -4,6 +4,7 @@
 
 mod cloudevents;
 mod content_hash;
+mod debezium;
 mod formats;
 mod header;
 mod input;
@@ -12,6 +13,7 @@ mod webhook;
 
 pub use cloudevents::CLOUDEVENTS;
 pub use content_hash::CONTENT_HASH;
+pub use debezium::DEBEZIUM;
 pub use formats::FORMATS;
 pub use header::HEADER;
 pub use json::JSON;
@@ -26,7 +28,7 @@ pub struct Target {
 }
 
 /// All of them.
-pub const TARGETS: [Target; 6] = [HEADER, JSON, CONTENT_HASH, CLOUDEVENTS, FORMATS, WEBHOOK];
+pub const TARGETS: [Target; 7] = [HEADER, JSON, CONTENT_HASH, CLOUDEVENTS, DEBEZIUM, FORMATS, WEBHOOK];
 
 /// The program that libFuzzer drives; built without it, it only says how to get it.
 #[macro_export]
