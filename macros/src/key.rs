@@ -40,6 +40,8 @@ pub enum Key {
     Json(LitStr),
     /// The Kafka message key.
     MessageKey,
+    /// A value in the decoded message key.
+    MessageKeyJson(LitStr),
     /// The id that a queue broker assigned.
     MessageId,
     CloudEvents,
@@ -72,6 +74,7 @@ impl Parse for Key {
             "uuid" => argument(input, &form, "header(\"event_id\")", uuid),
             "unquoted" => argument(input, &form, "header(\"event_id\")", unquoted),
             "with" => argument(input, &form, "path::to::function", with),
+            "message_key" if input.peek(token::Paren) => argument(input, &form, "\"/id\"", message_key),
             "message_key" => without_arguments(input, &form, Self::MessageKey),
             "message_id" => without_arguments(input, &form, Self::MessageId),
             "cloudevents" => without_arguments(input, &form, Self::CloudEvents),
@@ -161,6 +164,18 @@ fn json(input: ParseStream) -> Result<Key> {
     Ok(composite(pointers))
 }
 
+fn message_key(input: ParseStream) -> Result<Key> {
+    let pointers = Punctuated::<Key, Token![,]>::parse_terminated_with(input, |input| {
+        let literal = string(input, "a JSON pointer")?;
+        // A key can be a single string or number, which the empty pointer selects.
+        if !literal.value().is_empty() {
+            pointer::check(&literal.value()).map_err(|message| Error::new(literal.span(), message))?;
+        }
+        Ok(Key::MessageKeyJson(literal))
+    })?;
+    Ok(composite(pointers))
+}
+
 fn uuid(input: ParseStream) -> Result<Key> {
     let start = input.fork();
     let inner: Key = input.parse()?;
@@ -179,6 +194,7 @@ fn uuid(input: ParseStream) -> Result<Key> {
         | Key::HttpHeader(_)
         | Key::Json(_)
         | Key::MessageKey
+        | Key::MessageKeyJson(_)
         | Key::MessageId
         | Key::Unquoted(_)
         | Key::With(_)
@@ -194,6 +210,7 @@ fn unquoted(input: ParseStream) -> Result<Key> {
         Key::Header(_) | Key::HttpHeader(_) | Key::MessageKey => return Ok(Key::Unquoted(Box::new(inner))),
         Key::Uuid(inner) => format!("`unquoted` must be inside `uuid`; write `uuid(unquoted({inner}))`"),
         Key::Composite(_) => "`unquoted` cannot wrap a composite key; wrap the individual parts".to_owned(),
+        Key::MessageKeyJson(_) => "a pointer already removes JSON quotes; remove `unquoted`".to_owned(),
         _ => "`unquoted` applies only to a header or `message_key`; remove it".to_owned(),
     };
     Err(Error::new_spanned(start.parse::<TokenStream>()?, reason))
@@ -244,6 +261,7 @@ impl Key {
             Self::HttpHeader(name) => quote!(HttpHeader(#name)),
             Self::Json(pointer) => quote!(Json(#pointer)),
             Self::MessageKey => quote!(MessageKey),
+            Self::MessageKeyJson(pointer) => quote!(MessageKeyJson(#pointer)),
             Self::MessageId => quote!(MessageId),
             Self::CloudEvents => quote!(CloudEvents),
             Self::Debezium => quote!(Debezium),
@@ -322,6 +340,7 @@ impl fmt::Display for Key {
             Self::HttpHeader(name) => write!(f, "http_header({:?})", name.value()),
             Self::Json(pointer) => write!(f, "json({:?})", pointer.value()),
             Self::MessageKey => f.write_str("message_key"),
+            Self::MessageKeyJson(pointer) => write!(f, "message_key({:?})", pointer.value()),
             Self::MessageId => f.write_str("message_id"),
             Self::CloudEvents => f.write_str("cloudevents"),
             Self::Debezium => f.write_str("debezium"),

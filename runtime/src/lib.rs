@@ -124,8 +124,8 @@ pub use handstamp_core::message::Protobuf;
 pub use handstamp_core::message::{Argument, Arguments, Needs, Nothing, Provides, Span};
 #[doc(inline)]
 pub use handstamp_core::message::{
-    CloudEvent, EventId, FromMessage, FromRef, Headers, HeadersIter, Json, Message, MessageBuilder, Payload,
-    Position, State, Text,
+    CloudEvent, EventId, FromMessage, FromRef, Headers, HeadersIter, Json, Message, MessageBuilder,
+    MessageKey, Payload, Position, State, Text,
 };
 #[doc(inline)]
 pub use handstamp_core::record::{PublishError, Record};

@@ -30,7 +30,14 @@ pub(crate) async fn fetch(client: &SrSettings, id: u32) -> Result<WriterSchema, 
     match &root.schema_type {
         SchemaType::Avro => {}
         SchemaType::Json => return Ok(WriterSchema::Json),
-        other => return Err(FetchError::Unusable(format!("the schema's type is {other:?}, not Avro"))),
+        SchemaType::Protobuf => {
+            return Err(FetchError::Unusable(
+                "the schema's type is Protobuf, not Avro; set `format = protobuf`".into(),
+            ));
+        }
+        other => {
+            return Err(FetchError::Unusable(format!("the schema's type is {other:?}, not Avro")));
+        }
     }
     let (mut open, mut seen, mut definitions) = (vec![root], HashSet::new(), Vec::new());
     while let Some(mut schema) = open.pop() {

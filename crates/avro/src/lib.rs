@@ -5,6 +5,7 @@
 
 mod config;
 mod fetch;
+mod normalize;
 mod registry;
 mod schema;
 

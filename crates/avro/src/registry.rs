@@ -124,11 +124,8 @@ impl Registry for SchemaRegistry {
     }
 }
 
-fn convert(
-    schema: &WriterSchema,
-    Datum { schema_id: id, bytes, tagged }: Datum<'_>,
-) -> Result<Vec<u8>, String> {
-    schema.to_json(bytes, tagged).map_err(|error| format!("invalid Avro for schema id {id}: {error}"))
+fn convert(schema: &WriterSchema, datum: Datum<'_>) -> Result<Vec<u8>, String> {
+    schema.to_json(datum).map_err(|error| format!("invalid Avro for schema id {}: {error}", datum.schema_id))
 }
 
 /// Omits the settings, which contain credentials.

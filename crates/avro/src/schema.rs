@@ -3,47 +3,70 @@
 use apache_avro::reader::datum::GenericDatumReader;
 use apache_avro::schema::{NamesRef, ResolvedSchema};
 use apache_avro::types::Value as Avro;
-use apache_avro::{BigDecimal, Schema};
+use apache_avro::{BigDecimal, Schema, Uuid};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use handstamp_core::error::BoxError;
+use handstamp_core::format::Datum;
 use serde_json::{Value as Json, json};
+
+use crate::normalize::{Normalizer, original};
 
 /// Bounds a decimal's scale and its size in bytes, because printing it takes quadratic time.
 const MAX_DECIMAL: u64 = 1_000;
 
-/// The member that holds a record's full name. No Avro field can have this name.
+/// The member that holds a record's full name. No valid Avro field can have this name.
 const TAG: &str = "$type";
 
 /// The schema that a producer wrote a message with.
 pub(crate) enum WriterSchema {
-    /// The referenced schemas, each after its own references, and then the message's.
-    Avro(Vec<Schema>),
+    Avro(AvroSchema),
     /// A JSON Schema, whose data is JSON already.
     Json,
 }
 
+/// Each list has the referenced schemas, each after its own references, and then the message's.
+pub(crate) struct AvroSchema {
+    schemas: Vec<Schema>,
+    /// The schemas to read with, if they differ: those without the logical type `uuid`.
+    lenient: Option<Vec<Schema>>,
+    /// Whether the whole schema is `bytes`, which Confluent's serializers write without a length.
+    is_bytes: bool,
+}
+
 impl WriterSchema {
-    /// Parses the definitions as the fields of one record, which keeps their order. `Schema::parse_list` does not.
     pub(crate) fn parse(definitions: &[String]) -> Result<Self, BoxError> {
-        let mut fields = Vec::new();
-        for definition in definitions {
-            let mut definition: Json = definition.parse()?;
-            remove_defaults(&mut definition);
-            fields.push(json!({ "name": format!("f{}", fields.len()), "type": definition }));
-        }
-        let all = json!({ "type": "record", "name": "HandstampDefinitions", "fields": fields });
-        let Schema::Record(all) = Schema::parse_str(&all.to_string())? else {
-            return Err("expected a record".into());
-        };
-        Ok(Self::Avro(all.fields.into_iter().map(|field| field.schema).collect()))
+        let definitions = definitions.iter().map(|text| text.parse()).collect::<Result<Vec<Json>, _>>()?;
+        let (exact, lenient) = (normalize(&definitions, true)?, normalize(&definitions, false)?);
+        Ok(Self::Avro(AvroSchema {
+            lenient: (lenient != exact).then(|| parse_fields(&lenient)).transpose()?,
+            schemas: parse_fields(&exact)?,
+            is_bytes: definitions.last().is_some_and(|root| *root == "bytes" || root["type"] == "bytes"),
+        }))
     }
 
+    pub(crate) fn to_json(&self, datum: Datum<'_>) -> Result<Vec<u8>, BoxError> {
+        match self {
+            Self::Json => Ok(datum.bytes.to_vec()),
+            Self::Avro(schema) if !schema.is_bytes => schema.to_json(datum.bytes, datum.tagged),
+            Self::Avro(schema) if datum.is_key => schema.to_json(&with_length(datum.bytes), false),
+            // Stored keys depend on reading a payload with its length, and trying both forms would be a guess.
+            Self::Avro(schema) => schema.to_json(datum.bytes, false).map_err(|error| {
+                format!(
+                    "{error}; for a schema that is just `bytes`, take `Payload` and skip its first five bytes"
+                )
+                .into()
+            }),
+        }
+    }
+}
+
+impl AvroSchema {
     /// With `tagged`, the JSON also names the outermost record.
-    pub(crate) fn to_json(&self, mut datum: &[u8], tagged: bool) -> Result<Vec<u8>, BoxError> {
-        let Self::Avro(schemas) = self else { return Ok(datum.to_vec()) };
-        let root = schemas.last().ok_or("the schema is empty")?;
-        let resolved = ResolvedSchema::new_with_schemata(schemas.iter().collect())?;
-        let reader = GenericDatumReader::builder(root).resolved_writer_schemata(resolved.clone()).build()?;
+    fn to_json(&self, mut datum: &[u8], tagged: bool) -> Result<Vec<u8>, BoxError> {
+        let (root, resolved) = resolve(&self.schemas)?;
+        let (read_root, read_names) =
+            self.lenient.as_deref().map_or_else(|| Ok((root, resolved.clone())), resolve)?;
+        let reader = GenericDatumReader::builder(read_root).resolved_writer_schemata(read_names).build()?;
         let value = reader.read_value(&mut datum)?;
         if !datum.is_empty() {
             return Err(
@@ -54,21 +77,44 @@ impl WriterSchema {
     }
 }
 
-/// Decoding never uses a writer's defaults. The library rejects one of the wrong type, which registries do accept.
-fn remove_defaults(schema: &mut Json) {
-    match schema {
-        Json::Object(attributes) => {
-            attributes.remove("default");
-            attributes.values_mut().for_each(remove_defaults);
-        }
-        Json::Array(items) => items.iter_mut().for_each(remove_defaults),
-        _ => {}
+/// Makes the definitions the fields of one record, which keeps their order. `Schema::parse_list` does not.
+fn normalize(definitions: &[Json], keeps_uuids: bool) -> Result<Json, BoxError> {
+    let (mut normalizer, mut fields) = (Normalizer::new(keeps_uuids), Vec::new());
+    for definition in definitions {
+        fields.push(
+            json!({ "name": format!("f{}", fields.len()), "type": normalizer.schema(definition, "")? }),
+        );
     }
+    Ok(json!({ "type": "record", "name": "HandstampDefinitions", "fields": fields }))
+}
+
+fn parse_fields(record: &Json) -> Result<Vec<Schema>, BoxError> {
+    let Schema::Record(record) = Schema::parse_str(&record.to_string())? else {
+        return Err("expected a record".into());
+    };
+    Ok(record.fields.into_iter().map(|field| field.schema).collect())
+}
+
+fn resolve(schemas: &[Schema]) -> Result<(&Schema, ResolvedSchema<'_>), BoxError> {
+    let root = schemas.last().ok_or("the schema is empty")?;
+    Ok((root, ResolvedSchema::new_with_schemata(schemas.iter().collect())?))
+}
+
+/// Prefixes bytes with their length as a zigzag varint.
+fn with_length(bytes: &[u8]) -> Vec<u8> {
+    let (mut length, mut prefixed) = (bytes.len() << 1, Vec::new());
+    while length >= 0x80 {
+        prefixed.push(length.to_le_bytes()[0] | 0x80);
+        length >>= 7;
+    }
+    prefixed.push(length.to_le_bytes()[0]);
+    prefixed.extend_from_slice(bytes);
+    prefixed
 }
 
 /// The library's own conversion turns a decimal into bytes, because only the schema has its scale.
 fn convert(value: Avro, schema: &Schema, names: &NamesRef<'_>, tagged: bool) -> Result<Json, BoxError> {
-    let member = |(name, value): (String, Avro), schema| Ok((name, convert(value, schema, names, false)?));
+    let member = |name: String, value, schema| Ok((name, convert(value, schema, names, false)?));
     Ok(match (value, schema) {
         (value, Schema::Ref { name }) => {
             convert(value, names.get(name).ok_or("unresolved type name")?, names, tagged)?
@@ -81,13 +127,19 @@ fn convert(value: Avro, schema: &Schema, names: &NamesRef<'_>, tagged: bool) -> 
         }
         (Avro::Record(values), Schema::Record(record)) => {
             let fields = values.into_iter().zip(&record.fields);
-            let tag = tagged.then(|| Ok((TAG.to_owned(), record.name.to_string().into())));
-            let fields = fields.map(|(value, field)| member(value, &field.schema));
+            let tag = tagged.then(|| Ok((TAG.to_owned(), original(record.name.to_string()).into())));
+            let fields = fields.map(|((name, value), field)| match original(name) {
+                name if tagged && name == TAG => {
+                    Err(format!("a field named `{TAG}` hides the record's name").into())
+                }
+                name => member(name, value, &field.schema),
+            });
             tag.into_iter().chain(fields).collect::<Result<_, BoxError>>()?
         }
-        (Avro::Map(entries), Schema::Map(map)) => {
-            entries.into_iter().map(|entry| member(entry, &map.types)).collect::<Result<_, BoxError>>()?
-        }
+        (Avro::Map(entries), Schema::Map(map)) => entries
+            .into_iter()
+            .map(|(key, value)| member(key, value, &map.types))
+            .collect::<Result<_, BoxError>>()?,
         (Avro::Array(items), Schema::Array(array)) => items
             .into_iter()
             .map(|item| convert(item, &array.items, names, false))
@@ -96,6 +148,14 @@ fn convert(value: Avro, schema: &Schema, names: &NamesRef<'_>, tagged: bool) -> 
             decimal(&BigDecimal::new(unscaled.into(), schema.scale.try_into()?))?
         }
         (Avro::BigDecimal(number), _) => decimal(&number)?,
+        (Avro::Enum(_, symbol), _) => original(symbol).into(),
+        // Writers do not check a `uuid`, so any other value is passed on as its underlying type.
+        (Avro::String(text), Schema::Uuid(_)) => {
+            Uuid::try_parse(&text).map_or(text, |uuid| uuid.to_string()).into()
+        }
+        (Avro::Bytes(bytes) | Avro::Fixed(_, bytes), Schema::Uuid(_)) => Uuid::from_slice(&bytes)
+            .map_or_else(|_| BASE64_STANDARD.encode(&bytes), |uuid| uuid.to_string())
+            .into(),
         (Avro::Bytes(bytes) | Avro::Fixed(_, bytes), _) => BASE64_STANDARD.encode(bytes).into(),
         (Avro::Duration(duration), _) => BASE64_STANDARD.encode(<[u8; 12]>::from(duration)).into(),
         // Widening would turn 0.1 into 0.10000000149011612.

@@ -8,7 +8,8 @@ use crate::format::string_content;
 use crate::message::Message;
 
 /// The members in which common wrappers keep their event: SNS, `EventBridge`, `CloudEvents`, Debezium and others.
-const CONTENTS: [&str; 8] = ["Message", "detail", "data", "after", "payload", "message", "body", "event"];
+pub(crate) const CONTENTS: [&str; 8] =
+    ["Message", "detail", "data", "after", "payload", "message", "body", "event"];
 
 const SNS_ADVICE: &str = "; the payload is an SNS notification, so set `Sqs::sns_envelope` or turn on the subscription's raw message delivery";
 

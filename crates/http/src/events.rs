@@ -27,6 +27,7 @@ impl Events {
         body: &Bytes,
     ) -> Result<Self, String> {
         let whole = headers.message(body);
+        let body = &whole.decompressed().unwrap_or_else(|| body.clone());
         let mut error = target.unreadable(&whole);
         let media_type = headers.media_type();
 

@@ -293,7 +293,7 @@ impl<DB: Store> BrokerFeed<DB> {
         let unit = self.binding.consumer.spec().options.order.unit(order.as_deref(), message.key());
         let arrival = Arrival {
             unit: unit.map(|unit| OrderKey(self.hasher.hash_one(unit))),
-            bytes: message.size(),
+            bytes: message.expanded_size(),
             redelivered,
             deliveries,
             malformed: malformed.is_some(),

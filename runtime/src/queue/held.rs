@@ -331,8 +331,12 @@ fn item(mut letter: DeadLetter, lease: Duration) -> Item<Lease> {
     let message = letter.message();
     letter.payload = None;
     let failures = if letter.state == HeldState::Dead { 0 } else { letter.attempts.unsigned_abs() };
-    let arrival =
-        Arrival { bytes: message.size(), redelivered: letter.crashes > 0, failures, ..Arrival::default() };
+    let arrival = Arrival {
+        bytes: message.expanded_size(),
+        redelivered: letter.crashes > 0,
+        failures,
+        ..Arrival::default()
+    };
     // A row that is due again after it was parked is a new message.
     Item {
         message,

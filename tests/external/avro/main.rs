@@ -7,10 +7,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::Disposition::{Applied, Duplicate, Filtered, Parked, Stored};
+use handstamp::Disposition::{Applied, Duplicate, Filtered, Parked, Stale, Stored};
 use handstamp::{
-    BoxError, FailureKind, Inbox, Json, Kafka, Message, Notice, SchemaRegistry, Worker, WorkerBuilder, apply,
-    idempotent, stored_result,
+    BoxError, FailureKind, Inbox, Json, Kafka, Message, MessageKey, Notice, SchemaRegistry, Worker,
+    WorkerBuilder, apply, idempotent, stored_result,
 };
 use handstamp_core::format::Datum;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
@@ -20,7 +20,7 @@ use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafk
 use serde_json::{Value, json};
 use sqlx::{PgPool, Postgres};
 
-use self::server::{DOWN, INVALID_DEFAULTS, Server};
+use self::server::{DOWN, INVALID_DEFAULTS, Server, java_samples};
 
 const SOON: Duration = Duration::from_mins(1);
 const AMOUNT: i64 = (1 << 53) + 1;
@@ -68,7 +68,8 @@ fn worker(pool: &PgPool) -> WorkerBuilder<Postgres, ()> {
 
 async fn decode(registry: &SchemaRegistry, payload: &[u8]) -> anyhow::Result<Result<Value, String>> {
     let schema_id = u32::from_be_bytes(payload[1..5].try_into()?);
-    let json = registry.checked()?.to_json(Datum { schema_id, bytes: &payload[5..], tagged: false }).await?;
+    let datum = Datum { schema_id, bytes: &payload[5..], tagged: false, is_key: false };
+    let json = registry.checked()?.to_json(datum).await?;
     Ok(json.map(|json| serde_json::from_slice(&json).expect("the output is JSON")))
 }
 
@@ -208,6 +209,132 @@ async fn a_writer_schemas_defaults_are_ignored() {
 }
 
 #[tokio::test]
+async fn data_that_java_reads_is_read_with_its_own_names() {
+    registry!();
+    #[idempotent(consumer = "java", key = header("id"), format = avro(tagged, registry = REGISTRY))]
+    async fn keep(Json(event): Json<Value>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+        Ok(inbox.store_result(&event).await?)
+    }
+    let id = "30313233-3435-3637-3839-616263646566";
+    let expected = json!({
+        "namespace": { "$type": "shop-db.public.orders.Envelope", "before": null, "after": { "id": 7 } },
+        "names": {
+            "$type": "a..b$.2024 Größe",
+            "order-id": 1,
+            "order_id": 2,
+            "_x_order_2d_id": { "_x_a": 3 },
+            "1st.état": "in-progress",
+        },
+        "uuids": {
+            "$type": "Ids",
+            "texts": ["", "N/A", "6ba7b810-9dad-11d1-80b4-00c04fd430c8"],
+            "bytes": ["YWJj", id],
+            "fixed": id,
+            "again": id,
+        },
+        "null_namespace": { "$type": "bank.Failure", "first": { "value": 1 }, "second": [{ "value": 2 }] },
+    });
+    let (database, mut read) = (database().await, json!({}));
+    for (name, (_, payload)) in java_samples().unwrap() {
+        decode(&REGISTRY, &payload).await.unwrap().expect(&name);
+        let event = Message::builder().header("id", &name).payload(payload).build();
+        assert_eq!(apply::<keep>(database.pool(), &event).await.unwrap(), Applied, "{name}");
+        read[name] = stored_result::<keep, Value>(database.pool(), &event).await.unwrap().unwrap();
+    }
+    assert_eq!(read, expected);
+}
+
+#[tokio::test]
+async fn compressed_avro_is_the_same_event() {
+    registry!();
+    handler!(credit, key = json("/id"), format = avro(registry = REGISTRY));
+    let database = database().await;
+    let compressed =
+        Message::builder().header("content-encoding", "gzip").payload(sample("gzip_avro")).build();
+    assert_eq!(apply::<credit>(database.pool(), &compressed).await.unwrap(), Applied);
+    assert_eq!(apply::<credit>(database.pool(), &message(sample("avro"))).await.unwrap(), Duplicate);
+}
+
+#[tokio::test]
+async fn a_worker_reads_the_key_of_a_tombstone_after_a_registry_outage() {
+    registry!();
+    #[idempotent(consumer = "rows", key = header("id"), format = avro(registry = REGISTRY))]
+    async fn change(
+        MessageKey(key): MessageKey<Value>,
+        row: Option<Json<Deposit>>,
+        inbox: &mut Inbox<Postgres>,
+    ) -> Result<(), BoxError> {
+        Ok(inbox.store_result(&json!([key, row.map(|Json(row)| row.amount)])).await?)
+    }
+    let (database, topic) = (database().await, TestTopic::create(1).await);
+    let records =
+        [Record::tombstone().header("id", "delete"), Record::new(sample("avro")).header("id", "insert")];
+    topic.produce_all(records.map(|record| record.key(sample("key")))).await;
+    SERVER.set_status(DOWN);
+    let mut running = Running::start(worker(database.pool()).consume::<change>(topic.name()));
+    recover(&SERVER).await;
+    assert!(running.until_done(2).await.iter().all(|(_, outcome)| *outcome == Applied));
+    running.stop().await.unwrap();
+    let tombstone = Message::builder().header("id", "delete").build();
+    let row = Message::builder().header("id", "insert").payload(sample("avro")).build();
+    for (event, amount) in [(tombstone, None), (row, Some(AMOUNT))] {
+        let result = stored_result::<change, Value>(database.pool(), &event).await.unwrap();
+        assert_eq!(result, Some(json!([{ "id": 7 }, amount])));
+    }
+}
+
+fn keyed(key: impl AsRef<[u8]>, id: &str, amount: i64) -> Message {
+    Message::builder().key(key).payload(json!({ "id": id, "amount": amount }).to_string()).build()
+}
+
+#[tokio::test]
+async fn a_pointer_into_the_message_key_does_not_depend_on_its_schema() {
+    registry!();
+    handler!(by_field, key = message_key("/id"), format = avro(registry = REGISTRY));
+    handler!(whole, key = message_key(""), format = avro(registry = REGISTRY));
+    let database = database().await;
+    for (key, expected) in
+        [(sample("key"), Applied), (sample("key_widened"), Duplicate), (vec![0, 0, 0, 0, 99], Parked)]
+    {
+        assert_eq!(apply::<by_field>(database.pool(), &keyed(key, "e1", 5)).await.unwrap(), expected);
+    }
+    let result = stored_result::<by_field, _>(database.pool(), &keyed(sample("key"), "e1", 5)).await.unwrap();
+    assert_eq!(result, Some((5, String::new())));
+    for (name, expected) in [("key_string", "7".to_owned()), ("key_bytes", "AgIC".repeat(22))] {
+        drop(decode(&REGISTRY, &sample(name)).await.unwrap());
+        assert_eq!(Consumer::of::<whole>(&()).logged_key(&keyed(sample(name), "e1", 5)), Some(expected));
+    }
+}
+
+#[tokio::test]
+async fn versions_follow_a_row_across_key_schemas() {
+    registry!();
+    handler!(
+        latest,
+        key = json("/id"),
+        format = avro(registry = REGISTRY),
+        newer(json("/amount"), per = message_key("/id"), equal = skip)
+    );
+    let database = database().await;
+    assert_eq!(apply::<latest>(database.pool(), &keyed(sample("key"), "e2", 2)).await.unwrap(), Applied);
+    assert_eq!(
+        apply::<latest>(database.pool(), &keyed(sample("key_widened"), "e1", 1)).await.unwrap(),
+        Stale
+    );
+}
+
+#[tokio::test]
+async fn message_key_without_a_pointer_keeps_its_bytes_and_needs_no_registry() {
+    registry!();
+    handler!(credit, key = message_key, format = avro(registry = REGISTRY));
+    let (database, event) = (database().await, keyed(sample("key"), "e1", 5));
+    SERVER.set_status(DOWN);
+    assert_eq!(apply::<credit>(database.pool(), &event).await.unwrap(), Applied);
+    let stored = Consumer::of::<credit>(&()).stored_key(&event).unwrap();
+    assert_eq!((&stored[1..], SERVER.requests()), (&sample("key")[..], 0));
+}
+
+#[tokio::test]
 async fn damaged_data_is_never_an_outage() {
     registry!();
     let whole = sample("avro_types");
@@ -233,6 +360,9 @@ async fn a_bad_message_is_parked_whole_with_its_cause() {
         ([sample("avro"), vec![0, 0]].concat(), "2 trailing bytes"),
         ([&sample("avro_recursive")[..5], &vec![2; 100_000]].concat(), "recursion"),
         (sample("protobuf_int64"), "Protobuf, not Avro"),
+        ([&[0; 4], &sample("avro")[..]].concat(), "Apicurio's frame"),
+        (sample("gzip_avro"), "`content-encoding: gzip`"),
+        (sample("key_bytes"), "take `Payload`"),
         (sample("avro_string"), "`format = avro(json_string)`"),
     ] {
         assert_eq!(apply::<credit>(database.pool(), &message(&payload)).await.unwrap(), Parked);

@@ -1,5 +1,6 @@
 //! A mock registry on loopback, with TLS and basic authentication, that serves the sample schemas.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,6 +10,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU16, AtomicUsize};
 
 use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use handstamp::SchemaRegistry;
 use native_tls::{Identity, TlsAcceptor};
 use serde_json::{Value, json};
@@ -27,6 +29,16 @@ fn invalid_defaults() -> Value {
         { "name": "note", "type": inner },
     ]);
     record("Deposit", fields)
+}
+
+/// Returns the schema and the framed datum of each sample from Java, by name.
+pub fn java_samples() -> Result<BTreeMap<String, (String, Vec<u8>)>> {
+    let samples: BTreeMap<String, (String, String)> =
+        serde_json::from_str(include_str!("../producers/samples/avro_java.json"))?;
+    let framed = samples.into_iter().zip(INVALID_DEFAULTS + 1..).map(|((name, (schema, datum)), id)| {
+        Ok((name, (schema, [vec![0, 0, 0, 0, id], BASE64_STANDARD.decode(datum)?].concat())))
+    });
+    framed.collect()
 }
 
 pub struct Server {
@@ -82,6 +94,9 @@ impl Server {
         let mut responses: Value = serde_json::from_str(include_str!("../producers/samples/registry.json"))?;
         responses[format!("/schemas/ids/{INVALID_DEFAULTS}")] =
             json!({ "schema": invalid_defaults().to_string() });
+        for (schema, payload) in java_samples()?.into_values() {
+            responses[format!("/schemas/ids/{}", payload[4])] = json!({ "schema": schema });
+        }
         let is_authorized = head.iter().any(|line| line.ends_with(": Basic dXNlcjpzZWNyZXQ="));
         let (status, body) = match (if is_authorized { status } else { 401 }, responses.get(path)) {
             (200, Some(schema)) => (200, schema.clone()),

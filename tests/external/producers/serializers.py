@@ -3,6 +3,7 @@
 # The libraries are installed only while `generate` runs.
 # mypy: disable-error-code="import-not-found, import-untyped"
 
+import gzip
 import json
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -82,6 +83,25 @@ def avro() -> None:
         write(f"avro_union_{name.lower()}", AvroSerializer(registry, union), posting)
 
 
+def message_keys() -> None:
+    write("key", AvroSerializer(registry, record("Key", id="int")), {"id": 7})
+    write("key_widened", AvroSerializer(registry, record("Key", id="long")), {"id": 7})
+    write("key_string", AvroSerializer(registry, '"string"'), "7")
+    write("key_bytes", AvroSerializer(registry, '"bytes"'), b"\x02" * 66)
+
+
+def compressed() -> None:
+    contents = {
+        "json": json.dumps(DEPOSIT).encode(),
+        "array": json.dumps([{"id": "a", "note": "first"}, {"id": "b", "note": "second"}]).encode(),
+        "spaces": b" " * 2**20,
+        **{name: (SAMPLES / f"{name}.bin").read_bytes() for name in ("avro", "connect", "protobuf_int64")},
+    }
+    for name, content in contents.items():
+        with gzip.GzipFile(SAMPLES / f"gzip_{name}.bin", "wb", mtime=1) as file:
+            file.write(content)
+
+
 def cloud_events() -> None:
     attributes = {"id": "e1", "source": "/bank", "type": "deposit", "time": "2025-01-29T16:00:00Z"}
     attributes["datacontenttype"] = "application/json"
@@ -110,5 +130,7 @@ write("json_schema", JSONSerializer('{"title": "Deposit", "type": "object"}', re
 write("protobuf_int64", ProtobufSerializer(Int64Value, registry), Int64Value(value=7))
 write("protobuf_uint64", ProtobufSerializer(UInt64Value, registry), UInt64Value(value=7))
 avro()
+message_keys()
+compressed()
 cloud_events()
 (SAMPLES / "registry.json").write_text(json.dumps(responses, indent=1) + "\n")

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use handstamp::Disposition::{Applied, Duplicate, Filtered, Parked, Stale};
+use handstamp::handler::Filter;
 use handstamp::{
     BoxError, CloudEvent, Disposition, Handler, Inbox, Json, Message, Protobuf, Store, apply, idempotent,
     stored_result,
@@ -14,7 +15,7 @@ use sha2::{Digest, Sha256};
 use sqlx::{PgConnection, PgPool, Pool, Postgres, Sqlite, SqlitePool};
 use uuid::Uuid;
 
-const AMOUNT: i64 = (1 << 53) + 1;
+pub const AMOUNT: i64 = (1 << 53) + 1;
 const ENCODINGS: [&str; 7] = [
     "connect",
     "connect_bare",
@@ -57,7 +58,7 @@ handler!(
 handler!(hashed, Postgres, key = content_hash);
 handler!(hashed_string, Postgres, key = content_hash, format = json_string);
 
-fn sample(name: &str) -> Vec<u8> {
+pub fn sample(name: &str) -> Vec<u8> {
     std::fs::read(format!("{}/external/producers/samples/{name}.bin", env!("CARGO_MANIFEST_DIR")))
         .expect(name)
 }
@@ -66,11 +67,11 @@ fn message(id: &str, payload: impl AsRef<[u8]>) -> Message {
     Message::builder().header("id", id).payload(payload).build()
 }
 
-async fn database() -> TestDatabase {
+pub async fn database() -> TestDatabase {
     TestDatabase::migrated(async |pool| handstamp::migrate(pool).await).await
 }
 
-async fn last_dead_letter(pool: &PgPool) -> (String, Vec<u8>) {
+pub async fn last_dead_letter(pool: &PgPool) -> (String, Vec<u8>) {
     let query = "SELECT error, payload FROM handstamp.dead_letters ORDER BY id DESC LIMIT 1";
     sqlx::query_as(query).fetch_one(pool).await.expect("a dead letter exists")
 }
@@ -282,4 +283,54 @@ async fn a_cloud_event_is_the_same_in_every_content_mode() {
         }
     }
     assert_eq!(outcomes, [Applied, Duplicate, Duplicate, Duplicate, Parked, Parked, Parked, Parked]);
+}
+
+fn amqp_events(prefix: &str) -> Vec<Message> {
+    let samples = include_str!("../../external/producers/samples/cloudevents_amqp.json");
+    let forms: Vec<(BTreeMap<String, String>, String)> =
+        serde_json::from_str(&samples.replace("cloudEvents_", prefix)).expect("the sample is JSON");
+    let event = |(headers, body): &(BTreeMap<_, _>, String)| {
+        headers
+            .iter()
+            .fold(Message::builder(), |event, (name, value)| event.header(name, value))
+            .payload(body)
+            .build()
+    };
+    forms.iter().map(event).collect()
+}
+
+#[tokio::test]
+async fn a_cloud_event_is_the_same_with_either_amqp_prefix() {
+    #[idempotent(consumer = "events", key = cloudevents)]
+    async fn receive(event: CloudEvent<Deposit>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+        Ok(inbox.store_result(&(event.data.amount, event.time)).await?)
+    }
+    let (database, mut outcomes) = (database().await, Vec::new());
+    for event in ["cloudEvents_", "cloudEvents:"].map(amqp_events).concat() {
+        outcomes.push(apply::<receive>(database.pool(), &event).await.unwrap());
+        let result = stored_result::<receive, _>(database.pool(), &event).await.unwrap();
+        assert_eq!(result, Some((AMOUNT, "2025-01-29T16:00:00Z".to_owned())));
+    }
+    assert_eq!(outcomes, [Applied, Duplicate, Duplicate, Duplicate]);
+}
+
+#[test]
+fn a_filter_on_another_bindings_header_is_ambiguous() {
+    let event = &amqp_events("cloudEvents:")[0];
+    let doubt = Filter::Header("ce_type", "deposit").ambiguity(event).unwrap();
+    assert!(doubt.contains("`cloudEvents:type`"), "{doubt}");
+    for header in ["cloudEvents:type", "ce_subject", "type"] {
+        assert_eq!(Filter::Header(header, "refund").ambiguity(event), None);
+    }
+}
+
+#[tokio::test]
+async fn a_dead_letter_names_a_key_form_that_finds_a_value() {
+    let database = database().await;
+    assert_eq!(apply::<plain>(database.pool(), &amqp_events("cloudEvents:")[1]).await.unwrap(), Parked);
+    let (error, _) = last_dead_letter(database.pool()).await;
+    assert_eq!(
+        error,
+        r#"header("id"): missing; the message is a CloudEvent, which `key = cloudevents` reads"#
+    );
 }

@@ -54,11 +54,16 @@ fn message_index(bytes: &[u8]) -> Option<(Vec<u64>, &[u8])> {
 
 /// Splits off a zigzag varint. Returns `None` if it is truncated, or negative and so not a valid count or index.
 fn zigzag(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    varint(bytes).filter(|(value, _)| value & 1 == 0).map(|(value, rest)| (value >> 1, rest))
+}
+
+/// Splits off a varint of up to 63 bits.
+pub(super) fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
     for (index, byte) in bytes.iter().enumerate().take(9) {
         value |= u64::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
-            return (value & 1 == 0).then(|| (value >> 1, &bytes[index + 1..]));
+            return Some((value, &bytes[index + 1..]));
         }
     }
     None

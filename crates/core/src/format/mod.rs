@@ -2,9 +2,13 @@
 //!
 //! The result is attached to the [`Message`](crate::message::Message), whose own bytes never change, so a dead letter holds what was received.
 
+pub(crate) mod appearance;
 mod envelope;
 pub(crate) mod frame;
+pub(crate) mod gzip;
 mod registry;
+#[cfg(feature = "gzip")]
+mod zlib;
 
 use std::fmt;
 
@@ -19,6 +23,8 @@ use crate::excerpt::Excerpt;
 pub struct Format {
     container: Container,
     json_string: bool,
+    /// Whether Avro message keys are decoded too.
+    message_key: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +52,7 @@ impl Format {
     pub const CONNECT: Self = Self::of(Container::Connect);
 
     const fn of(container: Container) -> Self {
-        Self { container, json_string: false }
+        Self { container, json_string: false, message_key: false }
     }
 
     /// `avro`: Avro in a schema registry's frame.
@@ -62,6 +68,13 @@ impl Format {
             *tagged = true;
         }
         self
+    }
+
+    /// Decodes Avro message keys if the handler reads them. No other handler may depend on the registry for a key,
+    /// because a binary number can look like a frame.
+    #[doc(hidden)]
+    pub const fn with_message_key(self, message_key: bool) -> Self {
+        Self { message_key, ..self }
     }
 
     /// `protobuf`: Protocol Buffers, optionally with a required message index.
@@ -112,7 +125,12 @@ impl Format {
     ) -> Option<(RegistryLookup, Datum<'a>)> {
         let Container::Avro { registry, tagged } = self.container else { return None };
         let (schema_id, bytes) = frame::split(payload?)?;
-        Some((registry, Datum { schema_id, bytes, tagged }))
+        Some((registry, Datum { schema_id, bytes, tagged, is_key: false }))
+    }
+
+    pub(crate) fn key_request<'a>(&self, key: Option<&'a [u8]>) -> Option<(RegistryLookup, Datum<'a>)> {
+        let (registry, datum) = self.registry_request(key.filter(|_| self.message_key))?;
+        Some((registry, Datum { tagged: false, is_key: true, ..datum }))
     }
 
     /// Each JSON layer is optional, so a producer can add or drop one without a consumer deployment.

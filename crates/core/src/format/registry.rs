@@ -14,6 +14,8 @@ pub struct Datum<'a> {
     pub bytes: &'a [u8],
     /// Whether the JSON names the outermost record.
     pub tagged: bool,
+    /// Whether the value is a message key.
+    pub is_key: bool,
 }
 
 /// Decodes values with their writers' schemas.

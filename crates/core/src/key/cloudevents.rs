@@ -1,13 +1,10 @@
-use percent_encoding::percent_decode;
-
-use super::{Field, Key, KeyError};
+use super::{Binding, Field, Key, KeyError};
 use crate::excerpt::Excerpt;
 use crate::message::Message;
 
 /// The key's name in attribute syntax. Key definitions contain it, so it must not change.
 pub(super) const NAME: &str = "cloudevents";
 
-const BINARY: [Field; 2] = [Field::Header("ce_source"), Field::Header("ce_id")];
 const STRUCTURED: [Field; 2] = [Field::Json("/source"), Field::Json("/id")];
 const STRUCTURED_TYPE: &[u8] = b"application/cloudevents";
 
@@ -15,43 +12,17 @@ const STRUCTURED_TYPE: &[u8] = b"application/cloudevents";
 /// <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/bindings/kafka-protocol-binding.md>
 pub(super) fn read(message: &Message) -> Result<Key, KeyError> {
     let [source, id] = match content_mode(message)? {
-        ContentMode::Binary => BINARY.map(|attribute| attribute.read(message)),
-        ContentMode::HttpBinary => ["ce-source", "ce-id"].map(|name| http_key(name, message)),
+        ContentMode::Binary(binding) => ["source", "id"].map(|attribute| binding.key(attribute, message)),
         ContentMode::Structured => STRUCTURED.map(|attribute| attribute.read(message)),
     };
     Key::composite([source?, id?]).map_err(|error| error.at(&NAME))
 }
 
-fn http_key(name: &'static str, message: &Message) -> Result<Key, KeyError> {
-    let key =
-        http_attribute(name, message)?.map_or_else(|| Err(KeyError::new("missing")), |text| Key::text(&text));
-    key.map_err(|error| error.at(&Field::HttpHeader(name)))
-}
-
-/// Reads an attribute from a header of the HTTP binding.
-pub(crate) fn http_attribute(name: &'static str, message: &Message) -> Result<Option<String>, KeyError> {
-    let field = Field::HttpHeader(name);
-    let text = field.with_header(message, http_value)?.map(String::from_utf8).transpose();
-    text.map_err(|_| KeyError::new("not UTF-8 after percent-decoding").at(&field))
-}
-
-/// Unquotes a header value, then percent-decodes it once, as the HTTP binding requires.
-pub(super) fn http_value(value: &[u8]) -> Vec<u8> {
-    let [b'"', quoted @ .., b'"'] = value else { return percent_decode(value).collect() };
-    let (mut bytes, mut unquoted) = (quoted.iter().copied(), Vec::new());
-    while let Some(byte) = bytes.next() {
-        unquoted.push(if byte == b'\\' { bytes.next().unwrap_or(byte) } else { byte });
-    }
-    percent_decode(&unquoted).collect()
-}
-
 /// The location of a `CloudEvent`'s attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ContentMode {
-    /// In `ce_…` headers.
-    Binary,
-    /// In `ce-…` headers.
-    HttpBinary,
+    /// In headers.
+    Binary(Binding),
     /// In the payload.
     Structured,
 }
@@ -84,15 +55,7 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
             "content type {} is not supported; structured mode requires application/cloudevents+json",
             Excerpt::text(media_type)
         ))),
-        None if headers.iter().any(|(name, _)| matches!(name, b"ce_source" | b"ce_id")) => {
-            Ok(ContentMode::Binary)
-        }
-        None if headers.iter().any(|(name, _)| {
-            name.eq_ignore_ascii_case(b"ce-source") || name.eq_ignore_ascii_case(b"ce-id")
-        }) =>
-        {
-            Ok(ContentMode::HttpBinary)
-        }
+        None if let Some(binding) = Binding::of(message) => Ok(ContentMode::Binary(binding)),
         None => Err(KeyError::new(
             "headers ce_source and ce_id are missing; if the payload is the event, send content-type \
              application/cloudevents+json, or use key = json(\"/source\", \"/id\"), which gives the same keys",
@@ -108,7 +71,7 @@ pub(crate) fn is_json(content_type: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::KeySource;
+    use crate::key::{EventTime, KeySource, event_time};
     use crate::message::MessageBuilder;
 
     const EVENT: &str = r#"{"specversion":"1.0","id":"1234","source":"/orders","type":"x","data":{}}"#;
@@ -143,6 +106,33 @@ mod tests {
         let event = |id| Message::builder().header("Ce-Source", "%2Forders").header("ce-id", id);
         assert_eq!(read_key(event(r#""12\34""#)), Ok(orders()));
         assert!(reason(event("%C0%A0")).contains("not UTF-8"));
+    }
+
+    #[test]
+    fn amqp_headers_are_read_as_written() {
+        for prefix in ["cloudEvents_", "cloudEvents:"] {
+            let event = |id| {
+                Message::builder()
+                    .header(format!("{prefix}source"), "/orders")
+                    .header(format!("{prefix}id"), id)
+            };
+            assert_eq!(read_key(event("1234")), Ok(orders()));
+            assert_eq!(read_key(event("%31")).unwrap().to_string(), "~1orders/%31");
+            let timed = event("1234").header(format!("{prefix}time"), "1738166400").build();
+            assert_eq!(
+                event_time(None, &KeySource::CloudEvents, &orders(), &timed),
+                EventTime::At(1_738_166_400_000)
+            );
+            assert_eq!(reason(event("")), format!(r#"header("{prefix}id"): empty"#));
+        }
+    }
+
+    #[test]
+    fn amqp_headers_do_not_change_the_key_of_another_binding() {
+        for [source, id] in [["ce_source", "ce_id"], ["ce-source", "ce-id"]] {
+            let amqp = Message::builder().header("cloudEvents_source", "/x").header("cloudEvents_id", "7");
+            assert_eq!(read_key(amqp.header(source, "/orders").header(id, "1234")), Ok(orders()));
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ impl fmt::Display for KeySource {
                 write!(f, "content_hash(ignore = [{}])", ignored.join(", "))
             }
             Self::MessageKey => f.write_str("message_key"),
+            Self::MessageKeyJson(pointer) => write!(f, "message_key({})", Literal(pointer)),
             Self::MessageId => f.write_str("message_id"),
             Self::CloudEvents => f.write_str(cloudevents::NAME),
             Self::Debezium => f.write_str(debezium::NAME),
@@ -54,6 +55,7 @@ mod tests {
         pinned(KeySource::Json("/data/id"), r#"json("/data/id")"#);
         pinned(KeySource::HttpHeader("X-Id"), r#"http_header("X-Id")"#);
         pinned(KeySource::MessageKey, "message_key");
+        pinned(KeySource::MessageKeyJson("/id"), r#"message_key("/id")"#);
         pinned(KeySource::MessageId, "message_id");
         pinned(KeySource::CloudEvents, "cloudevents");
         pinned(KeySource::Debezium, "debezium");

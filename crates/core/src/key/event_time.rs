@@ -1,7 +1,7 @@
 use uuid::Uuid;
 
 use super::{
-    ContentMode, JsonLookup, Key, KeyError, KeySource, Value, content_mode, debezium, http_attribute,
+    Binding, ContentMode, JsonLookup, Key, KeyError, KeySource, Value, content_mode, debezium,
     resolve_pointer, timestamp,
 };
 use crate::excerpt::Excerpt;
@@ -37,7 +37,9 @@ pub fn event_time(named: Option<&KeySource>, source: &KeySource, key: &Key, mess
     let implied = match (source, &key.0) {
         (KeySource::CloudEvents, _) => match content_mode(message) {
             Ok(ContentMode::Structured) => read(&KeySource::Json("/time"), message),
-            Ok(ContentMode::HttpBinary) => parse(source, http_attribute("ce-time", message)),
+            Ok(ContentMode::Binary(binding)) if binding != Binding::Kafka => {
+                parse(source, binding.text("time", message))
+            }
             _ => read(&KeySource::Header("ce_time"), message),
         },
         (KeySource::Debezium, _) => read(&debezium::EVENT_TIME, message),

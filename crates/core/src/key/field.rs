@@ -7,14 +7,14 @@ use crate::message::Message;
 
 /// One header or one JSON value. Its errors start with its definition.
 #[derive(Clone, Copy)]
-pub(crate) enum Field {
-    Header(&'static str),
+pub(crate) enum Field<'a> {
+    Header(&'a str),
     /// A header with a case-insensitive name.
-    HttpHeader(&'static str),
-    Json(&'static str),
+    HttpHeader(&'a str),
+    Json(&'a str),
 }
 
-impl Field {
+impl Field<'_> {
     pub(super) fn read(self, message: &Message) -> Result<Key, KeyError> {
         match self {
             Self::Header(name) => header::read(name, message),
@@ -56,7 +56,7 @@ impl Field {
 }
 
 /// Formats the field in attribute syntax. Key definitions contain this text, so it must not change.
-impl fmt::Display for Field {
+impl fmt::Display for Field<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header(name) => write!(f, "header({})", Literal(name)),

@@ -8,7 +8,6 @@ use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
 use super::canonical::{self, CanonicalError};
-use super::cloudevents::http_value;
 use super::{ContentMode, KeySource, content_mode, is_json};
 use crate::format::{Decoded, frame};
 use crate::message::Message;
@@ -20,14 +19,15 @@ pub fn fingerprint(key: &KeySource, message: &Message) -> Fingerprint {
     let event = if matches!(key, KeySource::CloudEvents) { cloud_event_form(message) } else { None };
     let Some(payload) = message.payload() else { return Fingerprint::new(0, event.as_deref().map(hash)) };
     let canonical =
-        event.or_else(|| canonical_form(message, payload)).filter(|canonical| canonical != payload);
+        event.or_else(|| canonical_form(message)).or_else(|| message.decompressed().map(Vec::from));
+    let canonical = canonical.filter(|canonical| canonical != payload);
     Fingerprint::new(hash(payload), canonical.as_deref().map(hash))
 }
 
-fn canonical_form(message: &Message, payload: &[u8]) -> Option<Vec<u8>> {
+fn canonical_form(message: &Message) -> Option<Vec<u8>> {
     let json = match message.decoded() {
         // An undeclared payload such as `1.10` may be text or binary data.
-        None => Some(frame::json(payload)).filter(|json| frame::is_structured(json))?,
+        None => message.json_bytes().ok().filter(|json| frame::is_structured(json))?,
         Some(Decoded::Json(json)) => json,
         Some(Decoded::Protobuf { index, body }) => {
             let index = index.iter().chain(&[u64::MAX]).flat_map(|entry| entry.to_be_bytes());
@@ -71,18 +71,13 @@ fn cloud_event_form(message: &Message) -> Option<Vec<u8>> {
         }
     } else {
         let payload = message.payload().unwrap_or_default();
-        fields.push(("data".into(), canonical_form(message, payload).unwrap_or_else(|| payload.to_vec())));
+        fields.push(("data".into(), canonical_form(message).unwrap_or_else(|| payload.to_vec())));
         for (name, value) in message.iter_headers() {
-            match (mode, name.to_ascii_lowercase().split_at_checked(3), value) {
-                (_, _, Some(value)) if name.eq_ignore_ascii_case(b"content-type") => {
+            match (mode, value) {
+                (_, Some(value)) if name.eq_ignore_ascii_case(b"content-type") => {
                     fields.push((CONTENT_TYPE.into(), value.into()));
                 }
-                (ContentMode::Binary, Some((b"ce_", name)), Some(value)) => {
-                    fields.push((name.into(), value.into()));
-                }
-                (ContentMode::HttpBinary, Some((b"ce-", name)), Some(value)) => {
-                    fields.push((name.into(), http_value(value)));
-                }
+                (ContentMode::Binary(binding), Some(value)) => fields.extend(binding.attribute(name, value)),
                 _ => {}
             }
         }

@@ -10,9 +10,19 @@ use crate::message::Message;
 /// This avoids `serde_json::Value`, which rounds numbers and drops duplicate members, and whose behaviour depends on
 /// features that other crates enable.
 pub(super) fn read(pointer: &str, message: &Message) -> Result<Key, KeyError> {
-    match resolve(pointer, message)? {
+    read_in(pointer, Document::of(message)?)
+}
+
+/// As [`read`], from the message key. The empty pointer is the whole key.
+pub(super) fn read_message_key(pointer: &str, message: &Message) -> Result<Key, KeyError> {
+    let document = Document::of_key(message)?;
+    if pointer.is_empty() { leaf(document.text()) } else { read_in(pointer, document) }
+}
+
+fn read_in(pointer: &str, document: Document<'_>) -> Result<Key, KeyError> {
+    match resolve_in(pointer, document)? {
         Lookup::Value(json) => leaf(json),
-        Lookup::Missing(error) => Err(KeyError::new(format!("{error}{}", message.format_advice()))),
+        Lookup::Missing(error) => Err(KeyError::new(format!("{error}{}", document.advice()))),
     }
 }
 
@@ -26,10 +36,13 @@ pub enum Lookup<'a> {
 
 /// Resolves `pointer` (RFC 6901) in the payload.
 pub fn resolve<'a>(pointer: &str, message: &'a Message) -> Result<Lookup<'a>, KeyError> {
+    resolve_in(pointer, Document::of(message)?)
+}
+
+fn resolve_in<'a>(pointer: &str, document: Document<'a>) -> Result<Lookup<'a>, KeyError> {
     let Some(path) = pointer.strip_prefix('/') else {
         return Err(KeyError::new("not a JSON pointer: it must start with `/`"));
     };
-    let document = Document::of(message)?;
     let mut value = document.text().trim_start_matches([' ', '\t', '\n', '\r']);
     let mut walked = 0;
     for token in path.split('/') {
@@ -41,12 +54,12 @@ pub fn resolve<'a>(pointer: &str, message: &'a Message) -> Result<Lookup<'a>, Ke
                 )));
             }
             Child::Missing => {
-                let parent = if walked == 0 { "the payload" } else { &pointer[..walked] };
+                let parent = if walked == 0 { document.name() } else { &pointer[..walked] };
                 let kind = kind(value);
                 let text = format!("missing: no `{token}` in {parent}, which is {kind}");
                 // The member may be inside the string, so its absence proves nothing.
                 if value.starts_with('"') && (walked == 0 || holds_json(value.as_bytes())) {
-                    return Err(KeyError::new(text + &message.format_advice()));
+                    return Err(KeyError::new(text + &document.advice()));
                 }
                 return Ok(Lookup::Missing(KeyError::new(text)));
             }

@@ -35,6 +35,35 @@ mod tests {
         assert_eq!(read(7_i64.to_be_bytes()), Key::bytes(&7_i64.to_be_bytes()));
     }
 
+    fn pointed(pointer: &'static str, key: &str) -> Result<Key, String> {
+        let message = Message::builder().key(key).payload(r#"{"id":8}"#).build();
+        KeySource::MessageKeyJson(pointer).read(&message).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_pointer_reads_a_json_key_in_any_envelope() {
+        for (pointer, key) in [
+            ("/id", r#"{"id":7}"#),
+            ("/id", r#"{"schema":{"type":"struct"},"payload":{"id":"7"}}"#),
+            ("/id", "\0\0\0\0\x01{\"id\":7}"),
+            ("", " 7\n"),
+            ("", r#"{"schema":null,"payload":"7"}"#),
+        ] {
+            assert_eq!(pointed(pointer, key), Ok(Key::text("7").unwrap()), "{key}");
+        }
+        let shape = crate::key::KeyShape::of(&KeySource::MessageKeyJson("/id").to_string());
+        assert_eq!(shape.unwrap().key("7"), Key::text("7"));
+    }
+
+    #[test]
+    fn a_pointer_that_finds_nothing_names_the_message_key() {
+        assert_eq!(
+            pointed("/id", "7").unwrap_err(),
+            r#"message_key("/id"): missing: no `id` in the message key, which is a number; `message_key("")` reads the whole key"#
+        );
+        assert!(pointed("", "7 8").unwrap_err().contains("not JSON"));
+    }
+
     #[test]
     fn c02_a_key_of_2_mb_is_rejected() {
         let error = read(vec![b'a'; 2_000_000]).unwrap_err();

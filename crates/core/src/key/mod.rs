@@ -1,5 +1,7 @@
 //! Deduplication keys, and how to read them from messages.
 
+mod advice;
+mod binding;
 mod canonical;
 mod cloudevents;
 mod content_hash;
@@ -28,7 +30,8 @@ mod volatile;
 use crate::excerpt::Excerpt;
 use ::uuid::Uuid;
 
-pub(crate) use cloudevents::{ContentMode, content_mode, http_attribute, is_json};
+pub(crate) use binding::Binding;
+pub(crate) use cloudevents::{ContentMode, content_mode, is_json};
 pub use error::KeyError;
 pub use event_time::{EventTime, event_time, uuid_timestamp};
 pub(crate) use field::Field;

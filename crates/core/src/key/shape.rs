@@ -62,6 +62,7 @@ fn read(rest: &mut &str) -> Option<KeyShape> {
     let (name, tail) = rest.split_at(end);
     *rest = tail;
     let shape = match name {
+        "message_key" if tail.starts_with("(\"") => KeyShape::Text,
         "message_key" | "message_id" => return Some(KeyShape::Text),
         "position" => return Some(KeyShape::Position),
         "cloudevents" => return Some(KeyShape::Composite(vec![KeyShape::Text, KeyShape::Text])),

@@ -1,7 +1,7 @@
 use std::fmt;
 
 use super::{
-    Field, Key, KeyError, cloudevents, content_hash, debezium, message_key, position, unquoted, uuid,
+    Field, Key, KeyError, cloudevents, content_hash, debezium, json, message_key, position, unquoted, uuid,
 };
 use crate::format::Format;
 use crate::message::Message;
@@ -54,6 +54,9 @@ pub enum KeySource {
     /// `debezium`: a change event from Debezium's PostgreSQL connector, by the connector's name, the table, the LSN, the
     /// operation and the message key. A row of a snapshot has the snapshot's time instead of an LSN.
     Debezium,
+    /// `message_key("/id")`: like `Json`, in the message key as [`MessageKey`](crate::message::MessageKey) decodes it.
+    /// The empty pointer is the whole key. Unlike `MessageKey`, it does not depend on an Avro key's schema id.
+    MessageKeyJson(&'static str),
 }
 
 /// A user-defined key function and its path.
@@ -88,6 +91,7 @@ impl KeySource {
             Self::ContentHash(ignored) => content_hash::read(ignored, message),
             Self::Debezium => debezium::read(message),
             Self::MessageKey => message_key::read(message),
+            Self::MessageKeyJson(pointer) => json::read_message_key(pointer, message),
             Self::MessageId => message.id().map_or_else(
                 || Err(KeyError::new("the message has no broker id; use a key from a header or the payload")),
                 Key::text,
@@ -136,6 +140,16 @@ impl KeySource {
             Self::Composite(parts) => parts.iter().any(Self::has_message_id),
             Self::Uuid(inner) | Self::Unquoted(inner) => inner.has_message_id(),
             _ => matches!(self, Self::MessageId),
+        }
+    }
+
+    /// Returns whether the key is read from the decoded message key.
+    #[doc(hidden)]
+    pub fn decodes_message_key(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::decodes_message_key),
+            Self::Uuid(inner) | Self::Unquoted(inner) => inner.decodes_message_key(),
+            _ => matches!(self, Self::MessageKeyJson(_)),
         }
     }
 
@@ -193,6 +207,7 @@ impl KeySource {
             Self::Header(_)
             | Self::HttpHeader(_)
             | Self::MessageKey
+            | Self::MessageKeyJson(_)
             | Self::MessageId
             | Self::CloudEvents
             | Self::Position

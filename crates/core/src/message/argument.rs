@@ -24,6 +24,8 @@ pub trait Argument: Sized + Send {
     const NEEDS_PAYLOAD: bool;
     /// As [`FromMessage::NEEDS_POSITION`].
     const NEEDS_POSITION: bool = false;
+    /// As [`FromMessage::NEEDS_MESSAGE_KEY`].
+    const NEEDS_MESSAGE_KEY: bool = false;
 
     /// Extracts the value from one message.
     ///
@@ -63,6 +65,7 @@ impl<T: FromMessage> Argument for T {
     const SPAN: Span = Span::One;
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
+    const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
         T::from_message(message, key)
@@ -83,6 +86,7 @@ impl<T: FromMessage> Argument for Vec<T> {
     const SPAN: Span = Span::Many;
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
+    const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
         T::from_message(message, key)
@@ -148,6 +152,8 @@ pub trait Arguments: Sized + Send {
     const NEEDS_PAYLOAD: bool;
     /// As [`FromMessage::NEEDS_POSITION`].
     const NEEDS_POSITION: bool = false;
+    /// As [`FromMessage::NEEDS_MESSAGE_KEY`].
+    const NEEDS_MESSAGE_KEY: bool = false;
 
     /// Extracts each argument's value from one message, in order.
     ///
@@ -187,6 +193,7 @@ impl<A: Argument, R: Arguments> Arguments for (A, R) {
     const SPAN: Span = A::SPAN.and(R::SPAN);
     const NEEDS_PAYLOAD: bool = A::NEEDS_PAYLOAD || R::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = A::NEEDS_POSITION || R::NEEDS_POSITION;
+    const NEEDS_MESSAGE_KEY: bool = A::NEEDS_MESSAGE_KEY || R::NEEDS_MESSAGE_KEY;
 
     fn read(message: &Message, key: &Key) -> Result<Self::Each, BoxError> {
         Ok((A::read(message, key)?, R::read(message, key)?))

@@ -1,6 +1,8 @@
 use std::ops::Range;
+use std::sync::Arc;
 
-use super::{Message, Position, headers};
+use super::{HeadersIter, Message, Position, headers};
+use crate::format::gzip;
 
 /// Builds a [`Message`]. Fields can be set in any order, and are copied directly into a single buffer.
 #[derive(Clone, Debug, Default)]
@@ -76,6 +78,9 @@ impl MessageBuilder {
     /// Builds the message.
     #[must_use]
     pub fn build(self) -> Message {
+        let headers = HeadersIter(&self.buffer[self.headers.clone()]);
+        let is_gzip =
+            self.payload.clone().is_some_and(|payload| gzip::is_declared(&self.buffer[payload], headers));
         Message {
             buffer: self.buffer.into(),
             id: self.id,
@@ -85,6 +90,8 @@ impl MessageBuilder {
             position: self.position,
             timestamp: self.timestamp,
             decoded: None,
+            decoded_key: None,
+            decompressed: is_gzip.then(Arc::default),
         }
     }
 

@@ -3,17 +3,17 @@ use serde::Deserialize;
 use serde::de::value::SeqDeserializer;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::{DecodeError, FromMessage, Message};
+use super::{DecodeError, FromMessage, HeadersIter, Message};
 use crate::error::BoxError;
-use crate::key::{ContentMode, Field, Key, KeyError, content_mode, http_attribute, is_json};
+use crate::key::{Binding, ContentMode, Field, Key, KeyError, content_mode, is_json};
 
 /// Extracts a `CloudEvent` with JSON data.
 ///
 /// Supports both modes of the
 /// [Kafka binding](https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/bindings/kafka-protocol-binding.md),
 /// selected by the content type. In binary mode, the attributes are `ce_…` headers and the payload is the data. In
-/// structured mode, the payload is the whole event. The HTTP binding's `ce-…` headers and `data_base64` work too.
-/// `CloudEvent<Vec<u8>>` receives data whose content type is not JSON.
+/// structured mode, the payload is the whole event. The headers of the HTTP and AMQP bindings, and `data_base64`,
+/// work too. `CloudEvent<Vec<u8>>` receives data whose content type is not JSON.
 ///
 /// To accept events without data, use `CloudEvent<Option<T>>` in structured mode. In binary mode such an event is a
 /// tombstone, so use `Option<CloudEvent<T>>`.
@@ -65,13 +65,10 @@ impl<T: DeserializeOwned + Send> FromMessage for CloudEvent<T> {
 
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
         let payload = message.payload().ok_or(DecodeError::NoPayload)?;
-        let mode = content_mode(message)?;
-        if mode == ContentMode::Structured {
-            return Self::from_payload(message);
-        }
+        let ContentMode::Binary(binding) = content_mode(message)? else { return Self::from_payload(message) };
         let is_binary = Field::HttpHeader("content-type").with_header(message, is_json)? == Some(false);
         let bytes = if is_binary { byte_vector(payload) } else { None };
-        Self::from_headers(message, mode, bytes.map_or_else(|| message.json(), Ok)?)
+        Self::from_headers(message, binding, bytes.map_or_else(|| message.json(), Ok)?)
     }
 }
 
@@ -104,22 +101,20 @@ impl<T: DeserializeOwned> CloudEvent<T> {
         Some(Self { id, source, ty, subject, time, data_schema, data: byte_vector(data.as_bytes())? })
     }
 
-    fn from_headers(message: &Message, mode: ContentMode, data: T) -> Result<Self, BoxError> {
-        let is_http = mode == ContentMode::HttpBinary;
-        let optional = |kafka, http| {
-            if is_http { http_attribute(http, message) } else { Field::Header(kafka).header_text(message) }
-        };
-        let required = |kafka, http| {
-            let name = if is_http { http } else { kafka };
-            optional(kafka, http)?.ok_or_else(|| KeyError::new(format!("the event has no header \"{name}\"")))
+    fn from_headers(message: &Message, binding: Binding, data: T) -> Result<Self, BoxError> {
+        let optional = |attribute| binding.text(attribute, message);
+        let required = |attribute| {
+            let missing =
+                || KeyError::new(format!("the event has no header \"{}\"", binding.header(attribute)));
+            optional(attribute)?.ok_or_else(missing)
         };
         Ok(Self {
-            id: required("ce_id", "ce-id")?,
-            source: required("ce_source", "ce-source")?,
-            ty: required("ce_type", "ce-type")?,
-            subject: optional("ce_subject", "ce-subject")?,
-            time: optional("ce_time", "ce-time")?,
-            data_schema: optional("ce_dataschema", "ce-dataschema")?,
+            id: required("id")?,
+            source: required("source")?,
+            ty: required("type")?,
+            subject: optional("subject")?,
+            time: optional("time")?,
+            data_schema: optional("dataschema")?,
             data,
         })
     }
@@ -136,7 +131,7 @@ fn byte_vector<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 fn read<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
-    serde_json::from_slice(payload).map_err(|error| DecodeError::json::<T>(payload, error))
+    serde_json::from_slice(payload).map_err(|error| DecodeError::json::<T>(payload, HeadersIter(&[]), error))
 }
 
 #[cfg(test)]
@@ -187,6 +182,22 @@ mod tests {
         };
         assert_eq!(from(structured(event)).as_ref(), Ok(&expected));
         assert_eq!(from(binary()), Ok(expected));
+    }
+
+    #[test]
+    fn an_amqp_timestamp_becomes_rfc_3339() {
+        for (sent, expected) in [
+            ("1738166400", "2025-01-29T16:00:00Z"),
+            ("1738134245050", "2025-01-29T07:04:05.050Z"),
+            ("2025-01-29T17:00:00+01:00", "2025-01-29T17:00:00+01:00"),
+        ] {
+            let headers = [("id", "1738166400"), ("source", "/x"), ("type", "y"), ("time", sent)];
+            let event = headers.iter().fold(Message::builder().payload("1"), |event, (name, value)| {
+                event.header(format!("cloudEvents:{name}"), value)
+            });
+            let event = from::<u8>(event).unwrap();
+            assert_eq!((&*event.id, event.time.as_deref()), ("1738166400", Some(expected)));
+        }
     }
 
     #[test]

@@ -4,8 +4,9 @@ use std::str::Utf8Error;
 
 use serde_json::error::Category;
 
+use super::HeadersIter;
 use crate::excerpt::Excerpt;
-use crate::format::frame;
+use crate::format::{appearance, frame};
 
 /// An error decoding a payload for a handler argument or a key.
 #[derive(Debug, thiserror::Error)]
@@ -24,19 +25,21 @@ pub(crate) enum DecodeError {
 
 impl DecodeError {
     /// Distinguishes invalid JSON from valid JSON that does not deserialize to `T`.
-    pub fn json<T>(payload: &[u8], error: serde_json::Error) -> Self {
+    pub fn json<T>(payload: &[u8], headers: HeadersIter<'_>, error: serde_json::Error) -> Self {
         match error.classify() {
-            Category::Syntax | Category::Eof => Self::not_json(payload, &error),
+            Category::Syntax | Category::Eof => Self::not_json(payload, headers, &error),
             Category::Data | Category::Io => Self::OtherJson { wanted: any::type_name::<T>(), error },
         }
     }
 
     /// Describes invalid JSON. Names the likely format if the first bytes identify it.
-    pub(crate) fn not_json(payload: &[u8], error: &dyn Display) -> Self {
-        let first_bytes = Excerpt::hex(payload);
+    pub(crate) fn not_json(payload: &[u8], headers: HeadersIter<'_>, error: &dyn Display) -> Self {
+        let (first_bytes, advice) = (Excerpt::hex(payload), appearance::json_advice(payload, headers));
         Self::NotJson(match payload {
             [] => "the payload is empty (0 bytes)".to_owned(),
-            _ if let Some((id, _)) = frame::split(payload) => {
+            _ if advice.is_empty()
+                && let Some((id, _)) = frame::split(payload) =>
+            {
                 format!(
                     "binary data in a schema-registry frame with schema id {id}; for Avro, set `format = avro`"
                 )
@@ -44,7 +47,7 @@ impl DecodeError {
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
                 format!("the payload has a UTF-16 byte order mark (first bytes {first_bytes}); send UTF-8")
             }
-            _ => format!("{error} (first bytes {first_bytes})"),
+            _ => format!("{error} (first bytes {first_bytes}){advice}"),
         })
     }
 

@@ -47,6 +47,9 @@ pub trait FromMessage: Sized + Send {
     /// Whether the extractor requires a Kafka position. If so, a worker refuses to read a queue with the handler.
     const NEEDS_POSITION: bool = false;
 
+    /// Whether the extractor reads a [`MessageKey`](super::MessageKey). If so, `format = avro` also decodes the key.
+    const NEEDS_MESSAGE_KEY: bool = false;
+
     /// Reads the value.
     ///
     /// # Errors
@@ -95,8 +98,10 @@ impl FromMessage for Text {
     const NEEDS_PAYLOAD: bool = true;
 
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
-        let payload = message.payload().ok_or(DecodeError::NoPayload)?;
-        let text = std::str::from_utf8(payload).map_err(|error| DecodeError::not_text(payload, error))?;
+        let payload = message.content()?;
+        let invalid =
+            |error| format!("{}{}", DecodeError::not_text(payload, error), message.encoding_advice());
+        let text = std::str::from_utf8(payload).map_err(invalid)?;
         Ok(Self(text.to_owned()))
     }
 }
@@ -133,6 +138,7 @@ impl FromMessage for Message {
 /// tombstone checks still run first.
 impl<T: FromMessage> FromMessage for Result<T, BoxError> {
     const NEEDS_PAYLOAD: bool = T::NEEDS_PAYLOAD;
+    const NEEDS_MESSAGE_KEY: bool = T::NEEDS_MESSAGE_KEY;
 
     fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
         Ok(T::from_message(message, key))
@@ -146,6 +152,7 @@ macro_rules! tuple {
         impl<$($value: FromMessage),*> FromMessage for ($($value),*) {
             const NEEDS_PAYLOAD: bool = $($value::NEEDS_PAYLOAD)||*;
             const NEEDS_POSITION: bool = $($value::NEEDS_POSITION)||*;
+            const NEEDS_MESSAGE_KEY: bool = $($value::NEEDS_MESSAGE_KEY)||*;
 
             fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
                 Ok(($($value::from_message(message, key)?),*))
@@ -161,6 +168,7 @@ tuple!(A B C D);
 /// `None` for a message without a payload (a tombstone).
 impl<T: FromMessage> FromMessage for Option<T> {
     const NEEDS_POSITION: bool = T::NEEDS_POSITION;
+    const NEEDS_MESSAGE_KEY: bool = T::NEEDS_MESSAGE_KEY;
 
     fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
         match message.payload() {

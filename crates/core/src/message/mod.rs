@@ -7,19 +7,20 @@ mod decode;
 mod extract;
 mod format;
 mod headers;
+mod message_key;
 mod position;
 #[cfg(feature = "protobuf")]
 mod protobuf;
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use crate::error::BoxError;
-use crate::format::{Decoded, Format, frame};
+use crate::format::{Decoded, Format, appearance, frame, gzip};
 
 pub(crate) use decode::DecodeError;
 
@@ -28,6 +29,7 @@ pub use builder::MessageBuilder;
 pub use cloud_event::CloudEvent;
 pub use extract::{EventId, FromMessage, Json, Payload, State, Text};
 pub use headers::{Headers, HeadersIter};
+pub use message_key::MessageKey;
 pub use position::Position;
 #[cfg(feature = "protobuf")]
 pub use protobuf::Protobuf;
@@ -55,6 +57,10 @@ pub struct Message {
     timestamp: Option<i64>,
     /// `None` unless the handler declares a format.
     decoded: Option<Arc<(Format, Decoded)>>,
+    /// The message key as JSON. `None` unless it is Avro and the handler reads it.
+    decoded_key: Option<Arc<Result<Vec<u8>, String>>>,
+    /// `None` unless the payload is declared as gzip. The first read decompresses it for all clones.
+    decompressed: Option<Arc<OnceLock<Result<Bytes, String>>>>,
 }
 
 impl Message {
@@ -88,23 +94,48 @@ impl Message {
         self.payload.clone().map(|range| self.buffer.slice(range))
     }
 
-    /// Deserializes the payload as [`Json`] does, after removing any framing and the handler's `format`. Use it in key
-    /// functions, filters and custom extractors.
+    /// Deserializes the payload as [`Json`] does, after removing any gzip, framing and the handler's `format`. Use it in
+    /// key functions, filters and custom extractors.
     ///
     /// # Errors
     /// Fails if the message is a tombstone, or its payload cannot be decoded as `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
         let json = self.json_bytes()?;
         serde_json::from_slice(json).map_err(|error| {
-            let error = DecodeError::json::<T>(json, error);
+            let error = DecodeError::json::<T>(json, self.iter_headers(), error);
             format!("{error}{}", self.format_advice()).into()
         })
+    }
+
+    /// Returns the decompressed payload, if it is declared as gzip and can be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn decompressed(&self) -> Option<Bytes> {
+        self.gzip_content()?.as_ref().ok().cloned()
+    }
+
+    fn gzip_content(&self) -> Option<&Result<Bytes, String>> {
+        Some(self.decompressed.as_ref()?.get_or_init(|| gzip::decompress(self.payload().unwrap_or_default())))
+    }
+
+    /// Returns the payload without its content encoding.
+    pub(crate) fn content(&self) -> Result<&[u8], DecodeError> {
+        match self.gzip_content() {
+            None => self.payload().ok_or(DecodeError::NoPayload),
+            Some(Ok(content)) => Ok(content),
+            Some(Err(error)) => Err(DecodeError::Format(error.clone())),
+        }
+    }
+
+    /// Returns the advice to append to an error about the payload's bytes. It is empty unless they are recognised.
+    fn encoding_advice(&self) -> String {
+        self.content().map(|content| appearance::advice(content, self.iter_headers())).unwrap_or_default()
     }
 
     /// Returns the payload's JSON text, without validating it.
     pub(crate) fn json_bytes(&self) -> Result<&[u8], DecodeError> {
         match self.decoded() {
-            None => self.payload().map(frame::json).ok_or(DecodeError::NoPayload),
+            None => self.content().map(frame::json),
             Some(Decoded::Json(json)) => Ok(json),
             Some(Decoded::Protobuf { .. }) => {
                 Err(DecodeError::NotJson("the handler has `format = protobuf`".into()))
@@ -156,6 +187,13 @@ impl Message {
     #[must_use]
     pub fn size(&self) -> usize {
         self.buffer.len()
+    }
+
+    /// As [`Self::size`], plus the size that a gzip payload states for its content. Does not decompress it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expanded_size(&self) -> usize {
+        self.size() + self.decompressed.as_ref().and(self.payload()).map_or(0, gzip::stated_size)
     }
 }
 

@@ -1,4 +1,4 @@
-use super::{DecodeError, FromMessage, Message};
+use super::{FromMessage, Message};
 use crate::error::BoxError;
 use crate::excerpt::Excerpt;
 use crate::format::{Decoded, frame};
@@ -27,7 +27,7 @@ impl<T: prost::Message + Default> FromMessage for Protobuf<T> {
     const NEEDS_PAYLOAD: bool = true;
 
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
-        let payload = message.payload().ok_or(DecodeError::NoPayload)?;
+        let payload = message.content()?;
         let body = match message.decoded() {
             Some(Decoded::Protobuf { body, .. }) => &body[..],
             Some(Decoded::Invalid(error)) => return Err(error.as_str().into()),
@@ -38,8 +38,10 @@ impl<T: prost::Message + Default> FromMessage for Protobuf<T> {
             }
             None => frame::protobuf(payload)?.1,
         };
-        let invalid =
-            |error| format!("not Protocol Buffers: {error} (first bytes {})", Excerpt::hex(payload));
+        let invalid = |error| {
+            let (first_bytes, advice) = (Excerpt::hex(payload), message.encoding_advice());
+            format!("not Protocol Buffers: {error} (first bytes {first_bytes}){advice}")
+        };
         Ok(Self(T::decode(body).map_err(invalid)?))
     }
 }

@@ -1,10 +1,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use axum::extract::Request;
 use handstamp::{BoxError, Disposition, EventId, Json, Message, apply, idempotent, webhook};
 use serde_json::Value;
 use sqlx::SqliteConnection;
 
-use crate::fixture::{Delivery, assert_starts, by_id, database, effects, parked, unsigned, write};
+use crate::fixture::{
+    Delivery, Event, assert_starts, by_id, database, effects, parked, send, unsigned, write,
+};
 
 const THREE: &str = r#"[{"id":1,"note":"a"}, {"id":2,"note":"b"}, {"id":3,"note":"c"}]"#;
 
@@ -124,4 +127,18 @@ stays_whole! {
     an_array_with_a_header_key_stays_whole: header("id");
     an_array_with_a_content_key_stays_whole: content_hash;
     an_array_with_a_key_at_an_index_stays_whole: json("/0/id");
+}
+
+#[tokio::test]
+async fn a_compressed_array_is_split_before_it_is_filtered() {
+    #[idempotent(consumer = "second", key = json("/id"), when = json("/id") == "b")]
+    async fn second(Json(event): Json<Event>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+        write(&event.note, conn).await
+    }
+    let pool = database().await;
+    let body = &include_bytes!("../../../../tests/external/producers/samples/gzip_array.bin")[..];
+    let request = Request::post("/").header("content-encoding", "gzip").body(body.into()).unwrap();
+    let response = send(&webhook::<second>(&pool, unsigned()), request).await;
+    assert_eq!(response, "200 1 applied, 1 filtered");
+    assert_eq!(effects(&pool).await, ["second"]);
 }

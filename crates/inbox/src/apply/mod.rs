@@ -169,7 +169,8 @@ where
     H: Handler,
     T: DeserializeOwned,
 {
-    let message = &format::decode(H::FORMAT, message).await?;
+    let format = H::FORMAT.map(|format| format.with_message_key(H::KEY.decodes_message_key()));
+    let message = &format::decode(format, message).await?;
     let key = call::caught(|| H::KEY.read(message)).map_err(|error| Failure::new(FailureKind::Key, error))?;
     let fingerprint = fingerprint_without(H::OPTIONS.volatile, &H::KEY, message);
     let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), fingerprint).await? else {

@@ -99,7 +99,7 @@ impl<'a> DecodedMessage<'a> {
         let nothing = Self { version, ..nothing };
         let key = match caught(|| spec.key.read(message)) {
             Ok(key) => key,
-            Err(error) => return nothing.unreadable(job, Reason::Key, error),
+            Err(error) => return nothing.unreadable(job, Reason::Key, error + &spec.key.advice(message)),
         };
         if spec.options.by_day
             && let Err(why) = dated(&key, SystemTime::now())

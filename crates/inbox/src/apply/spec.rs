@@ -46,7 +46,7 @@ impl HandlerSpec {
             consumer: H::CONSUMER,
             path: H::path(),
             key: H::KEY,
-            format: H::FORMAT,
+            format: super::format::of::<H>(),
             type_id: TypeId::of::<H>(),
             filter: H::FILTER,
             event_time: H::EVENT_TIME,

@@ -87,7 +87,7 @@ impl<DB: Store> Driver<DB> {
             epoch: record.epoch,
             offset: Offset(record.offset),
             key: record.message.key().filter(|_| self.handlers.orders_by_key(record.tp.topic)).map(order_key),
-            bytes: record.message.size() + BOOKKEEPING,
+            bytes: record.message.expanded_size() + BOOKKEEPING,
             handle: record.message,
         });
         self.scheduler.step_all(now, events, &mut self.actions);

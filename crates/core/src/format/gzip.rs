@@ -1,0 +1,46 @@
+//! Payloads with `content-encoding: gzip`.
+
+use bytes::Bytes;
+
+use crate::message::HeadersIter;
+
+/// The largest decompressed payload. A few kilobytes of gzip can expand to this.
+const MAX_SIZE: usize = 16 << 20;
+
+pub(super) const MAGIC: &[u8] = &[0x1f, 0x8b];
+
+/// Requires the magic number as well as the header, because a proxy may decompress a payload and keep its headers.
+pub(crate) fn is_declared(payload: &[u8], mut headers: HeadersIter<'_>) -> bool {
+    // Spring AMQP appends the character set: `gzip, UTF-8`, or `gzip:UTF-8` in older versions.
+    let names_gzip = |value: &[u8]| {
+        let mut codings = value.split(|byte| b",:".contains(byte)).map(<[u8]>::trim_ascii);
+        codings.any(|coding| coding.eq_ignore_ascii_case(b"gzip") || coding.eq_ignore_ascii_case(b"x-gzip"))
+    };
+    payload.starts_with(MAGIC)
+        && headers.any(|(name, value)| {
+            name.eq_ignore_ascii_case(b"content-encoding") && value.is_some_and(names_gzip)
+        })
+}
+
+/// Returns the decompressed size that the trailer states, up to the limit. It covers only the last member.
+pub(crate) fn stated_size(payload: &[u8]) -> usize {
+    payload.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize).min(MAX_SIZE)
+}
+
+#[cfg(feature = "gzip")]
+pub(crate) fn decompress(payload: &[u8]) -> Result<Bytes, String> {
+    match super::zlib::gunzip(payload, MAX_SIZE) {
+        Ok(Some(content)) => Ok(content.into_boxed_slice().into()),
+        Ok(None) => Err(format!(
+            "the gzip payload expands to more than {} MiB; {}",
+            MAX_SIZE >> 20,
+            super::appearance::READ_BYTES
+        )),
+        Err(cause) => Err(format!("failed to decompress the gzip payload: {cause}")),
+    }
+}
+
+#[cfg(not(feature = "gzip"))]
+pub(crate) fn decompress(_: &[u8]) -> Result<Bytes, String> {
+    Err("the payload is compressed with gzip; enable the `gzip` feature of handstamp".to_owned())
+}
