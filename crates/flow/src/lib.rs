@@ -58,5 +58,5 @@ pub use self::transaction::forecast::DuplicateForecast;
 pub use self::transaction::lock_watch::{Interruption, LockLimits, LockProbe, LockWatch};
 pub use self::transaction::machine::TransactionMachine;
 pub use self::transaction::step::{Step, StepResult};
-pub use self::transaction::version_form::{VersionForm, WrittenVersion};
+pub use self::transaction::version_form::{PLAUSIBLE_TIMES, VersionForm, WrittenVersion};
 pub use self::transaction::versions::{OnEqual, OnGap, Version, Versions};

@@ -1,13 +1,10 @@
 //! Timestamps as producers write them. All results are nanoseconds since 1970.
 
-use std::ops::Range;
-
+use handstamp_flow::PLAUSIBLE_TIMES;
 use time::OffsetDateTime;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 
 const SECOND: i128 = 1_000_000_000;
-/// 1973 to 2100, in seconds. The span is less than a factor of 1,000, so a number falls in it in at most one unit.
-const PLAUSIBLE: Range<i128> = 100_000_000..4_102_444_800;
 
 /// Parses a date and time with a zone: RFC 3339, RFC 2822, or ISO 8601, also with a space for `T` or
 /// `UTC` or `GMT` for `Z`.
@@ -43,5 +40,7 @@ pub(super) fn unix(text: &str) -> Option<i128> {
     #[expect(clippy::cast_possible_truncation, reason = "the cast saturates, and the range is checked below")]
     let number = text.parse().or_else(|_| text.parse::<f64>().map(|number| number as i128)).ok()?;
     let units = [SECOND, 1_000_000, 1_000, 1].into_iter();
-    units.filter_map(|unit| number.checked_mul(unit)).find(|time| PLAUSIBLE.contains(&(time / SECOND)))
+    let is_plausible =
+        |time: &i128| i64::try_from(time / SECOND).is_ok_and(|seconds| PLAUSIBLE_TIMES.contains(&seconds));
+    units.filter_map(|unit| number.checked_mul(unit)).find(is_plausible)
 }

@@ -39,8 +39,6 @@ pub struct TransactionMachine {
     versions: Option<Versions>,
     /// Whether a message that follows a sequence gap is parked, rather than returned to the caller.
     keeps_early: bool,
-    /// Whether the message comes from the dead letters instead of a producer.
-    is_replay: bool,
     /// The decision for each message, available after the claim.
     decisions: Vec<ClaimDecision>,
     /// Each early message's index, and the first version that its entity lacks after this batch.
@@ -117,12 +115,6 @@ impl TransactionMachine {
         Self { keeps_early: false, ..self }
     }
 
-    /// Declares a replay, which may change the form of its entity's version.
-    #[must_use]
-    pub fn replaying(self) -> Self {
-        Self { is_replay: true, ..self }
-    }
-
     fn of(entries: Vec<BatchEntry>, together: bool) -> Self {
         let any = |intent| entries.iter().any(|entry| entry.intent == intent);
         let step = match (any(Intent::Apply), any(Intent::Park) || any(Intent::Store)) {
@@ -143,7 +135,6 @@ impl TransactionMachine {
             parks: true,
             versions: None,
             keeps_early: true,
-            is_replay: false,
             decisions: Vec::new(),
             gaps: Vec::new(),
             form_conflicts: Vec::new(),
@@ -396,7 +387,7 @@ impl TransactionMachine {
             };
             let decision = match (decision, entry.intent, entry.version.zip(self.versions)) {
                 (ClaimDecision::Fresh, Intent::Apply, Some((Version { entity, written }, versions))) => {
-                    advance_version(versions, written, &mut reached[entity], status, self.is_replay)
+                    advance_version(versions, written, &mut reached[entity], status, self.parks)
                         .unwrap_or_else(|last| {
                             self.form_conflicts.push((index, last));
                             ClaimDecision::VersionConflict
@@ -580,7 +571,7 @@ fn advance_version(
     event: WrittenVersion,
     reached: &mut [Option<i64>; 2],
     status: &ClaimStatus,
-    is_replay: bool,
+    can_park: bool,
 ) -> Result<ClaimDecision, WrittenVersion> {
     let [number, date] = reached;
     let (own, other) = if event.form == VersionForm::Date { (date, number) } else { (number, date) };
@@ -591,7 +582,7 @@ fn advance_version(
             .map(|number| WrittenVersion { form: event.other_form(), number }),
     };
     let as_numbers = versions.evaluate(event.number, last.own.map(|own| own.number));
-    let decision = last.check(event, as_numbers, is_replay)?;
+    let decision = last.check(event, as_numbers, can_park)?;
     if decision == ClaimDecision::Fresh {
         *own = Some(event.number);
     }

@@ -1,12 +1,15 @@
 //! Detects versions of one entity that are written in different forms, and so cannot be compared as numbers.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use crate::ClaimDecision;
 
-/// 2001 to 2100 in Unix seconds. The span is less than a factor of 1,000, so a number falls in it in at most one unit.
-const PLAUSIBLE: Range<i64> = 1_000_000_000..4_102_444_800;
-const NANOSECONDS: i64 = 1_000_000_000;
+/// 1973 to 2100 in Unix seconds. The span is less than a factor of 1,000, so a number falls in it in at most one unit.
+pub const PLAUSIBLE_TIMES: Range<i64> = 100_000_000..4_102_444_800;
+/// A second, a millisecond, a microsecond and a nanosecond, in nanoseconds.
+const UNITS: [i64; 4] = [SECOND, 1_000_000, 1_000, 1];
+const SECOND: i64 = 1_000_000_000;
 
 /// How a version is written. An entity has one stored version for dates, and one for the other forms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,20 +37,22 @@ impl WrittenVersion {
         if self.form == VersionForm::Date { VersionForm::Number } else { VersionForm::Date }
     }
 
-    /// Returns how many of its units make a second, if it is a time.
-    fn per_second(self) -> Option<i64> {
+    /// Returns its unit in nanoseconds, if it is a time.
+    fn unit(self) -> Option<i64> {
         match self.form {
             VersionForm::Counter => None,
-            VersionForm::Number => [1, 1_000, 1_000_000, NANOSECONDS]
-                .into_iter()
-                .find(|unit| PLAUSIBLE.contains(&(self.number / unit))),
-            VersionForm::Date => Some(NANOSECONDS),
+            VersionForm::Number => {
+                UNITS.into_iter().find(|unit| PLAUSIBLE_TIMES.contains(&(self.number / (SECOND / unit))))
+            }
+            VersionForm::Date => Some(1),
         }
     }
 
-    /// Returns whole Unix seconds, because one of two forms may have dropped the fraction.
-    fn seconds(self) -> Option<i64> {
-        Some(self.number / self.per_second()?)
+    /// Compares two times at the coarser of their precisions, because either may have dropped a fraction.
+    fn cmp_times(self, other: Self) -> Option<Ordering> {
+        let (own, other) = (self.number * self.unit()?, other.number * other.unit()?);
+        let precision = UNITS.into_iter().find(|unit| own % unit == 0 || other % unit == 0)?;
+        Some((own / precision).cmp(&(other / precision)))
     }
 }
 
@@ -61,8 +66,8 @@ pub(crate) struct LastVersions {
 }
 
 impl LastVersions {
-    /// Checks `decision`, which compared the event with [`Self::own`] as numbers. A replay can change an entity's form
-    /// if the event is later as a time.
+    /// Checks `decision`, which compared the event with [`Self::own`] as numbers. If the event cannot be parked, as in a
+    /// replay, its time decides wherever that is beyond doubt.
     ///
     /// # Errors
     /// Returns the version that the event cannot be compared with.
@@ -70,26 +75,26 @@ impl LastVersions {
         self,
         event: WrittenVersion,
         mut decision: ClaimDecision,
-        is_replay: bool,
+        can_park: bool,
     ) -> Result<ClaimDecision, WrittenVersion> {
-        if let Some(own) = self.own
-            && let (Some(now), Some(last)) = (event.seconds(), own.seconds())
-            && event.per_second() != own.per_second()
+        use ClaimDecision::{Fresh, Stale};
+        if let Some(own) = self.own.filter(|own| own.unit() != event.unit())
+            && let Some(order) = event.cmp_times(own)
         {
-            decision = match decision {
-                ClaimDecision::Stale if now < last => ClaimDecision::Stale,
-                _ if now > last && (decision == ClaimDecision::Fresh || is_replay) => ClaimDecision::Fresh,
+            decision = match (order, decision) {
+                (Ordering::Less, Stale) | (Ordering::Greater, Fresh) => decision,
+                (Ordering::Greater, _) if !can_park => Fresh,
+                // A larger number that is an earlier time may be a counter, so it is never skipped.
                 _ => return Err(own),
             };
         }
-        let Some(other) = self.other.filter(|_| decision == ClaimDecision::Fresh) else {
-            return Ok(decision);
-        };
-        let is_later = match (event.seconds(), other.seconds()) {
-            (Some(now), Some(last)) => now > last && (self.own.is_some() || is_replay),
+        let Some(other) = self.other.filter(|_| decision == Fresh) else { return Ok(decision) };
+        match (event.cmp_times(other), self.own) {
+            (Some(Ordering::Greater), own) if own.is_some() || !can_park => Ok(Fresh),
+            (Some(Ordering::Less), _) if !can_park => Ok(Stale),
             // Earlier releases stored both a counter and a date. Each then remains comparable with its own kind.
-            _ => self.own.is_some_and(|own| own.seconds().is_none() || other.seconds().is_none()),
-        };
-        if is_later { Ok(decision) } else { Err(other) }
+            (None, Some(own)) if own.cmp_times(other).is_none() => Ok(Fresh),
+            _ => Err(other),
+        }
     }
 }

@@ -64,7 +64,8 @@ pub(super) fn version_conflict(stated: WrittenVersion, attempts: u32) -> ParkCau
 pub(super) fn form_conflict(stated: WrittenVersion, last: WrittenVersion, attempts: u32) -> ParkCause {
     let error = format!(
         "version {} has another form than the entity's last version, {}. `handstamp dlq replay` applies it only if \
-         both are times and it is the later one. Otherwise fix the producer, or give the new form a field of its own",
+         both are times and it is the later one. Drop an older event. A change between a counter and a time needs a \
+         new field",
         readable(stated),
         readable(last)
     );

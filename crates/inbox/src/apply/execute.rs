@@ -129,7 +129,6 @@ async fn execute_once<DB: Store>(
         Some(guard) => machine.versioned(guard.versions),
         None => machine,
     };
-    let machine = if job.letter().is_some() { machine.replaying() } else { machine };
     // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
     let direct = matches!(job.origin, Origin::Direct);
     let machine = if direct { machine.returning_early() } else { machine };

@@ -23,6 +23,12 @@ async fn logged(EventId(id): EventId, conn: &mut Connection) -> sqlx::Result<()>
     record(&id, conn).await
 }
 
+#[idempotent(consumer = "blocking", key = header("event_id"), on_failure = block,
+             newer(header("at"), per = header("id"), equal = apply))]
+async fn blocking(EventId(id): EventId, conn: &mut Connection) -> sqlx::Result<()> {
+    record(&id, conn).await
+}
+
 /// Three instants in ascending order, each as a date, in seconds and in milliseconds.
 const TIMES: [[&str; 3]; 3] = [
     ["2020-09-13T12:26:40Z", "1600000000", "1600000000000"],
@@ -77,7 +83,7 @@ async fn an_older_event_in_another_form_never_wins() {
     assert!(letters.iter().all(|letter| letter.reason == Reason::Version.as_str()), "{letters:?}");
     let text = "version 1600000000 has another form than the entity's last version, 2023-11-14T22:13:20.000Z";
     assert!(letters.last().unwrap().error.starts_with(text), "{letters:?}");
-    assert_eq!(replay_all(&database).await, 5);
+    assert_eq!(replay_all(&database).await, 1, "only a larger number may be a counter instead of stale");
     assert_eq!(effects(&database).await.len(), cases.len());
 }
 
@@ -97,12 +103,31 @@ async fn replaying_a_later_event_changes_the_form_of_its_entity() {
 #[tokio::test]
 async fn a_replay_applies_no_event_that_may_be_older() {
     let database = new_database().await;
-    let pairs = [("5", TIMES[1][DATE]), (TIMES[1][DATE], "5"), (TIMES[1][SECONDS], "2023-11-14T22:13:20.5Z")];
+    let pairs = [
+        ("5", TIMES[1][DATE]),
+        (TIMES[1][DATE], "5"),
+        (TIMES[1][SECONDS], "2023-11-14T22:13:20.5Z"),
+        (TIMES[1][SECONDS], "946684800000"),
+    ];
     for (entity, (stored, unordered)) in pairs.into_iter().enumerate() {
         let deliver = async |at| apply::<latest>(&database.pool, &event(entity, at)).await.unwrap();
         assert_eq!((deliver(stored).await, deliver(unordered).await), (Applied, Parked));
     }
     assert_eq!(replay_all(&database).await, pairs.len());
+}
+
+#[tokio::test]
+async fn a_handler_that_cannot_park_compares_the_times() {
+    let database = new_database().await;
+    for (at, outcome) in [
+        ("2023-11-14T22:13:20.100Z", Applied),
+        (TIMES[0][SECONDS], Stale),
+        ("1700000000900", Applied),
+        ("2023-11-14T22:13:20.500Z", Stale),
+        (TIMES[2][SECONDS], Applied),
+    ] {
+        assert_eq!(apply::<blocking>(&database.pool, &event("a", at)).await.unwrap(), outcome, "{at}");
+    }
 }
 
 #[tokio::test]
