@@ -34,7 +34,7 @@ const CHANGES: &str = "
 /// The records of [`CHANGES`] and of the `COPY`, including two tombstones.
 const RESENT: usize = COPIED + 7;
 
-#[idempotent(consumer = "changes", key = debezium, format = connect)]
+#[idempotent(consumer = "changes", key = debezium, format = connect, order = key)]
 async fn each_change(Json(event): Json<Value>, conn: &mut PgConnection) -> sqlx::Result<()> {
     let (before, after) = (&event["before"], &event["after"]);
     sqlx::query("INSERT INTO changes (op, id, amount, note) VALUES ($1, $2, $3, $4)")
@@ -47,8 +47,8 @@ async fn each_change(Json(event): Json<Value>, conn: &mut PgConnection) -> sqlx:
     Ok(())
 }
 
-#[idempotent(consumer = "rows", key = json("/after/id"), format = connect, on_collision = off,
-             when = json("/op") == "c" || json("/op") == "r")]
+#[idempotent(consumer = "rows", key = json("/source/name", "/source/schema", "/source/table", "/after/id"),
+             format = connect, on_collision = off, when = json("/op") == "c" || json("/op") == "r")]
 async fn each_row(Json(event): Json<Value>, conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO seen VALUES ($1)").bind(event["after"]["id"].as_i64()).execute(conn).await?;
     Ok(())
@@ -167,6 +167,6 @@ async fn changes_that_a_killed_connector_resends_apply_once() -> Result<()> {
     worker.stop().await?;
     let seen: (i64, i64) =
         sqlx::query_as("SELECT count(*), count(DISTINCT id) FROM seen").fetch_one(pool).await?;
-    assert_eq!(seen, (1_152, 1_152));
+    assert_eq!(seen, (1_152, 1_152), "1,151 rows, of which one has had two ids");
     Ok(())
 }

@@ -47,8 +47,7 @@ pub(super) fn read(message: &Message) -> Result<Key, KeyError> {
     let (op, Source { connector, name, schema, table, lsn, ts_ms }) = envelope(message)?;
     if connector != "postgresql" {
         return Err(KeyError::new(format!(
-            "expected the connector `postgresql`, found {}; combine `message_key`, `json(\"/op\")` and the log \
-             position in `/source`, and set `volatile`",
+            "only the connector `postgresql` is supported, found {}",
             Excerpt::text(connector.as_bytes())
         )));
     }
@@ -82,8 +81,7 @@ fn envelope(message: &Message) -> Result<(String, Source), KeyError> {
 fn row(message: &Message) -> Result<String, KeyError> {
     let key = message.key().filter(|key| !key.is_empty()).ok_or_else(|| {
         KeyError::new(
-            "the message key is null, so rows with one LSN cannot be told apart; give the table a primary key, or \
-             set the connector's `message.key.columns`",
+            "the message key is null, so rows with one LSN cannot be told apart; give the table a primary key",
         )
     })?;
     let json = frame::json(key);
@@ -189,15 +187,17 @@ mod tests {
 
     #[test]
     fn the_event_time_is_the_commit_time() {
-        let time = event_time(None, &KEY, &key(ROW, &[]), &message(ROW, &[]));
-        assert_eq!(time, EventTime::At(1_700_000_000_000));
+        for source in [KEY, KeySource::Composite(&[KeySource::MessageKey, KEY])] {
+            let time = event_time(None, &source, &key(ROW, &[]), &message(ROW, &[]));
+            assert_eq!(time, EventTime::At(1_700_000_000_000));
+        }
     }
 
     #[test]
     fn an_event_without_an_identity_is_rejected_with_advice() {
         let payload = |payload: Value| Message::builder().key(ROW).payload(payload.to_string()).build();
         for (message, advice) in [
-            (Message::builder().payload(change(&[]).to_string()).build(), "`message.key.columns`"),
+            (Message::builder().payload(change(&[]).to_string()).build(), "a primary key"),
             (message(ROW, &[("/source/lsn", Value::Null)]), "`/source/lsn` is missing"),
             (message(ROW, &[("/source/connector", json!("mysql"))]), "found `mysql`"),
             (payload(json!({ "id": 7, "source": "web" })), "`ExtractNewRecordState`"),

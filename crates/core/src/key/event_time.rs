@@ -42,7 +42,7 @@ pub fn event_time(named: Option<&KeySource>, source: &KeySource, key: &Key, mess
             }
             _ => read(&KeySource::Header("ce_time"), message),
         },
-        (KeySource::Debezium, _) => read(&debezium::EVENT_TIME, message),
+        _ if source.has_debezium() => read(&debezium::EVENT_TIME, message),
         (_, Value::Composite(_)) => key_time(key).map(|_| EventTime::InCompositeKey),
         _ => key_time(key).map(EventTime::At),
     };

@@ -170,7 +170,9 @@ impl KeySource {
         }
     }
 
-    pub(super) fn has_debezium(&self) -> bool {
+    /// Returns whether a change event's identity is part of the key.
+    #[doc(hidden)]
+    pub fn has_debezium(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::has_debezium),
             _ => matches!(self, Self::Debezium),

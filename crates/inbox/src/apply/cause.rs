@@ -3,7 +3,7 @@
 use time::OffsetDateTime;
 
 use crate::failure::Reason;
-use handstamp_core::key::{EventTime, Key};
+use handstamp_core::key::{EventTime, Key, KeySource};
 use handstamp_core::version::EntityVersion;
 use handstamp_flow::{VersionForm, WrittenVersion};
 
@@ -15,13 +15,16 @@ pub(super) struct ParkCause {
 }
 
 /// Describes a key that was already applied with a different payload.
-pub(super) fn collision(key: Option<&Key>, attempts: u32) -> ParkCause {
+pub(super) fn collision(source: &KeySource, key: Option<&Key>, attempts: u32) -> ParkCause {
     let key = key.map(|key| format!(" {}", key.readable())).unwrap_or_default();
-    let error = format!(
-        "key{key} was already applied with another payload. If these are different events, fix the producer \
-         to give each its own key; if they are the same event, name the members that vary in `volatile`, which \
-         applies to keys stored from then on, or set `on_collision = skip`"
-    );
+    let advice = if source.has_debezium() {
+        "If these are different rows, they share a message key: remove `message.key.columns` or the transform that \
+         sets the key"
+    } else {
+        "If these are different events, fix the producer to give each its own key; if they are the same event, name \
+         the members that vary in `volatile`, which applies to keys stored from then on, or set `on_collision = skip`"
+    };
+    let error = format!("key{key} was already applied with another payload. {advice}");
     ParkCause { reason: Reason::Collision, error, attempts }
 }
 

@@ -412,7 +412,11 @@ impl<DB: Store> Executor<'_, DB> {
         let attempts = self.context.job.attempt;
         let decoded = self.batch.get_mut(index);
         if machine.is_collision(index) {
-            return collision(decoded.and_then(|decoded| decoded.key.as_ref()), attempts);
+            return collision(
+                &self.handler.spec.key,
+                decoded.and_then(|decoded| decoded.key.as_ref()),
+                attempts,
+            );
         }
         if machine.is_expired(index) {
             return late(decoded.map(|decoded| &decoded.event_time), attempts);

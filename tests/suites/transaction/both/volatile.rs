@@ -3,6 +3,7 @@
 use handstamp::Disposition::{Applied, Duplicate, Parked, Skipped};
 use handstamp::{BoxError, Inbox, Message, Position, apply, idempotent, stored_result};
 use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::store::dead_letters;
 
 use super::{Store, execute, new_database};
 use crate::messages::{Assigned, TOPIC};
@@ -103,4 +104,17 @@ async fn a_changed_primary_key_applies_once_when_debezium_resends_it() {
             assert_eq!(apply::<changes>(&database.pool, &message.build()).await.unwrap(), outcome);
         }
     }
+}
+
+#[tokio::test]
+async fn copied_rows_that_share_a_message_key_are_parked() {
+    let database = new_database().await;
+    for (id, outcome) in [(1, Applied), (2, Parked)] {
+        let source = r#"{"connector": "postgresql", "name": "bank", "table": "payments", "lsn": 900}"#;
+        let change = format!(r#"{{"op": "c", "source": {source}, "after": {{"id": {id}}}}}"#);
+        let message = Message::builder().key(r#"{"account": 7}"#).payload(change).build();
+        assert_eq!(apply::<changes>(&database.pool, &message).await.unwrap(), outcome);
+    }
+    let letters = dead_letters::list(&database.pool, None, false, 9).await.unwrap();
+    assert!(letters[0].error.contains("they share a message key"), "{letters:?}");
 }
