@@ -8,7 +8,7 @@ use handstamp_core::failpoint::{self, Point};
 use shipped::{Deposit, Work};
 use sqlx::PgConnection;
 
-use super::{Task, evictions};
+use super::Task;
 
 static FROZEN_FOR: Mutex<Option<Duration>> = Mutex::new(None);
 
@@ -25,7 +25,6 @@ async fn credit(
 /// handstamp with a poll thread that stalls together with the handler. The real poll thread never waits for a handler,
 /// so only a completely frozen process is evicted.
 pub async fn run(task: Task) -> Result<()> {
-    evictions::log_all()?;
     failpoint::on_reach(|point| {
         if point == Point::AfterPoll {
             suspend();

@@ -140,6 +140,10 @@ impl Consumer {
 pub async fn run(arguments: &Arguments) -> Result<()> {
     let task = Task::new(arguments).await?;
     let consumer = arguments.consumer;
+    // A subscriber costs CPU time in every statement, so handstamp's baselines have one too.
+    if !matches!(consumer, Consumer::A1 | Consumer::A2 | Consumer::B) {
+        evictions::log_all()?;
+    }
     if let Some(handling) = consumer.handling() {
         return with_handstamp::run(task, handling).await;
     }

@@ -3,11 +3,10 @@ use std::sync::Arc;
 use anyhow::Result;
 use shipped::{Handling, OnCall, ProcessedRecord, Work};
 
-use super::{Task, evictions};
+use super::Task;
 
 /// handstamp, as it ships.
 pub async fn run(task: Task, handling: Handling) -> Result<()> {
-    evictions::log_all()?;
     let Task { source, pool, work, reporter, .. } = task;
     let reporter = Arc::new(reporter);
     let clock = Arc::clone(&reporter);
