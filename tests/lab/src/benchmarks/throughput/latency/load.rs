@@ -12,12 +12,14 @@ pub struct Load {
     pub is_remote: bool,
 }
 
-pub const LOADS: [Load; 6] = [
+pub const LOADS: [Load; 8] = [
     Load::steady("steady_100", 100),
     Load::steady("steady_500", 500),
     Load::steady("steady_2000", 2_000),
     Load::steady("steady_5000", 5_000),
+    Load { partitions: 60, ..Load::steady("wide_1000", 1_000) },
     Load { partitions: 60, ..Load::steady("wide_2000", 2_000) },
+    Load { is_remote: true, ..Load::steady("remote_500", 500) },
     Load { is_remote: true, ..Load::steady("remote_1000", 1_000) },
 ];
 
