@@ -1,0 +1,135 @@
+//! Kafka topics, each with a share group of the same name. Uses only krafka, so its trial needs no source.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use handstamp::Message;
+use krafka::admin::{
+    ConfigOp, ConfigResource, CreateTopicsOptions, DeleteTopicsOptions, DescribeConfigsOptions,
+    DescribeShareGroupOffsetsOptions, IncrementalAlterConfigsOptions, ListOffsetsOptions, NewTopic,
+    OffsetSpec, TopicPartition,
+};
+use krafka::{Kafka, Record};
+use tokio::time::sleep;
+
+use crate::{unique_name, variable};
+
+pub const LOCK: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_ATTEMPTS: usize = 100;
+
+pub struct ShareTopic {
+    pub name: String,
+    pub cluster: Kafka,
+    partitions: i32,
+}
+
+pub async fn connect() -> Result<Kafka> {
+    Ok(Kafka::builder(variable("KAFKA_BROKERS")?).connect().await?)
+}
+
+impl ShareTopic {
+    /// Creates an empty topic, whose group has short locks and sessions.
+    pub async fn create(partitions: i32, delivery_limit: u32) -> Result<Self> {
+        let topic = Self { name: unique_name(), cluster: connect().await?, partitions };
+        topic.declare().await?;
+        topic.configure("share.auto.offset.reset", "earliest").await?;
+        topic.configure("share.delivery.count.limit", &delivery_limit.to_string()).await?;
+        topic.configure("share.record.lock.duration.ms", &LOCK.as_millis().to_string()).await?;
+        topic.configure("share.heartbeat.interval.ms", "250").await?;
+        topic.configure("share.session.timeout.ms", "4000").await?;
+        Ok(topic)
+    }
+
+    pub async fn declare(&self) -> Result<()> {
+        let topic =
+            NewTopic::new(&self.name, self.partitions, 1)?.with_config("max.message.bytes", "4194304");
+        let created = self.cluster.admin().create_topics(vec![topic], CreateTopicsOptions::default()).await?;
+        created.into_values().collect::<Result<(), _>>()?;
+        // The broker learns of the topic after the controller has answered.
+        for _ in 0..MAX_ATTEMPTS {
+            if self.ends().await.is_ok() {
+                return Ok(());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        bail!("{} has no leaders", self.name)
+    }
+
+    /// Changes a setting of the group, and waits until the broker reports it.
+    pub async fn configure(&self, name: &str, value: &str) -> Result<()> {
+        let changes = vec![(ConfigResource::group(&self.name), vec![ConfigOp::set(name, value)])];
+        let (admin, options) = (self.cluster.admin(), IncrementalAlterConfigsOptions::default());
+        admin.incremental_alter_configs(changes, options).await?.into_values().collect::<Result<(), _>>()?;
+        for _ in 0..MAX_ATTEMPTS {
+            if self.setting(&self.name, name).await? == value {
+                return Ok(());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        bail!("{name} did not change")
+    }
+
+    pub async fn setting(&self, group: &str, name: &str) -> Result<String> {
+        let (admin, options) = (self.cluster.admin(), DescribeConfigsOptions::default());
+        let described = admin.describe_configs(vec![ConfigResource::group(group)], options).await?;
+        let entries = described.into_values().next().context("no settings")??;
+        entries
+            .into_iter()
+            .find(|entry| entry.name == name)
+            .and_then(|entry| entry.value)
+            .context("no such setting")
+    }
+
+    pub async fn send(&self, messages: &[Message]) -> Result<()> {
+        // A new client, because the topic may have been recreated.
+        let producer = connect().await?.producer().metrics_push(false).build().await?;
+        let mut deliveries = Vec::new();
+        for message in messages {
+            let mut record = Record::new(&self.name, message.payload().unwrap_or_default().to_vec());
+            record.key = message.key().map(|key| key.to_vec().into());
+            for (name, value) in &message.headers() {
+                record
+                    .headers
+                    .push((String::from_utf8_lossy(name).into(), value.map(|value| value.to_vec().into())));
+            }
+            deliveries.push(producer.enqueue(record).await?);
+        }
+        for delivery in deliveries {
+            delivery.await?;
+        }
+        Ok(producer.close().await?)
+    }
+
+    /// Counts the records that the group has neither acknowledged nor archived.
+    pub async fn lag(&self) -> Result<u64> {
+        let ends = self.ends().await?;
+        let keys = ends.iter().map(|(key, _)| key.clone()).collect();
+        let (admin, options) =
+            (self.cluster.admin(), DescribeShareGroupOffsetsOptions::default().partitions(keys));
+        let mut positions = admin.describe_share_group_offsets(self.name.clone(), options).await?;
+        let mut total = 0;
+        for (key, end) in ends {
+            let position = positions.remove(&key).transpose()?;
+            total += position.and_then(|position| position.lag).unwrap_or(end).unsigned_abs();
+        }
+        Ok(total)
+    }
+
+    pub async fn remove(&self) -> Result<()> {
+        let deleted = self
+            .cluster
+            .admin()
+            .delete_topics(vec![self.name.clone()], DeleteTopicsOptions::default())
+            .await?;
+        Ok(deleted.into_values().collect::<Result<(), _>>()?)
+    }
+
+    async fn ends(&self) -> Result<Vec<(TopicPartition, i64)>> {
+        let specs: Vec<_> = (0..self.partitions)
+            .map(|partition| (TopicPartition::new(&self.name, partition), OffsetSpec::Latest))
+            .collect();
+        let listed = self.cluster.admin().list_offsets(specs, ListOffsetsOptions::default()).await?;
+        listed.into_iter().map(|(key, end)| Ok((key, end?.offset))).collect()
+    }
+}
