@@ -1,0 +1,143 @@
+//! Finds the records that the broker may have archived at its delivery limit.
+//!
+//! The broker does not tell an archived record from an acknowledged one. But every lost delivery raises the group's
+//! epoch, so a record is safe if the epoch rose by less than the limit while it was in flight. All others are reread.
+//!
+//! Each worker audits every partition. Any worker's bookmark is therefore valid, and the last one stored may win.
+
+mod partition;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::ops::Range;
+use std::time::{Duration, Instant, SystemTime};
+
+use uuid::Uuid;
+
+use self::partition::{Checkpoint, PartitionAudit};
+use crate::offsets::Snapshot;
+
+pub(crate) struct AuditConfig {
+    pub delivery_limit: u32,
+    /// How long a lost delivery can take to raise the epoch.
+    pub grace: Duration,
+    pub max_in_flight: Option<i64>,
+}
+
+impl AuditConfig {
+    fn is_suspect(&self, since: Checkpoint, epoch: i32) -> bool {
+        i64::from(epoch) - i64::from(since.epoch) >= i64::from(self.delivery_limit)
+    }
+}
+
+pub(crate) struct Audit {
+    config: AuditConfig,
+    topic_id: [u8; 16],
+    partitions: BTreeMap<i32, PartitionAudit>,
+    /// Whether the consumer has never read the topic, so that the group's position is trusted.
+    is_first: bool,
+    epoch: i32,
+    /// A time, and the end offsets that followed it.
+    target: Option<(SystemTime, Vec<(i32, i64)>)>,
+    done_until: Option<SystemTime>,
+}
+
+impl Audit {
+    /// Resumes from a bookmark. One that is unreadable or belongs to another topic vouches for no record.
+    pub fn new(config: AuditConfig, topic_id: [u8; 16], bookmark: Option<&str>) -> Self {
+        let partitions = bookmark.and_then(|bookmark| parse(bookmark, topic_id)).unwrap_or_default();
+        Self {
+            config,
+            topic_id,
+            partitions,
+            is_first: bookmark.is_none(),
+            epoch: 0,
+            target: None,
+            done_until: None,
+        }
+    }
+
+    /// Returns `TOPIC_ID PARTITION:OFFSET:EPOCH …`.
+    pub fn bookmark(&self) -> String {
+        let mut text = Uuid::from_bytes(self.topic_id).simple().to_string();
+        for (partition, audit) in &self.partitions {
+            let _infallible = write!(text, " {partition}:{}:{}", audit.verified.offset, audit.verified.epoch);
+        }
+        text
+    }
+
+    /// Returns the offset before which every record of the partition is processed.
+    pub fn verified(&self, partition: i32) -> Option<i64> {
+        self.partitions.get(&partition).map(|audit| audit.verified.offset)
+    }
+
+    /// Returns a time before which every record is processed, and will not be reread.
+    pub fn done_until(&self) -> Option<SystemTime> {
+        self.done_until
+    }
+
+    /// Records a snapshot. Returns the offsets that needed a reread, but that the topic no longer has.
+    pub fn observe(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<(i32, Range<i64>)> {
+        let (epoch, is_first) = (snapshot.epoch, std::mem::take(&mut self.is_first));
+        self.epoch = epoch;
+        let mut deleted = Vec::new();
+        for (&partition, &offsets) in &snapshot.partitions {
+            let audit = self.partitions.entry(partition).or_insert_with(|| {
+                PartitionAudit::new(if is_first {
+                    Checkpoint { offset: offsets.completed(), epoch }
+                } else {
+                    Checkpoint { offset: offsets.log_start, epoch: 0 }
+                })
+            });
+            let range = audit.observe(&self.config, (offsets, epoch), (snapshot.taken_at, now));
+            deleted.extend(range.map(|range| (partition, range)));
+        }
+        let ends = || snapshot.partitions.iter().map(|(id, offsets)| (*id, offsets.log_end)).collect();
+        let (time, ends) = self.target.take().unwrap_or_else(|| (snapshot.time, ends()));
+        // A truncated log may never reach its former end.
+        let end =
+            |id: i32, end: i64| snapshot.partitions.get(&id).map_or(end, |offsets| offsets.log_end.min(end));
+        if ends.iter().all(|&(id, offset)| self.verified(id) >= Some(end(id, offset))) {
+            self.done_until = Some(time);
+        } else {
+            self.target = Some((time, ends));
+        }
+        deleted
+    }
+
+    /// Returns the offsets that wait for a reread, by partition.
+    pub fn suspects(&self) -> Vec<(i32, Range<i64>)> {
+        let partitions = self.partitions.iter();
+        partitions.filter_map(|(id, audit)| Some((*id, audit.suspect(&self.config, self.epoch)?))).collect()
+    }
+
+    /// Records that the worker received these offsets, and that there is no other record before `next`.
+    pub fn reread(&mut self, partition: i32, offsets: impl IntoIterator<Item = i64>, next: i64) {
+        if let Some(audit) = self.partitions.get_mut(&partition) {
+            audit.reread(offsets, next);
+        }
+    }
+
+    pub fn acknowledged(&mut self, partition: i32, offset: i64) {
+        if let Some(audit) = self.partitions.get_mut(&partition) {
+            audit.acknowledged(offset);
+        }
+    }
+}
+
+fn parse(bookmark: &str, topic_id: [u8; 16]) -> Option<BTreeMap<i32, PartitionAudit>> {
+    let mut words = bookmark.split(' ');
+    if Uuid::try_parse(words.next()?).ok()? != Uuid::from_bytes(topic_id) {
+        return None;
+    }
+    let mut partitions = BTreeMap::new();
+    for word in words {
+        let (partition, rest) = word.split_once(':')?;
+        let (offset, epoch) = rest.split_once(':')?;
+        let verified = Checkpoint { offset: offset.parse().ok()?, epoch: epoch.parse().ok()? };
+        partitions.insert(partition.parse().ok()?, PartitionAudit::new(verified));
+    }
+    Some(partitions)
+}

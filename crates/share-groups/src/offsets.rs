@@ -1,0 +1,101 @@
+//! Reads and initialises the group's position in the topic.
+
+use std::collections::BTreeMap;
+use std::time::{Instant, SystemTime};
+
+use krafka::KrafkaError;
+use krafka::admin::{
+    AlterShareGroupOffsetsOptions, DescribeShareGroupOffsetsOptions, DescribeTopicsOptions,
+    ListOffsetsOptions, OffsetSpec, TopicPartition,
+};
+
+use crate::client::{Client, REQUEST_TIMEOUT};
+use crate::coordinator::Coordinator;
+use crate::error::unanswered;
+
+pub(crate) struct Snapshot {
+    /// When the first request was sent, on both clocks.
+    pub taken_at: Instant,
+    pub time: SystemTime,
+    /// The group's epoch before any offset was read, or 0 if the group does not exist.
+    pub epoch: i32,
+    pub topic_id: [u8; 16],
+    pub partitions: BTreeMap<i32, PartitionOffsets>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct PartitionOffsets {
+    pub log_start: i64,
+    pub log_end: i64,
+    /// The group's start offset, once the broker has persisted one.
+    pub start: Option<i64>,
+    /// How many records are neither acknowledged nor archived.
+    pub lag: Option<i64>,
+}
+
+impl PartitionOffsets {
+    /// Returns an offset below which the broker will deliver no record again.
+    pub fn completed(&self) -> i64 {
+        // The broker persists the start offset one acknowledgement late, so on an idle partition it stays behind.
+        if self.lag == Some(0) {
+            self.log_end
+        } else {
+            self.start.unwrap_or(0).max(self.log_start).min(self.log_end)
+        }
+    }
+
+    pub fn backlog(&self) -> u64 {
+        let span = self.log_end - self.completed();
+        self.lag.map_or(span, |lag| lag.min(span)).unsigned_abs()
+    }
+}
+
+/// Reads the epoch, then the log's offsets, then the group's. The audit relies on that order.
+pub(crate) async fn snapshot(client: &Client, coordinator: &Coordinator) -> Result<Snapshot, KrafkaError> {
+    let (taken_at, time) = (Instant::now(), SystemTime::now());
+    let (admin, name) = (client.cluster.admin(), client.topic.to_string());
+    let options = DescribeTopicsOptions::default().timeout(REQUEST_TIMEOUT);
+    let mut topics = admin.describe_topics(vec![name.clone()], options).await?;
+    let topic = topics.remove(&name).ok_or_else(|| unanswered("the topic"))??;
+    let keys: Vec<_> =
+        topic.partitions.iter().map(|one| TopicPartition::new(name.clone(), one.partition)).collect();
+    let epoch = coordinator.group_epoch().await?;
+    let log_starts = list(client, &keys, OffsetSpec::Earliest).await?;
+    let log_ends = list(client, &keys, OffsetSpec::Latest).await?;
+    let options =
+        DescribeShareGroupOffsetsOptions::default().partitions(keys.clone()).timeout(REQUEST_TIMEOUT);
+    let mut positions = match epoch {
+        Some(_) => Some(admin.describe_share_group_offsets(client.group.clone(), options).await?),
+        None => None,
+    };
+    let mut partitions = BTreeMap::new();
+    for ((key, log_start), log_end) in keys.iter().zip(log_starts).zip(log_ends) {
+        let position = positions.as_mut().and_then(|positions| positions.remove(key)).transpose()?;
+        let position = position.filter(|position| position.start_offset >= 0);
+        let (start, lag) =
+            position.map_or((None, None), |position| (Some(position.start_offset), position.lag));
+        partitions.insert(key.partition, PartitionOffsets { log_start, log_end, start, lag });
+    }
+    Ok(Snapshot { taken_at, time, epoch: epoch.unwrap_or(0), topic_id: topic.topic_id, partitions })
+}
+
+/// Sets the start offsets of partitions. The broker allows that only while the group has no member.
+pub(crate) async fn set_starts(client: &Client, starts: Vec<(i32, i64)>) -> Result<(), KrafkaError> {
+    let starts: Vec<_> = starts
+        .into_iter()
+        .map(|(partition, offset)| (TopicPartition::new(&*client.topic, partition), offset))
+        .collect();
+    let (admin, options) = (client.cluster.admin(), AlterShareGroupOffsetsOptions::default());
+    admin.alter_share_group_offsets(client.group.clone(), starts, options).await?.into_values().collect()
+}
+
+async fn list(client: &Client, keys: &[TopicPartition], spec: OffsetSpec) -> Result<Vec<i64>, KrafkaError> {
+    let specs: Vec<_> = keys.iter().map(|key| (key.clone(), spec)).collect();
+    let (admin, options) = (client.cluster.admin(), ListOffsetsOptions::default().timeout(REQUEST_TIMEOUT));
+    let mut listed = admin.list_offsets(specs, options).await?;
+    let mut offsets = Vec::new();
+    for key in keys {
+        offsets.push(listed.remove(key).ok_or_else(|| unanswered("a partition"))??.offset);
+    }
+    Ok(offsets)
+}

@@ -1,0 +1,248 @@
+//! An open source. It combines the group's deliveries with the audit's rereads.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use handstamp_core::source::{Backlog, Delivery, Demand, SourceError, Terms};
+use krafka::__private::kafka_metadata;
+use tracing::{error, info, warn};
+
+use crate::audit::{Audit, AuditConfig};
+use crate::client::Client;
+use crate::coordinator::Coordinator;
+use crate::error::classify;
+use crate::fetcher::Fetcher;
+use crate::membership::Member;
+use crate::offsets::{self, PartitionOffsets, Snapshot};
+use crate::session::ShareSession;
+use crate::settings::{self, Settings};
+use crate::{lock, records, reread};
+
+const REREAD_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// A record's position, and what acknowledges it.
+#[derive(Debug)]
+pub struct ShareReceipt {
+    pub(crate) partition: i32,
+    pub(crate) offset: i64,
+    pub(crate) holder: Holder,
+}
+
+#[derive(Debug)]
+pub(crate) enum Holder {
+    Session(Weak<ShareSession>),
+    /// A reread record has no lock.
+    Audit(Weak<Mutex<Audit>>),
+}
+
+pub(crate) struct Reader {
+    member: Arc<Member>,
+    coordinator: Arc<Coordinator>,
+    fetcher: Fetcher,
+    settings: Settings,
+    max_bytes: usize,
+    audit: Arc<Mutex<Audit>>,
+    /// Keeps snapshots in the order in which they were taken.
+    observing: tokio::sync::Mutex<()>,
+    turns: Mutex<Turns>,
+}
+
+/// Alternates between fetching and rereading, and among the partitions to reread.
+#[derive(Default)]
+struct Turns {
+    count: usize,
+    reread_after: Option<Instant>,
+    is_rereading: bool,
+}
+
+impl Reader {
+    pub async fn open(client: Arc<Client>, demand: &Demand) -> Result<Self, SourceError> {
+        let coordinator = Arc::new(Coordinator::new(Arc::clone(&client)));
+        let mut snapshot = offsets::snapshot(&client, &coordinator).await.map_err(classify)?;
+        let settings = settings::prepare(&client).await?;
+        let config = AuditConfig {
+            delivery_limit: settings.delivery_limit,
+            // The coordinator notices a crash within a session timeout, and a member an expired lock within a lock.
+            grace: settings.session_timeout + settings.lock,
+            max_in_flight: settings.max_in_flight,
+        };
+        let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
+        initialize_starts(&client, &mut snapshot, &audit, demand).await?;
+        let member = Arc::new(Member::new(client, snapshot.topic_id, settings.lock));
+        let reader = Self {
+            fetcher: Fetcher::new(Arc::clone(&member), Arc::clone(&coordinator)),
+            member,
+            coordinator,
+            settings,
+            max_bytes: demand.max_bytes,
+            audit: Arc::new(Mutex::new(audit)),
+            observing: tokio::sync::Mutex::default(),
+            turns: Mutex::default(),
+        };
+        reader.observe(&snapshot);
+        Ok(reader)
+    }
+
+    pub fn terms(&self) -> Terms {
+        let (client, mut terms) = (&self.member.client, Terms::default());
+        terms.hold = Some(self.settings.lock);
+        terms.delivery_limit = Some(self.settings.delivery_limit);
+        terms.window = self.settings.retention;
+        terms.group = Some(client.group.clone());
+        terms.server = kafka_metadata(&client.cluster).cluster_id().unwrap_or_default();
+        terms.unordered = Some("read the topic with `consume`".into());
+        terms.warnings.clone_from(&self.settings.warnings);
+        terms
+    }
+
+    pub async fn receive(
+        &self,
+        room: usize,
+        wait: Duration,
+    ) -> Result<Vec<Delivery<ShareReceipt>>, SourceError> {
+        let started = Instant::now();
+        loop {
+            let deliveries = match self.next_reread() {
+                Some(suspect) => self.reread(suspect, room).await,
+                None => self.fetch(room).await?,
+            };
+            if !deliveries.is_empty() || started.elapsed() >= wait {
+                return Ok(deliveries);
+            }
+        }
+    }
+
+    /// Also advances the audit.
+    pub async fn backlog(&self) -> Result<Backlog, SourceError> {
+        let _ordered = self.observing.lock().await;
+        let snapshot = offsets::snapshot(&self.member.client, &self.coordinator).await.map_err(classify)?;
+        if snapshot.topic_id != self.member.topic_id {
+            return Err(SourceError::unavailable("the topic was recreated"));
+        }
+        self.observe(&snapshot);
+        let (audit, mut backlog) = (lock(&self.audit), Backlog::default());
+        let suspects: u64 = audit.suspects().iter().map(|(_, range)| range.end.abs_diff(range.start)).sum();
+        backlog.messages =
+            Some(suspects + snapshot.partitions.values().map(PartitionOffsets::backlog).sum::<u64>());
+        // The lag of a compacted topic includes deleted records.
+        backlog.is_approximate = self.settings.max_in_flight.is_none();
+        backlog.bookmark = Some(audit.bookmark());
+        Ok(backlog)
+    }
+
+    pub fn done_until(&self) -> Option<SystemTime> {
+        lock(&self.audit).done_until()
+    }
+
+    pub async fn close(&self) {
+        self.fetcher.close().await;
+        self.member.client.close().await;
+    }
+
+    fn observe(&self, snapshot: &Snapshot) {
+        let deleted = lock(&self.audit).observe(snapshot, Instant::now());
+        for (partition, offsets) in deleted {
+            let topic = &*self.member.client.topic;
+            error!(
+                topic,
+                partition,
+                ?offsets,
+                "retention deleted records that may be unprocessed; raise the topic's retention"
+            );
+        }
+    }
+
+    async fn fetch(&self, room: usize) -> Result<Vec<Delivery<ShareReceipt>>, SourceError> {
+        let mut deliveries = Vec::new();
+        for (session, records) in self.fetcher.fetch(room, self.max_bytes).await.map_err(classify)? {
+            for record in records {
+                let mut delivery = self.delivery(&record, Holder::Session(Arc::downgrade(&session)));
+                delivery.deliveries = record.delivery_count.and_then(|count| count.try_into().ok());
+                delivery.redelivered = delivery.deliveries != Some(1);
+                delivery.identity = delivery.message.id().map(str::to_owned);
+                deliveries.push(delivery);
+            }
+        }
+        Ok(deliveries)
+    }
+
+    /// Returns the offsets to reread, if it is their turn.
+    fn next_reread(&self) -> Option<(i32, Range<i64>)> {
+        let (mut suspects, mut turns) = (lock(&self.audit).suspects(), lock(&self.turns));
+        let was_rereading = std::mem::replace(&mut turns.is_rereading, !suspects.is_empty());
+        if turns.is_rereading && !was_rereading {
+            let topic = &*self.member.client.topic;
+            info!(
+                topic,
+                ?suspects,
+                "rereading records that may have reached the delivery limit; expect duplicates"
+            );
+        }
+        turns.count = turns.count.wrapping_add(1);
+        // A fetch from an idle topic waits, so rereads get most of the turns.
+        let is_due =
+            !turns.count.is_multiple_of(4) && turns.reread_after.is_none_or(|at| at <= Instant::now());
+        let index = (turns.count / 4).checked_rem(suspects.len()).filter(|_| is_due)?;
+        Some(suspects.swap_remove(index))
+    }
+
+    async fn reread(&self, suspect: (i32, Range<i64>), room: usize) -> Vec<Delivery<ShareReceipt>> {
+        let (client, partition, offset) = (&self.member.client, suspect.0, suspect.1.start);
+        let (records, next) = match reread::read(client, suspect, room, self.settings.reads_committed).await {
+            Ok(read) => read,
+            // Failing the receive would close the source, and cost every held record a delivery.
+            Err(error) => {
+                warn!(topic = &*client.topic, partition, offset, %error, "failed to reread records; retrying");
+                lock(&self.turns).reread_after = Some(Instant::now() + REREAD_RETRY_DELAY);
+                return Vec::new();
+            }
+        };
+        lock(&self.audit).reread(partition, records.iter().map(|record| record.offset), next);
+        let mut deliveries = Vec::new();
+        for record in &records {
+            // No identity: the worker may still hold the group's delivery, and must acknowledge both.
+            let mut delivery = self.delivery(record, Holder::Audit(Arc::downgrade(&self.audit)));
+            // Rereads have no limit, so the worker need not store the record.
+            (delivery.redelivered, delivery.deliveries) = (true, Some(1));
+            deliveries.push(delivery);
+        }
+        deliveries
+    }
+
+    fn delivery(&self, record: &krafka::ConsumerRecord, holder: Holder) -> Delivery<ShareReceipt> {
+        let receipt = ShareReceipt { partition: record.partition, offset: record.offset, holder };
+        Delivery::new(records::message(record, self.member.topic_id), receipt)
+    }
+}
+
+/// Gives partitions without a start offset the one from `start_at = latest` or from the bookmark.
+async fn initialize_starts(
+    client: &Client,
+    snapshot: &mut Snapshot,
+    audit: &Audit,
+    demand: &Demand,
+) -> Result<(), SourceError> {
+    let mut starts = Vec::new();
+    for (&partition, offsets) in &mut snapshot.partitions {
+        let start = if demand.starts_at_latest { Some(offsets.log_end) } else { audit.verified(partition) };
+        // A bookmark beyond the end of a truncated log is of no use.
+        let is_useful = |start: &i64| offsets.log_start < *start && *start <= offsets.log_end;
+        if let Some(start) = start.filter(is_useful).filter(|_| offsets.start.is_none()) {
+            offsets.start = Some(start);
+            starts.push((partition, start));
+        }
+    }
+    if starts.is_empty() {
+        return Ok(());
+    }
+    offsets::set_starts(client, starts).await.map_err(|error| {
+        if crate::error::code(&error) == Some(krafka::error::ErrorCode::NonEmptyGroup) {
+            SourceError::unavailable(
+                "cannot set start offsets while the share group has members; stop them, or use another group",
+            )
+        } else {
+            classify(error)
+        }
+    })
+}

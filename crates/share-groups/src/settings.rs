@@ -1,0 +1,158 @@
+//! Reads the settings of the group and the topic, and replaces the group's unsafe defaults.
+
+use std::time::Duration;
+
+use handstamp_core::source::SourceError;
+use krafka::KrafkaError;
+use krafka::admin::{
+    ConfigEntry, ConfigOp, ConfigResource, DescribeConfigsOptions, IncrementalAlterConfigsOptions,
+};
+use krafka::error::ErrorCode;
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use crate::client::Client;
+use crate::error::{classify, code, unanswered};
+
+const OFFSET_RESET: &str = "share.auto.offset.reset";
+const ISOLATION: &str = "share.isolation.level";
+const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
+/// What the source sets unless the group has its own value. Kafka's defaults skip the first records of a partition,
+/// deliver aborted transactions, and allow five deliveries.
+const PREFERRED: [(&str, &str); 3] =
+    [(OFFSET_RESET, "earliest"), (ISOLATION, "read_committed"), (DELIVERY_LIMIT, "10")];
+/// The `config_source` of a value that is set on the group.
+const GROUP_CONFIG: i8 = 8;
+/// Brokers learn of a change asynchronously.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(100);
+const PROPAGATION_CHECKS: usize = 50;
+/// The lowest limit that a broker allows, assumed for one that does not report its own.
+const MIN_DELIVERY_LIMIT: u32 = 2;
+
+pub(crate) struct Settings {
+    pub lock: Duration,
+    pub session_timeout: Duration,
+    pub delivery_limit: u32,
+    pub reads_committed: bool,
+    /// How far apart the offsets of a partition's records in flight can be. `None` if that is unknown.
+    pub max_in_flight: Option<i64>,
+    pub retention: Option<Duration>,
+    pub warnings: Vec<String>,
+}
+
+struct Entries(Vec<ConfigEntry>);
+
+impl Entries {
+    fn text(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|entry| entry.name == name)?.value.as_deref()
+    }
+
+    fn number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+        self.text(name)?.parse().ok()
+    }
+
+    fn is(&self, name: &str, value: &str) -> bool {
+        self.text(name).is_some_and(|text| text.eq_ignore_ascii_case(value))
+    }
+
+    fn is_inherited(&self, name: &str) -> bool {
+        self.0.iter().any(|entry| entry.name == name && entry.config_source != GROUP_CONFIG)
+    }
+}
+
+pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
+    let group = configure_group(client).await.map_err(classify)?;
+    let (name, mut warnings) = (&client.group, Vec::new());
+    let command = |setting: &str| {
+        format!(
+            "run `kafka-configs.sh --alter --entity-type groups --entity-name {name} --add-config {setting}`"
+        )
+    };
+    if !group.is(OFFSET_RESET, "earliest") {
+        let remedy = command("share.auto.offset.reset=earliest");
+        return Err(SourceError::Misconfigured(format!(
+            "share group `{name}` would skip the first records of each partition; {remedy}"
+        )));
+    }
+    if group.is("share.renew.acknowledge.enable", "false") {
+        let remedy = command("share.renew.acknowledge.enable=true");
+        return Err(SourceError::Misconfigured(format!(
+            "share group `{name}` forbids lock renewal; {remedy}"
+        )));
+    }
+    let reads_committed = group.is(ISOLATION, "read_committed");
+    if !reads_committed {
+        let remedy = command("share.isolation.level=read_committed");
+        warnings.push(format!("share group `{name}` delivers records of aborted transactions; {remedy}"));
+    }
+    let topic = match describe(client, ConfigResource::topic(&*client.topic)).await {
+        Err(error) if code(&error) == Some(ErrorCode::TopicAuthorizationFailed) => {
+            warnings.push("the topic's retention is unknown; grant DescribeConfigs on the topic".into());
+            Entries(Vec::new())
+        }
+        result => result.map_err(classify)?,
+    };
+    let policy = topic.text("cleanup.policy").unwrap_or_default();
+    if policy.contains("compact") {
+        warnings
+            .push("compaction can delete a record before it is processed; set cleanup.policy=delete".into());
+    }
+    let milliseconds =
+        |name: &str, default: u64| Duration::from_millis(group.number(name).unwrap_or(default));
+    Ok(Settings {
+        lock: milliseconds("share.record.lock.duration.ms", 30_000),
+        session_timeout: milliseconds("share.session.timeout.ms", 60_000),
+        delivery_limit: group.number(DELIVERY_LIMIT).unwrap_or(MIN_DELIVERY_LIMIT),
+        reads_committed,
+        // Compaction leaves gaps of any size between records.
+        max_in_flight: group.number("share.partition.max.record.locks").filter(|_| policy == "delete"),
+        // -1 means unlimited, and does not parse.
+        retention: topic
+            .number("retention.ms")
+            .filter(|_| policy.contains("delete"))
+            .map(Duration::from_millis),
+        warnings,
+    })
+}
+
+/// Sets the preferred values where the broker allows it, and returns the resulting settings.
+async fn configure_group(client: &Client) -> Result<Entries, KrafkaError> {
+    let resource = ConfigResource::group(&client.group);
+    let mut entries = describe(client, resource.clone()).await?;
+    for (name, value) in PREFERRED {
+        if !entries.is_inherited(name) || entries.is(name, value) {
+            continue;
+        }
+        // A broker can allow a higher limit by default.
+        if name == DELIVERY_LIMIT && entries.number::<u32>(name) >= value.parse().ok() {
+            continue;
+        }
+        let changes = vec![(resource.clone(), vec![ConfigOp::set(name, value)])];
+        let admin = client.cluster.admin();
+        let mut results =
+            admin.incremental_alter_configs(changes, IncrementalAlterConfigsOptions::default()).await?;
+        match results.remove(&resource).ok_or_else(|| unanswered("the group"))? {
+            Ok(()) => info!(group = client.group.as_str(), "set {name}={value} on the share group"),
+            Err(error) if error.is_retriable() => return Err(error),
+            Err(error) => {
+                debug!(%error, "failed to set {name} on the share group");
+                continue;
+            }
+        }
+        for _ in 0..PROPAGATION_CHECKS {
+            entries = describe(client, resource.clone()).await?;
+            if entries.is(name, value) {
+                break;
+            }
+            sleep(PROPAGATION_DELAY).await;
+        }
+    }
+    Ok(entries)
+}
+
+async fn describe(client: &Client, resource: ConfigResource) -> Result<Entries, KrafkaError> {
+    let admin = client.cluster.admin();
+    let mut results =
+        admin.describe_configs(vec![resource.clone()], DescribeConfigsOptions::default()).await?;
+    results.remove(&resource).ok_or_else(|| unanswered("the settings"))?.map(Entries)
+}
