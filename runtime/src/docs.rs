@@ -57,6 +57,7 @@ macro_rules! page {
         #[doc = "[security#partitioner]: crate::docs::security#partitioner"]
         #[doc = "[services]: crate::docs::services"]
         #[doc = "[services#data-layers]: crate::docs::services#data-layers"]
+        #[doc = "[share-groups]: crate::docs::share_groups"]
         #[doc = "[sources]: crate::docs::sources"]
         #[doc = "[sources#delivery-limits]: crate::docs::sources#delivery-limits"]
         #[doc = "[sources#direct-calls]: crate::docs::sources#direct-calls"]
@@ -120,5 +121,7 @@ page!(pubsub, "sources/pubsub.md");
 page!(rabbitmq, "sources/rabbitmq.md");
 #[cfg(not(doctest))]
 page!(redis, "sources/redis.md");
+#[cfg(not(doctest))]
+page!(share_groups, "sources/share-groups.md");
 #[cfg(not(doctest))]
 page!(sqs, "sources/sqs.md");

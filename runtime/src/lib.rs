@@ -186,6 +186,9 @@ pub use handstamp_rabbitmq::{RabbitMq, RabbitMqSink};
 #[cfg(feature = "redis")]
 #[doc(inline)]
 pub use handstamp_redis::RedisStream;
+#[cfg(feature = "share-groups")]
+#[doc(inline)]
+pub use handstamp_share_groups::ShareGroup;
 #[cfg(feature = "sqs")]
 #[doc(inline)]
 pub use handstamp_sqs::{Sqs, SqsSink};

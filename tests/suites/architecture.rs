@@ -19,12 +19,13 @@ const GRAPH: &[(&str, &str)] = &[
     ("pubsub", "core"),
     ("rabbitmq", "core"),
     ("redis", "core redis"),
+    ("share-groups", "core kafka"),
     ("sqs", "core"),
     ("ops", "core flow inbox sqlx"),
     ("http", "core inbox ops sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
     ("testing", "core inbox sqlx"),
-    ("handstamp", "avro cli core flow http inbox kafka macros ops pubsub rabbitmq redis sqs testing sqlx"),
+    ("handstamp", "avro cli core flow http inbox kafka macros ops pubsub rabbitmq redis share-groups sqs testing sqlx"),
 ];
 
 #[test]

@@ -8,9 +8,21 @@ use std::process::Command;
 
 use expect_test::expect_file;
 
-const INNER: [&str; 13] = [
-    "avro", "testing", "flow", "core", "inbox", "kafka", "rabbitmq", "redis", "sqs", "pubsub", "ops", "http",
+const INNER: [&str; 14] = [
+    "avro",
+    "testing",
+    "flow",
+    "core",
+    "inbox",
+    "kafka",
+    "rabbitmq",
+    "redis",
+    "sqs",
+    "pubsub",
+    "ops",
+    "http",
     "cli",
+    "share_groups",
 ];
 
 #[test]

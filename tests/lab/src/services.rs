@@ -8,12 +8,13 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 /// Each source, its name in `tests/services`, and the variable with its address.
-const SOURCES: [(&str, &str, &str); 5] = [
+const SOURCES: [(&str, &str, &str); 6] = [
     ("kafka", "kafka", "KAFKA_BROKERS"),
     ("rabbitmq", "rabbitmq", "RABBITMQ_URL"),
     ("redis", "redis", "REDIS_URL"),
     ("sqs", "elasticmq", "ELASTICMQ_URL"),
     ("pubsub", "pubsub", "PUBSUB_EMULATOR_HOST"),
+    ("share-groups", "kafka", "KAFKA_BROKERS"),
 ];
 
 /// Returns the variable with a source's address.

@@ -1,4 +1,5 @@
 mod environment;
+mod export;
 mod file;
 mod partitioner;
 mod security;

@@ -7,6 +7,7 @@ use handstamp::{Message, RabbitMq, RedisStream};
 use handstamp_brokers::pubsub::PubSubQueue;
 use handstamp_brokers::rabbitmq::RabbitQueue;
 use handstamp_brokers::redis::RedisQueue;
+use handstamp_brokers::share_groups::ShareTopic;
 use handstamp_brokers::sqs::Emulator::{ElasticMq, Moto};
 use handstamp_brokers::sqs::SqsQueue;
 use handstamp_brokers::{self as brokers, Queue, variable};
@@ -32,6 +33,7 @@ trait Tune: Queue {
 impl Tune for RabbitQueue {}
 impl Tune for RedisQueue {}
 impl Tune for PubSubQueue {}
+impl Tune for ShareTopic {}
 
 impl Tune for SqsQueue {
     fn tune(&self, source: Self::Source) -> Self::Source {
@@ -106,6 +108,14 @@ test_queue! {
     PubSubQueue, |_, _| Ok(vec![brokers::pubsub::source("projects/test/subscriptions/missing")?]);
 }
 
+test_queue! {
+    ShareTopic, |_, _| Ok(vec![brokers::share_groups::source("missing")?]);
+
+    fn is_ordered(&self) -> bool {
+        false
+    }
+}
+
 macro_rules! suites {
     ($($name:ident: $create:expr,)*) => {$(
         mod $name {
@@ -126,4 +136,5 @@ suites! {
     moto_fifo: SqsQueue::fifo(Moto),
     moto_sns: SqsQueue::behind_sns(),
     pubsub: PubSubQueue::create(),
+    share_groups: ShareTopic::create(2, 10),
 }

@@ -5,6 +5,7 @@ use handstamp::Message;
 use handstamp_brokers::pubsub::PubSubQueue;
 use handstamp_brokers::rabbitmq::RabbitQueue;
 use handstamp_brokers::redis::RedisQueue;
+use handstamp_brokers::share_groups::ShareTopic;
 use handstamp_brokers::{Queue, unique_name, variable};
 use sqlx::{AssertSqlSafe, PgPool};
 use tokio::process::Command;
@@ -101,6 +102,14 @@ async fn redis_survives_a_broker_crash() -> Result<()> {
     let queue = RedisQueue::create_at(&url).await?;
     let mut example = Command::new(env!("CARGO_BIN_EXE_example-redis"));
     applies_each_deposit_once(example.env("REDIS_URL", url), &queue, 5000, || broker.crash()).await
+}
+
+#[tokio::test]
+async fn share_groups_read_the_kafka_variables() -> Result<()> {
+    let queue = ShareTopic::create(2, 5).await?;
+    let mut example = Command::new(env!("CARGO_BIN_EXE_example-share-groups"));
+    applies_each_deposit_once(&mut example, &queue, 200, || Ok(())).await?;
+    queue.delete().await
 }
 
 #[tokio::test]

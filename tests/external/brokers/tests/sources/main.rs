@@ -7,5 +7,6 @@ mod outbox;
 mod pubsub;
 mod rabbitmq;
 mod redis;
+mod share_groups;
 mod sinks;
 mod sqs;

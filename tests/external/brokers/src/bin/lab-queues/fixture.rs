@@ -32,6 +32,9 @@ pub async fn run(broker: &str, restarts: i32) -> Result<()> {
             let settings = serde_json::json!({ "expirationPolicy": {} });
             serve(handstamp_brokers::pubsub::PubSubQueue::with_settings(settings).await?).await
         }
+        // Kafka's default delivery limit, however many restarts follow.
+        #[cfg(feature = "share-groups")]
+        "share-groups" => serve(handstamp_brokers::share_groups::ShareTopic::create(2, 5).await?).await,
         _ => bail!("this build has no client for `{broker}`"),
     }
 }

@@ -51,6 +51,8 @@ async fn consume(broker: &str, queue: &str, variant: &str) -> Result<()> {
         }
         #[cfg(feature = "pubsub")]
         ("pubsub", _) => run(handstamp_brokers::pubsub::source(queue)?, pool, variant).await,
+        #[cfg(feature = "share-groups")]
+        ("share-groups", _) => run(handstamp_brokers::share_groups::source(queue)?, pool, variant).await,
         _ => bail!("this build has no client for `{broker}`"),
     }
 }
