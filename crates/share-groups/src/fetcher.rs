@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use krafka::__private::kafka_metadata;
 use krafka::{ConsumerRecord, KrafkaError};
@@ -43,6 +44,8 @@ struct FetcherState {
     refreshed_at: Option<Instant>,
     rounds: usize,
     had_records: bool,
+    /// The mean size of the latest records after decompression. The broker limits only their compressed size.
+    record_size: usize,
 }
 
 impl Fetcher {
@@ -79,7 +82,7 @@ impl Fetcher {
         if is_stale {
             self.refresh_metadata();
         }
-        lock(&self.state).had_records = !acquired.is_empty();
+        self.measure(&acquired);
         if acquired.is_empty() {
             if let Some(error) = failure {
                 return Err(error);
@@ -103,6 +106,14 @@ impl Fetcher {
         }
     }
 
+    fn measure(&self, acquired: &[Acquired]) {
+        let records = acquired.iter().flat_map(|(_, records)| records);
+        let bytes: usize = records.clone().filter_map(|record| record.value.as_ref()).map(Bytes::len).sum();
+        let mut state = lock(&self.state);
+        state.had_records = !acquired.is_empty();
+        state.record_size = bytes.checked_div(records.count()).unwrap_or(state.record_size);
+    }
+
     /// Divides the room among the leaders. Also returns whether a partition has no known leader.
     fn plan(&self, partitions: Vec<i32>, room: usize, max_bytes: usize) -> (Vec<(i32, FetchPlan)>, bool) {
         let client = &self.member.client;
@@ -116,6 +127,7 @@ impl Fetcher {
             }
         }
         let (mut state, now) = (lock(&self.state), Instant::now());
+        let room = room.min(max_bytes / state.record_size.max(1)).max(1);
         state.retry_at.retain(|_, at| *at > now);
         let mut leaders: Vec<_> =
             leaders.into_iter().filter(|(id, _)| !state.retry_at.contains_key(id)).collect();
@@ -164,7 +176,7 @@ impl Fetcher {
     }
 
     /// Refreshes the leaders in the background, because the locks of fetched records are already running.
-    fn refresh_metadata(&self) {
+    pub fn refresh_metadata(&self) {
         let mut state = lock(&self.state);
         if state.refreshed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
             return;

@@ -118,7 +118,7 @@ async fn run(member: Arc<Member>, coordinator: Arc<Coordinator>, assignment: wat
             }
             Err(error) if epoch != 0 && is_evicted(&error) => epoch = 0,
             Err(error) if remedy(&error).is_some() => {
-                assignment.send_modify(|current| current.failure = Some(error))
+                assignment.send_modify(|current| current.failure = Some(error));
             }
             Err(error) => debug!(%error, "a share group heartbeat failed; retrying"),
         }

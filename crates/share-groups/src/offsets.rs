@@ -19,6 +19,7 @@ pub(crate) struct Snapshot {
     pub time: SystemTime,
     /// The group's epoch before any offset was read, or 0 if the group does not exist.
     pub epoch: i32,
+    pub has_group: bool,
     pub topic_id: [u8; 16],
     pub partitions: BTreeMap<i32, PartitionOffsets>,
 }
@@ -31,6 +32,10 @@ pub(crate) struct PartitionOffsets {
     pub start: Option<i64>,
     /// How many records are neither acknowledged nor archived.
     pub lag: Option<i64>,
+    /// The offset at which open transactions begin, or else the end.
+    pub stable_end: i64,
+    /// The end after the lag was read.
+    pub later_end: i64,
 }
 
 impl PartitionOffsets {
@@ -44,9 +49,20 @@ impl PartitionOffsets {
         }
     }
 
+    /// Counts the records that wait for the group. No member can receive those behind an open transaction.
     pub fn backlog(&self) -> u64 {
-        let span = self.log_end - self.completed();
-        self.lag.map_or(span, |lag| lag.min(span)).unsigned_abs()
+        let span = (self.stable_end - self.completed()).max(0);
+        self.lag_before(self.stable_end).map_or(span, |lag| lag.min(span)).unsigned_abs()
+    }
+
+    /// Counts the records that the topic deleted before the group completed them.
+    pub fn deleted(&self) -> i64 {
+        self.lag_before(self.log_start).unwrap_or(0)
+    }
+
+    /// Returns a lower bound for the part of the lag that precedes `offset`.
+    fn lag_before(&self, offset: i64) -> Option<i64> {
+        Some((self.lag? - (self.later_end - offset)).max(0))
     }
 }
 
@@ -60,23 +76,31 @@ pub(crate) async fn snapshot(client: &Client, coordinator: &Coordinator) -> Resu
     let keys: Vec<_> =
         topic.partitions.iter().map(|one| TopicPartition::new(name.clone(), one.partition)).collect();
     let epoch = coordinator.group_epoch().await?;
-    let log_starts = list(client, &keys, OffsetSpec::Earliest).await?;
-    let log_ends = list(client, &keys, OffsetSpec::Latest).await?;
+    let log_starts = list(client, &keys, OffsetSpec::Earliest, false).await?;
+    let stable_ends = list(client, &keys, OffsetSpec::Latest, true).await?;
+    let log_ends = list(client, &keys, OffsetSpec::Latest, false).await?;
     let options =
         DescribeShareGroupOffsetsOptions::default().partitions(keys.clone()).timeout(REQUEST_TIMEOUT);
     let mut positions = match epoch {
         Some(_) => Some(admin.describe_share_group_offsets(client.group.clone(), options).await?),
         None => None,
     };
+    let later_ends = list(client, &keys, OffsetSpec::Latest, false).await?;
     let mut partitions = BTreeMap::new();
-    for ((key, log_start), log_end) in keys.iter().zip(log_starts).zip(log_ends) {
+    for (index, key) in keys.iter().enumerate() {
         let position = positions.as_mut().and_then(|positions| positions.remove(key)).transpose()?;
         let position = position.filter(|position| position.start_offset >= 0);
         let (start, lag) =
             position.map_or((None, None), |position| (Some(position.start_offset), position.lag));
-        partitions.insert(key.partition, PartitionOffsets { log_start, log_end, start, lag });
+        let (log_start, log_end) = (log_starts[index], log_ends[index]);
+        let (stable_end, later_end) = (stable_ends[index], later_ends[index]);
+        partitions.insert(
+            key.partition,
+            PartitionOffsets { log_start, log_end, start, lag, stable_end, later_end },
+        );
     }
-    Ok(Snapshot { taken_at, time, epoch: epoch.unwrap_or(0), topic_id: topic.topic_id, partitions })
+    let (has_group, topic_id) = (epoch.is_some(), topic.topic_id);
+    Ok(Snapshot { taken_at, time, epoch: epoch.unwrap_or(0), has_group, topic_id, partitions })
 }
 
 /// Sets the start offsets of partitions. The broker allows that only while the group has no member.
@@ -89,9 +113,15 @@ pub(crate) async fn set_starts(client: &Client, starts: Vec<(i32, i64)>) -> Resu
     admin.alter_share_group_offsets(client.group.clone(), starts, options).await?.into_values().collect()
 }
 
-async fn list(client: &Client, keys: &[TopicPartition], spec: OffsetSpec) -> Result<Vec<i64>, KrafkaError> {
+async fn list(
+    client: &Client,
+    keys: &[TopicPartition],
+    spec: OffsetSpec,
+    is_stable: bool,
+) -> Result<Vec<i64>, KrafkaError> {
     let specs: Vec<_> = keys.iter().map(|key| (key.clone(), spec)).collect();
-    let (admin, options) = (client.cluster.admin(), ListOffsetsOptions::default().timeout(REQUEST_TIMEOUT));
+    let admin = client.cluster.admin();
+    let options = ListOffsetsOptions::default().read_committed(is_stable).timeout(REQUEST_TIMEOUT);
     let mut listed = admin.list_offsets(specs, options).await?;
     let mut offsets = Vec::new();
     for key in keys {

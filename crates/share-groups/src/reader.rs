@@ -6,12 +6,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use handstamp_core::source::{Backlog, Delivery, Demand, SourceError, Terms};
 use krafka::__private::kafka_metadata;
+use krafka::KrafkaError;
+use krafka::error::ErrorCode;
 use tracing::{error, info, warn};
 
 use crate::audit::{Audit, AuditConfig};
 use crate::client::Client;
 use crate::coordinator::Coordinator;
-use crate::error::classify;
+use crate::error::{classify, code};
 use crate::fetcher::Fetcher;
 use crate::membership::Member;
 use crate::offsets::{self, PartitionOffsets, Snapshot};
@@ -68,7 +70,17 @@ impl Reader {
             max_in_flight: settings.max_in_flight,
         };
         let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
-        initialize_starts(&client, &mut snapshot, &audit, demand).await?;
+        match initialize_starts(&client, &mut snapshot, &audit, demand).await {
+            Ok(()) => {}
+            Err(error) if code(&error) != Some(ErrorCode::NonEmptyGroup) => return Err(classify(error)),
+            Err(_) if snapshot.has_group => {
+                return Err(SourceError::unavailable(
+                    "cannot set start offsets while the share group has members; stop them, or use another group",
+                ));
+            }
+            // Another worker has just created the group.
+            Err(_) => snapshot = offsets::snapshot(&client, &coordinator).await.map_err(classify)?,
+        }
         let member = Arc::new(Member::new(client, snapshot.topic_id, settings.lock));
         let reader = Self {
             fetcher: Fetcher::new(Arc::clone(&member), Arc::clone(&coordinator)),
@@ -103,6 +115,11 @@ impl Reader {
     ) -> Result<Vec<Delivery<ShareReceipt>>, SourceError> {
         let started = Instant::now();
         loop {
+            let messages = lock(&self.audit).take_lost();
+            if messages > 0 {
+                let cause = "they left the topic before the group read them; raise its retention".into();
+                return Err(SourceError::Lost { messages, cause });
+            }
             let deliveries = match self.next_reread() {
                 Some(suspect) => self.reread(suspect, room).await,
                 None => self.fetch(room).await?,
@@ -189,11 +206,14 @@ impl Reader {
 
     async fn reread(&self, suspect: (i32, Range<i64>), room: usize) -> Vec<Delivery<ShareReceipt>> {
         let (client, partition, offset) = (&self.member.client, suspect.0, suspect.1.start);
-        let (records, next) = match reread::read(client, suspect, room, self.settings.reads_committed).await {
+        let (records, next) = match reread::read(&self.member, suspect, room, self.settings.reads_committed)
+            .await
+        {
             Ok(read) => read,
             // Failing the receive would close the source, and cost every held record a delivery.
             Err(error) => {
                 warn!(topic = &*client.topic, partition, offset, %error, "failed to reread records; retrying");
+                self.fetcher.refresh_metadata();
                 lock(&self.turns).reread_after = Some(Instant::now() + REREAD_RETRY_DELAY);
                 return Vec::new();
             }
@@ -217,32 +237,25 @@ impl Reader {
 }
 
 /// Gives partitions without a start offset the one from `start_at = latest` or from the bookmark.
+///
+/// All partitions of a new group get one, because a leader may not know yet that the group resets to `earliest`. Those of
+/// an existing group do not, because the broker also reports no offset when it fails to read one.
 async fn initialize_starts(
     client: &Client,
     snapshot: &mut Snapshot,
     audit: &Audit,
     demand: &Demand,
-) -> Result<(), SourceError> {
+) -> Result<(), KrafkaError> {
     let mut starts = Vec::new();
     for (&partition, offsets) in &mut snapshot.partitions {
         let start = if demand.starts_at_latest { Some(offsets.log_end) } else { audit.verified(partition) };
         // A bookmark beyond the end of a truncated log is of no use.
-        let is_useful = |start: &i64| offsets.log_start < *start && *start <= offsets.log_end;
-        if let Some(start) = start.filter(is_useful).filter(|_| offsets.start.is_none()) {
+        let start = start.filter(|start| offsets.log_start < *start && *start <= offsets.log_end);
+        let start = start.or((!snapshot.has_group).then_some(offsets.log_start));
+        if let Some(start) = start.filter(|_| offsets.start.is_none()) {
             offsets.start = Some(start);
             starts.push((partition, start));
         }
     }
-    if starts.is_empty() {
-        return Ok(());
-    }
-    offsets::set_starts(client, starts).await.map_err(|error| {
-        if crate::error::code(&error) == Some(krafka::error::ErrorCode::NonEmptyGroup) {
-            SourceError::unavailable(
-                "cannot set start offsets while the share group has members; stop them, or use another group",
-            )
-        } else {
-            classify(error)
-        }
-    })
+    if starts.is_empty() { Ok(()) } else { offsets::set_starts(client, starts).await }
 }

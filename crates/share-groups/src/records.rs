@@ -26,26 +26,12 @@ pub(crate) fn decode(
     while decoded_to < last && !batches.is_empty() {
         let batch = RecordBatch::decode(&mut batches)?;
         decoded_to = batch.base_offset.saturating_add(batch.last_offset_delta.into());
-        if batch.attributes.is_control_batch {
-            continue;
-        }
-        for record in batch.records {
-            let offset = batch.base_offset.saturating_add(record.offset_delta.into());
-            let range = acquired.get(acquired.partition_point(|range| range.last_offset < offset));
-            let Some(range) = range.filter(|range| range.first_offset <= offset) else { continue };
-            let mut converted =
-                ConsumerRecord::new(Arc::clone(topic), partition, offset, record.key, record.value);
-            converted.timestamp = if matches!(batch.attributes.timestamp_type, TimestampType::LogAppendTime) {
-                batch.max_timestamp
-            } else {
-                batch.base_timestamp.saturating_add(record.timestamp_delta)
-            };
-            // Lossy like krafka's consumer, so that a reread record has the same headers.
-            for header in record.headers {
-                converted.headers.push((String::from_utf8_lossy(&header.key).into_owned(), header.value));
+        for mut record in unpack((topic, partition), batch) {
+            let range = acquired.get(acquired.partition_point(|range| range.last_offset < record.offset));
+            if let Some(range) = range.filter(|range| range.first_offset <= record.offset) {
+                record.delivery_count = Some(range.delivery_count);
+                records.push(record);
             }
-            converted.delivery_count = Some(range.delivery_count);
-            records.push(converted);
         }
     }
     let mut offsets = records.iter().map(|record| record.offset).peekable();
@@ -58,6 +44,29 @@ pub(crate) fn decode(
         gaps.push(partition, next..=range.last_offset);
     }
     Ok(records)
+}
+
+/// Returns the records of a batch. A transaction marker has none.
+pub(crate) fn unpack(
+    (topic, partition): (&Arc<str>, i32),
+    batch: RecordBatch,
+) -> impl Iterator<Item = ConsumerRecord> {
+    let RecordBatch { base_offset, base_timestamp, max_timestamp, attributes, records, .. } = batch;
+    let records = if attributes.is_control_batch { Vec::new() } else { records };
+    records.into_iter().map(move |record| {
+        let offset = base_offset.saturating_add(record.offset_delta.into());
+        let mut converted =
+            ConsumerRecord::new(Arc::clone(topic), partition, offset, record.key, record.value);
+        converted.timestamp = if matches!(attributes.timestamp_type, TimestampType::LogAppendTime) {
+            max_timestamp
+        } else {
+            base_timestamp.saturating_add(record.timestamp_delta)
+        };
+        for header in record.headers {
+            converted.headers.push((String::from_utf8_lossy(&header.key).into_owned(), header.value));
+        }
+        converted
+    })
 }
 
 /// Returns the message. Its id includes the topic's id, which changes when the topic is recreated.

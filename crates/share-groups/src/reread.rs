@@ -1,59 +1,93 @@
-//! Reads records from the topic directly, whatever the share group thinks of them.
+//! Reads records from the topic directly, whatever their state in the share group.
+//!
+//! krafka's consumer would give a record of a `LogAppendTime` topic another timestamp than the group's delivery has.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
-use std::time::Duration;
 
-use krafka::consumer::{AutoOffsetReset, Consumer, IsolationLevel};
+use krafka::__private::protocol::{
+    ApiKey, FetchPartitionRequest, FetchPartitionResponse, FetchRequest, FetchResponse, FetchTopicRequest,
+    RecordBatch, RecordBatchHeader, VersionedDecode, VersionedEncode,
+};
+use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::{ConsumerRecord, KrafkaError};
 
-use crate::client::Client;
+use crate::error::{check, unanswered};
+use crate::membership::Member;
+use crate::records;
 
-const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first version of `Fetch` with topic ids, which tell a recreated topic from the old one.
+const VERSION: i16 = 13;
 /// What exceeds the worker's room is fetched again. The broker returns a larger batch whole.
 const MAX_BYTES: i32 = 256 << 10;
 
 /// Returns up to `room` of the first records in `offsets`, and the offset at which to continue.
 pub(crate) async fn read(
-    client: &Client,
+    member: &Member,
     (partition, offsets): (i32, Range<i64>),
     room: usize,
     reads_committed: bool,
 ) -> Result<(Vec<ConsumerRecord>, i64), KrafkaError> {
-    let isolation =
-        if reads_committed { IsolationLevel::ReadCommitted } else { IsolationLevel::ReadUncommitted };
-    let builder = client
-        .cluster
-        .consumer_without_group()
-        .enable_auto_commit(false)
-        .auto_offset_reset(AutoOffsetReset::None)
-        .isolation_level(isolation)
-        .max_poll_records(room.try_into().unwrap_or(i32::MAX))
-        .max_partition_fetch_bytes(MAX_BYTES)
-        .metrics_push(false);
-    let consumer = builder.build().await?;
-    let polled = poll(&consumer, &client.topic, partition, offsets.start).await;
-    let _nothing_to_commit = consumer.close().await;
-    let (mut records, next) = polled?;
-    records.retain(|record| offsets.contains(&record.offset));
-    if next <= offsets.start {
-        return Err(KrafkaError::timeout("fetching records"));
+    let response = fetch(member, partition, offsets.start, reads_committed).await?;
+    let (mut batches, mut aborts) = (response.records.unwrap_or_default(), response.aborted_transactions);
+    aborts.sort_unstable_by_key(|transaction| transaction.first_offset);
+    let (mut aborts, mut aborting) = (aborts.into_iter().peekable(), BTreeSet::new());
+    let (mut records, mut next) = (Vec::new(), offsets.start);
+    // The broker can cut the last batch short.
+    while next < offsets.end
+        && records.len() < room
+        && batches.len() >= RecordBatchHeader::SIZE
+        && batches.len() >= RecordBatchHeader::peek(&batches)?.total_size()
+    {
+        let batch = RecordBatch::decode(&mut batches)?;
+        next = batch.base_offset.saturating_add(i64::from(batch.last_offset_delta) + 1);
+        while let Some(transaction) = aborts.next_if(|transaction| transaction.first_offset < next) {
+            aborting.insert(transaction.producer_id);
+        }
+        if batch.attributes.is_control_batch {
+            aborting.remove(&batch.producer_id);
+        } else if !(batch.attributes.is_transactional && aborting.contains(&batch.producer_id)) {
+            let unpacked = records::unpack((&member.client.topic, partition), batch);
+            records.extend(unpacked.filter(|record| offsets.contains(&record.offset)));
+        }
     }
-    Ok((records, next.min(offsets.end)))
+    if next <= offsets.start {
+        return Err(unanswered("the records"));
+    }
+    next = records.get(room).map_or(next.min(offsets.end), |first_left| first_left.offset);
+    records.truncate(room);
+    Ok((records, next))
 }
 
-async fn poll(
-    consumer: &Consumer,
-    topic: &str,
+async fn fetch(
+    member: &Member,
     partition: i32,
     offset: i64,
-) -> Result<(Vec<ConsumerRecord>, i64), KrafkaError> {
-    consumer.assign(topic, vec![partition]).await?;
-    consumer.seek(topic, partition, offset).await?;
-    let records = consumer.poll(POLL_TIMEOUT).await?;
-    let next = match records.last() {
-        Some(last) => last.offset + 1,
-        // The consumer moves past transaction markers and aborted records without returning any.
-        None => consumer.position(topic, partition).await.unwrap_or(offset),
-    };
-    Ok((records, next))
+    reads_committed: bool,
+) -> Result<FetchPartitionResponse, KrafkaError> {
+    let (cluster, name) = (&member.client.cluster, &member.client.topic);
+    let metadata = kafka_metadata(cluster);
+    let leader = metadata.leader(name, partition).and_then(|id| metadata.broker(id));
+    let leader = leader.ok_or_else(|| unanswered("a partition's leader"))?;
+    let connection = kafka_pool(cluster).get_connection_by_id(leader.id(), leader.address()).await?;
+
+    let mut position = FetchPartitionRequest::default();
+    (position.partition, position.fetch_offset, position.partition_max_bytes) =
+        (partition, offset, MAX_BYTES);
+    let mut topic = FetchTopicRequest::default();
+    (topic.topic_id, topic.partitions) = (Some(member.topic_id), vec![position]);
+    let mut request = FetchRequest::default();
+    (request.max_bytes, request.isolation_level, request.topics) =
+        (MAX_BYTES, reads_committed.into(), vec![topic]);
+    let mut body = connection
+        .send_request(ApiKey::Fetch, VERSION, |buffer| request.encode_versioned(VERSION, buffer))
+        .await?;
+
+    let response = FetchResponse::decode_versioned(VERSION, &mut body)?;
+    connection.notify_throttle(response.throttle_time_ms);
+    check(response.error_code, None)?;
+    let mut partitions = response.responses.into_iter().flat_map(|topic| topic.partitions);
+    let partition = partitions.next().ok_or_else(|| unanswered("the partition"))?;
+    check(partition.error_code, None)?;
+    Ok(partition)
 }

@@ -42,6 +42,8 @@ pub(crate) struct Audit {
     /// A time, and the end offsets that followed it.
     target: Option<(SystemTime, Vec<(i32, i64)>)>,
     done_until: Option<SystemTime>,
+    /// How many records the topic deleted before the group completed them, since the last report.
+    lost: u64,
 }
 
 impl Audit {
@@ -56,6 +58,7 @@ impl Audit {
             epoch: 0,
             target: None,
             done_until: None,
+            lost: 0,
         }
     }
 
@@ -91,6 +94,8 @@ impl Audit {
                     Checkpoint { offset: offsets.log_start, epoch: 0 }
                 })
             });
+            // The group's lag includes deleted records until its next acknowledgement.
+            self.lost += offsets.deleted().min(offsets.log_start - audit.position()).max(0).unsigned_abs();
             let range = audit.observe(&self.config, (offsets, epoch), (snapshot.taken_at, now));
             deleted.extend(range.map(|range| (partition, range)));
         }
@@ -105,6 +110,11 @@ impl Audit {
             self.target = Some((time, ends));
         }
         deleted
+    }
+
+    /// Returns how many unprocessed records the topic has deleted since the last call.
+    pub fn take_lost(&mut self) -> u64 {
+        std::mem::take(&mut self.lost)
     }
 
     /// Returns the offsets that wait for a reread, by partition.

@@ -89,9 +89,14 @@ impl PartitionAudit {
         deleted.filter(|range| !range.is_empty())
     }
 
+    /// Returns the first offset that is neither verified, reread nor known to be deleted.
+    pub fn position(&self) -> i64 {
+        self.verified.offset.max(self.reread_to)
+    }
+
     /// Returns the next offsets to reread: completed ones that were in flight during too many epochs.
     pub fn suspect(&self, config: &AuditConfig, epoch: i32) -> Option<Range<i64>> {
-        let from = self.verified.offset.max(self.reread_to);
+        let from = self.position();
         let (mut before, mut to) = (self.verified, self.completed);
         for &(checkpoint, _) in &self.pending {
             if checkpoint.offset <= from {

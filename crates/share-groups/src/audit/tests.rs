@@ -32,8 +32,17 @@ impl Scene {
             log_end: open.end,
             start: Some(open.start),
             lag: None,
+            stable_end: open.end,
+            later_end: open.end,
         };
-        let snapshot = Snapshot { taken_at, time, epoch, topic_id: TOPIC, partitions: [(0, offsets)].into() };
+        let snapshot = Snapshot {
+            taken_at,
+            time,
+            epoch,
+            has_group: true,
+            topic_id: TOPIC,
+            partitions: [(0, offsets)].into(),
+        };
         self.audit.observe(&snapshot, taken_at)
     }
 }
