@@ -20,7 +20,7 @@ impl Queue for ShareTopic {
     }
 
     fn source(&self) -> Result<ShareGroup> {
-        source(&self.name)
+        Ok(ShareGroup::new(Kafka::new(&self.brokers), &self.name).group(&self.name))
     }
 
     async fn publish(&self, messages: &[Message]) -> Result<()> {

@@ -6,9 +6,10 @@ use anyhow::{Context, Result, bail};
 use handstamp::Message;
 use krafka::admin::{
     ConfigOp, ConfigResource, CreateTopicsOptions, DeleteTopicsOptions, DescribeConfigsOptions,
-    DescribeShareGroupOffsetsOptions, IncrementalAlterConfigsOptions, ListOffsetsOptions, NewTopic,
-    OffsetSpec, TopicPartition,
+    DescribeShareGroupOffsetsOptions, DescribeTopicsOptions, IncrementalAlterConfigsOptions,
+    ListOffsetsOptions, NewTopic, OffsetSpec, TopicPartition,
 };
+use krafka::auth::AuthConfig;
 use krafka::{Kafka, Record};
 use tokio::time::sleep;
 
@@ -21,6 +22,8 @@ const MAX_ATTEMPTS: usize = 100;
 pub struct ShareTopic {
     pub name: String,
     pub cluster: Kafka,
+    pub brokers: String,
+    security: AuthConfig,
     partitions: i32,
 }
 
@@ -31,7 +34,19 @@ pub async fn connect() -> Result<Kafka> {
 impl ShareTopic {
     /// Creates an empty topic, whose group has short locks and sessions.
     pub async fn create(partitions: i32, delivery_limit: u32) -> Result<Self> {
-        let topic = Self { name: unique_name(), cluster: connect().await?, partitions };
+        Self::create_at(&variable("KAFKA_BROKERS")?, AuthConfig::plaintext(), partitions, delivery_limit)
+            .await
+    }
+
+    /// The same on another cluster, with a replica on each of these brokers.
+    pub async fn create_at(
+        brokers: &str,
+        security: AuthConfig,
+        partitions: i32,
+        delivery_limit: u32,
+    ) -> Result<Self> {
+        let cluster = Kafka::builder(brokers).security(security.clone()).connect().await?;
+        let topic = Self { name: unique_name(), cluster, brokers: brokers.to_owned(), security, partitions };
         topic.declare().await?;
         topic.configure("share.auto.offset.reset", "earliest").await?;
         topic.configure("share.delivery.count.limit", &delivery_limit.to_string()).await?;
@@ -42,8 +57,9 @@ impl ShareTopic {
     }
 
     pub async fn declare(&self) -> Result<()> {
+        let replicas = self.brokers.split(',').count().try_into()?;
         let topic =
-            NewTopic::new(&self.name, self.partitions, 1)?.with_config("max.message.bytes", "4194304");
+            NewTopic::new(&self.name, self.partitions, replicas)?.with_config("max.message.bytes", "4194304");
         let created = self.cluster.admin().create_topics(vec![topic], CreateTopicsOptions::default()).await?;
         created.into_values().collect::<Result<(), _>>()?;
         // The broker learns of the topic after the controller has answered.
@@ -83,7 +99,8 @@ impl ShareTopic {
 
     pub async fn send(&self, messages: &[Message]) -> Result<()> {
         // A new client, because the topic may have been recreated.
-        let producer = connect().await?.producer().metrics_push(false).build().await?;
+        let cluster = Kafka::builder(&self.brokers).security(self.security.clone()).connect().await?;
+        let producer = cluster.producer().metrics_push(false).build().await?;
         let mut deliveries = Vec::new();
         for message in messages {
             let mut record = Record::new(&self.name, message.payload().unwrap_or_default().to_vec());
@@ -96,7 +113,7 @@ impl ShareTopic {
             deliveries.push(producer.enqueue(record).await?);
         }
         for delivery in deliveries {
-            delivery.await?;
+            let _position = delivery.await?;
         }
         Ok(producer.close().await?)
     }
@@ -114,6 +131,25 @@ impl ShareTopic {
             total += position.and_then(|position| position.lag).unwrap_or(end).unsigned_abs();
         }
         Ok(total)
+    }
+
+    /// Waits until every broker has an in-sync replica of every partition in the cluster.
+    pub async fn until_in_sync(&self) -> Result<()> {
+        let names = [&*self.name, "__consumer_offsets", "__share_group_state"];
+        for _ in 0..6 * MAX_ATTEMPTS {
+            let topics =
+                self.cluster.admin().describe_topics(names, DescribeTopicsOptions::default()).await?;
+            let topics = topics.into_values().collect::<Result<Vec<_>, _>>()?;
+            if topics
+                .iter()
+                .flat_map(|topic| &topic.partitions)
+                .all(|one| one.isr.len() == one.replicas.len())
+            {
+                return Ok(());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        bail!("the replicas did not catch up")
     }
 
     pub async fn remove(&self) -> Result<()> {

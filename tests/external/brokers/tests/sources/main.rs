@@ -7,6 +7,5 @@ mod outbox;
 mod pubsub;
 mod rabbitmq;
 mod redis;
-mod share_groups;
 mod sinks;
 mod sqs;

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::wallet;
 
 /// The number of messages that each task fetches ahead.
-const PREFETCH: u32 = 100;
+pub const PREFETCH: u32 = 100;
 
 /// A stream entry's id and fields.
 type Entry = (String, HashMap<String, String>);
@@ -80,7 +80,7 @@ pub async fn redis(stream: &str, pool: &PgPool, tasks: u32) -> Result<()> {
     running.join_next().await.context("no task was started")??
 }
 
-async fn apply_once(conn: &mut PgConnection, event: &str, payload: &[u8]) -> Result<()> {
+pub async fn apply_once(conn: &mut PgConnection, event: &str, payload: &[u8]) -> Result<()> {
     let mut transaction = conn.begin().await?;
     let claim =
         sqlx::query("INSERT INTO processed_messages VALUES ('wallet-credits', $1) ON CONFLICT DO NOTHING");

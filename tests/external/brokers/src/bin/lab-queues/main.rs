@@ -2,6 +2,8 @@
 
 mod fixture;
 mod handwritten;
+#[cfg(feature = "share-groups")]
+mod handwritten_share_groups;
 mod kill;
 mod soak;
 mod wallet;
@@ -51,6 +53,12 @@ async fn consume(broker: &str, queue: &str, variant: &str) -> Result<()> {
         }
         #[cfg(feature = "pubsub")]
         ("pubsub", _) => run(handstamp_brokers::pubsub::source(queue)?, pool, variant).await,
+        #[cfg(feature = "share-groups")]
+        ("share-groups", "handwritten") => handwritten_share_groups::run(queue, &pool, 1).await,
+        #[cfg(feature = "share-groups")]
+        ("share-groups", "handwritten_concurrent") => {
+            handwritten_share_groups::run(queue, &pool, CONCURRENCY).await
+        }
         #[cfg(feature = "share-groups")]
         ("share-groups", _) => run(handstamp_brokers::share_groups::source(queue)?, pool, variant).await,
         _ => bail!("this build has no client for `{broker}`"),

@@ -1,47 +1,15 @@
-//! What the conformance suite does not cover for Kafka share groups.
+//! Locks, the delivery limit and the group's settings.
 
-use std::time::Duration;
-
-use anyhow::{Result, bail};
-use handstamp::source::{Delivery, Demand, Settle, Settled, SourceError};
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use handstamp::source::{Demand, Settle, Settled, SourceError};
 use handstamp::{Message, ShareGroup, Source};
 use handstamp_brokers::share_groups::{LOCK, ShareTopic};
 use handstamp_brokers::{Queue, unique_name};
 use tokio::time::sleep;
 
-use crate::calls::eventually;
-
-type Received = Delivery<<ShareGroup as Source>::Receipt>;
-
-/// Kafka's default.
-const LIMIT: u32 = 5;
-const WAIT: Duration = Duration::from_millis(500);
-
-fn message(payload: &str) -> Message {
-    Message::builder().payload(payload).build()
-}
-
-async fn topic_with(payloads: &[&str]) -> Result<ShareTopic> {
-    let topic = ShareTopic::create(1, LIMIT).await?;
-    topic.publish(&payloads.iter().copied().map(message).collect::<Vec<_>>()).await?;
-    Ok(topic)
-}
-
-async fn open(topic: &ShareTopic, bookmark: Option<String>) -> Result<ShareGroup> {
-    let (source, mut demand) = (topic.source()?, Demand::new("test"));
-    demand.bookmark = bookmark;
-    source.open(&demand).await?;
-    Ok(source)
-}
-
-async fn receive(source: &ShareGroup) -> Result<Received> {
-    for _ in 0..120 {
-        if let Some(delivery) = source.receive(1, WAIT).await?.pop() {
-            return Ok(delivery);
-        }
-    }
-    bail!("no record arrived")
-}
+use crate::calls::{eventually, numbered, take};
+use crate::{LIMIT, Received, WAIT, message, open, receive, topic_with};
 
 async fn is_accepted(source: &ShareGroup, delivery: &Received, how: Settle) -> bool {
     matches!(source.settle(&[&delivery.receipt], how).await[..], [Settled::Done])
@@ -177,5 +145,18 @@ async fn latest_skips_the_backlog_even_after_the_group_is_lost() -> Result<()> {
     for source in [source, replacement] {
         assert_eq!(receive(&source).await?.message.payload(), Some(&b"new"[..]));
     }
+    topic.delete().await
+}
+
+#[tokio::test]
+async fn workers_that_start_together_create_one_group() -> Result<()> {
+    let (topic, group) = (ShareTopic::create(4, LIMIT).await?, unique_name());
+    topic.publish(&numbered(0..20)).await?;
+    let start = async |_| {
+        let source = topic.source()?.group(&group);
+        source.open(&Demand::new("test")).await?;
+        anyhow::Ok(source)
+    };
+    take(&try_join_all((0..6).map(start)).await?[0], 20).await?;
     topic.delete().await
 }

@@ -1,0 +1,57 @@
+//! What the conformance suite does not cover for Kafka share groups.
+
+#[path = "../sources/calls.rs"]
+#[expect(dead_code, reason = "the other sources use the rest")]
+mod calls;
+mod cluster;
+mod deliveries;
+mod records;
+mod secured;
+mod server;
+mod worker;
+
+use std::time::Duration;
+
+use anyhow::Result;
+use handstamp::source::{Delivery, Demand};
+use handstamp::{Message, ShareGroup, Source};
+use handstamp_brokers::Queue;
+use handstamp_brokers::share_groups::ShareTopic;
+
+type Received = Delivery<<ShareGroup as Source>::Receipt>;
+
+/// Kafka's default delivery limit.
+const LIMIT: u32 = 5;
+const WAIT: Duration = Duration::from_millis(500);
+
+fn message(payload: &str) -> Message {
+    Message::builder().payload(payload).build()
+}
+
+async fn topic_with(payloads: &[&str]) -> Result<ShareTopic> {
+    let topic = ShareTopic::create(1, LIMIT).await?;
+    topic.publish(&payloads.iter().copied().map(message).collect::<Vec<_>>()).await?;
+    Ok(topic)
+}
+
+async fn open(topic: &ShareTopic, bookmark: Option<String>) -> Result<ShareGroup> {
+    let (source, mut demand) = (topic.source()?, Demand::new("test"));
+    demand.bookmark = bookmark;
+    source.open(&demand).await?;
+    Ok(source)
+}
+
+async fn receive(source: &ShareGroup) -> Result<Received> {
+    Ok(calls::take(source, 1).await?.remove(0))
+}
+
+/// Starts members that crash with what they have received, until the broker has archived every record.
+async fn crash_until_archived(topic: &ShareTopic) -> Result<()> {
+    for _ in 0..100 {
+        if topic.backlog().await? == 0 {
+            return Ok(());
+        }
+        open(topic, None).await?.receive(100, 4 * WAIT).await?;
+    }
+    anyhow::bail!("the broker did not archive the records")
+}
