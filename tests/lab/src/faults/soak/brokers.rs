@@ -21,18 +21,29 @@ pub struct Cluster {
     faults: AtomicUsize,
 }
 
+impl Cluster {
+    pub async fn launch() -> Self {
+        let links = [Proxy::listen().await, Proxy::listen().await, Proxy::listen().await];
+        let kafka = KafkaCluster::launch_behind(links.each_ref().map(Proxy::port)).await;
+        for (link, id) in links.iter().zip(KafkaCluster::BROKER_IDS) {
+            link.redirect_to("127.0.0.1", kafka.proxied_port(id));
+        }
+        Self { kafka, links, faults: AtomicUsize::new(0) }
+    }
+
+    /// Returns the addresses of the proxies.
+    pub fn for_workers(&self) -> String {
+        self.links.each_ref().map(|link| format!("127.0.0.1:{}", link.port())).join(",")
+    }
+}
+
 impl Brokers {
     /// Starts the servers that a theme needs.
     pub async fn launch(theme: Theme) -> Result<Self> {
         if !matches!(theme, Theme::Cluster | Theme::UnreachableBroker | Theme::UncleanElections) {
             return Ok(Self::Single(PrivateKafka::launch().await));
         }
-        let links = [Proxy::listen().await, Proxy::listen().await, Proxy::listen().await];
-        let kafka = KafkaCluster::launch_behind(links.each_ref().map(Proxy::port)).await;
-        for (link, id) in links.iter().zip(KafkaCluster::BROKER_IDS) {
-            link.redirect_to("127.0.0.1", kafka.proxied_port(id));
-        }
-        Ok(Self::Replicated(Box::new(Cluster { kafka, links, faults: AtomicUsize::new(0) })))
+        Ok(Self::Replicated(Box::new(Cluster::launch().await)))
     }
 
     /// Returns the bootstrap servers of the lab's own clients.
@@ -47,9 +58,7 @@ impl Brokers {
     pub fn for_workers(&self) -> String {
         match self {
             Self::Single(_) => self.direct(),
-            Self::Replicated(cluster) => {
-                cluster.links.each_ref().map(|link| format!("127.0.0.1:{}", link.port())).join(",")
-            }
+            Self::Replicated(cluster) => cluster.for_workers(),
         }
     }
 

@@ -1,12 +1,13 @@
-//! The broker under test. RabbitMQ is a private cluster of three nodes.
+//! The broker under test. RabbitMQ and Kafka are private clusters of three nodes.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
-use handstamp_tests::{PrivateRabbitMq, Proxy};
+use handstamp_tests::{PrivateKafka, PrivateRabbitMq, Proxy};
 
 use crate::benchmarks::queues::program;
+use crate::faults::soak::brokers::Cluster;
 use crate::services;
 
 const HOST: &str = "127.0.0.1";
@@ -19,16 +20,21 @@ pub struct Broker {
     /// The nodes to which no client connects.
     majority: Vec<PrivateRabbitMq>,
     _first: Option<PrivateRabbitMq>,
+    /// A Kafka broker advertises one proxy, which all workers share.
+    kafka: Option<Cluster>,
 }
 
 impl Broker {
     pub async fn launch(name: &str) -> Result<Self> {
-        let shared: &[&str] = if name == "rabbitmq" { &[] } else { &[name] };
+        let shared: &[&str] = if matches!(name, "rabbitmq" | "share-groups") { &[] } else { &[name] };
         services::require_for(shared)?;
         let (program, variable) =
             (program::for_kills()?, services::address_variable(name).context("no such source")?);
         let (mut server, mut majority, mut first) = (Vec::new(), Vec::new(), None);
-        if shared.is_empty() {
+        let mut kafka = None;
+        if name == "share-groups" {
+            server.push((variable, kafka.insert(Cluster::launch().await).kafka.brokers()));
+        } else if shared.is_empty() {
             let node = first.insert(PrivateRabbitMq::launch().await);
             for variable in [variable, "RABBITMQ_MANAGEMENT_URL"] {
                 server.push((variable, node.variable(variable).await));
@@ -39,28 +45,49 @@ impl Broker {
         } else {
             server.push((variable, std::env::var(variable)?));
         }
-        Ok(Self { name: name.to_owned(), program, server, majority, _first: first })
+        Ok(Self { name: name.to_owned(), program, server, majority, _first: first, kafka })
     }
 
     pub fn is_cluster(&self) -> bool {
-        !self.majority.is_empty()
+        !self.majority.is_empty() || self.kafka.is_some()
     }
 
-    /// Returns a proxy for the server, and the variables that make a client use it.
-    pub async fn link(&self) -> Result<(Proxy, Vec<(&'static str, String)>)> {
+    pub fn keeps_order(&self) -> bool {
+        self.kafka.is_none()
+    }
+
+    /// Returns the proxies of Kafka's brokers.
+    pub fn shared_links(&self) -> &[Proxy] {
+        self.kafka.as_ref().map_or(&[], |cluster| &cluster.links)
+    }
+
+    /// Returns a worker's own proxy, unless it uses the shared ones, and the variables that make it do so.
+    pub async fn link(&self) -> Result<(Option<Proxy>, Vec<(&'static str, String)>)> {
+        if let Some(cluster) = &self.kafka {
+            return Ok((None, vec![(self.server[0].0, cluster.for_workers())]));
+        }
         let (link, mut server) = (Proxy::listen().await, self.server.clone());
         let port = port(&server[0].1)?;
         link.redirect_to(HOST, port);
         server[0].1 = server[0].1.replace(&format!("{HOST}:{port}"), &format!("{HOST}:{}", link.port()));
-        Ok((link, server))
+        Ok((Some(link), server))
     }
 
     pub async fn kill_majority(&self) {
         join_all(self.majority.iter().map(PrivateRabbitMq::kill)).await;
+        join_all(self.kafka_majority().map(PrivateKafka::kill)).await;
     }
 
     pub async fn restore_majority(&self) {
         join_all(self.majority.iter().map(PrivateRabbitMq::start)).await;
+        join_all(self.kafka_majority().map(PrivateKafka::start)).await;
+        if let Some(cluster) = &self.kafka {
+            cluster.kafka.until_in_sync().await;
+        }
+    }
+
+    fn kafka_majority(&self) -> impl Iterator<Item = &PrivateKafka> {
+        self.kafka.iter().flat_map(|cluster| [2, 3].map(|id| cluster.kafka.broker(id)))
     }
 }
 

@@ -16,7 +16,7 @@ pub enum Fault {
     BadDeploy,
     DependencyOutage,
     DatabaseOutage,
-    /// One worker's connections to the broker go silent, and stay half-open.
+    /// One worker's connections, or all those to one Kafka broker, go silent, and stay half-open.
     SilentConnection,
     /// The same for all workers, and for over a minute.
     SilentBroker,

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 const RESTART_DELAY: Duration = Duration::from_millis(200);
 
 pub struct Supervisor {
-    pub broker_link: Proxy,
+    pub broker_link: Option<Proxy>,
     pub database_link: Proxy,
     log: PathBuf,
     kill: Notify,
@@ -26,7 +26,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(broker_link: Proxy, database_link: Proxy, log: PathBuf) -> Self {
+    pub fn new(broker_link: Option<Proxy>, database_link: Proxy, log: PathBuf) -> Self {
         let (kill, is_ready, deliveries) = Default::default();
         Self { broker_link, database_link, log, kill, is_ready, deliveries }
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use futures_util::future::{join_all, select_all};
 use handstamp_tests::{AfterSilence, Proxy};
 use serde_json::json;
@@ -74,6 +74,10 @@ impl<'a> QueueTestbed<'a> {
 
     fn supervisors(&self) -> impl Iterator<Item = &Supervisor> {
         self.workers.iter().map(|(supervisor, _)| supervisor)
+    }
+
+    fn broker_links(&self) -> impl Iterator<Item = &Proxy> {
+        self.supervisors().filter_map(|worker| worker.broker_link.as_ref()).chain(self.broker.shared_links())
     }
 
     pub async fn supervise(&self) -> Result<Infallible> {
@@ -151,12 +155,12 @@ impl<'a> QueueTestbed<'a> {
                 tokio::join!(outage, self.publish(BURST, 0)).1?;
             }
             Fault::SilentConnection => {
-                self.workers[0].0.broker_link.silence_for(OUTAGE, AfterSilence::HalfOpen).await;
+                let link = self.broker_links().next().context("the broker has no proxy")?;
+                link.silence_for(OUTAGE, AfterSilence::HalfOpen).await;
             }
             Fault::SilentBroker => {
                 join_all(
-                    self.supervisors()
-                        .map(|worker| worker.broker_link.silence_for(LONG_OUTAGE, AfterSilence::HalfOpen)),
+                    self.broker_links().map(|link| link.silence_for(LONG_OUTAGE, AfterSilence::HalfOpen)),
                 )
                 .await;
             }
@@ -187,6 +191,9 @@ impl<'a> QueueTestbed<'a> {
         report
             .failures
             .extend(self.ledger.audit(report.events, self.is_keyed, &mut report.violations).await?);
+        if !self.broker.keeps_order() {
+            report.violations.out_of_order = 0;
+        }
         let mut queue = self.queue.into_inner();
         report.violations.stuck = (report.violations.lost > 0 && queue.backlog().await? > 0).into();
         queue.delete().await
