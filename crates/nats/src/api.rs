@@ -1,0 +1,163 @@
+//! The parts of JetStream's JSON API that the source and sink read. Durations are in nanoseconds, and a limit that is
+//! zero or negative does not apply.
+
+use std::fmt;
+
+use handstamp_core::source::SourceError;
+use serde::Deserialize;
+
+/// An error that JetStream returned.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ApiError {
+    /// The class of the error, as in HTTP.
+    pub code: u16,
+    pub err_code: u32,
+    pub description: String,
+}
+
+impl ApiError {
+    pub const CONSUMER_NOT_FOUND: u32 = 10_014;
+    pub const NOT_ENABLED_FOR_ACCOUNT: u32 = 10_039;
+    pub const STREAM_NOT_FOUND: u32 = 10_059;
+    pub const NOT_ENABLED: u32 = 10_076;
+    pub const STORE_FAILED: u32 = 10_077;
+    pub const STREAM_SEALED: u32 = 10_109;
+    pub const CONSUMER_EXISTS: u32 = 10_148;
+
+    pub fn classify(self) -> SourceError {
+        let remedy = match (self.err_code, self.code) {
+            (Self::STREAM_NOT_FOUND, _) => "create the stream, or check its name and the user's account",
+            (Self::NOT_ENABLED | Self::NOT_ENABLED_FOR_ACCOUNT, _) => {
+                "enable JetStream for the user's account"
+            }
+            (_, 400) => "check the source's options against the stream's settings and the account's limits",
+            _ => return SourceError::unavailable(format!("JetStream request failed: {self}")),
+        };
+        SourceError::Misconfigured(format!("JetStream refused the request: {self}; {remedy}"))
+    }
+}
+
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (error {})", self.description, self.err_code)
+    }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct StreamInfo {
+    pub created: String,
+    pub config: StreamConfig,
+    pub state: StreamState,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct StreamConfig {
+    pub retention: String,
+    pub storage: String,
+    pub discard: String,
+    pub persist_mode: String,
+    pub num_replicas: u32,
+    pub max_age: i64,
+    pub max_msgs: i64,
+    pub max_bytes: i64,
+    pub max_msgs_per_subject: i64,
+    pub discard_new_per_subject: bool,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct StreamState {
+    pub first_seq: u64,
+    pub last_seq: u64,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct ConsumerInfo {
+    pub created: String,
+    pub config: ConsumerConfig,
+    pub delivered: Sequences,
+    /// Every delivery up to this one is acknowledged.
+    pub ack_floor: Sequences,
+    pub num_ack_pending: u64,
+    /// The number of messages that were never delivered.
+    pub num_pending: u64,
+    #[serde(default)]
+    pub paused: bool,
+    #[serde(default)]
+    pub priority_groups: Vec<PriorityGroupState>,
+}
+
+impl ConsumerInfo {
+    /// Returns the stream sequence up to which the consumer needs no message.
+    pub fn floor(&self) -> u64 {
+        self.ack_floor.stream_seq.max(self.config.opt_start_seq.saturating_sub(1))
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConsumerConfig {
+    pub opt_start_seq: u64,
+    pub ack_policy: String,
+    pub ack_wait: i64,
+    pub backoff: Vec<i64>,
+    pub max_deliver: i64,
+    pub filter_subject: String,
+    pub filter_subjects: Vec<String>,
+    pub deliver_subject: String,
+    pub headers_only: bool,
+    pub mem_storage: bool,
+    pub inactive_threshold: i64,
+    pub max_batch: i64,
+    pub max_bytes: i64,
+    pub max_expires: i64,
+    pub priority_groups: Vec<String>,
+    pub priority_policy: String,
+    pub priority_timeout: i64,
+}
+
+impl ConsumerConfig {
+    /// Returns whether the server delivers to one client at a time.
+    pub fn is_pinned(&self) -> bool {
+        self.priority_policy == "pinned_client"
+    }
+
+    pub fn filters(&self) -> impl Iterator<Item = &String> {
+        self.filter_subjects.iter().chain([&self.filter_subject]).filter(|filter| !filter.is_empty())
+    }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Sequences {
+    pub consumer_seq: u64,
+    pub stream_seq: u64,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct PriorityGroupState {
+    #[serde(default)]
+    pub pinned_client_id: String,
+}
+
+/// A stream's confirmation that it has stored a message, now or earlier.
+#[derive(Deserialize)]
+pub(crate) struct PublishAck {
+    pub stream: String,
+    pub seq: u64,
+}
+
+/// Parses a response, which is either a `T` or an error.
+pub(crate) fn parse<T: serde::de::DeserializeOwned>(
+    payload: &[u8],
+) -> serde_json::Result<Result<T, ApiError>> {
+    #[derive(Deserialize)]
+    struct Envelope {
+        error: Option<ApiError>,
+    }
+
+    match serde_json::from_slice::<Envelope>(payload)?.error {
+        Some(error) => Ok(Err(error)),
+        None => serde_json::from_slice(payload).map(Ok),
+    }
+}

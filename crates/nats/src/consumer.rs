@@ -1,0 +1,208 @@
+//! A durable consumer on the server.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use handstamp_core::source::{Demand, SourceError};
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use crate::api::{ApiError, ConsumerInfo, StreamInfo};
+use crate::connection::Connection;
+use crate::settings;
+
+const PRIORITY_GROUP: &str = "handstamp";
+
+/// Names a durable consumer, and describes the one to create if it is missing.
+#[derive(Clone, Debug)]
+pub(crate) struct ConsumerSpec {
+    pub stream: String,
+    pub name: String,
+    pub subjects: BTreeSet<String>,
+    pub hold: Duration,
+}
+
+pub(crate) struct Consumer {
+    pub connection: Connection,
+    pub spec: ConsumerSpec,
+    /// The stream as it was when the consumer was opened.
+    pub stream: StreamInfo,
+    /// The consumer as it was when it was opened.
+    pub opened: ConsumerInfo,
+    /// Whether the consumer has been deleted since. Its successor may have the same name and sequence numbers.
+    is_deleted: AtomicBool,
+}
+
+impl Consumer {
+    /// Finds or creates the consumer, and checks its settings.
+    pub async fn open(
+        connection: Connection,
+        spec: ConsumerSpec,
+        demand: &Demand,
+    ) -> Result<Self, SourceError> {
+        let stream = stream_info(&connection, &spec).await?;
+        let opened = match consumer_info(&connection, &spec).await? {
+            Some(info) => info,
+            None => create(&connection, &spec, &stream, demand).await?,
+        };
+        settings::check(&opened.config, &spec.subjects).map_err(|reason| {
+            SourceError::Misconfigured(format!("JetStream consumer `{}` {reason}", spec.name))
+        })?;
+        if demand.ordered && opened.config.is_pinned() {
+            require_reset(&connection)?;
+        }
+        Ok(Self { connection, spec, stream, opened, is_deleted: AtomicBool::new(false) })
+    }
+
+    /// Returns whether receipts are still valid, as far as earlier requests have shown.
+    pub fn is_current(&self) -> bool {
+        self.connection.is_intact() && !self.is_deleted.load(Ordering::Relaxed)
+    }
+
+    pub fn check_current(&self) -> Result<(), SourceError> {
+        if self.is_deleted.load(Ordering::Relaxed) {
+            return Err(self.deleted());
+        }
+        if !self.connection.is_intact() {
+            return Err(SourceError::unavailable("the connection to NATS broke"));
+        }
+        Ok(())
+    }
+
+    /// Records that the consumer was deleted, and returns the error to report.
+    pub fn deleted(&self) -> SourceError {
+        self.is_deleted.store(true, Ordering::Relaxed);
+        SourceError::unavailable(format!("JetStream consumer `{}` or its stream was deleted", self.spec.name))
+    }
+
+    /// Returns the consumer's state. Fails if it was deleted, even if it has been recreated.
+    pub async fn info(&self) -> Result<ConsumerInfo, SourceError> {
+        self.check_current()?;
+        let info = consumer_info(&self.connection, &self.spec).await?;
+        info.filter(|info| info.created == self.opened.created).ok_or_else(|| self.deleted())
+    }
+
+    pub async fn last_sequence(&self) -> Result<u64, SourceError> {
+        Ok(stream_info(&self.connection, &self.spec).await?.state.last_seq)
+    }
+
+    /// Returns a position from which [`first_sequence`] resumes.
+    pub fn bookmark(&self, info: &ConsumerInfo) -> String {
+        format!("{} {}", info.floor(), self.stream.created)
+    }
+
+    pub fn priority_group(&self) -> Option<&String> {
+        self.opened.config.priority_groups.first()
+    }
+
+    pub fn pull_subject(&self) -> String {
+        self.connection.subject(&self.spec.operation("MSG.NEXT"))
+    }
+
+    /// Makes the server deliver everything after the acknowledgement floor again, in order and numbered from 1.
+    pub async fn reset(&self) -> Result<(), SourceError> {
+        self.command("RESET", None).await
+    }
+
+    /// Lets another worker read at once, if `pin` is still the current one.
+    pub async fn unpin(&self, pin: &str) -> Result<(), SourceError> {
+        let groups = self.info().await?.priority_groups;
+        if groups.iter().any(|group| group.pinned_client_id == pin) {
+            self.command("UNPIN", Some(json!({ "group": self.priority_group() }))).await?;
+        }
+        Ok(())
+    }
+
+    async fn command(&self, verb: &str, body: Option<Value>) -> Result<(), SourceError> {
+        let response = self.connection.call::<IgnoredAny>(&self.spec.operation(verb), body).await?;
+        response.map(|_| ()).map_err(ApiError::classify)
+    }
+}
+
+impl ConsumerSpec {
+    fn operation(&self, verb: &str) -> String {
+        format!("CONSUMER.{verb}.{}.{}", self.stream, self.name)
+    }
+}
+
+async fn stream_info(connection: &Connection, spec: &ConsumerSpec) -> Result<StreamInfo, SourceError> {
+    connection.call(&format!("STREAM.INFO.{}", spec.stream), None).await?.map_err(ApiError::classify)
+}
+
+/// Returns `None` if the consumer or its stream does not exist.
+async fn consumer_info(
+    connection: &Connection,
+    spec: &ConsumerSpec,
+) -> Result<Option<ConsumerInfo>, SourceError> {
+    match connection.call(&spec.operation("INFO"), None).await? {
+        Ok(info) => Ok(Some(info)),
+        Err(ApiError { err_code: ApiError::CONSUMER_NOT_FOUND | ApiError::STREAM_NOT_FOUND, .. }) => Ok(None),
+        Err(error) => Err(error.classify()),
+    }
+}
+
+async fn create(
+    connection: &Connection,
+    spec: &ConsumerSpec,
+    stream: &StreamInfo,
+    demand: &Demand,
+) -> Result<ConsumerInfo, SourceError> {
+    let hold = u64::try_from(spec.hold.as_nanos()).unwrap_or(u64::MAX);
+    let mut config = json!({
+        "durable_name": spec.name,
+        "deliver_policy": "all",
+        "ack_policy": "explicit",
+        "ack_wait": hold,
+        "max_deliver": -1,
+        // Each worker limits what it holds.
+        "max_ack_pending": -1,
+    });
+    if !spec.subjects.is_empty() {
+        config["filter_subjects"] = json!(spec.subjects);
+    }
+    if let Some(sequence) = first_sequence(stream, demand) {
+        config["deliver_policy"] = json!("by_start_sequence");
+        config["opt_start_seq"] = json!(sequence);
+    }
+    if demand.ordered {
+        require_reset(connection)?;
+        config["priority_policy"] = json!("pinned_client");
+        config["priority_groups"] = json!([PRIORITY_GROUP]);
+        config["priority_timeout"] = json!(hold);
+    }
+    let request = json!({ "stream_name": spec.stream, "config": config, "action": "create" });
+    match connection.call(&spec.operation("CREATE"), Some(request)).await? {
+        Ok(info) => Ok(info),
+        // Another worker was faster.
+        Err(error) if error.err_code == ApiError::CONSUMER_EXISTS => {
+            consumer_info(connection, spec).await?.ok_or_else(|| SourceError::unavailable(error.to_string()))
+        }
+        Err(error) => Err(error.classify()),
+    }
+}
+
+/// Returns where a new consumer starts, or `None` for the stream's first message.
+fn first_sequence(stream: &StreamInfo, demand: &Demand) -> Option<u64> {
+    if demand.starts_at_latest {
+        return Some(stream.state.last_seq + 1);
+    }
+    let (floor, created) = demand.bookmark.as_ref()?.split_once(' ')?;
+    let floor: u64 = floor.parse().ok()?;
+    // A recreated stream numbers its messages from 1 again. A work queue has deleted what was acknowledged.
+    let applies =
+        created == stream.created && floor <= stream.state.last_seq && stream.config.retention != "workqueue";
+    applies.then(|| floor + 1)
+}
+
+fn require_reset(connection: &Connection) -> Result<(), SourceError> {
+    // The client's own version check panics on a version without a minor or patch number.
+    let version = connection.client.server_info().version;
+    let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
+    if numbers.as_slice() >= [2, 14].as_slice() {
+        return Ok(());
+    }
+    Err(SourceError::Misconfigured(format!(
+        "ordered reading needs NATS 2.14 or later, and the server is {version}; upgrade it, or set `order = none`"
+    )))
+}

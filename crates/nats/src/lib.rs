@@ -1,0 +1,19 @@
+//! The NATS JetStream source and sink.
+//!
+//! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
+#![cfg(feature = "client")]
+
+mod api;
+mod connection;
+mod consumer;
+mod delivery;
+mod endpoint;
+mod reader;
+mod session;
+mod settings;
+mod sink;
+mod source;
+
+pub use endpoint::NatsEndpoint;
+pub use sink::NatsSink;
+pub use source::NatsStream;

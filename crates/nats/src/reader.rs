@@ -1,0 +1,276 @@
+//! Pulls messages, and keeps them in order.
+//!
+//! JetStream redelivers a dead worker's messages after newer ones. An ordered reader therefore passes a message on only
+//! if every earlier one is acknowledged or was passed on by this reader. It knows this while the server pins it and
+//! the consumer sequence has no gap. Otherwise it resets the consumer to its acknowledgement floor. Order does not
+//! depend on the pin's timing: two workers that both believe they are pinned each apply messages in order.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use async_nats::{Message, Subject, Subscriber};
+use futures_util::{FutureExt as _, StreamExt as _};
+use handstamp_core::source::{Delivery, Demand, SourceError};
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::connection::lock;
+use crate::consumer::Consumer;
+use crate::delivery::StreamMessage;
+use crate::settings;
+
+/// How long a receive that has a message waits for the rest of a burst.
+const LINGER: Duration = Duration::from_millis(1);
+/// The longest pull, which bounds how late a broken connection is noticed.
+const MAX_EXPIRY: Duration = Duration::from_secs(2);
+/// How long after a pull's expiry its status may arrive.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// What the server adds to a message's size for subjects and its own headers.
+const MAX_OVERHEAD_BYTES: usize = 16 << 10;
+
+/// The id under which the server delivers to this worker alone.
+pub(crate) type Pin = Mutex<Option<String>>;
+
+pub(crate) struct Reader {
+    inbox: String,
+    subscriber: Subscriber,
+    is_ordered: bool,
+    max_bytes: usize,
+    /// The request that the server is still filling. It can outlast a receive.
+    pull: Option<Pull>,
+    pulls: u64,
+    /// The consumer sequence that continues this reader's deliveries without a gap.
+    next_delivery: u64,
+    /// The stream sequence of the latest first delivery, unless another worker may have received later ones.
+    newest: Option<u64>,
+    /// The highest stream sequence that was delivered before a reset, which clears the server's delivery counts.
+    delivered_before_reset: u64,
+    /// Whether a gap in the stream sequence proves that unread messages were deleted.
+    detects_loss: bool,
+    lost: u64,
+    ready: VecDeque<Delivery<Subject>>,
+}
+
+struct Pull {
+    reply: String,
+    batch: usize,
+    received: usize,
+    deadline: Instant,
+}
+
+impl Reader {
+    pub async fn new(consumer: &Consumer, demand: &Demand) -> Result<Self, SourceError> {
+        let (inbox, subscriber) = subscribe(consumer).await?;
+        let Consumer { stream, opened, .. } = consumer;
+        let detects_loss = stream.config.retention == "limits" && opened.config.filters().next().is_none();
+        let position = opened.delivered.stream_seq.max(opened.floor());
+        let has_position =
+            opened.delivered.consumer_seq > 0 || demand.bookmark.is_some() && opened.config.opt_start_seq > 1;
+        Ok(Self {
+            inbox,
+            subscriber,
+            is_ordered: demand.ordered && opened.config.is_pinned(),
+            max_bytes: demand.max_bytes,
+            pull: None,
+            pulls: 0,
+            next_delivery: 0,
+            newest: None,
+            delivered_before_reset: 0,
+            detects_loss,
+            lost: if detects_loss && has_position {
+                stream.state.first_seq.saturating_sub(position + 1)
+            } else {
+                0
+            },
+            ready: VecDeque::new(),
+        })
+    }
+
+    pub async fn receive(
+        &mut self,
+        consumer: &Consumer,
+        pin: &Pin,
+        room: usize,
+        wait: Duration,
+    ) -> Result<Vec<Delivery<Subject>>, SourceError> {
+        let (mut deadline, mut bytes) = (Instant::now() + wait, 0);
+        while self.ready.len() < room && bytes < self.max_bytes.max(1) {
+            consumer.check_current()?;
+            if !self.ready.is_empty() || self.lost > 0 {
+                deadline = deadline.min(Instant::now() + LINGER);
+            }
+            let pull_deadline = match self.pull.as_ref().map(|pull| pull.deadline) {
+                Some(pull_deadline) => pull_deadline,
+                None if !self.ready.is_empty() => break,
+                None => self.request(consumer, pin, room).await?,
+            };
+            match timeout_at(deadline.min(pull_deadline), self.subscriber.next()).await {
+                Ok(Some(message)) if message.reply.is_some() => {
+                    bytes += message.length;
+                    self.on_message(consumer, pin, message).await?;
+                }
+                Ok(Some(status)) => {
+                    self.on_status(consumer, pin, &status).await?;
+                    if self.pull.is_none() && Instant::now() >= deadline {
+                        break;
+                    }
+                }
+                Ok(None) => return Err(SourceError::unavailable("the connection to NATS closed")),
+                Err(_) if deadline <= pull_deadline => break,
+                // A server that loses the leadership or denies the request sends no status.
+                Err(_) => {
+                    self.pull = None;
+                    consumer.connection.check_permissions()?;
+                    consumer.info().await?;
+                }
+            }
+        }
+        if self.lost > 0 {
+            let cause =
+                "they were removed before their delivery; raise the stream's limits, or set `discard: new`";
+            return Err(SourceError::Lost { messages: mem::take(&mut self.lost), cause: cause.into() });
+        }
+        let count = room.min(self.ready.len());
+        Ok(self.ready.drain(..count).collect())
+    }
+
+    /// Stops receiving. Returns the acknowledgement subjects of the messages that the worker has not seen.
+    pub async fn stop(&mut self) -> Vec<Subject> {
+        let mut unseen: Vec<_> = self.ready.drain(..).map(|delivery| delivery.receipt).collect();
+        while let Some(Some(message)) = tokio::task::unconstrained(self.subscriber.next()).now_or_never() {
+            unseen.extend(message.reply);
+        }
+        let _disconnected = self.subscriber.unsubscribe().await;
+        unseen
+    }
+
+    /// Sends a pull, and returns when to give up on it.
+    ///
+    /// It does not use `no_wait`, which the server refuses while other workers' pulls ask for more than there is.
+    async fn request(&mut self, consumer: &Consumer, pin: &Pin, room: usize) -> Result<Instant, SourceError> {
+        let (client, config) = (&consumer.connection.client, &consumer.opened.config);
+        let limit = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let pin = lock(pin).clone();
+        // The first message under a new pin may be discarded by a reset.
+        let batch = if self.is_ordered && pin.is_none() { 1 } else { room.min(limit(config.max_batch)) };
+        // Each pull renews the pin.
+        let expiry = (settings::hold(config) / 3)
+            .min(MAX_EXPIRY)
+            .min(settings::duration(config.max_expires).unwrap_or(MAX_EXPIRY));
+        let request = json!({
+            "batch": batch,
+            "max_bytes": self.max_bytes.max(client.max_payload() + MAX_OVERHEAD_BYTES).min(limit(config.max_bytes)),
+            "expires": u64::try_from(expiry.as_nanos()).unwrap_or(u64::MAX),
+            "group": consumer.priority_group(),
+            "id": pin,
+        });
+        self.pulls += 1;
+        let reply = format!("{}.{}", self.inbox, self.pulls);
+        let sent =
+            client.publish_with_reply(consumer.pull_subject(), reply.clone(), request.to_string().into());
+        sent.await.map_err(SourceError::unavailable)?;
+        let deadline = Instant::now() + expiry + STATUS_TIMEOUT;
+        self.pull = Some(Pull { reply, batch, received: 0, deadline });
+        Ok(deadline)
+    }
+
+    async fn on_message(
+        &mut self,
+        consumer: &Consumer,
+        pin: &Pin,
+        message: Message,
+    ) -> Result<(), SourceError> {
+        let message = StreamMessage::parse(message).ok_or_else(|| {
+            SourceError::unavailable("JetStream sent a message with an unknown reply subject")
+        })?;
+        self.pull.take_if(|pull| {
+            pull.received += 1;
+            pull.received >= pull.batch
+        });
+        let has_same_pin = !consumer.opened.config.is_pinned() || lock(pin).as_deref() == message.pin();
+        if !has_same_pin {
+            *lock(pin) = message.pin().map(str::to_owned);
+        }
+        if !has_same_pin || message.consumer_sequence != self.next_delivery {
+            self.newest = None;
+            if self.is_ordered && self.rewind(consumer, &message).await? {
+                return Ok(());
+            }
+        }
+        self.next_delivery = message.consumer_sequence + 1;
+        let sequence = message.stream_sequence;
+        let is_new = message.deliveries == 1 && sequence > self.delivered_before_reset;
+        if is_new && self.detects_loss {
+            self.lost +=
+                self.newest.replace(sequence).map_or(0, |newest| sequence.saturating_sub(newest + 1));
+        }
+        let mut delivery = message.into_delivery(&consumer.spec.stream);
+        delivery.redelivered = !is_new;
+        delivery.order = self.is_ordered.then(|| "stream".into());
+        self.ready.push_back(delivery);
+        Ok(())
+    }
+
+    /// Resets the consumer if a delivery before `message` is unacknowledged. Returns whether it did.
+    async fn rewind(&mut self, consumer: &Consumer, message: &StreamMessage) -> Result<bool, SourceError> {
+        // If a request fails, the next message must not look like a continuation.
+        self.next_delivery = 0;
+        let info = consumer.info().await?;
+        if info.ack_floor.consumer_seq + 1 == message.consumer_sequence {
+            return Ok(false);
+        }
+        // A new inbox discards what is in flight, whose numbers could be mistaken for those after the reset.
+        let _disconnected = self.subscriber.unsubscribe().await;
+        (self.inbox, self.subscriber) = subscribe(consumer).await?;
+        self.pull = None;
+        self.delivered_before_reset =
+            self.delivered_before_reset.max(info.delivered.stream_seq).max(message.stream_sequence);
+        consumer.reset().await?;
+        self.next_delivery = 1;
+        Ok(true)
+    }
+
+    async fn on_status(
+        &mut self,
+        consumer: &Consumer,
+        pin: &Pin,
+        status: &Message,
+    ) -> Result<(), SourceError> {
+        let Some(pull) = self.pull.take_if(|pull| pull.reply == status.subject.as_str()) else {
+            return Ok(());
+        };
+        let code = status.status.map_or(0, |code| code.as_u16());
+        match (code, status.description.as_deref().unwrap_or_default()) {
+            (404 | 408, _) | (409, "Batch Completed") => {}
+            (409, "Message Size Exceeds MaxBytes") if pull.received > 0 => {}
+            (409, "Message Size Exceeds MaxBytes") => {
+                return Err(SourceError::Misconfigured(
+                    "the next message is larger than a pull may be; raise the consumer's `max_bytes`".into(),
+                ));
+            }
+            (409, "Consumer Deleted") => return Err(consumer.deleted()),
+            (423, _) => *lock(pin) = None,
+            // The consumer is electing a leader, or it is gone.
+            (409, "Leadership Change") | (503, _) => {
+                sleep(RETRY_DELAY).await;
+                consumer.info().await?;
+            }
+            (code, description) => {
+                return Err(SourceError::unavailable(format!(
+                    "JetStream refused a pull: {code} {description}"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn subscribe(consumer: &Consumer) -> Result<(String, Subscriber), SourceError> {
+    let client = &consumer.connection.client;
+    let inbox = client.new_inbox();
+    let subscriber = client.subscribe(format!("{inbox}.*")).await.map_err(SourceError::unavailable)?;
+    Ok((inbox, subscriber))
+}
