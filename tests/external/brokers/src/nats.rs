@@ -96,6 +96,11 @@ impl NatsQueue {
         call(&self.client, &format!("CONSUMER.{verb}.{}.{DURABLE}", self.name), body).await
     }
 
+    #[must_use]
+    pub fn is_ordered(&self) -> bool {
+        self.consumer == Some(pinned())
+    }
+
     /// Returns a subject of this stream.
     #[must_use]
     pub fn subject(&self, token: &str) -> String {
