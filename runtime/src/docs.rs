@@ -43,6 +43,7 @@ macro_rules! page {
         #[doc = "[mechanisms#relay-rounds]: crate::docs::mechanisms#relay-rounds"]
         #[doc = "[mechanisms#stalls]: crate::docs::mechanisms#stalls"]
         #[doc = "[metrics]: crate::docs::metrics"]
+        #[doc = "[nats]: crate::docs::nats"]
         #[doc = "[operations]: crate::docs::operations"]
         #[doc = "[operations#database-restore-and-failover]: crate::docs::operations#database-restore-and-failover"]
         #[doc = "[operations#pause-a-consumer]: crate::docs::operations#pause-a-consumer"]
@@ -71,6 +72,7 @@ macro_rules! page {
         #[doc = "[verification]: crate::docs::verification"]
         #[doc = "[versions]: crate::docs::versions"]
         #[doc = "[webhooks]: crate::docs::webhooks"]
+        #[doc = "[writing-a-source]: crate::docs::writing_a_source"]
         #[doc = ""]
         #[doc = include_str!(concat!("../docs/", $file))]
         pub mod $module {}
@@ -110,11 +112,14 @@ page!(upgrading, "operations/upgrading.md");
 page!(verification, "reference/verification.md");
 page!(versions, "reference/versions.md");
 page!(webhooks, "sources/webhooks.md");
+page!(writing_a_source, "sources/writing-a-source.md");
 
 /// The regression cases are listed in the repository's `tests/cases.md`. See also [`verification`].
 pub mod cases {}
 
 // tests/external/brokers runs the doctests of these pages, which need broker clients.
+#[cfg(not(doctest))]
+page!(nats, "sources/nats.md");
 #[cfg(not(doctest))]
 page!(pubsub, "sources/pubsub.md");
 #[cfg(not(doctest))]

@@ -170,6 +170,9 @@ pub use handstamp_kafka::{Kafka, KafkaConfigError, OAuthToken, Partitioner, Publ
 #[cfg(feature = "kafka")]
 pub use handstamp_macros::consumers;
 pub use handstamp_macros::idempotent;
+#[cfg(feature = "nats")]
+#[doc(inline)]
+pub use handstamp_nats::{NatsEndpoint, NatsSink, NatsStream};
 #[doc(inline)]
 pub use handstamp_ops::health::{
     Health, HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,

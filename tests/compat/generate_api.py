@@ -59,6 +59,7 @@ FEATURES = {
         "redis": r"handstamp::RedisStream",
         "sqs": r"handstamp::Sqs",
         "pubsub": r"handstamp::PubSub",
+        "nats": r"handstamp::Nats",
     },
 }
 

@@ -16,6 +16,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("avro", "core"),
     ("inbox", "core flow macros sqlx"),
     ("kafka", "core flow rdkafka"),
+    ("nats", "core"),
     ("pubsub", "core"),
     ("rabbitmq", "core"),
     ("redis", "core redis"),
@@ -25,7 +26,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("http", "core inbox ops sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
     ("testing", "core inbox sqlx"),
-    ("handstamp", "avro cli core flow http inbox kafka macros ops pubsub rabbitmq redis share-groups sqs testing sqlx"),
+    ("handstamp", "avro cli core flow http inbox kafka macros nats ops pubsub rabbitmq redis share-groups sqs testing sqlx"),
 ];
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use expect_test::expect_file;
 
-const INNER: [&str; 14] = [
+const INNER: [&str; 15] = [
     "avro",
     "testing",
     "flow",
@@ -23,6 +23,7 @@ const INNER: [&str; 14] = [
     "http",
     "cli",
     "share_groups",
+"nats",
 ];
 
 #[test]

@@ -2,7 +2,7 @@
 # Each has NAME_install, which fills the folder $1, and NAME_serve, which runs that folder's server from its data folder.
 # shellcheck shell=bash
 
-BROKERS=(rabbitmq redis elasticmq moto pubsub)
+BROKERS=(rabbitmq redis elasticmq moto pubsub nats)
 
 is_broker() { [[ " ${BROKERS[*]} " == *" $1 "* ]]; }
 
@@ -12,6 +12,7 @@ broker_version() {
         redis) echo 8.8.0 ;;
         elasticmq) echo 1.7.1 ;;
         moto) echo 5.2.7 ;;
+        nats) echo 2.15.3 ;;
         pubsub) cat "$ROOT"/tests/scripts/provision/pubsub/* | sha256sum | cut -c 1-12 ;;
     esac
 }
@@ -179,6 +180,7 @@ broker_env() {
                 RABBITMQ_MANAGEMENT_URL "http://127.0.0.1:$((port + 1000))" BROKER_TLS_DIR "$TLS_DIR"
             ;;
         redis) set -- REDIS_TLS_URL "rediss://127.0.0.1:$((port + 1))" BROKER_TLS_DIR "$TLS_DIR" ;;
+        nats) set -- BROKER_TLS_DIR "$TLS_DIR" ;;
         elasticmq | moto) set -- AWS_EC2_METADATA_DISABLED true ;;
         pubsub) set -- PUBSUB_TLS_URL "https://127.0.0.1:$((port + 1))" BROKER_TLS_DIR "$TLS_DIR" ;;
     esac

@@ -40,6 +40,7 @@ address() {
         postgres) echo "postgres://postgres@127.0.0.1:$(port postgres)/postgres" ;;
         kafka | pubsub) echo "127.0.0.1:$(port "$1")" ;;
         rabbitmq) echo "amqp://guest:guest@127.0.0.1:$(port rabbitmq)/%2f" ;;
+        nats) echo "nats://127.0.0.1:$(port nats)" ;;
         redis) echo "redis://127.0.0.1:$(port redis)" ;;
         elasticmq | moto) echo "http://127.0.0.1:$(port "$1")" ;;
     esac
@@ -104,6 +105,7 @@ take_port() {
         elasticmq) port=23524 ;;
         moto) port=23700 ;;
         pubsub) port=23884 ;;
+        nats) port=24222 ;;
     esac
     port=$(cat "$dir/port" 2>/dev/null || echo "$port")
     (

@@ -81,11 +81,23 @@ pub async fn a_database_outage_loses_nothing(queue: &impl TestQueue) {
     sleep(3 * scene.hold + max_hold).await;
     let restarted = scene.start(Fault::None);
     let controls = Arc::clone(&restarted.controls);
-    assert!(matches!(restarted.stop().await, Err(WorkerError::Database(_))));
-    assert_eq!((controls.lock().receives, worker.controls.lock().acked()), (0, 0));
+    assert!(
+        matches!(restarted.stop().await, Err(WorkerError::Database(_))),
+        "a worker started during the outage"
+    );
+    assert_eq!(
+        (controls.lock().receives, worker.controls.lock().acked()),
+        (0, 0),
+        "a worker received or acknowledged during the outage"
+    );
     let received = worker.controls.lock().received.clone();
     for message in &received {
-        assert_eq!(received.iter().filter(|other| event_id(other) == event_id(message)).count(), 1);
+        assert_eq!(
+            received.iter().filter(|other| event_id(other) == event_id(message)).count(),
+            1,
+            "{} was redelivered while the worker held it",
+            event_id(message)
+        );
     }
     scene.set_failing(&["inbox", "queues"], false).await;
     scene.verify(worker, &sent, &[]).await;
@@ -98,7 +110,7 @@ pub async fn nothing_is_acknowledged_before_its_commit(queue: &impl TestQueue) {
     let worker = scene.start(Fault::None);
     until("the message arrives", async || !worker.controls.lock().received.is_empty()).await;
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(worker.controls.lock().acked(), 0);
+    assert_eq!(worker.controls.lock().acked(), 0, "the message was acknowledged without a dead letter");
     scene.set_failing(&["dead_letters"], false).await;
     until("it is acknowledged", async || worker.controls.lock().acked() > 0).await;
     scene.verify(worker, &[], &["rejected"]).await;
@@ -121,7 +133,11 @@ pub async fn a_slow_handler_keeps_its_messages(queue: &impl TestQueue) {
     let [first, second] = workers;
     first.stop().await.expect("a clean shutdown");
     scene.verify(second, &sent, &[]).await;
-    assert_eq!(controls.iter().map(|control| control.lock().received.len()).sum::<usize>(), sent.len());
+    assert_eq!(
+        controls.iter().map(|control| control.lock().received.len()).sum::<usize>(),
+        sent.len(),
+        "held messages were redelivered"
+    );
 }
 
 /// A worker resumes with expired deliveries after another may have taken over.
@@ -137,7 +153,11 @@ pub async fn a_frozen_worker_harms_nothing(queue: &impl TestQueue) {
     until("the late acknowledgement", async || frozen.controls.lock().acked() > 0).await;
     frozen.stop().await.expect("a clean shutdown");
     scene.verify(other, &sent, &[]).await;
-    assert!(!queue.is_ordered() || scene.effects().await.is_sorted(), "{:?}", scene.effects().await);
+    assert!(
+        !queue.is_ordered() || scene.effects().await.is_sorted(),
+        "the events were reordered: {:?}",
+        scene.effects().await
+    );
 }
 
 async fn receive_one<S: Source>(source: &S) -> Delivery<S::Receipt> {
@@ -180,7 +200,7 @@ pub async fn failed_acknowledgements_are_repeated(queue: &impl TestQueue) {
     let acks = controls.lock().acks.concat();
     let counts: Vec<_> =
         sent.iter().map(|message| acks.iter().filter(|id| **id == event_id(message)).count()).collect();
-    assert_eq!(counts, [1, 2, 1, 2, 1, 2]);
+    assert_eq!(counts, [1, 2, 1, 2, 1, 2], "the acknowledgements per event differ");
 }
 
 /// One rejected message of a batch is parked, and can be replayed.
@@ -189,7 +209,11 @@ pub async fn a_bad_message_alone_is_parked(queue: &impl TestQueue) {
     let scene = Scene::new(queue, &sent).await;
     let worker = scene.start(Fault::None);
     until("all are acknowledged", async || worker.controls.lock().acked() >= sent.len()).await;
-    assert_eq!((scene.effects().await.len(), scene.dead_letters().await.len()), (70, 1));
+    assert_eq!(
+        (scene.effects().await.len(), scene.dead_letters().await.len()),
+        (70, 1),
+        "the numbers of effects and dead letters differ"
+    );
     worker.controls.lock().is_fixed = true;
     replays::request(&scene.pool, &Selection::default()).await.expect("a replay request");
     scene.verify(worker, &sent, &[]).await;
@@ -247,7 +271,7 @@ pub async fn order_survives_retries_and_kills(queue: &impl TestQueue) {
     let numbers: Vec<u32> =
         scene.effects().await.iter().filter_map(|id| id.split_once('-')?.1.parse().ok()).collect();
     let is_ordered = (0..3).all(|unit| numbers.iter().filter(|number| *number % 3 == unit).is_sorted());
-    assert!(is_ordered || !queue.is_ordered(), "{numbers:?}");
+    assert!(is_ordered || !queue.is_ordered(), "a unit was reordered: {numbers:?}");
 }
 
 /// With `order = key`, a message that keeps failing delays only its own key.
@@ -258,7 +282,10 @@ pub async fn a_blocked_unit_blocks_no_other(queue: &impl TestQueue) {
     scene.until_applied(40).await;
     worker.controls.lock().is_fixed = true;
     scene.verify(worker, &sent, &[]).await;
-    assert!(!queue.is_ordered() || scene.effects().await[40..] == ["waits", "behind"]);
+    assert!(
+        !queue.is_ordered() || scene.effects().await[40..] == ["waits", "behind"],
+        "the blocked unit was reordered"
+    );
 }
 
 /// A shutdown during a long poll acknowledges what is committed, and returns the rest.
@@ -274,7 +301,11 @@ pub async fn shutdown_releases_unfinished_messages(queue: &impl TestQueue) {
     let controls = Arc::clone(&worker.controls);
     controls.lock().is_fixed = true;
     scene.verify(worker, &sent, &[]).await;
-    assert_eq!(controls.lock().received.iter().map(event_id).collect::<Vec<_>>(), ["hangs"]);
+    assert_eq!(
+        controls.lock().received.iter().map(event_id).collect::<Vec<_>>(),
+        ["hangs"],
+        "other messages than the unfinished one were redelivered"
+    );
 }
 
 /// The worker holds a bounded part of a backlog and processes it in batches. An idle source waits for messages.
@@ -302,7 +333,10 @@ pub async fn a_backlog_holds_back_retention(queue: &impl TestQueue) {
     let check = async || {
         for _ in 0..4 {
             sleep(Duration::from_millis(300)).await;
-            assert!(observer.done_until().await.expect("an answer").is_none_or(|time| time <= published));
+            assert!(
+                observer.done_until().await.expect("an answer").is_none_or(|time| time <= published),
+                "`done_until` is later than a message that waits"
+            );
         }
     };
     check().await;
@@ -329,7 +363,9 @@ pub async fn a_recreated_queue_starts_afresh(queue: &impl TestQueue) {
         assert!(
             received
                 .iter()
-                .all(|other| (other.id() == message.id()) == (event_id(other) == event_id(message)))
+                .all(|other| (other.id() == message.id()) == (event_id(other) == event_id(message))),
+            "{} shares its id with another event, or has two ids",
+            event_id(message)
         );
     }
 }
@@ -345,7 +381,10 @@ pub async fn misconfiguration_is_named(queue: &impl TestQueue) {
             .stop()
             .await
             .expect_err("a failure");
-        assert!(matches!(&error, WorkerError::Configuration(text) if text.contains(&name)), "{error:?}");
+        assert!(
+            matches!(&error, WorkerError::Configuration(text) if text.contains(&name)),
+            "expected a configuration error that names {name}, got {error:?}"
+        );
         assert!(!format!("{error} {error:?}").contains(secret), "the error contains the password");
     }
 }

@@ -9,15 +9,19 @@
 //! ```
 //!
 //! Each test runs real workers on a temporary SQLite database. Several wait for deliveries to expire, so give the queue
-//! the shortest deadline that the broker allows, and a delivery limit of at least 10.
+//! the shortest deadline that the broker allows, and a delivery limit of at least 10. A failure names the
+//! [rule](crate::docs::writing_a_source#test-it) that the source broke.
 #![allow(clippy::missing_panics_doc, reason = "a test fails by panicking")]
 
 mod cases;
 mod handlers;
+mod rules;
 mod scene;
 mod tap;
 
 pub use cases::*;
+#[doc(hidden)]
+pub use rules::check as __check;
 
 use super::{MemoryQueue, MemorySource};
 use handstamp_core::message::Message;
@@ -114,7 +118,9 @@ macro_rules! __conformance_tests {
     ($queue:expr; $($case:ident)*) => {$(
         #[::tokio::test(flavor = "multi_thread")]
         async fn $case() {
-            $crate::testing::conformance::$case(&$queue).await;
+            let queue = $queue;
+            let case = ::std::boxed::Box::pin($crate::testing::conformance::$case(&queue));
+            $crate::testing::conformance::__check(::std::stringify!($case), case).await;
         }
     )*};
 }

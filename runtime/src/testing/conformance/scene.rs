@@ -87,13 +87,18 @@ impl Process {
 
     pub(super) async fn kill(self) {
         drop(self.kill);
-        self.ended.await.expect("the worker does not panic").expect("the worker runs until it is killed");
+        self.ended
+            .await
+            .expect("the worker panicked; its message above names the cause")
+            .expect("the worker runs until it is killed");
     }
 
     pub(super) async fn stop(self) -> Result<(), WorkerError> {
         drop(self.stop);
         let ended = tokio::time::timeout(Duration::from_secs(30), self.ended).await;
-        ended.expect("the worker stops within the grace period").expect("the worker does not panic")
+        ended
+            .expect("the worker stops within the grace period")
+            .expect("the worker panicked; its message above names the cause")
     }
 }
 
@@ -184,10 +189,11 @@ impl<'a, Q: TestQueue> Scene<'a, Q> {
             (self.effects().await, expected.iter().map(event_id).collect::<Vec<_>>());
         effects.sort();
         expected.sort();
-        assert_eq!(effects, expected);
+        assert_eq!(effects, expected, "each event must be applied exactly once");
         assert_eq!(
             self.dead_letters().await.iter().map(|letter| &letter.reason).collect::<Vec<_>>(),
-            reasons
+            reasons,
+            "the dead letters have other reasons than expected"
         );
         let (source, _) = open(self.queue).await;
         let left = source.receive(1, quiet).await.expect("a receive");

@@ -84,7 +84,10 @@ impl Source for Tap {
     ) -> Result<Vec<Delivery<Self::Receipt>>, SourceError> {
         self.1.lock().receives += 1;
         let deliveries = self.0.receive(room, wait).await?;
-        assert!(deliveries.len() <= room, "`receive` returned more than `room` messages");
+        assert!(
+            deliveries.len() <= room,
+            "conformance rule broken: `receive` returns at most `room` messages"
+        );
         {
             let mut record = self.1.lock();
             record.received.extend(deliveries.iter().map(|delivery| delivery.message.clone()));
@@ -129,7 +132,11 @@ impl Source for Tap {
             .map(|(_, receipt)| receipt)
             .collect();
         let mut results = self.0.settle(&passing, how).await.into_iter();
-        assert_eq!(results.len(), passing.len(), "`settle` must return one result per receipt");
+        assert_eq!(
+            results.len(),
+            passing.len(),
+            "conformance rule broken: `settle` returns one result per receipt"
+        );
         let failed = || Some(Settled::Failed(SourceError::unavailable("an injected failure")));
         receipts
             .iter()

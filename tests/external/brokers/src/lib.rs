@@ -1,6 +1,8 @@
 //! Temporary queues on the servers of `tests/services`, one module per feature.
 #![allow(clippy::missing_errors_doc, reason = "every call fails if its server does")]
 
+#[cfg(feature = "nats")]
+pub mod nats;
 #[cfg(feature = "pubsub")]
 pub mod pubsub;
 #[cfg(feature = "rabbitmq")]
@@ -64,6 +66,7 @@ pub async fn http(build: impl FnOnce(reqwest::Client) -> reqwest::RequestBuilder
 }
 
 #[cfg(doctest)]
+#[cfg_attr(feature = "nats", doc = include_str!("../../../../docs/sources/nats.md"))]
 #[cfg_attr(feature = "pubsub", doc = include_str!("../../../../docs/sources/pubsub.md"))]
 #[cfg_attr(feature = "rabbitmq", doc = include_str!("../../../../docs/sources/rabbitmq.md"))]
 #[cfg_attr(feature = "redis", doc = include_str!("../../../../docs/sources/redis.md"))]

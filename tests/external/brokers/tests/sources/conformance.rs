@@ -3,7 +3,8 @@
 use anyhow::Result;
 use handstamp::source::async_trait;
 use handstamp::testing::conformance::TestQueue;
-use handstamp::{Message, RabbitMq, RedisStream};
+use handstamp::{Message, NatsStream, RabbitMq, RedisStream};
+use handstamp_brokers::nats::NatsQueue;
 use handstamp_brokers::pubsub::PubSubQueue;
 use handstamp_brokers::rabbitmq::RabbitQueue;
 use handstamp_brokers::redis::RedisQueue;
@@ -30,6 +31,7 @@ trait Tune: Queue {
     }
 }
 
+impl Tune for NatsQueue {}
 impl Tune for RabbitQueue {}
 impl Tune for RedisQueue {}
 impl Tune for PubSubQueue {}
@@ -116,6 +118,22 @@ test_queue! {
     }
 }
 
+test_queue! {
+    NatsQueue, |queue, secret| {
+        let url = variable("NATS_URL")?.replace("//", &format!("//app:{secret}@"));
+        Ok(vec![brokers::nats::source("missing")?, NatsStream::new(url, queue.name())])
+    };
+
+    fn payloads(&self) -> Vec<Vec<u8>> {
+        // Headers count towards the server's limit of 1 MiB.
+        vec![Vec::new(), (0..=255).collect(), vec![b'x'; (1 << 20) - 200]]
+    }
+
+    fn is_ordered(&self) -> bool {
+        self.0.is_ordered()
+    }
+}
+
 macro_rules! suites {
     ($($name:ident: $create:expr,)*) => {$(
         mod $name {
@@ -137,4 +155,6 @@ suites! {
     moto_sns: SqsQueue::behind_sns(),
     pubsub: PubSubQueue::create(),
     share_groups: ShareTopic::create(2, 10),
+    nats_ordered: NatsQueue::ordered(),
+    nats_unordered: NatsQueue::unordered(),
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use handstamp::Message;
+use handstamp_brokers::nats::NatsQueue;
 use handstamp_brokers::pubsub::PubSubQueue;
 use handstamp_brokers::rabbitmq::RabbitQueue;
 use handstamp_brokers::redis::RedisQueue;
@@ -110,6 +111,14 @@ async fn share_groups_read_the_kafka_variables() -> Result<()> {
     let mut example = Command::new(env!("CARGO_BIN_EXE_example-share-groups"));
     applies_each_deposit_once(&mut example, &queue, 200, || Ok(())).await?;
     queue.delete().await
+}
+
+#[tokio::test]
+async fn nats_survives_a_broker_crash() -> Result<()> {
+    let (broker, url) = PrivateBroker::start("nats")?;
+    let queue = NatsQueue::create_at(&url, serde_json::json!({}), None).await?;
+    let mut example = Command::new(env!("CARGO_BIN_EXE_example-nats"));
+    applies_each_deposit_once(example.env("NATS_URL", url), &queue, 5000, || broker.crash()).await
 }
 
 #[tokio::test]

@@ -3,6 +3,9 @@
 mod calls;
 mod conformance;
 mod examples;
+mod nats;
+mod nats_cluster;
+mod nats_sink;
 mod outbox;
 mod pubsub;
 mod rabbitmq;

@@ -13,7 +13,7 @@ use lapin::options::BasicGetOptions;
 use crate::calls::{headers, numbers, opened, pem, settle, take};
 
 /// Returns one word per record: `sent`, `pending`, `unknown`, or the scope of its refusal.
-async fn send(sink: &mut impl Sink, records: impl IntoIterator<Item = Record>) -> Result<String> {
+pub async fn send(sink: &mut impl Sink, records: impl IntoIterator<Item = Record>) -> Result<String> {
     let events =
         records.into_iter().map(|record| record.into_event(unique_name)).collect::<Result<Vec<_>, _>>()?;
     let results =

@@ -1,4 +1,4 @@
-//! Throughput and memory on RabbitMQ and Redis, against hand-written loops.
+//! Throughput and memory on RabbitMQ, Redis and JetStream, against hand-written loops.
 
 pub mod fixture;
 pub mod program;
@@ -32,7 +32,7 @@ const LARGE_BYTES: usize = 500_000;
 #[command(mut_arg("charts", |argument| argument.hide(true)))]
 pub struct Arguments {
     /// The brokers to measure.
-    #[arg(long, value_delimiter = ',', default_value = "rabbitmq,redis", value_parser = ["rabbitmq", "redis"])]
+    #[arg(long, value_delimiter = ',', default_value = "rabbitmq,redis", value_parser = ["rabbitmq", "redis", "nats"])]
     source: Vec<String>,
     /// The backlog, which is published once per broker.
     #[arg(long, default_value_t = 1_000_000)]

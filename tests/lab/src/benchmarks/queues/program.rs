@@ -13,11 +13,15 @@ pub fn for_kills() -> Result<PathBuf> {
     build(&["--package=handstamp-brokers", "--all-features", "--examples"])
 }
 
-/// Builds it with the RabbitMQ and Redis clients, in the lab's own profile.
+/// Builds it with the RabbitMQ, Redis and NATS clients, in the lab's own profile.
 pub fn for_benchmarks() -> Result<PathBuf> {
     let profile = if cfg!(debug_assertions) { "--profile=dev" } else { "--profile=release" };
     // `--workspace` shares artifacts with the lab's build.
-    build(&[profile, "--workspace", "--features=handstamp-brokers/rabbitmq,handstamp-brokers/redis"])
+    build(&[
+        profile,
+        "--workspace",
+        "--features=handstamp-brokers/rabbitmq,handstamp-brokers/redis,handstamp-brokers/nats",
+    ])
 }
 
 fn build(selection: &[&str]) -> Result<PathBuf> {

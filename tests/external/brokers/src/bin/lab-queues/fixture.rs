@@ -21,6 +21,8 @@ pub async fn run(broker: &str, restarts: i32) -> Result<()> {
             serve(RabbitQueue::with_arguments("quorum", &arguments).await?).await
         }
         "redis" => serve(RedisQueue::create().await?).await,
+        #[cfg(feature = "nats")]
+        "nats" => serve(handstamp_brokers::nats::NatsQueue::ordered().await?).await,
         // These two are unordered, so that a new worker need not wait for a dead worker's deadlines.
         #[cfg(feature = "sqs")]
         "sqs" => {

@@ -4,6 +4,8 @@ mod fixture;
 mod handwritten;
 #[cfg(feature = "share-groups")]
 mod handwritten_share_groups;
+#[cfg(feature = "nats")]
+mod handwritten_nats;
 mod kill;
 mod soak;
 mod wallet;
@@ -46,6 +48,12 @@ async fn consume(broker: &str, queue: &str, variant: &str) -> Result<()> {
             run(redis::source(queue)?.hold(SHORT_REDIS_HOLD), pool, variant).await
         }
         ("redis", _) => run(redis::source(queue)?, pool, variant).await,
+        #[cfg(feature = "nats")]
+        ("nats", "handwritten") => handwritten_nats::run(queue, &pool, 1).await,
+        #[cfg(feature = "nats")]
+        ("nats", "handwritten_concurrent") => handwritten_nats::run(queue, &pool, CONCURRENCY).await,
+        #[cfg(feature = "nats")]
+        ("nats", _) => run(handstamp_brokers::nats::source(queue)?, pool, variant).await,
         #[cfg(feature = "sqs")]
         ("sqs", _) => {
             use handstamp_brokers::sqs::{Emulator, source};
