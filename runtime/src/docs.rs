@@ -66,6 +66,7 @@ macro_rules! page {
         #[doc = "[sources#queues]: crate::docs::sources#queues"]
         #[doc = "[sources#what-needs-a-worker]: crate::docs::sources#what-needs-a-worker"]
         #[doc = "[sqs]: crate::docs::sqs"]
+        #[doc = "[table_source]: crate::docs::table_source"]
         #[doc = "[testing]: crate::docs::testing"]
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[upgrading#change-a-handler]: crate::docs::upgrading#change-a-handler"]
@@ -113,6 +114,12 @@ page!(verification, "reference/verification.md");
 page!(versions, "reference/versions.md");
 page!(webhooks, "sources/webhooks.md");
 page!(writing_a_source, "sources/writing-a-source.md");
+
+/// The example of [`writing_a_source`].
+///
+#[cfg(not(doctest))]
+#[doc = concat!("```\n", include_str!("../docs/sources/table_source.rs"), "```")]
+pub mod table_source {}
 
 /// The regression cases are listed in the repository's `tests/cases.md`. See also [`verification`].
 pub mod cases {}

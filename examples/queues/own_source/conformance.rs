@@ -1,3 +1,5 @@
+//! Runs the conformance suite on the source.
+
 use handstamp::Message;
 use handstamp::source::async_trait;
 use handstamp::testing::conformance::{self, TestQueue};
@@ -5,7 +7,7 @@ use sqlx::SqlitePool;
 use sqlx::sqlite::SqliteConnectOptions;
 use tempfile::TempDir;
 
-use crate::source::{SCHEMA, TableSource};
+use crate::table_source::{SCHEMA, TableSource};
 
 struct Table {
     pool: SqlitePool,

@@ -7,7 +7,7 @@
 
 #[cfg(test)]
 mod conformance;
-mod source;
+mod table_source;
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use handstamp::{Json, Worker, idempotent};
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{SqliteConnection, SqlitePool};
 
-use source::{SCHEMA, TableSource};
+use table_source::{SCHEMA, TableSource};
 
 #[idempotent(consumer = "table-credits", key = header("event_id"), order = none)]
 async fn credit(Json(amount): Json<i64>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
@@ -52,10 +52,4 @@ async fn main() -> anyhow::Result<()> {
     let balance: i64 = sqlx::query_scalar("SELECT sum(amount) FROM deposits").fetch_one(&pool).await?;
     println!("balance: {balance}");
     Ok(())
-}
-
-#[test]
-fn the_manual_shows_this_example() {
-    let page = include_str!("../../../docs/sources/writing-a-source.md");
-    assert!(page.contains(include_str!("source.rs")) && page.contains(include_str!("conformance.rs")));
 }

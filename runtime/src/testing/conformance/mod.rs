@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Each test runs real workers on a temporary SQLite database. Several wait for deliveries to expire, so give the queue
-//! the shortest deadline that the broker allows, and a delivery limit of at least 10. A failure names the
-//! [rule](crate::docs::writing_a_source#test-it) that the source broke.
+//! the shortest deadline that the broker allows, and a delivery limit of at least 10. A failure names the rule that the
+//! source broke.
 #![allow(clippy::missing_panics_doc, reason = "a test fails by panicking")]
 
 mod cases;

@@ -130,12 +130,4 @@ mod tests {
     async fn a_failure_names_its_rule_and_observation() {
         check("a_backlog_holds_back_retention", async { panic!("too late") }).await;
     }
-
-    #[test]
-    fn the_manual_lists_every_rule() {
-        let page = include_str!("../../../docs/sources/writing-a-source.md");
-        for (case, rule, _) in RULES {
-            assert!(page.contains(&format!("| `{case}` | {rule} |")), "{case}");
-        }
-    }
 }

@@ -1,3 +1,5 @@
+//! A source that reads a queue in a SQLite table. It ignores `Demand::max_bytes`, which matters for large messages.
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 

@@ -1,0 +1,1 @@
+../../examples/queues/own_source/table_source.rs
