@@ -1,18 +1,23 @@
 //! Converts JetStream's messages to deliveries.
 
-use async_nats::{HeaderMap, Message, Subject};
+use async_nats::Subject;
 use handstamp_core::message::MessageBuilder;
 use handstamp_core::round::KEY_HEADER;
 use handstamp_core::source::Delivery;
 
-/// The server adds this header to each delivery of a pinned consumer.
+use crate::frame::RawMessage;
+
+/// The server appends this header to each delivery of a pinned consumer.
 const PIN_HEADER: &str = "Nats-Pin-Id";
 const SUBJECT_HEADER: &str = "Nats-Subject";
+/// Holds a header block that cannot be parsed.
+const RAW_HEADER: &str = "Nats-Raw-Headers";
 
 /// A message from a stream, with what its acknowledgement subject says about it.
 pub(crate) struct StreamMessage {
-    message: Message,
-    pub ack_subject: Subject,
+    message: RawMessage,
+    ack_subject: Subject,
+    pub pin: Option<String>,
     pub deliveries: u64,
     pub stream_sequence: u64,
     /// Counts the consumer's deliveries to all workers, including redeliveries.
@@ -23,9 +28,9 @@ pub(crate) struct StreamMessage {
 
 impl StreamMessage {
     /// Returns `None` unless the reply subject is `$JS.ACK.[domain.account.]stream.consumer.` and five numbers.
-    pub fn parse(mut message: Message) -> Option<Self> {
-        let ack_subject = message.reply.take()?;
-        let tokens: Vec<_> = ack_subject.as_str().strip_prefix("$JS.ACK.")?.split('.').collect();
+    pub fn parse(mut message: RawMessage, is_pinned: bool) -> Option<Self> {
+        let ack_subject = message.ack_subject.take()?;
+        let tokens: Vec<_> = ack_subject.strip_prefix("$JS.ACK.")?.split('.').collect();
         let numbers = tokens.get(if tokens.len() == 7 { 2.. } else { 4.. })?;
         let [deliveries, stream_sequence, consumer_sequence, stored_at, ..] = numbers else { return None };
         Some(Self {
@@ -33,47 +38,59 @@ impl StreamMessage {
             stream_sequence: stream_sequence.parse().ok()?,
             consumer_sequence: consumer_sequence.parse().ok()?,
             stored_at: stored_at.parse().ok()?,
-            ack_subject: ack_subject.clone(),
+            pin: if is_pinned { take_pin(&mut message) } else { None },
+            ack_subject: ack_subject.into(),
             message,
         })
-    }
-
-    pub fn pin(&self) -> Option<&str> {
-        // A forwarded message may still have the pin of its first delivery.
-        Some(self.message.headers.as_ref()?.get_last(PIN_HEADER)?.as_str())
-    }
-
-    pub fn size(&self) -> usize {
-        self.message.length
     }
 
     /// Returns a delivery whose receipt is the acknowledgement subject.
     pub fn into_delivery(self, stream: &str) -> Delivery<Subject> {
         // The time tells apart messages of a recreated stream, whose sequence starts at 1 again.
         let id = format!("{stream}:{}:{}", self.stream_sequence, self.stored_at);
-        let subject = self.message.subject.as_str();
-        let mut headers: Vec<(&str, &str)> = Vec::new();
-        for (name, values) in self.message.headers.iter().flat_map(HeaderMap::iter) {
-            let name: &str = name.as_ref();
-            if name != PIN_HEADER && name != SUBJECT_HEADER {
-                headers.extend(values.iter().map(|value| (name, value.as_str())));
-            }
-        }
-        headers.push((SUBJECT_HEADER, subject));
-        // The client's map has a random order, and headers must not differ between deliveries.
-        headers.sort_by_key(|&(name, _)| name);
-        let key = headers.iter().find(|(name, _)| *name == KEY_HEADER).map_or(subject, |&(_, key)| key);
-        let mut message = MessageBuilder::with_capacity(self.size() + id.len() + 2 * subject.len() + 64)
+        let RawMessage { subject, head, payload, .. } = &self.message;
+        let parsed = parse_headers(head);
+        let malformed = parsed.is_none().then(|| {
+            format!("the headers are not `NATS/1.0` and lines of `name: value`; `{RAW_HEADER}` contains them")
+        });
+        let mut headers = parsed.unwrap_or_else(|| vec![(RAW_HEADER.as_bytes(), head)]);
+        // A forwarded message may still have these from its first delivery.
+        headers.retain(|&(name, _)| name != PIN_HEADER.as_bytes() && name != SUBJECT_HEADER.as_bytes());
+        headers.push((SUBJECT_HEADER.as_bytes(), subject));
+        let key = headers.iter().find(|(name, _)| *name == KEY_HEADER.as_bytes());
+        let mut message = MessageBuilder::with_capacity(self.message.size() + id.len() + subject.len() + 64)
             .id(&id)
             .timestamp(self.stored_at / 1_000_000)
-            .key(key)
-            .payload(&self.message.payload);
+            .key(key.map_or(subject.as_slice(), |&(_, key)| key))
+            .payload(payload);
         for (name, value) in headers {
             message = message.header(name, value);
         }
         let mut delivery = Delivery::new(message.build(), self.ack_subject);
-        delivery.redelivered = self.deliveries > 1;
         delivery.identity = Some(id);
+        delivery.malformed = malformed;
         delivery
     }
+}
+
+/// Removes the pin from the end of the head, even if the rest is malformed.
+fn take_pin(message: &mut RawMessage) -> Option<String> {
+    let start = message.head.windows(PIN_HEADER.len()).rposition(|name| name == PIN_HEADER.as_bytes())?;
+    let pin = message.head[start + PIN_HEADER.len()..].strip_prefix(b":")?.trim_ascii();
+    let pin = String::from_utf8(pin.to_vec()).ok()?;
+    message.head.truncate(start);
+    Some(pin)
+}
+
+fn parse_headers(head: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
+    let mut lines = head.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
+    if lines.next().is_some_and(|version| !version.starts_with(b"NATS/1.0")) {
+        return None;
+    }
+    lines
+        .map(|line| {
+            let colon = line.iter().position(|&byte| byte == b':')?;
+            Some((&line[..colon], line[colon + 1..].trim_ascii()))
+        })
+        .collect()
 }

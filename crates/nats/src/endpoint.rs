@@ -3,9 +3,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use async_nats::{ConnectOptions, ServerAddr};
+use async_nats::ServerAddr;
 use handstamp_core::source::SourceError;
 use percent_encoding::percent_decode_str;
+
+use crate::login::Login;
+use crate::tls::Tls;
 
 /// How to connect to NATS. A URL converts into an endpoint without further options.
 ///
@@ -15,10 +18,8 @@ pub struct NatsEndpoint {
     urls: String,
     credentials_file: Option<PathBuf>,
     nkey: Option<String>,
-    ca_file: Option<PathBuf>,
-    client_files: Option<(PathBuf, PathBuf)>,
-    is_tls_first: bool,
-    inbox_prefix: Option<String>,
+    tls: Tls,
+    pub(crate) inbox_prefix: Option<String>,
     domain: Option<String>,
 }
 
@@ -30,9 +31,7 @@ impl NatsEndpoint {
             urls: urls.into(),
             credentials_file: None,
             nkey: None,
-            ca_file: None,
-            client_files: None,
-            is_tls_first: false,
+            tls: Tls::default(),
             inbox_prefix: None,
             domain: None,
         }
@@ -55,7 +54,7 @@ impl NatsEndpoint {
     /// Requires TLS, and trusts the PEM certificates in this file instead of the system's.
     #[must_use]
     pub fn ca_certificate_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.ca_file = Some(path.into());
+        self.tls.ca_file = Some(path.into());
         self
     }
 
@@ -66,14 +65,14 @@ impl NatsEndpoint {
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
     ) -> Self {
-        self.client_files = Some((certificate.into(), key.into()));
+        self.tls.client_files = Some((certificate.into(), key.into()));
         self
     }
 
     /// Starts TLS before the server's greeting, for a server with `handshake_first`.
     #[must_use]
     pub fn tls_first(mut self) -> Self {
-        self.is_tls_first = true;
+        self.tls.is_first = true;
         self
     }
 
@@ -95,47 +94,31 @@ impl NatsEndpoint {
         self.domain.as_ref().map_or_else(|| "$JS.API".to_owned(), |domain| format!("$JS.{domain}.API"))
     }
 
-    /// Returns the addresses without their credentials, and the client's options.
-    pub(crate) async fn resolve(&self) -> Result<(Vec<ServerAddr>, ConnectOptions), SourceError> {
-        let addresses: Result<Vec<ServerAddr>, _> =
-            self.urls.split(',').map(|url| url.trim().parse()).collect();
-        let addresses = addresses.map_err(|_| invalid_url())?;
-        let mut options = ConnectOptions::new();
-        // The client ignores credentials in a URL.
-        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    /// Returns the addresses without their credentials, and how to connect to each.
+    pub(crate) async fn resolve(&self) -> Result<(Vec<ServerAddr>, Login, Tls), SourceError> {
+        let parse = |url: &str| url.trim().parse().ok().filter(|url: &ServerAddr| !url.is_websocket());
+        let addresses =
+            self.urls.split(',').map(parse).collect::<Option<Vec<_>>>().ok_or_else(invalid_url)?;
+        let mut login = Login::default();
+        let decode = |text: &str| Some(percent_decode_str(text).decode_utf8_lossy().into_owned());
         match addresses.iter().find_map(|address| Some((address.username()?, address.password()))) {
-            Some((user, Some(password))) => {
-                options = options.user_and_password(decode(user), decode(password))
-            }
-            Some((token, None)) => options = options.token(decode(token)),
+            Some((user, Some(password))) => (login.user, login.password) = (decode(user), decode(password)),
+            Some((token, None)) => login.token = decode(token),
             None => {}
         }
-        if let Some(path) = &self.credentials_file {
-            options = options.credentials_file(path).await.map_err(|error| {
-                SourceError::Misconfigured(format!(
-                    "cannot read NATS credentials from {}: {}; name a `.creds` file with a user JWT and seed",
-                    path.display(),
-                    error.kind()
-                ))
-            })?;
-        }
         if let Some(seed) = &self.nkey {
-            options = options.nkey(seed.clone());
+            login.set_seed(seed)?;
         }
-        if let Some(path) = &self.ca_file {
-            options = options.add_root_certificates(path.clone()).require_tls(true);
+        if let Some(path) = &self.credentials_file {
+            login.read_file(path).await?;
         }
-        if let Some((certificate, key)) = &self.client_files {
-            options = options.add_client_certificate(certificate.clone(), key.clone()).require_tls(true);
-        }
-        if self.is_tls_first {
-            options = options.tls_first();
-        }
-        if let Some(prefix) = &self.inbox_prefix {
-            options = options.custom_inbox_prefix(prefix);
-        }
+        let mut tls = self.tls.clone();
+        tls.is_required = tls.is_first
+            || tls.ca_file.is_some()
+            || tls.client_files.is_some()
+            || addresses.iter().any(ServerAddr::tls_required);
         let addresses = addresses.into_iter().map(without_credentials).collect::<Option<Vec<_>>>();
-        Ok((addresses.ok_or_else(invalid_url)?, options))
+        Ok((addresses.ok_or_else(invalid_url)?, login, tls))
     }
 }
 

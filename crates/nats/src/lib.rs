@@ -8,11 +8,15 @@ mod connection;
 mod consumer;
 mod delivery;
 mod endpoint;
+mod frame;
+mod login;
 mod reader;
 mod session;
 mod settings;
 mod sink;
+mod socket;
 mod source;
+mod tls;
 
 pub use endpoint::NatsEndpoint;
 pub use sink::NatsSink;

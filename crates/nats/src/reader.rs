@@ -10,8 +10,7 @@ use std::mem;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use async_nats::{Message, Subject, Subscriber};
-use futures_util::{FutureExt as _, StreamExt as _};
+use async_nats::Subject;
 use handstamp_core::source::{Delivery, Demand, SourceError};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -19,7 +18,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::connection::lock;
 use crate::consumer::Consumer;
 use crate::delivery::StreamMessage;
+use crate::frame::RawMessage;
 use crate::settings;
+use crate::socket::PullSocket;
 
 /// How long a receive that has a message waits for the rest of a burst.
 const LINGER: Duration = Duration::from_millis(1);
@@ -36,7 +37,7 @@ pub(crate) type Pin = Mutex<Option<String>>;
 
 pub(crate) struct Reader {
     inbox: String,
-    subscriber: Subscriber,
+    socket: PullSocket,
     is_ordered: bool,
     max_bytes: usize,
     /// The request that the server is still filling. It can outlast a receive.
@@ -63,7 +64,8 @@ struct Pull {
 
 impl Reader {
     pub async fn new(consumer: &Consumer, demand: &Demand) -> Result<Self, SourceError> {
-        let (inbox, subscriber) = subscribe(consumer).await?;
+        let mut socket = PullSocket::open(&consumer.connection).await?;
+        let inbox = subscribe(consumer, &mut socket).await?;
         let Consumer { stream, opened, .. } = consumer;
         let detects_loss = stream.config.retention == "limits" && opened.config.filters().next().is_none();
         let position = opened.delivered.stream_seq.max(opened.floor());
@@ -71,7 +73,7 @@ impl Reader {
             opened.delivered.consumer_seq > 0 || demand.bookmark.is_some() && opened.config.opt_start_seq > 1;
         Ok(Self {
             inbox,
-            subscriber,
+            socket,
             is_ordered: demand.ordered && opened.config.is_pinned(),
             max_bytes: demand.max_bytes,
             pull: None,
@@ -105,25 +107,25 @@ impl Reader {
             let pull_deadline = match self.pull.as_ref().map(|pull| pull.deadline) {
                 Some(pull_deadline) => pull_deadline,
                 None if !self.ready.is_empty() => break,
-                None => self.request(consumer, pin, room).await?,
+                None => self.request(consumer, pin, room),
             };
-            match timeout_at(deadline.min(pull_deadline), self.subscriber.next()).await {
-                Ok(Some(message)) if message.reply.is_some() => {
-                    bytes += message.length;
+            match timeout_at(deadline.min(pull_deadline), self.socket.next()).await {
+                Ok(Ok(message)) if message.ack_subject.is_some() => {
+                    bytes += message.size();
                     self.on_message(consumer, pin, message).await?;
                 }
-                Ok(Some(status)) => {
+                Ok(Ok(status)) => {
                     self.on_status(consumer, pin, &status).await?;
                     if self.pull.is_none() && Instant::now() >= deadline {
                         break;
                     }
                 }
-                Ok(None) => return Err(SourceError::unavailable("the connection to NATS closed")),
+                Ok(Err(error)) => return Err(error),
                 Err(_) if deadline <= pull_deadline => break,
-                // A server that loses the leadership or denies the request sends no status.
+                // A server that loses the leadership or is unreachable sends no status.
                 Err(_) => {
                     self.pull = None;
-                    consumer.connection.check_permissions()?;
+                    self.socket.flush().await?;
                     consumer.info().await?;
                 }
             }
@@ -140,17 +142,15 @@ impl Reader {
     /// Stops receiving. Returns the acknowledgement subjects of the messages that the worker has not seen.
     pub async fn stop(&mut self) -> Vec<Subject> {
         let mut unseen: Vec<_> = self.ready.drain(..).map(|delivery| delivery.receipt).collect();
-        while let Some(Some(message)) = tokio::task::unconstrained(self.subscriber.next()).now_or_never() {
-            unseen.extend(message.reply);
-        }
-        let _disconnected = self.subscriber.unsubscribe().await;
+        let unread = self.socket.unsubscribe().await;
+        unseen.extend(unread.into_iter().filter_map(|message| message.ack_subject).map(Subject::from));
         unseen
     }
 
     /// Sends a pull, and returns when to give up on it.
     ///
     /// It does not use `no_wait`, which the server refuses while other workers' pulls ask for more than there is.
-    async fn request(&mut self, consumer: &Consumer, pin: &Pin, room: usize) -> Result<Instant, SourceError> {
+    fn request(&mut self, consumer: &Consumer, pin: &Pin, room: usize) -> Instant {
         let (client, config) = (&consumer.connection.client, &consumer.opened.config);
         let limit = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let pin = lock(pin).clone();
@@ -169,30 +169,28 @@ impl Reader {
         });
         self.pulls += 1;
         let reply = format!("{}.{}", self.inbox, self.pulls);
-        let sent =
-            client.publish_with_reply(consumer.pull_subject(), reply.clone(), request.to_string().into());
-        sent.await.map_err(SourceError::unavailable)?;
+        self.socket.request(&consumer.pull_subject(), &reply, &request.to_string());
         let deadline = Instant::now() + expiry + STATUS_TIMEOUT;
         self.pull = Some(Pull { reply, batch, received: 0, deadline });
-        Ok(deadline)
+        deadline
     }
 
     async fn on_message(
         &mut self,
         consumer: &Consumer,
         pin: &Pin,
-        message: Message,
+        message: RawMessage,
     ) -> Result<(), SourceError> {
-        let message = StreamMessage::parse(message).ok_or_else(|| {
+        let message = StreamMessage::parse(message, consumer.opened.config.is_pinned()).ok_or_else(|| {
             SourceError::unavailable("JetStream sent a message with an unknown reply subject")
         })?;
         self.pull.take_if(|pull| {
             pull.received += 1;
             pull.received >= pull.batch
         });
-        let has_same_pin = !consumer.opened.config.is_pinned() || lock(pin).as_deref() == message.pin();
+        let has_same_pin = *lock(pin) == message.pin;
         if !has_same_pin {
-            *lock(pin) = message.pin().map(str::to_owned);
+            lock(pin).clone_from(&message.pin);
         }
         if !has_same_pin || message.consumer_sequence != self.next_delivery {
             self.newest = None;
@@ -223,8 +221,7 @@ impl Reader {
             return Ok(false);
         }
         // A new inbox discards what is in flight, whose numbers could be mistaken for those after the reset.
-        let _disconnected = self.subscriber.unsubscribe().await;
-        (self.inbox, self.subscriber) = subscribe(consumer).await?;
+        self.inbox = subscribe(consumer, &mut self.socket).await?;
         self.pull = None;
         self.delivered_before_reset =
             self.delivered_before_reset.max(info.delivered.stream_seq).max(message.stream_sequence);
@@ -237,13 +234,12 @@ impl Reader {
         &mut self,
         consumer: &Consumer,
         pin: &Pin,
-        status: &Message,
+        status: &RawMessage,
     ) -> Result<(), SourceError> {
-        let Some(pull) = self.pull.take_if(|pull| pull.reply == status.subject.as_str()) else {
+        let Some(pull) = self.pull.take_if(|pull| pull.reply.as_bytes() == status.subject) else {
             return Ok(());
         };
-        let code = status.status.map_or(0, |code| code.as_u16());
-        match (code, status.description.as_deref().unwrap_or_default()) {
+        match status.status().unwrap_or_default() {
             (404 | 408, _) | (409, "Batch Completed") => {}
             (409, "Message Size Exceeds MaxBytes") if pull.received > 0 => {}
             (409, "Message Size Exceeds MaxBytes") => {
@@ -268,9 +264,9 @@ impl Reader {
     }
 }
 
-async fn subscribe(consumer: &Consumer) -> Result<(String, Subscriber), SourceError> {
-    let client = &consumer.connection.client;
-    let inbox = client.new_inbox();
-    let subscriber = client.subscribe(format!("{inbox}.*")).await.map_err(SourceError::unavailable)?;
-    Ok((inbox, subscriber))
+/// Subscribes to a new inbox, and returns it.
+async fn subscribe(consumer: &Consumer, socket: &mut PullSocket) -> Result<String, SourceError> {
+    let inbox = consumer.connection.client.new_inbox();
+    socket.subscribe(&format!("{inbox}.*")).await?;
+    Ok(inbox)
 }

@@ -7,17 +7,13 @@ nats_install() {
 }
 
 # Clients use one port with and without TLS. The user `app` has the permissions that the manual lists.
-nats_serve() {
-    local port=$2 seed=${NATS_JOIN_PORT-}
-    cat >nats.conf <<CONF
-server_name: node-$port
-listen: "127.0.0.1:$port"
-jetstream { store_dir: "$PWD/data", max_memory_store: 256MB, max_file_store: 8GB }
+nats_security() {
+    cat <<CONF
 allow_non_tls: true
 tls { cert_file: "$TLS_DIR/admin.pem", key_file: "$TLS_DIR/admin.key", ca_file: "$TLS_DIR/ca.pem", verify: true }
 no_auth_user: admin
 CONF
-    cat >>nats.conf <<'CONF'
+    cat <<'CONF'
 authorization {
     users: [
         { user: admin, password: admin }
@@ -31,6 +27,16 @@ authorization {
         } }
     ]
 }
+CONF
+}
+
+nats_serve() {
+    local port=$2 seed=${NATS_JOIN_PORT-}
+    cat >nats.conf <<CONF
+server_name: node-$port
+listen: "127.0.0.1:$port"
+jetstream { store_dir: data, max_memory_store: 256MB, max_file_store: 8GB }
+${NATS_SETTINGS:-$(nats_security)}
 CONF
     if [[ -n $seed ]]; then
         # JetStream needs a route even on the first node, and ignores one to itself.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-pub use async_nats;
 use async_nats::{Client, HeaderMap};
 use futures_util::StreamExt;
 use handstamp::source::async_trait;
@@ -28,12 +27,16 @@ pub fn source(name: &str) -> Result<NatsStream> {
     Ok(NatsStream::new(variable("NATS_URL")?, name).durable(DURABLE).hold(HOLD))
 }
 
-pub async fn connect(urls: &str) -> Result<Client> {
+pub fn install_crypto_provider() {
     #[allow(
         deprecated,
         reason = "ring builds much faster than aws-lc, which an application can install first"
     )]
     let _already_chosen = rustls::crypto::ring::default_provider().install_default();
+}
+
+pub async fn connect(urls: &str) -> Result<Client> {
+    install_crypto_provider();
     Ok(Box::pin(async_nats::connect(urls.split(',').collect::<Vec<_>>())).await?)
 }
 

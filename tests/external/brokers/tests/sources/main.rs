@@ -5,6 +5,8 @@ mod conformance;
 mod examples;
 mod nats;
 mod nats_cluster;
+mod nats_login;
+mod nats_node;
 mod nats_sink;
 mod outbox;
 mod pubsub;

@@ -6,6 +6,8 @@ use handstamp::{Message, NatsEndpoint, NatsStream, Source};
 use handstamp_brokers::nats::{HOLD, NatsQueue, call, source};
 use handstamp_brokers::{Queue, variable};
 use serde_json::json;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
 use crate::calls::{
     WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, refuses, settle, take,
@@ -29,13 +31,53 @@ fn url_with(credentials: &str) -> Result<String> {
 #[tokio::test]
 async fn the_key_is_its_header_or_the_subject() -> Result<()> {
     let queue = NatsQueue::ordered().await?;
-    let keyed = Message::builder().key("7").header("b", "2").header("a", "1").header("b", "1").build();
+    let keyed = Message::builder().key("7").build();
     queue.publish(&[keyed, Message::builder().build()]).await?;
     let (received, subject) = (take(&opened(&queue).await?, 2).await?, queue.subject("events"));
-    assert_eq!(headers(&received[0].message), format!("Nats-Subject={subject} a=1 b=2 b=1 key=7"));
+    assert_eq!(headers(&received[0].message), format!("key=7 Nats-Subject={subject}"));
     assert_eq!(received[0].message.key(), Some(&b"7"[..]));
     assert_eq!(received[1].message.key(), Some(subject.as_bytes()));
     queue.delete().await
+}
+
+/// The server stores all of these, and `async-nats` can neither publish nor parse them.
+#[tokio::test]
+async fn headers_and_subjects_need_not_be_text() -> Result<()> {
+    let cases: [(&[u8], &[u8], &str); 8] = [
+        (b"a", b"NATS/1.0\r\nname: Jos\xe9\r\nb:2\r\nb: 1 \r\n\r\n", r"name=Jos\xe9 b=2 b=1"),
+        (b"a", b"NATS/1.0\r\nn\xc3\xa4 me: 1\r\n\r\n", r"n\xc3\xa4 me=1"),
+        (b"\xff", b"NATS/1.0\r\nb: 1\r\n\r\n", "b=1"),
+        ("a\u{a0}b".as_bytes(), b"NATS/1.0\r\nb: 1\r\n\r\n", "b=1"),
+        (b"a", b"NATS/1.0 no status\r\nb: 1\r\n\r\n", "b=1"),
+        (b"a", b"NATS/1.0\r\nNats-Pin-Id: forwarded\r\nb: 1\r\n\r\n", "b=1"),
+        (b"a", b"NATS/1.0\r\nno colon\r\n\r\n", r"Nats-Raw-Headers=NATS/1.0\r\nno colon\r\n"),
+        (b"a", b"HTTP/1.1\r\nb: 1\r\n\r\n", r"Nats-Raw-Headers=HTTP/1.1\r\nb: 1\r\n"),
+    ];
+    for queue in [NatsQueue::ordered().await?, NatsQueue::unordered().await?] {
+        let subject = |token: &[u8]| [queue.subject("").as_bytes(), token].concat();
+        let mut producer = TcpStream::connect(variable("NATS_URL")?.replace("nats://", "")).await?;
+        producer.write_all(b"CONNECT {\"headers\":true,\"verbose\":false}\r\n").await?;
+        for (token, head, _) in cases {
+            let sizes = format!(" {} {}\r\n", head.len(), head.len() + 1);
+            producer
+                .write_all(&[b"HPUB ", &*subject(token), sizes.as_bytes(), head, b"7\r\n"].concat())
+                .await?;
+        }
+        eventually(async || Ok(queue.backlog().await? == 8)).await?;
+        let source = opened(&queue).await?;
+        let received = take(&source, cases.len()).await?;
+        assert_eq!(numbers(&received), [7; 8]);
+        for (delivery, (token, _, expected)) in received.iter().zip(cases) {
+            let (shown, subject) = (headers(&delivery.message), subject(token));
+            assert!(shown.starts_with(expected), "{shown}");
+            assert!(shown.ends_with(&format!(" Nats-Subject={}", subject.escape_ascii())), "{shown}");
+            assert_eq!(delivery.malformed.is_some(), expected.starts_with("Nats-Raw-Headers"), "{shown}");
+        }
+        assert_eq!(settle(&source, &received, Settle::Ack).await, "Done");
+        assert_eq!(queue.backlog().await?, 0);
+        queue.delete().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]

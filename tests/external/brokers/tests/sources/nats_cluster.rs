@@ -1,7 +1,5 @@
 //! A replicated stream on a private cluster of three nodes.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use handstamp::source::Settle;
 use handstamp::{NatsSink, Record, Source};
@@ -10,43 +8,8 @@ use handstamp_brokers::nats::{NatsQueue, call, pinned};
 use serde_json::{Value, json};
 
 use crate::calls::{WAIT, demand, eventually, numbered, numbers, settle};
+use crate::nats_node::Node;
 use crate::sinks::send;
-
-struct Node {
-    state: tempfile::TempDir,
-    /// The port of the first node, or `own`.
-    seed: String,
-    port: String,
-}
-
-impl Node {
-    fn start(seed: &str) -> Result<Self> {
-        let mut node = Self { state: tempfile::tempdir()?, seed: seed.to_owned(), port: String::new() };
-        node.run("up")?;
-        let status = node.run("status")?;
-        status.trim().rsplit(':').next().context("no port")?.clone_into(&mut node.port);
-        Ok(node)
-    }
-
-    fn run(&self, command: &str) -> Result<String> {
-        let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../services"))
-            .args(["--only", "nats", command])
-            .env("SERVICES_DIR", self.state.path())
-            .env("NATS_JOIN_PORT", &self.seed)
-            .env_remove("NATS_URL")
-            .output()?;
-        ensure!(output.status.success(), "{output:?}");
-        Ok(String::from_utf8(output.stdout)?)
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Err(error) = self.run("purge") {
-            eprintln!("{error}");
-        }
-    }
-}
 
 struct Cluster {
     nodes: [Node; 3],
@@ -56,9 +19,10 @@ struct Cluster {
 
 impl Cluster {
     async fn start() -> Result<Self> {
-        let first = Node::start("own")?;
-        let nodes = [Node::start(&first.port)?, Node::start(&first.port)?, first];
-        let url = nodes.each_ref().map(|node| format!("nats://127.0.0.1:{}", node.port)).join(",");
+        let join = |port: &str| Node::start("NATS_JOIN_PORT", port);
+        let first = join("own")?;
+        let nodes = [join(&first.port)?, join(&first.port)?, first];
+        let url = nodes.each_ref().map(Node::url).join(",");
         let mut queue = None;
         // Creating a stream fails until the nodes have met.
         eventually(async || {

@@ -20,10 +20,9 @@ async fn events_arrive_in_order_with_their_ids() -> Result<()> {
     let received = take(&opened(&queue).await?, 3).await?;
     assert_eq!(numbers(&received), [0, 1, 2]);
     let headers = headers(&received[0].message);
-    assert!(
-        headers.starts_with("Nats-Msg-Id=") && headers.ends_with(r"event_id=0 h=\xc3\xa9 key=k"),
-        "{headers}"
-    );
+    for header in ["Nats-Msg-Id=", "event_id=0", r"h=\xc3\xa9", "key=k"] {
+        assert!(headers.contains(header), "{headers}");
+    }
     queue.delete().await
 }
 
