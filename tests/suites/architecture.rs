@@ -26,7 +26,10 @@ const GRAPH: &[(&str, &str)] = &[
     ("http", "core inbox ops sqlx"),
     ("cli", "core flow inbox kafka ops sqlx"),
     ("testing", "core inbox sqlx"),
-    ("handstamp", "avro cli core flow http inbox kafka macros nats ops pubsub rabbitmq redis share-groups sqs testing sqlx"),
+    (
+        "handstamp",
+        "avro cli core flow http inbox kafka macros nats ops pubsub rabbitmq redis share-groups sqs testing sqlx",
+    ),
 ];
 
 #[test]

@@ -23,7 +23,7 @@ const INNER: [&str; 15] = [
     "http",
     "cli",
     "share_groups",
-"nats",
+    "nats",
 ];
 
 #[test]

@@ -2,10 +2,10 @@
 
 mod fixture;
 mod handwritten;
-#[cfg(feature = "share-groups")]
-mod handwritten_share_groups;
 #[cfg(feature = "nats")]
 mod handwritten_nats;
+#[cfg(feature = "share-groups")]
+mod handwritten_share_groups;
 mod kill;
 mod soak;
 mod wallet;
