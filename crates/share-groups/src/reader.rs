@@ -137,6 +137,8 @@ impl Reader {
         if snapshot.topic_id != self.member.topic_id {
             return Err(SourceError::unavailable("the topic was recreated"));
         }
+        let limit = settings::delivery_limit(&self.member.client).await.map_err(classify)?;
+        lock(&self.audit).set_delivery_limit(limit);
         self.observe(&snapshot);
         let (audit, mut backlog) = (lock(&self.audit), Backlog::default());
         let suspects: u64 = audit.suspects().iter().map(|(_, range)| range.end.abs_diff(range.start)).sum();

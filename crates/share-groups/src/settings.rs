@@ -55,6 +55,10 @@ impl Entries {
         self.text(name).is_some_and(|text| text.eq_ignore_ascii_case(value))
     }
 
+    fn delivery_limit(&self) -> u32 {
+        self.number(DELIVERY_LIMIT).unwrap_or(MIN_DELIVERY_LIMIT)
+    }
+
     fn is_inherited(&self, name: &str) -> bool {
         self.0.iter().any(|entry| entry.name == name && entry.config_source != GROUP_CONFIG)
     }
@@ -102,7 +106,7 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
     Ok(Settings {
         lock: milliseconds("share.record.lock.duration.ms", 30_000),
         session_timeout: milliseconds("share.session.timeout.ms", 60_000),
-        delivery_limit: group.number(DELIVERY_LIMIT).unwrap_or(MIN_DELIVERY_LIMIT),
+        delivery_limit: group.delivery_limit(),
         reads_committed,
         // Compaction leaves gaps of any size between records.
         max_in_flight: group.number("share.partition.max.record.locks").filter(|_| policy == "delete"),
@@ -113,6 +117,11 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
             .map(Duration::from_millis),
         warnings,
     })
+}
+
+/// Reads the group's current delivery limit.
+pub(crate) async fn delivery_limit(client: &Client) -> Result<u32, KrafkaError> {
+    Ok(describe(client, ConfigResource::group(&client.group)).await?.delivery_limit())
 }
 
 /// Sets the preferred values where the broker allows it, and returns the resulting settings.

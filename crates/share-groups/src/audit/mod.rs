@@ -49,9 +49,11 @@ pub(crate) struct Audit {
 impl Audit {
     /// Resumes from a bookmark. One that is unreadable or belongs to another topic vouches for no record.
     pub fn new(config: AuditConfig, topic_id: [u8; 16], bookmark: Option<&str>) -> Self {
-        let partitions = bookmark.and_then(|bookmark| parse(bookmark, topic_id)).unwrap_or_default();
-        Self {
-            config,
+        let limit = config.delivery_limit;
+        let parsed = bookmark.and_then(|bookmark| parse(bookmark, topic_id));
+        let (delivery_limit, partitions) = parsed.unwrap_or((limit, BTreeMap::new()));
+        let mut audit = Self {
+            config: AuditConfig { delivery_limit, ..config },
             topic_id,
             partitions,
             is_first: bookmark.is_none(),
@@ -59,12 +61,21 @@ impl Audit {
             target: None,
             done_until: None,
             lost: 0,
+        };
+        audit.set_delivery_limit(limit);
+        audit
+    }
+
+    /// Adopts the group's limit. If it changed, the records in flight may have reached either one, and are all reread.
+    pub fn set_delivery_limit(&mut self, limit: u32) {
+        if std::mem::replace(&mut self.config.delivery_limit, limit) != limit {
+            self.partitions.values_mut().for_each(PartitionAudit::suspect_all);
         }
     }
 
-    /// Returns `TOPIC_ID PARTITION:OFFSET:EPOCH …`.
+    /// Returns `TOPIC_ID DELIVERY_LIMIT PARTITION:OFFSET:EPOCH …`.
     pub fn bookmark(&self) -> String {
-        let mut text = Uuid::from_bytes(self.topic_id).simple().to_string();
+        let mut text = format!("{} {}", Uuid::from_bytes(self.topic_id).simple(), self.config.delivery_limit);
         for (partition, audit) in &self.partitions {
             let _infallible = write!(text, " {partition}:{}:{}", audit.verified.offset, audit.verified.epoch);
         }
@@ -137,17 +148,17 @@ impl Audit {
     }
 }
 
-fn parse(bookmark: &str, topic_id: [u8; 16]) -> Option<BTreeMap<i32, PartitionAudit>> {
+fn parse(bookmark: &str, topic_id: [u8; 16]) -> Option<(u32, BTreeMap<i32, PartitionAudit>)> {
     let mut words = bookmark.split(' ');
     if Uuid::try_parse(words.next()?).ok()? != Uuid::from_bytes(topic_id) {
         return None;
     }
-    let mut partitions = BTreeMap::new();
+    let (limit, mut partitions) = (words.next()?.parse().ok()?, BTreeMap::new());
     for word in words {
         let (partition, rest) = word.split_once(':')?;
         let (offset, epoch) = rest.split_once(':')?;
         let verified = Checkpoint { offset: offset.parse().ok()?, epoch: epoch.parse().ok()? };
         partitions.insert(partition.parse().ok()?, PartitionAudit::new(verified));
     }
-    Some(partitions)
+    Some((limit, partitions))
 }

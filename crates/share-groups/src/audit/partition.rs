@@ -89,6 +89,12 @@ impl PartitionAudit {
         deleted.filter(|range| !range.is_empty())
     }
 
+    /// Marks every record for a reread that may have been delivered since `verified`.
+    pub fn suspect_all(&mut self) {
+        self.pending.clear();
+        self.verified.epoch = i32::MIN;
+    }
+
     /// Returns the first offset that is neither verified, reread nor known to be deleted.
     pub fn position(&self) -> i64 {
         self.verified.offset.max(self.reread_to)

@@ -116,7 +116,19 @@ fn suspect_records_that_retention_deleted_are_reported_once() {
 
 #[test]
 fn the_bookmark_of_another_topic_vouches_for_nothing() {
-    let mut scene = Scene::new(Some(&format!("{} 0:50:9", Uuid::nil().simple())));
+    let mut scene = Scene::new(Some(&format!("{} 5 0:50:9", Uuid::nil().simple())));
     scene.observe(0, 9, 30..30);
     assert_eq!(scene.audit.suspects(), [(0, 0..30)]);
+}
+
+#[test]
+fn a_changed_delivery_limit_makes_the_records_in_flight_suspect() {
+    let mut running = Scene::with_backlog();
+    let mut restarted = Scene::new(Some(&running.audit.bookmark().replace(" 5 ", " 2 ")));
+    running.audit.set_delivery_limit(2);
+    for scene in [&mut running, &mut restarted] {
+        scene.observe(10, 11, 50..50);
+        scene.observe(20, 11, 60..60);
+        assert_eq!(scene.audit.suspects(), [(0, 0..50)]);
+    }
 }
