@@ -5,6 +5,7 @@ use std::fmt;
 
 use handstamp_core::source::SourceError;
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 /// An error that JetStream returned.
 #[derive(Debug, Default, Deserialize)]
@@ -58,6 +59,7 @@ pub(crate) struct StreamConfig {
     pub storage: String,
     pub discard: String,
     pub persist_mode: String,
+    pub mirror: Option<IgnoredAny>,
     pub num_replicas: u32,
     pub max_age: i64,
     pub max_msgs: i64,
@@ -98,6 +100,7 @@ impl ConsumerInfo {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerConfig {
+    pub deliver_policy: String,
     pub opt_start_seq: u64,
     pub ack_policy: String,
     pub ack_wait: i64,
@@ -148,9 +151,7 @@ pub(crate) struct PublishAck {
 }
 
 /// Parses a response, which is either a `T` or an error.
-pub(crate) fn parse<T: serde::de::DeserializeOwned>(
-    payload: &[u8],
-) -> serde_json::Result<Result<T, ApiError>> {
+pub(crate) fn parse<T: DeserializeOwned>(payload: &[u8]) -> serde_json::Result<Result<T, ApiError>> {
     #[derive(Deserialize)]
     struct Envelope {
         error: Option<ApiError>,

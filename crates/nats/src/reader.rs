@@ -67,7 +67,7 @@ impl Reader {
         let mut socket = PullSocket::open(&consumer.connection).await?;
         let inbox = subscribe(consumer, &mut socket).await?;
         let Consumer { stream, opened, .. } = consumer;
-        let detects_loss = stream.config.retention == "limits" && opened.config.filters().next().is_none();
+        let detects_loss = settings::delivers_every_sequence(&stream.config, &opened.config);
         let position = opened.delivered.stream_seq.max(opened.floor());
         let has_position =
             opened.delivered.consumer_seq > 0 || demand.bookmark.is_some() && opened.config.opt_start_seq > 1;

@@ -21,6 +21,14 @@ pub(crate) fn hold(consumer: &ConsumerConfig) -> Duration {
     deadlines.filter_map(duration).min().unwrap_or(DEFAULT_ACK_WAIT)
 }
 
+/// Returns whether only a deleted message leaves a gap in the stream sequence. A mirror may filter its origin.
+pub(crate) fn delivers_every_sequence(stream: &StreamConfig, consumer: &ConsumerConfig) -> bool {
+    stream.retention == "limits"
+        && stream.mirror.is_none()
+        && consumer.deliver_policy != "last_per_subject"
+        && consumer.filters().next().is_none()
+}
+
 /// Returns the reason if the source cannot read this consumer without losing messages.
 pub(crate) fn check(consumer: &ConsumerConfig, subjects: &BTreeSet<String>) -> Result<(), &'static str> {
     let has_other_filters = !subjects.is_empty()

@@ -187,6 +187,9 @@ async fn a_new_consumer_can_start_at_the_end() -> Result<()> {
     source.open(&from_latest()).await?;
     queue.publish(&numbered(3..4)).await?;
     assert_eq!(numbers(&take(&source, 1).await?), [3]);
+    drop(source);
+    // The takeover resets a consumer that has acknowledged nothing.
+    assert_eq!(numbers(&take(&opened(&queue).await?, 1).await?), [3]);
     queue.delete().await
 }
 
@@ -201,6 +204,19 @@ async fn messages_that_a_limit_removed_are_reported_once() -> Result<()> {
     let Err(SourceError::Lost { messages: 5, .. }) = result else { bail!("expected a loss, got {result:?}") };
     assert_eq!(numbers(&take(&source, 3).await?), [6, 7, 8]);
     queue.delete().await
+}
+
+#[tokio::test]
+async fn the_gaps_of_a_filtered_mirror_are_no_loss() -> Result<()> {
+    let origin = bare_stream().await?;
+    for (number, token) in (0..).zip(["a", "b", "a"]) {
+        origin.publish_to(token, &numbered(number..number + 1)).await?;
+    }
+    let mirror =
+        json!({ "subjects": [], "mirror": { "name": origin.name(), "filter_subject": origin.subject("a") } });
+    let mirror = NatsQueue::with_settings(mirror, None).await?;
+    assert_eq!(numbers(&take(&opened(&mirror).await?, 2).await?), [0, 2]);
+    mirror.delete().await.and(origin.delete().await)
 }
 
 #[tokio::test]

@@ -2,10 +2,13 @@
 
 use anyhow::{Context, Result, ensure};
 use handstamp::source::Settle;
-use handstamp::{NatsSink, Record, Source};
+use handstamp::{Json, NatsSink, Record, Source, Worker, idempotent};
 use handstamp_brokers::Queue;
 use handstamp_brokers::nats::{NatsQueue, call, pinned};
 use serde_json::{Value, json};
+use sqlx::sqlite::SqliteConnectOptions;
+use sqlx::{SqliteConnection, SqlitePool};
+use tokio::task::JoinSet;
 
 use crate::calls::{WAIT, demand, eventually, numbered, numbers, settle};
 use crate::nats_node::Node;
@@ -83,4 +86,56 @@ async fn repeats_are_dropped_after_the_death_of_the_streams_leader() -> Result<(
         Ok(call(&queue.client, &info, None).await.is_ok_and(|info| info["state"]["messages"] == 2))
     })
     .await
+}
+
+#[idempotent(consumer = "cluster", key = header("event_id"))]
+async fn record(Json(number): Json<u32>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO effects VALUES (?)").bind(number).execute(conn).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_workers_keep_the_order_while_each_node_dies_or_freezes() -> Result<()> {
+    const ROUND: u32 = 200;
+    let (cluster, folder) = (Cluster::start().await?, tempfile::tempdir()?);
+    let options = SqliteConnectOptions::new().filename(folder.path().join("db")).create_if_missing(true);
+    let pool = SqlitePool::connect_with(options).await?;
+    sqlx::raw_sql("PRAGMA journal_mode = WAL; CREATE TABLE effects (number INTEGER)").execute(&pool).await?;
+    handstamp::migrate(&pool).await?;
+    let mut workers = JoinSet::new();
+    for _ in 0..2 {
+        workers.spawn(Worker::builder(pool.clone()).consume_from::<record>(cluster.queue.source()?).run());
+    }
+    let (mut sink, mut sent) = (NatsSink::new(cluster.url.as_str()), 0);
+    // Like the relay, this repeats every event that is not confirmed.
+    let mut publish = async |until: u32| {
+        let event = |number: u32| {
+            Record::to(cluster.queue.subject("a"))
+                .key("k")
+                .event_id(number.to_string())
+                .payload(number.to_string())
+        };
+        eventually(async || {
+            let results = send(&mut sink, (sent..until).map(event)).await.unwrap_or_default();
+            sent += u32::try_from(results.split(' ').take_while(|result| *result == "sent").count())?;
+            Ok(sent == until)
+        })
+        .await
+    };
+    let effects =
+        async || sqlx::query_scalar("SELECT number FROM effects ORDER BY rowid").fetch_all(&pool).await;
+    let mut total = 0;
+    for (fault, repair) in [("kill", "up"), ("pause", "resume")] {
+        for node in &cluster.nodes {
+            publish(total + ROUND).await?;
+            node.run(fault)?;
+            total += 2 * ROUND;
+            publish(total).await.context(fault)?;
+            eventually(async || Ok(effects().await?.len() >= total as usize)).await.context(fault)?;
+            node.run(repair)?;
+        }
+    }
+    let applied: Vec<u32> = effects().await?;
+    assert_eq!(applied, (0..total).collect::<Vec<_>>());
+    ensure!(workers.try_join_next().is_none(), "a worker exited");
+    Ok(())
 }
