@@ -60,6 +60,7 @@ FEATURES = {
         "sqs": r"handstamp::Sqs",
         "pubsub": r"handstamp::PubSub",
         "nats": r"handstamp::Nats",
+        "share-groups": r"handstamp::ShareGroup",
     },
 }
 

@@ -36,7 +36,7 @@ pub enum Experiment {
     Zombie(zombie::Arguments),
     /// Measure throughput and latency on Kafka.
     Throughput(throughput::Arguments),
-    /// Measure throughput and memory on RabbitMQ, Redis and NATS.
+    /// Measure throughput and memory on RabbitMQ, Redis, NATS and share groups.
     Queues(queues::Arguments),
     /// Measure how fast `mode = stored` applies messages while it ingests a backlog.
     Stored(stored::Arguments),

@@ -1,4 +1,4 @@
-//! Throughput and memory on RabbitMQ, Redis and JetStream, against hand-written loops.
+//! Throughput and memory on queues, against hand-written loops.
 
 pub mod fixture;
 pub mod program;
@@ -19,6 +19,7 @@ use crate::services;
 
 const VARIANTS: [&str; 4] = ["default", "handwritten", "order_key", "handwritten_concurrent"];
 /// `default` and `handwritten` keep the queue's order, and so run one transaction at a time. The others run six.
+/// A share group keeps no order, so `default` runs six there too.
 const TARGETS: [Target; 3] = [
     ("default", "handwritten", 3.0),
     ("order_key", "handwritten_concurrent", 3.0),
@@ -32,7 +33,7 @@ const LARGE_BYTES: usize = 500_000;
 #[command(mut_arg("charts", |argument| argument.hide(true)))]
 pub struct Arguments {
     /// The brokers to measure.
-    #[arg(long, value_delimiter = ',', default_value = "rabbitmq,redis", value_parser = ["rabbitmq", "redis", "nats"])]
+    #[arg(long, value_delimiter = ',', default_value = "rabbitmq,redis", value_parser = ["rabbitmq", "redis", "nats", "share-groups"])]
     source: Vec<String>,
     /// The backlog, which is published once per broker.
     #[arg(long, default_value_t = 1_000_000)]

@@ -13,7 +13,7 @@ pub fn for_kills() -> Result<PathBuf> {
     build(&["--package=handstamp-brokers", "--all-features", "--examples"])
 }
 
-/// Builds it with the RabbitMQ, Redis and NATS clients, in the lab's own profile.
+/// Builds it with the clients that `lab queues` measures, in the lab's own profile.
 pub fn for_benchmarks() -> Result<PathBuf> {
     let profile = if cfg!(debug_assertions) { "--profile=dev" } else { "--profile=release" };
     // `--workspace` shares artifacts with the lab's build.
@@ -21,6 +21,7 @@ pub fn for_benchmarks() -> Result<PathBuf> {
         profile,
         "--workspace",
         "--features=handstamp-brokers/rabbitmq,handstamp-brokers/redis,handstamp-brokers/nats",
+        "--features=handstamp-brokers/share-groups",
     ])
 }
 
