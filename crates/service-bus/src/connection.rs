@@ -1,0 +1,191 @@
+//! An open source: one connection, its tasks, and the calls that the worker makes on it.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use handstamp_core::error::report;
+use handstamp_core::source::{Backlog, Delivery, Demand, Settled, SourceError, Terms};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::admin::Admin;
+use crate::buffer::Buffer;
+use crate::client::Client;
+use crate::credit::{CreditLedger, Phase};
+use crate::link::{AttachOutcome, Link};
+use crate::reader::{MAX_PENDING_ACCEPTS, Reader};
+use crate::receipt::ServiceBusReceipt;
+use crate::settings::{ASSUMED_LOCK, Settings, assumed_terms};
+use crate::source::ServiceBus;
+use crate::{delivery, error, management};
+
+/// Covers clock skew, and the time that a topic takes to copy a message to its subscriptions.
+const DONE_MARGIN: Duration = Duration::from_mins(1);
+/// Leaves time to close the connection within the worker's timeout.
+const LINKS_CLOSE_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+pub(crate) struct Connection {
+    reader: Arc<Reader>,
+    /// `None` if the settings are unreadable.
+    admin: Option<Admin>,
+    /// Whether a peek is known to return the oldest message. With partitions, it returns the oldest of any one of them.
+    peeks_oldest: bool,
+    max_bytes: usize,
+    /// Dropping these aborts them.
+    _tasks: JoinSet<()>,
+}
+
+impl Connection {
+    pub async fn open(source: &ServiceBus, demand: &Demand) -> Result<(Self, Terms), SourceError> {
+        let admin = source.admin()?;
+        let (client, token_expires_at) = source.connect().await?;
+        // This needs only the Listen right, and shows whether the entity exists and has sessions.
+        let attached = Link::attach(&client, false).await?;
+        let settings = Settings::read(&admin, &client.path).await;
+        let link = match attached {
+            AttachOutcome::Attached(link) => Some(link),
+            AttachOutcome::Refused(cause)
+                if error::requires_session(&cause)
+                    || settings.as_ref().is_ok_and(Settings::requires_session) =>
+            {
+                None
+            }
+            AttachOutcome::Refused(cause) => return Err(error::from_broker(&cause)),
+        };
+        let peeks_oldest = match &settings {
+            Ok(_) if source.subscription.is_some() => {
+                Settings::read(&admin, &source.entity).await.is_ok_and(|topic| topic.is_unpartitioned())
+            }
+            Ok(queue) => queue.is_unpartitioned(),
+            Err(_) => false,
+        };
+
+        let mut terms = match &settings {
+            Ok(settings) => settings.terms(),
+            Err(error) => assumed_terms(&report(&**error)),
+        };
+        terms.prefetches = true;
+        terms.unordered = link.is_some().then(|| "use a queue or subscription with sessions".to_owned());
+        if demand.prunes && !peeks_oldest {
+            terms.warnings.push(
+                "the entity may be partitioned, so keys are pruned only when it is empty; use an unpartitioned entity and grant the Manage right".into(),
+            );
+        }
+
+        let mut ledger = CreditLedger::default();
+        ledger.prefetch = demand.prefetch;
+        let reader = Arc::new(Reader {
+            client,
+            ledger: watch::Sender::new(ledger),
+            buffer: Buffer::default(),
+            pending_accepts: Semaphore::new(MAX_PENDING_ACCEPTS),
+            lock_duration: terms.hold.unwrap_or(ASSUMED_LOCK),
+            key_property: source.key_property.clone(),
+        });
+        let tasks = spawn_tasks(&reader, link, source.max_sessions, token_expires_at);
+        let admin = settings.is_ok().then_some(admin);
+        Ok((Self { reader, admin, peeks_oldest, max_bytes: demand.max_bytes, _tasks: tasks }, terms))
+    }
+
+    pub async fn receive(
+        &self,
+        room: usize,
+        wait: Duration,
+    ) -> Result<Vec<Delivery<ServiceBusReceipt>>, SourceError> {
+        self.reader.ledger.send_if_modified(|ledger| {
+            let starts = ledger.phase == Phase::Waiting;
+            if starts {
+                ledger.phase = Phase::Reading;
+            }
+            starts
+        });
+        self.reader.buffer.take(room, self.max_bytes, wait).await
+    }
+
+    pub async fn extend(&self, receipts: &[&ServiceBusReceipt]) -> Vec<Settled> {
+        let mut results = Vec::with_capacity(receipts.len());
+        let (mut indexes, mut tokens, mut link) = (Vec::new(), Vec::new(), "");
+        for (index, receipt) in receipts.iter().enumerate() {
+            let is_open = receipt.link.is_open();
+            results.push(if is_open { Settled::Done } else { Settled::Expired });
+            // A session's lock covers its messages, and its link renews it.
+            if is_open && receipt.link.session_id.is_none() {
+                indexes.push(index);
+                tokens.push(receipt.lock_token());
+                link = receipt.link.name.as_str();
+            }
+        }
+        let renewed = management::renew_locks(&self.reader.client, link, &tokens).await;
+        for (index, result) in indexes.into_iter().zip(renewed) {
+            results[index] = result;
+        }
+        results
+    }
+
+    pub async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
+        let now = SystemTime::now();
+        let time = match management::peek(&self.reader.client, 0).await? {
+            None if self.peeks_oldest => Some(now),
+            None => self.active_messages().await.is_none_or(|count| count == 0).then_some(now),
+            Some(oldest) => delivery::enqueued_at(&oldest)
+                .and_then(|time| UNIX_EPOCH.checked_add(Duration::from_millis(time.try_into().ok()?)))
+                // A scheduled message's time says nothing about the messages behind it.
+                .filter(|time| self.peeks_oldest && *time <= now),
+        };
+        Ok(time.and_then(|time| time.checked_sub(DONE_MARGIN)))
+    }
+
+    pub async fn backlog(&self) -> Result<Backlog, SourceError> {
+        // The count comes over HTTP, so an empty peek checks the AMQP connection.
+        let (probe, active) =
+            tokio::join!(management::peek(&self.reader.client, i64::MAX), self.active_messages());
+        probe?;
+        let held = u64::try_from(self.reader.ledger.borrow().held()).unwrap_or(u64::MAX);
+        let mut backlog = Backlog::default();
+        backlog.messages = active.map(|active| active.saturating_sub(held));
+        // It includes the messages and sessions that other workers, or dead ones, have locked.
+        backlog.is_approximate = true;
+        Ok(backlog)
+    }
+
+    pub fn set_prefetch(&self, messages: usize) {
+        self.reader.ledger.send_modify(|ledger| ledger.prefetch = messages);
+    }
+
+    pub async fn close(&self) {
+        self.reader.ledger.send_modify(|ledger| ledger.phase = Phase::Closing);
+        let mut changes = self.reader.ledger.subscribe();
+        let _has_closed =
+            timeout(LINKS_CLOSE_TIMEOUT, changes.wait_for(|ledger| !ledger.has_links())).await.is_ok();
+        self.reader.client.close().await;
+    }
+
+    async fn active_messages(&self) -> Option<u64> {
+        Settings::read(self.admin.as_ref()?, &self.reader.client.path).await.ok()?.active_messages()
+    }
+}
+
+/// Starts reading `link`, or sessions if there is none.
+fn spawn_tasks(
+    reader: &Arc<Reader>,
+    link: Option<Box<Link>>,
+    max_sessions: usize,
+    token_expires_at: Option<SystemTime>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    if let Some(expires_at) = token_expires_at {
+        let reader = Arc::clone(reader);
+        tasks.spawn(async move { reader.client.refresh_token(expires_at).await });
+    }
+    if let Some(link) = link {
+        let reader = Arc::clone(reader);
+        tasks.spawn(async move { reader.read_messages(link).await });
+    } else {
+        for _ in 0..max_sessions {
+            let reader = Arc::clone(reader);
+            tasks.spawn(async move { reader.read_sessions().await });
+        }
+    }
+    tasks
+}

@@ -1,0 +1,150 @@
+//! Converts AMQP messages to deliveries.
+
+use std::collections::BTreeMap;
+
+use fe2o3_amqp::types::messaging::annotations::OwnedKey;
+use fe2o3_amqp::types::messaging::{AmqpValue, Body, Message, MessageId, Properties};
+use fe2o3_amqp::types::primitives::{SimpleValue, Value};
+use handstamp_core::message::MessageBuilder;
+use handstamp_core::source::Delivery;
+
+use crate::receipt::ServiceBusReceipt;
+
+type AmqpMessage = Message<Body<Value>>;
+
+/// Returns when the broker accepted a message, in milliseconds since 1970.
+pub(crate) fn enqueued_at(message: &AmqpMessage) -> Option<i64> {
+    match annotation(message, "x-opt-enqueued-time")? {
+        Value::Timestamp(time) => Some(time.milliseconds()),
+        _ => None,
+    }
+}
+
+pub(crate) fn convert(
+    received: &AmqpMessage,
+    receipt: ServiceBusReceipt,
+    key_property: Option<&str>,
+) -> Delivery<ServiceBusReceipt> {
+    let no_properties = Properties::default();
+    let properties = received.properties.as_ref().unwrap_or(&no_properties);
+    let headers = headers(received, properties);
+    let (mut message, malformed) = payload(&received.body);
+    if let Some(id) = &properties.message_id {
+        message = message.id(&id_text(id));
+    }
+    let partition_key = match annotation(received, "x-opt-partition-key") {
+        Some(Value::String(key)) => Some(key),
+        _ => None,
+    };
+    let default_key = properties.group_id.as_ref().or(partition_key).map(String::as_bytes);
+    if let Some(key) = key_property.and_then(|name| headers.get(name)?.as_deref()).or(default_key) {
+        message = message.key(key);
+    }
+    if let Some(time) = enqueued_at(received) {
+        message = message.timestamp(time);
+    }
+    for (name, value) in &headers {
+        message = match value {
+            Some(value) => message.header(name, value),
+            None => message.null_header(name),
+        };
+    }
+
+    let session_id = receipt.link.session_id.clone();
+    let earlier = received.header.as_ref().map_or(0, |header| header.delivery_count);
+    let mut delivery = Delivery::new(message.build(), receipt);
+    // Closing a session returns its messages without counting a delivery.
+    delivery.redelivered = earlier > 0 || session_id.is_some();
+    delivery.deliveries = Some(earlier.saturating_add(1));
+    delivery.order = session_id.map(Into::into);
+    // A recreated entity reuses sequence numbers.
+    delivery.identity = match (annotation(received, "x-opt-sequence-number"), enqueued_at(received)) {
+        (Some(Value::Long(number)), Some(time)) => Some(format!("{number}@{time}")),
+        _ => None,
+    };
+    delivery.malformed = malformed;
+    delivery
+}
+
+/// Starts a message with this body. Also returns why the body is unusable, if it is.
+fn payload(body: &Body<Value>) -> (MessageBuilder, Option<String>) {
+    let with = |bytes: &[u8]| MessageBuilder::with_capacity(bytes.len() + 192).payload(bytes);
+    let encoded = match body {
+        Body::Data(sections) => {
+            let sections: Vec<&[u8]> = sections.iter().map(|section| section.0.as_slice()).collect();
+            return (if let [only] = sections[..] { with(only) } else { with(&sections.concat()) }, None);
+        }
+        Body::Value(AmqpValue(Value::String(text))) => return (with(text.as_bytes()), None),
+        Body::Value(AmqpValue(Value::Binary(bytes))) => return (with(bytes.as_slice()), None),
+        Body::Value(AmqpValue(Value::Null)) | Body::Empty => return (MessageBuilder::default(), None),
+        Body::Value(AmqpValue(value)) => encode(value),
+        Body::Sequence(sections) => {
+            encode(&Value::List(sections.iter().map(|section| Value::List(section.0.clone())).collect()))
+        }
+    };
+    let reason =
+        "the body is a structured AMQP value, stored here in its AMQP encoding; send bytes or a string";
+    (with(&encoded), Some(reason.to_owned()))
+}
+
+/// Returns the headers by name, so that their order is the same in every delivery.
+fn headers<'a>(message: &'a AmqpMessage, properties: &Properties) -> BTreeMap<&'a str, Option<Vec<u8>>> {
+    let derived = [
+        ("content-type", properties.content_type.as_ref().map(|symbol| symbol.0.clone())),
+        ("content-encoding", properties.content_encoding.as_ref().map(|symbol| symbol.0.clone())),
+        ("amqp.subject", properties.subject.clone()),
+        ("amqp.correlation_id", properties.correlation_id.as_ref().map(id_text)),
+        ("amqp.reply_to", properties.reply_to.clone()),
+    ];
+    let mut headers = BTreeMap::new();
+    for (name, value) in derived {
+        headers.extend(value.map(|value| (name, Some(value.into_bytes()))));
+    }
+    for (name, value) in message.application_properties.iter().flat_map(|properties| properties.0.iter()) {
+        headers.insert(name.as_str(), header_value(value));
+    }
+    headers
+}
+
+/// Returns strings and bytes unchanged, and other values as text. A value without a text form keeps its AMQP encoding.
+fn header_value(value: &SimpleValue) -> Option<Vec<u8>> {
+    let text = match value {
+        SimpleValue::Null => return None,
+        SimpleValue::Binary(bytes) => return Some(bytes.to_vec()),
+        SimpleValue::String(text) => text.clone(),
+        SimpleValue::Symbol(symbol) => symbol.0.clone(),
+        SimpleValue::Bool(value) => value.to_string(),
+        SimpleValue::Char(value) => value.to_string(),
+        SimpleValue::Ubyte(value) => value.to_string(),
+        SimpleValue::Ushort(value) => value.to_string(),
+        SimpleValue::Uint(value) => value.to_string(),
+        SimpleValue::Ulong(value) => value.to_string(),
+        SimpleValue::Byte(value) => value.to_string(),
+        SimpleValue::Short(value) => value.to_string(),
+        SimpleValue::Int(value) => value.to_string(),
+        SimpleValue::Long(value) => value.to_string(),
+        SimpleValue::Float(value) => value.to_string(),
+        SimpleValue::Double(value) => value.to_string(),
+        SimpleValue::Timestamp(time) => time.milliseconds().to_string(),
+        SimpleValue::Uuid(uuid) => format!("{uuid:x}"),
+        other => return Some(encode(&Value::from(other.clone()))),
+    };
+    Some(text.into_bytes())
+}
+
+fn id_text(id: &MessageId) -> String {
+    match id {
+        MessageId::String(text) => text.clone(),
+        MessageId::Ulong(number) => number.to_string(),
+        MessageId::Uuid(uuid) => format!("{uuid:x}"),
+        MessageId::Binary(bytes) => hex::encode(bytes.as_slice()),
+    }
+}
+
+fn encode(value: &Value) -> Vec<u8> {
+    serde_amqp::to_vec(value).unwrap_or_else(|_| format!("{value:?}").into_bytes())
+}
+
+fn annotation<'a>(message: &'a AmqpMessage, name: &str) -> Option<&'a Value> {
+    message.message_annotations.as_ref()?.0.get(&OwnedKey::from(name))
+}

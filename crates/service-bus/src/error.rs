@@ -1,0 +1,62 @@
+//! Classifies the broker's AMQP errors.
+
+use fe2o3_amqp::link::{LinkStateError, ReceiverAttachError, RecvError, SenderAttachError};
+use fe2o3_amqp::types::definitions::{AmqpError, Error, ErrorCondition};
+use handstamp_core::source::SourceError;
+
+pub(crate) const TIMEOUT: &str = "com.microsoft:timeout";
+pub(crate) const SESSION_IS_LOCKED: &str = "com.microsoft:session-cannot-be-locked";
+pub(crate) const SESSION_LOCK_LOST: &str = "com.microsoft:session-lock-lost";
+const ENTITY_DISABLED: &str = "com.microsoft:entity-disabled";
+
+pub(crate) const CHECK_CREDENTIALS: &str =
+    "check the credentials, and grant the Listen right or the role Azure Service Bus Data Receiver";
+pub(crate) const CHECK_ENTITY: &str = "check the name of the queue or subscription, or create it";
+
+pub(crate) fn is(error: &Error, condition: &str) -> bool {
+    matches!(&error.condition, ErrorCondition::Custom(symbol) if symbol.as_str() == condition)
+}
+
+/// Returns whether a receiver was refused because it did not ask for a session. No condition is specific to that.
+pub(crate) fn requires_session(error: &Error) -> bool {
+    matches!(error.condition, ErrorCondition::AmqpError(AmqpError::NotAllowed))
+        && error.description.as_ref().is_some_and(|text| text.to_lowercase().contains("session"))
+}
+
+/// Returns the error with which the broker detached a link.
+pub(crate) fn detach_cause(error: &RecvError) -> Option<&Error> {
+    match error {
+        RecvError::LinkStateError(
+            LinkStateError::RemoteClosedWithError(error) | LinkStateError::RemoteDetachedWithError(error),
+        ) => Some(error),
+        _ => None,
+    }
+}
+
+pub(crate) fn from_broker(error: &Error) -> SourceError {
+    let text = format!("{:?}: {}", error.condition, error.description.as_deref().unwrap_or_default());
+    let remedy = match &error.condition {
+        ErrorCondition::AmqpError(AmqpError::NotFound) => CHECK_ENTITY,
+        ErrorCondition::AmqpError(AmqpError::UnauthorizedAccess) => CHECK_CREDENTIALS,
+        ErrorCondition::AmqpError(AmqpError::NotAllowed) => {
+            "read a queue or subscription that does not forward its messages"
+        }
+        _ if is(error, ENTITY_DISABLED) => "enable the queue or subscription",
+        _ => return SourceError::unavailable(text),
+    };
+    SourceError::Misconfigured(format!("{text}; {remedy}"))
+}
+
+pub(crate) fn from_receiver(error: ReceiverAttachError) -> SourceError {
+    match error {
+        ReceiverAttachError::RemoteClosedWithError(error) => from_broker(&error),
+        other => SourceError::unavailable(other),
+    }
+}
+
+pub(crate) fn from_sender(error: SenderAttachError) -> SourceError {
+    match error {
+        SenderAttachError::RemoteClosedWithError(error) => from_broker(&error),
+        other => SourceError::unavailable(other),
+    }
+}

@@ -1,0 +1,23 @@
+//! The Azure Service Bus source.
+//!
+//! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
+#![cfg(feature = "client")]
+
+mod admin;
+mod buffer;
+mod client;
+mod connection;
+mod credential;
+mod credit;
+mod delivery;
+mod error;
+mod link;
+mod management;
+mod namespace;
+mod node;
+mod reader;
+mod receipt;
+mod settings;
+mod source;
+
+pub use source::ServiceBus;
