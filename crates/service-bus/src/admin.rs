@@ -17,7 +17,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub struct Admin {
     http: reqwest::Client,
-    /// `None` for an emulator without `management_url`, whose port is unknown.
+    /// `None` for an emulator without a `management` URL, whose port is unknown.
     url: Option<String>,
     credential: Credential,
 }
@@ -32,7 +32,7 @@ impl Admin {
             |url: Url| url.scheme() == "https" || (url.scheme() == "http" && namespace.is_emulator);
         if url.is_some_and(|url| !Url::parse(url).is_ok_and(is_allowed)) {
             return Err(SourceError::Misconfigured(
-                "invalid `management_url`; write https://HOST, or http://HOST:PORT for an emulator".into(),
+                "invalid `management` URL; write https://HOST, or http://HOST:PORT for an emulator".into(),
             ));
         }
         let url = url.map(|url| url.trim_end_matches('/').to_owned());
@@ -48,7 +48,7 @@ impl Admin {
 
     /// Sends a request about the entity at `path`, and returns the Atom entry of a successful response.
     pub async fn request(&self, method: Method, path: &str, entry: String) -> Result<String, BoxError> {
-        let url = format!("{}/{path}", self.url.as_deref().ok_or("an emulator needs `management_url`")?);
+        let url = format!("{}/{path}", self.url.as_deref().ok_or("an emulator needs a `management` URL")?);
         let token = self.credential.token(&url).await?;
         let scheme = if token.is_bearer { "Bearer " } else { "" };
         let mut authorization = HeaderValue::from_str(&format!("{scheme}{}", token.secret))?;

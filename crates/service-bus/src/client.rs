@@ -114,7 +114,7 @@ fn tls_connector(ca: Option<&str>) -> Result<TlsConnector, SourceError> {
             roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca.as_bytes()).flatten());
         if added == 0 {
             return Err(SourceError::Misconfigured(
-                "`ca` contains no certificate; pass PEM text, not a path".into(),
+                "`ca_certificate` contains no certificate; pass PEM text, not a path".into(),
             ));
         }
     }

@@ -126,8 +126,9 @@ impl Connection {
     pub async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         let now = SystemTime::now();
         let time = match management::peek(&self.reader.client, 0).await? {
-            None if self.peeks_oldest => Some(now),
-            None => self.active_messages().await.is_none_or(|count| count == 0).then_some(now),
+            None if self.admin.is_none() => Some(now),
+            // Pruning too early repeats effects, so the count must confirm an empty peek if it can.
+            None => (self.active_messages().await == Some(0)).then_some(now),
             Some(oldest) => delivery::enqueued_at(&oldest)
                 .and_then(|time| UNIX_EPOCH.checked_add(Duration::from_millis(time.try_into().ok()?)))
                 // A scheduled message's time says nothing about the messages behind it.

@@ -24,7 +24,7 @@ const ACCEPT_WAIT_MS: u32 = 20_000;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(90);
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a new session may take to deliver its first message.
-const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a session stays locked after all its messages are settled.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A session gets no more credit after this time, so that busy sessions cannot starve the others.

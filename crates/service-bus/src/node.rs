@@ -86,9 +86,10 @@ impl NodeLinks {
     async fn request(&mut self, properties: &[(&str, &str)], body: Value) -> Result<Response, SourceError> {
         let id = MessageId::String(unique_name());
         let properties = properties.iter().map(|&(name, value)| (name.to_owned(), SimpleValue::from(value)));
+        let properties = ApplicationProperties(properties.collect());
         let request = Message::builder()
             .properties(Properties::builder().message_id(id).reply_to(self.reply_to.clone()).build())
-            .application_properties(ApplicationProperties(properties.collect()))
+            .application_properties(properties)
             .value(body)
             .build();
         let outcome = self.sender.send(request).await.map_err(SourceError::unavailable)?;

@@ -99,14 +99,14 @@ impl ServiceBus {
 
     /// Sets the URL of the HTTP management API. The default is the namespace's host, and none for an emulator.
     #[must_use]
-    pub fn management_url(mut self, url: impl Into<String>) -> Self {
+    pub fn management(mut self, url: impl Into<String>) -> Self {
         self.management_url = Some(url.into());
         self
     }
 
     /// Trusts these PEM certificates as well as the system's roots.
     #[must_use]
-    pub fn ca(mut self, pem: impl Into<String>) -> Self {
+    pub fn ca_certificate(mut self, pem: impl Into<String>) -> Self {
         self.ca = Some(pem.into());
         self
     }
