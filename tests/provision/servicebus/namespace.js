@@ -1,0 +1,48 @@
+// The queues, topics and subscriptions, by path.
+'use strict';
+
+const { EventEmitter } = require('events');
+
+const { Queue } = require('./queue');
+
+const DEAD_LETTERS = '/$deadletterqueue';
+
+/** Returns the path in an address or URI. Service Bus ignores its case. */
+function pathOf(address) {
+  return String(address).replace(/^\w+:\/\/[^/]*/, '').replace(/^\/|\/$/g, '').toLowerCase();
+}
+
+/** Emits `deleted` with each path that it removes. */
+class Namespace extends EventEmitter {
+  /** Queues, subscriptions and their dead-letter queues. */
+  queues = new Map();
+  topics = new Set();
+
+  createQueue(path, settings) {
+    const deadLetters = new Queue({ ...settings, maxDeliveries: Infinity, requiresSession: false });
+    this.queues.set(path + DEAD_LETTERS, deadLetters).set(path, new Queue(settings, deadLetters));
+  }
+
+  has(path) {
+    return this.queues.has(path) || this.topics.has(path);
+  }
+
+  /** Returns the queues that get a message sent to `path`. */
+  destinations(path) {
+    if (!this.topics.has(path)) return [this.queues.get(path)];
+    const isSubscription = (other) => other.startsWith(`${path}/subscriptions/`) && !other.endsWith(DEAD_LETTERS);
+    return [...this.queues].filter(([other]) => isSubscription(other)).map(([, queue]) => queue);
+  }
+
+  /** Deletes an entity and everything below it. */
+  delete(path) {
+    for (const other of [...this.queues.keys(), ...this.topics]) {
+      if (other !== path && !other.startsWith(`${path}/`)) continue;
+      this.queues.delete(other);
+      this.topics.delete(other);
+      this.emit('deleted', other);
+    }
+  }
+}
+
+module.exports = { Namespace, pathOf };

@@ -1,0 +1,69 @@
+// Answers requests to `$cbs` and `ENTITY/$management`.
+// https://learn.microsoft.com/azure/service-bus-messaging/service-bus-amqp-request-response
+'use strict';
+
+const { types } = require('rhea');
+
+const tokens = require('./tokens');
+const { encodeEntry } = require('./wire');
+
+const TIMESTAMP_TYPE = 0x83;
+const LOCK_LOST = { status: 410, condition: 'com.microsoft:message-lock-lost' };
+
+const OPERATIONS = {
+  'com.microsoft:renew-lock'(queue, request) {
+    const entries = request['lock-tokens'].map((token) => queue.lockedBy(token));
+    if (entries.includes(undefined)) return LOCK_LOST;
+    const until = queue.newExpiry();
+    for (const entry of entries) entry.lock.until = until;
+    return { status: 200, body: { expirations: types.wrap_array(entries.map(() => until), TIMESTAMP_TYPE) } };
+  },
+
+  'com.microsoft:update-disposition'(queue, request) {
+    const settle = (token) => queue.settle(token, request['disposition-status'], request['deadletter-reason']);
+    return request['lock-tokens'].map(settle).every(Boolean) ? { status: 200 } : LOCK_LOST;
+  },
+
+  'com.microsoft:renew-session-lock'(queue, request, connection) {
+    const lock = queue.sessionLocks.get(request['session-id']);
+    if (lock?.owner.connection !== connection) return { status: 410, condition: 'com.microsoft:session-lock-lost' };
+    lock.until = queue.newExpiry();
+    return { status: 200, body: { expiration: types.wrap_timestamp(lock.until) } };
+  },
+
+  'com.microsoft:peek-message'(queue, request) {
+    // rhea returns a long as bytes if it is too large for a number.
+    const from = request['from-sequence-number'];
+    const first = Buffer.isBuffer(from) ? from.readBigInt64BE() : from;
+    const messages = [];
+    for (const entry of queue.entries) {
+      if (messages.length >= request['message-count']) break;
+      if (entry.sequenceNumber >= first) messages.push({ message: encodeEntry(entry) });
+    }
+    return messages.length > 0 ? { status: 200, body: { messages } } : { status: 204 };
+  },
+};
+
+/** Stores the token's grant in `grants`, by audience. */
+function putToken(grants, request) {
+  const grant = tokens.verify(String(request.body));
+  if (grant) grants.set(request.application_properties.name, grant);
+  const result = grant ? { status: 202 } : { status: 401, condition: 'amqp:unauthorized-access' };
+  return response(request, result, ['status-code', 'status-description', 'error-condition']);
+}
+
+function manage(queue, request, connection) {
+  const operation = OPERATIONS[request.application_properties.operation];
+  let result = { status: 501, condition: 'amqp:not-implemented' };
+  if (!queue) result = { status: 404, condition: 'amqp:not-found' };
+  else if (operation) result = operation(queue, request.body, connection);
+  return response(request, result, ['statusCode', 'statusDescription', 'errorCondition']);
+}
+
+function response(request, { status, condition, body }, [statusName, descriptionName, conditionName]) {
+  const properties = { [statusName]: types.wrap_int(status), [descriptionName]: condition ?? 'OK' };
+  if (condition) properties[conditionName] = types.wrap_symbol(condition);
+  return { correlation_id: request.message_id, application_properties: properties, body };
+}
+
+module.exports = { manage, putToken };

@@ -1,0 +1,35 @@
+// Verifies tokens. Every shared access policy has the key `dummy`, and all but `listen` have the Manage right.
+// A bearer token is `dummy`, or `dummy.EXPIRY` with the expiry in seconds since 1970.
+'use strict';
+
+const crypto = require('crypto');
+
+const { pathOf } = require('./namespace');
+
+const KEY = 'dummy';
+const SIGNATURE_PREFIX = 'SharedAccessSignature ';
+
+/** Returns what a valid token grants. This ignores the declared type, because the Python SDK calls every token a JWT. */
+function verify(token) {
+  const grant = token.startsWith(SIGNATURE_PREFIX) ? signatureGrant(token) : bearerGrant(token);
+  return grant?.expiresAt > Date.now() ? grant : undefined;
+}
+
+function signatureGrant(token) {
+  const fields = Object.fromEntries(token.slice(SIGNATURE_PREFIX.length).split('&').map((field) => field.split('=')));
+  const signature = crypto.createHmac('sha256', KEY).update(`${fields.sr}\n${fields.se}`).digest('base64');
+  if (signature !== decodeURIComponent(fields.sig)) return undefined;
+  return { scope: pathOf(decodeURIComponent(fields.sr)), expiresAt: 1000 * fields.se, manages: fields.skn !== 'listen' };
+}
+
+function bearerGrant(token) {
+  const [key, expiry = Infinity] = token.replace(/^Bearer /, '').split('.');
+  return key === KEY ? { scope: '', expiresAt: 1000 * expiry, manages: true } : undefined;
+}
+
+/** Returns whether a grant is unexpired and covers the entity at `path`. */
+function covers(grant, path) {
+  return grant.expiresAt > Date.now() && (grant.scope === '' || `${path}/`.startsWith(`${grant.scope}/`));
+}
+
+module.exports = { covers, verify };
