@@ -1,0 +1,240 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::Result;
+use fe2o3_amqp::types::messaging::{self, ApplicationProperties, Properties};
+use handstamp::source::Settle;
+use handstamp::{BoxError, Message, ServiceBus, Source};
+use handstamp_brokers::service_bus::{
+    HOLD, ServiceBusQueue, Settings, connection_string, source, source_with,
+};
+use handstamp_brokers::{Queue, variable};
+use tokio::time::sleep;
+
+use crate::calls::{
+    WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, pem, refuses, settle, take,
+};
+
+/// Returns the fake's TLS address. Tests that need the fake's credentials pass without running on another server.
+fn fake() -> Option<String> {
+    let address = variable("SERVICE_BUS_TLS_ADDRESS").ok();
+    if address.is_none() {
+        eprintln!("skipped: this test needs the fake");
+    }
+    address
+}
+
+fn with_tls(source: ServiceBus) -> Result<ServiceBus> {
+    Ok(source.management(variable("SERVICE_BUS_TLS_MANAGEMENT_URL")?).ca_certificate(pem("ca.pem")?))
+}
+
+fn in_session(session: &str, number: u32) -> Message {
+    Message::builder().key(session).payload(number.to_string()).build()
+}
+
+#[tokio::test]
+async fn microsofts_sdk_accepts_the_fake() -> Result<()> {
+    let Some(_) = fake() else { return Ok(()) };
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../provision/servicebus/sdk_check.py");
+    let output =
+        tokio::process::Command::new(variable("SERVICE_BUS_SDK_PYTHON")?).arg(script).output().await?;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+#[tokio::test]
+async fn properties_become_the_id_key_and_headers() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    let properties =
+        Properties::builder().message_id("id-1".to_owned()).subject("deposit").content_type("text/plain");
+    let message = messaging::Message::builder()
+        .properties(properties.build())
+        .application_properties(
+            ApplicationProperties::builder().insert("b", true).insert("account", "a-7").build(),
+        )
+        .data(vec![255_u8])
+        .build();
+    queue.send(vec![message]).await?;
+    let source = queue.source()?.key_property("account");
+    assert!(source.open(&demand()).await?.unordered.is_some());
+    let delivery = take(&source, 1).await?.remove(0);
+    let message = &delivery.message;
+    assert_eq!((message.id(), message.key()), (Some("id-1"), Some(&b"a-7"[..])));
+    assert_eq!(message.payload(), Some(&[255][..]));
+    assert_eq!(headers(message), "account=a-7 amqp.subject=deposit b=true content-type=text/plain");
+    assert!(message.timestamp().is_some() && delivery.order.is_none());
+    assert_eq!((delivery.redelivered, delivery.deliveries), (false, Some(1)));
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_lost_lock_does_not_fail_the_renewal_of_others() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    queue.publish(&numbered(0..3)).await?;
+    let source = opened(&queue).await?;
+    let held = take(&source, 3).await?;
+    for _ in 0..6 {
+        assert_eq!(settle(&source, &held[1..], Settle::Extend(HOLD)).await, "Done");
+        sleep(HOLD / 4).await;
+    }
+    assert_eq!(settle(&source, &held, Settle::Extend(HOLD)).await, "Expired Done");
+    let redelivered = take(&source, 1).await?.remove(0);
+    assert_eq!((&redelivered.identity, redelivered.deliveries), (&held[0].identity, Some(2)));
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_buffered_message_keeps_its_lock() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    let source = opened(&queue).await?;
+    assert!(source.receive(1, WAIT).await?.is_empty());
+    queue.publish(&numbered(0..1)).await?;
+    sleep(2 * HOLD).await;
+    let received = source.receive(9, WAIT).await?;
+    assert_eq!(received.iter().map(|delivery| delivery.deliveries).collect::<Vec<_>>(), [Some(1)]);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn the_prefetch_limits_unacknowledged_messages() -> Result<()> {
+    let (queue, mut demand) = (ServiceBusQueue::create().await?, demand());
+    queue.publish(&numbered(0..9)).await?;
+    let source = queue.source()?;
+    demand.prefetch = 2;
+    source.open(&demand).await?;
+    let held = take(&source, 2).await?;
+    assert!(source.receive(9, WAIT).await?.is_empty());
+    assert_eq!(source.backlog().await?.messages, Some(7));
+    settle(&source, &held[..1], Settle::Ack).await;
+    source.set_prefetch(4).await;
+    let more = take(&source, 3).await?;
+    assert_eq!(numbers(&more), [2, 3, 4]);
+    assert!(source.receive(9, WAIT).await?.is_empty());
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_session_stays_locked_and_closing_it_costs_no_delivery() -> Result<()> {
+    let queue = ServiceBusQueue::with_sessions().await?;
+    queue.publish(&[in_session("a", 0), in_session("a", 1)]).await?;
+    let (first, second) = (opened(&queue).await?, opened(&queue).await?);
+    let held = take(&first, 2).await?;
+    assert_eq!(held[0].order.as_deref(), Some(&b"a"[..]));
+    assert!(second.receive(1, 2 * HOLD).await?.is_empty());
+    assert_eq!(settle(&first, &held[..1], Settle::Ack).await, "Done");
+    first.close().await;
+    let returned = take(&second, 1).await?;
+    assert_eq!(
+        (numbers(&returned), returned[0].deliveries, returned[0].redelivered),
+        (vec![1], Some(1), true)
+    );
+    assert_eq!(settle(&first, &held[1..], Settle::Ack).await, "Expired");
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_finished_session_makes_room_for_the_next() -> Result<()> {
+    let queue = ServiceBusQueue::with_sessions().await?;
+    queue.publish(&[in_session("a", 0), in_session("b", 1)]).await?;
+    let source = queue.source()?.max_sessions(1);
+    source.open(&demand()).await?;
+    let first = take(&source, 1).await?;
+    assert!(source.receive(1, 5 * WAIT).await?.is_empty());
+    settle(&source, &first, Settle::Ack).await;
+    assert_ne!(numbers(&take(&source, 1).await?), numbers(&first));
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn done_until_stays_before_the_oldest_message() -> Result<()> {
+    let queue = ServiceBusQueue::subscription().await?;
+    queue.publish(&numbered(0..1)).await?;
+    let source = opened(&queue).await?;
+    let (waiting, held) = (source.done_until().await?, take(&source, 1).await?);
+    assert!(waiting.is_some() && source.done_until().await? == waiting);
+    settle(&source, &held, Settle::Ack).await;
+    eventually(async || Ok(source.done_until().await? > waiting)).await?;
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn settings_that_lose_messages_are_reported() -> Result<()> {
+    let safe = ServiceBusQueue::with_sessions().await?;
+    let terms = safe.source()?.open(&demand()).await?;
+    assert_eq!((terms.hold, terms.delivery_limit, terms.unordered), (Some(HOLD), Some(10), None));
+    let time_to_live = Some(Duration::from_mins(30));
+    let settings = Settings { max_deliveries: 2, time_to_live, ..Settings::default() };
+    let risky = ServiceBusQueue::with_settings(settings).await?;
+    let terms = risky.source()?.open(&demand()).await?;
+    assert_eq!((terms.delivery_limit, terms.window), (Some(2), time_to_live));
+    for setting in ["maximum delivery count", "time to live"] {
+        assert!(terms.warnings.concat().contains(setting), "{terms:?}");
+    }
+    risky.delete().await?;
+    safe.delete().await
+}
+
+#[tokio::test]
+async fn the_listen_right_is_enough_to_read_sessions() -> Result<()> {
+    let Some(_) = fake() else { return Ok(()) };
+    let queue = ServiceBusQueue::with_sessions().await?;
+    queue.publish(&numbered(0..1)).await?;
+    let source = source_with(&connection_string()?.replace("KeyName=test", "KeyName=listen"), queue.name());
+    let terms = source.open(&demand()).await?;
+    assert!(terms.unordered.is_none() && terms.warnings.concat().contains("Manage"), "{terms:?}");
+    let held = take(&source, 1).await?;
+    assert_eq!((source.backlog().await?.messages, source.done_until().await?), (None, None));
+    assert_eq!(numbers(&held), [0]);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_token_is_replaced_before_it_expires() -> Result<()> {
+    let Some(address) = fake() else { return Ok(()) };
+    let (queue, calls) = (ServiceBusQueue::create().await?, Arc::new(AtomicUsize::new(0)));
+    let counter = Arc::clone(&calls);
+    let source = with_tls(ServiceBus::with_token_provider(address, queue.name(), move || {
+        counter.fetch_add(1, Ordering::Relaxed);
+        async {
+            let expires_at = SystemTime::now() + HOLD;
+            Ok::<_, BoxError>((
+                format!("dummy.{}", expires_at.duration_since(UNIX_EPOCH)?.as_secs()),
+                expires_at,
+            ))
+        }
+    }))?;
+    assert_eq!(source.open(&demand()).await?.warnings.concat(), "");
+    assert!(source.receive(1, 2 * HOLD).await?.is_empty());
+    queue.publish(&numbered(0..1)).await?;
+    assert_eq!(numbers(&take(&source, 1).await?), [0]);
+    assert!(calls.load(Ordering::Relaxed) > 3);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn tls_needs_a_trusted_certificate() -> Result<()> {
+    let Some(address) = fake() else { return Ok(()) };
+    let queue = ServiceBusQueue::create().await?;
+    let secured = format!("Endpoint=sb://{address}/;SharedAccessKeyName=test;SharedAccessKey=dummy");
+    let source = with_tls(ServiceBus::new(secured, queue.name()))?;
+    assert_eq!(source.open(&demand()).await?.warnings.concat(), "");
+    let error = source.ca_certificate(pem("other-ca.pem")?).open(&demand()).await.unwrap_err();
+    assert!(error.to_string().contains("certificate"), "{error}");
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn misconfiguration_names_its_remedy() -> Result<()> {
+    let valid = connection_string()?;
+    refuses(source("missing")?, &demand(), "create it").await?;
+    refuses(source("missing")?, &from_latest(), "purge").await?;
+    refuses(source("missing")?.max_sessions(0), &demand(), "1 to 200").await?;
+    refuses(source("missing")?.management("canary"), &demand(), "https://").await?;
+    refuses(ServiceBus::new(&valid, "topic/subscriptions/test"), &demand(), "`subscription`").await?;
+    refuses(ServiceBus::new("deposits", "SharedAccessKey=canary"), &demand(), "name alone").await?;
+    refuses(source_with("SharedAccessKey=canary", "missing"), &demand(), "`Endpoint`").await?;
+    refuses(source_with(&format!("{valid};EntityPath=other"), "missing"), &demand(), "`EntityPath`").await?;
+    refuses(source_with(&format!("SharedAccessSignature=canary;{valid}"), "missing"), &demand(), "either")
+        .await
+}
