@@ -1,0 +1,28 @@
+//! Applies each deposit from an Azure Service Bus queue once. A message has an `event_id` and an amount as its payload.
+//!
+//! ```sh
+//! DATABASE_URL=postgres://… SERVICE_BUS_CONNECTION_STRING='Endpoint=sb://…' QUEUE=deposits \
+//!     cargo run --example service-bus --features service-bus
+//! ```
+
+use anyhow::Context;
+use handstamp::{Json, ServiceBus, Worker, idempotent};
+use sqlx::{PgConnection, PgPool};
+
+#[idempotent(consumer = "service-bus-credits", key = header("event_id"))]
+async fn credit(Json(amount): Json<i64>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO deposits (amount) VALUES ($1)").bind(amount).execute(conn).await?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().init();
+    let variable = |name| std::env::var(name).with_context(|| format!("set {name}"));
+    let pool = PgPool::connect(&variable("DATABASE_URL")?).await?;
+    sqlx::query("CREATE TABLE IF NOT EXISTS deposits (amount bigint NOT NULL)").execute(&pool).await?;
+    handstamp::migrate(&pool).await?;
+    let source = ServiceBus::new(variable("SERVICE_BUS_CONNECTION_STRING")?, variable("QUEUE")?);
+    Worker::builder(pool).consume_from::<credit>(source).run().await?;
+    Ok(())
+}
