@@ -20,7 +20,7 @@ pub struct ServiceBusQueue {
     /// The queue or topic.
     pub entity: String,
     path: String,
-    settings: Settings,
+    pub settings: Settings,
 }
 
 #[derive(Clone, Copy)]
