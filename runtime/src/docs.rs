@@ -56,6 +56,7 @@ macro_rules! page {
         #[doc = "[scaling]: crate::docs::scaling"]
         #[doc = "[security]: crate::docs::security"]
         #[doc = "[security#partitioner]: crate::docs::security#partitioner"]
+        #[doc = "[service-bus]: crate::docs::service_bus"]
         #[doc = "[services]: crate::docs::services"]
         #[doc = "[services#data-layers]: crate::docs::services#data-layers"]
         #[doc = "[share-groups]: crate::docs::share_groups"]
@@ -133,6 +134,8 @@ page!(pubsub, "sources/pubsub.md");
 page!(rabbitmq, "sources/rabbitmq.md");
 #[cfg(not(doctest))]
 page!(redis, "sources/redis.md");
+#[cfg(not(doctest))]
+page!(service_bus, "sources/service-bus.md");
 #[cfg(not(doctest))]
 page!(share_groups, "sources/share-groups.md");
 #[cfg(not(doctest))]

@@ -189,6 +189,9 @@ pub use handstamp_rabbitmq::{RabbitMq, RabbitMqSink};
 #[cfg(feature = "redis")]
 #[doc(inline)]
 pub use handstamp_redis::RedisStream;
+#[cfg(feature = "service-bus")]
+#[doc(inline)]
+pub use handstamp_service_bus::ServiceBus;
 #[cfg(feature = "share-groups")]
 #[doc(inline)]
 pub use handstamp_share_groups::ShareGroup;

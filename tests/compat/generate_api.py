@@ -61,6 +61,7 @@ FEATURES = {
         "pubsub": r"handstamp::PubSub",
         "nats": r"handstamp::Nats",
         "share-groups": r"handstamp::ShareGroup",
+        "service-bus": r"handstamp::ServiceBus",
     },
 }
 

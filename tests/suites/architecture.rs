@@ -20,6 +20,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("pubsub", "core"),
     ("rabbitmq", "core"),
     ("redis", "core redis"),
+    ("service-bus", "core"),
     ("share-groups", "core kafka"),
     ("sqs", "core"),
     ("ops", "core flow inbox sqlx"),
@@ -28,7 +29,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("testing", "core inbox sqlx"),
     (
         "handstamp",
-        "avro cli core flow http inbox kafka macros nats ops pubsub rabbitmq redis share-groups sqs testing sqlx",
+        "avro cli core flow http inbox kafka macros nats ops pubsub rabbitmq redis service-bus share-groups sqs testing sqlx",
     ),
 ];
 

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use expect_test::expect_file;
 
-const INNER: [&str; 15] = [
+const INNER: [&str; 16] = [
     "avro",
     "testing",
     "flow",
@@ -22,6 +22,7 @@ const INNER: [&str; 15] = [
     "ops",
     "http",
     "cli",
+    "service_bus",
     "share_groups",
     "nats",
 ];

@@ -48,6 +48,7 @@ pub(super) fn describe_queue(span: &Span, source: &str, messages: &[&Message]) {
     let system = match broker {
         "sqs" => "aws_sqs",
         "pubsub" => "gcp_pubsub",
+        "service-bus" => "servicebus",
         "share-groups" => "kafka",
         other => other,
     };

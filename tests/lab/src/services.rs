@@ -8,12 +8,13 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 /// Each source, its name in `tests/services`, and the variable with its address.
-const SOURCES: [(&str, &str, &str); 7] = [
+const SOURCES: [(&str, &str, &str); 8] = [
     ("kafka", "kafka", "KAFKA_BROKERS"),
     ("rabbitmq", "rabbitmq", "RABBITMQ_URL"),
     ("redis", "redis", "REDIS_URL"),
     ("sqs", "elasticmq", "ELASTICMQ_URL"),
     ("pubsub", "pubsub", "PUBSUB_EMULATOR_HOST"),
+    ("service-bus", "servicebus", "SERVICE_BUS_CONNECTION_STRING"),
     ("share-groups", "kafka", "KAFKA_BROKERS"),
     ("nats", "nats", "NATS_URL"),
 ];

@@ -1,8 +1,11 @@
-# The servers of the queue sources: RabbitMQ, Redis, ElasticMQ, moto and pstest. Sourced by tests/services.
+# The servers of the queue sources: RabbitMQ, Redis, ElasticMQ, moto, pstest and a Service Bus fake.
+# Sourced by tests/services.
 # Each has NAME_install, which fills the folder $1, and NAME_serve, which runs that folder's server from its data folder.
 # shellcheck shell=bash
 
-BROKERS=(rabbitmq redis elasticmq moto pubsub nats)
+BROKERS=(rabbitmq redis elasticmq moto pubsub nats servicebus)
+RHEA_VERSION=3.0.5
+SERVICE_BUS_SDK_VERSION=7.15.0
 
 is_broker() { [[ " ${BROKERS[*]} " == *" $1 "* ]]; }
 
@@ -14,6 +17,7 @@ broker_version() {
         moto) echo 5.2.7 ;;
         nats) echo 2.15.3 ;;
         pubsub) cat "$ROOT"/tests/scripts/provision/pubsub/* | sha256sum | cut -c 1-12 ;;
+        servicebus) echo "$RHEA_VERSION-$SERVICE_BUS_SDK_VERSION" ;;
     esac
 }
 
@@ -102,6 +106,18 @@ pubsub_install() {
 
 pubsub_serve() { "$1/pstest" "127.0.0.1:$2" "127.0.0.1:$(($2 + 1))" "$TLS_DIR/admin.pem" "$TLS_DIR/admin.key"; }
 
+# Installs the fake's AMQP library, and Microsoft's SDK to check the fake with.
+servicebus_install() {
+    broker_needs servicebus npm
+    python3 -m venv "$1/sdk"
+    "$1/sdk/bin/pip" install --quiet --disable-pip-version-check --no-compile "azure-servicebus==$SERVICE_BUS_SDK_VERSION"
+    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$1" "rhea@$RHEA_VERSION"
+}
+
+servicebus_serve() {
+    NODE_PATH=$1/node_modules node "$ROOT/tests/provision/servicebus/main.js" "$2" "$TLS_DIR/admin.pem" "$TLS_DIR/admin.key"
+}
+
 broker_fetch() {
     local prefix
     prefix=$(broker_prefix "$1")
@@ -183,6 +199,12 @@ broker_env() {
         nats) set -- BROKER_TLS_DIR "$TLS_DIR" ;;
         elasticmq | moto) set -- AWS_EC2_METADATA_DISABLED true ;;
         pubsub) set -- PUBSUB_TLS_URL "https://127.0.0.1:$((port + 1))" BROKER_TLS_DIR "$TLS_DIR" ;;
+        servicebus)
+            set -- SERVICE_BUS_MANAGEMENT_URL "http://127.0.0.1:$((port + 1000))" \
+                SERVICE_BUS_TLS_ADDRESS "127.0.0.1:$((port + 1))" \
+                SERVICE_BUS_TLS_MANAGEMENT_URL "https://127.0.0.1:$((port + 1001))" \
+                SERVICE_BUS_SDK_PYTHON "$(broker_prefix servicebus)/sdk/bin/python" BROKER_TLS_DIR "$TLS_DIR"
+            ;;
     esac
     printf 'export %s=%q\n' "$@"
 }

@@ -29,6 +29,7 @@ variable() {
         postgres) echo DATABASE_URL ;;
         kafka) echo KAFKA_BROKERS ;;
         pubsub) echo PUBSUB_EMULATOR_HOST ;;
+        servicebus) echo SERVICE_BUS_CONNECTION_STRING ;;
         *) echo "${1^^}_URL" ;;
     esac
 }
@@ -43,6 +44,7 @@ address() {
         nats) echo "nats://127.0.0.1:$(port nats)" ;;
         redis) echo "redis://127.0.0.1:$(port redis)" ;;
         elasticmq | moto) echo "http://127.0.0.1:$(port "$1")" ;;
+        servicebus) echo "Endpoint=sb://127.0.0.1:$(port servicebus)/;SharedAccessKeyName=test;SharedAccessKey=dummy;UseDevelopmentEmulator=true" ;;
     esac
 }
 
@@ -106,6 +108,7 @@ take_port() {
         moto) port=23700 ;;
         pubsub) port=23884 ;;
         nats) port=24222 ;;
+        servicebus) port=24672 ;;
     esac
     port=$(cat "$dir/port" 2>/dev/null || echo "$port")
     (

@@ -9,6 +9,8 @@ pub mod pubsub;
 pub mod rabbitmq;
 #[cfg(feature = "redis")]
 pub mod redis;
+#[cfg(feature = "service-bus")]
+pub mod service_bus;
 #[cfg(feature = "share-groups")]
 pub mod share_groups;
 #[cfg(feature = "krafka")]
@@ -70,6 +72,7 @@ pub async fn http(build: impl FnOnce(reqwest::Client) -> reqwest::RequestBuilder
 #[cfg_attr(feature = "pubsub", doc = include_str!("../../../../docs/sources/pubsub.md"))]
 #[cfg_attr(feature = "rabbitmq", doc = include_str!("../../../../docs/sources/rabbitmq.md"))]
 #[cfg_attr(feature = "redis", doc = include_str!("../../../../docs/sources/redis.md"))]
+#[cfg_attr(feature = "service-bus", doc = include_str!("../../../../docs/sources/service-bus.md"))]
 #[cfg_attr(feature = "share-groups", doc = include_str!("../../../../docs/sources/share-groups.md"))]
 #[cfg_attr(feature = "sqs", doc = include_str!("../../../../docs/sources/sqs.md"))]
 struct Manual;

@@ -8,6 +8,7 @@ use handstamp_brokers::nats::NatsQueue;
 use handstamp_brokers::pubsub::PubSubQueue;
 use handstamp_brokers::rabbitmq::RabbitQueue;
 use handstamp_brokers::redis::RedisQueue;
+use handstamp_brokers::service_bus::ServiceBusQueue;
 use handstamp_brokers::share_groups::ShareTopic;
 use handstamp_brokers::sqs::Emulator::{ElasticMq, Moto};
 use handstamp_brokers::sqs::SqsQueue;
@@ -35,6 +36,7 @@ impl Tune for NatsQueue {}
 impl Tune for RabbitQueue {}
 impl Tune for RedisQueue {}
 impl Tune for PubSubQueue {}
+impl Tune for ServiceBusQueue {}
 impl Tune for ShareTopic {}
 
 impl Tune for SqsQueue {
@@ -111,6 +113,22 @@ test_queue! {
 }
 
 test_queue! {
+    ServiceBusQueue, |queue, secret| {
+        use brokers::service_bus::{connection_string, source, source_with};
+        let wrong = connection_string()?.replace("SharedAccessKey=", &format!("SharedAccessKey={secret}"));
+        Ok(vec![source("missing")?, source_with(&wrong, queue.name())])
+    };
+
+    fn payloads(&self) -> Vec<Vec<u8>> {
+        vec![Vec::new(), (0..=255).collect(), vec![b'x'; 250_000]]
+    }
+
+    fn is_ordered(&self) -> bool {
+        self.0.settings.requires_session
+    }
+}
+
+test_queue! {
     ShareTopic, |_, _| Ok(vec![brokers::share_groups::source("missing")?]);
 
     fn is_ordered(&self) -> bool {
@@ -154,6 +172,9 @@ suites! {
     moto_fifo: SqsQueue::fifo(Moto),
     moto_sns: SqsQueue::behind_sns(),
     pubsub: PubSubQueue::create(),
+    service_bus_queue: ServiceBusQueue::create(),
+    service_bus_sessions: ServiceBusQueue::with_sessions(),
+    service_bus_subscription: ServiceBusQueue::subscription(),
     share_groups: ShareTopic::create(2, 10),
     nats_ordered: NatsQueue::ordered(),
     nats_unordered: NatsQueue::unordered(),

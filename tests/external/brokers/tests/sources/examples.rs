@@ -6,6 +6,7 @@ use handstamp_brokers::nats::NatsQueue;
 use handstamp_brokers::pubsub::PubSubQueue;
 use handstamp_brokers::rabbitmq::RabbitQueue;
 use handstamp_brokers::redis::RedisQueue;
+use handstamp_brokers::service_bus::ServiceBusQueue;
 use handstamp_brokers::share_groups::ShareTopic;
 use handstamp_brokers::{Queue, unique_name, variable};
 use sqlx::{AssertSqlSafe, PgPool};
@@ -125,6 +126,14 @@ async fn nats_survives_a_broker_crash() -> Result<()> {
 async fn pubsub_finds_the_emulator_in_the_environment() -> Result<()> {
     let queue = PubSubQueue::create().await?;
     let mut example = Command::new(env!("CARGO_BIN_EXE_example-pubsub"));
+    applies_each_deposit_once(&mut example, &queue, 200, || Ok(())).await?;
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn service_bus_needs_only_a_connection_string() -> Result<()> {
+    let queue = ServiceBusQueue::with_sessions().await?;
+    let mut example = Command::new(env!("CARGO_BIN_EXE_example-service-bus"));
     applies_each_deposit_once(&mut example, &queue, 200, || Ok(())).await?;
     queue.delete().await
 }

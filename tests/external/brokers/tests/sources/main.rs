@@ -12,5 +12,6 @@ mod outbox;
 mod pubsub;
 mod rabbitmq;
 mod redis;
+mod service_bus;
 mod sinks;
 mod sqs;

@@ -40,7 +40,7 @@ struct Variant {
 #[derive(Debug, Args)]
 pub struct Arguments {
     /// The broker. For a queue, the lab builds `lab-queues` with Cargo, unless `LAB_QUEUES_BIN` has its path.
-    #[arg(long, default_value = "kafka", value_parser = ["kafka", "rabbitmq", "sqs", "redis", "pubsub", "share-groups", "nats"])]
+    #[arg(long, default_value = "kafka", value_parser = ["kafka", "rabbitmq", "sqs", "redis", "pubsub", "share-groups", "nats", "service-bus"])]
     source: String,
     /// The consumer. a1: auto-commit, one message at a time; a2: auto-commit, 100 at a time; b: no inbox, acknowledges
     /// after COMMIT; c: handstamp. Queues have only b and c.

@@ -35,7 +35,7 @@ const SEED_TIMEOUT: Duration = Duration::from_mins(30);
 #[derive(Debug, Args)]
 pub struct Arguments {
     /// The broker. For a queue, the lab builds `lab-queues` with Cargo, unless `LAB_QUEUES_BIN` has its path.
-    #[arg(long, default_value = "kafka", value_parser = ["kafka", "rabbitmq", "sqs", "redis", "pubsub", "share-groups", "nats"])]
+    #[arg(long, default_value = "kafka", value_parser = ["kafka", "rabbitmq", "sqs", "redis", "pubsub", "share-groups", "nats", "service-bus"])]
     source: String,
     /// The first seed. A seed fixes the plan, but not the timing of processes and servers.
     #[arg(long, default_value_t = 1)]

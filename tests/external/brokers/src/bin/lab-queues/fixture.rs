@@ -23,7 +23,7 @@ pub async fn run(broker: &str, restarts: i32) -> Result<()> {
         "redis" => serve(RedisQueue::create().await?).await,
         #[cfg(feature = "nats")]
         "nats" => serve(handstamp_brokers::nats::NatsQueue::ordered().await?).await,
-        // These two are unordered, so that a new worker need not wait for a dead worker's deadlines.
+        // These are unordered, so that a new worker need not wait for a dead worker's deadlines.
         #[cfg(feature = "sqs")]
         "sqs" => {
             use handstamp_brokers::sqs::{Emulator, SqsQueue};
@@ -37,6 +37,13 @@ pub async fn run(broker: &str, restarts: i32) -> Result<()> {
         // Kafka's default delivery limit, however many restarts follow.
         #[cfg(feature = "share-groups")]
         "share-groups" => serve(handstamp_brokers::share_groups::ShareTopic::create(2, 5).await?).await,
+        #[cfg(feature = "service-bus")]
+        "service-bus" => {
+            use handstamp_brokers::service_bus::{ServiceBusQueue, Settings};
+            let max_deliveries = restarts.max(DELIVERY_LIMIT).unsigned_abs();
+            serve(ServiceBusQueue::with_settings(Settings { max_deliveries, ..Settings::default() }).await?)
+                .await
+        }
         _ => bail!("this build has no client for `{broker}`"),
     }
 }
@@ -61,6 +68,8 @@ pub async fn run_with_default_limits(broker: &str) -> Result<()> {
             let settings = serde_json::json!({ "enableMessageOrdering": true, "deadLetterPolicy": policy });
             serve(PubSubQueue::with_settings(settings).await?).await.and(dead.delete().await)
         }
+        #[cfg(feature = "service-bus")]
+        "service-bus" => serve(handstamp_brokers::service_bus::ServiceBusQueue::with_sessions().await?).await,
         _ => run(broker, 0).await,
     }
 }

@@ -61,6 +61,8 @@ async fn consume(broker: &str, queue: &str, variant: &str) -> Result<()> {
         }
         #[cfg(feature = "pubsub")]
         ("pubsub", _) => run(handstamp_brokers::pubsub::source(queue)?, pool, variant).await,
+        #[cfg(feature = "service-bus")]
+        ("service-bus", _) => run(handstamp_brokers::service_bus::source(queue)?, pool, variant).await,
         #[cfg(feature = "share-groups")]
         ("share-groups", "handwritten") => handwritten_share_groups::run(queue, &pool, 1).await,
         #[cfg(feature = "share-groups")]
