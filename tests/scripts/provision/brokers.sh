@@ -115,7 +115,7 @@ servicebus_install() {
 }
 
 servicebus_serve() {
-    NODE_PATH=$1/node_modules node "$ROOT/tests/provision/servicebus/main.js" "$2" "$TLS_DIR/admin.pem" "$TLS_DIR/admin.key"
+    NODE_PATH=$1/node_modules node "$ROOT/tests/scripts/provision/servicebus/main.js" "$2" "$TLS_DIR/admin.pem" "$TLS_DIR/admin.key"
 }
 
 broker_fetch() {

@@ -36,7 +36,7 @@ fn in_session(session: &str, number: u32) -> Message {
 #[tokio::test]
 async fn microsofts_sdk_accepts_the_fake() -> Result<()> {
     let Some(_) = fake() else { return Ok(()) };
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../provision/servicebus/sdk_check.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/provision/servicebus/sdk_check.py");
     let output =
         tokio::process::Command::new(variable("SERVICE_BUS_SDK_PYTHON")?).arg(script).output().await?;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -1,6 +1,6 @@
 """Checks the fake against Microsoft's Python SDK. This proves the wire format, not Azure's behaviour.
 
-`tests/brokers/run service_bus` runs it with the variables that `tests/services` exports.
+`tests/external/brokers/run service_bus` runs it with the variables that `tests/services` exports.
 """
 
 import os
