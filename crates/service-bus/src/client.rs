@@ -22,6 +22,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::namespace::Namespace;
 use crate::node::Node;
+use crate::undecodable::UndecodableMessages;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The connection fails after this long without a frame, which makes the broker send heartbeats.
@@ -36,6 +37,7 @@ pub struct Client {
     pub(crate) path: String,
     cbs: Node,
     pub(crate) management: Node,
+    pub(crate) undecodable: UndecodableMessages,
 }
 
 /// Returns a name for a link, container or request.
@@ -59,7 +61,8 @@ impl Client {
         ca: Option<&str>,
     ) -> Result<Self, SourceError> {
         let tls = if namespace.is_emulator { None } else { Some(tls_connector(ca)?) };
-        let connection = timeout(CONNECT_TIMEOUT, dial(&namespace, tls)).await;
+        let undecodable = UndecodableMessages::default();
+        let connection = timeout(CONNECT_TIMEOUT, dial(&namespace, tls, &undecodable)).await;
         let connection = connection.unwrap_or_else(|_| Err("timed out".into())).map_err(|error| {
             SourceError::unavailable(format!(
                 "cannot connect to {}: {}",
@@ -68,7 +71,7 @@ impl Client {
             ))
         })?;
         let (cbs, management) = (Node::new("$cbs".into()), Node::new(format!("{path}/$management")));
-        Ok(Self { connection: Mutex::new(connection), namespace, path, cbs, management })
+        Ok(Self { connection: Mutex::new(connection), namespace, path, cbs, management, undecodable })
     }
 
     /// Begins an AMQP session, which is unrelated to a Service Bus session.
@@ -121,13 +124,17 @@ fn tls_connector(ca: Option<&str>) -> Result<TlsConnector, SourceError> {
     Ok(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()).into())
 }
 
-async fn dial(namespace: &Namespace, tls: Option<TlsConnector>) -> Result<ConnectionHandle<()>, BoxError> {
+async fn dial(
+    namespace: &Namespace,
+    tls: Option<TlsConnector>,
+    undecodable: &UndecodableMessages,
+) -> Result<ConnectionHandle<()>, BoxError> {
     let socket = TcpStream::connect(namespace.address()).await?;
     socket.set_nodelay(true)?;
-    let Some(tls) = tls else { return open(&namespace.host, socket).await };
+    let Some(tls) = tls else { return open(&namespace.host, undecodable.record(socket)).await };
     let name = ServerName::try_from(namespace.host.clone())?;
     let stream = tls.connect(name, socket).await?;
-    open(&namespace.host, stream).await
+    open(&namespace.host, undecodable.record(stream)).await
 }
 
 async fn open<S>(host: &str, stream: S) -> Result<ConnectionHandle<()>, BoxError>

@@ -27,10 +27,9 @@ const LINKS_CLOSE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 pub(crate) struct Connection {
     reader: Arc<Reader>,
-    /// `None` if the settings are unreadable.
-    admin: Option<Admin>,
-    /// Whether a peek is known to return the oldest message. With partitions, it returns the oldest of any one of them.
-    peeks_oldest: bool,
+    admin: Admin,
+    /// The topic, if the entity is a subscription.
+    topic: Option<String>,
     max_bytes: usize,
     /// Dropping these aborts them.
     _tasks: JoinSet<()>,
@@ -53,13 +52,7 @@ impl Connection {
             }
             AttachOutcome::Refused(cause) => return Err(error::from_broker(&cause)),
         };
-        let peeks_oldest = match &settings {
-            Ok(_) if source.subscription.is_some() => {
-                Settings::read(&admin, &source.entity).await.is_ok_and(|topic| topic.is_unpartitioned())
-            }
-            Ok(queue) => queue.is_unpartitioned(),
-            Err(_) => false,
-        };
+        let topic = source.subscription.is_some().then(|| source.entity.clone());
 
         let mut terms = match &settings {
             Ok(settings) => settings.terms(),
@@ -67,9 +60,12 @@ impl Connection {
         };
         terms.prefetches = true;
         terms.unordered = link.is_some().then(|| "use a queue or subscription with sessions".to_owned());
-        if demand.prunes && !peeks_oldest {
+        if demand.prunes
+            && let Ok(settings) = &settings
+            && !peeks_oldest(&admin, settings, topic.as_deref()).await
+        {
             terms.warnings.push(
-                "the entity may be partitioned, so keys are pruned only when it is empty; use an unpartitioned entity and grant the Manage right".into(),
+                "the entity may be partitioned, so keys are pruned only when it is empty; use an unpartitioned entity, and grant the Manage right on a subscription's topic".into(),
             );
         }
 
@@ -81,11 +77,12 @@ impl Connection {
             buffer: Buffer::default(),
             pending_accepts: Semaphore::new(MAX_PENDING_ACCEPTS),
             lock_duration: terms.hold.unwrap_or(ASSUMED_LOCK),
+            max_sessions: source.max_sessions,
+            connected_at: milliseconds(SystemTime::now()),
             key_property: source.key_property.clone(),
         });
-        let tasks = spawn_tasks(&reader, link, source.max_sessions, token_expires_at);
-        let admin = settings.is_ok().then_some(admin);
-        Ok((Self { reader, admin, peeks_oldest, max_bytes: demand.max_bytes, _tasks: tasks }, terms))
+        let tasks = spawn_tasks(&reader, link, token_expires_at);
+        Ok((Self { reader, admin, topic, max_bytes: demand.max_bytes, _tasks: tasks }, terms))
     }
 
     pub async fn receive(
@@ -118,6 +115,9 @@ impl Connection {
         }
         let renewed = management::renew_locks(&self.reader.client, link, &tokens).await;
         for (index, result) in indexes.into_iter().zip(renewed) {
+            if matches!(result, Settled::Expired) {
+                receipts[index].forget_lock();
+            }
             results[index] = result;
         }
         results
@@ -125,26 +125,30 @@ impl Connection {
 
     pub async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         let now = SystemTime::now();
+        // A peek can be empty although messages wait, so it proves nothing without the settings and the count.
+        let Some(settings) = self.settings().await else { return Ok(None) };
         let time = match management::peek(&self.reader.client, 0).await? {
-            None if self.admin.is_none() => Some(now),
-            // Pruning too early repeats effects, so the count must confirm an empty peek if it can.
-            None => (self.active_messages().await == Some(0)).then_some(now),
-            Some(oldest) => delivery::enqueued_at(&oldest)
-                .and_then(|time| UNIX_EPOCH.checked_add(Duration::from_millis(time.try_into().ok()?)))
-                // A scheduled message's time says nothing about the messages behind it.
-                .filter(|time| self.peeks_oldest && *time <= now),
+            None => (settings.active_messages() == Some(0)).then_some(now),
+            Some(oldest) if peeks_oldest(&self.admin, &settings, self.topic.as_deref()).await => {
+                delivery::enqueued_at(&oldest)
+                    .and_then(|time| UNIX_EPOCH.checked_add(Duration::from_millis(time.try_into().ok()?)))
+                    // A scheduled message's time says nothing about the messages behind it.
+                    .filter(|time| *time <= now)
+            }
+            Some(_) => None,
         };
         Ok(time.and_then(|time| time.checked_sub(DONE_MARGIN)))
     }
 
     pub async fn backlog(&self) -> Result<Backlog, SourceError> {
         // The count comes over HTTP, so an empty peek checks the AMQP connection.
-        let (probe, active) =
-            tokio::join!(management::peek(&self.reader.client, i64::MAX), self.active_messages());
+        let (probe, settings) =
+            tokio::join!(management::peek(&self.reader.client, i64::MAX), self.settings());
         probe?;
         let held = u64::try_from(self.reader.ledger.borrow().held()).unwrap_or(u64::MAX);
         let mut backlog = Backlog::default();
-        backlog.messages = active.map(|active| active.saturating_sub(held));
+        backlog.messages =
+            settings.and_then(|settings| Some(settings.active_messages()?.saturating_sub(held)));
         // It includes the messages and sessions that other workers, or dead ones, have locked.
         backlog.is_approximate = true;
         Ok(backlog)
@@ -158,20 +162,32 @@ impl Connection {
         self.reader.ledger.send_modify(|ledger| ledger.phase = Phase::Closing);
         let mut changes = self.reader.ledger.subscribe();
         let _has_closed =
-            timeout(LINKS_CLOSE_TIMEOUT, changes.wait_for(|ledger| !ledger.has_links())).await.is_ok();
+            timeout(LINKS_CLOSE_TIMEOUT, changes.wait_for(|ledger| ledger.links() == 0)).await.is_ok();
         self.reader.client.close().await;
     }
 
-    async fn active_messages(&self) -> Option<u64> {
-        Settings::read(self.admin.as_ref()?, &self.reader.client.path).await.ok()?.active_messages()
+    /// Reads the settings again, so that a failure at startup does not last. `open` has warned if they are unreadable.
+    async fn settings(&self) -> Option<Settings> {
+        Settings::read(&self.admin, &self.reader.client.path).await.ok()
     }
+}
+
+/// Returns whether a peek is known to return the oldest message. With partitions, it returns the oldest of any one of them.
+async fn peeks_oldest(admin: &Admin, settings: &Settings, topic: Option<&str>) -> bool {
+    match topic {
+        Some(topic) => Settings::read(admin, topic).await.is_ok_and(|topic| topic.is_unpartitioned()),
+        None => settings.is_unpartitioned(),
+    }
+}
+
+fn milliseconds(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis().try_into().unwrap_or(i64::MAX)
 }
 
 /// Starts reading `link`, or sessions if there is none.
 fn spawn_tasks(
     reader: &Arc<Reader>,
     link: Option<Box<Link>>,
-    max_sessions: usize,
     token_expires_at: Option<SystemTime>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
@@ -183,7 +199,7 @@ fn spawn_tasks(
         let reader = Arc::clone(reader);
         tasks.spawn(async move { reader.read_messages(link).await });
     } else {
-        for _ in 0..max_sessions {
+        for _ in 0..reader.max_sessions {
             let reader = Arc::clone(reader);
             tasks.spawn(async move { reader.read_sessions().await });
         }

@@ -44,8 +44,8 @@ impl CreditLedger {
         self.links.remove(&link);
     }
 
-    pub fn has_links(&self) -> bool {
-        !self.links.is_empty()
+    pub fn links(&self) -> usize {
+        self.links.len()
     }
 
     pub fn is_open(&self, link: LinkId) -> bool {

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use fe2o3_amqp::types::messaging::annotations::OwnedKey;
-use fe2o3_amqp::types::messaging::{AmqpValue, Body, Message, MessageId, Properties};
+use fe2o3_amqp::types::messaging::{AmqpValue, Body, MessageId, Properties};
 use fe2o3_amqp::types::primitives::{SimpleValue, Value};
 use handstamp_core::message::MessageBuilder;
 use handstamp_core::source::Delivery;
 
+use crate::encoding::{self, AmqpBody, AmqpMessage};
 use crate::receipt::ServiceBusReceipt;
 
-type AmqpMessage = Message<Body<Value>>;
+/// The format codes of null, binary and string values.
+const UNSTRUCTURED: [u8; 5] = [0x40, 0xa0, 0xb0, 0xa1, 0xb1];
 
 /// Returns when the broker accepted a message, in milliseconds since 1970.
 pub(crate) fn enqueued_at(message: &AmqpMessage) -> Option<i64> {
@@ -50,11 +52,40 @@ pub(crate) fn convert(
         };
     }
 
-    let session_id = receipt.link.session_id.clone();
+    deliver(received, message, receipt, malformed)
+}
+
+/// Converts an encoded message. If it is invalid, the payload is all that the producer sent, and the worker parks it.
+pub(crate) fn convert_encoded(
+    bytes: &[u8],
+    receipt: ServiceBusReceipt,
+    key_property: Option<&str>,
+) -> Delivery<ServiceBusReceipt> {
+    let cause = match encoding::decode(bytes) {
+        Ok(received) => return convert(&received, receipt, key_property),
+        Err(cause) => cause,
+    };
+    let (envelope, sections) = encoding::split_envelope(bytes);
+    let mut message = MessageBuilder::default().payload(sections);
+    if let Some(time) = enqueued_at(&envelope) {
+        message = message.timestamp(time);
+    }
+    let reason =
+        format!("invalid AMQP message ({cause}), stored here in its AMQP encoding; fix its producer");
+    deliver(&envelope, message, receipt, Some(reason))
+}
+
+fn deliver(
+    received: &AmqpMessage,
+    message: MessageBuilder,
+    receipt: ServiceBusReceipt,
+    malformed: Option<String>,
+) -> Delivery<ServiceBusReceipt> {
+    let (session_id, connected_at) = (receipt.link.session_id.clone(), receipt.link.connected_at);
     let earlier = received.header.as_ref().map_or(0, |header| header.delivery_count);
     let mut delivery = Delivery::new(message.build(), receipt);
-    // Closing a session returns its messages without counting a delivery.
-    delivery.redelivered = earlier > 0 || session_id.is_some();
+    // A lost connection or a closed session may count no delivery, so a previous process may have had an older message.
+    delivery.redelivered = earlier > 0 || enqueued_at(received).is_none_or(|time| time <= connected_at);
     delivery.deliveries = Some(earlier.saturating_add(1));
     delivery.order = session_id.map(Into::into);
     // A recreated entity reuses sequence numbers.
@@ -67,23 +98,32 @@ pub(crate) fn convert(
 }
 
 /// Starts a message with this body. Also returns why the body is unusable, if it is.
-fn payload(body: &Body<Value>) -> (MessageBuilder, Option<String>) {
+fn payload(body: &AmqpBody) -> (MessageBuilder, Option<String>) {
     let with = |bytes: &[u8]| MessageBuilder::with_capacity(bytes.len() + 192).payload(bytes);
     let encoded = match body {
         Body::Data(sections) => {
             let sections: Vec<&[u8]> = sections.iter().map(|section| section.0.as_slice()).collect();
             return (if let [only] = sections[..] { with(only) } else { with(&sections.concat()) }, None);
         }
-        Body::Value(AmqpValue(Value::String(text))) => return (with(text.as_bytes()), None),
-        Body::Value(AmqpValue(Value::Binary(bytes))) => return (with(bytes.as_slice()), None),
-        Body::Value(AmqpValue(Value::Null)) | Body::Empty => return (MessageBuilder::default(), None),
-        Body::Value(AmqpValue(value)) => encode(value),
-        Body::Sequence(sections) => {
-            encode(&Value::List(sections.iter().map(|section| Value::List(section.0.clone())).collect()))
+        Body::Empty => return (MessageBuilder::default(), None),
+        Body::Value(AmqpValue(value)) => {
+            let bytes = value.as_slice();
+            let is_unstructured = bytes.first().is_some_and(|code| UNSTRUCTURED.contains(code));
+            match is_unstructured.then(|| serde_amqp::from_slice(bytes)) {
+                Some(Ok(Value::String(text))) => return (with(text.as_bytes()), None),
+                Some(Ok(Value::Binary(bytes))) => return (with(bytes.as_slice()), None),
+                Some(Ok(Value::Null)) => return (MessageBuilder::default(), None),
+                _ => bytes.to_vec(),
+            }
         }
+        Body::Sequence(sections) => sections
+            .iter()
+            .flat_map(|section| &section.0)
+            .flat_map(|value| value.as_slice())
+            .copied()
+            .collect(),
     };
-    let reason =
-        "the body is a structured AMQP value, stored here in its AMQP encoding; send bytes or a string";
+    let reason = "the body is neither bytes nor a valid string, and is stored here in its AMQP encoding; fix its producer";
     (with(&encoded), Some(reason.to_owned()))
 }
 

@@ -10,6 +10,7 @@ mod connection;
 mod credential;
 mod credit;
 mod delivery;
+mod encoding;
 mod error;
 mod link;
 mod management;
@@ -19,5 +20,6 @@ mod reader;
 mod receipt;
 mod settings;
 mod source;
+mod undecodable;
 
 pub use source::ServiceBus;

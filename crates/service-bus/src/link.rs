@@ -4,16 +4,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fe2o3_amqp::Receiver;
-use fe2o3_amqp::link::{CreditMode, MessageDecodeError, ReceiverAttachError, RecvError};
+use fe2o3_amqp::link::{CreditMode, ReceiverAttachError, RecvError};
 use fe2o3_amqp::session::SessionHandle;
-use fe2o3_amqp::types::definitions::{self, ErrorCondition, ReceiverSettleMode, SenderSettleMode};
-use fe2o3_amqp::types::messaging::{Body, Source};
+use fe2o3_amqp::types::definitions::{self, ReceiverSettleMode, SenderSettleMode};
+use fe2o3_amqp::types::messaging::Source;
 use fe2o3_amqp::types::primitives::{Symbol, Value};
 use handstamp_core::source::SourceError;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::client::{Client, unique_name};
 use crate::credit::{CreditLedger, Phase};
+use crate::encoding::AmqpBody;
 use crate::reader::Reader;
 use crate::receipt::{LinkHandle, ServiceBusReceipt};
 use crate::{delivery, error, management};
@@ -27,6 +28,8 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a session stays locked after all its messages are settled.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same while most of `max_sessions` are in use, in addition to two round trips.
+const CROWDED_IDLE_TIMEOUT: Duration = Duration::from_millis(10);
 /// A session gets no more credit after this time, so that busy sessions cannot starve the others.
 const MAX_SESSION_TURN: Duration = Duration::from_mins(1);
 
@@ -35,6 +38,7 @@ pub(crate) struct Link {
     receiver: Receiver,
     session: SessionHandle<()>,
     session_id: Option<String>,
+    round_trip: Duration,
 }
 
 pub(crate) enum AttachOutcome {
@@ -57,7 +61,9 @@ impl Link {
             let wait = (Symbol::from(error::TIMEOUT), Value::Uint(ACCEPT_WAIT_MS));
             builder = builder.properties([wait].into_iter().collect());
         }
+        let started = Instant::now();
         let mut session = client.begin().await?;
+        let round_trip = started.elapsed();
         let attached = timeout(ATTACH_TIMEOUT, builder.source(source.build()).attach(&mut session)).await;
         let receiver =
             match attached.map_err(|_| SourceError::unavailable("timed out attaching a receiver"))? {
@@ -72,7 +78,7 @@ impl Link {
         if wants_session && session_id.is_none() {
             return Err(SourceError::unavailable("Service Bus did not name the session that it locked"));
         }
-        Ok(AttachOutcome::Attached(Box::new(Self { receiver, session, session_id })))
+        Ok(AttachOutcome::Attached(Box::new(Self { receiver, session, session_id, round_trip })))
     }
 
     pub fn name(&self) -> &str {
@@ -85,6 +91,7 @@ impl Link {
             id: reader.update_ledger(CreditLedger::add_link),
             name: self.name().to_owned(),
             session_id: self.session_id.clone(),
+            connected_at: reader.connected_at,
             disposer: self.receiver.disposer(),
             ledger: reader.ledger.clone(),
             unsettled: Mutex::default(),
@@ -103,15 +110,21 @@ impl Link {
         let mut changes = reader.ledger.subscribe();
         let mut idle_at = Some(started + FIRST_MESSAGE_TIMEOUT);
         loop {
-            let (phase, held) = {
+            let (phase, held, links) = {
                 let ledger = changes.borrow_and_update();
-                (ledger.phase, ledger.held_by(handle.id))
+                (ledger.phase, ledger.held_by(handle.id), ledger.links())
             };
             if phase == Phase::Closing {
                 return Ok(());
             }
             if held == 0 {
-                idle_at.get_or_insert_with(|| Instant::now() + SESSION_IDLE_TIMEOUT);
+                let is_crowded = 2 * links > reader.max_sessions;
+                let idle = if is_crowded {
+                    CROWDED_IDLE_TIMEOUT + 2 * self.round_trip
+                } else {
+                    SESSION_IDLE_TIMEOUT
+                };
+                idle_at.get_or_insert_with(|| Instant::now() + idle);
             }
             if !(is_session && started.elapsed() > MAX_SESSION_TURN)
                 && let Some(credit) = reader.update_ledger(|ledger| ledger.grant(handle.id, is_session))
@@ -120,7 +133,7 @@ impl Link {
             }
             let received = tokio::select! {
                 biased;
-                received = self.receiver.recv::<Body<Value>>() => received,
+                received = self.receiver.recv::<AmqpBody>() => received,
                 () = sleep_until(idle_at.unwrap_or(started)), if is_session && idle_at.is_some() => return Ok(()),
                 _ = changes.changed() => continue,
             };
@@ -131,7 +144,17 @@ impl Link {
                     let receipt = ServiceBusReceipt::new(handle, info);
                     reader.buffer.push(delivery::convert(&message, receipt, reader.key_property.as_deref()));
                 }
-                Err(RecvError::MessageDecode(cause)) => self.dead_letter(reader, handle, cause).await?,
+                Err(RecvError::MessageDecode(cause)) => {
+                    let Some(bytes) = reader.client.undecodable.take(cause.info.delivery_tag()) else {
+                        return Err(SourceError::unavailable(cause.source));
+                    };
+                    let receipt = ServiceBusReceipt::new(handle, cause.info);
+                    reader.buffer.push(delivery::convert_encoded(
+                        &bytes,
+                        receipt,
+                        reader.key_property.as_deref(),
+                    ));
+                }
                 Err(failure) => {
                     return match error::detach_cause(&failure) {
                         Some(cause) if error::is(cause, error::SESSION_LOCK_LOST) => {
@@ -146,32 +169,9 @@ impl Link {
         }
     }
 
-    /// Moves a message to the broker's dead-letter queue. The client drops the bytes of a message that it cannot decode,
-    /// so the worker cannot park it.
-    async fn dead_letter(
-        &mut self,
-        reader: &Reader,
-        handle: &LinkHandle,
-        cause: MessageDecodeError,
-    ) -> Result<(), SourceError> {
-        let reason = format!("invalid AMQP encoding: {}", cause.source);
-        let info = [(Symbol::from("DeadLetterReason"), Value::String(reason.clone()))].into_iter().collect();
-        let condition = ErrorCondition::Custom(Symbol::from("com.microsoft:dead-letter"));
-        let rejection = definitions::Error { condition, description: None, info: Some(Box::new(info)) };
-        self.receiver.reject(cause.info, rejection).await.map_err(SourceError::unavailable)?;
-        reader.ledger.send_modify(|ledger| {
-            ledger.record_arrival(handle.id);
-            ledger.record_settlement(handle.id);
-        });
-        let cause =
-            format!("{reason}; find the message in the entity's dead-letter queue, and fix its producer");
-        reader.buffer.push_error(SourceError::Lost { messages: 1, cause });
-        Ok(())
-    }
-
     /// Returns the unsettled messages and detaches. If a step fails, their locks expire instead.
     async fn close(self: Box<Self>, handle: &LinkHandle) {
-        let Self { mut receiver, mut session, session_id } = *self;
+        let Self { mut receiver, mut session, session_id, .. } = *self;
         let unsettled = std::mem::take(&mut *handle.unsettled());
         let unsettled: Vec<_> = unsettled.into_values().collect();
         // Detaching releases a session's messages. For others, the credit must end first, or they would return here.

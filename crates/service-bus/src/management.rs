@@ -4,14 +4,12 @@
 
 use std::time::Duration;
 
-use fe2o3_amqp::types::messaging::message::DecodeIntoMessage;
-use fe2o3_amqp::types::messaging::{Body, Message};
 use fe2o3_amqp::types::primitives::{Uuid, Value};
 use handstamp_core::source::{Settled, SourceError};
-use serde_amqp::read::SliceReader;
 use tokio::time::Instant;
 
 use crate::client::Client;
+use crate::encoding::{self, AmqpMessage};
 use crate::node::Response;
 
 const MAX_TOKENS_PER_REQUEST: usize = 100;
@@ -60,8 +58,8 @@ pub(crate) async fn renew_session_lock(
     is_renewed(request(client, "com.microsoft:renew-session-lock", Some(link), fields).await?)
 }
 
-/// Returns the first message from this sequence number on, even if it is locked.
-pub(crate) async fn peek(client: &Client, from: i64) -> Result<Option<Message<Body<Value>>>, SourceError> {
+/// Returns the header and annotations of the first message from this sequence number on, even if it is locked.
+pub(crate) async fn peek(client: &Client, from: i64) -> Result<Option<AmqpMessage>, SourceError> {
     let fields = vec![("from-sequence-number", Value::Long(from)), ("message-count", Value::Int(1))];
     let response = request(client, "com.microsoft:peek-message", None, fields).await?;
     if response.status == NO_MESSAGES {
@@ -72,9 +70,7 @@ pub(crate) async fn peek(client: &Client, from: i64) -> Result<Option<Message<Bo
     let Some(Value::List(messages)) = field(&body, "messages") else { return Err(malformed()) };
     let Some(first) = messages.first() else { return Ok(None) };
     let Some(Value::Binary(bytes)) = field(first, "message") else { return Err(malformed()) };
-    Body::<Value>::decode_message_from_reader(SliceReader::new(bytes))
-        .map(Some)
-        .map_err(SourceError::unavailable)
+    Ok(Some(encoding::split_envelope(bytes).0))
 }
 
 async fn request(

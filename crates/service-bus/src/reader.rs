@@ -23,6 +23,9 @@ pub(crate) struct Reader {
     pub buffer: Buffer,
     pub pending_accepts: Semaphore,
     pub lock_duration: Duration,
+    pub max_sessions: usize,
+    /// In milliseconds since 1970.
+    pub connected_at: i64,
     pub key_property: Option<String>,
 }
 

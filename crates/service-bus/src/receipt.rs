@@ -18,6 +18,8 @@ pub(crate) struct LinkHandle {
     pub id: LinkId,
     pub name: String,
     pub session_id: Option<String>,
+    /// When the connection was opened, in milliseconds since 1970.
+    pub connected_at: i64,
     pub disposer: ReceiverDisposer,
     pub ledger: watch::Sender<CreditLedger>,
     /// The deliveries to release when the link closes, by delivery id.
@@ -66,10 +68,21 @@ impl ServiceBusReceipt {
     /// Completes the message. The client does not report the broker's answer; a refusal only causes a duplicate.
     pub(crate) async fn acknowledge(&self) -> Settled {
         let is_sent = self.link.is_open() && self.link.disposer.accept(self.info.clone()).await.is_ok();
-        self.link.unsettled().remove(&self.info.delivery_id());
+        self.forget_lock();
         self.free_credit();
         // Sending fails only when the link has ended, so a retry cannot succeed.
         if is_sent { Settled::Done } else { Settled::Expired }
+    }
+
+    /// Excludes the message from those that the link releases when it closes.
+    pub(crate) fn forget_lock(&self) {
+        self.link.unsettled().remove(&self.info.delivery_id());
+    }
+
+    /// Keeps the message's credit spent, so that the broker sends no other just before the link closes and releases it.
+    pub(crate) fn release(&self) -> Settled {
+        self.is_counted.store(false, Ordering::Relaxed);
+        Settled::Done
     }
 
     fn free_credit(&self) {

@@ -14,8 +14,6 @@ use crate::admin::Admin;
 pub(crate) const ASSUMED_LOCK: Duration = Duration::from_secs(10);
 /// Service Bus's default.
 const ASSUMED_DELIVERY_LIMIT: u32 = 10;
-/// The worker needs this many deliveries to move a message to the database in time.
-const MIN_DELIVERY_LIMIT: u32 = 5;
 /// Service Bus spells "never" as about 29,000 years.
 const NEVER: Duration = Duration::from_hours(100 * 365 * 24);
 
@@ -63,11 +61,6 @@ impl Settings {
         terms.hold = Some(self.duration("LockDuration").unwrap_or(ASSUMED_LOCK));
         terms.delivery_limit = Some(limit);
         terms.window = self.duration("DefaultMessageTimeToLive");
-        if limit < MIN_DELIVERY_LIMIT {
-            terms.warnings.push(format!(
-                "the maximum delivery count is {limit}, so a few restarts dead-letter a message at the broker; raise it to at least {MIN_DELIVERY_LIMIT}"
-            ));
-        }
         if terms.window.is_some() && self.flag("DeadLetteringOnMessageExpiration") != Some(true) {
             terms.warnings.push(
                 "Service Bus deletes unprocessed messages after their time to live; enable dead-lettering on message expiration".into(),
@@ -95,7 +88,7 @@ pub(crate) fn assumed_terms(cause: &str) -> Terms {
     let mut terms = Terms::default();
     (terms.hold, terms.delivery_limit) = (Some(ASSUMED_LOCK), Some(ASSUMED_DELIVERY_LIMIT));
     terms.warnings.push(format!(
-        "cannot read the settings ({cause}), so the source assumes a maximum delivery count of {ASSUMED_DELIVERY_LIMIT} and reports no backlog; grant the Manage right and allow HTTPS to the namespace"
+        "cannot read the settings ({cause}), so the source assumes a maximum delivery count of {ASSUMED_DELIVERY_LIMIT}, reports no backlog and lets no key be pruned; grant the Manage right and allow HTTPS to the namespace"
     ));
     terms
 }

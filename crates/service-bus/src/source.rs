@@ -209,7 +209,7 @@ impl Source for ServiceBus {
                 Err(_) => receipts.iter().map(|_| Settled::Expired).collect(),
             },
             // `close` releases after it ends the link's credit, which would otherwise receive the message again.
-            Settle::Release => receipts.iter().map(|_| Settled::Done).collect(),
+            Settle::Release => receipts.iter().map(|receipt| receipt.release()).collect(),
         }
     }
 

@@ -4,8 +4,9 @@
 # shellcheck shell=bash
 
 BROKERS=(rabbitmq redis elasticmq moto pubsub nats servicebus)
-RHEA_VERSION=3.0.5
-SERVICE_BUS_SDK_VERSION=7.15.0
+# The fake's AMQP library, and the tools that check the fake.
+SERVICE_BUS_NPM=(rhea@3.0.5 typescript@5.9.3 @types/node@20.19.43 oxlint@1.99.0)
+SERVICE_BUS_SDK=azure-servicebus==7.15.0
 
 is_broker() { [[ " ${BROKERS[*]} " == *" $1 "* ]]; }
 
@@ -17,7 +18,7 @@ broker_version() {
         moto) echo 5.2.7 ;;
         nats) echo 2.15.3 ;;
         pubsub) cat "$ROOT"/tests/scripts/provision/pubsub/* | sha256sum | cut -c 1-12 ;;
-        servicebus) echo "$RHEA_VERSION-$SERVICE_BUS_SDK_VERSION" ;;
+        servicebus) sha256sum <<<"${SERVICE_BUS_NPM[*]} $SERVICE_BUS_SDK" | cut -c 1-12 ;;
     esac
 }
 
@@ -106,12 +107,11 @@ pubsub_install() {
 
 pubsub_serve() { "$1/pstest" "127.0.0.1:$2" "127.0.0.1:$(($2 + 1))" "$TLS_DIR/admin.pem" "$TLS_DIR/admin.key"; }
 
-# Installs the fake's AMQP library, and Microsoft's SDK to check the fake with.
 servicebus_install() {
     broker_needs servicebus npm
     python3 -m venv "$1/sdk"
-    "$1/sdk/bin/pip" install --quiet --disable-pip-version-check --no-compile "azure-servicebus==$SERVICE_BUS_SDK_VERSION"
-    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$1" "rhea@$RHEA_VERSION"
+    "$1/sdk/bin/pip" install --quiet --disable-pip-version-check --no-compile "$SERVICE_BUS_SDK"
+    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$1" "${SERVICE_BUS_NPM[@]}"
 }
 
 servicebus_serve() {

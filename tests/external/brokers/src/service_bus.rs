@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use fe2o3_amqp::Sender;
 use fe2o3_amqp::types::messaging::{self, ApplicationProperties, Data, Properties};
 use fe2o3_amqp::types::primitives::SimpleValue;
+use fe2o3_amqp::{Sendable, Sender};
 use handstamp::source::async_trait;
 use handstamp::{Message, ServiceBus};
 use reqwest::Method;
@@ -14,6 +14,8 @@ use crate::{Queue, unique_name, variable};
 
 /// Short enough for tests that wait for a lock to expire.
 pub const HOLD: Duration = Duration::from_secs(5);
+/// The format of a transfer whose data sections are encoded messages.
+const BATCH_FORMAT: u32 = 0x8001_3700;
 const SUBSCRIPTIONS: &str = "/subscriptions/";
 
 pub struct ServiceBusQueue {
@@ -96,13 +98,24 @@ impl ServiceBusQueue {
         self.request(Method::PUT, &self.path, entry(kind, &elements)).await.map(drop)
     }
 
+    /// Publishes a message in its AMQP encoding, which need not be valid.
+    pub async fn send_encoded(&self, bytes: &[u8]) -> Result<()> {
+        let batch = messaging::Message::builder().data(bytes.to_vec()).build();
+        self.transfer(vec![batch], BATCH_FORMAT).await
+    }
+
     /// Publishes AMQP messages in order.
     pub async fn send(&self, messages: Vec<messaging::Message<Data>>) -> Result<()> {
+        self.transfer(messages, 0).await
+    }
+
+    async fn transfer(&self, messages: Vec<messaging::Message<Data>>, format: u32) -> Result<()> {
         let (client, _) = source(&self.entity)?.connect().await?;
         let mut session = client.begin().await?;
         let mut sender = Sender::attach(&mut session, unique_name(), self.entity.clone()).await?;
         let mut outcomes = Vec::new();
         for message in messages {
+            let message = Sendable::builder().message(message).message_format(format).build();
             outcomes.push(sender.send_batchable(message).await?);
         }
         for outcome in outcomes {

@@ -4,6 +4,11 @@
 const { pathOf } = require('./namespace');
 const tokens = require('./tokens');
 
+/** @import { IncomingMessage, RequestListener } from 'http' */
+/** @import { Namespace } from './namespace' */
+/** @import { Queue, Settings } from './queue' */
+/** @typedef {[status: number, body?: string]} Answer */
+
 const ATOM = 'http://www.w3.org/2005/Atom';
 const DESCRIPTIONS = 'http://schemas.microsoft.com/netservices/2010/10/servicebus/connect';
 const COUNTS = 'http://schemas.microsoft.com/netservices/2011/06/servicebus';
@@ -18,8 +23,13 @@ const DEFAULTS = {
   AutoDeleteOnIdle: NEVER,
 };
 
+/**
+ * @param {Namespace} namespace
+ * @returns {RequestListener}
+ */
 function handler(namespace) {
   return (request, response) => {
+    /** @type {Buffer[]} */
     const chunks = [];
     request.on('data', (chunk) => chunks.push(chunk));
     request.on('end', () => {
@@ -29,7 +39,13 @@ function handler(namespace) {
   };
 }
 
-function answer(namespace, { method, url, headers }, xml) {
+/**
+ * @param {Namespace} namespace
+ * @param {IncomingMessage} request
+ * @param {string} xml
+ * @returns {Answer}
+ */
+function answer(namespace, { method, url = '', headers }, xml) {
   const path = pathOf(url.split('?')[0]);
   const grant = tokens.verify(headers.authorization ?? '');
   if (!grant?.manages || !tokens.covers(grant, path)) return [401];
@@ -41,6 +57,12 @@ function answer(namespace, { method, url, headers }, xml) {
   return [200];
 }
 
+/**
+ * @param {Namespace} namespace
+ * @param {string} path
+ * @param {string} xml
+ * @returns {Answer}
+ */
 function create(namespace, path, xml) {
   const [topic, subscription] = path.split('/subscriptions/');
   if (namespace.has(path)) return [409];
@@ -50,9 +72,15 @@ function create(namespace, path, xml) {
   return [201, describe(namespace, path)];
 }
 
+/**
+ * @param {string} xml
+ * @returns {Settings}
+ */
 function parseSettings(xml) {
+  /** @param {[string, string]} setting */
   const read = ([name, fallback]) => [name, xml.match(new RegExp(`[<:]${name}>([^<]+)</`))?.[1] ?? fallback];
   const elements = Object.fromEntries(Object.entries(DEFAULTS).map(read));
+  /** @param {string} unit */
   const part = (unit) => Number(elements.LockDuration.match(new RegExp(`([\\d.]+)${unit}`))?.[1] ?? 0);
   return {
     elements,
@@ -62,6 +90,10 @@ function parseSettings(xml) {
   };
 }
 
+/**
+ * @param {Namespace} namespace
+ * @param {string} path
+ */
 function describe(namespace, path) {
   const queue = namespace.queues.get(path);
   const unpartitioned = element('EnablePartitioning', false);
@@ -69,10 +101,11 @@ function describe(namespace, path) {
   if (queue && path.includes('/subscriptions/')) [kind, content] = ['Subscription', queueElements(queue)];
   else if (queue) [kind, content] = ['Queue', queueElements(queue) + unpartitioned];
   const description = element(`${kind}Description`, content, ` xmlns="${DESCRIPTIONS}"`);
-  const title = element('title', path.split('/').pop());
+  const title = element('title', path.slice(path.lastIndexOf('/') + 1));
   return element('entry', title + element('content', description, ' type="application/xml"'), ` xmlns="${ATOM}"`);
 }
 
+/** @param {Queue} queue */
 function queueElements(queue) {
   const [active, dead] = [queue.entries.size, queue.deadLetters?.entries.size ?? 0];
   const counts = element('d2p1:ActiveMessageCount', active) + element('d2p1:DeadLetterMessageCount', dead);
@@ -80,6 +113,10 @@ function queueElements(queue) {
   return settings.join('') + element('MessageCount', active + dead) + element('CountDetails', counts, ` xmlns:d2p1="${COUNTS}"`);
 }
 
+/**
+ * @param {string} name
+ * @param {string | number | boolean} content
+ */
 function element(name, content, attributes = '') {
   return `<${name}${attributes}>${content}</${name}>`;
 }

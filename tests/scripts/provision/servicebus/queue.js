@@ -5,42 +5,73 @@
 
 const crypto = require('crypto');
 
+const { withProperty } = require('./wire');
+
+/** @import { Link } from './rhea-internals' */
+/** @import { StoredMessage } from './wire' */
+/** @typedef {'completed' | 'suspended' | 'abandoned'} Disposition */
+/** @typedef {{ token: Buffer, until: number }} Lock */
+/** @typedef {{ message: StoredMessage, sequenceNumber: number, enqueuedAt: number, deliveryCount: number, lock?: Lock }} Entry */
+/** @typedef {{ elements: Record<string, string>, lockMs: number, maxDeliveries: number, requiresSession: boolean }} Settings */
+
 class Queue {
-  /** Every entry, in sequence order. */
+  /**
+   * Every entry, in sequence order.
+   * @type {Set<Entry>}
+   */
   entries = new Set();
-  /** The entries of each session that has any. */
+  /**
+   * The entries of each session that has any.
+   * @type {Map<string, Set<Entry>>}
+   */
   sessions = new Map();
-  /** The owner and expiry of each locked session. */
+  /**
+   * The owner and expiry of each locked session.
+   * @type {Map<string, { owner: Link, until: number }>}
+   */
   sessionLocks = new Map();
-  /** The locked entries, by lock token in hex. */
+  /**
+   * The locked entries, by lock token in hex.
+   * @type {Map<string, Entry>}
+   */
   locked = new Map();
   lastSequenceNumber = 0;
 
+  /**
+   * @param {Settings} settings
+   * @param {Queue} [deadLetters]
+   */
   constructor(settings, deadLetters) {
     this.settings = settings;
     this.deadLetters = deadLetters;
   }
 
+  /** @param {StoredMessage} message */
   enqueue(message) {
     this.add({ message, sequenceNumber: ++this.lastSequenceNumber, enqueuedAt: Date.now(), deliveryCount: 0 });
   }
 
+  /** @param {Entry} entry */
   add(entry) {
     this.entries.add(entry);
     if (!this.settings.requiresSession) return;
-    const id = entry.message.group_id;
+    const id = entry.message.sessionId;
     this.sessions.set(id, (this.sessions.get(id) ?? new Set()).add(entry));
   }
 
+  /** @param {Entry} entry */
   remove(entry) {
     this.entries.delete(entry);
-    const session = this.sessions.get(entry.message.group_id);
-    if (session?.delete(entry) && session.size === 0) this.sessions.delete(entry.message.group_id);
+    const session = this.sessions.get(entry.message.sessionId);
+    if (session?.delete(entry) && session.size === 0) this.sessions.delete(entry.message.sessionId);
   }
 
-  /** Yields the unlocked entries of the queue, or of one session. */
+  /**
+   * Yields the unlocked entries of the queue, or of one session.
+   * @param {string} [sessionId]
+   */
   *available(sessionId) {
-    for (const entry of this.settings.requiresSession ? (this.sessions.get(sessionId) ?? []) : this.entries) {
+    for (const entry of sessionId === undefined ? this.entries : (this.sessions.get(sessionId) ?? [])) {
       if (!entry.lock) yield entry;
     }
   }
@@ -49,23 +80,34 @@ class Queue {
     return Date.now() + this.settings.lockMs;
   }
 
+  /** @param {Entry} entry */
   lock(entry) {
     entry.lock = { token: crypto.randomBytes(16), until: this.newExpiry() };
     this.locked.set(entry.lock.token.toString('hex'), entry);
+    return entry.lock.token;
   }
 
+  /** @param {Entry} entry */
   unlock(entry) {
-    this.locked.delete(entry.lock.token.toString('hex'));
-    entry.lock = null;
+    if (entry.lock) this.locked.delete(entry.lock.token.toString('hex'));
+    entry.lock = undefined;
   }
 
-  /** Returns the entry that a token still locks. A session's lock replaces those of its messages. */
+  /**
+   * Returns the entry that a token still locks. A session's lock replaces those of its messages.
+   * @param {Buffer} token
+   */
   lockedBy(token) {
     const entry = this.locked.get(token.toString('hex'));
-    return entry && (this.settings.requiresSession || entry.lock.until >= Date.now()) ? entry : undefined;
+    return entry?.lock && (this.settings.requiresSession || entry.lock.until >= Date.now()) ? entry : undefined;
   }
 
-  /** Applies a disposition: `completed`, `suspended` or `abandoned`. Returns false if the lock is lost. */
+  /**
+   * Applies a disposition. Returns false if the lock is lost.
+   * @param {Buffer} token
+   * @param {Disposition} disposition
+   * @param {string} [reason]
+   */
   settle(token, disposition, reason) {
     const entry = this.lockedBy(token);
     if (!entry) return false;
@@ -76,15 +118,18 @@ class Queue {
     return true;
   }
 
+  /** @param {Entry} entry */
   countDelivery(entry) {
     if (++entry.deliveryCount >= this.settings.maxDeliveries) this.deadLetter(entry, 'MaxDeliveryCountExceeded');
   }
 
+  /**
+   * @param {Entry} entry
+   * @param {string} [reason]
+   */
   deadLetter(entry, reason) {
     this.remove(entry);
-    // Subscriptions share a message, so this changes a copy.
-    const properties = { ...entry.message.application_properties, DeadLetterReason: reason };
-    this.deadLetters?.add({ ...entry, message: { ...entry.message, application_properties: properties } });
+    this.deadLetters?.add({ ...entry, message: withProperty(entry.message, 'DeadLetterReason', reason) });
   }
 
   nextSession() {
@@ -94,7 +139,11 @@ class Queue {
     return undefined;
   }
 
-  /** An expired session counts a delivery of its locked messages, and a closed one does not. */
+  /**
+   * An expired session counts a delivery of its locked messages, and a closed one does not.
+   * @param {string} id
+   * @param {{ hasExpired: boolean }} cause
+   */
   unlockSession(id, { hasExpired }) {
     this.sessionLocks.delete(id);
     for (const entry of this.sessions.get(id) ?? []) {
@@ -110,7 +159,7 @@ class Queue {
     const expired = [...this.sessionLocks].filter(([, lock]) => lock.until < now);
     for (const [id] of expired) this.unlockSession(id, { hasExpired: true });
     for (const entry of this.settings.requiresSession ? [] : this.locked.values()) {
-      if (entry.lock.until >= now) continue;
+      if (!entry.lock || entry.lock.until >= now) continue;
       this.unlock(entry);
       this.countDelivery(entry);
     }

@@ -7,19 +7,33 @@ const { types } = require('rhea');
 const tokens = require('./tokens');
 const { encodeEntry } = require('./wire');
 
+/** @import { Message } from 'rhea' */
+/** @import { Disposition, Queue } from './queue' */
+/** @import { Connection } from './rhea-internals' */
+/** @typedef {{ status: number, condition?: string, body?: object }} Result */
+/**
+ * The fields of all operations. Each request has its own only.
+ * @typedef {{
+ *   'lock-tokens': Buffer[], 'disposition-status': Disposition, 'deadletter-reason'?: string, 'session-id': string,
+ *   'from-sequence-number': number | Buffer, 'message-count': number,
+ * }} Request
+ */
+
 const TIMESTAMP_TYPE = 0x83;
 const LOCK_LOST = { status: 410, condition: 'com.microsoft:message-lock-lost' };
 
+/** @type {Record<string, (queue: Queue, request: Request, connection: Connection) => Result>} */
 const OPERATIONS = {
   'com.microsoft:renew-lock'(queue, request) {
-    const entries = request['lock-tokens'].map((token) => queue.lockedBy(token));
-    if (entries.includes(undefined)) return LOCK_LOST;
+    const locks = request['lock-tokens'].flatMap((token) => queue.lockedBy(token)?.lock ?? []);
+    if (locks.length < request['lock-tokens'].length) return LOCK_LOST;
     const until = queue.newExpiry();
-    for (const entry of entries) entry.lock.until = until;
-    return { status: 200, body: { expirations: types.wrap_array(entries.map(() => until), TIMESTAMP_TYPE) } };
+    for (const lock of locks) lock.until = until;
+    return { status: 200, body: { expirations: types.wrap_array(locks.map(() => until), TIMESTAMP_TYPE, undefined) } };
   },
 
   'com.microsoft:update-disposition'(queue, request) {
+    /** @param {Buffer} token */
     const settle = (token) => queue.settle(token, request['disposition-status'], request['deadletter-reason']);
     return request['lock-tokens'].map(settle).every(Boolean) ? { status: 200 } : LOCK_LOST;
   },
@@ -44,22 +58,38 @@ const OPERATIONS = {
   },
 };
 
-/** Stores the token's grant in `grants`, by audience. */
+/**
+ * Stores the token's grant in `grants`, by audience.
+ * @param {Map<string, import('./tokens').Grant>} grants
+ * @param {Message} request
+ */
 function putToken(grants, request) {
   const grant = tokens.verify(String(request.body));
-  if (grant) grants.set(request.application_properties.name, grant);
+  if (grant) grants.set(request.application_properties?.name, grant);
   const result = grant ? { status: 202 } : { status: 401, condition: 'amqp:unauthorized-access' };
   return response(request, result, ['status-code', 'status-description', 'error-condition']);
 }
 
+/**
+ * @param {Queue | undefined} queue
+ * @param {Message} request
+ * @param {Connection} connection
+ */
 function manage(queue, request, connection) {
-  const operation = OPERATIONS[request.application_properties.operation];
+  const operation = OPERATIONS[request.application_properties?.operation];
+  /** @type {Result} */
   let result = { status: 501, condition: 'amqp:not-implemented' };
   if (!queue) result = { status: 404, condition: 'amqp:not-found' };
   else if (operation) result = operation(queue, request.body, connection);
   return response(request, result, ['statusCode', 'statusDescription', 'errorCondition']);
 }
 
+/**
+ * @param {Message} request
+ * @param {Result} result
+ * @param {[string, string, string]} names
+ * @returns {Message}
+ */
 function response(request, { status, condition, body }, [statusName, descriptionName, conditionName]) {
   const properties = { [statusName]: types.wrap_int(status), [descriptionName]: condition ?? 'OK' };
   if (condition) properties[conditionName] = types.wrap_symbol(condition);

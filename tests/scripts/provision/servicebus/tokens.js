@@ -6,15 +6,25 @@ const crypto = require('crypto');
 
 const { pathOf } = require('./namespace');
 
+/** @typedef {{ scope: string, expiresAt: number, manages: boolean }} Grant */
+
 const KEY = 'dummy';
 const SIGNATURE_PREFIX = 'SharedAccessSignature ';
 
-/** Returns what a valid token grants. This ignores the declared type, because the Python SDK calls every token a JWT. */
+/**
+ * Returns what a valid token grants. This ignores the declared type, because the Python SDK calls every token a JWT.
+ * @param {string} token
+ * @returns {Grant | undefined}
+ */
 function verify(token) {
   const grant = token.startsWith(SIGNATURE_PREFIX) ? signatureGrant(token) : bearerGrant(token);
-  return grant?.expiresAt > Date.now() ? grant : undefined;
+  return grant && grant.expiresAt > Date.now() ? grant : undefined;
 }
 
+/**
+ * @param {string} token
+ * @returns {Grant | undefined}
+ */
 function signatureGrant(token) {
   const fields = Object.fromEntries(token.slice(SIGNATURE_PREFIX.length).split('&').map((field) => field.split('=')));
   const signature = crypto.createHmac('sha256', KEY).update(`${fields.sr}\n${fields.se}`).digest('base64');
@@ -22,12 +32,20 @@ function signatureGrant(token) {
   return { scope: pathOf(decodeURIComponent(fields.sr)), expiresAt: 1000 * fields.se, manages: fields.skn !== 'listen' };
 }
 
+/**
+ * @param {string} token
+ * @returns {Grant | undefined}
+ */
 function bearerGrant(token) {
   const [key, expiry = Infinity] = token.replace(/^Bearer /, '').split('.');
-  return key === KEY ? { scope: '', expiresAt: 1000 * expiry, manages: true } : undefined;
+  return key === KEY ? { scope: '', expiresAt: 1000 * Number(expiry), manages: true } : undefined;
 }
 
-/** Returns whether a grant is unexpired and covers the entity at `path`. */
+/**
+ * Returns whether a grant is unexpired and covers the entity at `path`.
+ * @param {Grant} grant
+ * @param {string} path
+ */
 function covers(grant, path) {
   return grant.expiresAt > Date.now() && (grant.scope === '' || `${path}/`.startsWith(`${grant.scope}/`));
 }

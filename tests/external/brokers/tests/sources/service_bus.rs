@@ -1,3 +1,5 @@
+//! Tests named `on_the_fake_…` need its credentials. Skip them on a namespace or an emulator.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,17 +18,18 @@ use crate::calls::{
     WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, pem, refuses, settle, take,
 };
 
-/// Returns the fake's TLS address. Tests that need the fake's credentials pass without running on another server.
-fn fake() -> Option<String> {
-    let address = variable("SERVICE_BUS_TLS_ADDRESS").ok();
-    if address.is_none() {
-        eprintln!("skipped: this test needs the fake");
-    }
-    address
-}
-
 fn with_tls(source: ServiceBus) -> Result<ServiceBus> {
     Ok(source.management(variable("SERVICE_BUS_TLS_MANAGEMENT_URL")?).ca_certificate(pem("ca.pem")?))
+}
+
+/// Returns a source without the Manage right.
+fn listener(queue: &ServiceBusQueue) -> Result<ServiceBus> {
+    Ok(source_with(&connection_string()?.replace("KeyName=test", "KeyName=listen"), queue.name()))
+}
+
+/// Encodes an AMQP value whose format has a four-byte size.
+fn sized(format: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[format][..], &u32::try_from(bytes.len()).expect("a small value").to_be_bytes(), bytes].concat()
 }
 
 fn in_session(session: &str, number: u32) -> Message {
@@ -34,8 +37,7 @@ fn in_session(session: &str, number: u32) -> Message {
 }
 
 #[tokio::test]
-async fn microsofts_sdk_accepts_the_fake() -> Result<()> {
-    let Some(_) = fake() else { return Ok(()) };
+async fn on_the_fake_microsofts_sdk_works() -> Result<()> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/provision/servicebus/sdk_check.py");
     let output =
         tokio::process::Command::new(variable("SERVICE_BUS_SDK_PYTHON")?).arg(script).output().await?;
@@ -64,8 +66,115 @@ async fn properties_become_the_id_key_and_headers() -> Result<()> {
     assert_eq!(message.payload(), Some(&[255][..]));
     assert_eq!(headers(message), "account=a-7 amqp.subject=deposit b=true content-type=text/plain");
     assert!(message.timestamp().is_some() && delivery.order.is_none());
-    assert_eq!((delivery.redelivered, delivery.deliveries), (false, Some(1)));
     queue.delete().await
+}
+
+/// Service Bus may count no delivery when a process crashes.
+#[tokio::test]
+async fn only_a_message_older_than_the_connection_may_be_a_redelivery() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    queue.publish(&numbered(0..1)).await?;
+    let source = opened(&queue).await?;
+    sleep(WAIT).await;
+    queue.publish(&numbered(1..2)).await?;
+    let received = take(&source, 2).await?;
+    let flags: Vec<_> = received.iter().map(|delivery| (delivery.redelivered, delivery.deliveries)).collect();
+    assert_eq!(flags, [(true, Some(1)), (false, Some(1))]);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_string_body_is_the_payload_and_a_structured_one_is_malformed() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    // The broker's annotations make this longer than a frame.
+    let long = vec![b'x'; 262_080];
+    let nested = (0..1_000).fold(vec![0x45], |inner, _| sized(0xd0, &[&[0, 0, 0, 1], &inner[..]].concat()));
+    for value in [sized(0xb1, b"short"), sized(0xb1, &long), nested.clone(), sized(0xb1, &[255])] {
+        queue.send_encoded(&[&[0, 0x53, 0x77], &value[..]].concat()).await?;
+    }
+    let source = opened(&queue).await?;
+    let expected = [(&b"short"[..], false), (&long, false), (&nested, true), (&sized(0xb1, &[255]), true)];
+    for (delivery, (payload, is_malformed)) in take(&source, 4).await?.iter().zip(expected) {
+        assert_eq!(delivery.malformed.is_some(), is_malformed, "{:?}", delivery.malformed);
+        assert!(delivery.message.payload() == Some(payload));
+    }
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn on_the_fake_an_undecodable_message_is_delivered_whole() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    // The application property `a` is a list, which AMQP forbids.
+    let properties = [0, 0x53, 0x74, 0xc1, 5, 2, 0xa1, 1, b'a', 0x45];
+    let sent =
+        [4, 600_000].map(|size| [&properties[..], &[0, 0x53, 0x75], &sized(0xb0, &vec![7; size])].concat());
+    for bytes in &sent {
+        queue.send_encoded(bytes).await?;
+    }
+    queue.publish(&numbered(0..1)).await?;
+    for count in 1..=2 {
+        let source = opened(&queue).await?;
+        let received = take(&source, 3).await?;
+        for (delivery, bytes) in received.iter().zip(&sent) {
+            assert!(delivery.malformed.as_ref().is_some_and(|reason| reason.contains("invalid AMQP")));
+            assert!(delivery.message.payload() == Some(bytes) && delivery.identity.is_some());
+            assert_eq!(delivery.deliveries, Some(count));
+        }
+        assert_eq!(numbers(&received[2..]), [0]);
+        assert!(source.done_until().await?.is_some());
+        settle(&source, &received, if count == 1 { Settle::Release } else { Settle::Ack }).await;
+        source.close().await;
+    }
+    assert_eq!(queue.backlog().await?, 0);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn every_session_is_read_when_there_are_more_than_the_limit() -> Result<()> {
+    let queue = ServiceBusQueue::with_sessions().await?;
+    queue
+        .publish(&(0..1_000).map(|number| in_session(&number.to_string(), number)).collect::<Vec<_>>())
+        .await?;
+    let sources = [queue.source()?.max_sessions(200), queue.source()?];
+    for source in &sources {
+        source.open(&demand()).await?;
+    }
+    let mut read = Vec::new();
+    eventually(async || {
+        for source in &sources {
+            let received = source.receive(1_000, Duration::ZERO).await?;
+            read.extend(numbers(&received));
+            settle(source, &received, Settle::Ack).await;
+        }
+        Ok(queue.backlog().await? == 0)
+    })
+    .await?;
+    read.sort_unstable();
+    assert_eq!(read, (0..1_000).collect::<Vec<_>>());
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn on_the_fake_an_empty_peek_alone_allows_no_pruning() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    let (listener, manager) = (listener(&queue)?, opened(&queue).await?);
+    assert!(listener.open(&demand()).await?.warnings.concat().contains("no key be pruned"));
+    assert_eq!(listener.done_until().await?, None);
+    assert!(manager.done_until().await?.is_some());
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn on_the_fake_a_failing_token_provider_is_reported() -> Result<()> {
+    let address = variable("SERVICE_BUS_TLS_ADDRESS")?;
+    let source = with_tls(ServiceBus::with_token_provider(address, "missing", || async {
+        Err("no identity".into())
+    }))?;
+    assert_eq!(
+        source.open(&demand()).await.unwrap_err().to_string(),
+        "the token provider failed: no identity"
+    );
+    Ok(())
 }
 
 #[tokio::test]
@@ -125,10 +234,7 @@ async fn a_session_stays_locked_and_closing_it_costs_no_delivery() -> Result<()>
     assert_eq!(settle(&first, &held[..1], Settle::Ack).await, "Done");
     first.close().await;
     let returned = take(&second, 1).await?;
-    assert_eq!(
-        (numbers(&returned), returned[0].deliveries, returned[0].redelivered),
-        (vec![1], Some(1), true)
-    );
+    assert_eq!((numbers(&returned), returned[0].deliveries), (vec![1], Some(1)));
     assert_eq!(settle(&first, &held[1..], Settle::Ack).await, "Expired");
     queue.delete().await
 }
@@ -168,19 +274,16 @@ async fn settings_that_lose_messages_are_reported() -> Result<()> {
     let risky = ServiceBusQueue::with_settings(settings).await?;
     let terms = risky.source()?.open(&demand()).await?;
     assert_eq!((terms.delivery_limit, terms.window), (Some(2), time_to_live));
-    for setting in ["maximum delivery count", "time to live"] {
-        assert!(terms.warnings.concat().contains(setting), "{terms:?}");
-    }
+    assert!(terms.warnings.concat().contains("time to live"), "{terms:?}");
     risky.delete().await?;
     safe.delete().await
 }
 
 #[tokio::test]
-async fn the_listen_right_is_enough_to_read_sessions() -> Result<()> {
-    let Some(_) = fake() else { return Ok(()) };
+async fn on_the_fake_the_listen_right_is_enough_to_read_sessions() -> Result<()> {
     let queue = ServiceBusQueue::with_sessions().await?;
     queue.publish(&numbered(0..1)).await?;
-    let source = source_with(&connection_string()?.replace("KeyName=test", "KeyName=listen"), queue.name());
+    let source = listener(&queue)?;
     let terms = source.open(&demand()).await?;
     assert!(terms.unordered.is_none() && terms.warnings.concat().contains("Manage"), "{terms:?}");
     let held = take(&source, 1).await?;
@@ -190,8 +293,8 @@ async fn the_listen_right_is_enough_to_read_sessions() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_token_is_replaced_before_it_expires() -> Result<()> {
-    let Some(address) = fake() else { return Ok(()) };
+async fn on_the_fake_a_token_is_replaced_before_it_expires() -> Result<()> {
+    let address = variable("SERVICE_BUS_TLS_ADDRESS")?;
     let (queue, calls) = (ServiceBusQueue::create().await?, Arc::new(AtomicUsize::new(0)));
     let counter = Arc::clone(&calls);
     let source = with_tls(ServiceBus::with_token_provider(address, queue.name(), move || {
@@ -213,8 +316,8 @@ async fn a_token_is_replaced_before_it_expires() -> Result<()> {
 }
 
 #[tokio::test]
-async fn tls_needs_a_trusted_certificate() -> Result<()> {
-    let Some(address) = fake() else { return Ok(()) };
+async fn on_the_fake_tls_needs_a_trusted_certificate() -> Result<()> {
+    let address = variable("SERVICE_BUS_TLS_ADDRESS")?;
     let queue = ServiceBusQueue::create().await?;
     let secured = format!("Endpoint=sb://{address}/;SharedAccessKeyName=test;SharedAccessKey=dummy");
     let source = with_tls(ServiceBus::new(secured, queue.name()))?;
