@@ -121,7 +121,9 @@ fn tls_connector(ca: Option<&str>) -> Result<TlsConnector, SourceError> {
             ));
         }
     }
-    Ok(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()).into())
+    #[allow(deprecated, reason = "this uses the provider that the application installed")]
+    let builder = ClientConfig::builder();
+    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
 }
 
 async fn dial(

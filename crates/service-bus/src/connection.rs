@@ -11,7 +11,6 @@ use tokio::time::timeout;
 
 use crate::admin::Admin;
 use crate::buffer::Buffer;
-use crate::client::Client;
 use crate::credit::{CreditLedger, Phase};
 use crate::link::{AttachOutcome, Link};
 use crate::reader::{MAX_PENDING_ACCEPTS, Reader};

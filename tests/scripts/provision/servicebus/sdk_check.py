@@ -9,15 +9,26 @@ import time
 import unittest
 import uuid
 from collections.abc import Iterable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from urllib.parse import urlsplit
 
 from azure.core.credentials import AccessToken
 from azure.core.exceptions import ClientAuthenticationError
-from azure.core.pipeline.transport import RequestsTransport
-from azure.servicebus import NEXT_AVAILABLE_SESSION, ServiceBusClient, ServiceBusMessage, ServiceBusReceiver, ServiceBusSubQueue
-from azure.servicebus.exceptions import MessageLockLostError, OperationTimeoutError, ServiceBusError, SessionCannotBeLockedError
+from azure.core.pipeline.transport._requests_basic import RequestsTransport
+from azure.servicebus import (
+    NEXT_AVAILABLE_SESSION,
+    ServiceBusClient,
+    ServiceBusMessage,
+    ServiceBusReceiver,
+    ServiceBusSubQueue,
+)
+from azure.servicebus.exceptions import (
+    MessageLockLostError,
+    OperationTimeoutError,
+    ServiceBusError,
+    SessionCannotBeLockedError,
+)
 from azure.servicebus.management import ServiceBusAdministrationClient
 
 CONNECTION_STRING = os.environ["SERVICE_BUS_CONNECTION_STRING"]
@@ -73,7 +84,8 @@ class FakeTest(unittest.TestCase):
     def test_settings_are_read_back(self) -> None:
         self.create_queue(lock_seconds=7, limit=4, sessions=True)
         queue = self.admin.get_queue(self.name)
-        self.assertEqual((queue.lock_duration.seconds, queue.max_delivery_count, queue.requires_session), (7, 4, True))
+        self.assertEqual(queue.lock_duration, timedelta(seconds=7))
+        self.assertEqual((queue.max_delivery_count, queue.requires_session), (4, True))
 
     def test_settings_need_the_manage_right(self) -> None:
         self.create_queue()
@@ -87,7 +99,7 @@ class FakeTest(unittest.TestCase):
             self.assertEqual(receiver.peek_messages(1)[0].message_id, "e1")
             [message] = receiver.receive_messages(5, 1)
             self.assertEqual(b"".join(message.body), b"\0\xff")
-            self.assertEqual(message.application_properties[b"event_id"], b"7")
+            self.assertEqual(message.application_properties, {b"event_id": b"7"})
             self.assertEqual((message.delivery_count, message.sequence_number), (0, 1))
             self.assertFalse(receiver.receive_messages(1, 0.5))
             receiver.complete_message(message)
@@ -100,6 +112,7 @@ class FakeTest(unittest.TestCase):
             [message] = receiver.receive_messages(1, 1)
             for _ in range(7):
                 before = message.locked_until_utc
+                assert before is not None
                 self.assertFalse(other.receive_messages(1, 0.7))
                 self.assertGreater(receiver.renew_message_lock(message), before)
             receiver.complete_message(message)
@@ -113,7 +126,7 @@ class FakeTest(unittest.TestCase):
             self.assertEqual((second.delivery_count, second.sequence_number), (1, first.sequence_number))
             self.assertNotEqual(second.lock_token, first.lock_token)
             # Otherwise the SDK refuses by its own clock, without asking the broker.
-            first._expiry = datetime.now(timezone.utc) + timedelta(minutes=1)
+            first._expiry = datetime.now(UTC) + timedelta(minutes=1)
             self.assertRaises(MessageLockLostError, receiver.renew_message_lock, first)
             self.assertRaises(MessageLockLostError, receiver.complete_message, first)
             other.complete_message(second)
@@ -194,6 +207,7 @@ class FakeTest(unittest.TestCase):
         client = ServiceBusClient(AMQP_ADDRESS, BearerCredential(), use_tls=False, retry_total=0)
         with client, client.get_queue_receiver(self.name) as receiver:
             [message] = receiver.receive_messages(1, 1)
+            assert message.lock_token is not None
             receiver._settle_message_via_mgmt_link("completed", [message.lock_token])
             self.assertFalse(receiver.peek_messages(1, sequence_number=1))
 
