@@ -5,7 +5,7 @@ use std::time::Duration;
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::source::SourceError;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use reqwest::{Certificate, Method, Url, redirect};
+use reqwest::{Certificate, Method, StatusCode, Url, redirect};
 
 use crate::client::install_crypto_provider;
 use crate::credential::Credential;
@@ -14,6 +14,14 @@ use crate::namespace::Namespace;
 const API_VERSION: &str = "2021-05";
 /// Below the worker's timeout for a backlog probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Returns whether a request reached the API, and may succeed if it is repeated.
+pub(crate) fn is_transient(error: &BoxError) -> bool {
+    error.downcast_ref::<reqwest::Error>().is_some_and(|error| match error.status() {
+        Some(status) => status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
+        None => !error.is_connect(),
+    })
+}
 
 pub struct Admin {
     http: reqwest::Client,
@@ -41,7 +49,13 @@ impl Admin {
         // AMQP cannot use a proxy, so this takes the same direct route.
         let builder = reqwest::Client::builder().no_proxy().redirect(redirect::Policy::none());
         let http = Certificate::from_pem_bundle(ca.unwrap_or_default().as_bytes())
-            .and_then(|roots| builder.timeout(REQUEST_TIMEOUT).tls_certs_merge(roots).build())
+            .and_then(|roots| {
+                builder
+                    .connect_timeout(REQUEST_TIMEOUT / 2)
+                    .timeout(REQUEST_TIMEOUT)
+                    .tls_certs_merge(roots)
+                    .build()
+            })
             .map_err(|error| SourceError::unavailable(report(&error)))?;
         Ok(Self { http, url, credential: namespace.credential.clone() })
     }

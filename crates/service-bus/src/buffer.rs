@@ -1,15 +1,14 @@
 //! The messages and errors that links have produced and the worker has not received yet.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fe2o3_amqp::types::primitives::Uuid;
 use handstamp_core::source::{Delivery, SourceError};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::receipt::ServiceBusReceipt;
+use crate::receipt::{MessageLock, ServiceBusReceipt};
 
 type Deliveries = Vec<Delivery<ServiceBusReceipt>>;
 
@@ -51,11 +50,11 @@ impl Buffer {
         }
     }
 
-    /// Returns the lock tokens of the messages that have waited for at least `age`.
-    pub fn lock_tokens(&self, age: Duration) -> Vec<Uuid> {
+    /// Returns the locks of the messages that have waited for at least `age`.
+    pub fn locks(&self, age: Duration) -> Vec<Arc<MessageLock>> {
         let contents = self.contents();
         let waiting = contents.deliveries.iter().take_while(|(arrived, _)| arrived.elapsed() >= age);
-        waiting.map(|(_, delivery)| delivery.receipt.lock_token()).collect()
+        waiting.map(|(_, delivery)| Arc::clone(&delivery.receipt.lock)).collect()
     }
 
     fn take_ready(&self, room: usize, max_bytes: usize) -> Result<Deliveries, SourceError> {
@@ -68,8 +67,8 @@ impl Buffer {
             && bytes <= max_bytes
             && let Some((_, delivery)) = contents.deliveries.pop_front()
         {
-            // The broker redelivers a lost session's messages, possibly to another worker.
-            if delivery.receipt.link.is_open() {
+            // The broker redelivers a message whose lock is lost, possibly to another worker.
+            if delivery.receipt.lock.is_held() {
                 bytes += delivery.message.size();
                 taken.push(delivery);
             }

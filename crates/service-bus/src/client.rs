@@ -1,6 +1,5 @@
 //! An authorized AMQP connection for one queue or subscription.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -20,9 +19,9 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
+use crate::frames::FrameObserver;
 use crate::namespace::Namespace;
 use crate::node::Node;
-use crate::undecodable::UndecodableMessages;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The connection fails after this long without a frame, which makes the broker send heartbeats.
@@ -37,7 +36,7 @@ pub struct Client {
     pub(crate) path: String,
     cbs: Node,
     pub(crate) management: Node,
-    pub(crate) undecodable: UndecodableMessages,
+    pub(crate) frames: FrameObserver,
 }
 
 /// Returns a name for a link, container or request.
@@ -61,17 +60,17 @@ impl Client {
         ca: Option<&str>,
     ) -> Result<Self, SourceError> {
         let tls = if namespace.is_emulator { None } else { Some(tls_connector(ca)?) };
-        let undecodable = UndecodableMessages::default();
-        let connection = timeout(CONNECT_TIMEOUT, dial(&namespace, tls, &undecodable)).await;
-        let connection = connection.unwrap_or_else(|_| Err("timed out".into())).map_err(|error| {
-            SourceError::unavailable(format!(
-                "cannot connect to {}: {}",
-                namespace.address(),
-                report(&*error)
-            ))
-        })?;
+        let connection = timeout(CONNECT_TIMEOUT, dial(&namespace, tls)).await;
+        let (connection, frames) =
+            connection.unwrap_or_else(|_| Err("timed out".into())).map_err(|error| {
+                SourceError::unavailable(format!(
+                    "cannot connect to {}: {}",
+                    namespace.address(),
+                    report(&*error)
+                ))
+            })?;
         let (cbs, management) = (Node::new("$cbs".into()), Node::new(format!("{path}/$management")));
-        Ok(Self { connection: Mutex::new(connection), namespace, path, cbs, management, undecodable })
+        Ok(Self { connection: Mutex::new(connection), namespace, path, cbs, management, frames })
     }
 
     /// Begins an AMQP session, which is unrelated to a Service Bus session.
@@ -129,19 +128,18 @@ fn tls_connector(ca: Option<&str>) -> Result<TlsConnector, SourceError> {
 async fn dial(
     namespace: &Namespace,
     tls: Option<TlsConnector>,
-    undecodable: &UndecodableMessages,
-) -> Result<ConnectionHandle<()>, BoxError> {
+) -> Result<(ConnectionHandle<()>, FrameObserver), BoxError> {
     let socket = TcpStream::connect(namespace.address()).await?;
     socket.set_nodelay(true)?;
-    let Some(tls) = tls else { return open(&namespace.host, undecodable.record(socket)).await };
+    let Some(tls) = tls else { return open(&namespace.host, socket).await };
     let name = ServerName::try_from(namespace.host.clone())?;
     let stream = tls.connect(name, socket).await?;
-    open(&namespace.host, undecodable.record(stream)).await
+    open(&namespace.host, stream).await
 }
 
-async fn open<S>(host: &str, stream: S) -> Result<ConnectionHandle<()>, BoxError>
+async fn open<S>(host: &str, stream: S) -> Result<(ConnectionHandle<()>, FrameObserver), BoxError>
 where
-    S: AsyncRead + AsyncWrite + Debug + Send + Unpin + 'static,
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let builder = Connection::builder()
         .container_id(unique_name())
@@ -150,5 +148,6 @@ where
         .hostname(host)
         .idle_time_out(IDLE_TIMEOUT_MS)
         .sasl_profile(SaslProfile::Anonymous);
-    Ok(builder.open_with_stream(stream).await?)
+    let (frames, stream) = FrameObserver::new(stream);
+    Ok((builder.open_with_stream(stream).await?, frames))
 }

@@ -9,15 +9,15 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::admin::Admin;
+use crate::admin::{self, Admin};
 use crate::buffer::Buffer;
 use crate::credit::{CreditLedger, Phase};
-use crate::link::{AttachOutcome, Link};
+use crate::link::{AttachOutcome, Channel, Link};
 use crate::reader::{MAX_PENDING_ACCEPTS, Reader};
 use crate::receipt::ServiceBusReceipt;
 use crate::settings::{ASSUMED_LOCK, Settings, assumed_terms};
 use crate::source::ServiceBus;
-use crate::{delivery, error, management};
+use crate::{delivery, error, management, settlement};
 
 /// Covers clock skew, and the time that a topic takes to copy a message to its subscriptions.
 const DONE_MARGIN: Duration = Duration::from_mins(1);
@@ -29,6 +29,9 @@ pub(crate) struct Connection {
     admin: Admin,
     /// The topic, if the entity is a subscription.
     topic: Option<String>,
+    has_sessions: bool,
+    /// Whether the settings were unreadable, so that the worker could not check its options against them.
+    has_assumed_terms: bool,
     max_bytes: usize,
     /// Dropping these aborts them.
     _tasks: JoinSet<()>,
@@ -39,10 +42,11 @@ impl Connection {
         let admin = source.admin()?;
         let (client, token_expires_at) = source.connect().await?;
         // This needs only the Listen right, and shows whether the entity exists and has sessions.
-        let attached = Link::attach(&client, false).await?;
+        let mut channel = Channel::begin(&client).await?;
+        let attached = channel.attach(&client, false).await?;
         let settings = Settings::read(&admin, &client.path).await;
         let link = match attached {
-            AttachOutcome::Attached(link) => Some(link),
+            AttachOutcome::Attached(link) => Some((channel, link)),
             AttachOutcome::Refused(cause)
                 if error::requires_session(&cause)
                     || settings.as_ref().is_ok_and(Settings::requires_session) =>
@@ -55,11 +59,19 @@ impl Connection {
 
         let mut terms = match &settings {
             Ok(settings) => settings.terms(),
+            Err(error) if admin::is_transient(error) => {
+                return Err(SourceError::unavailable(format!(
+                    "failed to read the settings: {}",
+                    report(&**error)
+                )));
+            }
             Err(error) => assumed_terms(&report(&**error)),
         };
         terms.prefetches = true;
         terms.unordered = link.is_some().then(|| "use a queue or subscription with sessions".to_owned());
+        let (has_sessions, has_assumed_terms) = (link.is_none(), settings.is_err());
         if demand.prunes
+            && !has_sessions
             && let Ok(settings) = &settings
             && !peeks_oldest(&admin, settings, topic.as_deref()).await
         {
@@ -81,7 +93,18 @@ impl Connection {
             key_property: source.key_property.clone(),
         });
         let tasks = spawn_tasks(&reader, link, token_expires_at);
-        Ok((Self { reader, admin, topic, max_bytes: demand.max_bytes, _tasks: tasks }, terms))
+        Ok((
+            Self {
+                reader,
+                admin,
+                topic,
+                has_sessions,
+                has_assumed_terms,
+                max_bytes: demand.max_bytes,
+                _tasks: tasks,
+            },
+            terms,
+        ))
     }
 
     pub async fn receive(
@@ -99,35 +122,33 @@ impl Connection {
         self.reader.buffer.take(room, self.max_bytes, wait).await
     }
 
+    pub async fn acknowledge(&self, receipts: &[&ServiceBusReceipt]) -> Vec<Settled> {
+        settlement::complete(&self.reader.client, receipts).await
+    }
+
     pub async fn extend(&self, receipts: &[&ServiceBusReceipt]) -> Vec<Settled> {
-        let mut results = Vec::with_capacity(receipts.len());
-        let (mut indexes, mut tokens, mut link) = (Vec::new(), Vec::new(), "");
-        for (index, receipt) in receipts.iter().enumerate() {
-            let is_open = receipt.link.is_open();
-            results.push(if is_open { Settled::Done } else { Settled::Expired });
-            // A session's lock covers its messages, and its link renews it.
-            if is_open && receipt.link.session_id.is_none() {
-                indexes.push(index);
-                tokens.push(receipt.lock_token());
-                link = receipt.link.name.as_str();
-            }
-        }
-        let renewed = management::renew_locks(&self.reader.client, link, &tokens).await;
-        for (index, result) in indexes.into_iter().zip(renewed) {
-            if matches!(result, Settled::Expired) {
-                receipts[index].forget_lock();
-            }
-            results[index] = result;
-        }
-        results
+        let locks: Vec<_> = receipts.iter().map(|receipt| &*receipt.lock).collect();
+        settlement::renew(&self.reader.client, &locks).await
     }
 
     pub async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
-        let now = SystemTime::now();
-        // A peek can be empty although messages wait, so it proves nothing without the settings and the count.
-        let Some(settings) = self.settings().await else { return Ok(None) };
-        let time = match management::peek(&self.reader.client, 0).await? {
-            None => (settings.active_messages() == Some(0)).then_some(now),
+        if self.has_assumed_terms {
+            return Ok(None);
+        }
+        let (now, client) = (SystemTime::now(), &self.reader.client);
+        // Microsoft does not promise that a peek sees every session.
+        let oldest = if self.has_sessions { None } else { management::peek(client).await? };
+        // This comes second, so that it counts a message that was dead-lettered before the peek.
+        let settings = Settings::read(&self.admin, &client.path).await.map_err(SourceError::Unavailable)?;
+        if settings.has_dead_letters() {
+            return Err(SourceError::Misconfigured(
+                "no key is pruned while the entity's dead-letter queue has messages; resubmit or delete them"
+                    .into(),
+            ));
+        }
+        let time = match oldest {
+            // A peek can be empty although messages wait.
+            None => settings.is_empty().then_some(now),
             Some(oldest) if peeks_oldest(&self.admin, &settings, self.topic.as_deref()).await => {
                 delivery::enqueued_at(&oldest)
                     .and_then(|time| UNIX_EPOCH.checked_add(Duration::from_millis(time.try_into().ok()?)))
@@ -140,10 +161,17 @@ impl Connection {
     }
 
     pub async fn backlog(&self) -> Result<Backlog, SourceError> {
-        // The count comes over HTTP, so an empty peek checks the AMQP connection.
+        let client = &self.reader.client;
+        // The count comes over HTTP, so it says nothing about the AMQP connection.
         let (probe, settings) =
-            tokio::join!(management::peek(&self.reader.client, i64::MAX), self.settings());
+            tokio::join!(management::probe(client), Settings::read(&self.admin, &client.path));
         probe?;
+        let settings = settings.ok();
+        if settings.is_some() && self.has_assumed_terms {
+            self.reader
+                .buffer
+                .push_error(SourceError::unavailable("reconnecting, because the settings became readable"));
+        }
         let held = u64::try_from(self.reader.ledger.borrow().held()).unwrap_or(u64::MAX);
         let mut backlog = Backlog::default();
         backlog.messages =
@@ -164,11 +192,6 @@ impl Connection {
             timeout(LINKS_CLOSE_TIMEOUT, changes.wait_for(|ledger| ledger.links() == 0)).await.is_ok();
         self.reader.client.close().await;
     }
-
-    /// Reads the settings again, so that a failure at startup does not last. `open` has warned if they are unreadable.
-    async fn settings(&self) -> Option<Settings> {
-        Settings::read(&self.admin, &self.reader.client.path).await.ok()
-    }
 }
 
 /// Returns whether a peek is known to return the oldest message. With partitions, it returns the oldest of any one of them.
@@ -186,7 +209,7 @@ fn milliseconds(time: SystemTime) -> i64 {
 /// Starts reading `link`, or sessions if there is none.
 fn spawn_tasks(
     reader: &Arc<Reader>,
-    link: Option<Box<Link>>,
+    link: Option<(Channel, Box<Link>)>,
     token_expires_at: Option<SystemTime>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
@@ -194,9 +217,9 @@ fn spawn_tasks(
         let reader = Arc::clone(reader);
         tasks.spawn(async move { reader.client.refresh_token(expires_at).await });
     }
-    if let Some(link) = link {
+    if let Some((channel, link)) = link {
         let reader = Arc::clone(reader);
-        tasks.spawn(async move { reader.read_messages(link).await });
+        tasks.spawn(async move { reader.read_messages(channel, link).await });
     } else {
         for _ in 0..reader.max_sessions {
             let reader = Arc::clone(reader);

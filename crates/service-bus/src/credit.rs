@@ -56,6 +56,10 @@ impl CreditLedger {
         self.links.get(&link).map_or(0, |usage| usage.held)
     }
 
+    pub fn credit_of(&self, link: LinkId) -> usize {
+        self.links.get(&link).map_or(0, |usage| usage.credit)
+    }
+
     pub fn held(&self) -> usize {
         self.links.values().map(|usage| usage.held).sum()
     }

@@ -7,10 +7,19 @@ use fe2o3_amqp::types::messaging::{AmqpValue, Body, MessageId, Properties};
 use fe2o3_amqp::types::primitives::{SimpleValue, Value};
 use handstamp_core::message::MessageBuilder;
 use handstamp_core::source::Delivery;
+use serde_amqp::described::Described;
+use serde_amqp::descriptor::Descriptor;
 
 use crate::encoding::{self, AmqpBody, AmqpMessage};
-use crate::receipt::ServiceBusReceipt;
+use crate::receipt::LinkHandle;
 
+/// The top 16 bits of a sequence number.
+pub(crate) type Partition = i64;
+
+const PARTITION_SHIFT: u32 = 48;
+/// .NET counts time in ticks, from the year 1.
+const TICKS_PER_MILLISECOND: i64 = 10_000;
+const MILLISECONDS_UNTIL_1970: i64 = 62_135_596_800_000;
 /// The format codes of null, binary and string values.
 const UNSTRUCTURED: [u8; 5] = [0x40, 0xa0, 0xb0, 0xa1, 0xb1];
 
@@ -24,9 +33,9 @@ pub(crate) fn enqueued_at(message: &AmqpMessage) -> Option<i64> {
 
 pub(crate) fn convert(
     received: &AmqpMessage,
-    receipt: ServiceBusReceipt,
+    link: &LinkHandle,
     key_property: Option<&str>,
-) -> Delivery<ServiceBusReceipt> {
+) -> Delivery<Partition> {
     let no_properties = Properties::default();
     let properties = received.properties.as_ref().unwrap_or(&no_properties);
     let headers = headers(received, properties);
@@ -52,17 +61,17 @@ pub(crate) fn convert(
         };
     }
 
-    deliver(received, message, receipt, malformed)
+    deliver(received, message, link, malformed)
 }
 
 /// Converts an encoded message. If it is invalid, the payload is all that the producer sent, and the worker parks it.
 pub(crate) fn convert_encoded(
     bytes: &[u8],
-    receipt: ServiceBusReceipt,
+    link: &LinkHandle,
     key_property: Option<&str>,
-) -> Delivery<ServiceBusReceipt> {
+) -> Delivery<Partition> {
     let cause = match encoding::decode(bytes) {
-        Ok(received) => return convert(&received, receipt, key_property),
+        Ok(received) => return convert(&received, link, key_property),
         Err(cause) => cause,
     };
     let (envelope, sections) = encoding::split_envelope(bytes);
@@ -72,27 +81,28 @@ pub(crate) fn convert_encoded(
     }
     let reason =
         format!("invalid AMQP message ({cause}), stored here in its AMQP encoding; fix its producer");
-    deliver(&envelope, message, receipt, Some(reason))
+    deliver(&envelope, message, link, Some(reason))
 }
 
 fn deliver(
     received: &AmqpMessage,
     message: MessageBuilder,
-    receipt: ServiceBusReceipt,
+    link: &LinkHandle,
     malformed: Option<String>,
-) -> Delivery<ServiceBusReceipt> {
-    let (session_id, connected_at) = (receipt.link.session_id.clone(), receipt.link.connected_at);
+) -> Delivery<Partition> {
+    let (session_id, connected_at) = (link.session_id.clone(), link.connected_at);
     let earlier = received.header.as_ref().map_or(0, |header| header.delivery_count);
-    let mut delivery = Delivery::new(message.build(), receipt);
+    let number = match annotation(received, "x-opt-sequence-number") {
+        Some(Value::Long(number)) => Some(*number),
+        _ => None,
+    };
+    let mut delivery = Delivery::new(message.build(), number.unwrap_or_default() >> PARTITION_SHIFT);
     // A lost connection or a closed session may count no delivery, so a previous process may have had an older message.
     delivery.redelivered = earlier > 0 || enqueued_at(received).is_none_or(|time| time <= connected_at);
     delivery.deliveries = Some(earlier.saturating_add(1));
     delivery.order = session_id.map(Into::into);
     // A recreated entity reuses sequence numbers.
-    delivery.identity = match (annotation(received, "x-opt-sequence-number"), enqueued_at(received)) {
-        (Some(Value::Long(number)), Some(time)) => Some(format!("{number}@{time}")),
-        _ => None,
-    };
+    delivery.identity = number.zip(enqueued_at(received)).map(|(number, time)| format!("{number}@{time}"));
     delivery.malformed = malformed;
     delivery
 }
@@ -167,9 +177,26 @@ fn header_value(value: &SimpleValue) -> Option<Vec<u8>> {
         SimpleValue::Double(value) => value.to_string(),
         SimpleValue::Timestamp(time) => time.milliseconds().to_string(),
         SimpleValue::Uuid(uuid) => format!("{uuid:x}"),
+        SimpleValue::Described(described) => match described_text(described) {
+            Some(text) => text,
+            None => return Some(encode(&Value::Described(described.clone()))),
+        },
         other => return Some(encode(&Value::from(other.clone()))),
     };
     Some(text.into_bytes())
+}
+
+/// Returns the text of a URI, date or duration as Microsoft's SDKs encode it. Times are in milliseconds.
+fn described_text(described: &Described<Value>) -> Option<String> {
+    let Descriptor::Name(name) = &described.descriptor else { return None };
+    match (name.as_str(), &described.value) {
+        ("com.microsoft:uri", Value::String(uri)) => Some(uri.clone()),
+        ("com.microsoft:timespan", Value::Long(ticks)) => Some((ticks / TICKS_PER_MILLISECOND).to_string()),
+        ("com.microsoft:datetime-offset", Value::Long(ticks)) => {
+            Some((ticks / TICKS_PER_MILLISECOND - MILLISECONDS_UNTIL_1970).to_string())
+        }
+        _ => None,
+    }
 }
 
 fn id_text(id: &MessageId) -> String {

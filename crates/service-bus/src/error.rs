@@ -5,16 +5,28 @@ use fe2o3_amqp::types::definitions::{AmqpError, Error, ErrorCondition};
 use handstamp_core::source::SourceError;
 
 pub(crate) const TIMEOUT: &str = "com.microsoft:timeout";
-pub(crate) const SESSION_IS_LOCKED: &str = "com.microsoft:session-cannot-be-locked";
-pub(crate) const SESSION_LOCK_LOST: &str = "com.microsoft:session-lock-lost";
 const ENTITY_DISABLED: &str = "com.microsoft:entity-disabled";
 
 pub(crate) const CHECK_CREDENTIALS: &str =
     "check the credentials, and grant the Listen right or the role Azure Service Bus Data Receiver";
 pub(crate) const CHECK_ENTITY: &str = "check the name of the queue or subscription, or create it";
 
-pub(crate) fn is(error: &Error, condition: &str) -> bool {
+fn is(error: &Error, condition: &str) -> bool {
     matches!(&error.condition, ErrorCondition::Custom(symbol) if symbol.as_str() == condition)
+}
+
+pub(crate) fn is_lock_lost(error: &Error) -> bool {
+    is(error, "com.microsoft:message-lock-lost") || is(error, "com.microsoft:session-lock-lost")
+}
+
+/// Returns whether a receiver was refused because no session is free.
+pub(crate) fn has_no_session(error: &Error) -> bool {
+    is(error, TIMEOUT) || is(error, "com.microsoft:session-cannot-be-locked")
+}
+
+/// Returns whether the same request can succeed on the same connection after a pause.
+pub(crate) fn is_busy(error: &Error) -> bool {
+    is(error, "com.microsoft:server-busy") || is(error, "com.microsoft:operation-cancelled")
 }
 
 /// Returns whether a receiver was refused because it did not ask for a session. No condition is specific to that.

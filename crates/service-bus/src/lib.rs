@@ -12,6 +12,7 @@ mod credit;
 mod delivery;
 mod encoding;
 mod error;
+mod frames;
 mod link;
 mod management;
 mod namespace;
@@ -19,7 +20,7 @@ mod node;
 mod reader;
 mod receipt;
 mod settings;
+mod settlement;
 mod source;
-mod undecodable;
 
 pub use source::ServiceBus;

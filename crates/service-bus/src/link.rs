@@ -9,12 +9,14 @@ use fe2o3_amqp::session::SessionHandle;
 use fe2o3_amqp::types::definitions::{self, ReceiverSettleMode, SenderSettleMode};
 use fe2o3_amqp::types::messaging::Source;
 use fe2o3_amqp::types::primitives::{Symbol, Value};
+use futures_util::future::join_all;
 use handstamp_core::source::SourceError;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::client::{Client, unique_name};
 use crate::credit::{CreditLedger, Phase};
 use crate::encoding::AmqpBody;
+use crate::frames::LinkEvents;
 use crate::reader::Reader;
 use crate::receipt::{LinkHandle, ServiceBusReceipt};
 use crate::{delivery, error, management};
@@ -22,8 +24,10 @@ use crate::{delivery, error, management};
 const SESSION_FILTER: &str = "com.microsoft:session-filter";
 /// How long the broker waits for an unlocked session before it refuses a link.
 const ACCEPT_WAIT_MS: u32 = 20_000;
-const ATTACH_TIMEOUT: Duration = Duration::from_secs(90);
-const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(50);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
+/// A throttled drain can take minutes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new session may take to deliver its first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a session stays locked after all its messages are settled.
@@ -32,13 +36,20 @@ const SESSION_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 const CROWDED_IDLE_TIMEOUT: Duration = Duration::from_millis(10);
 /// A session gets no more credit after this time, so that busy sessions cannot starve the others.
 const MAX_SESSION_TURN: Duration = Duration::from_mins(1);
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A receiver in an AMQP session of its own, so that a refused or abandoned link disturbs no other.
+/// An AMQP session for one link at a time. It is reused, because the client spins while it ends one.
+pub(crate) struct Channel {
+    session: SessionHandle<()>,
+    round_trip: Duration,
+}
+
 pub(crate) struct Link {
     receiver: Receiver,
-    session: SessionHandle<()>,
+    events: Arc<LinkEvents>,
     session_id: Option<String>,
     round_trip: Duration,
+    received: u64,
 }
 
 pub(crate) enum AttachOutcome {
@@ -46,12 +57,22 @@ pub(crate) enum AttachOutcome {
     Refused(definitions::Error),
 }
 
-impl Link {
+impl Channel {
+    pub async fn begin(client: &Client) -> Result<Self, SourceError> {
+        let started = Instant::now();
+        Ok(Self { session: client.begin().await?, round_trip: started.elapsed() })
+    }
+
     /// Attaches to the entity, or to its next unlocked session. The link has no credit yet.
-    pub async fn attach(client: &Client, wants_session: bool) -> Result<AttachOutcome, SourceError> {
-        let mut source = Source::builder().address(client.path.clone());
+    pub async fn attach(
+        &mut self,
+        client: &Client,
+        wants_session: bool,
+    ) -> Result<AttachOutcome, SourceError> {
+        let (mut source, name) = (Source::builder().address(client.path.clone()), unique_name());
+        let events = client.frames.observe(&name);
         let mut builder = Receiver::builder()
-            .name(unique_name())
+            .name(name)
             // These modes select peek-lock. With settled transfers, the broker deletes each message as it sends it.
             .sender_settle_mode(SenderSettleMode::Unsettled)
             .receiver_settle_mode(ReceiverSettleMode::Second)
@@ -61,38 +82,34 @@ impl Link {
             let wait = (Symbol::from(error::TIMEOUT), Value::Uint(ACCEPT_WAIT_MS));
             builder = builder.properties([wait].into_iter().collect());
         }
-        let started = Instant::now();
-        let mut session = client.begin().await?;
-        let round_trip = started.elapsed();
-        let attached = timeout(ATTACH_TIMEOUT, builder.source(source.build()).attach(&mut session)).await;
+        let attached =
+            timeout(ATTACH_TIMEOUT, builder.source(source.build()).attach(&mut self.session)).await;
         let receiver =
             match attached.map_err(|_| SourceError::unavailable("timed out attaching a receiver"))? {
                 Ok(receiver) => receiver,
                 Err(ReceiverAttachError::RemoteClosedWithError(cause)) => {
-                    let _unanswered = timeout(DETACH_TIMEOUT, session.end()).await;
                     return Ok(AttachOutcome::Refused(cause));
                 }
                 Err(other) => return Err(SourceError::unavailable(other)),
             };
-        let session_id = session_id(&receiver);
+        let (session_id, round_trip) = (session_id(&receiver), self.round_trip);
         if wants_session && session_id.is_none() {
             return Err(SourceError::unavailable("Service Bus did not name the session that it locked"));
         }
-        Ok(AttachOutcome::Attached(Box::new(Self { receiver, session, session_id, round_trip })))
+        Ok(AttachOutcome::Attached(Box::new(Link { receiver, events, session_id, round_trip, received: 0 })))
     }
+}
 
-    pub fn name(&self) -> &str {
-        self.receiver.name()
-    }
-
+impl Link {
     /// Fills the reader's buffer until the reader closes, or the link's session is idle or lost.
     pub async fn run(mut self: Box<Self>, reader: &Reader) -> Result<(), SourceError> {
         let handle = Arc::new(LinkHandle {
             id: reader.update_ledger(CreditLedger::add_link),
-            name: self.name().to_owned(),
+            name: self.receiver.name().to_owned(),
             session_id: self.session_id.clone(),
             connected_at: reader.connected_at,
             disposer: self.receiver.disposer(),
+            events: Arc::clone(&self.events),
             ledger: reader.ledger.clone(),
             unsettled: Mutex::default(),
         });
@@ -100,9 +117,9 @@ impl Link {
             result = self.read(reader, &handle) => result,
             () = renew_session_lock(reader, &handle) => Ok(()),
         };
-        let _unanswered = timeout(DETACH_TIMEOUT, self.close(&handle)).await;
+        let closed = timeout(DETACH_TIMEOUT, self.close(&handle, result.is_ok())).await;
         reader.ledger.send_modify(|ledger| ledger.remove_link(handle.id));
-        result
+        result.and(closed.map_err(|_| SourceError::unavailable("timed out detaching a receiver")))
     }
 
     async fn read(&mut self, reader: &Reader, handle: &Arc<LinkHandle>) -> Result<(), SourceError> {
@@ -124,12 +141,14 @@ impl Link {
                 } else {
                     SESSION_IDLE_TIMEOUT
                 };
-                idle_at.get_or_insert_with(|| Instant::now() + idle);
+                idle_at.get_or_insert_with(|| Instant::now() + idle.min(SESSION_IDLE_TIMEOUT));
             }
-            if !(is_session && started.elapsed() > MAX_SESSION_TURN)
+            let has_turn = !is_session || self.received == 0 || started.elapsed() < MAX_SESSION_TURN;
+            if has_turn
                 && let Some(credit) = reader.update_ledger(|ledger| ledger.grant(handle.id, is_session))
             {
-                self.receiver.set_credit(credit).await.map_err(SourceError::unavailable)?;
+                // `recv` reports why a link has ended.
+                let _detached = self.receiver.set_credit(credit).await;
             }
             let received = tokio::select! {
                 biased;
@@ -137,49 +156,77 @@ impl Link {
                 () = sleep_until(idle_at.unwrap_or(started)), if is_session && idle_at.is_some() => return Ok(()),
                 _ = changes.changed() => continue,
             };
-            idle_at = None;
-            match received {
+            let key_property = reader.key_property.as_deref();
+            let (info, converted) = match received {
                 Ok(received) => {
                     let (info, message) = received.into_parts();
-                    let receipt = ServiceBusReceipt::new(handle, info);
-                    reader.buffer.push(delivery::convert(&message, receipt, reader.key_property.as_deref()));
+                    (info, delivery::convert(&message, handle, key_property))
                 }
                 Err(RecvError::MessageDecode(cause)) => {
-                    let Some(bytes) = reader.client.undecodable.take(cause.info.delivery_tag()) else {
-                        return Err(SourceError::unavailable(cause.source));
-                    };
-                    let receipt = ServiceBusReceipt::new(handle, cause.info);
-                    reader.buffer.push(delivery::convert_encoded(
-                        &bytes,
-                        receipt,
-                        reader.key_property.as_deref(),
-                    ));
+                    let bytes = self.events.take_undecodable(cause.info.delivery_id());
+                    let bytes = bytes.ok_or_else(|| SourceError::unavailable(cause.source))?;
+                    (cause.info, delivery::convert_encoded(&bytes, handle, key_property))
                 }
                 Err(failure) => {
-                    return match error::detach_cause(&failure) {
-                        Some(cause) if error::is(cause, error::SESSION_LOCK_LOST) => {
-                            warn_of_lost_session(reader);
+                    return match error::detach_cause(&failure).map(error::from_broker) {
+                        // The other sessions are unaffected.
+                        Some(cause @ SourceError::Unavailable(_)) if is_session => {
+                            warn_of_lost_session(reader, &cause.to_string());
                             Ok(())
                         }
-                        Some(cause) => Err(error::from_broker(cause)),
+                        Some(cause) => Err(cause),
                         None => Err(SourceError::unavailable(failure.to_string())),
                     };
                 }
-            }
+            };
+            (idle_at, self.received) = (None, self.received + 1);
+            reader
+                .buffer
+                .push(converted.map_receipt(|partition| ServiceBusReceipt::new(handle, info, partition)));
         }
     }
 
     /// Returns the unsettled messages and detaches. If a step fails, their locks expire instead.
-    async fn close(self: Box<Self>, handle: &LinkHandle) {
-        let Self { mut receiver, mut session, session_id, .. } = *self;
-        let unsettled = std::mem::take(&mut *handle.unsettled());
-        let unsettled: Vec<_> = unsettled.into_values().collect();
-        // Detaching releases a session's messages. For others, the credit must end first, or they would return here.
-        if session_id.is_none() && receiver.set_credit(0).await.is_ok() {
-            let _broken = receiver.release_all(unsettled).await;
+    async fn close(mut self: Box<Self>, handle: &LinkHandle, is_attached: bool) {
+        // Detaching releases a session's messages.
+        if is_attached && self.session_id.is_none() {
+            // Credit that remains would bring released messages back to this link.
+            if timeout(DRAIN_TIMEOUT, self.drain(handle)).await.is_err() {
+                let _broken = self.receiver.set_credit(0).await;
+            }
+            let unsettled = std::mem::take(&mut *handle.unsettled());
+            let outcomes: Vec<_> = unsettled.keys().map(|id| self.events.expect_outcome(*id)).collect();
+            if self.receiver.release_all(unsettled.into_values().collect::<Vec<_>>()).await.is_ok() {
+                let _unconfirmed = timeout(DRAIN_TIMEOUT, join_all(outcomes)).await;
+            }
         }
-        let _broken = receiver.close().await;
-        let _broken = session.end().await;
+        let _broken = self.receiver.close().await;
+    }
+
+    /// Ends the link's credit, and collects the messages that were on their way.
+    async fn drain(&mut self, handle: &LinkHandle) {
+        let last = self.received + handle.ledger.borrow().credit_of(handle.id) as u64;
+        self.events.drained.send_replace(None);
+        let mut drained = self.events.drained.subscribe();
+        if self.received == last || self.receiver.drain().await.is_err() {
+            return;
+        }
+        loop {
+            let total = drained.borrow_and_update().unwrap_or(last);
+            if self.received >= total {
+                return;
+            }
+            let info = tokio::select! {
+                received = self.receiver.recv::<AmqpBody>() => match received {
+                    Ok(received) => received.into_parts().0,
+                    Err(RecvError::MessageDecode(cause)) => cause.info,
+                    Err(_) => return,
+                },
+                _ = drained.changed() => continue,
+            };
+            self.received += 1;
+            handle.unsettled().insert(info.delivery_id(), info);
+        }
     }
 }
 
@@ -187,19 +234,25 @@ impl Link {
 ///
 /// The worker cannot drive this: it extends only messages that it holds for long, while a session outlives them.
 async fn renew_session_lock(reader: &Reader, link: &LinkHandle) {
-    let Some(session_id) = &link.session_id else { return std::future::pending().await };
+    if link.session_id.is_none() {
+        return std::future::pending().await;
+    }
+    let mut delay = reader.lock_duration / 4;
     loop {
-        sleep(reader.lock_duration / 4).await;
-        match management::renew_session_lock(&reader.client, &link.name, session_id).await {
-            Ok(true) => {}
-            Ok(false) => return warn_of_lost_session(reader),
-            Err(error) => tracing::warn!(%error, "failed to renew a Service Bus session lock; retrying"),
-        }
+        sleep(delay).await;
+        delay = match management::renew_session_lock(&reader.client, link).await {
+            Ok(true) => reader.lock_duration / 4,
+            Ok(false) => return warn_of_lost_session(reader, "its lock expired"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to renew a Service Bus session lock; retrying");
+                RENEWAL_RETRY_DELAY
+            }
+        };
     }
 }
 
-fn warn_of_lost_session(reader: &Reader) {
-    tracing::warn!("lost a session lock on `{}`; its messages will be redelivered", reader.client.path);
+fn warn_of_lost_session(reader: &Reader, cause: &str) {
+    tracing::warn!("lost a session of `{}`, whose messages will be redelivered: {cause}", reader.client.path);
 }
 
 /// Returns the session that the broker named in its copy of the filter.

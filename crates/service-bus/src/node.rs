@@ -1,13 +1,18 @@
 //! Requests to an AMQP node that answers them: `$cbs` or `ENTITY/$management`.
 
+use std::collections::HashMap;
+use std::sync::{self, Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fe2o3_amqp::session::SessionHandle;
-use fe2o3_amqp::types::messaging::{AmqpValue, ApplicationProperties, Body, Message, MessageId, Properties};
+use fe2o3_amqp::types::messaging::{
+    AmqpValue, ApplicationProperties, Body, Message, MessageId, Outcome, Properties, Rejected,
+};
 use fe2o3_amqp::types::primitives::{SimpleValue, Value};
 use fe2o3_amqp::{Receiver, Sender};
 use handstamp_core::source::SourceError;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::client::{Client, unique_name};
@@ -17,16 +22,21 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Node {
     address: String,
-    links: Mutex<Option<NodeLinks>>,
+    links: Mutex<Option<Arc<NodeLinks>>>,
 }
 
-/// A pair of links in an AMQP session of their own, so that dropping them during a request disturbs no other link.
+/// A pair of links in an AMQP session of their own. They outlive a cancelled request, because the client fails the whole
+/// connection if a response finds no link.
 struct NodeLinks {
-    sender: Sender,
-    receiver: Receiver,
+    sender: Mutex<Sender>,
     reply_to: String,
+    waiters: Arc<Waiters>,
+    _dispatcher: JoinSet<()>,
     _session: SessionHandle<()>,
 }
+
+/// The unanswered requests by message id, or `None` once the receiver has failed.
+struct Waiters(sync::Mutex<Option<HashMap<String, oneshot::Sender<Response>>>>);
 
 pub(crate) struct Response {
     /// An HTTP status code.
@@ -40,7 +50,7 @@ impl Node {
         Self { address, links: Mutex::default() }
     }
 
-    /// Sends a request, which must be safe to repeat. Requests run one at a time.
+    /// Sends a request, which must be safe to repeat.
     pub async fn request(
         &self,
         client: &Client,
@@ -48,22 +58,59 @@ impl Node {
         body: Value,
     ) -> Result<Response, SourceError> {
         let request = async {
-            let mut slot = self.links.lock().await;
-            // Service Bus detaches idle links, so a failure on old ones is retried on new ones.
-            if let Some(mut links) = slot.take()
-                && let Ok(response) = links.request(properties, body.clone()).await
-            {
-                *slot = Some(links);
+            let links = self.links(client, None).await?;
+            if let Ok(response) = links.request(properties, body.clone()).await {
                 return Ok(response);
             }
-            let mut links = NodeLinks::attach(client, &self.address).await?;
-            let response = links.request(properties, body).await?;
-            *slot = Some(links);
-            Ok::<_, SourceError>(response)
+            // Service Bus detaches idle links.
+            self.links(client, Some(&links)).await?.request(properties, body).await
         };
         timeout(REQUEST_TIMEOUT, request)
             .await
             .unwrap_or_else(|_| Err(SourceError::unavailable(format!("`{}` did not answer", self.address))))
+    }
+
+    /// Returns the current links, or new ones if those have `failed`.
+    async fn links(
+        &self,
+        client: &Client,
+        failed: Option<&Arc<NodeLinks>>,
+    ) -> Result<Arc<NodeLinks>, SourceError> {
+        let mut slot = self.links.lock().await;
+        let links = match slot.take().filter(|links| failed.is_none_or(|failed| !Arc::ptr_eq(links, failed)))
+        {
+            Some(links) => links,
+            None => Arc::new(NodeLinks::attach(client, &self.address).await?),
+        };
+        Ok(Arc::clone(slot.insert(links)))
+    }
+}
+
+impl Waiters {
+    fn lock(&self) -> MutexGuard<'_, Option<HashMap<String, oneshot::Sender<Response>>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the response to a request. It fails if the receiver does.
+    fn add(&self, id: String) -> oneshot::Receiver<Response> {
+        let (waiter, response) = oneshot::channel();
+        if let Some(waiters) = &mut *self.lock() {
+            waiters.retain(|_, waiter| !waiter.is_closed());
+            waiters.insert(id, waiter);
+        }
+        response
+    }
+
+    async fn dispatch(self: Arc<Self>, mut receiver: Receiver) {
+        while let Ok(response) = receiver.recv::<Body<Value>>().await {
+            let response = response.into_message();
+            let id = response.properties.as_ref().and_then(|properties| properties.correlation_id.as_ref());
+            let Some(MessageId::String(id)) = id else { continue };
+            if let Some(waiter) = self.lock().as_mut().and_then(|waiters| waiters.remove(id)) {
+                let _cancelled = waiter.send(Response::new(response));
+            }
+        }
+        *self.lock() = None;
     }
 }
 
@@ -80,11 +127,14 @@ impl NodeLinks {
             .attach(&mut session)
             .await
             .map_err(error::from_receiver)?;
-        Ok(Self { sender, receiver, reply_to, _session: session })
+        let (waiters, mut dispatcher) = (Arc::new(Waiters(Some(HashMap::new()).into())), JoinSet::new());
+        dispatcher.spawn(Arc::clone(&waiters).dispatch(receiver));
+        Ok(Self { sender: Mutex::new(sender), reply_to, waiters, _dispatcher: dispatcher, _session: session })
     }
 
-    async fn request(&mut self, properties: &[(&str, &str)], body: Value) -> Result<Response, SourceError> {
-        let id = MessageId::String(unique_name());
+    async fn request(&self, properties: &[(&str, &str)], body: Value) -> Result<Response, SourceError> {
+        let id = unique_name();
+        let response = self.waiters.add(id.clone());
         let properties = properties.iter().map(|&(name, value)| (name.to_owned(), SimpleValue::from(value)));
         let properties = ApplicationProperties(properties.collect());
         let request = Message::builder()
@@ -92,13 +142,13 @@ impl NodeLinks {
             .application_properties(properties)
             .value(body)
             .build();
-        let outcome = self.sender.send(request).await.map_err(SourceError::unavailable)?;
-        if !outcome.is_accepted() {
-            return Err(SourceError::unavailable(format!("Service Bus refused a request: {outcome:?}")));
+        let outcome =
+            self.sender.lock().await.send_batchable(request).await.map_err(SourceError::unavailable)?;
+        if let Outcome::Rejected(Rejected { error }) = outcome.await.map_err(SourceError::unavailable)? {
+            // The links still work, so this is no reason to replace them.
+            return Ok(Response { status: 0, description: format!("{error:?}"), body: Value::Null });
         }
-        // An unanswered request drops these links, so the next message is this request's response.
-        let response = self.receiver.recv::<Body<Value>>().await.map_err(SourceError::unavailable)?;
-        Ok(Response::new(response.into_message()))
+        response.await.map_err(|_| SourceError::unavailable("Service Bus detached a link before it answered"))
     }
 }
 

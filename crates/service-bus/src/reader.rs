@@ -9,13 +9,15 @@ use tokio::time::sleep;
 use crate::buffer::Buffer;
 use crate::client::Client;
 use crate::credit::{CreditLedger, Phase};
-use crate::link::{AttachOutcome, Link};
-use crate::{error, management};
+use crate::link::{AttachOutcome, Channel, Link};
+use crate::{error, settlement};
 
 /// How many requests for the next session may wait at the broker.
 pub(crate) const MAX_PENDING_ACCEPTS: usize = 4;
 /// The pause after the broker had no session, in case it answers without waiting.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The pause that Microsoft recommends after throttling.
+const BUSY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct Reader {
     pub client: Client,
@@ -41,18 +43,20 @@ impl Reader {
     }
 
     /// Reads an entity without sessions.
-    pub async fn read_messages(&self, link: Box<Link>) {
-        let name = link.name().to_owned();
+    pub async fn read_messages(&self, _channel: Channel, link: Box<Link>) {
         tokio::select! {
             result = link.run(self) => self.report(result),
-            () = self.renew_buffered_locks(&name) => {}
+            () = self.renew_buffered_locks() => {}
         }
     }
 
     /// Reads one session after another. Each of these tasks holds at most one.
     pub async fn read_sessions(&self) {
         let result = async {
-            while let Some(link) = self.accept_session().await? {
+            let mut changes = self.ledger.subscribe();
+            let _has_started = changes.wait_for(|ledger| ledger.phase != Phase::Waiting).await.is_ok();
+            let mut channel = None;
+            while let Some(link) = self.accept_session(&mut channel).await? {
                 link.run(self).await?;
             }
             Ok::<_, SourceError>(())
@@ -61,17 +65,21 @@ impl Reader {
     }
 
     /// Locks the next session. Returns `None` once the reader closes.
-    async fn accept_session(&self) -> Result<Option<Box<Link>>, SourceError> {
-        let mut changes = self.ledger.subscribe();
-        let _has_started = changes.wait_for(|ledger| ledger.phase != Phase::Waiting).await.is_ok();
+    async fn accept_session(&self, channel: &mut Option<Channel>) -> Result<Option<Box<Link>>, SourceError> {
         let _permit = self.pending_accepts.acquire().await;
         while self.is_reading() {
-            match Link::attach(&self.client, true).await? {
+            let channel = match channel {
+                Some(channel) => channel,
+                None => channel.insert(Channel::begin(&self.client).await?),
+            };
+            match channel.attach(&self.client, true).await? {
                 AttachOutcome::Attached(link) => return Ok(Some(link)),
-                AttachOutcome::Refused(cause)
-                    if error::is(&cause, error::TIMEOUT) || error::is(&cause, error::SESSION_IS_LOCKED) =>
-                {
-                    sleep(ACCEPT_RETRY_DELAY).await;
+                AttachOutcome::Refused(cause) if error::has_no_session(&cause) => {
+                    sleep(ACCEPT_RETRY_DELAY).await
+                }
+                AttachOutcome::Refused(cause) if error::is_busy(&cause) => {
+                    tracing::warn!(error = %error::from_broker(&cause), "failed to lock a Service Bus session; retrying");
+                    sleep(BUSY_RETRY_DELAY).await;
                 }
                 AttachOutcome::Refused(cause) => return Err(error::from_broker(&cause)),
             }
@@ -81,13 +89,13 @@ impl Reader {
 
     /// Keeps the locks of messages that arrive while the worker does not receive, as in a database outage. Otherwise
     /// each would expire and return on the remaining credit, until the broker dead-letters it.
-    async fn renew_buffered_locks(&self, link: &str) {
+    async fn renew_buffered_locks(&self) {
         let interval = self.lock_duration / 6;
         loop {
             sleep(interval).await;
-            let tokens = self.buffer.lock_tokens(interval);
-            // The worker learns of a lost lock when it extends the message.
-            let _results = management::renew_locks(&self.client, link, &tokens).await;
+            let locks = self.buffer.locks(interval);
+            // The buffer skips a message whose lock is lost, and the next round repeats a failed renewal.
+            settlement::renew(&self.client, &locks.iter().map(|lock| &**lock).collect::<Vec<_>>()).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Receipts, and the part of a link that they share.
+//! Receipts, their locks, and the part of a link that they share.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,6 +11,8 @@ use handstamp_core::source::Settled;
 use tokio::sync::watch;
 
 use crate::credit::{CreditLedger, LinkId};
+use crate::delivery::Partition;
+use crate::frames::{LinkEvents, PendingOutcome};
 
 /// Settles a link's deliveries while its task waits for messages.
 #[derive(Debug)]
@@ -21,42 +23,30 @@ pub(crate) struct LinkHandle {
     /// When the connection was opened, in milliseconds since 1970.
     pub connected_at: i64,
     pub disposer: ReceiverDisposer,
+    pub events: Arc<LinkEvents>,
     pub ledger: watch::Sender<CreditLedger>,
     /// The deliveries to release when the link closes, by delivery id.
     pub unsettled: Mutex<BTreeMap<u32, DeliveryInfo>>,
 }
 
 impl LinkHandle {
-    pub fn is_open(&self) -> bool {
-        self.ledger.borrow().is_open(self.id)
-    }
-
     pub fn unsettled(&self) -> MutexGuard<'_, BTreeMap<u32, DeliveryInfo>> {
         self.unsettled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A delivery with the link on which it arrived. It counts towards the prefetch until it is acknowledged or dropped.
+/// The broker's lock on one delivery.
 #[derive(Debug)]
-pub struct ServiceBusReceipt {
-    pub(crate) link: Arc<LinkHandle>,
+pub(crate) struct MessageLock {
+    pub link: Arc<LinkHandle>,
+    pub partition: Partition,
     info: DeliveryInfo,
-    is_counted: AtomicBool,
+    has_ended: AtomicBool,
 }
 
-impl ServiceBusReceipt {
-    pub(crate) fn new(link: &Arc<LinkHandle>, info: DeliveryInfo) -> Self {
-        link.unsettled().insert(info.delivery_id(), info.clone());
-        link.ledger.send_if_modified(|ledger| {
-            ledger.record_arrival(link.id);
-            // An arrival frees no credit, so no other link needs to wake.
-            false
-        });
-        Self { link: Arc::clone(link), info, is_counted: AtomicBool::new(true) }
-    }
-
-    /// Returns the lock token. The delivery tag holds it in .NET's byte order, whose first three fields are reversed.
-    pub(crate) fn lock_token(&self) -> Uuid {
+impl MessageLock {
+    /// The delivery tag holds the token in .NET's byte order, whose first three fields are reversed.
+    pub fn token(&self) -> Uuid {
         let tag: &[u8] = self.info.delivery_tag();
         let mut token = <[u8; 16]>::try_from(tag).unwrap_or_default();
         for field in [0..4, 4..6, 6..8] {
@@ -65,18 +55,44 @@ impl ServiceBusReceipt {
         token.into()
     }
 
-    /// Completes the message. The client does not report the broker's answer; a refusal only causes a duplicate.
-    pub(crate) async fn acknowledge(&self) -> Settled {
-        let is_sent = self.link.is_open() && self.link.disposer.accept(self.info.clone()).await.is_ok();
-        self.forget_lock();
-        self.free_credit();
-        // Sending fails only when the link has ended, so a retry cannot succeed.
-        if is_sent { Settled::Done } else { Settled::Expired }
+    pub fn is_held(&self) -> bool {
+        !self.has_ended.load(Ordering::Relaxed) && self.link.ledger.borrow().is_open(self.link.id)
     }
 
-    /// Excludes the message from those that the link releases when it closes.
-    pub(crate) fn forget_lock(&self) {
+    /// Records that the message is completed, or the lock lost.
+    pub fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
         self.link.unsettled().remove(&self.info.delivery_id());
+    }
+}
+
+/// A delivery with the link on which it arrived. It counts towards the prefetch until it is acknowledged or dropped.
+#[derive(Debug)]
+pub struct ServiceBusReceipt {
+    pub(crate) lock: Arc<MessageLock>,
+    is_counted: AtomicBool,
+}
+
+impl ServiceBusReceipt {
+    pub(crate) fn new(link: &Arc<LinkHandle>, info: DeliveryInfo, partition: Partition) -> Self {
+        link.unsettled().insert(info.delivery_id(), info.clone());
+        link.ledger.send_if_modified(|ledger| {
+            ledger.record_arrival(link.id);
+            // An arrival frees no credit, so no other link needs to wake.
+            false
+        });
+        let lock = MessageLock { link: Arc::clone(link), partition, info, has_ended: AtomicBool::new(false) };
+        Self { lock: Arc::new(lock), is_counted: AtomicBool::new(true) }
+    }
+
+    /// Asks to complete the message on its link. Returns `None` if that is impossible: a link allows one attempt.
+    pub(crate) async fn accept(&self) -> Option<PendingOutcome> {
+        let MessageLock { link, info, .. } = &*self.lock;
+        if !self.lock.is_held() || link.unsettled().remove(&info.delivery_id()).is_none() {
+            return None;
+        }
+        let outcome = link.events.expect_outcome(info.delivery_id());
+        link.disposer.accept(info.clone()).await.ok().map(|()| outcome)
     }
 
     /// Keeps the message's credit spent, so that the broker sends no other just before the link closes and releases it.
@@ -85,9 +101,10 @@ impl ServiceBusReceipt {
         Settled::Done
     }
 
-    fn free_credit(&self) {
+    pub(crate) fn free_credit(&self) {
         if self.is_counted.swap(false, Ordering::Relaxed) {
-            self.link.ledger.send_modify(|ledger| ledger.record_settlement(self.link.id));
+            let link = &self.lock.link;
+            link.ledger.send_modify(|ledger| ledger.record_settlement(link.id));
         }
     }
 }

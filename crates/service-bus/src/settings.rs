@@ -12,8 +12,8 @@ use crate::admin::Admin;
 
 /// Assumed if the settings are unreadable. It is shorter than the default lock, because renewing early is harmless.
 pub(crate) const ASSUMED_LOCK: Duration = Duration::from_secs(10);
-/// Service Bus's default.
-const ASSUMED_DELIVERY_LIMIT: u32 = 10;
+/// The lowest that the worker supports.
+const ASSUMED_DELIVERY_LIMIT: u32 = 5;
 /// Service Bus spells "never" as about 29,000 years.
 const NEVER: Duration = Duration::from_hours(100 * 365 * 24);
 
@@ -54,6 +54,15 @@ impl Settings {
         self.0.get("ActiveMessageCount")?.parse().ok()
     }
 
+    /// Also considers scheduled and dead-lettered messages.
+    pub fn is_empty(&self) -> bool {
+        self.0.get("MessageCount").is_some_and(|count| count == "0")
+    }
+
+    pub fn has_dead_letters(&self) -> bool {
+        self.0.get("DeadLetterMessageCount").is_some_and(|count| count != "0")
+    }
+
     pub fn terms(&self) -> Terms {
         let limit = self.0.get("MaxDeliveryCount").and_then(|count| count.parse().ok());
         let limit = limit.unwrap_or(ASSUMED_DELIVERY_LIMIT);
@@ -64,6 +73,11 @@ impl Settings {
         if terms.window.is_some() && self.flag("DeadLetteringOnMessageExpiration") != Some(true) {
             terms.warnings.push(
                 "Service Bus deletes unprocessed messages after their time to live; enable dead-lettering on message expiration".into(),
+            );
+        }
+        if self.0.get("ForwardDeadLetteredMessagesTo").is_some_and(|entity| !entity.is_empty()) {
+            terms.warnings.push(
+                "dead letters are forwarded, so they do not hold back pruning; resubmit them within `retention`".into(),
             );
         }
         if self.duration("AutoDeleteOnIdle").is_some() {

@@ -195,21 +195,13 @@ impl Source for ServiceBus {
     }
 
     async fn settle(&self, receipts: &[&Self::Receipt], how: Settle) -> Vec<Settled> {
-        match how {
-            Settle::Ack => {
-                let mut results = Vec::with_capacity(receipts.len());
-                for receipt in receipts {
-                    results.push(receipt.acknowledge().await);
-                }
-                results
-            }
+        match (how, self.connection().await) {
+            (_, Err(_)) => receipts.iter().map(|_| Settled::Expired).collect(),
+            (Settle::Ack, Ok(connection)) => connection.acknowledge(receipts).await,
             // Service Bus always renews by the entity's lock duration.
-            Settle::Extend(_) => match self.connection().await {
-                Ok(connection) => connection.extend(receipts).await,
-                Err(_) => receipts.iter().map(|_| Settled::Expired).collect(),
-            },
+            (Settle::Extend(_), Ok(connection)) => connection.extend(receipts).await,
             // `close` releases after it ends the link's credit, which would otherwise receive the message again.
-            Settle::Release => receipts.iter().map(|receipt| receipt.release()).collect(),
+            (Settle::Release, Ok(_)) => receipts.iter().map(|receipt| receipt.release()).collect(),
         }
     }
 

@@ -29,13 +29,23 @@ pub struct ServiceBusQueue {
 pub struct Settings {
     pub is_subscription: bool,
     pub requires_session: bool,
+    pub lock: Duration,
     pub max_deliveries: u32,
     pub time_to_live: Option<Duration>,
+    /// The XML of further settings.
+    pub other: &'static str,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { is_subscription: false, requires_session: false, max_deliveries: 10, time_to_live: None }
+        Self {
+            is_subscription: false,
+            requires_session: false,
+            lock: HOLD,
+            max_deliveries: 10,
+            time_to_live: None,
+            other: "",
+        }
     }
 }
 
@@ -83,15 +93,16 @@ impl ServiceBusQueue {
     }
 
     pub async fn declare(&self) -> Result<()> {
-        let Settings { is_subscription, requires_session, max_deliveries, time_to_live } = self.settings;
+        let Settings { is_subscription, requires_session, lock, max_deliveries, time_to_live, other } =
+            self.settings;
         if is_subscription {
             self.request(Method::PUT, &self.entity, entry("Topic", "")).await?;
         }
         let duration = |name, duration: Duration| format!("<{name}>PT{}S</{name}>", duration.as_secs());
         // Service Bus ignores elements that are out of order.
         let elements = format!(
-            "{}<RequiresSession>{requires_session}</RequiresSession>{}<MaxDeliveryCount>{max_deliveries}</MaxDeliveryCount>",
-            duration("LockDuration", HOLD),
+            "{}<RequiresSession>{requires_session}</RequiresSession>{}<MaxDeliveryCount>{max_deliveries}</MaxDeliveryCount>{other}",
+            duration("LockDuration", lock),
             time_to_live.map(|time| duration("DefaultMessageTimeToLive", time)).unwrap_or_default(),
         );
         let kind = if is_subscription { "Subscription" } else { "Queue" };

@@ -3,7 +3,7 @@
 
 const rhea = require('rhea');
 
-const { Links, nodeOf } = require('./links');
+const { Links, SERVER_BUSY, nodeOf } = require('./links');
 const requests = require('./requests');
 const wire = require('./wire');
 
@@ -15,7 +15,7 @@ const wire = require('./wire');
 
 const TICK_MS = 20;
 /** rhea keeps a session's deliveries in a ring, which one unsettled delivery blocks. Its default size is 2,048. */
-const SESSION_BUFFER_SIZE = 100_000;
+const SESSION_BUFFER_SIZE = 1_000_000;
 /**
  * Microsoft does not document whether `released` counts as a delivery, so the fake assumes the worse.
  * @type {[Outcome, Disposition][]}
@@ -99,10 +99,13 @@ function replyLink({ connection, receiver, session }, { reply_to: address }) {
  */
 function settle(links, outcome, disposition, { sender, delivery }) {
   const lock = links.deliveries.get(delivery);
-  const isSettled = lock?.queue.settle(lock.token, disposition, delivery.remote_state?.error?.info?.DeadLetterReason) ?? true;
+  const reason = delivery.remote_state?.error?.info?.DeadLetterReason;
+  let error;
+  if (lock?.queue.throttles()) error = SERVER_BUSY;
+  else if (lock && !lock.queue.settle(lock.token, disposition, reason)) error = LOCK_LOST;
   if (!delivery.remote_settled && sender.session.is_open()) {
     // rhea would merge neighbouring dispositions even if their outcomes differ.
-    const state = isSettled ? wire.outcome(outcome) : wire.outcome('rejected', { error: LOCK_LOST });
+    const state = error ? wire.outcome('rejected', { error }) : wire.outcome(outcome);
     sender.session.output(wire.settlement(delivery.id, state));
   }
   delivery.settled = delivery.remote_settled = true;

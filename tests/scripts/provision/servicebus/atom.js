@@ -21,6 +21,8 @@ const DEFAULTS = {
   DeadLetteringOnMessageExpiration: 'false',
   MaxDeliveryCount: '10',
   AutoDeleteOnIdle: NEVER,
+  EnablePartitioning: 'false',
+  UserMetadata: 'none',
 };
 
 /**
@@ -51,6 +53,7 @@ function answer(namespace, { method, url = '', headers }, xml) {
   if (!grant?.manages || !tokens.covers(grant, path)) return [401];
   if (method === 'PUT') return create(namespace, path, xml);
   if (!namespace.has(path)) return [404];
+  if (method === 'GET' && namespace.queues.get(path)?.throttles()) return [503];
   if (method === 'GET') return [200, describe(namespace, path)];
   if (method !== 'DELETE') return [405];
   namespace.delete(path);
@@ -87,6 +90,8 @@ function parseSettings(xml) {
     lockMs: 1000 * (60 * part('M') + part('S')),
     maxDeliveries: Number(elements.MaxDeliveryCount),
     requiresSession: elements.RequiresSession === 'true',
+    partitions: elements.EnablePartitioning === 'true' ? 16 : 1,
+    isThrottled: elements.UserMetadata === 'throttled',
   };
 }
 
@@ -99,7 +104,7 @@ function describe(namespace, path) {
   const unpartitioned = element('EnablePartitioning', false);
   let [kind, content] = ['Topic', element('DefaultMessageTimeToLive', NEVER) + unpartitioned];
   if (queue && path.includes('/subscriptions/')) [kind, content] = ['Subscription', queueElements(queue)];
-  else if (queue) [kind, content] = ['Queue', queueElements(queue) + unpartitioned];
+  else if (queue) [kind, content] = ['Queue', queueElements(queue)];
   const description = element(`${kind}Description`, content, ` xmlns="${DESCRIPTIONS}"`);
   const title = element('title', path.slice(path.lastIndexOf('/') + 1));
   return element('entry', title + element('content', description, ' type="application/xml"'), ` xmlns="${ATOM}"`);

@@ -30,6 +30,7 @@ const DEFAULT_ACCEPT_WAIT_MS = 60_000;
 
 const UNAUTHORIZED = { condition: 'amqp:unauthorized-access', description: 'No valid token covers the entity.' };
 const DELETED = { condition: 'amqp:link:detach-forced', description: 'The entity was deleted.' };
+const SERVER_BUSY = { condition: 'com.microsoft:server-busy', description: 'The entity is being throttled.' };
 const NO_SESSION = { condition: TIMEOUT, description: 'No session is available.' };
 const SESSION_IS_LOCKED = { condition: 'com.microsoft:session-cannot-be-locked', description: 'Another receiver holds the session.' };
 const SESSION_LOCK_LOST = { condition: 'com.microsoft:session-lock-lost', description: 'The session lock has expired.' };
@@ -86,7 +87,7 @@ class Links {
     Object.assign(link.local.attach, {
       snd_settle_mode: link.snd_settle_mode,
       rcv_settle_mode: link.rcv_settle_mode,
-      max_message_size: MAX_MESSAGE_BYTES,
+      max_message_size: link.is_receiver() ? MAX_MESSAGE_BYTES : undefined,
     });
     if (!refusal) return;
     // AMQP refuses a link by attaching it without a source and target, and then detaching it.
@@ -168,6 +169,7 @@ class Links {
       sessionId = types.unwrap(filter[SESSION_FILTER]) ?? queue.nextSession();
       if (sessionId === undefined) return NO_SESSION;
       if (queue.sessionLocks.has(sessionId)) return SESSION_IS_LOCKED;
+      if (queue.throttles()) return SERVER_BUSY;
       const until = queue.newExpiry();
       queue.sessionLocks.set(sessionId, { owner: link, until });
       link.local.attach.properties = { 'com.microsoft:locked-until-utc': wire.ticks(until) };
@@ -211,4 +213,4 @@ function credit(link, state) {
   return link.credit - (state.sent - link.delivery_count);
 }
 
-module.exports = { Links, nodeOf };
+module.exports = { Links, SERVER_BUSY, nodeOf };

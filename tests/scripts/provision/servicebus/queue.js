@@ -11,8 +11,19 @@ const { withProperty } = require('./wire');
 /** @import { StoredMessage } from './wire' */
 /** @typedef {'completed' | 'suspended' | 'abandoned'} Disposition */
 /** @typedef {{ token: Buffer, until: number }} Lock */
-/** @typedef {{ message: StoredMessage, sequenceNumber: number, enqueuedAt: number, deliveryCount: number, lock?: Lock }} Entry */
-/** @typedef {{ elements: Record<string, string>, lockMs: number, maxDeliveries: number, requiresSession: boolean }} Settings */
+/** @typedef {{ message: StoredMessage, partition: number, sequenceNumber: number, enqueuedAt: number, deliveryCount: number, lock?: Lock }} Entry */
+/**
+ * @typedef {object} Settings
+ * @property {Record<string, string>} elements
+ * @property {number} lockMs
+ * @property {number} maxDeliveries
+ * @property {boolean} requiresSession
+ * @property {number} partitions
+ * @property {boolean} isThrottled
+ */
+
+/** The top 16 bits of a sequence number are its partition. */
+const PARTITION_STEP = 2 ** 48;
 
 class Queue {
   /**
@@ -36,6 +47,7 @@ class Queue {
    */
   locked = new Map();
   lastSequenceNumber = 0;
+  operations = 0;
 
   /**
    * @param {Settings} settings
@@ -48,7 +60,9 @@ class Queue {
 
   /** @param {StoredMessage} message */
   enqueue(message) {
-    this.add({ message, sequenceNumber: ++this.lastSequenceNumber, enqueuedAt: Date.now(), deliveryCount: 0 });
+    const number = ++this.lastSequenceNumber;
+    const partition = number % this.settings.partitions;
+    this.add({ message, partition, sequenceNumber: partition * PARTITION_STEP + number, enqueuedAt: Date.now(), deliveryCount: 0 });
   }
 
   /** @param {Entry} entry */
@@ -74,6 +88,11 @@ class Queue {
     for (const entry of sessionId === undefined ? this.entries : (this.sessions.get(sessionId) ?? [])) {
       if (!entry.lock) yield entry;
     }
+  }
+
+  /** Returns whether to refuse an operation. A throttled entity refuses every other one. */
+  throttles() {
+    return this.settings.isThrottled && ++this.operations % 2 === 1;
   }
 
   newExpiry() {

@@ -25,6 +25,8 @@ const LOCK_LOST = { status: 410, condition: 'com.microsoft:message-lock-lost' };
 /** @type {Record<string, (queue: Queue, request: Request, connection: Connection) => Result>} */
 const OPERATIONS = {
   'com.microsoft:renew-lock'(queue, request) {
+    // Service Bus is known to refuse this for settlement, so the fake assumes the same for renewal.
+    if (new Set(request['lock-tokens'].flatMap((token) => queue.lockedBy(token)?.partition ?? [])).size > 1) return { status: 400 };
     const locks = request['lock-tokens'].flatMap((token) => queue.lockedBy(token)?.lock ?? []);
     if (locks.length < request['lock-tokens'].length) return LOCK_LOST;
     const until = queue.newExpiry();

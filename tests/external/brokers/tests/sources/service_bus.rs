@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use fe2o3_amqp::types::messaging::{self, ApplicationProperties, Properties};
+use futures_util::FutureExt;
 use handstamp::source::Settle;
 use handstamp::{BoxError, Message, ServiceBus, Source};
 use handstamp_brokers::service_bus::{
@@ -17,6 +18,9 @@ use tokio::time::sleep;
 use crate::calls::{
     WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, pem, refuses, settle, take,
 };
+
+/// A body that fits the Standard tier, but not one frame once the broker has annotated it.
+const LONGER_THAN_A_FRAME: usize = 262_080;
 
 fn with_tls(source: ServiceBus) -> Result<ServiceBus> {
     Ok(source.management(variable("SERVICE_BUS_TLS_MANAGEMENT_URL")?).ca_certificate(pem("ca.pem")?))
@@ -86,8 +90,7 @@ async fn only_a_message_older_than_the_connection_may_be_a_redelivery() -> Resul
 #[tokio::test]
 async fn a_string_body_is_the_payload_and_a_structured_one_is_malformed() -> Result<()> {
     let queue = ServiceBusQueue::create().await?;
-    // The broker's annotations make this longer than a frame.
-    let long = vec![b'x'; 262_080];
+    let long = vec![b'x'; LONGER_THAN_A_FRAME];
     let nested = (0..1_000).fold(vec![0x45], |inner, _| sized(0xd0, &[&[0, 0, 0, 1], &inner[..]].concat()));
     for value in [sized(0xb1, b"short"), sized(0xb1, &long), nested.clone(), sized(0xb1, &[255])] {
         queue.send_encoded(&[&[0, 0x53, 0x77], &value[..]].concat()).await?;
@@ -106,8 +109,8 @@ async fn on_the_fake_an_undecodable_message_is_delivered_whole() -> Result<()> {
     let queue = ServiceBusQueue::create().await?;
     // The application property `a` is a list, which AMQP forbids.
     let properties = [0, 0x53, 0x74, 0xc1, 5, 2, 0xa1, 1, b'a', 0x45];
-    let sent =
-        [4, 600_000].map(|size| [&properties[..], &[0, 0x53, 0x75], &sized(0xb0, &vec![7; size])].concat());
+    let sent = [4, LONGER_THAN_A_FRAME]
+        .map(|size| [&properties[..], &[0, 0x53, 0x75], &sized(0xb0, &vec![7; size])].concat());
     for bytes in &sent {
         queue.send_encoded(bytes).await?;
     }
@@ -340,4 +343,85 @@ async fn misconfiguration_names_its_remedy() -> Result<()> {
     refuses(source_with(&format!("{valid};EntityPath=other"), "missing"), &demand(), "`EntityPath`").await?;
     refuses(source_with(&format!("SharedAccessSignature=canary;{valid}"), "missing"), &demand(), "either")
         .await
+}
+
+#[tokio::test]
+async fn locks_of_several_partitions_are_renewed() -> Result<()> {
+    let other = "<EnablePartitioning>true</EnablePartitioning>";
+    let queue = ServiceBusQueue::with_settings(Settings { other, ..Settings::default() }).await?;
+    queue.publish(&numbered(0..40)).await?;
+    let source = opened(&queue).await?;
+    let held = take(&source, 40).await?;
+    assert_eq!(settle(&source, &held, Settle::Extend(HOLD)).await, "Done");
+    assert_eq!(source.done_until().await?, None);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn on_the_fake_throttling_fails_single_requests_and_keeps_the_connection() -> Result<()> {
+    let other = "<UserMetadata>throttled</UserMetadata>";
+    let queue =
+        ServiceBusQueue::with_settings(Settings { requires_session: true, other, ..Settings::default() })
+            .await?;
+    queue.publish(&numbered(0..2)).await?;
+    let source = queue.source()?;
+    assert!(source.open(&demand()).await.unwrap_err().to_string().contains("503"));
+    assert_eq!(source.open(&demand()).await?.delivery_limit, Some(10));
+    let held = take(&source, 2).await?;
+    let first = settle(&source, &held, Settle::Ack).await;
+    assert!(
+        first.starts_with("Failed") && first.contains("server-busy") && first.ends_with("Done"),
+        "{first}"
+    );
+    assert_eq!(settle(&source, &held[..1], Settle::Ack).await, "Done");
+    assert!(queue.backlog().await.is_err());
+    assert_eq!(queue.backlog().await?, 0);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_dead_letter_at_the_broker_holds_back_pruning() -> Result<()> {
+    let queue = ServiceBusQueue::with_settings(Settings { max_deliveries: 1, ..Settings::default() }).await?;
+    queue.publish(&numbered(0..1)).await?;
+    let source = opened(&queue).await?;
+    let held = take(&source, 1).await?;
+    eventually(async || Ok(queue.backlog().await? == 0)).await?;
+    assert_eq!(settle(&source, &held, Settle::Ack).await, "Expired");
+    assert!(source.done_until().await.unwrap_err().to_string().contains("dead-letter queue"));
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn closing_releases_messages_that_were_on_their_way() -> Result<()> {
+    let queue =
+        ServiceBusQueue::with_settings(Settings { lock: Duration::from_mins(5), ..Settings::default() })
+            .await?;
+    queue.publish(&numbered(0..3)).await?;
+    let (first, second) = (opened(&queue).await?, opened(&queue).await?);
+    // This lets the link grant credit, and closes it before it can read the answer.
+    assert!(first.receive(1, Duration::from_mins(1)).now_or_never().is_none());
+    tokio::task::yield_now().await;
+    first.close().await;
+    assert_eq!(take(&second, 3).await?.len(), 3);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn dates_durations_and_uris_of_microsofts_sdks_become_text() -> Result<()> {
+    let queue = ServiceBusQueue::create().await?;
+    let property = |name: u8, kind: &str, value: &[u8]| {
+        [&[0xa1, 1, name, 0], &sized(0xb3, format!("com.microsoft:{kind}").as_bytes())[..], value].concat()
+    };
+    let ticks = |ticks: i64| [&[0x81], &ticks.to_be_bytes()[..]].concat();
+    let map = [
+        vec![0, 0, 0, 6],
+        property(b'a', "datetime-offset", &ticks(638_396_640_000_000_000)),
+        property(b'b', "timespan", &ticks(15_000_000)),
+        property(b'c', "uri", &sized(0xb1, b"urn:x")),
+    ];
+    let body = [0, 0x53, 0x75, 0xa0, 0];
+    queue.send_encoded(&[&[0, 0x53, 0x74], &sized(0xd1, &map.concat())[..], &body].concat()).await?;
+    let source = opened(&queue).await?;
+    assert_eq!(headers(&take(&source, 1).await?[0].message), "a=1704067200000 b=1500 c=urn:x");
+    queue.delete().await
 }
