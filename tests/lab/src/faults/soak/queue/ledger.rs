@@ -27,7 +27,7 @@ pub struct Ledger {
 
 #[derive(Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The events that are applied, or parked as they should be.
+    /// The events that are applied and have no stored copy left, or are parked as they should be.
     pub finished: u64,
     /// The events that no longer depend on the broker.
     pub taken: u64,
@@ -41,15 +41,16 @@ impl Ledger {
     }
 
     pub async fn progress(&self) -> Result<Progress> {
-        let (applied, convicted, parked): (i64, i64, i64) = sqlx::query_as(
+        let (applied, convicted, parked, copied): (i64, i64, i64, i64) = sqlx::query_as(
             "SELECT (SELECT count(DISTINCT event) FROM effects), count(*) FILTER (WHERE is_convicted),
-                 count(DISTINCT event) FILTER (WHERE event NOT IN (SELECT event FROM effects))
+                 count(DISTINCT event) FILTER (WHERE event NOT IN (SELECT event FROM effects)),
+                 count(DISTINCT event) FILTER (WHERE event IN (SELECT event FROM effects))
              FROM parked",
         )
         .fetch_one(self.database.pool())
         .await?;
         Ok(Progress {
-            finished: (applied + convicted).unsigned_abs(),
+            finished: (applied - copied + convicted).unsigned_abs(),
             taken: (applied + parked).unsigned_abs(),
         })
     }
