@@ -1,6 +1,7 @@
 //! Requests to the group's coordinator.
 
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use krafka::__private::protocol::{
@@ -11,11 +12,13 @@ use krafka::__private::protocol::{
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
 use krafka::{BrokerInfo, KrafkaError};
+use tokio::time::sleep;
 
-use crate::client::{Client, require};
+use crate::client::{Client, REQUEST_TIMEOUT, require};
 use crate::error::{check, code, unanswered};
 use crate::lock;
 
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 const FIND_VERSION: i16 = 3;
 const GROUP_VERSION: i16 = 1;
 /// The member epoch with which a heartbeat leaves the group.
@@ -32,8 +35,21 @@ impl Coordinator {
         Self { client, address: Mutex::default() }
     }
 
-    /// Returns the group's epoch, or `None` if there is no such share group.
+    /// Returns the group's epoch, or `None` if there is no such share group. Waits for a coordinator that is loading,
+    /// as the first one of a cluster does.
     pub async fn group_epoch(&self) -> Result<Option<i32>, KrafkaError> {
+        let started = Instant::now();
+        loop {
+            match self.describe().await {
+                Err(error) if error.is_retriable() && started.elapsed() < REQUEST_TIMEOUT => {
+                    sleep(RETRY_DELAY).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn describe(&self) -> Result<Option<i32>, KrafkaError> {
         let group_ids = vec![self.client.group.clone()];
         let request = ShareGroupDescribeRequest { group_ids, include_authorized_operations: false };
         let mut body = self.send(ApiKey::ShareGroupDescribe, &request).await?;

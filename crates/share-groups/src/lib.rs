@@ -11,6 +11,9 @@
 //!    lock rejoins (`membership`).
 //! 2. If the epoch rose by the delivery limit while a record was in flight, the source rereads it from the topic
 //!    (`audit`, `reread`). The inbox drops the duplicates.
+//!
+//! The same rereads cover records that the broker skips after a log truncation, or never reaches behind a large aborted
+//! transaction (`survey`).
 #![cfg(feature = "client")]
 
 mod acknowledgement;
@@ -28,6 +31,8 @@ mod security;
 mod session;
 mod settings;
 mod source;
+mod start;
+mod survey;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -22,9 +22,11 @@ pub(crate) struct Snapshot {
     pub has_group: bool,
     pub topic_id: [u8; 16],
     pub partitions: BTreeMap<i32, PartitionOffsets>,
+    /// The partitions that are omitted because they have no leader.
+    pub offline: Vec<i32>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct PartitionOffsets {
     pub log_start: i64,
     pub log_end: i64,
@@ -36,6 +38,13 @@ pub(crate) struct PartitionOffsets {
     pub stable_end: i64,
     /// The end after the lag was read.
     pub later_end: i64,
+    pub leader_epoch: i32,
+    /// No record at or after this offset had lost a delivery. This and the next two fields come from `survey`.
+    pub reach: i64,
+    /// If the leader has changed, the offset from which its log may differ from that of the former one.
+    pub diverged_at: Option<i64>,
+    /// Whether the broker may deliver nothing more, because all records that it keeps in flight are aborted.
+    pub is_blocked: bool,
 }
 
 impl PartitionOffsets {
@@ -47,6 +56,11 @@ impl PartitionOffsets {
         } else {
             self.start.unwrap_or(0).max(self.log_start).min(self.log_end)
         }
+    }
+
+    /// Returns how far the group would be if it had completed its records in order, at most.
+    pub fn progress(&self) -> Option<i64> {
+        Some(self.later_end - self.lag?)
     }
 
     /// Counts the records that wait for the group. No member can receive those behind an open transaction.
@@ -62,7 +76,7 @@ impl PartitionOffsets {
 
     /// Returns a lower bound for the part of the lag that precedes `offset`.
     fn lag_before(&self, offset: i64) -> Option<i64> {
-        Some((self.lag? - (self.later_end - offset)).max(0))
+        Some((offset - self.progress()?).max(0))
     }
 }
 
@@ -73,8 +87,9 @@ pub(crate) async fn snapshot(client: &Client, coordinator: &Coordinator) -> Resu
     let options = DescribeTopicsOptions::default().timeout(REQUEST_TIMEOUT);
     let mut topics = admin.describe_topics(vec![name.clone()], options).await?;
     let topic = topics.remove(&name).ok_or_else(|| unanswered("the topic"))??;
-    let keys: Vec<_> =
-        topic.partitions.iter().map(|one| TopicPartition::new(name.clone(), one.partition)).collect();
+    let (online, offline): (Vec<_>, Vec<_>) = topic.partitions.iter().partition(|one| one.leader.is_some());
+    let offline = offline.iter().map(|one| one.partition).collect();
+    let keys: Vec<_> = online.iter().map(|one| TopicPartition::new(name.clone(), one.partition)).collect();
     let epoch = coordinator.group_epoch().await?;
     let log_starts = list(client, &keys, OffsetSpec::Earliest, false).await?;
     let stable_ends = list(client, &keys, OffsetSpec::Latest, true).await?;
@@ -92,15 +107,22 @@ pub(crate) async fn snapshot(client: &Client, coordinator: &Coordinator) -> Resu
         let position = position.filter(|position| position.start_offset >= 0);
         let (start, lag) =
             position.map_or((None, None), |position| (Some(position.start_offset), position.lag));
-        let (log_start, log_end) = (log_starts[index], log_ends[index]);
-        let (stable_end, later_end) = (stable_ends[index], later_ends[index]);
-        partitions.insert(
-            key.partition,
-            PartitionOffsets { log_start, log_end, start, lag, stable_end, later_end },
-        );
+        let offsets = PartitionOffsets {
+            log_start: log_starts[index],
+            log_end: log_ends[index],
+            start,
+            lag,
+            stable_end: stable_ends[index],
+            later_end: later_ends[index],
+            leader_epoch: online[index].leader_epoch.unwrap_or_default(),
+            reach: log_ends[index],
+            diverged_at: None,
+            is_blocked: false,
+        };
+        partitions.insert(key.partition, offsets);
     }
     let (has_group, topic_id) = (epoch.is_some(), topic.topic_id);
-    Ok(Snapshot { taken_at, time, epoch: epoch.unwrap_or(0), has_group, topic_id, partitions })
+    Ok(Snapshot { taken_at, time, epoch: epoch.unwrap_or(0), has_group, topic_id, partitions, offline })
 }
 
 /// Sets the start offsets of partitions. The broker allows that only while the group has no member.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use handstamp_core::source::{Backlog, Delivery, Demand, SourceError, Terms};
 use krafka::__private::kafka_metadata;
-use krafka::KrafkaError;
 use krafka::error::ErrorCode;
 use tracing::{error, info, warn};
 
@@ -16,10 +15,11 @@ use crate::coordinator::Coordinator;
 use crate::error::{classify, code};
 use crate::fetcher::Fetcher;
 use crate::membership::Member;
-use crate::offsets::{self, PartitionOffsets, Snapshot};
+use crate::offsets::{self, Snapshot};
 use crate::session::ShareSession;
 use crate::settings::{self, Settings};
-use crate::{lock, records, reread};
+use crate::survey::survey;
+use crate::{lock, records, reread, start};
 
 const REREAD_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -62,15 +62,20 @@ impl Reader {
     pub async fn open(client: Arc<Client>, demand: &Demand) -> Result<Self, SourceError> {
         let coordinator = Arc::new(Coordinator::new(Arc::clone(&client)));
         let mut snapshot = offsets::snapshot(&client, &coordinator).await.map_err(classify)?;
+        if !snapshot.offline.is_empty() && (demand.bookmark.is_none() || !snapshot.has_group) {
+            let offline = &snapshot.offline;
+            return Err(SourceError::unavailable(format!(
+                "partitions {offline:?} have no leader; start their brokers"
+            )));
+        }
         let settings = settings::prepare(&client).await?;
         let config = AuditConfig {
             delivery_limit: settings.delivery_limit,
             // The coordinator notices a crash within a session timeout, and a member an expired lock within a lock.
             grace: settings.session_timeout + settings.lock,
-            max_in_flight: settings.max_in_flight,
         };
         let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
-        match initialize_starts(&client, &mut snapshot, &audit, demand).await {
+        match start::initialize(&client, &mut snapshot, &audit, demand).await {
             Ok(()) => {}
             Err(error) if code(&error) != Some(ErrorCode::NonEmptyGroup) => return Err(classify(error)),
             Err(_) if snapshot.has_group => {
@@ -92,7 +97,10 @@ impl Reader {
             observing: tokio::sync::Mutex::default(),
             turns: Mutex::default(),
         };
-        reader.observe(&snapshot);
+        reader.observe(&mut snapshot).await?;
+        if start::unblock(&reader.member.client, &snapshot, &reader.audit).await {
+            reader.backlog().await?;
+        }
         Ok(reader)
     }
 
@@ -133,19 +141,18 @@ impl Reader {
     /// Also advances the audit.
     pub async fn backlog(&self) -> Result<Backlog, SourceError> {
         let _ordered = self.observing.lock().await;
-        let snapshot = offsets::snapshot(&self.member.client, &self.coordinator).await.map_err(classify)?;
+        let mut snapshot =
+            offsets::snapshot(&self.member.client, &self.coordinator).await.map_err(classify)?;
         if snapshot.topic_id != self.member.topic_id {
             return Err(SourceError::unavailable("the topic was recreated"));
         }
         let limit = settings::delivery_limit(&self.member.client).await.map_err(classify)?;
         lock(&self.audit).set_delivery_limit(limit);
-        self.observe(&snapshot);
+        self.observe(&mut snapshot).await?;
         let (audit, mut backlog) = (lock(&self.audit), Backlog::default());
-        let suspects: u64 = audit.suspects().iter().map(|(_, range)| range.end.abs_diff(range.start)).sum();
-        backlog.messages =
-            Some(suspects + snapshot.partitions.values().map(PartitionOffsets::backlog).sum::<u64>());
+        backlog.messages = Some(audit.backlog(&snapshot));
         // The lag of a compacted topic includes deleted records.
-        backlog.is_approximate = self.settings.max_in_flight.is_none();
+        backlog.is_approximate = self.settings.has_gaps;
         backlog.bookmark = Some(audit.bookmark());
         Ok(backlog)
     }
@@ -159,10 +166,11 @@ impl Reader {
         self.member.client.close().await;
     }
 
-    fn observe(&self, snapshot: &Snapshot) {
-        let deleted = lock(&self.audit).observe(snapshot, Instant::now());
+    async fn observe(&self, snapshot: &mut Snapshot) -> Result<(), SourceError> {
+        survey(&self.member.client, &self.settings, &self.audit, snapshot).await.map_err(classify)?;
+        let (topic, deleted) =
+            (&*self.member.client.topic, lock(&self.audit).observe(snapshot, Instant::now()));
         for (partition, offsets) in deleted {
-            let topic = &*self.member.client.topic;
             error!(
                 topic,
                 partition,
@@ -170,6 +178,18 @@ impl Reader {
                 "retention deleted records that may be unprocessed; raise the topic's retention"
             );
         }
+        for (partition, _) in snapshot.partitions.iter().filter(|(_, offsets)| offsets.is_blocked) {
+            warn!(
+                topic,
+                partition,
+                "an aborted transaction blocks the share group, so every worker reads the partition directly; if this \
+                 lasts, stop all workers once"
+            );
+        }
+        if !snapshot.offline.is_empty() {
+            warn!(topic, partitions = ?snapshot.offline, "partitions have no leader; reading the others");
+        }
+        Ok(())
     }
 
     async fn fetch(&self, room: usize) -> Result<Vec<Delivery<ShareReceipt>>, SourceError> {
@@ -195,7 +215,7 @@ impl Reader {
             info!(
                 topic,
                 ?suspects,
-                "rereading records that may have reached the delivery limit; expect duplicates"
+                "rereading records that the share group may have skipped; expect duplicates"
             );
         }
         turns.count = turns.count.wrapping_add(1);
@@ -208,8 +228,13 @@ impl Reader {
 
     async fn reread(&self, suspect: (i32, Range<i64>), room: usize) -> Vec<Delivery<ShareReceipt>> {
         let (client, partition, offset) = (&self.member.client, suspect.0, suspect.1.start);
-        let (records, next) = match reread::read(&self.member, suspect, room, self.settings.reads_committed)
-            .await
+        let (records, next) = match reread::read(
+            (client, self.member.topic_id),
+            suspect,
+            room,
+            self.settings.reads_committed,
+        )
+        .await
         {
             Ok(read) => read,
             // Failing the receive would close the source, and cost every held record a delivery.
@@ -220,7 +245,7 @@ impl Reader {
                 return Vec::new();
             }
         };
-        lock(&self.audit).reread(partition, records.iter().map(|record| record.offset), next);
+        lock(&self.audit).reread(partition, records.iter().map(|record| record.offset), offset..next);
         let mut deliveries = Vec::new();
         for record in &records {
             // No identity: the worker may still hold the group's delivery, and must acknowledge both.
@@ -236,28 +261,4 @@ impl Reader {
         let receipt = ShareReceipt { partition: record.partition, offset: record.offset, holder };
         Delivery::new(records::message(record, self.member.topic_id), receipt)
     }
-}
-
-/// Gives partitions without a start offset the one from `start_at = latest` or from the bookmark.
-///
-/// All partitions of a new group get one, because a leader may not know yet that the group resets to `earliest`. Those of
-/// an existing group do not, because the broker also reports no offset when it fails to read one.
-async fn initialize_starts(
-    client: &Client,
-    snapshot: &mut Snapshot,
-    audit: &Audit,
-    demand: &Demand,
-) -> Result<(), KrafkaError> {
-    let mut starts = Vec::new();
-    for (&partition, offsets) in &mut snapshot.partitions {
-        let start = if demand.starts_at_latest { Some(offsets.log_end) } else { audit.verified(partition) };
-        // A bookmark beyond the end of a truncated log is of no use.
-        let start = start.filter(|start| offsets.log_start < *start && *start <= offsets.log_end);
-        let start = start.or((!snapshot.has_group).then_some(offsets.log_start));
-        if let Some(start) = start.filter(|_| offsets.start.is_none()) {
-            offsets.start = Some(start);
-            starts.push((partition, start));
-        }
-    }
-    if starts.is_empty() { Ok(()) } else { offsets::set_starts(client, starts).await }
 }

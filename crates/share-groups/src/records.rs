@@ -51,7 +51,15 @@ pub(crate) fn unpack(
     (topic, partition): (&Arc<str>, i32),
     batch: RecordBatch,
 ) -> impl Iterator<Item = ConsumerRecord> {
-    let RecordBatch { base_offset, base_timestamp, max_timestamp, attributes, records, .. } = batch;
+    let RecordBatch {
+        base_offset,
+        partition_leader_epoch,
+        base_timestamp,
+        max_timestamp,
+        attributes,
+        records,
+        ..
+    } = batch;
     let records = if attributes.is_control_batch { Vec::new() } else { records };
     records.into_iter().map(move |record| {
         let offset = base_offset.saturating_add(record.offset_delta.into());
@@ -62,6 +70,7 @@ pub(crate) fn unpack(
         } else {
             base_timestamp.saturating_add(record.timestamp_delta)
         };
+        converted.leader_epoch = Some(partition_leader_epoch);
         for header in record.headers {
             converted.headers.push((String::from_utf8_lossy(&header.key).into_owned(), header.value));
         }
@@ -69,9 +78,11 @@ pub(crate) fn unpack(
     })
 }
 
-/// Returns the message. Its id includes the topic's id, which changes when the topic is recreated.
+/// Returns the message. Its id includes the topic's id and the leader's epoch, because a recreated topic and a
+/// truncated log reuse offsets.
 pub(crate) fn message(record: &ConsumerRecord, topic_id: [u8; 16]) -> Message {
-    let id = format!("{}-{}-{}", Uuid::from_bytes(topic_id).simple(), record.partition, record.offset);
+    let (topic_id, epoch) = (Uuid::from_bytes(topic_id).simple(), record.leader_epoch.unwrap_or_default());
+    let id = format!("{topic_id}-{}-{}-{epoch}", record.partition, record.offset);
     let size = record.value.as_ref().map_or(0, Bytes::len);
     let mut message = MessageBuilder::with_capacity(size + 192).id(&id);
     if let Some(key) = &record.key {

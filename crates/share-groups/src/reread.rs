@@ -12,8 +12,8 @@ use krafka::__private::protocol::{
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::{ConsumerRecord, KrafkaError};
 
+use crate::client::Client;
 use crate::error::{check, unanswered};
-use crate::membership::Member;
 use crate::records;
 
 /// The first version of `Fetch` with topic ids, which tell a recreated topic from the old one.
@@ -23,12 +23,12 @@ const MAX_BYTES: i32 = 256 << 10;
 
 /// Returns up to `room` of the first records in `offsets`, and the offset at which to continue.
 pub(crate) async fn read(
-    member: &Member,
+    (client, topic_id): (&Client, [u8; 16]),
     (partition, offsets): (i32, Range<i64>),
     room: usize,
     reads_committed: bool,
 ) -> Result<(Vec<ConsumerRecord>, i64), KrafkaError> {
-    let response = fetch(member, partition, offsets.start, reads_committed).await?;
+    let response = fetch((client, topic_id), (partition, offsets.start), MAX_BYTES, reads_committed).await?;
     let (mut batches, mut aborts) = (response.records.unwrap_or_default(), response.aborted_transactions);
     aborts.sort_unstable_by_key(|transaction| transaction.first_offset);
     let (mut aborts, mut aborting) = (aborts.into_iter().peekable(), BTreeSet::new());
@@ -47,7 +47,7 @@ pub(crate) async fn read(
         if batch.attributes.is_control_batch {
             aborting.remove(&batch.producer_id);
         } else if !(batch.attributes.is_transactional && aborting.contains(&batch.producer_id)) {
-            let unpacked = records::unpack((&member.client.topic, partition), batch);
+            let unpacked = records::unpack((&client.topic, partition), batch);
             records.extend(unpacked.filter(|record| offsets.contains(&record.offset)));
         }
     }
@@ -59,13 +59,19 @@ pub(crate) async fn read(
     Ok((records, next))
 }
 
+/// Returns the offset after the batch that contains `offset`.
+pub(crate) async fn batch_end(topic: (&Client, [u8; 16]), position: (i32, i64)) -> Result<i64, KrafkaError> {
+    let batch = fetch(topic, position, 1, false).await?.records.unwrap_or_default();
+    Ok(RecordBatchHeader::peek(&batch)?.last_offset() + 1)
+}
+
 async fn fetch(
-    member: &Member,
-    partition: i32,
-    offset: i64,
+    (client, topic_id): (&Client, [u8; 16]),
+    (partition, offset): (i32, i64),
+    max_bytes: i32,
     reads_committed: bool,
 ) -> Result<FetchPartitionResponse, KrafkaError> {
-    let (cluster, name) = (&member.client.cluster, &member.client.topic);
+    let (cluster, name) = (&client.cluster, &client.topic);
     let metadata = kafka_metadata(cluster);
     let leader = metadata.leader(name, partition).and_then(|id| metadata.broker(id));
     let leader = leader.ok_or_else(|| unanswered("a partition's leader"))?;
@@ -73,12 +79,12 @@ async fn fetch(
 
     let mut position = FetchPartitionRequest::default();
     (position.partition, position.fetch_offset, position.partition_max_bytes) =
-        (partition, offset, MAX_BYTES);
+        (partition, offset, max_bytes);
     let mut topic = FetchTopicRequest::default();
-    (topic.topic_id, topic.partitions) = (Some(member.topic_id), vec![position]);
+    (topic.topic_id, topic.partitions) = (Some(topic_id), vec![position]);
     let mut request = FetchRequest::default();
     (request.max_bytes, request.isolation_level, request.topics) =
-        (MAX_BYTES, reads_committed.into(), vec![topic]);
+        (max_bytes, reads_committed.into(), vec![topic]);
     let mut body = connection
         .send_request(ApiKey::Fetch, VERSION, |buffer| request.encode_versioned(VERSION, buffer))
         .await?;

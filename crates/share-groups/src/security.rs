@@ -1,10 +1,13 @@
 //! Translates the librdkafka security properties of a [`Kafka`] configuration for krafka.
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use handstamp_kafka::Kafka;
 use krafka::KrafkaError;
 use krafka::auth::{AuthConfig, OAuthBearerToken, TlsConfig};
+
+/// How long before a token's expiry krafka stops using it.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 
 /// Properties that krafka lacks. Ignoring one would weaken a check or change the client's identity.
 const UNSUPPORTED: [(&str, &str); 3] = [
@@ -52,7 +55,11 @@ fn sasl(kafka: &Kafka) -> Result<AuthConfig, String> {
 
 async fn token(kafka: Kafka) -> Result<OAuthBearerToken, KrafkaError> {
     let (value, expires_at, extensions) = kafka.current_token().await.map_err(KrafkaError::auth)?;
-    let expiry = expires_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    // krafka caches a token until a margin before this time, and refuses it afterwards. The provider has a newer token
+    // after half of the remaining time, however short that is.
+    let now = SystemTime::now();
+    let stale_at = now + expires_at.duration_since(now).unwrap_or_default() / 2 + EXPIRY_MARGIN;
+    let expiry = stale_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     // Despite its name, krafka's lifetime is a Unix time.
     let token = OAuthBearerToken::new(value).with_lifetime_ms(expiry.try_into().unwrap_or(i64::MAX));
     Ok(extensions.into_iter().fold(token, |token, (name, value)| token.with_extension(name, value)))

@@ -17,11 +17,11 @@ use krafka::__private::protocol::{
 use krafka::error::ErrorCode;
 use krafka::{ConsumerRecord, KrafkaError};
 use tokio::sync::Mutex;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::acknowledgement::{AckRequest, AckType, Ranges};
 use crate::client::require;
-use crate::error::check;
+use crate::error::{check, code};
 use crate::membership::Member;
 use crate::records;
 
@@ -114,6 +114,7 @@ impl ShareSession {
             }
             let result = |record: &(i32, i64)| match errors.get(&record.0) {
                 _ if self.has_ended() || !held.contains(record) => Settled::Expired,
+                Some(error) if has_moved(error) => Settled::Expired,
                 Some(error) => Settled::Failed(SourceError::unavailable(KrafkaError::clone(error))),
                 None => Settled::Done,
             };
@@ -154,6 +155,12 @@ impl ShareSession {
         for topic in response.responses {
             for partition in topic.partitions {
                 if let Err(error) = check(partition.error_code, partition.error_message.as_deref()) {
+                    // The broker can fail after it has locked records.
+                    if code(&error) == Some(ErrorCode::UnknownServerError) {
+                        let (topic, partition) = (&*self.member.client.topic, partition.partition_index);
+                        warn!(topic, partition, %error, "the broker failed to fetch a partition; see its log");
+                        self.member.report_loss();
+                    }
                     fetched.error = Some(error);
                     continue;
                 }
@@ -181,7 +188,7 @@ impl ShareSession {
         Ok(fetched)
     }
 
-    /// Returns the errors of the partitions to retry. Fails if a lock is lost, because the broker does not say which.
+    /// Returns the errors of the partitions that moved or need a retry. Fails if a lock is lost, because the broker does not say which.
     async fn settle_held(
         &self,
         state: &mut SessionState,
@@ -191,10 +198,16 @@ impl ShareSession {
         self.reauthenticate(state).await?;
         let (epoch, ranges, sent) = (state.next_epoch(), Ranges::of(records), Instant::now());
         let errors = self.acknowledge(&state.connection, epoch, &ranges, kind).await?;
-        if let Some(error) = errors.values().find(|error| !keeps_locks(error)) {
+        if let Some(error) = errors.values().find(|error| !keeps_locks(error) && !has_moved(error)) {
             return Err(error.clone());
         }
         let mut is_late = false;
+        // The new leader knows nothing of these deliveries, unless their locks had expired.
+        state.held.retain(|(partition, _), locked| {
+            let is_gone = errors.get(partition).is_some_and(has_moved);
+            is_late |= is_gone && locked.elapsed() >= self.member.lock;
+            !is_gone
+        });
         for record in records.iter().filter(|record| !errors.contains_key(&record.0)) {
             if kind == AckType::Accept {
                 state.held.remove(record);
@@ -215,7 +228,13 @@ impl ShareSession {
         if !state.connection.needs_reauthentication() {
             return Ok(());
         }
-        let connection = self.member.client.dial(state.connection.address()).await?;
+        let connection = match self.member.client.dial(state.connection.address()).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                debug!(%error, "failed to log in again; using the old login until it expires");
+                return Ok(());
+            }
+        };
         let old = std::mem::replace(&mut state.connection, connection);
         (state.epoch, state.partitions) = (0, BTreeSet::new());
         let empty = FetchPlan { partitions: BTreeSet::new(), max_records: 1, max_bytes: 1, max_wait_ms: 0 };
@@ -302,5 +321,10 @@ impl ShareSession {
 
 /// Returns whether the broker only failed to persist an acknowledgement. It then rolls the records back to acquired.
 fn keeps_locks(error: &KrafkaError) -> bool {
-    matches!(crate::error::code(error), Some(ErrorCode::CoordinatorNotAvailable | ErrorCode::RequestTimedOut))
+    matches!(code(error), Some(ErrorCode::CoordinatorNotAvailable | ErrorCode::RequestTimedOut))
+}
+
+/// Returns whether the broker no longer leads the partition.
+fn has_moved(error: &KrafkaError) -> bool {
+    matches!(code(error), Some(ErrorCode::NotLeaderForPartition | ErrorCode::UnknownTopicOrPartition))
 }

@@ -28,14 +28,18 @@ const PROPAGATION_DELAY: Duration = Duration::from_millis(100);
 const PROPAGATION_CHECKS: usize = 50;
 /// The lowest limit that a broker allows, assumed for one that does not report its own.
 const MIN_DELIVERY_LIMIT: u32 = 2;
+/// The same for the records in flight.
+const MIN_IN_FLIGHT: i64 = 100;
 
 pub(crate) struct Settings {
     pub lock: Duration,
     pub session_timeout: Duration,
     pub delivery_limit: u32,
     pub reads_committed: bool,
-    /// How far apart the offsets of a partition's records in flight can be. `None` if that is unknown.
-    pub max_in_flight: Option<i64>,
+    /// How many of a partition's records the broker keeps in flight.
+    pub max_in_flight: i64,
+    /// Whether compaction may leave gaps of any size between offsets.
+    pub has_gaps: bool,
     pub retention: Option<Duration>,
     pub warnings: Vec<String>,
 }
@@ -101,6 +105,7 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
         warnings
             .push("compaction can delete a record before it is processed; set cleanup.policy=delete".into());
     }
+    let locks = group.number("share.partition.max.record.locks");
     let milliseconds =
         |name: &str, default: u64| Duration::from_millis(group.number(name).unwrap_or(default));
     Ok(Settings {
@@ -108,8 +113,8 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
         session_timeout: milliseconds("share.session.timeout.ms", 60_000),
         delivery_limit: group.delivery_limit(),
         reads_committed,
-        // Compaction leaves gaps of any size between records.
-        max_in_flight: group.number("share.partition.max.record.locks").filter(|_| policy == "delete"),
+        max_in_flight: locks.unwrap_or(MIN_IN_FLIGHT),
+        has_gaps: policy != "delete" || locks.is_none(),
         // -1 means unlimited, and does not parse.
         retention: topic
             .number("retention.ms")

@@ -9,12 +9,16 @@ use handstamp_core::source::{
     Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
 };
 use handstamp_kafka::{Kafka, KafkaConfigError};
+use tokio::time::timeout;
 
 use crate::acknowledgement::AckType;
 use crate::client::Client;
 use crate::lock;
 use crate::reader::{Holder, Reader, ShareReceipt};
 use crate::session::ShareSession;
+
+/// Shorter than the worker's timeout, so that one silent broker does not fail the receipts of the others.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A Kafka topic, read as a queue through a share group.
 pub struct ShareGroup {
@@ -38,7 +42,7 @@ impl ShareGroup {
         Ok(Self::new(Kafka::from_env()?, topic))
     }
 
-    /// Sets the group's id. The default is `CONSUMER.share`, because a share group cannot have a consumer group's id.
+    /// Sets the group's id. The default is `CONSUMER.share.TOPIC`. No consumer group may have the same id.
     #[must_use]
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.group = Some(group.into());
@@ -60,7 +64,7 @@ impl Source for ShareGroup {
 
     async fn open(&self, demand: &Demand) -> Result<Terms, SourceError> {
         let group = self.group.clone().or_else(|| demand.group.clone());
-        let group = group.unwrap_or_else(|| format!("{}.share", demand.consumer));
+        let group = group.unwrap_or_else(|| format!("{}.share.{}", demand.consumer, self.topic));
         let client = Arc::new(Client::connect(&self.kafka, &self.topic, group).await?);
         match Reader::open(Arc::clone(&client), demand).await {
             Ok(reader) => {
@@ -116,12 +120,15 @@ impl Source for ShareGroup {
         for (session, indexes) in &sessions {
             let records =
                 indexes.iter().map(|&index| (receipts[index].partition, receipts[index].offset)).collect();
-            requests.push(Arc::clone(session).settle(records, kind));
+            requests.push(timeout(SETTLE_TIMEOUT, Arc::clone(session).settle(records, kind)));
         }
         let responses = join_all(requests).await;
         for ((_, indexes), settled) in sessions.iter().zip(responses) {
-            for (&index, result) in indexes.iter().zip(settled) {
-                results[index] = result;
+            let mut settled = settled.unwrap_or_default().into_iter();
+            let timed_out =
+                || Settled::Failed(SourceError::unavailable("the broker did not respond in time"));
+            for &index in indexes {
+                results[index] = settled.next().unwrap_or_else(timed_out);
             }
         }
         results

@@ -17,13 +17,12 @@ use std::time::{Duration, Instant, SystemTime};
 use uuid::Uuid;
 
 use self::partition::{Checkpoint, PartitionAudit};
-use crate::offsets::Snapshot;
+use crate::offsets::{PartitionOffsets, Snapshot};
 
 pub(crate) struct AuditConfig {
     pub delivery_limit: u32,
     /// How long a lost delivery can take to raise the epoch.
     pub grace: Duration,
-    pub max_in_flight: Option<i64>,
 }
 
 impl AuditConfig {
@@ -73,11 +72,13 @@ impl Audit {
         }
     }
 
-    /// Returns `TOPIC_ID DELIVERY_LIMIT PARTITION:OFFSET:EPOCH …`.
+    /// Returns `TOPIC_ID DELIVERY_LIMIT PARTITION:OFFSET:EPOCH:LEADER_EPOCH:FORCED_TO …`.
     pub fn bookmark(&self) -> String {
         let mut text = format!("{} {}", Uuid::from_bytes(self.topic_id).simple(), self.config.delivery_limit);
         for (partition, audit) in &self.partitions {
-            let _infallible = write!(text, " {partition}:{}:{}", audit.verified.offset, audit.verified.epoch);
+            let PartitionAudit { verified: Checkpoint { offset, epoch }, leader_epoch, forced_to, .. } =
+                audit;
+            let _infallible = write!(text, " {partition}:{offset}:{epoch}:{leader_epoch}:{forced_to}");
         }
         text
     }
@@ -85,6 +86,22 @@ impl Audit {
     /// Returns the offset before which every record of the partition is processed.
     pub fn verified(&self, partition: i32) -> Option<i64> {
         self.partitions.get(&partition).map(|audit| audit.verified.offset)
+    }
+
+    pub fn leader_epoch(&self, partition: i32) -> Option<i32> {
+        self.partitions.get(&partition).map(|audit| audit.leader_epoch)
+    }
+
+    /// Counts the records that wait for a delivery or a reread.
+    pub fn backlog(&self, snapshot: &Snapshot) -> u64 {
+        let count = |(id, offsets): (&i32, &PartitionOffsets)| {
+            let audit = self.partitions.get(id)?;
+            let suspect =
+                audit.suspect(&self.config, self.epoch).unwrap_or(audit.position()..audit.position());
+            let rest = (offsets.stable_end - suspect.end).max(0).unsigned_abs();
+            Some(suspect.end.abs_diff(suspect.start) + offsets.backlog().min(rest))
+        };
+        snapshot.partitions.iter().filter_map(count).sum()
     }
 
     /// Returns a time before which every record is processed, and will not be reread.
@@ -99,16 +116,20 @@ impl Audit {
         let mut deleted = Vec::new();
         for (&partition, &offsets) in &snapshot.partitions {
             let audit = self.partitions.entry(partition).or_insert_with(|| {
-                PartitionAudit::new(if is_first {
+                let verified = if is_first {
                     Checkpoint { offset: offsets.completed(), epoch }
                 } else {
                     Checkpoint { offset: offsets.log_start, epoch: 0 }
-                })
+                };
+                PartitionAudit::new(verified, offsets.leader_epoch, 0)
             });
             // The group's lag includes deleted records until its next acknowledgement.
             self.lost += offsets.deleted().min(offsets.log_start - audit.position()).max(0).unsigned_abs();
             let range = audit.observe(&self.config, (offsets, epoch), (snapshot.taken_at, now));
             deleted.extend(range.map(|range| (partition, range)));
+        }
+        if !snapshot.offline.is_empty() {
+            return deleted;
         }
         let ends = || snapshot.partitions.iter().map(|(id, offsets)| (*id, offsets.log_end)).collect();
         let (time, ends) = self.target.take().unwrap_or_else(|| (snapshot.time, ends()));
@@ -134,10 +155,10 @@ impl Audit {
         partitions.filter_map(|(id, audit)| Some((*id, audit.suspect(&self.config, self.epoch)?))).collect()
     }
 
-    /// Records that the worker received these offsets, and that there is no other record before `next`.
-    pub fn reread(&mut self, partition: i32, offsets: impl IntoIterator<Item = i64>, next: i64) {
+    /// Records that the worker received these offsets, and that `read` has no other record.
+    pub fn reread(&mut self, partition: i32, offsets: impl IntoIterator<Item = i64>, read: Range<i64>) {
         if let Some(audit) = self.partitions.get_mut(&partition) {
-            audit.reread(offsets, next);
+            audit.reread(offsets, read);
         }
     }
 
@@ -155,10 +176,13 @@ fn parse(bookmark: &str, topic_id: [u8; 16]) -> Option<(u32, BTreeMap<i32, Parti
     }
     let (limit, mut partitions) = (words.next()?.parse().ok()?, BTreeMap::new());
     for word in words {
-        let (partition, rest) = word.split_once(':')?;
-        let (offset, epoch) = rest.split_once(':')?;
+        let [partition, offset, epoch, leader_epoch, forced_to] = word.split(':').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
         let verified = Checkpoint { offset: offset.parse().ok()?, epoch: epoch.parse().ok()? };
-        partitions.insert(partition.parse().ok()?, PartitionAudit::new(verified));
+        let audit = PartitionAudit::new(verified, leader_epoch.parse().ok()?, forced_to.parse().ok()?);
+        partitions.insert(partition.parse().ok()?, audit);
     }
     Some((limit, partitions))
 }

@@ -9,11 +9,10 @@ use crate::offsets::PartitionOffsets;
 
 /// Beyond this many, checkpoints are further apart, which only widens a reread.
 const MAX_PENDING: usize = 128;
-/// How many times the limit of records in flight a delivery can be ahead of the persisted start offset. That offset
-/// trails the broker's by up to one limit, and deliveries lead the broker's by up to another. The third is a margin.
-const IN_FLIGHT_FACTOR: i64 = 3;
+/// The value of `forced_to` while the group's position is of no use.
+const UNBOUNDED: i64 = i64::MAX;
 
-/// No record at or after `offset` was delivered before the group reached `epoch`.
+/// No record at or after `offset` lost a delivery before the group reached `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Checkpoint {
     pub offset: i64,
@@ -23,6 +22,11 @@ pub(super) struct Checkpoint {
 pub(super) struct PartitionAudit {
     /// Every record before this checkpoint is processed.
     pub verified: Checkpoint,
+    /// The leader epoch of the log to which the offsets refer.
+    pub leader_epoch: i32,
+    /// The group may never deliver the records before this offset, so all of them are reread.
+    pub forced_to: i64,
+    stable_end: i64,
     /// Later checkpoints, each with the time by which the broker had completed every record before it.
     pending: VecDeque<(Checkpoint, Option<Instant>)>,
     completed: i64,
@@ -33,9 +37,12 @@ pub(super) struct PartitionAudit {
 }
 
 impl PartitionAudit {
-    pub fn new(verified: Checkpoint) -> Self {
+    pub fn new(verified: Checkpoint, leader_epoch: i32, forced_to: i64) -> Self {
         Self {
             verified,
+            leader_epoch,
+            forced_to,
+            stable_end: 0,
             pending: VecDeque::new(),
             completed: 0,
             reread_to: 0,
@@ -51,20 +58,35 @@ impl PartitionAudit {
         (offsets, epoch): (PartitionOffsets, i32),
         (started, now): (Instant, Instant),
     ) -> Option<Range<i64>> {
-        // A recreated group counts from zero, and a truncated log reuses offsets.
-        if epoch < self.newest().epoch || offsets.log_end < self.newest().offset {
-            self.pending.clear();
-            self.verified = Checkpoint { offset: self.verified.offset.min(offsets.log_end), epoch: 0 };
-            (self.completed, self.reread_to) = (0, self.reread_to.min(offsets.log_end));
+        let is_truncated = offsets.log_end < self.newest().offset || offsets.start > Some(offsets.later_end);
+        if is_truncated || offsets.diverged_at.is_some() {
+            self.rewind(offsets.diverged_at.unwrap_or(offsets.log_end).min(offsets.log_end));
         }
+        if offsets.is_blocked {
+            self.forced_to = UNBOUNDED;
+        } else if self.forced_to == UNBOUNDED {
+            // A group that is ahead of the log reports no lag.
+            self.forced_to = offsets.progress().unwrap_or(UNBOUNDED);
+        }
+        // A recreated group counts from zero.
+        if epoch < self.newest().epoch {
+            self.pending.clear();
+            (self.verified.epoch, self.completed) = (0, 0);
+        }
+        // The group may or may not have completed what retention deleted since the last snapshot.
+        let overtaken = (self.stable_end > 0).then(|| self.completed.max(self.position()));
+        (self.leader_epoch, self.stable_end) =
+            (self.leader_epoch.max(offsets.leader_epoch), offsets.stable_end);
         self.completed = self.completed.max(offsets.completed());
-        let deleted = self.suspect(config, epoch).map(|range| range.start..range.end.min(offsets.log_start));
+        let deleted = match self.suspect(config, epoch) {
+            Some(range) => Some(range.start..range.end.min(offsets.log_start)),
+            None => overtaken.map(|start| start..offsets.log_start),
+        };
         if offsets.log_start > self.verified.offset {
             self.reread_to = self.reread_to.max(offsets.log_start);
         }
 
-        let reach = config.max_in_flight.map(|records| self.completed + IN_FLIGHT_FACTOR * records);
-        let offset = reach.map_or(offsets.log_end, |reach| reach.min(offsets.log_end));
+        let offset = offsets.reach;
         let checkpoint = Checkpoint { offset, epoch };
         if offset == self.newest().offset {
             *self.pending.back_mut().map_or(&mut self.verified, |(newest, _)| newest) = checkpoint;
@@ -82,11 +104,20 @@ impl PartitionAudit {
             && completed_at + config.grace <= started
             && !config.is_suspect(self.verified, epoch)
             && self.unacknowledged.is_empty()
+            && self.forced_to <= self.verified.offset
         {
             self.verified = next;
             self.pending.pop_front();
         }
         deleted.filter(|range| !range.is_empty())
+    }
+
+    /// Forgets all offsets from `offset`. The group keeps its position, and so skips the records that reuse them.
+    fn rewind(&mut self, offset: i64) {
+        self.pending.retain(|(checkpoint, _)| checkpoint.offset <= offset);
+        self.verified.offset = self.verified.offset.min(offset);
+        (self.completed, self.reread_to) = (self.completed.min(offset), self.reread_to.min(offset));
+        self.forced_to = UNBOUNDED;
     }
 
     /// Marks every record for a reread that may have been delivered since `verified`.
@@ -100,9 +131,13 @@ impl PartitionAudit {
         self.verified.offset.max(self.reread_to)
     }
 
-    /// Returns the next offsets to reread: completed ones that were in flight during too many epochs.
+    /// Returns the next offsets to reread: forced ones, or completed ones that were in flight during too many epochs.
     pub fn suspect(&self, config: &AuditConfig, epoch: i32) -> Option<Range<i64>> {
         let from = self.position();
+        let forced = from..self.forced_to.min(self.stable_end);
+        if !forced.is_empty() {
+            return Some(forced);
+        }
         let (mut before, mut to) = (self.verified, self.completed);
         for &(checkpoint, _) in &self.pending {
             if checkpoint.offset <= from {
@@ -115,11 +150,14 @@ impl PartitionAudit {
         (from < to && config.is_suspect(before, epoch)).then_some(from..to)
     }
 
-    /// Records that the worker received these offsets, and that there is no other record before `next`.
-    pub fn reread(&mut self, offsets: impl IntoIterator<Item = i64>, next: i64) {
-        self.unacknowledged.extend(offsets);
-        self.reread_to = self.reread_to.max(next);
-        self.advance();
+    /// Records that the worker received these offsets, and that `read` has no other record.
+    pub fn reread(&mut self, offsets: impl IntoIterator<Item = i64>, read: Range<i64>) {
+        // The audit may have been rewound during the read.
+        if read.start <= self.position() {
+            self.unacknowledged.extend(offsets);
+            self.reread_to = self.reread_to.max(read.end);
+            self.advance();
+        }
     }
 
     pub fn acknowledged(&mut self, offset: i64) {

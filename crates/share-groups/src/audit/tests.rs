@@ -1,5 +1,4 @@
 use super::*;
-use crate::offsets::PartitionOffsets;
 
 const TOPIC: [u8; 16] = [1; 16];
 
@@ -12,8 +11,7 @@ struct Scene {
 
 impl Scene {
     fn new(bookmark: Option<&str>) -> Self {
-        let config =
-            AuditConfig { delivery_limit: 5, grace: Duration::from_mins(1), max_in_flight: Some(100) };
+        let config = AuditConfig { delivery_limit: 5, grace: Duration::from_mins(1) };
         Self { audit: Audit::new(config, TOPIC, bookmark), zero: Instant::now(), log_start: 0 }
     }
 
@@ -34,6 +32,8 @@ impl Scene {
             lag: None,
             stable_end: open.end,
             later_end: open.end,
+            reach: open.end.min(open.start + 300),
+            ..PartitionOffsets::default()
         };
         let snapshot = Snapshot {
             taken_at,
@@ -42,6 +42,7 @@ impl Scene {
             has_group: true,
             topic_id: TOPIC,
             partitions: [(0, offsets)].into(),
+            offline: Vec::new(),
         };
         self.audit.observe(&snapshot, taken_at)
     }
@@ -77,7 +78,7 @@ fn crashes_that_the_coordinator_notices_late_still_count() {
 fn the_bookmark_never_passes_an_unacknowledged_reread() {
     let mut scene = Scene::with_backlog();
     scene.observe(10, 15, 50..50);
-    scene.audit.reread(0, [3, 7, 9], 50);
+    scene.audit.reread(0, [3, 7, 9], 0..50);
     for offset in [3, 9] {
         scene.audit.acknowledged(0, offset);
     }
@@ -116,7 +117,7 @@ fn suspect_records_that_retention_deleted_are_reported_once() {
 
 #[test]
 fn the_bookmark_of_another_topic_vouches_for_nothing() {
-    let mut scene = Scene::new(Some(&format!("{} 5 0:50:9", Uuid::nil().simple())));
+    let mut scene = Scene::new(Some(&format!("{} 5 0:50:9:0:0", Uuid::nil().simple())));
     scene.observe(0, 9, 30..30);
     assert_eq!(scene.audit.suspects(), [(0, 0..30)]);
 }
@@ -131,4 +132,13 @@ fn a_changed_delivery_limit_makes_the_records_in_flight_suspect() {
         scene.observe(20, 11, 60..60);
         assert_eq!(scene.audit.suspects(), [(0, 0..50)]);
     }
+}
+
+#[test]
+fn retention_that_overtakes_the_group_between_snapshots_is_reported() {
+    let mut scene = Scene::with_backlog();
+    scene.observe(10, 10, 5..50);
+    scene.log_start = 20;
+    assert_eq!(scene.observe(20, 10, 30..50), [(0, 5..20)]);
+    assert!(scene.observe(30, 10, 30..50).is_empty());
 }

@@ -1,20 +1,25 @@
-//! A replicated topic on three private brokers.
+//! Private brokers that fail.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::ops::Range;
 
-use anyhow::{Result, ensure};
-use handstamp::source::Settle;
+use anyhow::Result;
 use handstamp::{Message, Source};
 use handstamp_brokers::Queue;
 use handstamp_brokers::share_groups::ShareTopic;
 use krafka::auth::AuthConfig;
 
-use crate::calls::{numbers, settle, take};
+use crate::calls::{eventually, numbered, take};
 use crate::server::Server;
-use crate::{LIMIT, WAIT, open};
+use crate::{LIMIT, drain, open};
 
 const ROUND: u32 = 300;
+
+/// Returns messages that spread over the partitions.
+fn keyed(numbers: Range<u32>) -> Vec<Message> {
+    numbers
+        .map(|number| Message::builder().key(number.to_string()).payload(number.to_string()).build())
+        .collect()
+}
 
 fn node(id: u8, controller: &str) -> Result<Server> {
     let variables = [
@@ -36,28 +41,49 @@ async fn reading_continues_while_any_one_broker_is_down() -> Result<()> {
     let topic = ShareTopic::create_at(&addresses.join(","), AuthConfig::plaintext(), 12, LIMIT).await?;
     let source = open(&topic, None).await?;
     for (first, broker) in (0..).step_by(ROUND.try_into()?).zip(&brokers) {
-        let keyed =
-            |number: u32| Message::builder().key(number.to_string()).payload(number.to_string()).build();
-        topic.publish(&(first..first + ROUND).map(keyed).collect::<Vec<_>>()).await?;
-        let (mut missing, started) = ((first..first + ROUND).collect::<BTreeSet<_>>(), Instant::now());
+        topic.publish(&keyed(first..first + ROUND)).await?;
         // These are never acknowledged, so they must come again.
         take(&source, 30).await?;
         broker.run(&["kill"])?;
-        while !missing.is_empty() || !source.backlog().await.is_ok_and(|backlog| backlog.messages == Some(0))
-        {
-            ensure!(started.elapsed() < Duration::from_mins(2), "still waiting for {missing:?}");
-            let deliveries = source.receive(100, WAIT).await?;
-            settle(&source, &deliveries, Settle::Ack).await;
-            for number in numbers(&deliveries) {
-                missing.remove(&number);
-            }
-            if deliveries.is_empty() {
-                // The worker's probe, which starts rereads.
-                let _fails_during_elections = source.backlog().await;
-            }
-        }
+        drain(&source, first..first + ROUND).await?;
         broker.run(&["up"])?;
         topic.until_in_sync().await?;
     }
+
+    // Each broker has the only replica of one partition.
+    let topic = ShareTopic::create_at(&addresses[0], AuthConfig::plaintext(), 3, LIMIT).await?;
+    let bookmark = open(&topic, None).await?.backlog().await?.bookmark;
+    topic.publish(&keyed(0..ROUND)).await?;
+    brokers[2].run(&["stop"])?;
+    let source = open(&topic, bookmark).await?;
+    let online = drain(&source, 0..0).await?;
+    assert!((1..ROUND).contains(&online.len().try_into()?) && source.done_until().await?.is_none());
+    brokers[2].run(&["up"])?;
+    let missing = (0..ROUND).find(|number| !online.contains(number)).unwrap_or_default();
+    assert_eq!(drain(&source, missing..missing + 1).await?.union(&online).count(), usize::try_from(ROUND)?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_that_reuse_the_offsets_of_a_truncated_log_are_read() -> Result<()> {
+    let broker = Server::start(&[], Vec::new())?;
+    let topic =
+        ShareTopic::create_at(&broker.variable("KAFKA_BROKERS")?, AuthConfig::plaintext(), 1, LIMIT).await?;
+    let segment = broker.first_segment(&topic.name);
+    topic.publish(&numbered(0..5)).await?;
+    let length = segment.metadata()?.len();
+    topic.publish(&numbered(5..10)).await?;
+    let source = open(&topic, None).await?;
+    drain(&source, 0..10).await?;
+    eventually(async || Ok(source.backlog().await.is_ok() && source.done_until().await?.is_some())).await?;
+    let bookmark = source.backlog().await?.bookmark;
+    source.close().await;
+
+    broker.run(&["kill"])?;
+    std::fs::File::options().write(true).open(segment)?.set_len(length)?;
+    broker.run(&["up"])?;
+    // The log passes its former end before any worker looks.
+    topic.publish(&numbered(100..108)).await?;
+    assert_eq!(drain(&open(&topic, bookmark).await?, 100..108).await?, (100..108).collect());
     Ok(())
 }

@@ -10,10 +10,12 @@ mod secured;
 mod server;
 mod worker;
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use handstamp::source::{Delivery, Demand};
+use anyhow::{Result, ensure};
+use handstamp::source::{Delivery, Demand, Settle};
 use handstamp::{Message, ShareGroup, Source};
 use handstamp_brokers::Queue;
 use handstamp_brokers::share_groups::ShareTopic;
@@ -43,6 +45,28 @@ async fn open(topic: &ShareTopic, bookmark: Option<String>) -> Result<ShareGroup
 
 async fn receive(source: &ShareGroup) -> Result<Received> {
     Ok(calls::take(source, 1).await?.remove(0))
+}
+
+/// Probes, receives and acknowledges like a worker, until these payloads have arrived and nothing waits. Returns all
+/// payloads that arrived.
+async fn drain(source: &ShareGroup, expected: Range<u32>) -> Result<BTreeSet<u32>> {
+    let (mut seen, started) = (BTreeSet::new(), Instant::now());
+    loop {
+        let deliveries = source.receive(100, WAIT).await?;
+        calls::settle(source, &deliveries, Settle::Ack).await;
+        seen.extend(calls::numbers(&deliveries));
+        // A probe can fail during an election.
+        let waiting = if deliveries.is_empty() {
+            source.backlog().await.map(|backlog| backlog.messages)
+        } else {
+            Ok(None)
+        };
+        let missing = expected.clone().filter(|number| !seen.contains(number)).count();
+        if missing == 0 && matches!(waiting, Ok(Some(0))) {
+            return Ok(seen);
+        }
+        ensure!(started.elapsed() < Duration::from_mins(2), "{missing} are missing, and {waiting:?} wait");
+    }
 }
 
 /// Starts members that crash with what they have received, until the broker has archived every record.

@@ -13,7 +13,7 @@ use krafka::admin::{
 use krafka::producer::TransactionalProducer;
 
 use crate::calls::{eventually, headers, numbered, numbers, opened, settle, take};
-use crate::{LIMIT, WAIT, crash_until_archived, open, receive, topic_with};
+use crate::{LIMIT, WAIT, crash_until_archived, drain, open, receive, topic_with};
 
 async fn configure_topic(topic: &ShareTopic, name: &str, value: &str) -> Result<()> {
     let changes = vec![(ConfigResource::topic(&topic.name), vec![ConfigOp::set(name, value)])];
@@ -41,25 +41,26 @@ async fn begin(
 }
 
 #[tokio::test]
-async fn open_and_aborted_transactions_are_no_backlog() -> Result<()> {
+async fn a_large_aborted_transaction_blocks_nothing() -> Result<()> {
     let topic = topic_with(&[]).await?;
     let (source, producer) = (opened(&topic).await?, transactional(&topic).await?);
     // More than the broker keeps in flight.
     begin(&producer, &topic, 100..10_000).await?;
-    assert_eq!(source.backlog().await?.messages, Some(0));
+    assert_eq!(source.backlog().await?.messages, Some(0), "the transaction is open");
     producer.abort().await?;
     begin(&producer, &topic, 0..3).await?;
     producer.commit().await?;
     begin(&producer, &topic, 50..60).await?;
     producer.abort().await?;
-    let deliveries = take(&source, 3).await?;
-    assert_eq!(numbers(&deliveries), [0, 1, 2]);
-    assert_eq!(settle(&source, &deliveries, Settle::Ack).await, "Done");
-    eventually(async || {
-        assert!(source.receive(10, WAIT).await?.is_empty());
-        Ok(source.backlog().await?.messages == Some(0) && source.done_until().await?.is_some())
-    })
-    .await?;
+    assert_eq!(drain(&source, 0..3).await?, [0, 1, 2].into());
+    let bookmark = source.backlog().await?.bookmark;
+    source.close().await;
+
+    // A restart returns the partition to the group, whose deliveries have an identity.
+    let source = open(&topic, bookmark).await?;
+    topic.publish(&numbered(3..4)).await?;
+    let delivery = receive(&source).await?;
+    assert_eq!((delivery.message.payload(), delivery.identity.is_some()), (Some(&b"3"[..]), true));
     topic.delete().await
 }
 
@@ -160,5 +161,33 @@ async fn records_deleted_before_their_delivery_are_reported_once() -> Result<()>
     assert!(matches!(result, Err(SourceError::Lost { messages: 5, .. })), "{result:?}");
     assert_eq!(source.backlog().await?.messages, Some(2));
     assert_eq!(numbers(&take(&source, 2).await?), [8, 9]);
+    topic.delete().await
+}
+
+#[tokio::test]
+async fn the_bookmark_covers_the_whole_of_a_large_batch() -> Result<()> {
+    let topic = topic_with(&[]).await?;
+    topic.configure("share.partition.max.record.locks", "100").await?;
+    let producer =
+        topic.cluster.producer().metrics_push(false).linger(100 * WAIT).batch_size(1 << 20).build().await?;
+    for number in 0..1_000 {
+        drop(producer.enqueue(Record::new(&topic.name, number.to_string())).await?);
+    }
+    producer.flush().await?;
+    let survivor = opened(&topic).await?;
+    // The broker hands out the whole batch, although it is ten times its limit.
+    for _ in 0..3 {
+        take(&opened(&topic).await?, 1_000).await?;
+    }
+    for _ in 0..LIMIT {
+        let member = opened(&topic).await?;
+        assert_eq!(settle(&member, &take(&member, 1).await?, Settle::Ack).await, "Done");
+        member.close().await;
+    }
+    survivor.backlog().await?;
+    let other = opened(&topic).await?;
+    drain(&other, 0..0).await?;
+    other.close().await;
+    assert_eq!(drain(&survivor, 0..0).await?.len(), 1_000);
     topic.delete().await
 }

@@ -23,6 +23,11 @@ impl Server {
         Ok(lines.lines().find_map(|line| line.strip_prefix(&prefix)).context("no such variable")?.to_owned())
     }
 
+    /// Returns the first log segment of a topic's partition 0.
+    pub fn first_segment(&self, topic: &str) -> std::path::PathBuf {
+        self.state.path().join(format!("kafka/data/{topic}-0/{:020}.log", 0))
+    }
+
     pub fn run(&self, command: &[&str]) -> Result<String> {
         let output = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../services"))
             .args([self.flags, &["--only", "kafka"], command].concat())

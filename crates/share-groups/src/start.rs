@@ -1,0 +1,50 @@
+//! Sets the group's start offsets when a source opens. The broker allows that only while the group has no member.
+
+use std::sync::Mutex;
+
+use handstamp_core::source::Demand;
+use krafka::KrafkaError;
+use tracing::debug;
+
+use crate::audit::Audit;
+use crate::client::Client;
+use crate::lock;
+use crate::offsets::{self, Snapshot};
+
+/// Gives partitions without a start offset the one from `start_at = latest` or from the bookmark.
+///
+/// All partitions of a new group get one, because a leader may not know yet that the group resets to `earliest`. Those of
+/// an existing group do not, because the broker also reports no offset when it fails to read one.
+pub(crate) async fn initialize(
+    client: &Client,
+    snapshot: &mut Snapshot,
+    audit: &Audit,
+    demand: &Demand,
+) -> Result<(), KrafkaError> {
+    let mut starts = Vec::new();
+    for (&partition, offsets) in &mut snapshot.partitions {
+        let start = if demand.starts_at_latest { Some(offsets.log_end) } else { audit.verified(partition) };
+        // A bookmark beyond the end of a truncated log is of no use.
+        let start = start.filter(|start| offsets.log_start < *start && *start <= offsets.log_end);
+        let start = start.or((!snapshot.has_group).then_some(offsets.log_start));
+        if let Some(start) = start.filter(|_| offsets.start.is_none()) {
+            offsets.start = Some(start);
+            starts.push((partition, start));
+        }
+    }
+    if starts.is_empty() { Ok(()) } else { offsets::set_starts(client, starts).await }
+}
+
+/// Moves blocked partitions past the records that the workers have read directly. Returns whether it did.
+pub(crate) async fn unblock(client: &Client, snapshot: &Snapshot, audit: &Mutex<Audit>) -> bool {
+    let mut starts = Vec::new();
+    for (&partition, offsets) in snapshot.partitions.iter().filter(|(_, offsets)| offsets.is_blocked) {
+        let verified = lock(audit).verified(partition).filter(|start| Some(*start) > offsets.progress());
+        starts.extend(verified.map(|start| (partition, start)));
+    }
+    !starts.is_empty()
+        && offsets::set_starts(client, starts)
+            .await
+            .inspect_err(|error| debug!(%error, "failed to unblock the share group"))
+            .is_ok()
+}
