@@ -184,6 +184,8 @@ impl QueueJob {
     #[must_use]
     pub fn crashes_after(&self, outcome: Outcome, report: JobReport) -> u32 {
         match outcome {
+            // Another delivery of the parked message must not crash the process again.
+            _ if self.park == Some(ParkReason::Crashed) => self.crashes.unwrap_or(0),
             Outcome::Done | Outcome::Skipped => 0,
             Outcome::Failed | Outcome::Rejected if report.in_handler => 0,
             _ => self.crashes.unwrap_or(0),

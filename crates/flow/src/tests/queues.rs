@@ -231,3 +231,18 @@ fn a_batch_that_fails_after_the_source_closed_does_not_form_again() {
     let again = received(120..140, Arrival { redelivered: true, ..Arrival::default() });
     assert_eq!(started(step(60_000, again))[0].tickets, [Ticket(120)]);
 }
+
+#[test]
+fn parking_keeps_the_crash_count_for_later_deliveries() {
+    let mut scheduler = scheduler(HoldLimits::default());
+    let mut start = |event| {
+        let mut actions = scheduler.step(Millis(0), event).into_iter();
+        actions
+            .find_map(|action| if let QueueAction::Start(job) = action { Some(job) } else { None })
+            .unwrap()
+    };
+    let call =
+        start(QueueEvent::Received(vec![(Ticket(1), Arrival { redelivered: true, ..Arrival::default() })]));
+    let park = start(QueueEvent::Suspected { job: call.id, crashes: vec![3] });
+    assert_eq!(park.crashes_after(Outcome::Done, JobReport::default()), 3);
+}
