@@ -2,6 +2,7 @@
 //! zero or negative does not apply.
 
 use std::fmt;
+use std::time::Duration;
 
 use handstamp_core::source::SourceError;
 use serde::Deserialize;
@@ -18,6 +19,7 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
+    pub const ACCOUNT_FULL: u32 = 10_002;
     pub const CONSUMER_NOT_FOUND: u32 = 10_014;
     pub const NOT_ENABLED_FOR_ACCOUNT: u32 = 10_039;
     pub const STREAM_NOT_FOUND: u32 = 10_059;
@@ -50,6 +52,28 @@ pub(crate) struct StreamInfo {
     pub created: String,
     pub config: StreamConfig,
     pub state: StreamState,
+    mirror: Option<Origin>,
+    #[serde(default)]
+    sources: Vec<Origin>,
+}
+
+impl StreamInfo {
+    /// Returns how long ago the stream had every message of the streams that it copies, or `None` if it lags.
+    pub fn staleness(&self) -> Option<Duration> {
+        self.mirror.iter().chain(&self.sources).try_fold(Duration::ZERO, |longest, origin| {
+            let silence = Duration::from_nanos(origin.active.try_into().ok()?);
+            (origin.lag == 0 && origin.error.is_none()).then(|| longest.max(silence))
+        })
+    }
+}
+
+/// A stream that another one copies.
+#[derive(Deserialize)]
+struct Origin {
+    lag: u64,
+    /// How long ago it last responded, or -1.
+    active: i64,
+    error: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -70,6 +94,8 @@ pub(crate) struct StreamConfig {
 
 #[derive(Deserialize)]
 pub(crate) struct StreamState {
+    pub messages: u64,
+    pub first_ts: String,
     pub first_seq: u64,
     pub last_seq: u64,
 }
@@ -77,6 +103,9 @@ pub(crate) struct StreamState {
 #[derive(Deserialize)]
 pub(crate) struct ConsumerInfo {
     pub created: String,
+    /// The server's time.
+    #[serde(default)]
+    pub ts: String,
     pub config: ConsumerConfig,
     pub delivered: Sequences,
     /// Every delivery up to this one is acknowledged.
@@ -93,11 +122,13 @@ pub(crate) struct ConsumerInfo {
 impl ConsumerInfo {
     /// Returns the stream sequence up to which the consumer needs no message.
     pub fn floor(&self) -> u64 {
-        self.ack_floor.stream_seq.max(self.config.opt_start_seq.saturating_sub(1))
+        // A replicated consumer's own floor is 0 until its first acknowledgement, wherever it started.
+        let skipped = if self.delivered.consumer_seq == 0 { self.delivered.stream_seq } else { 0 };
+        self.ack_floor.stream_seq.max(self.config.opt_start_seq.saturating_sub(1)).max(skipped)
     }
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, PartialEq)]
 #[serde(default)]
 pub(crate) struct ConsumerConfig {
     pub deliver_policy: String,
@@ -124,6 +155,11 @@ impl ConsumerConfig {
     /// Returns whether the server delivers to one client at a time.
     pub fn is_pinned(&self) -> bool {
         self.priority_policy == "pinned_client"
+    }
+
+    /// Returns whether the settings say which message was the first.
+    pub fn starts_at_sequence(&self) -> bool {
+        matches!(self.deliver_policy.as_str(), "all" | "by_start_sequence")
     }
 
     pub fn filters(&self) -> impl Iterator<Item = &String> {

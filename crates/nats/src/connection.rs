@@ -1,7 +1,9 @@
 //! One connection to NATS, and requests to JetStream on it.
 
+use std::error::Error;
 use std::future::ready;
 use std::hash::{BuildHasher as _, RandomState};
+use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -137,7 +139,10 @@ fn options(endpoint: &NatsEndpoint, login: Login, violation: Arc<Mutex<Option<St
 
 fn connect_error(hosts: &str, error: &ConnectError) -> SourceError {
     let text = format!("cannot connect to NATS at {hosts}: {error}");
-    let remedy = match error.kind() {
+    // The client reports a failed handshake as an I/O error.
+    let cause = error.source().and_then(|source| source.downcast_ref::<io::Error>()?.get_ref());
+    let is_tls = cause.is_some_and(<dyn Error + Send + Sync>::is::<rustls::Error>);
+    let remedy = match if is_tls { ConnectErrorKind::Tls } else { error.kind() } {
         ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
             "check the user's credentials"
         }

@@ -9,6 +9,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::api::{ApiError, ConsumerInfo, StreamInfo};
+use crate::bookmark::first_sequence;
 use crate::connection::Connection;
 use crate::settings;
 
@@ -32,6 +33,10 @@ pub(crate) struct Consumer {
     pub opened: ConsumerInfo,
     /// Whether the consumer has been deleted since. Its successor may have the same name and sequence numbers.
     is_deleted: AtomicBool,
+    /// Whether its settings have changed since.
+    is_edited: AtomicBool,
+    /// Whether opening created it for a handler that had read the stream before.
+    pub is_recreated: bool,
 }
 
 impl Consumer {
@@ -42,17 +47,20 @@ impl Consumer {
         demand: &Demand,
     ) -> Result<Self, SourceError> {
         let stream = stream_info(&connection, &spec).await?;
-        let opened = match consumer_info(&connection, &spec).await? {
+        let existing = consumer_info(&connection, &spec).await?;
+        let is_recreated = existing.is_none() && demand.bookmark.is_some();
+        let opened = match existing {
             Some(info) => info,
             None => create(&connection, &spec, &stream, demand).await?,
         };
-        settings::check(&opened.config, &spec.subjects).map_err(|reason| {
+        settings::check(&opened.config, &spec.subjects, demand.ordered).map_err(|reason| {
             SourceError::Misconfigured(format!("JetStream consumer `{}` {reason}", spec.name))
         })?;
         if demand.ordered && opened.config.is_pinned() {
             require_reset(&connection)?;
         }
-        Ok(Self { connection, spec, stream, opened, is_deleted: AtomicBool::new(false) })
+        let (is_deleted, is_edited) = Default::default();
+        Ok(Self { connection, spec, stream, opened, is_deleted, is_edited, is_recreated })
     }
 
     /// Returns whether receipts are still valid, as far as earlier requests have shown.
@@ -80,16 +88,24 @@ impl Consumer {
     pub async fn info(&self) -> Result<ConsumerInfo, SourceError> {
         self.check_current()?;
         let info = consumer_info(&self.connection, &self.spec).await?;
-        info.filter(|info| info.created == self.opened.created).ok_or_else(|| self.deleted())
+        let info = info.filter(|info| info.created == self.opened.created).ok_or_else(|| self.deleted())?;
+        self.is_edited.fetch_or(info.config != self.opened.config, Ordering::Relaxed);
+        Ok(info)
     }
 
-    pub async fn last_sequence(&self) -> Result<u64, SourceError> {
-        Ok(stream_info(&self.connection, &self.spec).await?.state.last_seq)
+    /// Fails if the settings need another check. Receipts remain valid.
+    pub fn check_unedited(&self) -> Result<(), SourceError> {
+        if self.is_edited.load(Ordering::Relaxed) {
+            return Err(SourceError::unavailable(format!(
+                "JetStream consumer `{}` was edited",
+                self.spec.name
+            )));
+        }
+        Ok(())
     }
 
-    /// Returns a position from which [`first_sequence`] resumes.
-    pub fn bookmark(&self, info: &ConsumerInfo) -> String {
-        format!("{} {}", info.floor(), self.stream.created)
+    pub async fn stream_info(&self) -> Result<StreamInfo, SourceError> {
+        stream_info(&self.connection, &self.spec).await
     }
 
     pub fn priority_group(&self) -> Option<&String> {
@@ -101,8 +117,8 @@ impl Consumer {
     }
 
     /// Makes the server deliver everything after the acknowledgement floor again, in order and numbered from 1.
-    pub async fn reset(&self) -> Result<(), SourceError> {
-        self.command("RESET", None).await
+    pub async fn reset(&self, info: &ConsumerInfo) -> Result<(), SourceError> {
+        self.command("RESET", Some(json!({ "seq": info.floor() + 1 }))).await
     }
 
     /// Lets another worker read at once, if `pin` is still the current one.
@@ -161,7 +177,7 @@ async fn create(
     if !spec.subjects.is_empty() {
         config["filter_subjects"] = json!(spec.subjects);
     }
-    if let Some(sequence) = first_sequence(stream, demand) {
+    if let Some(sequence) = first_sequence(stream, demand)? {
         config["deliver_policy"] = json!("by_start_sequence");
         config["opt_start_seq"] = json!(sequence);
     }
@@ -180,19 +196,6 @@ async fn create(
         }
         Err(error) => Err(error.classify()),
     }
-}
-
-/// Returns where a new consumer starts, or `None` for the stream's first message.
-fn first_sequence(stream: &StreamInfo, demand: &Demand) -> Option<u64> {
-    if demand.starts_at_latest {
-        return Some(stream.state.last_seq + 1);
-    }
-    let (floor, created) = demand.bookmark.as_ref()?.split_once(' ')?;
-    let floor: u64 = floor.parse().ok()?;
-    // A recreated stream numbers its messages from 1 again. A work queue has deleted what was acknowledged.
-    let applies =
-        created == stream.created && floor <= stream.state.last_seq && stream.config.retention != "workqueue";
-    applies.then(|| floor + 1)
 }
 
 fn require_reset(connection: &Connection) -> Result<(), SourceError> {

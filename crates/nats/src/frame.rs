@@ -40,6 +40,12 @@ impl RawMessage {
         let (code, description) = line.split_once(' ').unwrap_or((line, ""));
         Some((code.parse().ok()?, description))
     }
+
+    /// Returns how many of a pull's messages the server will not send, if this status says.
+    pub fn unsent(&self) -> Option<usize> {
+        let mut lines = str::from_utf8(&self.head).ok()?.lines();
+        lines.find_map(|line| line.strip_prefix("Nats-Pending-Messages:"))?.trim().parse().ok()
+    }
 }
 
 /// Reads one frame. Cancelling this leaves the stream unusable.

@@ -4,6 +4,7 @@
 #![cfg(feature = "client")]
 
 mod api;
+mod bookmark;
 mod connection;
 mod consumer;
 mod delivery;

@@ -68,9 +68,12 @@ impl Reader {
         let inbox = subscribe(consumer, &mut socket).await?;
         let Consumer { stream, opened, .. } = consumer;
         let detects_loss = settings::delivers_every_sequence(&stream.config, &opened.config);
-        let position = opened.delivered.stream_seq.max(opened.floor());
-        let has_position =
-            opened.delivered.consumer_seq > 0 || demand.bookmark.is_some() && opened.config.opt_start_seq > 1;
+        let next = match opened.delivered.consumer_seq {
+            // The server has already moved a new consumer past what the stream lacks.
+            0 if consumer.is_recreated && opened.config.opt_start_seq > 0 => opened.config.opt_start_seq,
+            0 => stream.state.first_seq,
+            _ => opened.delivered.stream_seq + 1,
+        };
         Ok(Self {
             inbox,
             socket,
@@ -82,11 +85,7 @@ impl Reader {
             newest: None,
             delivered_before_reset: 0,
             detects_loss,
-            lost: if detects_loss && has_position {
-                stream.state.first_seq.saturating_sub(position + 1)
-            } else {
-                0
-            },
+            lost: if detects_loss { stream.state.first_seq.saturating_sub(next) } else { 0 },
             ready: VecDeque::new(),
         })
     }
@@ -101,12 +100,14 @@ impl Reader {
         let (mut deadline, mut bytes) = (Instant::now() + wait, 0);
         while self.ready.len() < room && bytes < self.max_bytes.max(1) {
             consumer.check_current()?;
+            consumer.check_unedited()?;
             if !self.ready.is_empty() || self.lost > 0 {
                 deadline = deadline.min(Instant::now() + LINGER);
             }
             let pull_deadline = match self.pull.as_ref().map(|pull| pull.deadline) {
                 Some(pull_deadline) => pull_deadline,
                 None if !self.ready.is_empty() => break,
+                None if self.socket.has_unread() => Instant::now() + LINGER,
                 None => self.request(consumer, pin, room),
             };
             match timeout_at(deadline.min(pull_deadline), self.socket.next()).await {
@@ -225,7 +226,7 @@ impl Reader {
         self.pull = None;
         self.delivered_before_reset =
             self.delivered_before_reset.max(info.delivered.stream_seq).max(message.stream_sequence);
-        consumer.reset().await?;
+        consumer.reset(&info).await?;
         self.next_delivery = 1;
         Ok(true)
     }
@@ -236,16 +237,19 @@ impl Reader {
         pin: &Pin,
         status: &RawMessage,
     ) -> Result<(), SourceError> {
-        let Some(pull) = self.pull.take_if(|pull| pull.reply.as_bytes() == status.subject) else {
+        let Some(mut pull) = self.pull.take_if(|pull| pull.reply.as_bytes() == status.subject) else {
             return Ok(());
         };
+        pull.batch = pull.batch.saturating_sub(status.unsent().unwrap_or(pull.batch));
         match status.status().unwrap_or_default() {
-            (404 | 408, _) | (409, "Batch Completed") => {}
-            (409, "Message Size Exceeds MaxBytes") if pull.received > 0 => {}
-            (409, "Message Size Exceeds MaxBytes") => {
+            (409, "Message Size Exceeds MaxBytes") if pull.batch == 0 => {
                 return Err(SourceError::Misconfigured(
                     "the next message is larger than a pull may be; raise the consumer's `max_bytes`".into(),
                 ));
+            }
+            // Replicated deliveries wait for a quorum, so they can follow their status.
+            (404 | 408, _) | (409, "Batch Completed" | "Message Size Exceeds MaxBytes") => {
+                self.pull = Some(pull).filter(|pull| pull.received < pull.batch);
             }
             (409, "Consumer Deleted") => return Err(consumer.deleted()),
             (423, _) => *lock(pin) = None,

@@ -8,6 +8,7 @@ use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceE
 use serde_json::json;
 use tokio::sync::Mutex;
 
+use crate::bookmark::bookmark;
 use crate::connection::lock;
 use crate::consumer::Consumer;
 use crate::reader::{Pin, Reader};
@@ -104,7 +105,7 @@ impl Session {
         let info = self.consumer.info().await?;
         let mut backlog = Backlog::default();
         backlog.messages = Some(info.num_pending);
-        backlog.bookmark = Some(self.consumer.bookmark(&info));
+        backlog.bookmark = bookmark(&self.consumer.stream, &info);
         Ok(backlog)
     }
 
@@ -112,15 +113,16 @@ impl Session {
     pub async fn done_until(&self) -> Result<Option<SystemTime>, SourceError> {
         let mut checkpoint = self.checkpoint.lock().await;
         let now = SystemTime::now();
-        let last = self.consumer.last_sequence().await?;
+        let stream = self.consumer.stream_info().await?;
+        let complete_at = stream.staleness().and_then(|staleness| now.checked_sub(staleness));
         let info = self.consumer.info().await?;
         let passed = checkpoint.take_if(|(_, sequence)| info.floor() >= *sequence);
-        checkpoint.get_or_insert((now, last));
+        *checkpoint = checkpoint.or(complete_at.map(|time| (time, stream.state.last_seq)));
         // The counts come from the leader's memory and the sequences from its store. They disagree during a reset.
         let is_drained = info.num_pending == 0
             && info.num_ack_pending == 0
             && info.ack_floor.consumer_seq == info.delivered.consumer_seq;
-        Ok(if is_drained { Some(now) } else { passed.map(|(time, _)| time) })
+        Ok(complete_at.filter(|_| is_drained).or(passed.map(|(time, _)| time)))
     }
 
     /// Returns the unfinished messages, then the pin.

@@ -30,7 +30,11 @@ pub(crate) fn delivers_every_sequence(stream: &StreamConfig, consumer: &Consumer
 }
 
 /// Returns the reason if the source cannot read this consumer without losing messages.
-pub(crate) fn check(consumer: &ConsumerConfig, subjects: &BTreeSet<String>) -> Result<(), &'static str> {
+pub(crate) fn check(
+    consumer: &ConsumerConfig,
+    subjects: &BTreeSet<String>,
+    needs_order: bool,
+) -> Result<(), &'static str> {
     let has_other_filters = !subjects.is_empty()
         && consumer.filters().collect::<BTreeSet<_>>() != subjects.iter().collect::<BTreeSet<_>>();
     let refusals = [
@@ -40,6 +44,10 @@ pub(crate) fn check(consumer: &ConsumerConfig, subjects: &BTreeSet<String>) -> R
             "does not acknowledge messages one by one; recreate it with `ack_policy: explicit`",
         ),
         (consumer.max_deliver > 0, "silently skips a message after `max_deliver` deliveries; set it to -1"),
+        (
+            needs_order && consumer.is_pinned() && !consumer.starts_at_sequence(),
+            "could be reset to before its start; recreate it with `deliver_policy: all` or `by_start_sequence`",
+        ),
         (consumer.headers_only, "delivers no payloads; unset `headers_only`"),
         (
             has_other_filters,

@@ -94,7 +94,7 @@ async fn publish(connection: &Connection, event: &NewEvent) -> Sent {
                 RequestErrorKind::NoResponders => refused(
                     RefusalScope::Topic,
                     format!(
-                        "no stream is available for subject `{}`; add it to a stream's `subjects`",
+                        "no stream is available for subject `{}`; unless one is electing a leader, add it to a stream",
                         event.topic
                     ),
                 ),
@@ -108,7 +108,9 @@ async fn publish(connection: &Connection, event: &NewEvent) -> Sent {
         Ok(Err(error)) => {
             let text = format!("JetStream rejected the message: {error}");
             match (error.err_code, error.code) {
-                (ApiError::STORE_FAILED | ApiError::STREAM_SEALED, _) => refused(RefusalScope::Topic, text),
+                (ApiError::ACCOUNT_FULL | ApiError::STORE_FAILED | ApiError::STREAM_SEALED, _) => {
+                    refused(RefusalScope::Topic, text)
+                }
                 (_, 400) => refused(RefusalScope::Record, text),
                 _ => Sent::Unknown(text),
             }

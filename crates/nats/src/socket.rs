@@ -85,6 +85,10 @@ impl PullSocket {
         self.send(format!("PUB {subject} {reply} {}\r\n{body}\r\n", body.len()));
     }
 
+    pub fn has_unread(&self) -> bool {
+        !self.buffered.is_empty() || !self.frames.is_empty()
+    }
+
     /// Waits for a message. Cancelling this loses none.
     pub async fn next(&mut self) -> Result<RawMessage, SourceError> {
         loop {

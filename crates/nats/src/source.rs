@@ -113,6 +113,12 @@ impl Source for NatsStream {
         let is_clustered = consumer.connection.client.server_info().cluster.is_some();
         let mut terms =
             settings::terms(&consumer.stream.config, &consumer.opened, is_clustered, demand.ordered);
+        let was_deleted = consumer.is_recreated && demand.group.as_ref() == Some(&consumer.spec.name);
+        if was_deleted && consumer.stream.config.retention == "interest" {
+            let text =
+                "the durable consumer was deleted, and an interest stream then drops its backlog; resend it";
+            terms.warnings.push(text.into());
+        }
         terms.group = Some(consumer.spec.name.clone());
         terms.server.clone_from(&consumer.connection.server);
         let session = Session::new(consumer, demand).await?;

@@ -3,7 +3,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Result, bail};
 use handstamp::source::{Demand, Settle, SourceError};
 use handstamp::{Message, NatsEndpoint, NatsStream, Source};
-use handstamp_brokers::nats::{HOLD, NatsQueue, call, source};
+use handstamp_brokers::nats::{DURABLE, HOLD, NatsQueue, call, pinned, source};
 use handstamp_brokers::{Queue, variable};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -219,6 +219,75 @@ async fn the_gaps_of_a_filtered_mirror_are_no_loss() -> Result<()> {
     mirror.delete().await.and(origin.delete().await)
 }
 
+/// Processes one message, and returns the demand of a later worker.
+async fn bookmarked(queue: &NatsQueue) -> Result<Demand> {
+    queue.publish(&numbered(0..1)).await?;
+    let (source, mut resumed) = (opened(queue).await?, demand());
+    settle(&source, &take(&source, 1).await?, Settle::Ack).await;
+    (resumed.bookmark, resumed.group) = (source.backlog().await?.bookmark, Some(DURABLE.into()));
+    source.close().await;
+    Ok(resumed)
+}
+
+#[tokio::test]
+async fn messages_removed_while_the_consumer_was_deleted_are_reported() -> Result<()> {
+    let queue = NatsQueue::with_settings(json!({ "max_msgs": 3 }), None).await?;
+    let (resumed, source) = (bookmarked(&queue).await?, queue.source()?);
+    queue.call_consumer("DELETE", None).await?;
+    queue.publish(&numbered(1..9)).await?;
+    source.open(&resumed).await?;
+    let result = source.receive(9, HOLD).await;
+    let Err(SourceError::Lost { messages: 5, .. }) = result else { bail!("expected a loss, got {result:?}") };
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_new_durable_consumer_keeps_the_backlog_of_an_interest_stream() -> Result<()> {
+    let queue = NatsQueue::with_settings(json!({ "retention": "interest" }), Some(pinned())).await?;
+    let (resumed, successor) = (bookmarked(&queue).await?, queue.source()?.durable("successor"));
+    queue.publish(&numbered(1..3)).await?;
+    assert_eq!(successor.open(&resumed).await?.warnings, [""; 0]);
+    queue.call_consumer("DELETE", None).await?;
+    assert_eq!(numbers(&take(&successor, 2).await?), [1, 2]);
+    let warnings = queue.source()?.open(&resumed).await?.warnings;
+    assert!(warnings.concat().contains("resend"), "{warnings:?}");
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_restored_stream_is_not_read_from_its_start() -> Result<()> {
+    // Like a restored stream, this one has another creation time, and a message that is older than the bookmark.
+    let (restored, original) = (bare_stream().await?, bare_stream().await?);
+    restored.publish(&numbered(0..1)).await?;
+    refuses(restored.source()?, &bookmarked(&original).await?, "`opt_start_seq`").await?;
+    restored.delete().await.and(original.delete().await)
+}
+
+#[tokio::test]
+async fn an_edit_of_the_consumer_reopens_the_source() -> Result<()> {
+    let queue = NatsQueue::unordered().await?;
+    let source = opened(&queue).await?;
+    let mut config = queue.call_consumer("INFO", None).await?["config"].take();
+    config["max_deliver"] = json!(5);
+    queue.call_consumer("CREATE", Some(json!({ "stream_name": queue.name(), "config": config }))).await?;
+    source.backlog().await?;
+    assert!(source.receive(1, WAIT).await.is_err());
+    refuses(source, &demand(), "set it to -1").await?;
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn done_until_waits_for_the_origin_of_a_stream() -> Result<()> {
+    let origin = bare_stream().await?;
+    let sources = |name: &str| json!({ "sources": [{ "name": name }] });
+    let cut_off = NatsQueue::with_settings(sources("missing"), None).await?;
+    assert_eq!(opened(&cut_off).await?.done_until().await?, None);
+    let connected = NatsQueue::with_settings(sources(origin.name()), None).await?;
+    let source = opened(&connected).await?;
+    eventually(async || Ok(source.done_until().await?.is_some())).await?;
+    cut_off.delete().await.and(connected.delete().await).and(origin.delete().await)
+}
+
 #[tokio::test]
 async fn done_until_advances_under_a_steady_backlog() -> Result<()> {
     let queue = NatsQueue::ordered().await?;
@@ -257,6 +326,10 @@ async fn consumers_that_lose_messages_are_refused() -> Result<()> {
     for (settings, remedy) in [
         (json!({ "max_deliver": 20 }), "set it to -1"),
         (json!({ "ack_policy": "all" }), "ack_policy: explicit"),
+        (
+            json!({ "deliver_policy": "new", "priority_policy": "pinned_client", "priority_groups": ["a"] }),
+            "`by_start_sequence`",
+        ),
         (json!({ "headers_only": true }), "unset `headers_only`"),
         (json!({ "deliver_subject": "pushed" }), "name a pull consumer"),
     ] {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use handstamp::source::Settle;
-use handstamp::{Json, NatsSink, Record, Source, Worker, idempotent};
+use handstamp::{Json, Message, NatsSink, Record, Source, Worker, idempotent};
 use handstamp_brokers::Queue;
 use handstamp_brokers::nats::{NatsQueue, call, pinned};
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{SqliteConnection, SqlitePool};
 use tokio::task::JoinSet;
 
-use crate::calls::{WAIT, demand, eventually, numbered, numbers, settle};
+use crate::calls::{WAIT, demand, eventually, from_latest, numbered, numbers, opened, settle, take};
 use crate::nats_node::Node;
 use crate::sinks::send;
 
@@ -86,6 +86,42 @@ async fn repeats_are_dropped_after_the_death_of_the_streams_leader() -> Result<(
         Ok(call(&queue.client, &info, None).await.is_ok_and(|info| info["state"]["messages"] == 2))
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_takeover_after_an_election_keeps_the_start_position() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    let (queue, first) = (&cluster.queue, cluster.queue.source()?);
+    queue.call_consumer("DELETE", None).await?;
+    queue.publish(&numbered(0..10)).await?;
+    first.open(&from_latest()).await?;
+    queue.publish(&numbered(10..12)).await?;
+    assert_eq!(numbers(&take(&first, 1).await?), [10]);
+    drop(first);
+    queue.call_consumer("LEADER.STEPDOWN", None).await?;
+    eventually(async || Ok(queue.backlog().await.is_ok())).await?;
+    assert_eq!(numbers(&take(&opened(queue).await?, 2).await?), [10, 11]);
+    Ok(())
+}
+
+/// A replicated delivery waits for a quorum, so the status that ends its pull arrives first.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pull_ends_after_its_messages() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    let (queue, source, mut small) = (&cluster.queue, cluster.queue.source()?, demand());
+    queue.publish(&vec![Message::builder().payload(vec![0; 600_000]).build(); 20]).await?;
+    small.max_bytes = 1000;
+    source.open(&small).await?;
+    // With room for one message the batch ends the pull, and with more the byte limit does.
+    for room in [1, 1, 1, 5, 5, 5, 5, 5] {
+        let mut received = Vec::new();
+        while received.is_empty() {
+            received = source.receive(room, WAIT).await?;
+        }
+        assert_eq!(queue.call_consumer("INFO", None).await?["num_ack_pending"], 1);
+        assert_eq!(settle(&source, &received, Settle::Ack).await, "Done");
+    }
+    Ok(())
 }
 
 #[idempotent(consumer = "cluster", key = header("event_id"))]
