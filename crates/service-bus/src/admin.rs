@@ -48,13 +48,12 @@ impl Admin {
         install_crypto_provider();
         // AMQP cannot use a proxy, so this takes the same direct route.
         let builder = reqwest::Client::builder().no_proxy().redirect(redirect::Policy::none());
+        let builder = builder.connect_timeout(REQUEST_TIMEOUT / 2).timeout(REQUEST_TIMEOUT);
+        // Loading the system's roots is slow.
+        let has_tls = url.as_ref().is_some_and(|url| !url.starts_with("http://"));
         let http = Certificate::from_pem_bundle(ca.unwrap_or_default().as_bytes())
             .and_then(|roots| {
-                builder
-                    .connect_timeout(REQUEST_TIMEOUT / 2)
-                    .timeout(REQUEST_TIMEOUT)
-                    .tls_certs_merge(roots)
-                    .build()
+                if has_tls { builder.tls_certs_merge(roots) } else { builder.tls_certs_only([]) }.build()
             })
             .map_err(|error| SourceError::unavailable(report(&error)))?;
         Ok(Self { http, url, credential: namespace.credential.clone() })

@@ -30,7 +30,7 @@ const MIN_REFRESH_DELAY: Duration = Duration::from_secs(1);
 const MAX_REFRESH_DELAY: Duration = Duration::from_mins(20);
 
 pub struct Client {
-    connection: Mutex<ConnectionHandle<()>>,
+    connection: Arc<Mutex<ConnectionHandle<()>>>,
     namespace: Namespace,
     /// The path of the queue or subscription.
     pub(crate) path: String,
@@ -70,13 +70,16 @@ impl Client {
                 ))
             })?;
         let (cbs, management) = (Node::new("$cbs".into()), Node::new(format!("{path}/$management")));
-        Ok(Self { connection: Mutex::new(connection), namespace, path, cbs, management, frames })
+        Ok(Self { connection: Arc::new(Mutex::new(connection)), namespace, path, cbs, management, frames })
     }
 
-    /// Begins an AMQP session, which is unrelated to a Service Bus session.
-    pub async fn begin(&self) -> Result<SessionHandle<()>, SourceError> {
-        let mut connection = self.connection.lock().await;
-        Session::begin(&mut connection).await.map_err(SourceError::unavailable)
+    /// Begins an AMQP session, which is unrelated to a Service Bus session. Cancelling this fails the connection.
+    pub fn begin(&self) -> impl Future<Output = Result<SessionHandle<()>, SourceError>> + Send + use<> {
+        let connection = Arc::clone(&self.connection);
+        async move {
+            let mut connection = connection.lock().await;
+            Session::begin(&mut connection).await.map_err(SourceError::unavailable)
+        }
     }
 
     /// Presents a token. Returns when it expires, if it can be renewed.

@@ -22,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Node {
     address: String,
-    links: Mutex<Option<Arc<NodeLinks>>>,
+    links: Arc<Mutex<Option<Arc<NodeLinks>>>>,
 }
 
 /// A pair of links in an AMQP session of their own. They outlive a cancelled request, because the client fails the whole
@@ -47,7 +47,7 @@ pub(crate) struct Response {
 
 impl Node {
     pub fn new(address: String) -> Self {
-        Self { address, links: Mutex::default() }
+        Self { address, links: Arc::default() }
     }
 
     /// Sends a request, which must be safe to repeat.
@@ -76,13 +76,19 @@ impl Node {
         client: &Client,
         failed: Option<&Arc<NodeLinks>>,
     ) -> Result<Arc<NodeLinks>, SourceError> {
-        let mut slot = self.links.lock().await;
-        let links = match slot.take().filter(|links| failed.is_none_or(|failed| !Arc::ptr_eq(links, failed)))
-        {
-            Some(links) => links,
-            None => Arc::new(NodeLinks::attach(client, &self.address).await?),
-        };
-        Ok(Arc::clone(slot.insert(links)))
+        let mut slot = Arc::clone(&self.links).lock_owned().await;
+        slot.take_if(|links| failed.is_some_and(|failed| Arc::ptr_eq(links, failed)));
+        if let Some(links) = &*slot {
+            return Ok(Arc::clone(links));
+        }
+        let (session, address) = (client.begin(), self.address.clone());
+        // The attach must finish even if this request is cancelled.
+        let attach = tokio::spawn(async move {
+            let links = Arc::new(NodeLinks::attach(session.await?, &address).await?);
+            *slot = Some(Arc::clone(&links));
+            Ok::<_, SourceError>(links)
+        });
+        attach.await.map_err(SourceError::unavailable)?
     }
 }
 
@@ -115,8 +121,8 @@ impl Waiters {
 }
 
 impl NodeLinks {
-    async fn attach(client: &Client, address: &str) -> Result<Self, SourceError> {
-        let (mut session, reply_to) = (client.begin().await?, unique_name());
+    async fn attach(mut session: SessionHandle<()>, address: &str) -> Result<Self, SourceError> {
+        let reply_to = unique_name();
         let sender =
             Sender::attach(&mut session, unique_name(), address).await.map_err(error::from_sender)?;
         let receiver = Receiver::builder()
