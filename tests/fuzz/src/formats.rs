@@ -17,6 +17,17 @@ fn run(bytes: &[u8]) {
         assert_eq!(decoded.payload(), Some(bytes));
         assert_eq!(hash(&decoded).raw, hash(&Message::builder().payload(bytes).build()).raw);
     }
+    // A gzip header, so that the bytes reach the decompressor.
+    let gzip = [b"\x1f\x8b\x08\0\0\0\0\0\0\x03", bytes].concat();
+    let compressed = Message::builder().header("content-encoding", "gzip").key(bytes).payload(&gzip).build();
+    assert_eq!(hash(&compressed).raw, hash(&Message::builder().payload(&gzip).build()).raw);
+    let in_key = KeySource::MessageKeyJson("/id").read(&compressed);
+    if let Ok(key) = KeySource::Json("/id").read(&Message::builder().payload(bytes).build()) {
+        assert!(
+            in_key.ok().is_none_or(|found| found == key),
+            "a pointer finds one value in a key and a payload"
+        );
+    }
     let Ok(json) = serde_json::from_slice::<&RawValue>(bytes).map(RawValue::get) else { return };
     if !json.starts_with(['{', '[']) {
         return;

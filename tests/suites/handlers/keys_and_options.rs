@@ -34,6 +34,7 @@ handlers! {
     composite: (header("tenant"), json("/id"), cloudevents);
     nested: (message_key, (position, uuid(json("/id"))));
     message_key: message_key;
+    key_pointers: (message_key("/shop", "/id"), uuid(message_key("")));
     cloudevents: cloudevents;
     debezium: debezium;
     position: position;
@@ -125,6 +126,7 @@ fn keys_and_options_expand_as_written() {
             r#"Composite([Header("tenant"), Json("/id"), CloudEvents])"#,
             r#"Composite([MessageKey, Position, Uuid(Json("/id"))])"#,
             "MessageKey",
+            r#"Composite([MessageKeyJson("/shop"), MessageKeyJson("/id"), Uuid(MessageKeyJson(""))])"#,
             "CloudEvents",
             "Debezium",
             "Position",
