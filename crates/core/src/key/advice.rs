@@ -5,6 +5,8 @@ use super::{Field, JsonLookup, KeySource, resolve_pointer};
 use crate::message::Message;
 use crate::wrapper;
 
+const FINDS: &str = "finds a value, which suits only if it identifies the event and not its entity";
+
 impl KeySource {
     /// Returns the advice to append to the error about a missing key, or nothing.
     #[doc(hidden)]
@@ -12,11 +14,19 @@ impl KeySource {
         self.alternative(message).map(|advice| format!("; {advice}")).unwrap_or_default()
     }
 
+    /// A key function may panic, so it is not called a second time.
+    fn has_function(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::has_function),
+            Self::Uuid(inner) | Self::Unquoted(inner) => inner.has_function(),
+            _ => matches!(self, Self::With(_)),
+        }
+    }
+
     fn alternative(&self, message: &Message) -> Option<String> {
         let near = match self {
             Self::Composite(parts) => {
-                let has_no_value =
-                    |part: &&Self| !matches!(part, Self::With(_)) && part.read(message).is_err();
+                let has_no_value = |part: &&Self| !part.has_function() && part.read(message).is_err();
                 return parts.iter().find(has_no_value)?.alternative(message);
             }
             Self::Uuid(inner) | Self::Unquoted(inner) => return inner.alternative(message),
@@ -46,7 +56,7 @@ fn similar_header(name: &str, message: &Message) -> Option<String> {
             Field::Json(&pointer).read(message).ok().map(|_| Field::Json(&pointer).to_string())?
         }
     };
-    Some(format!("`{form}` finds a value"))
+    Some(format!("`{form}` {FINDS}"))
 }
 
 /// Ignores a payload whose error already names a `format`.
@@ -63,7 +73,7 @@ fn wrapped_value(pointer: &str, message: &Message) -> Option<String> {
     // A change event's `after` holds the id of a row, which every change to that row repeats.
     let members = wrapper::CONTENTS.into_iter().filter(|member| *member != "after");
     let found = members.map(|member| format!("/{member}{pointer}")).find(finds)?;
-    Some(format!("`json({})` finds a value", Literal(&found)))
+    Some(format!("`json({})` {FINDS}", Literal(&found)))
 }
 
 #[cfg(test)]
@@ -93,6 +103,14 @@ mod tests {
             let advice = source.advice(&message.build());
             assert!(advice.contains(expected), "{expected}: {advice}");
         }
+    }
+
+    #[test]
+    fn a_key_function_is_not_called() {
+        const FUNCTION: KeySource =
+            KeySource::With(crate::key::KeyFunction { path: "f", read: |_| panic!("called") });
+        const KEY: KeySource = KeySource::Composite(&[KeySource::MessageId, KeySource::Uuid(&FUNCTION)]);
+        assert_eq!(KEY.advice(&Message::builder().id("17").build()), "");
     }
 
     #[test]
