@@ -29,7 +29,7 @@ pub(crate) struct AvroSchema {
     schemas: Vec<Schema>,
     /// The schemas to read with, if they differ: those without the logical type `uuid`.
     lenient: Option<Vec<Schema>>,
-    /// Whether the whole schema is `bytes`, which Confluent's serializers write without a length.
+    /// Whether the whole schema is `bytes`, which most of Confluent's serializers write without a length.
     is_bytes: bool,
 }
 
@@ -48,7 +48,10 @@ impl WriterSchema {
         match self {
             Self::Json => Ok(datum.bytes.to_vec()),
             Self::Avro(schema) if !schema.is_bytes => schema.to_json(datum.bytes, datum.tagged),
-            Self::Avro(schema) if datum.is_key => schema.to_json(&with_length(datum.bytes), false),
+            Self::Avro(_) if datum.is_key => Err(
+                "serializers disagree on the encoding of a schema that is just `bytes`; use `Message::key`"
+                    .into(),
+            ),
             // Stored keys depend on reading a payload with its length, and trying both forms would be a guess.
             Self::Avro(schema) => schema.to_json(datum.bytes, false).map_err(|error| {
                 format!(
@@ -98,18 +101,6 @@ fn parse_fields(record: &Json) -> Result<Vec<Schema>, BoxError> {
 fn resolve(schemas: &[Schema]) -> Result<(&Schema, ResolvedSchema<'_>), BoxError> {
     let root = schemas.last().ok_or("the schema is empty")?;
     Ok((root, ResolvedSchema::new_with_schemata(schemas.iter().collect())?))
-}
-
-/// Prefixes bytes with their length as a zigzag varint.
-fn with_length(bytes: &[u8]) -> Vec<u8> {
-    let (mut length, mut prefixed) = (bytes.len() << 1, Vec::new());
-    while length >= 0x80 {
-        prefixed.push(length.to_le_bytes()[0] | 0x80);
-        length >>= 7;
-    }
-    prefixed.push(length.to_le_bytes()[0]);
-    prefixed.extend_from_slice(bytes);
-    prefixed
 }
 
 /// The library's own conversion turns a decimal into bytes, because only the schema has its scale.

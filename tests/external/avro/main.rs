@@ -300,10 +300,12 @@ async fn a_pointer_into_the_message_key_does_not_depend_on_its_schema() {
     }
     let result = stored_result::<by_field, _>(database.pool(), &keyed(sample("key"), "e1", 5)).await.unwrap();
     assert_eq!(result, Some((5, String::new())));
-    for (name, expected) in [("key_string", "7".to_owned()), ("key_bytes", "AgIC".repeat(22))] {
+    for (name, expected) in [("key_string", Some("7")), ("key_bytes", None)] {
         drop(decode(&REGISTRY, &sample(name)).await.unwrap());
-        assert_eq!(Consumer::of::<whole>(&()).logged_key(&keyed(sample(name), "e1", 5)), Some(expected));
+        assert_eq!(Consumer::of::<whole>(&()).logged_key(&keyed(sample(name), "e1", 5)).as_deref(), expected);
     }
+    let error = Consumer::of::<whole>(&()).unreadable(&keyed(sample("key_bytes"), "e1", 5)).unwrap();
+    assert!(error.contains("use `Message::key`"), "{error}");
 }
 
 #[tokio::test]
