@@ -76,17 +76,18 @@ impl Endpoint {
             return self.verification_failed(&error);
         }
         self.metrics.verified(Verification::Valid);
-        let events = match Events::read(&*self.target, self.headers.select(head.headers), &body) {
-            Ok(events) => events,
-            Err(error) => {
-                warn!(
-                    consumer = self.consumer,
-                    "rejected an unreadable webhook request: {}",
-                    Escaped(&error)
-                );
-                return self.refuse(StatusCode::BAD_REQUEST, error);
-            }
-        };
+        let events =
+            match Events::read(&*self.target, self.headers.select(head.headers), &body, self.body_limit) {
+                Ok(events) => events,
+                Err(error) => {
+                    warn!(
+                        consumer = self.consumer,
+                        "rejected an unreadable webhook request: {}",
+                        Escaped(&error)
+                    );
+                    return self.refuse(StatusCode::BAD_REQUEST, error);
+                }
+            };
         // A disconnect drops this future, so spawn a task to let the transactions finish.
         let endpoint = Arc::clone(&self);
         let task = async move {

@@ -25,9 +25,19 @@ impl Events {
         target: &dyn Target,
         mut headers: MessageHeaders,
         body: &Bytes,
+        body_limit: usize,
     ) -> Result<Self, String> {
         let whole = headers.message(body);
-        let body = &whole.decompressed().unwrap_or_else(|| body.clone());
+        // The limit also bounds the number of events, so a body that expands beyond it is never split.
+        let body = &match whole.decompressed() {
+            Some(content) if content.len() <= body_limit => content,
+            Some(_) if !target.has_key(&whole) => {
+                return Err(format!(
+                    "the decompressed body is too large; `body_limit` is {body_limit} bytes"
+                ));
+            }
+            _ => body.clone(),
+        };
         let mut error = target.unreadable(&whole);
         let media_type = headers.media_type();
 
@@ -54,7 +64,9 @@ impl Events {
         let Some(error) = error else {
             // A `when` function that expects JSON rejects the raw form without an error.
             return match is_form.then(|| form_payload(body)).flatten() {
-                Some(payload) if !target.is_usable(&whole) => Self::read_field(target, headers, payload),
+                Some(payload) if !target.is_usable(&whole) => {
+                    Self::read_field(target, headers, payload, body_limit)
+                }
                 _ => Ok(Self::One(whole)),
             };
         };
@@ -66,7 +78,7 @@ impl Events {
                 "{error}; the content type is {FORM}, so send JSON in exactly one `payload` field"
             ));
         };
-        Self::read_field(target, headers, payload)
+        Self::read_field(target, headers, payload, body_limit)
     }
 
     /// Reads a form's decoded `payload` field as the body.
@@ -74,9 +86,10 @@ impl Events {
         target: &dyn Target,
         mut headers: MessageHeaders,
         payload: Vec<u8>,
+        body_limit: usize,
     ) -> Result<Self, String> {
         headers.replace_media_type("application/json");
-        Self::read(target, headers, &payload.into())
+        Self::read(target, headers, &payload.into(), body_limit)
             .map_err(|error| format!("{error} (after decoding the `payload` field of {FORM})"))
     }
 }

@@ -124,7 +124,7 @@ impl Poll {
                         if let Some((epoch, topic_id)) = delivery {
                             let topic = self.topics.name(tp);
                             let message = Arc::new(convert::message(&record, topic, topic_id));
-                            bytes += message.size();
+                            bytes += message.expanded_size();
                             records.push(Fetched { tp, epoch, offset, leader_epoch, message });
                         }
                     }

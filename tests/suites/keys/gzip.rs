@@ -84,6 +84,7 @@ fn buffers_count_the_decompressed_size() {
     let [declared, undeclared] =
         ["gzip", "identity"].map(|encoding| encoded(encoding, sample("gzip_spaces")));
     assert_eq!(declared.expanded_size(), declared.size() + (1 << 20));
+    assert!(encoded("gzip", sample("gzip_spaces").repeat(16)).expanded_size() > 16 << 20);
     assert_eq!(undeclared.expanded_size(), undeclared.size());
 }
 
@@ -107,7 +108,7 @@ async fn an_unreadable_payload_is_parked_as_received() {
     for (encoding, payload, cause) in [
         ("identity", gzip.clone(), "send the header `content-encoding: gzip`"),
         ("gzip", gzip[..40].to_vec(), "truncated"),
-        ("gzip", [&gzip[..], b"rest"].concat(), "followed by other data"),
+        ("gzip", [&gzip[..], b"\n"].concat(), "followed by other data"),
         ("gzip", sample("gzip_spaces").repeat(1_000), "more than 16 MiB"),
         ("gzip", sample("gzip_avro"), "`format = avro`"),
     ] {

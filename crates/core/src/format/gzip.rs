@@ -7,6 +7,9 @@ use crate::message::HeadersIter;
 /// The largest decompressed payload. A few kilobytes of gzip can expand to this.
 const MAX_SIZE: usize = 16 << 20;
 
+/// The best compression that deflate can reach.
+const MAX_RATIO: usize = 1032;
+
 pub(super) const MAGIC: &[u8] = &[0x1f, 0x8b];
 
 /// Requires the magic number as well as the header, because a proxy may decompress a payload and keep its headers.
@@ -22,8 +25,12 @@ pub(crate) fn is_declared(payload: &[u8], mut headers: HeadersIter<'_>) -> bool 
         })
 }
 
-/// Returns the decompressed size that the trailer states, up to the limit. It covers only the last member.
+/// Returns the decompressed size that the trailer states, up to the limit.
 pub(crate) fn stated_size(payload: &[u8]) -> usize {
+    // The trailer covers only the last member, so assume the worst if the start of a member occurs again.
+    if payload.windows(3).skip(1).any(|start| start == [0x1f, 0x8b, 8]) {
+        return payload.len().saturating_mul(MAX_RATIO).min(MAX_SIZE);
+    }
     payload.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize).min(MAX_SIZE)
 }
 

@@ -53,13 +53,16 @@ pub(super) fn gunzip(input: &[u8], limit: usize) -> Result<Option<Vec<u8>>, &'st
         match code {
             sys::Z_OK => {}
             sys::Z_STREAM_END if unread == 0 => return Ok(Some(output)),
+            sys::Z_STREAM_END if !input[input.len() - unread as usize..].starts_with(super::gzip::MAGIC) => {
+                return Err("it is followed by other data");
+            }
             sys::Z_STREAM_END => {
                 // SAFETY: the stream is initialised, which is also all that a reset needs to succeed.
                 unsafe { sys::inflateReset(stream.0) };
             }
             sys::Z_BUF_ERROR => return Err("it is truncated"),
             sys::Z_MEM_ERROR => return Err("out of memory"),
-            _ => return Err("it is corrupt, or followed by other data"),
+            _ => return Err("it is corrupt"),
         }
     }
 }

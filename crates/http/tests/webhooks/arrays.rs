@@ -142,3 +142,15 @@ async fn a_compressed_array_is_split_before_it_is_filtered() {
     assert_eq!(response, "200 1 applied, 1 filtered");
     assert_eq!(effects(&pool).await, ["second"]);
 }
+
+#[tokio::test]
+async fn an_array_that_expands_beyond_the_body_limit_is_refused() {
+    let pool = database().await;
+    let array = &include_bytes!("../../../../tests/external/producers/samples/gzip_array.bin")[..];
+    let spaces = &include_bytes!("../../../../tests/external/producers/samples/gzip_spaces.bin")[..];
+    let body = [array, spaces, spaces].concat();
+    let request = Request::post("/").header("content-encoding", "gzip").body(body.into()).unwrap();
+    let response = send(&webhook::<by_id>(&pool, unsigned()), request).await;
+    assert_starts(&response, "400 the decompressed body is too large");
+    assert!(effects(&pool).await.is_empty());
+}
