@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use handstamp::Disposition::{Applied, Duplicate, Filtered, Parked, Stale};
-use handstamp::handler::Filter;
 use handstamp::{
     BoxError, CloudEvent, Disposition, Handler, Inbox, Json, Message, Protobuf, Store, apply, idempotent,
     stored_result,
 };
-use handstamp_inbox::apply::{Consumer, Job};
+use handstamp_inbox::apply::{Consumer, Job, Origin};
 use handstamp_inbox::store::Connections;
 use handstamp_tests::TestDatabase;
 use sha2::{Digest, Sha256};
@@ -314,13 +313,17 @@ async fn a_cloud_event_is_the_same_with_either_amqp_prefix() {
     assert_eq!(outcomes, [Applied, Duplicate, Duplicate, Duplicate]);
 }
 
-#[test]
-fn a_filter_on_another_bindings_header_is_ambiguous() {
-    let event = &amqp_events("cloudEvents:")[0];
-    let doubt = Filter::Header("ce_type", "deposit").ambiguity(event).unwrap();
-    assert!(doubt.contains("`cloudEvents:type`"), "{doubt}");
-    for header in ["cloudEvents:type", "ce_subject", "type"] {
-        assert_eq!(Filter::Header(header, "refund").ambiguity(event), None);
+#[tokio::test]
+async fn a_filter_on_another_bindings_header_neither_applies_nor_deletes_wrongly() {
+    handler!(excluding, Postgres, key = cloudevents, when = header("ce_type") != "deposit");
+    handler!(selecting, Postgres, key = cloudevents, when = header("ce_type") == "deposit");
+    let job = Job { origin: Origin::Queue("events".into()), ..Job::direct() };
+    let (database, consumer) = (database().await, Consumer::of::<selecting>(&()));
+    for event in amqp_events("cloudEvents:") {
+        assert_eq!(apply::<excluding>(database.pool(), &event).await.unwrap(), Parked);
+        assert!(last_dead_letter(database.pool()).await.0.contains("has this attribute in"));
+        let (connections, never) = (Connections::of(database.pool()), Box::pin(std::future::pending()));
+        assert_eq!(consumer.run(&connections, &[&event], &job, never).await.unwrap().dispositions, [Parked]);
     }
 }
 

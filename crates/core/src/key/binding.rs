@@ -21,7 +21,7 @@ impl Binding {
     const ALL: [Self; 4] = [Self::Kafka, Self::Http, Self::Amqp("cloudEvents_"), Self::Amqp("cloudEvents:")];
 
     /// Returns the binding whose `id` or `source` header the message has.
-    pub(super) fn of(message: &Message) -> Option<Self> {
+    pub(crate) fn of(message: &Message) -> Option<Self> {
         Self::ALL.into_iter().find(|binding| {
             let prefix = binding.prefix().as_bytes();
             let is_equal =
@@ -47,13 +47,12 @@ impl Binding {
         [self.prefix(), attribute].concat()
     }
 
-    /// Returns the header that holds the attribute which another binding would put in `header`.
-    pub(crate) fn counterpart(header: &str, message: &Message) -> Option<String> {
-        let (binding, lowercase) = (Self::of(message)?, header.to_ascii_lowercase());
-        let attribute = Self::ALL
-            .iter()
-            .find_map(|other| lowercase.strip_prefix(&other.prefix().to_ascii_lowercase()))?;
-        binding.text(attribute, message).ok()?.map(|_| binding.header(attribute))
+    /// Returns the attribute that any binding would put in a header with this name.
+    pub(crate) fn attribute_in(header: &str) -> Option<&str> {
+        Self::ALL.iter().find_map(|binding| {
+            let (start, attribute) = header.split_at_checked(binding.prefix().len())?;
+            start.eq_ignore_ascii_case(binding.prefix()).then_some(attribute)
+        })
     }
 
     /// Reads an attribute that is part of the key.

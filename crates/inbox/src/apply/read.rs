@@ -68,11 +68,20 @@ impl<'a> DecodedMessage<'a> {
             Task::Store { is_readable: false, .. } => return Self { intent: Intent::Store, ..nothing },
             _ => {}
         }
+        let misread = |result| {
+            caught(|| Ok::<_, String>(spec.filter.misread_attribute(message, result))).unwrap_or_else(Some)
+        };
         match caught(|| spec.filter.evaluate(message, &mut nothing.near_miss)) {
+            Ok(true) if let Some(error) = misread(true) => {
+                return nothing.unreadable(job, Reason::Filter, error);
+            }
             Ok(true) => {}
             Ok(false) => {
                 let is_deleted = matches!(job.origin, Origin::Queue(_));
-                return match is_deleted.then(|| spec.filter.ambiguity(message)).flatten() {
+                return match is_deleted
+                    .then(|| misread(false).or_else(|| spec.filter.ambiguity(message)))
+                    .flatten()
+                {
                     Some(doubt) => nothing.unreadable(job, Reason::Filter, doubt),
                     None => Self { intent: Intent::FilterOut, ..nothing },
                 };

@@ -1,10 +1,12 @@
 //! Message filters: the `when = …` option.
 
+mod cloudevents;
+
 use std::fmt;
 
 use crate::excerpt::Excerpt;
 use crate::format::Format;
-use crate::key::{Binding, JsonLookup, KeyError, KeySource, resolve_pointer};
+use crate::key::{JsonLookup, KeyError, KeySource, resolve_pointer};
 use crate::message::Message;
 use crate::wrapper;
 
@@ -152,11 +154,6 @@ impl Filter {
         comparisons.iter().find_map(|source| {
             let reason = match source {
                 KeySource::Json(pointer) => shape_mismatch(pointer, message)?,
-                KeySource::Header(name) | KeySource::HttpHeader(name)
-                    if let Some(header) = Binding::counterpart(name, message) =>
-                {
-                    format!("missing, but the CloudEvent has this attribute in the header `{header}`")
-                }
                 KeySource::Header(name) | KeySource::HttpHeader(name) => {
                     wrapper::has_sns_attribute(message, name).then(|| "missing".to_owned())?
                 }
