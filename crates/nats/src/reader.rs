@@ -29,8 +29,8 @@ const MAX_EXPIRY: Duration = Duration::from_secs(2);
 /// How long after a pull's expiry its status may arrive.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// What the server adds to a message's size for subjects and its own headers.
-const MAX_OVERHEAD_BYTES: usize = 16 << 10;
+/// A pull can outlast its receive, so its messages are outside the worker's memory limit.
+const PULL_BYTES: usize = 2 << 20;
 
 /// The id under which the server delivers to this worker alone.
 pub(crate) type Pin = Mutex<Option<String>>;
@@ -40,6 +40,8 @@ pub(crate) struct Reader {
     socket: PullSocket,
     is_ordered: bool,
     max_bytes: usize,
+    /// The byte limit of a pull. It grows until the largest message fits.
+    pull_bytes: usize,
     /// The request that the server is still filling. It can outlast a receive.
     pull: Option<Pull>,
     pulls: u64,
@@ -79,6 +81,7 @@ impl Reader {
             socket,
             is_ordered: demand.ordered && opened.config.is_pinned(),
             max_bytes: demand.max_bytes,
+            pull_bytes: demand.max_bytes.clamp(1, PULL_BYTES),
             pull: None,
             pulls: 0,
             next_delivery: 0,
@@ -152,8 +155,7 @@ impl Reader {
     ///
     /// It does not use `no_wait`, which the server refuses while other workers' pulls ask for more than there is.
     fn request(&mut self, consumer: &Consumer, pin: &Pin, room: usize) -> Instant {
-        let (client, config) = (&consumer.connection.client, &consumer.opened.config);
-        let limit = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let config = &consumer.opened.config;
         let pin = lock(pin).clone();
         // The first message under a new pin may be discarded by a reset.
         let batch = if self.is_ordered && pin.is_none() { 1 } else { room.min(limit(config.max_batch)) };
@@ -163,7 +165,7 @@ impl Reader {
             .min(settings::duration(config.max_expires).unwrap_or(MAX_EXPIRY));
         let request = json!({
             "batch": batch,
-            "max_bytes": self.max_bytes.max(client.max_payload() + MAX_OVERHEAD_BYTES).min(limit(config.max_bytes)),
+            "max_bytes": self.pull_bytes.min(limit(config.max_bytes)),
             "expires": u64::try_from(expiry.as_nanos()).unwrap_or(u64::MAX),
             "group": consumer.priority_group(),
             "id": pin,
@@ -242,6 +244,11 @@ impl Reader {
         };
         pull.batch = pull.batch.saturating_sub(status.unsent().unwrap_or(pull.batch));
         match status.status().unwrap_or_default() {
+            (409, "Message Size Exceeds MaxBytes")
+                if pull.batch == 0 && self.pull_bytes < limit(consumer.opened.config.max_bytes) =>
+            {
+                self.pull_bytes = self.pull_bytes.saturating_mul(2);
+            }
             (409, "Message Size Exceeds MaxBytes") if pull.batch == 0 => {
                 return Err(SourceError::Misconfigured(
                     "the next message is larger than a pull may be; raise the consumer's `max_bytes`".into(),
@@ -266,6 +273,11 @@ impl Reader {
         }
         Ok(())
     }
+}
+
+/// Converts a limit that applies only if it is positive.
+fn limit(limit: i64) -> usize {
+    usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
 }
 
 /// Subscribes to a new inbox, and returns it.
