@@ -29,8 +29,11 @@ pub async fn messages_arrive_unchanged(queue: &impl TestQueue) {
     assert_eq!(scene.dead_letters().await[0].payload.as_deref(), Some(&b"malformed"[..]));
     let record = controls.lock();
     for sent in &sent {
-        let received =
-            record.received.iter().find(|message| event_id(message) == event_id(sent)).expect("a delivery");
+        let received = record
+            .received
+            .iter()
+            .find(|message| event_id(message) == event_id(sent))
+            .expect("the message was not delivered");
         assert!(received.payload() == sent.payload(), "the payload of {} changed", event_id(sent));
         for header in &sent.headers() {
             assert!(
@@ -131,7 +134,7 @@ pub async fn a_slow_handler_keeps_its_messages(queue: &impl TestQueue) {
     }
     scene.until_applied(sent.len()).await;
     let [first, second] = workers;
-    first.stop().await.expect("a clean shutdown");
+    first.stop().await.expect("the worker failed");
     scene.verify(second, &sent, &[]).await;
     assert_eq!(
         controls.iter().map(|control| control.lock().received.len()).sum::<usize>(),
@@ -151,7 +154,7 @@ pub async fn a_frozen_worker_harms_nothing(queue: &impl TestQueue) {
     queue.publish(&sent[20..]).await;
     frozen.controls.lock().fault = Fault::None;
     until("the late acknowledgement", async || frozen.controls.lock().acked() > 0).await;
-    frozen.stop().await.expect("a clean shutdown");
+    frozen.stop().await.expect("the worker failed");
     scene.verify(other, &sent, &[]).await;
     assert!(
         !queue.is_ordered() || scene.effects().await.is_sorted(),
@@ -163,13 +166,14 @@ pub async fn a_frozen_worker_harms_nothing(queue: &impl TestQueue) {
 async fn receive_one<S: Source>(source: &S) -> Delivery<S::Receipt> {
     let received = async {
         loop {
-            if let Some(delivery) = source.receive(1, Duration::from_secs(1)).await.expect("a receive").pop()
+            if let Some(delivery) =
+                source.receive(1, Duration::from_secs(1)).await.expect("`receive` failed").pop()
             {
                 return delivery;
             }
         }
     };
-    timeout(Duration::from_mins(1), received).await.expect("a delivery")
+    timeout(Duration::from_mins(1), received).await.expect("the message was not delivered")
 }
 
 /// A receipt from an earlier connection settles no other message, and the worker reconnects.
@@ -180,7 +184,7 @@ pub async fn reading_resumes_after_a_lost_connection(queue: &impl TestQueue) {
     source.settle(&[&old.receipt], Settle::Ack).await;
     source.close().await;
     queue.publish(&sent).await;
-    source.open(&demand()).await.expect("the source opens again");
+    source.open(&demand()).await.expect("`open` failed after `close`");
     let new = receive_one(&source).await;
     source.settle(&[&old.receipt], Settle::Ack).await;
     source.settle(&[&new.receipt], Settle::Release).await;
@@ -296,7 +300,7 @@ pub async fn shutdown_releases_unfinished_messages(queue: &impl TestQueue) {
     scene.until_applied(10).await;
     queue.publish(&sent[10..]).await;
     until("the handler hangs", async || worker.controls.lock().hangs > 0).await;
-    worker.stop().await.expect("a clean shutdown");
+    worker.stop().await.expect("the worker failed");
     let worker = scene.start(Fault::None);
     let controls = Arc::clone(&worker.controls);
     controls.lock().is_fixed = true;
@@ -334,7 +338,11 @@ pub async fn a_backlog_holds_back_retention(queue: &impl TestQueue) {
         for _ in 0..4 {
             sleep(Duration::from_millis(300)).await;
             assert!(
-                observer.done_until().await.expect("an answer").is_none_or(|time| time <= published),
+                observer
+                    .done_until()
+                    .await
+                    .expect("`done_until` failed")
+                    .is_none_or(|time| time <= published),
                 "`done_until` is later than a message that waits"
             );
         }
@@ -380,7 +388,7 @@ pub async fn misconfiguration_is_named(queue: &impl TestQueue) {
         let error = Process::spawn(&scene.pool, erase(source), Fault::None, false)
             .stop()
             .await
-            .expect_err("a failure");
+            .expect_err("the worker started with a misconfigured source");
         assert!(
             matches!(&error, WorkerError::Configuration(text) if text.contains(&name)),
             "expected a configuration error that names {name}, got {error:?}"

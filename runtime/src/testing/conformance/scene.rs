@@ -90,14 +90,14 @@ impl Process {
         self.ended
             .await
             .expect("the worker panicked; its message above names the cause")
-            .expect("the worker runs until it is killed");
+            .expect("the worker failed before it was killed");
     }
 
     pub(super) async fn stop(self) -> Result<(), WorkerError> {
         drop(self.stop);
         let ended = tokio::time::timeout(Duration::from_secs(30), self.ended).await;
         ended
-            .expect("the worker stops within the grace period")
+            .expect("the worker did not stop within its grace period")
             .expect("the worker panicked; its message above names the cause")
     }
 }
@@ -184,7 +184,7 @@ impl<'a, Q: TestQueue> Scene<'a, Q> {
             record.receives > 0 && record.received.len() == received
         })
         .await;
-        worker.stop().await.expect("a clean shutdown");
+        worker.stop().await.expect("the worker failed");
         let (mut effects, mut expected) =
             (self.effects().await, expected.iter().map(event_id).collect::<Vec<_>>());
         effects.sort();
@@ -196,7 +196,7 @@ impl<'a, Q: TestQueue> Scene<'a, Q> {
             "the dead letters have other reasons than expected"
         );
         let (source, _) = open(self.queue).await;
-        let left = source.receive(1, quiet).await.expect("a receive");
+        let left = source.receive(1, quiet).await.expect("`receive` failed");
         assert_eq!(left.first().map(|delivery| event_id(&delivery.message)), None, "the queue is not empty");
         source.close().await;
     }
@@ -208,6 +208,6 @@ pub(super) fn demand() -> Demand {
 
 pub(super) async fn open<Q: TestQueue>(queue: &Q) -> (Q::Source, Terms) {
     let source = queue.source();
-    let terms = source.open(&demand()).await.expect("the source opens");
+    let terms = source.open(&demand()).await.expect("`open` failed");
     (source, terms)
 }
