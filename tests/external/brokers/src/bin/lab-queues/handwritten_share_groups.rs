@@ -32,7 +32,8 @@ pub async fn run(topic: &str, pool: &PgPool, tasks: u32) -> Result<()> {
                         record.value.as_deref().unwrap_or_default(),
                     )
                     .await?;
-                    member.ack(&record)?;
+                    // This fails after a rebalance has moved the partition.
+                    let _redelivered = member.ack(&record);
                 }
             }
         });
