@@ -21,6 +21,7 @@ pub(crate) struct ApiError {
 impl ApiError {
     pub const ACCOUNT_FULL: u32 = 10_002;
     pub const CONSUMER_NOT_FOUND: u32 = 10_014;
+    pub const MESSAGE_NOT_FOUND: u32 = 10_037;
     pub const NOT_ENABLED_FOR_ACCOUNT: u32 = 10_039;
     pub const STREAM_NOT_FOUND: u32 = 10_059;
     pub const NOT_ENABLED: u32 = 10_076;
@@ -177,6 +178,16 @@ pub(crate) struct Sequences {
 pub(crate) struct PriorityGroupState {
     #[serde(default)]
     pub pinned_client_id: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct MessageResponse {
+    pub message: StoredMessage,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct StoredMessage {
+    pub seq: u64,
 }
 
 /// A stream's confirmation that it has stored a message, now or earlier.

@@ -1,8 +1,10 @@
 //! Where a durable consumer starts.
 
 use handstamp_core::source::{Demand, SourceError};
+use serde_json::json;
 
-use crate::api::{ConsumerInfo, StreamInfo};
+use crate::api::{ApiError, ConsumerInfo, MessageResponse, StreamInfo};
+use crate::connection::Connection;
 
 /// Returns `floor created time`, from which [`first_sequence`] resumes.
 pub(crate) fn bookmark(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<String> {
@@ -11,7 +13,12 @@ pub(crate) fn bookmark(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<S
 }
 
 /// Returns where a new consumer starts, or `None` for the stream's first message.
-pub(crate) fn first_sequence(stream: &StreamInfo, demand: &Demand) -> Result<Option<u64>, SourceError> {
+pub(crate) async fn first_sequence(
+    connection: &Connection,
+    name: &str,
+    stream: &StreamInfo,
+    demand: &Demand,
+) -> Result<Option<u64>, SourceError> {
     let state = &stream.state;
     if demand.starts_at_latest {
         return Ok(Some(state.last_seq + 1));
@@ -19,8 +26,10 @@ pub(crate) fn first_sequence(stream: &StreamInfo, demand: &Demand) -> Result<Opt
     // A work queue has deleted what was acknowledged.
     let bookmark = demand.bookmark.as_deref().filter(|_| stream.config.retention != "workqueue");
     let Some((floor, created, time)) = bookmark.and_then(parse) else { return Ok(None) };
-    if created == stream.created && floor <= state.last_seq {
-        return Ok(Some(floor + 1));
+    if created == stream.created {
+        // A stream that was restored from an older backup gives processed sequences to new messages.
+        let later = first_stored_since(connection, name, time).await?;
+        return Ok(Some(later.unwrap_or(u64::MAX).min(floor.min(state.last_seq) + 1)));
     }
     // Without their `Z`, these UTC times sort as text. A recreated stream has only later messages.
     if floor > 0 && state.messages > 0 && state.first_ts.trim_end_matches('Z') < time.trim_end_matches('Z') {
@@ -30,6 +39,19 @@ pub(crate) fn first_sequence(stream: &StreamInfo, demand: &Demand) -> Result<Opt
         )));
     }
     Ok(None)
+}
+
+async fn first_stored_since(
+    connection: &Connection,
+    stream: &str,
+    time: &str,
+) -> Result<Option<u64>, SourceError> {
+    let request = json!({ "start_time": time, "next_by_subj": ">", "no_hdr": true });
+    match connection.call::<MessageResponse>(&format!("STREAM.MSG.GET.{stream}"), Some(request)).await? {
+        Ok(response) => Ok(Some(response.message.seq)),
+        Err(error) if error.err_code == ApiError::MESSAGE_NOT_FOUND => Ok(None),
+        Err(error) => Err(error.classify()),
+    }
 }
 
 fn parse(bookmark: &str) -> Option<(u64, &str, &str)> {

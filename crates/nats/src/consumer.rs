@@ -177,7 +177,7 @@ async fn create(
     if !spec.subjects.is_empty() {
         config["filter_subjects"] = json!(spec.subjects);
     }
-    if let Some(sequence) = first_sequence(stream, demand)? {
+    if let Some(sequence) = first_sequence(connection, &spec.stream, stream, demand).await? {
         config["deliver_policy"] = json!("by_start_sequence");
         config["opt_start_seq"] = json!(sequence);
     }

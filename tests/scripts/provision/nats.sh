@@ -21,7 +21,7 @@ authorization {
         { user: app, password: "p@ss", permissions: {
             subscribe: "_INBOX.>"
             publish: [
-                "$JS.API.STREAM.INFO.*", "$JS.API.CONSUMER.INFO.*.*", "$JS.API.CONSUMER.CREATE.*.*",
+                "$JS.API.STREAM.INFO.*", "$JS.API.STREAM.MSG.GET.*", "$JS.API.CONSUMER.INFO.*.*", "$JS.API.CONSUMER.CREATE.*.*",
                 "$JS.API.CONSUMER.MSG.NEXT.*.*", "$JS.API.CONSUMER.RESET.*.*", "$JS.API.CONSUMER.UNPIN.*.*", "$JS.ACK.>"
             ]
         } }

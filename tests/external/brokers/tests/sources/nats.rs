@@ -264,6 +264,22 @@ async fn a_restored_stream_is_not_read_from_its_start() -> Result<()> {
 }
 
 #[tokio::test]
+async fn new_messages_under_processed_sequences_are_read() -> Result<()> {
+    for floor in [2, 9] {
+        let queue = NatsQueue::ordered().await?;
+        let (mut resumed, source) = (bookmarked(&queue).await?, queue.source()?);
+        // As after a restore from a backup that had only the first message.
+        resumed.bookmark = resumed.bookmark.map(|bookmark| bookmark.replacen('1', &floor.to_string(), 1));
+        queue.call_consumer("DELETE", None).await?;
+        queue.publish(&numbered(1..4)).await?;
+        source.open(&resumed).await?;
+        assert_eq!(numbers(&take(&source, 1).await?), [1]);
+        queue.delete().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_edit_of_the_consumer_reopens_the_source() -> Result<()> {
     let queue = NatsQueue::unordered().await?;
     let source = opened(&queue).await?;
