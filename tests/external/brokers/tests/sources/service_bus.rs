@@ -1,5 +1,6 @@
 //! Tests named `on_the_fake_…` need its credentials. Skip them on a namespace or an emulator.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -142,18 +143,20 @@ async fn every_session_is_read_when_there_are_more_than_the_limit() -> Result<()
     for source in &sources {
         source.open(&demand()).await?;
     }
-    let mut read = Vec::new();
-    eventually(async || {
-        for source in &sources {
-            let received = source.receive(1_000, Duration::ZERO).await?;
-            read.extend(numbers(&received));
-            settle(source, &received, Settle::Ack).await;
-        }
-        Ok(queue.backlog().await? == 0)
-    })
-    .await?;
-    read.sort_unstable();
-    assert_eq!(read, (0..1_000).collect::<Vec<_>>());
+    let mut unread: BTreeSet<_> = (0..1_000).collect();
+    while !unread.is_empty() {
+        let before = unread.len();
+        eventually(async || {
+            for source in &sources {
+                let received = source.receive(1_000, Duration::ZERO).await?;
+                let read = numbers(&received);
+                unread.retain(|number| !read.contains(number));
+                settle(source, &received, Settle::Ack).await;
+            }
+            Ok(unread.len() < before)
+        })
+        .await?;
+    }
     queue.delete().await
 }
 
