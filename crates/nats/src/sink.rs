@@ -131,7 +131,7 @@ fn encode(event: &NewEvent) -> Result<Request, String> {
         (MESSAGE_ID, Some(id.as_bytes())),
     ];
     let mut headers = HeaderMap::new();
-    for (name, value) in event.headers.iter() {
+    for (name, value) in &event.headers {
         append(&mut headers, name, value.unwrap_or_default())?;
     }
     for (name, value) in own {

@@ -129,7 +129,7 @@ fn payload(body: &AmqpBody) -> (MessageBuilder, Option<String>) {
         Body::Sequence(sections) => sections
             .iter()
             .flat_map(|section| &section.0)
-            .flat_map(|value| value.as_slice())
+            .flat_map(serde_amqp::lazy::LazyValue::as_slice)
             .copied()
             .collect(),
     };

@@ -75,7 +75,7 @@ impl Reader {
             match channel.attach(&self.client, true).await? {
                 AttachOutcome::Attached(link) => return Ok(Some(link)),
                 AttachOutcome::Refused(cause) if error::has_no_session(&cause) => {
-                    sleep(ACCEPT_RETRY_DELAY).await
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
                 AttachOutcome::Refused(cause) if error::is_busy(&cause) => {
                     tracing::warn!(error = %error::from_broker(&cause), "failed to lock a Service Bus session; retrying");

@@ -27,12 +27,12 @@ pub(crate) async fn complete(client: &Client, receipts: &[&ServiceBusReceipt]) -
         outcomes.push(outcome);
     }
     let deadline = Instant::now() + SETTLE_TIMEOUT;
-    let mut retries = apply(client, LockOperation::Complete, &retried).await.into_iter();
+    let mut second_results = apply(client, LockOperation::Complete, &retried).await.into_iter();
     let mut results = Vec::with_capacity(receipts.len());
     for (receipt, outcome) in receipts.iter().zip(outcomes) {
         let result = match outcome {
             Some(outcome) => confirmation(outcome, deadline).await,
-            None => retries.next().unwrap_or_else(timed_out),
+            None => second_results.next().unwrap_or_else(timed_out),
         };
         if !matches!(result, Settled::Failed(_)) {
             receipt.lock.end();

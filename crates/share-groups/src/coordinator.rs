@@ -42,7 +42,7 @@ impl Coordinator {
         loop {
             match self.describe().await {
                 Err(error) if error.is_retriable() && started.elapsed() < REQUEST_TIMEOUT => {
-                    sleep(RETRY_DELAY).await
+                    sleep(RETRY_DELAY).await;
                 }
                 result => return result,
             }

@@ -19,6 +19,7 @@ use uuid::Uuid;
 use self::partition::{Checkpoint, PartitionAudit};
 use crate::offsets::{PartitionOffsets, Snapshot};
 
+#[derive(Clone, Copy)]
 pub(crate) struct AuditConfig {
     pub delivery_limit: u32,
     /// How long a lost delivery can take to raise the epoch.

@@ -22,8 +22,8 @@ deployment!(plain);
 deployment!(ignoring, volatile = ["/sent_at"]);
 
 #[idempotent(consumer = "changes", key = debezium)]
-async fn changes(_: &mut Inbox<Store>) -> Result<(), BoxError> {
-    Ok(())
+async fn changes(inbox: &mut Inbox<Store>) -> Result<(), BoxError> {
+    Ok(inbox.store_result(&"applied").await?)
 }
 
 const FIRST: &str = r#"{"id": "a", "cents": 5, "sent_at": 1}"#;
