@@ -42,6 +42,8 @@ struct FetcherState {
     /// When each failed broker may be tried again.
     retry_at: BTreeMap<i32, Instant>,
     refreshed_at: Option<Instant>,
+    /// Why the latest round failed, if no leader answered it.
+    outage: Option<KrafkaError>,
     rounds: usize,
     had_records: bool,
     /// The mean size of the latest records after decompression. The broker limits only their compressed size.
@@ -58,14 +60,22 @@ impl Fetcher {
         let membership = self
             .membership
             .get_or_init(|| Membership::join(Arc::clone(&self.member), Arc::clone(&self.coordinator)));
-        let (plans, mut is_stale) = self.plan(membership.partitions()?, room, max_bytes);
+        let partitions = membership.partitions()?;
+        let has_partitions = !partitions.is_empty();
+        let (plans, mut is_stale) = self.plan(partitions, room, max_bytes);
         let is_idle = plans.is_empty();
         let mut fetches = Vec::new();
         for (broker, plan) in plans {
             fetches.push(self.fetch_from(broker, plan));
         }
         let (mut acquired, mut failure) = (Vec::new(), None);
-        for result in join_all(fetches).await {
+        let results = join_all(fetches).await;
+        if !has_partitions || results.iter().any(Result::is_ok) {
+            lock(&self.state).outage = None;
+        } else if let Some(Err(error)) = results.first() {
+            lock(&self.state).outage = Some(error.clone());
+        }
+        for result in results {
             let error = match result {
                 Ok((session, Fetched { records, error })) => {
                     acquired.extend((!records.is_empty()).then_some((session, records)));
@@ -92,6 +102,12 @@ impl Fetcher {
             }
         }
         Ok(acquired)
+    }
+
+    /// Returns why the member cannot receive, if its coordinator or all its leaders are down. A fetch does not
+    /// fail for that, because reopening the source would cost every held record a delivery.
+    pub fn outage(&self) -> Option<KrafkaError> {
+        self.membership.get()?.outage().or_else(|| lock(&self.state).outage.clone())
     }
 
     /// Releases all records and leaves the group.

@@ -48,6 +48,8 @@ struct Assignment {
     partitions: Vec<i32>,
     /// An error that no retry fixes.
     failure: Option<KrafkaError>,
+    /// Why the latest request to the coordinator failed.
+    outage: Option<KrafkaError>,
 }
 
 pub(crate) struct Membership {
@@ -66,9 +68,13 @@ impl Membership {
 
     /// Returns the partitions that the member may fetch now.
     pub fn partitions(&self) -> Result<Vec<i32>, KrafkaError> {
-        let Assignment { announced, partitions, failure } = self.assignment.borrow().clone();
+        let Assignment { announced, partitions, failure, .. } = self.assignment.borrow().clone();
         let is_current = announced == *self.member.losses.borrow();
         failure.map_or_else(|| Ok(if is_current { partitions } else { Vec::new() }), Err)
+    }
+
+    pub fn outage(&self) -> Option<KrafkaError> {
+        self.assignment.borrow().outage.clone()
     }
 
     pub async fn leave(&self) {
@@ -92,7 +98,7 @@ async fn run(member: Arc<Member>, coordinator: Arc<Coordinator>, assignment: wat
         if reported != announced {
             // Joining again without leaving would not change the group's epoch.
             if let Err(error) = coordinator.leave(&member.id).await {
-                debug!(%error, "failed to leave the share group; retrying");
+                assignment.send_modify(|current| current.outage = Some(error));
                 sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -114,13 +120,13 @@ async fn run(member: Arc<Member>, coordinator: Arc<Coordinator>, assignment: wat
                 if !partitions.is_empty() {
                     delay = Duration::from_millis(response.heartbeat_interval_ms.unsigned_abs().into());
                 }
-                assignment.send_replace(Assignment { announced, partitions, failure });
+                assignment.send_replace(Assignment { announced, partitions, failure, outage: None });
             }
             Err(error) if epoch != 0 && is_evicted(&error) => epoch = 0,
             Err(error) if remedy(&error).is_some() => {
                 assignment.send_modify(|current| current.failure = Some(error));
             }
-            Err(error) => debug!(%error, "a share group heartbeat failed; retrying"),
+            Err(error) => assignment.send_modify(|current| current.outage = Some(error)),
         }
         let _elapsed = timeout(delay, losses.changed()).await;
     }

@@ -138,7 +138,7 @@ impl Reader {
         }
     }
 
-    /// Also advances the audit.
+    /// Also advances the audit. Fails while the member cannot receive, so that an idle worker stops being ready.
     pub async fn backlog(&self) -> Result<Backlog, SourceError> {
         let _ordered = self.observing.lock().await;
         let mut snapshot =
@@ -149,6 +149,9 @@ impl Reader {
         let limit = settings::delivery_limit(&self.member.client).await.map_err(classify)?;
         lock(&self.audit).set_delivery_limit(limit);
         self.observe(&mut snapshot).await?;
+        if let Some(error) = self.fetcher.outage() {
+            return Err(classify(error));
+        }
         let (audit, mut backlog) = (lock(&self.audit), Backlog::default());
         backlog.messages = Some(audit.backlog(&snapshot));
         // The lag of a compacted topic includes deleted records.
