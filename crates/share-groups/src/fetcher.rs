@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use krafka::__private::kafka_metadata;
 use krafka::{ConsumerRecord, KrafkaError};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use crate::coordinator::Coordinator;
@@ -42,7 +42,7 @@ struct FetcherState {
     /// When each failed broker may be tried again.
     retry_at: BTreeMap<i32, Instant>,
     refreshed_at: Option<Instant>,
-    /// Why the latest round failed, if no leader answered it.
+    /// Why the latest round failed, if every leader returned an error and no record.
     outage: Option<KrafkaError>,
     rounds: usize,
     had_records: bool,
@@ -63,17 +63,20 @@ impl Fetcher {
         let partitions = membership.partitions()?;
         let has_partitions = !partitions.is_empty();
         let (plans, mut is_stale) = self.plan(partitions, room, max_bytes);
-        let is_idle = plans.is_empty();
+        let (started, may_wait) = (Instant::now(), plans.iter().all(|(_, plan)| plan.max_wait_ms > 0));
         let mut fetches = Vec::new();
         for (broker, plan) in plans {
             fetches.push(self.fetch_from(broker, plan));
         }
         let (mut acquired, mut failure) = (Vec::new(), None);
         let results = join_all(fetches).await;
-        if !has_partitions || results.iter().any(Result::is_ok) {
-            lock(&self.state).outage = None;
-        } else if let Some(Err(error)) = results.first() {
-            lock(&self.state).outage = Some(error.clone());
+        let errors = results.iter().map(|result| match result {
+            Ok((_, Fetched { records, error })) => error.as_ref().filter(|_| records.is_empty()),
+            Err(error) => Some(error),
+        });
+        if !has_partitions || !results.is_empty() {
+            let errors: Option<Vec<_>> = errors.collect();
+            lock(&self.state).outage = errors.and_then(|mut errors| errors.pop()).cloned();
         }
         for result in results {
             let error = match result {
@@ -97,8 +100,9 @@ impl Fetcher {
             if let Some(error) = failure {
                 return Err(error);
             }
-            if is_idle || is_stale {
-                sleep(IDLE_DELAY).await;
+            // A broker whose log is shorter than the group's position answers at once.
+            if may_wait || is_stale {
+                sleep_until(started + IDLE_DELAY).await;
             }
         }
         Ok(acquired)

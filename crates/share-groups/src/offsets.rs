@@ -43,8 +43,8 @@ pub(crate) struct PartitionOffsets {
     pub reach: i64,
     /// If the leader has changed, the offset from which its log may differ from that of the former one.
     pub diverged_at: Option<i64>,
-    /// Whether the broker may deliver nothing more, because all records that it keeps in flight are aborted.
-    pub is_blocked: bool,
+    /// Whether the group has stopped at a long run of aborted records.
+    pub is_aborted: bool,
 }
 
 impl PartitionOffsets {
@@ -61,6 +61,11 @@ impl PartitionOffsets {
     /// Returns how far the group would be if it had completed its records in order, at most.
     pub fn progress(&self) -> Option<i64> {
         Some(self.later_end - self.lag?)
+    }
+
+    /// Returns a lower bound for [`Self::progress`], which records that arrive during a snapshot inflate.
+    pub fn least_progress(&self) -> Option<i64> {
+        Some(self.log_end - self.lag?)
     }
 
     /// Counts the records that wait for the group. No member can receive those behind an open transaction.
@@ -117,7 +122,7 @@ pub(crate) async fn snapshot(client: &Client, coordinator: &Coordinator) -> Resu
             leader_epoch: online[index].leader_epoch.unwrap_or_default(),
             reach: log_ends[index],
             diverged_at: None,
-            is_blocked: false,
+            is_aborted: false,
         };
         partitions.insert(key.partition, offsets);
     }

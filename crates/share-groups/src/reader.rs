@@ -73,6 +73,8 @@ impl Reader {
             delivery_limit: settings.delivery_limit,
             // The coordinator notices a crash within a session timeout, and a member an expired lock within a lock.
             grace: settings.session_timeout + settings.lock,
+            max_in_flight: settings.max_in_flight,
+            reach: settings.reach,
         };
         let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
         match start::initialize(&client, &mut snapshot, &audit, demand).await {
@@ -146,6 +148,9 @@ impl Reader {
         if snapshot.topic_id != self.member.topic_id {
             return Err(SourceError::unavailable("the topic was recreated"));
         }
+        if snapshot.partitions.is_empty() {
+            return Err(SourceError::unavailable("no partition has a leader; start the topic's brokers"));
+        }
         let limit = settings::delivery_limit(&self.member.client).await.map_err(classify)?;
         lock(&self.audit).set_delivery_limit(limit);
         self.observe(&mut snapshot).await?;
@@ -181,12 +186,13 @@ impl Reader {
                 "retention deleted records that may be unprocessed; raise the topic's retention"
             );
         }
-        for (partition, _) in snapshot.partitions.iter().filter(|(_, offsets)| offsets.is_blocked) {
+        let blocked = lock(&self.audit).blocked();
+        if !blocked.is_empty() {
             warn!(
                 topic,
-                partition,
-                "an aborted transaction blocks the share group, so every worker reads the partition directly; if this \
-                 lasts, stop all workers once"
+                partitions = ?blocked,
+                "the share group is not advancing, so the worker reads these partitions directly; if this lasts while \
+                 handlers succeed, stop all workers once"
             );
         }
         if !snapshot.offline.is_empty() {
@@ -205,6 +211,9 @@ impl Reader {
                 delivery.identity = delivery.message.id().map(str::to_owned);
                 deliveries.push(delivery);
             }
+        }
+        if !deliveries.is_empty() {
+            lock(&self.audit).delivered();
         }
         Ok(deliveries)
     }

@@ -30,6 +30,10 @@ const PROPAGATION_CHECKS: usize = 50;
 const MIN_DELIVERY_LIMIT: u32 = 2;
 /// The same for the records in flight.
 const MIN_IN_FLIGHT: i64 = 100;
+/// The highest limit of records in flight that a broker allows.
+const MAX_IN_FLIGHT: i64 = 10_000;
+/// Losing or acknowledging a record persists the start offset, so one window would do. The others are a margin.
+const REACH_IN_WINDOWS: i64 = 3;
 
 pub(crate) struct Settings {
     pub lock: Duration,
@@ -38,6 +42,8 @@ pub(crate) struct Settings {
     pub reads_committed: bool,
     /// How many of a partition's records the broker keeps in flight.
     pub max_in_flight: i64,
+    /// How far a delivered record can be ahead of the persisted start offset, apart from the rest of its batch.
+    pub reach: i64,
     /// Whether compaction may leave gaps of any size between offsets.
     pub has_gaps: bool,
     pub retention: Option<Duration>,
@@ -105,7 +111,7 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
         warnings
             .push("compaction can delete a record before it is processed; set cleanup.policy=delete".into());
     }
-    let locks = group.number("share.partition.max.record.locks");
+    let locks: Option<i64> = group.number("share.partition.max.record.locks");
     let milliseconds =
         |name: &str, default: u64| Duration::from_millis(group.number(name).unwrap_or(default));
     Ok(Settings {
@@ -114,6 +120,7 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
         delivery_limit: group.delivery_limit(),
         reads_committed,
         max_in_flight: locks.unwrap_or(MIN_IN_FLIGHT),
+        reach: locks.map_or(MAX_IN_FLIGHT, |locks| REACH_IN_WINDOWS * locks),
         has_gaps: policy != "delete" || locks.is_none(),
         // -1 means unlimited, and does not parse.
         retention: topic

@@ -38,7 +38,7 @@ pub(crate) async fn initialize(
 /// Moves blocked partitions past the records that the workers have read directly. Returns whether it did.
 pub(crate) async fn unblock(client: &Client, snapshot: &Snapshot, audit: &Mutex<Audit>) -> bool {
     let mut starts = Vec::new();
-    for (&partition, offsets) in snapshot.partitions.iter().filter(|(_, offsets)| offsets.is_blocked) {
+    for (&partition, offsets) in snapshot.partitions.iter().filter(|(id, _)| lock(audit).has_stopped(**id)) {
         let verified = lock(audit).verified(partition).filter(|start| Some(*start) > offsets.progress());
         starts.extend(verified.map(|start| (partition, start)));
     }

@@ -6,6 +6,7 @@
 //! Each worker audits every partition. Any worker's bookmark is therefore valid, and the last one stored may win.
 
 mod partition;
+mod standstill;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 use uuid::Uuid;
 
 use self::partition::{Checkpoint, PartitionAudit};
+use self::standstill::Standstill;
 use crate::offsets::{PartitionOffsets, Snapshot};
 
 #[derive(Clone, Copy)]
@@ -24,6 +26,8 @@ pub(crate) struct AuditConfig {
     pub delivery_limit: u32,
     /// How long a lost delivery can take to raise the epoch.
     pub grace: Duration,
+    pub max_in_flight: i64,
+    pub reach: i64,
 }
 
 impl AuditConfig {
@@ -73,13 +77,14 @@ impl Audit {
         }
     }
 
-    /// Returns `TOPIC_ID DELIVERY_LIMIT PARTITION:OFFSET:EPOCH:LEADER_EPOCH:FORCED_TO …`.
+    /// Returns `TOPIC_ID DELIVERY_LIMIT PARTITION:OFFSET:EPOCH:LEADER_EPOCH:FORCED_TO[:STANDSTILL] …`.
     pub fn bookmark(&self) -> String {
         let mut text = format!("{} {}", Uuid::from_bytes(self.topic_id).simple(), self.config.delivery_limit);
         for (partition, audit) in &self.partitions {
             let PartitionAudit { verified: Checkpoint { offset, epoch }, leader_epoch, forced_to, .. } =
                 audit;
             let _infallible = write!(text, " {partition}:{offset}:{epoch}:{leader_epoch}:{forced_to}");
+            text.extend(audit.stopped_at().map(|offset| format!(":{offset}")));
         }
         text
     }
@@ -91,6 +96,29 @@ impl Audit {
 
     pub fn leader_epoch(&self, partition: i32) -> Option<i32> {
         self.partitions.get(&partition).map(|audit| audit.leader_epoch)
+    }
+
+    /// Returns an offset that the group had not reached at an earlier snapshot, and that ends a batch.
+    pub fn reach(&self, partition: i32) -> Option<i64> {
+        self.partitions.get(&partition)?.reach()
+    }
+
+    /// Returns the partitions that are read directly, because the group may deliver nothing more of them.
+    pub fn blocked(&self) -> Vec<i32> {
+        self.partitions.iter().filter(|(_, audit)| audit.direct_to.is_some()).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether records of the partition have waited for a while, and the group has completed none.
+    pub fn has_stopped(&self, partition: i32) -> bool {
+        self.partitions.get(&partition).is_some_and(|audit| audit.stopped_at().is_some())
+    }
+
+    /// Records that the group delivered records to this worker.
+    pub fn delivered(&mut self) {
+        self.partitions
+            .values_mut()
+            .filter_map(|audit| audit.standstill.as_mut())
+            .for_each(Standstill::delivered);
     }
 
     /// Counts the records that wait for a delivery or a reread.
@@ -177,12 +205,16 @@ fn parse(bookmark: &str, topic_id: [u8; 16]) -> Option<(u32, BTreeMap<i32, Parti
     }
     let (limit, mut partitions) = (words.next()?.parse().ok()?, BTreeMap::new());
     for word in words {
-        let [partition, offset, epoch, leader_epoch, forced_to] = word.split(':').collect::<Vec<_>>()[..]
+        let [partition, offset, epoch, leader_epoch, forced_to, ref rest @ ..] =
+            word.split(':').collect::<Vec<_>>()[..]
         else {
             return None;
         };
         let verified = Checkpoint { offset: offset.parse().ok()?, epoch: epoch.parse().ok()? };
-        let audit = PartitionAudit::new(verified, leader_epoch.parse().ok()?, forced_to.parse().ok()?);
+        let mut audit = PartitionAudit::new(verified, leader_epoch.parse().ok()?, forced_to.parse().ok()?);
+        if let Some(offset) = rest.first() {
+            audit.standstill = Some(Standstill::inherited(offset.parse().ok()?));
+        }
         partitions.insert(partition.parse().ok()?, audit);
     }
     Some((limit, partitions))

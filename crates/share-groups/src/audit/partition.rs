@@ -5,11 +5,12 @@ use std::ops::Range;
 use std::time::Instant;
 
 use super::AuditConfig;
+use super::standstill::Standstill;
 use crate::offsets::PartitionOffsets;
 
 /// Beyond this many, checkpoints are further apart, which only widens a reread.
 const MAX_PENDING: usize = 128;
-/// The value of `forced_to` while the group's position is of no use.
+/// The value of `forced_to` until the group reports its position in the current log.
 const UNBOUNDED: i64 = i64::MAX;
 
 /// No record at or after `offset` lost a delivery before the group reached `epoch`.
@@ -24,8 +25,13 @@ pub(super) struct PartitionAudit {
     pub verified: Checkpoint,
     /// The leader epoch of the log to which the offsets refer.
     pub leader_epoch: i32,
-    /// The group may never deliver the records before this offset, so all of them are reread.
+    /// The group may skip any record before this offset, so each is reread once the group has passed it.
     pub forced_to: i64,
+    pub standstill: Option<Standstill>,
+    /// If the group may deliver nothing more, the records before this offset are read directly.
+    pub direct_to: Option<i64>,
+    /// How far the group is, at most.
+    passed: i64,
     stable_end: i64,
     /// Later checkpoints, each with the time by which the broker had completed every record before it.
     pending: VecDeque<(Checkpoint, Option<Instant>)>,
@@ -42,6 +48,9 @@ impl PartitionAudit {
             verified,
             leader_epoch,
             forced_to,
+            standstill: None,
+            direct_to: None,
+            passed: 0,
             stable_end: 0,
             pending: VecDeque::new(),
             completed: 0,
@@ -62,12 +71,22 @@ impl PartitionAudit {
         if is_truncated || offsets.diverged_at.is_some() {
             self.rewind(offsets.diverged_at.unwrap_or(offsets.log_end).min(offsets.log_end));
         }
-        if offsets.is_blocked {
-            self.forced_to = UNBOUNDED;
-        } else if self.forced_to == UNBOUNDED {
-            // A group that is ahead of the log reports no lag.
-            self.forced_to = offsets.progress().unwrap_or(UNBOUNDED);
+        if let Some(progress) = offsets.progress().filter(|_| self.forced_to == UNBOUNDED) {
+            // The group keeps its acknowledgements, which can be anywhere among the records that were in flight.
+            self.forced_to = progress + config.reach;
         }
+        // A group that is ahead of the log reports no lag.
+        self.passed = offsets.progress().unwrap_or(offsets.stable_end).min(offsets.stable_end);
+        self.standstill = Standstill::observe(self.standstill, &offsets, now);
+        let suspect =
+            self.standstill.filter(|standstill| standstill.is_suspect(&offsets, config.max_in_flight));
+        // A retry also stops the group, so the worker reads on only once it has processed the record that the group lacks.
+        self.direct_to =
+            suspect.map(
+                |Standstill { offset, .. }| {
+                    if self.verified.offset > offset { offsets.stable_end } else { offset + 1 }
+                },
+            );
         // A recreated group counts from zero.
         if epoch < self.newest().epoch {
             self.pending.clear();
@@ -112,7 +131,7 @@ impl PartitionAudit {
         deleted.filter(|range| !range.is_empty())
     }
 
-    /// Forgets all offsets from `offset`. The group keeps its position, and so skips the records that reuse them.
+    /// Forgets all offsets from `offset`, which new records may reuse.
     fn rewind(&mut self, offset: i64) {
         self.pending.retain(|(checkpoint, _)| checkpoint.offset <= offset);
         self.verified.offset = self.verified.offset.min(offset);
@@ -134,7 +153,7 @@ impl PartitionAudit {
     /// Returns the next offsets to reread: forced ones, or completed ones that were in flight during too many epochs.
     pub fn suspect(&self, config: &AuditConfig, epoch: i32) -> Option<Range<i64>> {
         let from = self.position();
-        let forced = from..self.forced_to.min(self.stable_end);
+        let forced = from..self.forced_to.min(self.passed).max(self.direct_to.unwrap_or(0));
         if !forced.is_empty() {
             return Some(forced);
         }
@@ -163,6 +182,16 @@ impl PartitionAudit {
     pub fn acknowledged(&mut self, offset: i64) {
         self.unacknowledged.remove(&offset);
         self.advance();
+    }
+
+    /// Returns the offset at which the group has stayed for longer than a job usually takes.
+    pub fn stopped_at(&self) -> Option<i64> {
+        self.standstill.filter(Standstill::has_lasted).map(|standstill| standstill.offset)
+    }
+
+    /// Returns the `reach` of an earlier snapshot, unless it is verified.
+    pub fn reach(&self) -> Option<i64> {
+        self.pending.back().map(|(checkpoint, _)| checkpoint.offset)
     }
 
     fn newest(&self) -> Checkpoint {

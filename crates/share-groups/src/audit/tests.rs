@@ -11,7 +11,8 @@ struct Scene {
 
 impl Scene {
     fn new(bookmark: Option<&str>) -> Self {
-        let config = AuditConfig { delivery_limit: 5, grace: Duration::from_mins(1) };
+        let config =
+            AuditConfig { delivery_limit: 5, grace: Duration::from_mins(1), max_in_flight: 100, reach: 300 };
         Self { audit: Audit::new(config, TOPIC, bookmark), zero: Instant::now(), log_start: 0 }
     }
 
@@ -23,9 +24,17 @@ impl Scene {
     }
 
     fn observe(&mut self, second: u64, epoch: i32, open: Range<i64>) -> Vec<(i32, Range<i64>)> {
-        let elapsed = Duration::from_secs(second);
-        let (taken_at, time) = (self.zero + elapsed, SystemTime::UNIX_EPOCH + elapsed);
-        let offsets = PartitionOffsets {
+        self.observe_offsets(second, epoch, self.offsets(open))
+    }
+
+    /// Observes a group that has also completed `ahead` of the open records.
+    fn observe_ahead(&mut self, second: u64, open: Range<i64>, ahead: i64) {
+        let lag = Some(open.end - open.start - ahead);
+        self.observe_offsets(second, 10, PartitionOffsets { lag, ..self.offsets(open) });
+    }
+
+    fn offsets(&self, open: Range<i64>) -> PartitionOffsets {
+        PartitionOffsets {
             log_start: self.log_start,
             log_end: open.end,
             start: Some(open.start),
@@ -34,7 +43,17 @@ impl Scene {
             later_end: open.end,
             reach: open.end.min(open.start + 300),
             ..PartitionOffsets::default()
-        };
+        }
+    }
+
+    fn observe_offsets(
+        &mut self,
+        second: u64,
+        epoch: i32,
+        offsets: PartitionOffsets,
+    ) -> Vec<(i32, Range<i64>)> {
+        let elapsed = Duration::from_secs(second);
+        let (taken_at, time) = (self.zero + elapsed, SystemTime::UNIX_EPOCH + elapsed);
         let snapshot = Snapshot {
             taken_at,
             time,
@@ -141,4 +160,73 @@ fn retention_that_overtakes_the_group_between_snapshots_is_reported() {
     scene.log_start = 20;
     assert_eq!(scene.observe(20, 10, 30..50), [(0, 5..20)]);
     assert!(scene.observe(30, 10, 30..50).is_empty());
+}
+
+#[test]
+fn a_partition_is_read_directly_while_completed_records_fill_its_window() {
+    let mut scene = Scene::new(None);
+    scene.observe_ahead(0, 0..500, 100);
+    assert!(scene.audit.suspects().is_empty());
+    scene.observe_ahead(10, 0..500, 100);
+    scene.audit.reread(0, [], 0..101);
+    scene.observe_ahead(20, 0..500, 100);
+    assert_eq!(scene.audit.suspects(), [(0, 101..500)]);
+    // Neither retention nor records that arrive during a snapshot unblock it.
+    scene.log_start = 200;
+    let offsets = PartitionOffsets { lag: Some(500), later_end: 620, ..scene.offsets(0..600) };
+    scene.observe_offsets(30, 10, offsets);
+    assert_eq!(scene.audit.suspects(), [(0, 200..600)]);
+    scene.observe_ahead(40, 300..600, 0);
+    assert!(scene.audit.suspects().is_empty());
+}
+
+#[test]
+fn a_long_retry_causes_a_reread_of_its_window_only() {
+    let mut scene = Scene::new(None);
+    scene.observe_ahead(0, 0..500, 100);
+    scene.observe_ahead(10, 0..500, 100);
+    assert_eq!(scene.audit.suspects(), [(0, 0..101)]);
+    scene.audit.reread(0, [0], 0..101);
+    scene.observe_ahead(600, 0..500, 100);
+    assert!(scene.audit.suspects().is_empty());
+}
+
+#[test]
+fn a_lag_that_no_worker_reduces_is_read_after_a_reconnect() {
+    let mut scene = Scene::new(None);
+    scene.observe_ahead(0, 3..50, 0);
+    let early = scene.audit.bookmark();
+    scene.observe_ahead(10, 3..50, 0);
+    assert!(scene.audit.suspects().is_empty());
+    let late = scene.audit.bookmark();
+    for (bookmark, is_busy, is_read) in [(&early, false, false), (&late, true, false), (&late, false, true)] {
+        let mut scene = Scene::new(Some(bookmark));
+        scene.observe_ahead(0, 3..50, 0);
+        assert!(scene.audit.suspects().is_empty());
+        if is_busy {
+            scene.audit.delivered();
+        }
+        scene.observe_ahead(10, 3..50, 0);
+        assert_eq!(scene.audit.suspects(), Vec::from_iter(is_read.then_some((0, 3..4))));
+    }
+}
+
+#[test]
+fn after_a_leader_change_a_window_of_records_is_reread_behind_the_group() {
+    let mut scene = Scene::with_backlog();
+    let offsets = PartitionOffsets { lag: Some(990), diverged_at: Some(20), ..scene.offsets(0..1_000) };
+    scene.observe_offsets(10, 10, offsets);
+    assert_eq!(scene.audit.suspects(), [(0, 0..10)]);
+    scene.observe_ahead(20, 900..1_000, 0);
+    assert_eq!(scene.audit.suspects(), [(0, 0..310)]);
+}
+
+#[test]
+fn a_leader_change_counts_until_the_group_reports_its_position() {
+    let mut scene = Scene::new(None);
+    scene.observe_ahead(0, 5_000..5_000, 0);
+    let offsets = PartitionOffsets { start: None, diverged_at: Some(4_990), ..scene.offsets(0..4_990) };
+    scene.observe_offsets(10, 10, offsets);
+    scene.observe_ahead(20, 5_020..5_020, 0);
+    assert_eq!(scene.audit.suspects(), [(0, 4_990..5_020)]);
 }

@@ -3,14 +3,15 @@
 use std::ops::Range;
 
 use anyhow::Result;
+use handstamp::source::Settle;
 use handstamp::{Message, Source};
 use handstamp_brokers::Queue;
 use handstamp_brokers::share_groups::ShareTopic;
 use krafka::auth::AuthConfig;
 
-use crate::calls::{eventually, numbered, take};
+use crate::calls::{eventually, numbered, numbers, settle, take};
 use crate::server::Server;
-use crate::{LIMIT, drain, open};
+use crate::{LIMIT, drain, open, publish_in_one_batch};
 
 const ROUND: u32 = 300;
 
@@ -67,8 +68,7 @@ async fn reading_continues_while_any_one_broker_is_down() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_that_reuse_the_offsets_of_a_truncated_log_are_read() -> Result<()> {
     let broker = Server::start(&[], Vec::new())?;
-    let topic =
-        ShareTopic::create_at(&broker.variable("KAFKA_BROKERS")?, AuthConfig::plaintext(), 1, LIMIT).await?;
+    let topic = topic_on(&broker).await?;
     let segment = broker.first_segment(&topic.name);
     topic.publish(&numbered(0..5)).await?;
     let length = segment.metadata()?.len();
@@ -85,5 +85,54 @@ async fn records_that_reuse_the_offsets_of_a_truncated_log_are_read() -> Result<
     // The log passes its former end before any worker looks.
     topic.publish(&numbered(100..108)).await?;
     assert_eq!(drain(&open(&topic, bookmark).await?, 100..108).await?, (100..108).collect());
+    Ok(())
+}
+
+async fn topic_on(broker: &Server) -> Result<ShareTopic> {
+    ShareTopic::create_at(&broker.variable("KAFKA_BROKERS")?, AuthConfig::plaintext(), 1, LIMIT).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offsets_that_were_acknowledged_out_of_order_before_a_truncation_are_read() -> Result<()> {
+    let broker = Server::start(&[], Vec::new())?;
+    let topic = topic_on(&broker).await?;
+    let segment = broker.first_segment(&topic.name);
+    topic.publish(&numbered(0..5)).await?;
+    let length = segment.metadata()?.len();
+    topic.publish(&numbered(5..20)).await?;
+    let source = open(&topic, None).await?;
+    let mut held = take(&source, 20).await?;
+    held.retain(|delivery| numbers(std::slice::from_ref(delivery))[0] >= 15);
+    assert_eq!(settle(&source, &held, Settle::Ack).await, "Done");
+    let bookmark = source.backlog().await?.bookmark;
+    source.close().await;
+
+    broker.run(&["kill"])?;
+    std::fs::File::options().write(true).open(segment)?.set_len(length)?;
+    broker.run(&["up"])?;
+    topic.publish(&numbered(105..125)).await?;
+    let seen = drain(&open(&topic, bookmark).await?, 105..125).await?;
+    assert_eq!(seen, (0..5).chain(105..125).collect());
+    Ok(())
+}
+
+/// The new leader cannot move the start offset past the acknowledged records, and they fill its window.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_restart_during_a_retry_blocks_nothing() -> Result<()> {
+    let broker = Server::start(&[], Vec::new())?;
+    let topic = topic_on(&broker).await?;
+    topic.configure("share.partition.max.record.locks", "100").await?;
+    publish_in_one_batch(&topic, 0..150).await?;
+    let source = open(&topic, None).await?;
+    let mut held = take(&source, 150).await?;
+    held.retain(|delivery| numbers(std::slice::from_ref(delivery)) != [0]);
+    assert_eq!(settle(&source, &held, Settle::Ack).await, "Done");
+
+    broker.run(&["kill"])?;
+    broker.run(&["up"])?;
+    drain(&source, 0..1).await?;
+    // More than a leader change causes to be reread.
+    topic.publish(&numbered(150..1_000)).await?;
+    assert!(drain(&source, 150..1_000).await?.contains(&999));
     Ok(())
 }

@@ -19,6 +19,7 @@ use handstamp::source::{Delivery, Demand, Settle};
 use handstamp::{Message, ShareGroup, Source};
 use handstamp_brokers::Queue;
 use handstamp_brokers::share_groups::ShareTopic;
+use krafka::Record;
 
 type Received = Delivery<<ShareGroup as Source>::Receipt>;
 
@@ -34,6 +35,15 @@ async fn topic_with(payloads: &[&str]) -> Result<ShareTopic> {
     let topic = ShareTopic::create(1, LIMIT).await?;
     topic.publish(&payloads.iter().copied().map(message).collect::<Vec<_>>()).await?;
     Ok(topic)
+}
+
+async fn publish_in_one_batch(topic: &ShareTopic, numbers: Range<u32>) -> Result<()> {
+    let producer =
+        topic.cluster.producer().metrics_push(false).linger(100 * WAIT).batch_size(1 << 20).build().await?;
+    for number in numbers {
+        drop(producer.enqueue(Record::new(&topic.name, number.to_string())).await?);
+    }
+    Ok(producer.flush().await?)
 }
 
 async fn open(topic: &ShareTopic, bookmark: Option<String>) -> Result<ShareGroup> {

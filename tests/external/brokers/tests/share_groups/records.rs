@@ -13,7 +13,7 @@ use krafka::admin::{
 use krafka::producer::TransactionalProducer;
 
 use crate::calls::{eventually, headers, numbered, numbers, opened, settle, take};
-use crate::{LIMIT, WAIT, crash_until_archived, drain, open, receive, topic_with};
+use crate::{LIMIT, WAIT, crash_until_archived, drain, open, publish_in_one_batch, receive, topic_with};
 
 async fn configure_topic(topic: &ShareTopic, name: &str, value: &str) -> Result<()> {
     let changes = vec![(ConfigResource::topic(&topic.name), vec![ConfigOp::set(name, value)])];
@@ -168,12 +168,7 @@ async fn records_deleted_before_their_delivery_are_reported_once() -> Result<()>
 async fn the_bookmark_covers_the_whole_of_a_large_batch() -> Result<()> {
     let topic = topic_with(&[]).await?;
     topic.configure("share.partition.max.record.locks", "100").await?;
-    let producer =
-        topic.cluster.producer().metrics_push(false).linger(100 * WAIT).batch_size(1 << 20).build().await?;
-    for number in 0..1_000 {
-        drop(producer.enqueue(Record::new(&topic.name, number.to_string())).await?);
-    }
-    producer.flush().await?;
+    publish_in_one_batch(&topic, 0..1_000).await?;
     let survivor = opened(&topic).await?;
     // The broker hands out the whole batch, although it is ten times its limit.
     for _ in 0..3 {
