@@ -188,6 +188,7 @@ pub(crate) struct MessageResponse {
 #[derive(Deserialize)]
 pub(crate) struct StoredMessage {
     pub seq: u64,
+    pub time: String,
 }
 
 /// A stream's confirmation that it has stored a message, now or earlier.

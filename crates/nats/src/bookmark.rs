@@ -31,8 +31,8 @@ pub(crate) async fn first_sequence(
         let later = first_stored_since(connection, name, time).await?;
         return Ok(Some(later.unwrap_or(u64::MAX).min(floor.min(state.last_seq) + 1)));
     }
-    // Without their `Z`, these UTC times sort as text. A recreated stream has only later messages.
-    if floor > 0 && state.messages > 0 && state.first_ts.trim_end_matches('Z') < time.trim_end_matches('Z') {
+    // A recreated stream has only later messages.
+    if floor > 0 && state.messages > 0 && precedes(&state.first_ts, time) {
         return Err(SourceError::Misconfigured(format!(
             "the stream was restored without its durable consumer, which had processed the messages up to sequence \
              {floor} at {time}; create it with the `opt_start_seq` of the first unprocessed message"
@@ -48,10 +48,16 @@ async fn first_stored_since(
 ) -> Result<Option<u64>, SourceError> {
     let request = json!({ "start_time": time, "next_by_subj": ">", "no_hdr": true });
     match connection.call::<MessageResponse>(&format!("STREAM.MSG.GET.{stream}"), Some(request)).await? {
-        Ok(response) => Ok(Some(response.message.seq)),
+        // A server that does not know `start_time` returns its first message.
+        Ok(MessageResponse { message }) => Ok((!precedes(&message.time, time)).then_some(message.seq)),
         Err(error) if error.err_code == ApiError::MESSAGE_NOT_FOUND => Ok(None),
         Err(error) => Err(error.classify()),
     }
+}
+
+/// Compares the server's UTC times, which sort as text without their `Z`.
+fn precedes(time: &str, other: &str) -> bool {
+    time.trim_end_matches('Z') < other.trim_end_matches('Z')
 }
 
 fn parse(bookmark: &str) -> Option<(u64, &str, &str)> {
