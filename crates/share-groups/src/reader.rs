@@ -22,6 +22,8 @@ use crate::survey::survey;
 use crate::{lock, records, reread, start};
 
 const REREAD_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The most that one fetch asks for. The client holds a response several times over while it decodes it.
+const FETCH_BYTES: usize = 2 << 20;
 
 /// A record's position, and what acknowledges it.
 #[derive(Debug)]
@@ -94,7 +96,7 @@ impl Reader {
             member,
             coordinator,
             settings,
-            max_bytes: demand.max_bytes,
+            max_bytes: demand.max_bytes.min(FETCH_BYTES),
             audit: Arc::new(Mutex::new(audit)),
             observing: tokio::sync::Mutex::default(),
             turns: Mutex::default(),

@@ -71,7 +71,7 @@ async fn survey_partition(
     match batch_end {
         Ok(end) => offsets.reach = end.min(offsets.log_end),
         Err(error) => {
-            debug!(partition, %error, "failed to find the end of a batch; using the end of the log")
+            debug!(partition, %error, "failed to find the end of a batch; using the end of the log");
         }
     }
     Ok(())
