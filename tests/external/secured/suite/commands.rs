@@ -107,6 +107,8 @@ async fn every_command_works() {
         &format!("progress reset forward --topic {input} --to-start --yes"),
         "progress drop forward --topic other",
         "consumers list",
+        "consumers pause forward",
+        "consumers resume forward",
         // Text keys cannot be moved to daily tables.
         "forget forward refused --reason test --yes",
         "forget forward relayed --reason test --yes",
