@@ -3,15 +3,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures_util::future::try_join_all;
 use handstamp_tests::TestTopic;
 use sqlx::PgPool;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::kills::kill_all;
 use crate::faults::ledger::Fate;
-use crate::faults::process::WAIT_TIMEOUT;
+use crate::faults::process::{WAIT_TIMEOUT, WorkerProcess};
 use crate::faults::scenario::{Expects, Fault, Quota, Scenario};
-use crate::faults::testbed::{Setup, WorkerSpec};
+use crate::faults::testbed::{Setup, Testbed, WorkerSpec};
 use crate::faults::trial::Trial;
 use crate::faults::worker::Deposit;
 
@@ -27,13 +28,26 @@ pub const SCENARIO: Scenario = Scenario {
     run: |trial| Box::pin(run(trial)),
 };
 
+/// Makes a relay wait to delete the events that it has sent, while another session holds advisory lock 25.
+const GATE: &str = "
+    CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS
+        'BEGIN PERFORM pg_advisory_xact_lock_shared(25); RETURN OLD; END';
+    CREATE TRIGGER gate BEFORE DELETE ON handstamp.outbox FOR EACH ROW EXECUTE FUNCTION gate()";
+
 /// Each service has its own database and group. The first service's workers also relay the events that it publishes.
 async fn run(trial: Arc<Trial>) -> Result<()> {
     let second = trial.testbed(Setup::default().rate(0)).await?;
     let first = trial.testbed(Setup::default().rate(500).passing_on(second.topic.name())).await?;
-    let specs = || ["0", "1", "2"].map(WorkerSpec::fixed).into();
-    let (senders, receivers) =
+    let specs = || Vec::from(["0", "1", "2"].map(WorkerSpec::fixed));
+    sqlx::raw_sql(GATE).execute(first.database.pool()).await?;
+    let (mut senders, receivers) =
         tokio::try_join!(kill_all(&trial, &first, specs()), kill_all(&trial, &second, specs()))?;
+    // A kill at a random moment rarely falls between a send and its delete.
+    for _ in 0..trial.asked(Fault::EventsSentAgain) {
+        kill_after_a_send(&first, senders).await?;
+        trial.injected(Fault::EventsSentAgain);
+        senders = specs().iter().map(|spec| first.spawn_worker(spec)).collect();
+    }
     let ledger = Arc::clone(&first.ledger);
     // Some are never applied.
     let enough = trial.asked(Fault::EventsPassedOn) * 102 / 100;
@@ -62,6 +76,24 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
     }
     second.ledger.found(events, logs);
     trial.close(second, receivers).await
+}
+
+/// Kills the workers while one of them has sent events and not yet deleted them.
+async fn kill_after_a_send(testbed: &Testbed, mut workers: Vec<WorkerProcess>) -> Result<()> {
+    try_join_all(workers.iter_mut().map(|worker| worker.until_done(1))).await?;
+    let mut gate = testbed.database.pool().begin().await?;
+    sqlx::query("SELECT pg_advisory_xact_lock(25)").execute(&mut *gate).await?;
+    let waits = "SELECT EXISTS (SELECT FROM pg_locks
+        WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))";
+    let relay_waits = async {
+        while !sqlx::query_scalar::<_, bool>(waits).fetch_one(&mut *gate).await? {
+            sleep(Duration::from_millis(20)).await;
+        }
+        anyhow::Ok(())
+    };
+    timeout(WAIT_TIMEOUT, relay_waits).await.context("no relay sends")??;
+    try_join_all(workers.into_iter().map(WorkerProcess::kill)).await?;
+    Ok(gate.rollback().await?)
 }
 
 /// The numbers of the events in a topic, by partition.
