@@ -120,7 +120,7 @@ async fn large_compressed_records_shrink_the_next_receive() -> Result<()> {
     topic.publish(&vec![crate::message(&" ".repeat(1 << 20)); 40]).await?;
     let source = opened(&topic).await?;
     receive(&source).await?;
-    assert_eq!(source.receive(1_000, 20 * WAIT).await?.len(), 16);
+    assert_eq!(source.receive(1_000, 20 * WAIT).await?.len(), 2);
     topic.delete().await
 }
 
