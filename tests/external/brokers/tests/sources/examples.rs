@@ -83,7 +83,10 @@ async fn applies_each_deposit_once(
     eventually(async || Ok(count(waiting).await? > 0)).await?;
     interrupt()?;
     blocker.rollback().await?;
-    eventually(async || Ok(count("SELECT count(DISTINCT amount) FROM deposits").await? == deposits)).await?;
+    // Only time without progress counts.
+    for step in (100..=deposits).step_by(100) {
+        eventually(async || Ok(count("SELECT count(DISTINCT amount) FROM deposits").await? >= step)).await?;
+    }
     worker.kill().await?;
     assert_eq!(count("SELECT count(*) FROM deposits").await?, deposits);
     sqlx::raw_sql(AssertSqlSafe(format!(r#"DROP DATABASE "{name}" WITH (FORCE)"#))).execute(&server).await?;
