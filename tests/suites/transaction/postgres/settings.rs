@@ -15,7 +15,8 @@ handler!(TellsSettings, Options::new().timeout_ms(2_000), |(EventId(_), ()): (Ev
     sqlx::query(
         "INSERT INTO effect SELECT current_setting('synchronous_commit') || ' ' ||
              current_setting('statement_timeout') || ' ' || current_setting('lock_timeout') || ' ' ||
-             current_setting('idle_in_transaction_session_timeout')",
+             current_setting('idle_in_transaction_session_timeout') || ' ' ||
+             current_setting('client_connection_check_interval')",
     )
     .execute(conn)
     .await?;
@@ -41,7 +42,7 @@ async fn settings_of(role: &[(&str, &str)]) -> String {
 #[tokio::test]
 async fn limits_are_set_above_the_handlers_own() {
     let settings = settings_of(&[]).await;
-    assert_eq!(settings, "on 3s 5s 7s");
+    assert_eq!(settings, "on 3s 5s 7s 1s");
 }
 
 #[tokio::test]
@@ -64,14 +65,15 @@ async fn the_roles_shorter_limits_win() {
         ("statement_timeout", "900ms"),
         ("lock_timeout", "600ms"),
         ("idle_in_transaction_session_timeout", "6s"),
+        ("client_connection_check_interval", "200ms"),
     ];
     let settings = settings_of(&shorter).await;
-    assert_eq!(settings, "on 900ms 600ms 6s");
+    assert_eq!(settings, "on 900ms 600ms 6s 200ms");
 }
 
 #[tokio::test]
 async fn a_lock_wait_ends_before_the_roles_statement_timeout() {
-    assert_eq!(settings_of(&[("statement_timeout", "2s")]).await, "on 2s 1500ms 7s");
+    assert_eq!(settings_of(&[("statement_timeout", "2s")]).await, "on 2s 1500ms 7s 1s");
 }
 
 #[tokio::test]
@@ -80,9 +82,10 @@ async fn the_roles_longer_limits_are_overridden() {
         ("statement_timeout", "1min"),
         ("lock_timeout", "1h"),
         ("idle_in_transaction_session_timeout", "2d"),
+        ("client_connection_check_interval", "1min"),
     ];
     let settings = settings_of(&longer).await;
-    assert_eq!(settings, "on 3s 5s 7s");
+    assert_eq!(settings, "on 3s 5s 7s 1s");
 }
 
 #[tokio::test]

@@ -1,8 +1,7 @@
 use std::time::Duration;
 
-use sqlx::PgConnection;
+use sqlx::{AssertSqlSafe, PgConnection, query_as};
 
-use crate::store::schema::query_as;
 use handstamp_flow::Millis;
 
 /// A cache of a connection's settings outside any transaction.
@@ -24,6 +23,8 @@ pub struct Settings {
     statement: Limit,
     lock: Limit,
     idle: Limit,
+    /// `client_connection_check_interval`, if the server supports it.
+    client_check: Option<Limit>,
     is_serializable: bool,
     /// Whether the database has a trigger or constraint that can run at COMMIT.
     has_deferred_triggers: bool,
@@ -31,6 +32,12 @@ pub struct Settings {
 
 /// A timeout in milliseconds. 0 disables it.
 type Limit = i64;
+
+/// How often a running statement checks that the worker is still connected. Without the check, the statement of a dead
+/// worker or a closed connection keeps its keys until it ends.
+const CLIENT_CHECK: Limit = 1_000;
+/// Servers on some other systems refuse `client_connection_check_interval`.
+const CAN_CHECK_CLIENT: &str = "version() LIKE '%linux%'";
 
 impl SessionCache {
     /// Returns whether the connection is known to default to SERIALIZABLE.
@@ -72,26 +79,30 @@ impl SessionCache {
 
 impl Settings {
     async fn read(connection: &mut PgConnection) -> sqlx::Result<Self> {
-        let (remote_apply, statement, lock, idle, is_serializable, has_deferred_triggers): (
-            bool,
-            Limit,
-            Limit,
-            Limit,
-            bool,
-            bool,
-        ) = query_as(READ).fetch_one(connection).await?;
+        let limits = ["statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"]
+            .map(|setting| format!("({})::int8", in_milliseconds(setting)));
+        let read = format!(
+            "SELECT current_setting('synchronous_commit') = 'remote_apply', {},
+                    CASE WHEN {CAN_CHECK_CLIENT} THEN ({})::int8 END,
+                    current_setting('default_transaction_isolation') = 'serializable',
+                    EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable)",
+            limits.join(", "),
+            in_milliseconds("client_connection_check_interval")
+        );
+        let (remote_apply, statement, lock, idle, client_check, is_serializable, has_deferred_triggers) =
+            query_as(AssertSqlSafe(read)).fetch_one(connection).await?;
         let synchronous_commit = if remote_apply { "remote_apply" } else { "on" };
-        Ok(Self { synchronous_commit, statement, lock, idle, is_serializable, has_deferred_triggers })
+        Ok(Self {
+            synchronous_commit,
+            statement,
+            lock,
+            idle,
+            client_check,
+            is_serializable,
+            has_deferred_triggers,
+        })
     }
 }
-
-const READ: &str = "
-SELECT current_setting('synchronous_commit') = 'remote_apply',
-       (extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int8,
-       (extract(epoch FROM current_setting('lock_timeout')::interval) * 1000)::int8,
-       (extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000)::int8,
-       current_setting('default_transaction_isolation') = 'serializable',
-       EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable)";
 
 /// A transaction's server-side timeouts.
 struct Limits {
@@ -113,12 +124,15 @@ impl Limits {
     }
 
     fn compared_with(&self, settings: &Settings) -> String {
-        let Settings { synchronous_commit, statement, lock, idle, .. } = settings;
+        let Settings { synchronous_commit, statement, lock, idle, client_check, .. } = settings;
         let lock = shorter(shorter(self.lock, *lock), statement - statement / 4);
         let (statement, idle) = (shorter(self.statement, *statement), shorter(self.idle, *idle));
+        let client_check = client_check.map_or_else(String::new, |theirs| {
+            format!("; SET LOCAL client_connection_check_interval = {}", shorter(CLIENT_CHECK, theirs))
+        });
         format!(
             "SET LOCAL synchronous_commit = {synchronous_commit}; SET LOCAL statement_timeout = {statement}; \
-             SET LOCAL lock_timeout = {lock}; SET LOCAL idle_in_transaction_session_timeout = {idle}"
+             SET LOCAL lock_timeout = {lock}; SET LOCAL idle_in_transaction_session_timeout = {idle}{client_check}"
         )
     }
 
@@ -131,10 +145,12 @@ impl Limits {
             in_milliseconds("statement_timeout")
         );
         let idle = at_most("idle_in_transaction_session_timeout", self.idle);
+        let client_check = at_most("client_connection_check_interval", CLIENT_CHECK);
         // The lock timeout comes first, because it reads the connection's own statement timeout.
         format!(
             "SELECT set_config('synchronous_commit', CASE current_setting('synchronous_commit') \
-             WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true), {lock}, {statement}, {idle}"
+             WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true), {lock}, {statement}, {idle}, \
+             CASE WHEN {CAN_CHECK_CLIENT} THEN {client_check} END"
         )
     }
 }
