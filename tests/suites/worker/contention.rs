@@ -134,6 +134,45 @@ async fn a_deferred_trigger_that_catches_every_error_loses_no_write() {
     a_trigger_sees_every_event("CONSTRAINT TRIGGER add AFTER INSERT ON effects INITIALLY DEFERRED").await;
 }
 
+/// For one event, locks account 1 and later writes to `audit`.
+#[idempotent(consumer = "audited", key = header("event_id"))]
+async fn audited(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    if event == event_id(40) {
+        credit(1, conn).await?;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        sqlx::query("INSERT INTO audit DEFAULT VALUES").execute(conn).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_deferred_trigger_that_is_created_during_a_batch_cannot_swallow_a_deadlock() {
+    let fixture = fixture_with(1, (0..50).map(|_| (Vec::new(), 0))).await;
+    let pool = fixture.database.pool();
+    sqlx::raw_sql("CREATE TABLE audit ()").execute(pool).await.unwrap();
+    let mut connection = fixture.connect().await;
+    let mut application = connection.begin().await.unwrap();
+    // Only the worker looks for the deadlock.
+    sqlx::raw_sql("SET LOCAL deadlock_timeout = '1 h'").execute(&mut *application).await.unwrap();
+    credit(0, &mut application).await.unwrap();
+    let mut worker = Running::start(fixture.worker().consume::<audited>(fixture.topic.name()));
+    let touched = "SELECT xmax <> 0 OR balance > 0 FROM accounts WHERE id = 1";
+    while !sqlx::query_scalar::<_, bool>(touched).fetch_one(&mut *application).await.unwrap() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let trigger = "
+        CREATE FUNCTION add() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN UPDATE accounts SET balance = balance + 1 WHERE id = 0; RETURN NULL;
+        EXCEPTION WHEN OTHERS THEN RETURN NULL; END $$;
+        CREATE CONSTRAINT TRIGGER add AFTER INSERT ON audit INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION add()";
+    sqlx::raw_sql(trigger).execute(pool).await.unwrap();
+    credit(1, &mut application).await.unwrap();
+    application.commit().await.unwrap();
+    worker.until_done(50).await;
+    let total = sqlx::query_scalar::<_, i32>("SELECT balance FROM accounts WHERE id = 0");
+    assert_eq!(total.fetch_one(pool).await.unwrap(), 2);
+}
+
 /// Writes its transaction's id in each of two savepoints.
 #[idempotent(consumer = "savepoints", key = header("event_id"))]
 async fn with_savepoints(conn: &mut PgConnection) -> sqlx::Result<()> {

@@ -76,3 +76,22 @@ async fn a_batch_does_not_mistake_the_probes_of_others_for_a_fallback() {
                 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
     assert_eq!(sqlx::query_scalar::<_, i64>(left).fetch_one(&database.pool).await.unwrap(), 0);
 }
+
+#[tokio::test]
+async fn a_batch_that_has_run_its_deferred_triggers_waits_for_its_progress_row() {
+    let (database, consumer) = (new_database().await, Consumer::of::<scripted>(&()));
+    let trigger = "
+        CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER nothing AFTER INSERT ON effect INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION nothing()";
+    execute(&database, trigger).await;
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    let worker = (consumer, assigned, Connections::keeping(&database.pool));
+    let mut sibling = database.pool.begin().await.unwrap();
+    sqlx::raw_sql("SELECT FROM handstamp.progress FOR UPDATE").execute(&mut *sibling).await.unwrap();
+    let released = sqlx::raw_sql("SELECT pg_sleep(1.5); ROLLBACK").execute(&mut *sibling);
+    let (done, released) = tokio::join!(run(&worker, 0, "SELECT"), released);
+    released.unwrap();
+    done.unwrap();
+    assert_eq!(worker.1.progress().await.next, 2);
+}

@@ -26,6 +26,8 @@ pub struct Watched {
     pub limits: LockLimits,
     /// How long COMMIT may wait for a lock.
     pub commit_patience: Option<Millis>,
+    /// The wait after which the server looks for a deadlock of COMMIT, unless no deferred trigger is left to run.
+    pub commit_deadlock: Option<Millis>,
     /// Whether it calls the handler for a batch.
     pub is_batch: bool,
 }
@@ -141,7 +143,7 @@ impl<DB: Store> LockWatcher<DB> {
     }
 
     async fn commit_interruption(&mut self) {
-        let (patience, deadlock) = (self.watched.commit_patience, self.watched.limits.deadlock);
+        let (patience, deadlock) = (self.watched.commit_patience, self.watched.commit_deadlock);
         let watch = |patience| LockWatch::new(LockLimits { patience, ..LockLimits::default() });
         // A deferred trigger could catch a deadlock error, but not a cancellation before it.
         if let Some(early) =

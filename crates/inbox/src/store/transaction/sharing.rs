@@ -60,7 +60,7 @@ pub trait SharingStore: ClaimStore {
     /// Compares the transaction with its state at [`Self::enter_batch`]. The last inspection also runs deferred triggers.
     fn inspect_batch(
         _connection: &mut Self::Connection,
-        _mark: &Self::Mark,
+        _mark: &mut Self::Mark,
         _is_last: bool,
     ) -> impl Future<Output = sqlx::Result<Inspection>> + Send {
         async { Ok(Inspection::default()) }

@@ -14,6 +14,7 @@ impl LockStore for Postgres {
             transaction,
             limits: state.locks,
             commit_patience: state.lock_timeout,
+            commit_deadlock: state.commit_deadlock,
             is_batch: state.batch.is_some(),
         })
     }

@@ -42,6 +42,8 @@ pub struct TransactionState {
     role_is_switched: bool,
     /// The lock timeout that it began with.
     lock_timeout: Option<Millis>,
+    /// The deadlock timeout, while a deferred trigger may still run at COMMIT.
+    commit_deadlock: Option<Millis>,
     /// The limits on its lock waits now.
     locks: LockLimits,
     /// Set once it has a batch's lock timeout.
@@ -128,11 +130,9 @@ impl ClaimStore for Postgres {
         (mark.xid, mark.batch) = (Some(xid), batch);
         if !mark.is_joined {
             mark.lock_timeout = settings::milliseconds(&lock_timeout);
-            mark.locks = LockLimits {
-                timeout: mark.lock_timeout,
-                patience: None,
-                deadlock: settings::milliseconds(&deadlock_timeout),
-            };
+            mark.commit_deadlock = settings::milliseconds(&deadlock_timeout);
+            mark.locks =
+                LockLimits { timeout: mark.lock_timeout, patience: None, deadlock: mark.commit_deadlock };
         }
         // A sweep may have pruned a key since the snapshot, which then lacks the new cutoff. The lock fails in that
         // case.

@@ -126,7 +126,7 @@ impl SharingStore for Postgres {
 
     async fn inspect_batch(
         connection: &mut PgConnection,
-        state: &TransactionState,
+        state: &mut TransactionState,
         is_last: bool,
     ) -> sqlx::Result<Inspection> {
         let mut script =
@@ -134,6 +134,7 @@ impl SharingStore for Postgres {
         if is_last {
             // Deferred triggers wait for locks too, and at COMMIT the batch could no longer be rolled back.
             script.push_str("; SET CONSTRAINTS ALL IMMEDIATE");
+            state.commit_deadlock = None;
             if connection.server_version_num() >= Some(160_000) {
                 script.push_str(COUNT_SUBTRANSACTIONS);
             }
