@@ -1,6 +1,6 @@
 use std::pin::pin;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, maybe_done};
 use sqlx::{Pool, Transaction};
 
 use super::call::caught;
@@ -192,8 +192,10 @@ impl<DB: Store> Consumer<DB> {
         connections: &Connections<DB>,
         messages: &[&Message],
         job: &Job,
-        mut cancel: Cancel<'_>,
+        cancel: Cancel<'_>,
     ) -> Result<JobDone, JobFailure> {
+        // A job can begin another transaction after it was cancelled, which must then see the cancellation too.
+        let mut cancel: Cancel<'_> = Box::pin(maybe_done(cancel));
         let decoded = format::decode_all(self.spec().format, messages, job, cancel.as_mut()).await;
         let (decoded, job) = match (decoded, &job.task, &job.origin) {
             // The broker may be about to drop this message, so parking cannot wait for the schema registry.

@@ -2,13 +2,14 @@
 
 use std::future::pending;
 
-use handstamp::idempotent;
+use handstamp::{FailureKind, Inbox, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
 use handstamp_inbox::store::Connections;
 use sqlx::{AssertSqlSafe, PgConnection};
+use tokio::sync::Notify;
 
 use super::{Store, execute, new_database};
-use crate::messages::Assigned;
+use crate::messages::{Assigned, kind, message, run_alone};
 
 #[idempotent(consumer = "scripted", key = header("event_id"))]
 async fn scripted(message: handstamp::Message, conn: &mut PgConnection) -> sqlx::Result<()> {
@@ -94,4 +95,23 @@ async fn a_batch_that_has_run_its_deferred_triggers_waits_for_its_progress_row()
     released.unwrap();
     done.unwrap();
     assert_eq!(worker.1.progress().await.next, 2);
+}
+
+static WAS_DENIED: Notify = Notify::const_new();
+
+#[idempotent(consumer = "denied", key = header("event_id"))]
+async fn ignores_a_denial(inbox: &mut Inbox<Store>) -> sqlx::Result<()> {
+    sqlx::raw_sql("SET LOCAL ROLE pg_read_all_settings").execute(&mut **inbox).await?;
+    inbox.store_result(&1).await.expect_err("the role may not write to the inbox");
+    WAS_DENIED.notify_one();
+    pending().await
+}
+
+#[tokio::test]
+async fn a_job_stays_cancelled_when_a_role_change_makes_it_begin_again() {
+    let (database, consumer) = (new_database().await, Consumer::of::<ignores_a_denial>(&()));
+    Assigned::new(&database.pool, &consumer).await;
+    let (connections, cancel) = (Connections::keeping(&database.pool), async { WAS_DENIED.notified().await });
+    let ended = run_alone(&consumer, &connections, &message("evt-1"), &Job::direct(), cancel).await;
+    assert_eq!(kind(ended), FailureKind::Cancelled);
 }
