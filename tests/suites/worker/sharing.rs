@@ -18,6 +18,11 @@ async fn sleeper(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Resu
     write_effect(conn, &event, 1).await
 }
 
+#[idempotent(consumer = "writer", key = header("event_id"), timeout = "10 minutes")]
+async fn writer(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    write_effect(conn, &event, 1).await
+}
+
 #[idempotent(consumer = "later", key = header("event_id"), mode = stored, workers = 1, timeout = "10 minutes")]
 async fn later(conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("SELECT pg_advisory_xact_lock_shared(7)").execute(conn).await.map(drop)
@@ -38,18 +43,34 @@ async fn round(fixture: &WorkerFixture, offset: i32) {
     fixture.topic.produce_all((0..PARTITIONS).map(|partition| record(partition, offset))).await;
 }
 
-#[tokio::test]
-async fn a_slow_statement_releases_the_other_partitions_of_its_transaction() {
-    let fixture = WorkerFixture::new(PARTITIONS).await;
-    let mut worker =
-        Running::start(fixture.worker().max_connections(4).consume::<sleeper>(fixture.topic.name()));
+/// Produces four rounds, and waits for all records but `12-3`.
+async fn only_one_record_waits(fixture: &WorkerFixture, mut worker: Running) {
     for offset in 0..4 {
-        round(&fixture, offset).await;
+        round(fixture, offset).await;
         worker.until_done(if offset < 3 { 24 } else { 23 }).await;
     }
     let shared = "SELECT count(*) > count(DISTINCT xmin::text) FROM effects";
     assert!(sqlx::query_scalar::<_, bool>(shared).fetch_one(fixture.database.pool()).await.unwrap());
     assert_eq!(fixture.effects().await.len(), 95);
+}
+
+#[tokio::test]
+async fn a_slow_statement_releases_the_other_partitions_of_its_transaction() {
+    let fixture = WorkerFixture::new(PARTITIONS).await;
+    let worker = fixture.worker().max_connections(4).consume::<sleeper>(fixture.topic.name());
+    only_one_record_waits(&fixture, Running::start(worker)).await;
+}
+
+#[tokio::test]
+async fn a_slow_deferred_trigger_releases_the_other_partitions_of_its_transaction() {
+    let fixture = WorkerFixture::new(PARTITIONS).await;
+    let trigger = "
+        CREATE FUNCTION sleep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(500); RETURN NULL; END $$;
+        CREATE CONSTRAINT TRIGGER sleep AFTER INSERT ON effects INITIALLY DEFERRED
+        FOR EACH ROW WHEN (NEW.event = '12-3') EXECUTE FUNCTION sleep()";
+    sqlx::raw_sql(trigger).execute(fixture.database.pool()).await.unwrap();
+    let worker = fixture.worker().max_connections(4).consume::<writer>(fixture.topic.name());
+    only_one_record_waits(&fixture, Running::start(worker)).await;
 }
 
 #[tokio::test]

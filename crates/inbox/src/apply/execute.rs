@@ -583,11 +583,15 @@ impl<DB: Store> Executor<'_, DB> {
     ) -> StepResult {
         let partitions = self.guarded_partitions(machine);
         // The guard runs under the worker's role, so it cannot see whether the handler has changed its own.
-        let checks_state =
-            match self.monitor.before_guard(inbox, !partitions.is_empty() && !self.restores_role).await {
-                Ok(checks_state) => checks_state,
-                Err(failure) => return self.failed(failure),
-            };
+        let can_delegate = !partitions.is_empty() && !self.restores_role;
+        let checks_state = match self.monitor.before_guard(inbox, can_delegate, self.cancel.as_mut()).await {
+            Ok(checks_state) => checks_state,
+            Err(failure) => {
+                // Deferred triggers count as the handler's work.
+                self.in_handler = failure.kind() == FailureKind::Cancelled;
+                return self.failed(failure);
+            }
+        };
         if let Some(footprint) = self.footprint.take().filter(|_| self.monitor.has_entered) {
             self.handler.footprint.finish::<DB>(inbox.transaction().connection(), footprint).await;
         }

@@ -1,10 +1,13 @@
 //! The precautions of a transaction that several messages share.
 
 use std::any::TypeId;
+use std::future::pending;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
+use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
+use super::call::{Cancel, cancelled};
 use super::instance::HandlerInstance;
 use super::learned::UNOBSERVED;
 use super::{Job, SharingReport};
@@ -88,7 +91,7 @@ impl<'a> BatchMonitor<'a> {
                 && calls.fetch_add(1, Ordering::Relaxed) < CHECKED_CALLS
         });
         // Outside the claim's transaction, releasing claims could delete another process's keys.
-        let is_open = (is_overdue || is_checked) && self.inspect(inbox, false).await?;
+        let is_open = (is_overdue || is_checked) && self.inspect(inbox, false, pending()).await?;
         Ok(if is_overdue && is_open { StepResult::Overdue } else { StepResult::Done })
     }
 
@@ -98,6 +101,7 @@ impl<'a> BatchMonitor<'a> {
         &mut self,
         inbox: &mut Inbox<DB>,
         can_delegate: bool,
+        cancel: Cancel<'_>,
     ) -> Result<bool, Failure> {
         if !(self.is_batch() && self.has_entered) {
             return Ok(false);
@@ -106,18 +110,23 @@ impl<'a> BatchMonitor<'a> {
         if can_delegate && self.guard_inspects && uncounted < COUNT_INTERVAL {
             return Ok(self.checked_calls.is_some());
         }
-        self.inspect(inbox, true).await?;
+        self.inspect(inbox, true, cancel.map(|()| cancelled())).await?;
         let has_any = self.report.subtransactions.is_some_and(|count| count > 0);
         self.uncounted.store(if has_any { COUNT_INTERVAL } else { 0 }, Ordering::Relaxed);
         Ok(false)
     }
 
     /// Checks a batch's transaction, and returns whether it is still open. The guard reports one that is not.
-    async fn inspect<DB: Store>(&mut self, inbox: &mut Inbox<DB>, is_last: bool) -> Result<bool, Failure> {
+    async fn inspect<DB: Store>(
+        &mut self,
+        inbox: &mut Inbox<DB>,
+        is_last: bool,
+        cancel: impl Future<Output = Failure>,
+    ) -> Result<bool, Failure> {
         if !(self.is_batch() && self.has_entered) {
             return Ok(true);
         }
-        let inspection = inbox.inspect_batch(is_last).await?;
+        let inspection = inbox.inspect_batch(is_last, cancel).await?;
         self.report.subtransactions = inspection.subtransactions;
         self.report.left_state =
             inspection.changed.filter(|_| self.checked_calls.is_some() && !inspection.ended);

@@ -81,13 +81,21 @@ impl<DB: Store> Inbox<DB> {
         DB::enter_batch(connection, mark, consumer).timed::<DB>("starting a batch").await
     }
 
-    pub(crate) async fn inspect_batch(&mut self, is_last: bool) -> Result<Inspection, Failure> {
+    /// Deferred triggers are the handler's work, so `cancel` interrupts them with its failure.
+    pub(crate) async fn inspect_batch(
+        &mut self,
+        is_last: bool,
+        cancel: impl Future<Output = Failure>,
+    ) -> Result<Inspection, Failure> {
         self.use_role(Role::Handler).await?;
         let watcher = self.transaction().watch_locks();
         let inspected = async {
             let (connection, mark) = self.transaction().parts();
-            let inspection =
-                within(DB::STATEMENT_TIMEOUT, DB::inspect_batch(connection, mark, is_last)).await;
+            let inspection = tokio::select! {
+                biased;
+                inspection = within(DB::STATEMENT_TIMEOUT, DB::inspect_batch(connection, mark, is_last)) => inspection,
+                failure = cancel => return Err(failure),
+            };
             inspection.map_err(|error| match Class::of_sqlx(&error) {
                 Some(class)
                     if class.kind == FailureKind::Handler
@@ -98,7 +106,10 @@ impl<DB: Store> Inbox<DB> {
                 _ => self.guard_failed(error),
             })
         };
-        watcher.run(inspected).await
+        match watcher.run(inspected).await {
+            Err(failure) if failure.kind() == FailureKind::Cancelled => Err(self.classify(failure).await),
+            inspected => inspected,
+        }
     }
 
     pub(crate) async fn lift_lock_timeout(&mut self) -> Result<(), Failure> {
