@@ -50,7 +50,8 @@ async fn only_one_record_waits(fixture: &WorkerFixture, mut worker: Running) {
         worker.until_done(if offset < 3 { 24 } else { 23 }).await;
     }
     let shared = "SELECT count(*) > count(DISTINCT xmin::text) FROM effects";
-    assert!(sqlx::query_scalar::<_, bool>(shared).fetch_one(fixture.database.pool()).await.unwrap());
+    let is_shared = sqlx::query_scalar::<_, bool>(shared).fetch_one(fixture.database.pool()).await;
+    assert!(is_shared.expect("the server answers"));
     assert_eq!(fixture.effects().await.len(), 95);
 }
 
