@@ -1,4 +1,5 @@
 use std::future::pending;
+use std::time::Duration;
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, Handler, apply};
@@ -6,10 +7,10 @@ use handstamp_inbox::apply::{Consumer, Job};
 use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
-use super::both::handlers::handler;
-use super::{Connection, effects, new_database};
-use crate::database::server;
-use crate::messages::{message, run_alone};
+use super::both::handlers::{Credits, handler};
+use super::{Connection, Store, effects, execute, new_database};
+use crate::database::{Database, server};
+use crate::messages::{Assigned, message, message_at, run_alone};
 
 handler!(TellsSettings, Options::new().timeout_ms(2_000), |(EventId(_), ()): (EventId, ()), conn| {
     sqlx::query(
@@ -115,4 +116,37 @@ async fn a_leaked_asynchronous_commit_setting_is_raised() {
         run_alone(&consumer, &connections, &message(event), &Job::direct(), pending()).await.unwrap();
     }
     assert_eq!(effects(&database).await, ["on"; 4]);
+}
+
+/// Abandons `job` while a deferred trigger runs, and returns the effects once the backend has stopped running it.
+async fn abandon_during_commit(database: &Database<Store>, job: impl Future) -> Vec<String> {
+    let trigger = "
+        CREATE FUNCTION sleep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(3); RETURN NULL; END $$;
+        CREATE CONSTRAINT TRIGGER sleep AFTER INSERT ON effect INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION sleep()";
+    execute(database, trigger).await;
+    let until = async |condition: &'static str| {
+        while !sqlx::query_scalar::<_, bool>(condition).fetch_one(&database.pool).await.unwrap() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let sleeps = "SELECT count(*) = 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    tokio::select! {
+        _ = job => panic!("the job ended before its trigger"),
+        () = until(sleeps) => {}
+    }
+    execute(database, "BEGIN; LOCK effect; COMMIT").await;
+    effects(database).await
+}
+
+#[tokio::test]
+async fn a_slow_commit_completes_after_its_caller_gives_up() {
+    let (database, event) = (new_database().await, message("evt-1"));
+    assert_eq!(abandon_during_commit(&database, apply::<Credits>(&database.pool, &event)).await, ["evt-1"]);
+}
+
+#[tokio::test]
+async fn a_slow_commit_with_progress_completes_after_its_worker_gives_up() {
+    let (database, consumer) = (new_database().await, Consumer::of::<Credits>(&()));
+    let (assigned, event) = (Assigned::new(&database.pool, &consumer).await, message_at("evt-1", 0));
+    assert_eq!(abandon_during_commit(&database, assigned.run(&consumer, &event)).await, ["evt-1"]);
 }

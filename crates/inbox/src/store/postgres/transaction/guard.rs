@@ -38,6 +38,10 @@ pub(super) async fn commit(
     if std::mem::take(&mut state.role_is_switched) {
         let _ = write!(script, "{}; ", here(USE_HANDLER_ROLE));
     }
+    // A slow deferred trigger must outlast the worker's wait for COMMIT, or every retry would abort too.
+    if !state.has_no_deferred_triggers {
+        script.push_str("SET LOCAL client_connection_check_interval TO DEFAULT; ");
+    }
     script.push_str("COMMIT");
     let mut completed = 0;
     let run = async {

@@ -20,7 +20,7 @@ use crate::store::claim::{
     Activity, Begin, Claim, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, Isolation, Tables,
 };
 use crate::store::consumers::ConsumerId;
-use crate::store::schema::{here, query, query_as, query_scalar, raw_sql};
+use crate::store::schema::{here, query, query_scalar, raw_sql};
 use handstamp_flow::{ClaimStatus, LockLimits, Millis};
 
 /// The state of one inbox transaction.
@@ -228,10 +228,13 @@ impl ClaimStore for Postgres {
             return Ok(if is_open(connection, mark).await? { Guarded::Held } else { Guarded::Broken });
         }
         // A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
-        let (current, _): (Option<String>, String) =
-            query_as("SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true)")
-                .fetch_one(connection)
-                .await?;
+        // A slow trigger must outlast the worker's wait for COMMIT, or every retry would abort too.
+        let current: Option<String> = query_scalar(
+            "SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true),
+                    set_config('client_connection_check_interval', NULL, true)",
+        )
+        .fetch_one(connection)
+        .await?;
         Ok(if current == mark.xid { Guarded::Held } else { Guarded::Broken })
     }
 
