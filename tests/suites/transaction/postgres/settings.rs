@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, Handler, apply};
-use handstamp_inbox::apply::{Consumer, Job};
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::Connections;
 use sqlx::postgres::PgPoolOptions;
 
@@ -140,13 +140,25 @@ async fn abandon_during_commit(database: &Database<Store>, job: impl Future) -> 
 
 #[tokio::test]
 async fn a_slow_commit_completes_after_its_caller_gives_up() {
-    let (database, event) = (new_database().await, message("evt-1"));
-    assert_eq!(abandon_during_commit(&database, apply::<Credits>(&database.pool, &event)).await, ["evt-1"]);
+    let (mut database, event) = (new_database().await, message("evt-1"));
+    let pool = database.pool_of_role(&[("client_connection_check_interval", "200ms")]).await;
+    assert_eq!(abandon_during_commit(&database, apply::<Credits>(&pool, &event)).await, ["evt-1"]);
 }
 
+/// The connection has cached that there is no deferred trigger, as it would if a foreign server ran it.
 #[tokio::test]
-async fn a_slow_commit_with_progress_completes_after_its_worker_gives_up() {
+async fn an_unexpectedly_slow_commit_completes_after_its_worker_gives_up() {
     let (database, consumer) = (new_database().await, Consumer::of::<Credits>(&()));
-    let (assigned, event) = (Assigned::new(&database.pool, &consumer).await, message_at("evt-1", 0));
-    assert_eq!(abandon_during_commit(&database, assigned.run(&consumer, &event)).await, ["evt-1"]);
+    execute(&database, "DROP TABLE child").await;
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    let connections = Connections::keeping(&database.pool);
+    let run = async |offset: i64| {
+        let origin = Origin::Log(vec![assigned.tracking(offset + 1)]);
+        let job = Job { coordination: None, attempt: 1, origin, task: Task::Apply };
+        let event = message_at(&format!("evt-{offset}"), offset);
+        run_alone(&consumer, &connections, &event, &job, pending()).await.unwrap();
+    };
+    run(0).await;
+    run(1).await;
+    assert_eq!(abandon_during_commit(&database, run(2)).await, ["evt-0", "evt-1", "evt-2"]);
 }

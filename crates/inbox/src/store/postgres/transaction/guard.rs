@@ -38,11 +38,9 @@ pub(super) async fn commit(
     if std::mem::take(&mut state.role_is_switched) {
         let _ = write!(script, "{}; ", here(USE_HANDLER_ROLE));
     }
-    // A slow deferred trigger must outlast the worker's wait for COMMIT, or every retry would abort too.
-    if !state.has_no_deferred_triggers {
-        script.push_str("SET LOCAL client_connection_check_interval TO DEFAULT; ");
-    }
-    script.push_str("COMMIT");
+    // COMMIT must outlast the connection. Aborting it would fail every retry of a slow deferred trigger, and repeat a
+    // write that a foreign server has committed.
+    script.push_str("SET LOCAL client_connection_check_interval = 0; COMMIT");
     let mut completed = 0;
     let run = async {
         let mut results = connection.execute_many(AssertSqlSafe(script));

@@ -228,10 +228,10 @@ impl ClaimStore for Postgres {
             return Ok(if is_open(connection, mark).await? { Guarded::Held } else { Guarded::Broken });
         }
         // A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
-        // A slow trigger must outlast the worker's wait for COMMIT, or every retry would abort too.
+        // COMMIT must outlast the connection, as in `guard::commit`.
         let current: Option<String> = query_scalar(
             "SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true),
-                    set_config('client_connection_check_interval', NULL, true)",
+                    set_config('client_connection_check_interval', '0', true)",
         )
         .fetch_one(connection)
         .await?;
