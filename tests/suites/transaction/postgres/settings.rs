@@ -1,15 +1,15 @@
 use std::future::pending;
-use std::time::Duration;
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, Handler, apply};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::Connections;
+use handstamp_tests::eventually;
 use sqlx::postgres::PgPoolOptions;
 
 use super::both::handlers::{Credits, handler};
 use super::{Connection, Store, effects, execute, new_database};
-use crate::database::{Database, server};
+use crate::database::{Database, WAIT_TIMEOUT, server};
 use crate::messages::{Assigned, message, message_at, run_alone};
 
 handler!(TellsSettings, Options::new().timeout_ms(2_000), |(EventId(_), ()): (EventId, ()), conn| {
@@ -124,15 +124,14 @@ async fn abandon_during_commit(database: &Database<Store>, job: impl Future) -> 
         CREATE FUNCTION sleep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(3); RETURN NULL; END $$;
         CREATE CONSTRAINT TRIGGER sleep AFTER INSERT ON effect INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION sleep()";
     execute(database, trigger).await;
-    let until = async |condition: &'static str| {
-        while !sqlx::query_scalar::<_, bool>(condition).fetch_one(&database.pool).await.unwrap() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let sleeps = "SELECT count(*) = 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    let trigger_runs = eventually(WAIT_TIMEOUT, async || {
+        let sleeper =
+            "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        Ok(sqlx::query(sleeper).fetch_one(&database.pool).await?)
+    });
     tokio::select! {
         _ = job => panic!("the job ended before its trigger"),
-        () = until(sleeps) => {}
+        _ = trigger_runs => {}
     }
     execute(database, "BEGIN; LOCK effect; COMMIT").await;
     effects(database).await
