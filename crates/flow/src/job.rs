@@ -75,7 +75,7 @@ pub struct JobReport {
     pub left_state: bool,
     /// Whether the isolation level is above READ COMMITTED.
     pub uses_snapshot: bool,
-    /// Whether it must wait for earlier messages of its ordering unit, which were stored in the database.
+    /// Whether the culprit must wait for held messages of its ordering unit. That is no failure.
     pub is_behind_stored: bool,
     /// How many of its last records it left for the next job, because it ran out of time.
     pub postponed: usize,

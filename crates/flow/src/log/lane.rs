@@ -241,9 +241,9 @@ impl Lane {
         }
     }
 
-    pub(crate) fn wait_until(&mut self, sub_lane: u16, now: Millis, at: Millis) {
+    pub(crate) fn wait_until(&mut self, sub_lane: u16, failed_at: Option<Millis>, at: Millis) {
         if let Some(sub_lane) = self.sub_lane(sub_lane) {
-            sub_lane.wait_until(now, at);
+            sub_lane.wait_until(failed_at, at);
         }
     }
 

@@ -260,6 +260,10 @@ impl SubLane {
     ) -> RetryDecision {
         (self.state, self.has_failed) = (State::Idle, true);
         let culprit = report.culprit.and_then(|index| offsets.get(index).copied());
+        if report.is_behind_stored && offsets.len() > 1 {
+            (self.culprit, self.suspect_until) = (culprit.or(offsets.first().copied()), None);
+            return RetryDecision::After(Millis(0));
+        }
         if let (Outcome::Failed | Outcome::Rejected, [_, .., last]) = (outcome, offsets) {
             // Do not count an attempt, because the record may have failed only as part of a batch.
             if !self.is_searching() {
@@ -287,8 +291,8 @@ impl SubLane {
         }
     }
 
-    pub(crate) fn wait_until(&mut self, now: Millis, at: Millis) {
-        self.retrying_since.get_or_insert(now);
+    pub(crate) fn wait_until(&mut self, failed_at: Option<Millis>, at: Millis) {
+        self.retrying_since = self.retrying_since.or(failed_at);
         self.state = State::Waiting(at);
     }
 

@@ -79,7 +79,7 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
         self.score < OPEN_AT && self.open.take().is_some()
     }
 
-    /// Records that messages were parked behind a dead letter with their key, without a handler call.
+    /// Records that messages wait in the database: deferred, or blocked behind a dead letter with their key.
     pub fn blocked(&mut self, now: Millis) {
         if let Some(open) = &mut self.open {
             open.blocking_until = now + BLOCKING;

@@ -74,6 +74,7 @@ impl RetryState {
             }
         }
         let cause = match outcome {
+            _ if report.is_behind_stored => RetryCause::BehindHeld,
             Outcome::Unknown | Outcome::Cancelled => RetryCause::Unknown,
             Outcome::Failed | Outcome::Rejected if !self.park => {
                 self.failures = self.failures.saturating_add(1);
@@ -111,6 +112,10 @@ pub(crate) enum RetryCause {
     Environment,
     Unknown,
     Failure,
+    /// Held messages of its ordering unit must run first.
+    BehindHeld,
+    /// The circuit breaker is open, and the message waits in the database.
+    OpenCircuit,
 }
 
 /// Returns the retry delay after `failed` consecutive failures, counting from 1.
@@ -121,6 +126,8 @@ pub(crate) fn delay(cause: RetryCause, failed: u32, seed: u64, job: JobId) -> Mi
         RetryCause::Environment => (100, 10_000),
         RetryCause::Unknown => (50, 10_000),
         RetryCause::Failure => (100, 30_000),
+        RetryCause::BehindHeld => (10, 500),
+        RetryCause::OpenCircuit => (1_000, 5_000),
     };
     let doublings = failed.saturating_sub(1).min(20);
     let full = (first << doublings).min(cap);

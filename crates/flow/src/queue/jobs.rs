@@ -4,14 +4,12 @@ use super::protocol::convicting_crashes;
 use super::scheduler::Link;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
 use crate::policy::contention::{Sample, TURN_TIMEOUT};
-use crate::policy::retry::{RetryDecision, RetryState};
+use crate::policy::retry::{RetryCause, RetryDecision, RetryState, delay};
 use crate::policy::sizer::JobTimes;
 use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};
 
 /// How many messages an open circuit breaker pauses before it also rations untried ones.
 const MAX_PAUSED: usize = 16;
-/// The longest wait before a message checks again whether its stored predecessors have run.
-const MAX_STORED_DELAY: Millis = Millis(500);
 /// How long the process must have lived before a message's last try. A restart loop then cannot convict it.
 const PROBATION: Millis = Millis(3_000);
 
@@ -60,14 +58,16 @@ impl QueueScheduler {
         })
     }
 
+    /// Returns how many messages a job may have now.
+    #[must_use]
+    pub fn batch_limit(&self) -> usize {
+        let batches = matches!(self.mode, BatchMode::Parallel | BatchMode::Turns) && !self.breaker.is_open();
+        if batches { self.sizer.limit() } else { 1 }
+    }
+
     fn start(&mut self, first: Ticket, slots: usize) {
         let stores = self.backlog.entries[&first].is_stored_next();
-        let batches = matches!(self.mode, BatchMode::Parallel | BatchMode::Turns) && !self.breaker.is_open();
-        let limit = match (stores, batches) {
-            (true, _) => self.config.batch,
-            (false, true) => self.sizer.limit(),
-            (false, false) => 1,
-        };
+        let limit = if stores { self.config.batch } else { self.batch_limit() };
         let tickets = self.backlog.take(first, limit, self.config.max_bytes / 8, slots);
         let entries = || tickets.iter().map(|ticket| &self.backlog.entries[ticket]);
         let head = &self.backlog.entries[&first];
@@ -137,7 +137,7 @@ impl QueueScheduler {
             self.database_failed();
         }
         match (outcome, &*job.tickets) {
-            (Outcome::Done | Outcome::Skipped, _) => self.succeeded(&job, took, report),
+            (Outcome::Done | Outcome::Skipped, _) => self.succeeded(&job, outcome, took, report),
             (Outcome::TransactionEnded, [first, ..]) => self.stop(*first, QueueStop::TransactionEnded),
             (Outcome::Misconfigured, [first, ..]) => self.stop(*first, QueueStop::Misconfigured),
             (_, [ticket]) => self.message_failed(*ticket, &job, took.all, outcome, report),
@@ -145,7 +145,7 @@ impl QueueScheduler {
         }
     }
 
-    fn succeeded(&mut self, job: &QueueJob, took: JobTimes, report: JobReport) {
+    fn succeeded(&mut self, job: &QueueJob, outcome: Outcome, took: JobTimes, report: JobReport) {
         let (done, postponed) = job.tickets.split_at(job.tickets.len().saturating_sub(report.postponed));
         for &ticket in done {
             self.committed.extend(self.backlog.remove(ticket).map(|entry| (ticket, entry.arrival.bytes)));
@@ -154,6 +154,10 @@ impl QueueScheduler {
             self.backlog.schedule(ticket, self.now);
         }
         self.streaks.database = 0;
+        // The source skips the messages that may not run yet, which says nothing about the handler.
+        if outcome == Outcome::Skipped && self.config.defer_after.is_some() {
+            return;
+        }
         if report.applied + report.parked > 0 {
             self.last_write = self.now;
         }
@@ -261,22 +265,28 @@ impl QueueScheduler {
         if !report.is_behind_stored {
             entry.retrying_since.get_or_insert(self.now);
         }
+        let may_defer = matches!(outcome, Outcome::Failed | Outcome::Rejected) && !entry.retry.park;
+        let deferral = self.config.defer_after.filter(|_| may_defer).and_then(|longest| match next {
+            RetryDecision::After(delay) => (delay >= longest).then_some(delay),
+            RetryDecision::Probe => {
+                Some(delay(RetryCause::OpenCircuit, entry.retry.failures, self.config.seed, job.id))
+            }
+            RetryDecision::Stop => None,
+        });
+        if let Some(delay) = deferral {
+            self.actions.push(QueueAction::Defer { ticket, failures: entry.retry.failures, delay });
+            self.backlog.remove(ticket);
+            return self.breaker.blocked(self.now);
+        }
         match next {
             RetryDecision::Stop => self.stop(ticket, QueueStop::GivenUp),
-            RetryDecision::After(delay)
-                if is_attempt && self.config.defer_after.is_some_and(|longest| delay > longest) =>
-            {
-                self.actions.push(QueueAction::Defer { ticket, failures: entry.retry.failures, delay });
-                self.backlog.remove(ticket);
-            }
             RetryDecision::After(delay) if job.park.is_some() || job.store.is_some() => {
                 self.backlog.schedule(ticket, self.now + delay);
             }
             RetryDecision::Probe if entry.is_rescued => self.backlog.schedule(ticket, self.now),
             RetryDecision::Probe => self.paused.push_back(ticket),
             RetryDecision::After(delay) => {
-                entry.retry_at =
-                    self.now + if report.is_behind_stored { delay.min(MAX_STORED_DELAY) } else { delay };
+                entry.retry_at = self.now + delay;
                 let (retry_at, is_rescued) = (entry.retry_at, entry.is_rescued);
                 self.backlog.schedule(ticket, if is_rescued { self.now } else { retry_at });
                 // Another attempt as long as this one would end too late, and attempts start again with each delivery.

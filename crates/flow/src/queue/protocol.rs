@@ -33,7 +33,8 @@ pub struct QueueConfig {
     /// Whether reaching the park limit only pauses the handler, instead of stopping the worker.
     pub pauses_at_limit: bool,
     pub circuit_breaker: bool,
-    /// A longer retry delay is left to the source. `None` unless the source stores attempts and keeps order itself.
+    /// A retry delay of at least this is left to the source, as is the wait for an open circuit breaker.
+    /// `None` unless the source stores attempts and keeps order itself.
     pub defer_after: Option<Millis>,
     /// How long running jobs may take to finish before the source is closed.
     pub drain: Millis,

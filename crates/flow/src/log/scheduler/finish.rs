@@ -166,7 +166,7 @@ impl<R: Clone> LogScheduler<R> {
         let delay = match next {
             RetryDecision::Probe => {
                 if open {
-                    state.wait_until(number, now, Millis(u64::MAX));
+                    state.wait_until(number, Some(now), Millis(u64::MAX));
                     self.circuits.entry(lane.handler_id()).or_default().held.push_back(sub_lane);
                 }
                 return;
@@ -184,7 +184,7 @@ impl<R: Clone> LogScheduler<R> {
         if delay == Millis(0) {
             self.schedule(sub_lane);
         } else {
-            state.wait_until(number, now, now + delay);
+            state.wait_until(number, (!report.is_behind_stored).then_some(now), now + delay);
             self.waiting.insert((now + delay, sub_lane));
         }
     }
