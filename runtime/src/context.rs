@@ -10,12 +10,14 @@ use handstamp_flow::Millis;
 use handstamp_inbox::store::Store;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
+use handstamp_ops::report::Reporters;
 use handstamp_ops::tasks::pauses::Pauses;
 
 pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) pool: Pool<DB>,
     pub(crate) observers: Observers,
     pub(crate) health: Health,
+    pub(crate) reporters: Reporters,
     pub(crate) pauses: Pauses,
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent jobs of each Kafka group and each queue.

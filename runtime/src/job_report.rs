@@ -7,7 +7,7 @@ use crate::notice::{Notice, Observers};
 use handstamp_core::message::Position;
 use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
 use handstamp_inbox::failure::Failure;
-use handstamp_ops::job_log::{JobInfo, JobLog};
+use handstamp_ops::report::{JobInfo, JobReporter};
 
 /// Identifies a message in a notice.
 pub(crate) enum MessageOrigin {
@@ -19,52 +19,24 @@ pub(crate) enum MessageOrigin {
     },
 }
 
-/// A job's result that has been logged and counted. The observers come separately, so that they run without a lock on
-/// the log.
-#[derive(Clone, Copy)]
-#[must_use]
-pub(crate) enum LoggedJob<'a> {
-    Done(&'a JobDone),
-    Failed(&'a JobFailure),
-    /// The failure does not count, because the messages run again in another form.
-    Rerun(&'a JobFailure),
-}
-
-impl<'a> LoggedJob<'a> {
-    pub(crate) fn log(log: &mut JobLog, job: JobInfo<'_>, result: &'a Result<JobDone, JobFailure>) -> Self {
-        match result {
-            Ok(done) => {
-                log.done(job, done);
-                Self::Done(done)
-            }
-            Err(failed) if log.failed(job, failed) => Self::Failed(failed),
-            Err(failed) => Self::Rerun(failed),
+/// Reports a job and notifies the observers. Returns its failure, if that counts as one. `origin` identifies the message
+/// at an index.
+pub(crate) fn report<'a>(
+    reporter: &JobReporter,
+    observers: &Observers,
+    job: JobInfo<'_>,
+    result: &'a Result<JobDone, JobFailure>,
+    origin: impl Fn(usize) -> MessageOrigin,
+) -> Option<&'a JobFailure> {
+    let counts = reporter.job_ended(job, result);
+    if let Ok(done) = result {
+        for (index, &disposition) in done.dispositions.iter().enumerate() {
+            observers.notify(&origin(index).done(reporter.consumer(), disposition));
         }
     }
-
-    /// Notifies the observers, or calls `left_state` if the handler left state in a batch's transaction. `origin`
-    /// identifies the message at an index.
-    pub(crate) fn notify(
-        self,
-        observers: &Observers,
-        job: JobInfo<'_>,
-        origin: impl Fn(usize) -> MessageOrigin,
-        left_state: impl FnOnce(&str),
-    ) {
-        match self {
-            Self::Done(done) => {
-                for (index, &disposition) in done.dispositions.iter().enumerate() {
-                    observers.notify(&origin(index).done(job.consumer, disposition));
-                }
-            }
-            Self::Failed(failed) => observers.notify(&origin(failed.at).failed(job, &failed.failure)),
-            Self::Rerun(failed) => {
-                if let Some(state) = failed.sharing.left_state {
-                    left_state(state);
-                }
-            }
-        }
-    }
+    let failed = result.as_ref().err().filter(|_| counts)?;
+    observers.notify(&origin(failed.at).failed(reporter.consumer(), job.attempt, &failed.failure));
+    Some(failed)
 }
 
 impl MessageOrigin {
@@ -76,7 +48,7 @@ impl MessageOrigin {
         }
     }
 
-    fn failed(self, JobInfo { consumer, attempt, .. }: JobInfo<'_>, failure: &Failure) -> Notice {
+    fn failed(self, consumer: &'static str, attempt: u32, failure: &Failure) -> Notice {
         let (kind, error) = (failure.kind(), failure.to_string());
         match self {
             #[cfg(feature = "kafka")]

@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 use handstamp_core::message::Position;
 use handstamp_inbox::apply::Disposition;
 use handstamp_inbox::failure::FailureKind;
-use handstamp_ops::counters::MessageCounters;
 use handstamp_ops::tasks::sweeper::SweepEvent;
 
 /// A worker event, reported to [`WorkerBuilder::observe`](crate::WorkerBuilder::observe).
@@ -189,30 +188,20 @@ impl Notice {
     }
 }
 
-/// The application's observers, and the worker's own counters.
+/// The application's observers.
 #[derive(Clone)]
 pub(crate) struct Observers {
     callbacks: Arc<[Observer]>,
-    pub(crate) counters: Arc<MessageCounters>,
 }
 
 pub(crate) type Observer = Box<dyn Fn(&Notice) + Send + Sync>;
 
 impl Observers {
-    pub(crate) fn new(observers: Vec<Observer>, consumers: impl Iterator<Item = &'static str>) -> Self {
-        Self { callbacks: observers.into(), counters: Arc::new(MessageCounters::new(consumers)) }
+    pub(crate) fn new(observers: Vec<Observer>) -> Self {
+        Self { callbacks: observers.into() }
     }
 
     pub(crate) fn notify(&self, notice: &Notice) {
-        match notice {
-            Notice::Done { consumer, disposition, .. } | Notice::QueueDone { consumer, disposition, .. } => {
-                self.counters.count(consumer, Ok(*disposition));
-            }
-            Notice::Failed { consumer, kind, .. } | Notice::QueueFailed { consumer, kind, .. } => {
-                self.counters.count(consumer, Err(*kind));
-            }
-            _ => {}
-        }
         for observer in self.callbacks.iter() {
             observer(notice);
         }

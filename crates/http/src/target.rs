@@ -11,7 +11,7 @@ use handstamp_core::message::Message;
 use handstamp_inbox::apply::{Consumer, Disposition, HandlerSpec};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
-use handstamp_ops::counters::ActivityWriter;
+use handstamp_ops::report::ActivityWriter;
 
 /// Returns whether a handler's arguments can be extracted from a message.
 pub(crate) type HasArguments = fn(&Message, &Key) -> bool;

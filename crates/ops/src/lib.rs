@@ -10,10 +10,8 @@
 
 pub mod batching;
 pub mod circuit;
-pub mod counters;
 pub mod health;
 mod intervals;
-pub mod job_log;
 pub mod limiter;
 pub mod maintenance;
 #[cfg(feature = "otel")]
@@ -21,7 +19,7 @@ mod messaging;
 pub mod metrics;
 pub mod names;
 pub mod outbox;
-pub mod retrying;
+pub mod report;
 pub mod signal;
 pub mod spans;
 pub mod tasks;

@@ -1,4 +1,4 @@
-//! Metrics for background tasks, such as sweeps and replays.
+//! Metrics for background tasks, such as sweeps.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 use metrics::{Counter, Gauge, Label};
 
 use super::names;
-use handstamp_flow::BatchMode;
 use handstamp_inbox::store::leases::AbandonedCall;
 
 /// A worker's sweep metrics, by consumer.
@@ -96,45 +95,6 @@ pub(crate) fn unretried_gauge(consumer: &'static str) -> Gauge {
     names::UNRETRIED.gauge(&consumer_labels(consumer))
 }
 
-/// A worker's dead letter replay metrics, by consumer.
-pub struct ReplayMetrics(BTreeMap<&'static str, Replays>);
-
-struct Replays {
-    closed: Counter,
-    failed: Counter,
-    duplicates: Counter,
-}
-
-impl ReplayMetrics {
-    pub fn new(consumers: impl IntoIterator<Item = &'static str>) -> Self {
-        let replays = |consumer| {
-            let cause = Label::from_static_parts("cause", "replay");
-            let [consumer_label] = consumer_labels(consumer);
-            Replays {
-                closed: names::REPLAYS.counter(&result_labels(consumer, "closed")),
-                failed: names::REPLAYS.counter(&result_labels(consumer, "failed")),
-                duplicates: names::DUPLICATES.counter(&[consumer_label, cause]),
-            }
-        };
-        Self(consumers.into_iter().map(|consumer| (consumer, replays(consumer))).collect())
-    }
-
-    /// Records a replay that closed its dead letter. `duplicate` means that the key was already applied.
-    pub fn closed(&self, consumer: &str, duplicate: bool) {
-        if let Some(replays) = self.0.get(consumer) {
-            replays.closed.increment(1);
-            replays.duplicates.increment(u64::from(duplicate));
-        }
-    }
-
-    /// Records a failed replay, which leaves its dead letter open.
-    pub fn failed(&self, consumer: &str) {
-        if let Some(replays) = self.0.get(consumer) {
-            replays.failed.increment(1);
-        }
-    }
-}
-
 /// Metrics for a consumer's backlog of stored messages.
 pub struct StoredMetrics {
     messages: Gauge,
@@ -151,47 +111,6 @@ impl StoredMetrics {
     pub fn set_backlog(&self, messages: i64, oldest: Option<i64>) {
         self.messages.set(Duration::from_secs(messages.unsigned_abs()));
         self.oldest.set(Duration::from_secs(oldest.unwrap_or_default().unsigned_abs()));
-    }
-}
-
-/// The gauge of a consumer's circuit breaker.
-pub struct CircuitMetrics(Gauge);
-
-impl CircuitMetrics {
-    pub fn new(consumer: &'static str) -> Self {
-        Self(names::CIRCUIT_OPEN.gauge(&consumer_labels(consumer)))
-    }
-
-    pub fn set(&self, is_open: bool) {
-        self.0.set(u8::from(is_open));
-    }
-}
-
-/// The gauges of a handler's batch mode on one topic.
-pub struct BatchModeMetrics(Vec<(BatchMode, Gauge)>);
-
-impl BatchModeMetrics {
-    pub fn new(consumer: &'static str, topic: &str) -> Self {
-        let modes = [
-            (BatchMode::Parallel, "parallel"),
-            (BatchMode::Turns, "turns"),
-            (BatchMode::Single, "single"),
-            (BatchMode::Isolated, "isolated"),
-        ];
-        let labels = |mode| {
-            [
-                Label::new("consumer", consumer),
-                Label::new("topic", topic.to_owned()),
-                Label::new("mode", mode),
-            ]
-        };
-        Self(modes.map(|(mode, name)| (mode, names::BATCH_MODE.gauge(&labels(name)))).into())
-    }
-
-    pub fn set(&self, current: BatchMode) {
-        for (mode, gauge) in &self.0 {
-            gauge.set(u8::from(*mode == current));
-        }
     }
 }
 

@@ -4,18 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, Label};
+use metrics::{Counter, Gauge, Label};
 
 use super::names;
 use super::names::Metric;
-use handstamp_flow::{Cause, Disposition, LaneId, NextOffset, ReassignReason, Snapshot, TopicPartition};
-use handstamp_inbox::apply::JobDone;
-use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::dead_letters::Reason;
+use handstamp_flow::{Disposition, NextOffset, ReassignReason, Snapshot, TopicPartition};
 
 /// One counter for each value of a metric's last label. Known values are registered at startup, because Prometheus sees
 /// no increase for the event that creates a series.
-struct CounterFamily<K> {
+pub(crate) struct CounterFamily<K> {
     metric: Metric,
     labels: Vec<Label>,
     value: fn(K) -> &'static str,
@@ -23,13 +20,13 @@ struct CounterFamily<K> {
 }
 
 impl<K: Copy + PartialEq> CounterFamily<K> {
-    fn new(metric: Metric, labels: &[Label], value: fn(K) -> &'static str, known: &[K]) -> Self {
+    pub(crate) fn new(metric: Metric, labels: &[Label], value: fn(K) -> &'static str, known: &[K]) -> Self {
         let mut family = Self { metric, labels: labels.to_vec(), value, known: Vec::new() };
         family.known = known.iter().map(|key| (*key, family.register(*key))).collect();
         family
     }
 
-    fn add(&self, key: K, count: u64) {
+    pub(crate) fn add(&self, key: K, count: u64) {
         match self.known.iter().find(|(known, _)| *known == key) {
             Some((_, counter)) => counter.increment(count),
             None => self.register(key).increment(count),
@@ -41,100 +38,6 @@ impl<K: Copy + PartialEq> CounterFamily<K> {
         let labels: Vec<_> =
             self.labels.iter().cloned().chain([Label::from_static_parts(label, (self.value)(key))]).collect();
         self.metric.counter(&labels)
-    }
-}
-
-/// Metrics for one handler on one topic.
-pub struct JobMetrics {
-    messages: CounterFamily<Disposition>,
-    duplicates: CounterFamily<Cause>,
-    duplicate_ages: Histogram,
-    quoted: Counter,
-    unusable: CounterFamily<&'static str>,
-    parked: CounterFamily<Reason>,
-    failures: CounterFamily<FailureKind>,
-    split: Counter,
-    transactions: Counter,
-    sizes: Histogram,
-    durations: Histogram,
-    claims: Histogram,
-    handlers: Histogram,
-    commits: Histogram,
-}
-
-impl JobMetrics {
-    pub fn new(consumer: &'static str, topic: &Arc<str>) -> Self {
-        let labels = [Label::new("consumer", consumer), Label::new("topic", Arc::clone(topic))];
-        Self {
-            messages: CounterFamily::new(names::MESSAGES, &labels, Disposition::as_str, &DISPOSITIONS),
-            duplicates: CounterFamily::new(names::DUPLICATES, &labels[..1], cause, &CAUSES),
-            duplicate_ages: names::DUPLICATE_AGE.histogram(&labels[..1]),
-            quoted: names::QUOTED_KEYS.counter(&labels[..1]),
-            unusable: CounterFamily::new(
-                names::UNUSABLE_VALUES,
-                &labels[..1],
-                |option| option,
-                &["event_time", "when", "newer"],
-            ),
-            parked: CounterFamily::new(names::PARKED, &labels, Reason::as_str, &REASONS),
-            failures: CounterFamily::new(names::FAILURES, &labels, FailureKind::label, &KINDS),
-            split: names::SPLIT.counter(&labels),
-            transactions: names::TRANSACTIONS.counter(&labels),
-            sizes: names::TRANSACTION_MESSAGES.histogram(&labels),
-            durations: names::TRANSACTION_SECONDS.histogram(&labels),
-            claims: names::CLAIM_SECONDS.histogram(&labels),
-            handlers: names::HANDLER_SECONDS.histogram(&labels),
-            commits: names::COMMIT_SECONDS.histogram(&labels),
-        }
-    }
-
-    /// Records a finished job, successful or not.
-    pub fn record_job(&self, messages: usize, took: Duration) {
-        self.transactions.increment(1);
-        self.sizes.record(float(messages));
-        self.durations.record(took);
-    }
-
-    /// Records the outcomes of a successful job.
-    pub fn done(&self, done: &JobDone) {
-        // Most messages in a batch have the same outcome, so count consecutive equal ones together.
-        for equal in done.dispositions.chunk_by(|one, other| one == other) {
-            self.messages.add(equal[0], count(equal.len()));
-        }
-        for duplicate in &done.duplicates {
-            self.duplicates.add(duplicate.cause, 1);
-            if let Some(age) = duplicate.age {
-                self.duplicate_ages.record(age);
-            }
-        }
-        self.quoted.increment(count(done.quoted));
-        for value in &done.unusable {
-            self.unusable.add(value.option, 1);
-        }
-        for parked in &done.parked {
-            self.parked.add(parked.reason, 1);
-        }
-        let times = [
-            (&self.claims, done.times.claim),
-            (&self.handlers, done.times.handlers),
-            (&self.commits, done.times.commit),
-        ];
-        for (histogram, took) in times {
-            // Skip phases that did not run, which would skew the histogram.
-            if !took.is_zero() {
-                histogram.record(took);
-            }
-        }
-    }
-
-    /// Records a failed job.
-    pub fn failed(&self, kind: FailureKind) {
-        self.failures.add(kind, 1);
-    }
-
-    /// Records a batch that was rolled back and split to isolate the failing message.
-    pub fn split(&self) {
-        self.split.increment(1);
     }
 }
 
@@ -208,8 +111,6 @@ pub struct PartitionCounts {
 /// Metrics for one Kafka client.
 pub struct GroupMetrics {
     group: Arc<str>,
-    /// By topic, then by handler.
-    lanes: Vec<Vec<JobMetrics>>,
     lags: BTreeMap<TopicPartition, Gauge>,
     held_messages: Gauge,
     held_bytes: Gauge,
@@ -231,20 +132,12 @@ pub struct GroupMetrics {
 }
 
 impl GroupMetrics {
-    /// Registers a group's metrics. `topics` pairs each topic with its consumers' names.
-    pub fn new<'a>(
-        group: &Arc<str>,
-        topics: impl IntoIterator<Item = (&'a Arc<str>, Vec<&'static str>)>,
-    ) -> Self {
+    pub fn new(group: &Arc<str>) -> Self {
         let labels = [Label::new("group", Arc::clone(group))];
         let partitions =
             |state| names::PARTITIONS.gauge(&[labels[0].clone(), Label::from_static_parts("state", state)]);
-        let lanes = topics.into_iter().map(|(topic, consumers)| {
-            consumers.into_iter().map(|consumer| JobMetrics::new(consumer, topic)).collect()
-        });
         Self {
             group: Arc::clone(group),
-            lanes: lanes.collect(),
             lags: BTreeMap::new(),
             held_messages: names::HELD_MESSAGES.gauge(&labels),
             held_bytes: names::HELD_BYTES.gauge(&labels),
@@ -264,10 +157,6 @@ impl GroupMetrics {
             commits: CounterFamily::new(names::OFFSET_COMMITS, &labels, committed, &[true, false]),
             rebuilds: names::CLIENT_REBUILDS.counter(&labels),
         }
-    }
-
-    pub fn lane(&self, lane: LaneId) -> &JobMetrics {
-        &self.lanes[usize::from(lane.tp.topic)][usize::from(lane.handler)]
     }
 
     pub fn rebalanced(&self, event: Rebalance) {
@@ -469,7 +358,7 @@ impl WebhookMetrics {
 }
 
 /// Ordered by frequency, because `CounterFamily` searches linearly.
-const DISPOSITIONS: [Disposition; 11] = [
+pub(crate) const DISPOSITIONS: [Disposition; 11] = [
     Disposition::Applied,
     Disposition::Stored,
     Disposition::Duplicate,
@@ -481,47 +370,6 @@ const DISPOSITIONS: [Disposition; 11] = [
     Disposition::Collision,
     Disposition::Expired,
     Disposition::Stale,
-];
-
-const CAUSES: [Cause; 2] = [Cause::Redelivery, Cause::Republish];
-
-fn cause(cause: Cause) -> &'static str {
-    match cause {
-        Cause::Redelivery => "redelivery",
-        Cause::Republish => "republish",
-    }
-}
-
-/// The reasons for which a committed transaction can park a message.
-const REASONS: [Reason; 14] = [
-    Reason::Failed,
-    Reason::Rejected,
-    Reason::Decode,
-    Reason::Key,
-    Reason::Collision,
-    Reason::Late,
-    Reason::Blocked,
-    Reason::Early,
-    Reason::Version,
-    Reason::Unknown,
-    Reason::Filter,
-    Reason::Tombstone,
-    Reason::Crashed,
-    Reason::Stuck,
-];
-
-const KINDS: [FailureKind; 11] = [
-    FailureKind::Environment,
-    FailureKind::CommitUnknown,
-    FailureKind::Handler,
-    FailureKind::Key,
-    FailureKind::Decode,
-    FailureKind::Rejected,
-    FailureKind::TransactionEnded,
-    FailureKind::WentBack,
-    FailureKind::Superseded,
-    FailureKind::Cancelled,
-    FailureKind::Configuration,
 ];
 
 const REBALANCES: [Rebalance; 3] = [Rebalance::Assigned, Rebalance::Revoked, Rebalance::Lost];
@@ -574,12 +422,12 @@ fn copied(copied: RelayResult) -> &'static str {
     }
 }
 
-fn count(messages: usize) -> u64 {
+pub(crate) fn count(messages: usize) -> u64 {
     u64::try_from(messages).unwrap_or(u64::MAX)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
-fn float(count: usize) -> f64 {
+pub(crate) fn float(count: usize) -> f64 {
     count as f64
 }
 

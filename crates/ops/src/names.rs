@@ -228,6 +228,11 @@ pub(super) const REPLAYS: Metric = define_counter(
     "Dead letters replayed on request or after a republish, and stored messages run, by result: \
      `closed` (processed) or `failed` (still open).",
 );
+pub(super) const OVERTAKEN: Metric = define_counter(
+    "handstamp_overtaken_total",
+    BY_CONSUMER,
+    "Dead letters that were applied after a later message with the same message key.",
+);
 pub(super) const SWEEPS: Metric = define_counter(
     "handstamp_sweeps_total",
     &["consumer", "result"],
@@ -322,6 +327,7 @@ pub const ALL: &[Metric] = &[
     CLIENT_REBUILDS,
     COPIES,
     REPLAYS,
+    OVERTAKEN,
     SWEEPS,
     LAST_SWEEP,
     FORGOTTEN_KEYS,

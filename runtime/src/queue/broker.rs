@@ -16,21 +16,20 @@ use super::start_gate::StartGate;
 use super::terms;
 use crate::context::{WorkerContext, stopped};
 use crate::error::WorkerError;
-use crate::job_report::{LoggedJob, MessageOrigin};
+use crate::job_report::{self, MessageOrigin};
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch};
-use handstamp_flow::{BatchMode, Cause, Disposition, Order, OrderKey};
+use handstamp_flow::{Cause, Disposition, Order, OrderKey};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::{Store, pending, queues, readers};
-use handstamp_ops::batching::BatchModeReporter;
 use handstamp_ops::health::QueueHealth;
-use handstamp_ops::job_log::JobInfo;
-use handstamp_ops::metrics::{JobMetrics, QueueMetrics};
+use handstamp_ops::metrics::QueueMetrics;
+use handstamp_ops::report::{JobInfo, JobSource};
 use handstamp_ops::spans;
 
 /// How long one receive waits for messages.
@@ -66,9 +65,7 @@ pub(crate) struct BrokerFeed<DB: Store> {
     may_receive: OnceCell<()>,
     start_gate: StartGate,
     hasher: RandomState,
-    jobs: JobMetrics,
     pub(super) metrics: QueueMetrics,
-    batch_mode: Mutex<BatchModeReporter>,
 }
 
 impl<DB: Store> BrokerFeed<DB> {
@@ -80,7 +77,7 @@ impl<DB: Store> BrokerFeed<DB> {
         source: AnySource,
     ) -> Result<Arc<Self>, WorkerError> {
         let demand = terms::demand(consumer.spec(), &consumer.options(), context.max_running);
-        let mut binding = Binding::new(context, consumer, id, &source.name());
+        let mut binding = Binding::new(context, consumer, id, JobSource::Queue(source.name().into()));
         binding.config.max_messages = demand.max_messages;
         let (consumer, name) = (binding.consumer.name(), Arc::clone(&binding.name));
         let this = Self {
@@ -97,9 +94,7 @@ impl<DB: Store> BrokerFeed<DB> {
             may_receive: OnceCell::new(),
             start_gate: StartGate::default(),
             hasher: RandomState::new(),
-            jobs: JobMetrics::new(consumer, &name),
             metrics: QueueMetrics::new(consumer, &name),
-            batch_mode: Mutex::new(BatchModeReporter::new(consumer, &name)),
         };
         let demand = this.resumed_demand().await.map_err(WorkerError::startup)?;
         while let Err(error) = this.try_open(&demand).await {
@@ -278,7 +273,7 @@ impl<DB: Store> BrokerFeed<DB> {
     pub(super) fn failed(&self, action: &str, error: &SourceError) {
         let (consumer, source) = (self.binding.consumer.name(), &*self.binding.name);
         self.metrics.failures.increment(1);
-        if let Some(repeats) = lock(&self.binding.log).should_log(consumer, action) {
+        if let Some(repeats) = self.binding.reporter.should_log(action) {
             warn!(consumer, source, repeats, "failed to {action}: {}", Escaped(error));
         }
     }
@@ -450,10 +445,9 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     async fn probe(&self) -> bool {
-        let Binding { consumer, name, log, .. } = &self.binding;
         self.record(None, None, false)
             .await
-            .inspect_err(|failure| lock(log).attempt_failed(consumer.name(), name, None, 0, failure))
+            .inspect_err(|failure| self.binding.reporter.statement_failed(failure))
             .is_ok()
     }
 
@@ -487,7 +481,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         task: Task,
         cancel: watch::Receiver<bool>,
     ) -> JobEnd {
-        let Binding { context, consumer: handler, name, connections, log, .. } = &self.binding;
+        let Binding { context, consumer: handler, name, connections, reporter, .. } = &self.binding;
         let (consumer, attempt, started) = (handler.name(), job.attempt, Instant::now());
         let messages: Vec<_> = items.iter().map(|item| &item.message).collect();
         let job = Job {
@@ -501,33 +495,22 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             handler.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
 
         let position = &|index: usize| self.describe(&items[index]);
-        let info = JobInfo {
-            consumer,
-            metrics: &self.jobs,
-            messages: messages.len(),
-            attempt,
-            took: started.elapsed(),
-            position,
-        };
+        let info =
+            JobInfo { letters: &[], messages: messages.len(), attempt, took: started.elapsed(), position };
         if let Ok(done) = &mut ended {
             mark_redeliveries(done, items);
         }
-        let logged = LoggedJob::log(&mut lock(log), info, &ended);
         let origin = |index: usize| MessageOrigin::Queue {
             source: Arc::clone(name),
             id: messages[index].id().map(str::to_owned),
         };
-        logged.notify(&context.observers, info, origin, |state| lock(&self.batch_mode).left_state(state));
+        job_report::report(reporter, &context.observers, info, &ended, origin);
         JobEnd::of(&ended, messages.len())
     }
 
     fn describe(&self, item: &Item<AnyReceipt>) -> String {
         let name = &self.binding.name;
         item.message.id().map_or_else(|| name.to_string(), |id| format!("{name}@{}", Escaped(id)))
-    }
-
-    fn report_mode(&self, mode: BatchMode) {
-        lock(&self.batch_mode).set(mode);
     }
 
     fn report_state(&self, snapshot: QueueSnapshot, stuck: Option<String>) {

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::feed::{Binding, Feed, Item, JobEnd, SHUTDOWN_TIMEOUT, lock};
+use super::feed::{Binding, Feed, Item, JobEnd, SHUTDOWN_TIMEOUT};
 use super::job::{self, JobResult};
 use crate::context::{StopSignal, sleep_until};
 use crate::error::WorkerError;
@@ -20,8 +20,7 @@ use handstamp_flow::queue::{
 };
 use handstamp_inbox::apply::Task;
 use handstamp_inbox::failure::Reason;
-use handstamp_ops::circuit::{self, CircuitReporter};
-use handstamp_ops::retrying::RetryReporter;
+use handstamp_ops::circuit;
 
 /// How long after the first messages the rest of what the broker has sent may take to arrive.
 const ARRIVAL_TIME: Duration = Duration::from_millis(500);
@@ -52,8 +51,6 @@ struct QueueDriver<F: Feed> {
     next_ticket: u64,
     cancel_receive: StopSignal,
     cancel_jobs: StopSignal,
-    circuit: CircuitReporter,
-    retries: RetryReporter,
     error: Option<WorkerError>,
 }
 
@@ -119,11 +116,8 @@ pub(crate) async fn run<F: Feed>(
 
 impl<F: Feed> QueueDriver<F> {
     fn new(feed: Arc<F>) -> Self {
-        let Binding { context, consumer, name, config, .. } = feed.binding();
         Self {
-            scheduler: QueueScheduler::new(*config, feed.limits()),
-            circuit: CircuitReporter::new(consumer.name(), &context.health),
-            retries: RetryReporter::new(consumer.name(), name, &context.health),
+            scheduler: QueueScheduler::new(feed.binding().config, feed.limits()),
             clock_origin: Instant::now(),
             tasks: JoinSet::new(),
             writes: JoinSet::new(),
@@ -284,7 +278,7 @@ impl<F: Feed> QueueDriver<F> {
                 let Binding { context, consumer, config, .. } = feed.binding();
                 context.pauses.park_limit_reached(consumer.name(), config.park_limit.unwrap_or_default());
             }
-            QueueAction::BatchMode(mode) => feed.report_mode(mode),
+            QueueAction::BatchMode(mode) => feed.binding().reporter.set_batch_mode(mode),
             QueueAction::Stop(ticket, reason) => self.stop(ticket, reason),
         }
     }
@@ -334,23 +328,24 @@ impl<F: Feed> QueueDriver<F> {
     }
 
     fn inspect(&mut self) {
-        let Binding { context, consumer, name, connections, log, .. } = self.feed.binding();
+        let Binding { context, consumer, name, connections, reporter, .. } = self.feed.binding();
         let snapshot = self.scheduler.snapshot();
         let stuck = snapshot.stuck.map(|ticket| self.cause(ticket).1);
         if let Some((ticket, error)) = snapshot.stuck.zip(stuck.as_ref()) {
             let item = &self.items[&ticket];
             let key = consumer.logged_key(&item.message);
-            lock(log).stuck(consumer.name(), &self.feed.describe(item), key.as_deref(), error);
+            reporter.stuck(&self.feed.describe(item), key.as_deref(), error);
         }
         for RunningJob { started, messages, first } in self.running.values() {
-            lock(log).check_running(consumer, name, &first.message, *messages, started.elapsed());
+            reporter.check_running(consumer, name, &first.message, *messages, started.elapsed());
         }
         let overdue = snapshot.retrying.filter(|(since, _)| {
             Duration::from(*since) + context.intervals.retrying <= self.clock_origin.elapsed()
         });
-        self.retries
-            .set(overdue.map(|(_, ticket)| (self.feed.describe(&self.items[&ticket]), self.cause(ticket).1)));
-        self.circuit.set(snapshot.is_circuit_open);
+        reporter.set_retrying(
+            overdue.map(|(_, ticket)| (self.feed.describe(&self.items[&ticket]), self.cause(ticket).1)),
+        );
+        reporter.set_circuit(snapshot.is_circuit_open);
         self.feed.report_state(snapshot, stuck);
         connections.release_idle();
         while self.writes.try_join_next().is_some() {}

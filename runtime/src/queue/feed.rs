@@ -10,13 +10,13 @@ use crate::context::{WorkerContext, seed, stopped, unix_time};
 use handstamp_core::message::Message;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueConfig, QueueJob, QueueSnapshot, Settlement};
-use handstamp_flow::{BatchMode, JobReport, Millis, Outcome, RetryPolicy};
+use handstamp_flow::{JobReport, Millis, Outcome, RetryPolicy};
 use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::handler::OnStuck;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Connections, Store};
-use handstamp_ops::job_log::JobLog;
+use handstamp_ops::report::{JobReporter, JobSource};
 
 /// A handler on one feed.
 pub(crate) struct Binding<DB: Store> {
@@ -27,7 +27,7 @@ pub(crate) struct Binding<DB: Store> {
     pub(super) name: Arc<str>,
     pub(super) config: QueueConfig,
     pub(super) connections: Connections<DB>,
-    pub(super) log: Mutex<JobLog>,
+    pub(super) reporter: Arc<JobReporter>,
 }
 
 impl<DB: Store> Binding<DB> {
@@ -35,7 +35,7 @@ impl<DB: Store> Binding<DB> {
         context: &Arc<WorkerContext<DB>>,
         consumer: Arc<Consumer<DB>>,
         id: ConsumerId,
-        name: &str,
+        source: JobSource,
     ) -> Self {
         let options = consumer.options();
         let config = QueueConfig {
@@ -59,9 +59,15 @@ impl<DB: Store> Binding<DB> {
             seed: seed(),
             unix_time: unix_time(),
         };
-        let (connections, log) =
-            (Connections::keeping(&context.pool), Mutex::new(JobLog::new(None, &context.health)));
-        Self { context: Arc::clone(context), consumer, id, name: name.into(), config, connections, log }
+        Self {
+            context: Arc::clone(context),
+            name: source.name(),
+            connections: Connections::keeping(&context.pool),
+            reporter: context.reporters.reporter(consumer.name(), source),
+            consumer,
+            id,
+            config,
+        }
     }
 }
 
@@ -169,8 +175,6 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     /// Names a message for the operator.
     fn describe(&self, item: &Item<Self::Receipt>) -> String;
-
-    fn report_mode(&self, _mode: BatchMode) {}
 
     fn report_state(&self, _snapshot: QueueSnapshot, _stuck: Option<String>) {}
 }

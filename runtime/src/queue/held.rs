@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
-use tracing::{Instrument as _, debug, warn};
+use tracing::{Instrument as _, debug};
 
 use super::feed::{Binding, Feed, Item, Items, JobEnd, SHUTDOWN_TIMEOUT, lock, until_abandoned};
 use crate::context::{WorkerContext, stopped};
 use crate::notice::Notice;
-use handstamp_core::escape::Escaped;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HeldSearch, HoldLimits, QueueJob, Settlement};
 use handstamp_flow::{JobReport, Millis, OnFailure, Order, Outcome, RetrySchedule};
@@ -25,7 +24,7 @@ use handstamp_inbox::store::held::{self, LeaseRequest};
 use handstamp_inbox::store::replays;
 use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::circuit;
-use handstamp_ops::maintenance::ReplayMetrics;
+use handstamp_ops::report::{HeldFailure, JobInfo, JobSource};
 use handstamp_ops::spans;
 
 /// How long other workers leave a message alone after its lease was last renewed.
@@ -71,7 +70,6 @@ pub(crate) struct HeldFeed<DB: Store> {
     has_finished: Notify,
     /// When a successful retry may next bring the others forward.
     retry_all_at: Mutex<Instant>,
-    metrics: ReplayMetrics,
 }
 
 impl<DB: Store> HeldFeed<DB> {
@@ -82,8 +80,8 @@ impl<DB: Store> HeldFeed<DB> {
         id: ConsumerId,
         workers: usize,
     ) -> Arc<Self> {
-        let (metrics, only_replays) = (ReplayMetrics::new([consumer.name()]), workers == 0);
-        let mut binding = Binding::new(context, consumer, id, "database");
+        let only_replays = workers == 0;
+        let mut binding = Binding::new(context, consumer, id, JobSource::Database);
         let config = &mut binding.config;
         (config.max_running, config.batch, config.defer_after) = (workers.max(1), 1, Some(DEFER_AFTER));
         config.refill_at = READY_PER_WORKER * config.max_running;
@@ -107,13 +105,12 @@ impl<DB: Store> HeldFeed<DB> {
             finished,
             has_finished,
             retry_all_at: Mutex::new(Instant::now()),
-            metrics,
         })
     }
 
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
     async fn lease(&self, room: usize, cancel: &watch::Receiver<bool>) -> Vec<DeadLetter> {
-        let Binding { context, consumer, id, name, log, .. } = &self.binding;
+        let Binding { context, consumer, id, reporter, .. } = &self.binding;
         let (mut search, mut not_before) = (self.search.lock().await, self.clock_origin);
         loop {
             let due = not_before.max(self.clock_origin + Duration::from(search.due()));
@@ -140,7 +137,7 @@ impl<DB: Store> HeldFeed<DB> {
                 Ok(letters) if letters.is_empty() => {}
                 Ok(letters) => return letters,
                 Err(failure) => {
-                    lock(log).attempt_failed(consumer.name(), name, None, 0, &failure);
+                    reporter.statement_failed(&failure);
                     not_before = Instant::now() + RETRY_DELAY;
                 }
             }
@@ -148,14 +145,22 @@ impl<DB: Store> HeldFeed<DB> {
     }
 
     async fn apply(&self, item: &Item<Lease>, attempt: u32, cancel: watch::Receiver<bool>) -> JobEnd {
-        let Binding { context, consumer, connections, log, .. } = &self.binding;
+        let Binding { context, consumer, connections, reporter, .. } = &self.binding;
         let (letter, messages) = (&item.receipt.letter, [&item.message]);
         let job = Job::replay(letter, attempt.saturating_sub(item.arrival.failures));
         let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, job.attempt);
+        let started = Instant::now();
         let ended =
             consumer.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
-        let attempt = ended.as_ref().map(|done| done.dispositions[0]).map_err(|failed| failed.failure.kind());
-        context.observers.counters.count(consumer.name(), attempt);
+        let position = &|_| letter.id.to_string();
+        let info = JobInfo {
+            messages: 1,
+            attempt: job.attempt,
+            took: started.elapsed(),
+            position,
+            letters: &[letter],
+        };
+        reporter.job_ended(info, &ended);
         let mut end = JobEnd::of(&ended, 1);
         // A message that was parked before says nothing about an outage.
         end.report.is_data_error |= self.only_replays && letter.state != HeldState::Queued;
@@ -176,7 +181,7 @@ impl<DB: Store> HeldFeed<DB> {
                 return unwanted(Reason::Tombstone, "the handler skips messages without a payload; drop it");
             }
             (Ok(disposition), outcome) => {
-                self.metrics.closed(consumer.name(), disposition == Disposition::Duplicate);
+                reporter.held_closed(disposition);
                 self.notify(letter, None);
                 if disposition == Disposition::Applied {
                     self.retry_others(letter);
@@ -200,16 +205,7 @@ impl<DB: Store> HeldFeed<DB> {
             // A replay gets one attempt.
             (Err(_), Outcome::Failed) if letter.state == HeldState::Dead => Outcome::Rejected,
             (Err(_), Outcome::TransactionEnded | Outcome::Rejected) => Outcome::Rejected,
-            (Err(failed), outcome) => {
-                lock(log).attempt_failed(
-                    consumer.name(),
-                    &letter.id,
-                    Some(letter.id),
-                    job.attempt,
-                    &failed.failure,
-                );
-                outcome
-            }
+            (Err(_), outcome) => outcome,
         };
         JobEnd { outcome, ..end }
     }
@@ -244,41 +240,28 @@ impl<DB: Store> HeldFeed<DB> {
         error: String,
         attempts: u32,
     ) -> Result<JobEnd, Failure> {
-        let (letter, pool, consumer) =
-            (&lease.letter, &self.binding.context.pool, self.binding.consumer.name());
+        let (letter, pool, reporter) = (&lease.letter, &self.binding.context.pool, &self.binding.reporter);
         let key = self.binding.consumer.logged_key(message);
         let is_new = letter.state == HeldState::Queued;
         let retry_in = self.next_retry(lease).filter(|_| reason == Reason::Failed);
+        let failure = HeldFailure {
+            letter: letter.id,
+            key: key.as_deref(),
+            reason,
+            error: &error,
+            will_retry: retry_in.is_some(),
+        };
         if is_new {
             let options = &self.binding.consumer.spec().options;
             let is_by_key =
                 letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some());
             let blocks = is_by_key && reason != Reason::Filter;
             replays::mark_dead(pool, letter.id, reason, &error, attempts, retry_in, blocks).await?;
-            self.binding.context.observers.counters.count(consumer, Ok(Disposition::Parked));
-            warn!(consumer, key, letter = letter.id, "a stored message was parked: {}", Escaped(&error));
+            reporter.held_parked(failure);
         } else {
             replays::failed(pool, letter.id, reason, &error, retry_in).await?;
-            if retry_in.is_none() {
-                warn!(
-                    consumer,
-                    key,
-                    letter = letter.id,
-                    "a replay failed; the dead letter stays open: {}",
-                    Escaped(&error)
-                );
-            } else if let Some(repeats) = lock(&self.binding.log).should_log(consumer, "retry") {
-                warn!(
-                    consumer,
-                    key,
-                    letter = letter.id,
-                    repeats,
-                    "a dead letter failed again and will be retried: {}",
-                    Escaped(&error)
-                );
-            }
+            reporter.held_failed_again(failure);
         }
-        self.metrics.failed(consumer);
         self.notify(letter, Some(error.clone()));
         // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
         let report = JobReport {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use tokio::sync::{Semaphore, watch};
 
-use super::feed::{Feed, Items, JobEnd, lock, until_abandoned};
+use super::feed::{Feed, Items, JobEnd, until_abandoned};
 use crate::isolation::Permit;
 use handstamp_flow::Outcome;
 use handstamp_flow::queue::QueueJob;
@@ -50,13 +50,7 @@ pub(super) async fn run<F: Feed>(
     };
     ended.unwrap_or_else(|failure| {
         let binding = feed.binding();
-        lock(&binding.log).attempt_failed(
-            binding.consumer.name(),
-            &binding.name,
-            None,
-            job.attempt,
-            &failure,
-        );
+        binding.reporter.statement_failed(&failure);
         JobResult::Ended(JobEnd::failed(failure))
     })
 }

@@ -19,6 +19,7 @@ use crate::startup;
 use handstamp_inbox::apply::{Consumer, banner};
 use handstamp_inbox::store::Store;
 use handstamp_ops::outbox::OutboxRelay;
+use handstamp_ops::report::Reporters;
 use handstamp_ops::tasks::backlog::BacklogMonitor;
 use handstamp_ops::tasks::heartbeat::Heartbeat;
 use handstamp_ops::tasks::outbox_monitor::OutboxMonitor;
@@ -100,12 +101,12 @@ impl<DB: Store> Supervisor<DB> {
             .collect();
         batching::check_row_security(&pool, &batched).await;
         names::describe();
-        let observers =
-            Observers::new(config.observers, consumers.iter().map(|(consumer, _)| consumer.name()));
+        let observers = Observers::new(config.observers);
         let mut this = Self::new(WorkerContext {
             pool: pool.clone(),
             observers: observers.clone(),
             health: health.clone(),
+            reporters: Reporters::new(&health),
             pauses: Pauses::default(),
             intervals,
             max_running,
@@ -137,7 +138,7 @@ impl<DB: Store> Supervisor<DB> {
             &pool,
             this.scopes.subscribe(),
             &health,
-            Arc::clone(&observers.counters),
+            this.context.reporters.clone(),
             intervals.inspect,
         );
         heartbeat.probes_database = !reads_kafka && queues.is_empty();

@@ -1,7 +1,6 @@
 //! Reports a worker's health and message counts to the database, for the console and `doctor`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -11,9 +10,9 @@ use tracing::debug;
 use uuid::Uuid;
 
 use super::{ConsumerScope, MaintenanceTask, Scopes};
-use crate::counters::{MessageCounters, PRUNE_INTERVAL};
 use crate::health::{Health, HealthReport, PartitionHealth, Problem, Warning};
 use crate::maintenance::heartbeat_written;
+use crate::report::{PRUNE_INTERVAL, Reporters};
 use handstamp_core::error::BoxError;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::heartbeats::{self, AssignedPartition, WorkerStatus};
@@ -30,7 +29,7 @@ pub struct Heartbeat<DB: Store> {
     worker: Uuid,
     host: String,
     health: Health,
-    counters: Arc<MessageCounters>,
+    reporters: Reporters,
     scopes: Scopes,
     period: Duration,
     prune_at: Instant,
@@ -43,7 +42,7 @@ impl<DB: Store> Heartbeat<DB> {
         pool: &Pool<DB>,
         scopes: Scopes,
         health: &Health,
-        counters: Arc<MessageCounters>,
+        reporters: Reporters,
         period: Duration,
     ) -> Self {
         let (pool, health, worker, host) = (pool.clone(), health.clone(), Uuid::now_v7(), audit::hostname());
@@ -52,7 +51,7 @@ impl<DB: Store> Heartbeat<DB> {
             worker,
             host,
             health,
-            counters,
+            reporters,
             scopes,
             period,
             prune_at: Instant::now(),
@@ -64,7 +63,7 @@ impl<DB: Store> Heartbeat<DB> {
         let (scopes, prunes) = (self.scopes.borrow().clone(), Instant::now() >= self.prune_at);
         for scope in &scopes {
             let status = WorkerStatus { host: self.host.clone(), ..status(scope) };
-            heartbeats::write(&self.pool, scope.id, self.worker, self.counters.totals(scope.name), &status)
+            heartbeats::write(&self.pool, scope.id, self.worker, self.reporters.totals(scope.name), &status)
                 .await?;
             heartbeat_written(scope.name);
             if prunes {

@@ -19,9 +19,11 @@ impl GroupReporter {
         end: impl Fn(TopicPartition) -> Option<i64>,
     ) {
         self.metrics.update_gauges(snapshot, owned.stages(), |tp| Arc::clone(self.topics.name(tp)), end);
-        let open: Vec<_> = snapshot.circuit_open.iter().map(|lane| self.consumer(*lane)).collect();
-        for circuit in &mut self.circuits {
-            circuit.set(open.contains(&circuit.consumer));
+        for (topic, reporters) in (0..).zip(&self.jobs) {
+            for (handler, reporter) in (0..).zip(reporters) {
+                let is_own = |lane: &LaneId| lane.tp.topic == topic && lane.handler == handler;
+                reporter.set_circuit(snapshot.circuit_open.iter().any(is_own));
+            }
         }
     }
 
@@ -63,9 +65,9 @@ impl GroupReporter {
                 let lane_id = LaneId { tp: partition.tp, handler };
                 for offset in lane.sub_lanes.iter().filter_map(|sub_lane| sub_lane.stuck) {
                     let (consumer, position) =
-                        (self.consumer(lane_id), self.position(partition.tp, offset.0));
+                        (self.jobs(lane_id).consumer(), self.position(partition.tp, offset.0));
                     let error = failures.of(lane_id, offset).unwrap_or(UNRECORDED).to_owned();
-                    self.job_log.stuck(consumer, &position, failures.key(lane_id, offset), &error);
+                    self.jobs(lane_id).stuck(&position, failures.key(lane_id, offset), &error);
                     let Position { topic, partition, offset, .. } = position;
                     warnings.push(Warning::Stuck { consumer, topic, partition, offset, error });
                 }
@@ -90,9 +92,9 @@ impl GroupReporter {
                 }
             }
         }
-        for (topic, reporters) in (0..).zip(&self.retries) {
+        for (topic, reporters) in (0..).zip(&self.jobs) {
             for (handler, reporter) in (0..).zip(reporters) {
-                reporter.set(overdue.remove(&(topic, handler)));
+                reporter.set_retrying(overdue.remove(&(topic, handler)));
             }
         }
     }

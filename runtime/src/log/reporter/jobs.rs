@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::GroupReporter;
-use crate::job_report::{LoggedJob, MessageOrigin};
+use crate::job_report::{self, MessageOrigin};
 use crate::log::completion::JobResult;
 use crate::log::running::RunningJob;
 use crate::notice::Notice;
@@ -14,7 +14,7 @@ use handstamp_inbox::apply::{Consumer, JobFailure};
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::LookupError;
-use handstamp_ops::job_log::JobInfo;
+use handstamp_ops::report::JobInfo;
 
 impl GroupReporter {
     /// Returns the job's failure, if it counts as one.
@@ -27,27 +27,19 @@ impl GroupReporter {
         let topic = self.topics.name(lane.tp);
         let position = |index: usize| Position::new(Arc::clone(topic), records[index].0, records[index].1.0);
         let info = JobInfo {
-            consumer: self.consumer(lane),
-            metrics: self.metrics.lane(lane),
+            letters: &[],
             messages: records.len(),
             attempt,
             took: started.elapsed(),
             position: &|index| position(index).to_string(),
         };
-        let logged = LoggedJob::log(&mut self.job_log, info, result);
-        let (has_parked, failure) = match logged {
-            LoggedJob::Done(done) => (!done.parked.is_empty(), None),
-            LoggedJob::Failed(failed) => {
-                (failed.failure.kind() == FailureKind::TransactionEnded, Some(failed))
-            }
-            LoggedJob::Rerun(_) => (false, None),
-        };
+        let origin = |index| MessageOrigin::Log(position(index));
+        let failure = job_report::report(self.jobs(lane), &self.observers, info, result, origin);
+        let has_parked = result.as_ref().is_ok_and(|done| !done.parked.is_empty())
+            || failure.is_some_and(|failed| failed.failure.kind() == FailureKind::TransactionEnded);
         if has_parked {
             self.parked.notify_one();
         }
-        let batch_mode = &mut self.batch_modes[usize::from(lane.tp.topic)][usize::from(lane.handler)];
-        let origin = |index| MessageOrigin::Log(position(index));
-        logged.notify(&self.observers, info, origin, |state| batch_mode.left_state(state));
         failure
     }
 
@@ -55,11 +47,11 @@ impl GroupReporter {
     pub(crate) fn job_running<DB: Store>(&mut self, consumer: &Consumer<DB>, job: &RunningJob) {
         let RunningJob { lane, records, first, started, .. } = job;
         let position = self.position(lane.tp, records[0].1.0);
-        self.job_log.check_running(consumer, &position, first, records.len(), started.elapsed());
+        self.jobs(*lane).check_running(consumer, &position, first, records.len(), started.elapsed());
     }
 
     pub(crate) fn batch_mode(&mut self, topic: u16, handler: u16, mode: BatchMode) {
-        self.batch_modes[usize::from(topic)][usize::from(handler)].set(mode);
+        self.jobs[usize::from(topic)][usize::from(handler)].set_batch_mode(mode);
     }
 
     pub(crate) fn saved(&self) {

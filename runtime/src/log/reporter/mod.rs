@@ -6,7 +6,6 @@ mod jobs;
 mod log;
 mod partitions;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,19 +20,16 @@ use handstamp_core::message::Position;
 use handstamp_flow::{LaneId, TopicPartition};
 use handstamp_inbox::store::Store;
 use handstamp_kafka::{ClientError, Denial, Topics};
-use handstamp_ops::batching::BatchModeReporter;
-use handstamp_ops::circuit::CircuitReporter;
 use handstamp_ops::health::Health;
-use handstamp_ops::job_log::JobLog;
 use handstamp_ops::metrics::{GroupMetrics, Rebalance};
-use handstamp_ops::retrying::RetryReporter;
+use handstamp_ops::report::{JobReporter, JobSource};
 
 /// The reports of one consumer group's driver.
 pub(super) struct GroupReporter {
     group: Arc<str>,
     topics: Topics,
-    /// Indexed by topic, then by handler, as are `batch_modes` and `retries`.
-    consumers: Vec<Vec<&'static str>>,
+    /// Indexed by topic, then by handler.
+    jobs: Vec<Vec<Arc<JobReporter>>>,
     session_timeout: Duration,
     /// How long a message may be retried before that is a problem.
     retry_patience: Duration,
@@ -42,11 +38,7 @@ pub(super) struct GroupReporter {
     /// Wakes the task that forwards dead letters.
     parked: Arc<Notify>,
     access: AccessTracker,
-    circuits: Vec<CircuitReporter>,
-    batch_modes: Vec<Vec<BatchModeReporter>>,
-    retries: Vec<Vec<RetryReporter>>,
     log: GroupLog,
-    job_log: JobLog,
     metrics: GroupMetrics,
 }
 
@@ -60,20 +52,12 @@ impl GroupReporter {
         parked: Arc<Notify>,
     ) -> Self {
         let health = &context.health;
-        let metrics = GroupMetrics::new(group, topics.all().zip(consumers.clone()));
-        let retries = topics.all().zip(&consumers).map(|(topic, names)| {
-            names.iter().map(|&name| RetryReporter::new(name, topic, health)).collect()
+        let jobs = topics.all().zip(consumers).map(|(topic, names)| {
+            let source = JobSource::Topic { group: Arc::clone(group), topic: Arc::clone(topic) };
+            names.into_iter().map(|name| context.reporters.reporter(name, source.clone())).collect()
         });
-        let batch_modes = topics
-            .all()
-            .zip(&consumers)
-            .map(|(topic, names)| names.iter().map(|&name| BatchModeReporter::new(name, topic)).collect());
-        let distinct: BTreeSet<_> = consumers.iter().flatten().copied().collect();
         Self {
-            retries: retries.collect(),
-            batch_modes: batch_modes.collect(),
-            circuits: distinct.into_iter().map(|name| CircuitReporter::new(name, health)).collect(),
-            job_log: JobLog::new(Some(Arc::clone(group)), health),
+            jobs: jobs.collect(),
             log: GroupLog::new(Arc::clone(group)),
             access: AccessTracker::default(),
             group: Arc::clone(group),
@@ -81,10 +65,9 @@ impl GroupReporter {
             retry_patience: context.intervals.retrying,
             observers: context.observers.clone(),
             health: health.clone(),
-            consumers,
             session_timeout,
             parked,
-            metrics,
+            metrics: GroupMetrics::new(group),
         }
     }
 
@@ -92,8 +75,8 @@ impl GroupReporter {
         Position::new(Arc::clone(self.topics.name(tp)), tp.partition, offset)
     }
 
-    fn consumer(&self, lane: LaneId) -> &'static str {
-        self.consumers[usize::from(lane.tp.topic)][usize::from(lane.handler)]
+    pub(super) fn jobs(&self, lane: LaneId) -> &Arc<JobReporter> {
+        &self.jobs[usize::from(lane.tp.topic)][usize::from(lane.handler)]
     }
 
     /// Explains why there is no assignment yet. Returns how long the wait may last.

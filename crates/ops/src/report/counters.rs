@@ -1,11 +1,11 @@
 //! Counts messages for the console.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
+use super::lock;
 use handstamp_inbox::apply::Disposition;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::store::heartbeats::{self, MessageCounts};
@@ -20,36 +20,13 @@ pub(crate) const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 /// How an attempt ended.
 pub type Attempt = Result<Disposition, FailureKind>;
 
-fn count(counts: &mut MessageCounts, attempt: Attempt) {
+pub(super) fn count(counts: &mut MessageCounts, attempt: Attempt) {
     match attempt {
         Ok(Disposition::Applied) => counts.applied += 1,
         Ok(Disposition::Duplicate | Disposition::LateDuplicate) => counts.duplicates += 1,
         Ok(Disposition::Parked) => counts.parked += 1,
         Ok(_) | Err(FailureKind::Cancelled | FailureKind::Superseded) => {}
         Err(_) => counts.failed += 1,
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Totals per consumer since the worker started, for its heartbeats.
-pub struct MessageCounters(BTreeMap<&'static str, Mutex<MessageCounts>>);
-
-impl MessageCounters {
-    pub fn new(consumers: impl Iterator<Item = &'static str>) -> Self {
-        Self(consumers.map(|name| (name, Mutex::default())).collect())
-    }
-
-    pub fn count(&self, consumer: &str, attempt: Attempt) {
-        if let Some(counts) = self.0.get(consumer) {
-            count(&mut lock(counts), attempt);
-        }
-    }
-
-    pub fn totals(&self, consumer: &str) -> MessageCounts {
-        self.0.get(consumer).map(|counts| *lock(counts)).unwrap_or_default()
     }
 }
 

@@ -1,0 +1,63 @@
+//! Reports what happens to the rows of held messages.
+
+use tracing::warn;
+
+use super::JobReporter;
+use handstamp_core::escape::Escaped;
+use handstamp_inbox::apply::Disposition;
+use handstamp_inbox::failure::Reason;
+
+/// A failure that was written to a held message's row.
+#[derive(Clone, Copy, Debug)]
+pub struct HeldFailure<'a> {
+    pub letter: i64,
+    /// As `Consumer::logged_key` returns it.
+    pub key: Option<&'a str>,
+    pub reason: Reason,
+    pub error: &'a str,
+    /// Whether a retry is scheduled.
+    pub will_retry: bool,
+}
+
+impl JobReporter {
+    /// Reports that a held message became a new dead letter: it was stored, blocked or early, and has now failed.
+    pub fn held_parked(&self, HeldFailure { letter, key, reason, error, .. }: HeldFailure<'_>) {
+        self.metrics.parked(reason);
+        self.consumer.held.failed.increment(1);
+        self.count([Ok(Disposition::Parked)]);
+        warn!(consumer = self.consumer(), key, letter, "a stored message was parked: {}", Escaped(error));
+    }
+
+    /// Reports that a dead letter's retry or replay failed.
+    pub fn held_failed_again(&self, HeldFailure { letter, key, error, will_retry, .. }: HeldFailure<'_>) {
+        let consumer = self.consumer();
+        let error = Escaped(error);
+        self.consumer.held.failed.increment(1);
+        if !will_retry {
+            warn!(consumer, key, letter, "a replay failed; the dead letter stays open: {error}");
+        } else if let Some(repeats) = self.should_log("retry") {
+            warn!(consumer, key, letter, repeats, "a dead letter failed again and will be retried: {error}");
+        }
+    }
+
+    /// Reports that a job closed a held message's row.
+    pub fn held_closed(&self, disposition: Disposition) {
+        self.consumer.held.closed.increment(1);
+        self.consumer.held.duplicates.increment(u64::from(disposition == Disposition::Duplicate));
+    }
+
+    /// Reports that a dead letter was applied after a later message with its message key.
+    pub fn overtaken_applied(&self, letter: i64, key: Option<&str>) {
+        self.consumer.held.overtaken.increment(1);
+        if let Some(repeats) = self.should_log("overtaken") {
+            warn!(
+                consumer = self.consumer(),
+                key,
+                letter,
+                repeats,
+                "an overtaken message was applied after later ones with its message key, and may have overwritten \
+                 their changes; set `order = key` or `newer` if order matters"
+            );
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Reports the result of a job.
+
+use std::fmt::Display;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::counters::{self, Attempt};
+use super::log::JobLog;
+use super::metrics::JobMetrics;
+use super::scheduler::SchedulerReport;
+use super::{ConsumerReport, lock};
+use handstamp_inbox::apply::{JobDone, JobFailure};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason};
+use handstamp_inbox::store::dead_letters::DeadLetter;
+
+/// Where a reporter's jobs get their messages.
+#[derive(Clone, Debug)]
+pub enum JobSource {
+    Topic {
+        group: Arc<str>,
+        topic: Arc<str>,
+    },
+    Queue(Arc<str>),
+    /// Held messages.
+    Database,
+}
+
+impl JobSource {
+    /// Returns the value of the label `topic`.
+    pub fn name(&self) -> Arc<str> {
+        match self {
+            Self::Topic { topic: name, .. } | Self::Queue(name) => Arc::clone(name),
+            Self::Database => "database".into(),
+        }
+    }
+
+    pub(super) fn is_database(&self) -> bool {
+        matches!(self, Self::Database)
+    }
+}
+
+/// A job that has ended.
+#[derive(Clone, Copy)]
+pub struct JobInfo<'a> {
+    pub messages: usize,
+    pub attempt: u32,
+    pub took: Duration,
+    /// Describes where the message at an index came from.
+    pub position: &'a (dyn Fn(usize) -> String + Sync),
+    /// The row of each message. Empty unless the messages are held in the database.
+    pub letters: &'a [&'a DeadLetter],
+}
+
+/// Reports the jobs of one consumer from one source. Dropping it withdraws its scheduler's problems.
+pub struct JobReporter {
+    pub(super) consumer: Arc<ConsumerReport>,
+    pub(super) source: JobSource,
+    pub(super) log: JobLog,
+    pub(super) metrics: JobMetrics,
+    pub(super) scheduler: Mutex<SchedulerReport>,
+}
+
+impl JobReporter {
+    pub(super) fn new(consumer: Arc<ConsumerReport>, source: JobSource) -> Self {
+        let log = match &source {
+            JobSource::Topic { group, .. } => {
+                JobLog::new(consumer.name, Some(Arc::clone(group)), Arc::clone(&consumer.topic_log))
+            }
+            _ => JobLog::new(consumer.name, None, Arc::default()),
+        };
+        Self {
+            log,
+            metrics: JobMetrics::new(consumer.name, &source),
+            scheduler: Mutex::new(SchedulerReport::new(consumer.name, &source.name())),
+            consumer,
+            source,
+        }
+    }
+
+    pub fn consumer(&self) -> &'static str {
+        self.consumer.name
+    }
+
+    /// Reports a job's result, and returns whether it is a failure that counts. That of a batch usually does not: it is
+    /// reported once the message runs alone.
+    ///
+    /// What then happens to a held message's row is reported separately, such as with [`Self::held_closed`].
+    pub fn job_ended(&self, job: JobInfo<'_>, result: &Result<JobDone, JobFailure>) -> bool {
+        match result {
+            Ok(done) => {
+                self.done(job, done);
+                false
+            }
+            Err(failed) => self.failed(job, failed),
+        }
+    }
+
+    fn done(&self, job: JobInfo<'_>, done: &JobDone) {
+        self.metrics.record_job(done.dispositions.len(), job.took);
+        self.metrics.done(done);
+        self.count(done.dispositions.iter().copied().map(Ok));
+        // A job without a transaction proves nothing about the database's health.
+        if !done.times.commit.is_zero() {
+            self.consumer.health.database_works();
+            self.log.database_works();
+        }
+        // A held message was counted and checked when it arrived.
+        if !self.source.is_database() {
+            self.metrics.received(done);
+            self.log.received(job, done);
+        }
+        self.log.parked(job, done);
+    }
+
+    fn failed(&self, job: JobInfo<'_>, failed: &JobFailure) -> bool {
+        let JobFailure { at, failure, sharing, .. } = failed;
+        let kind = failure.kind();
+        self.metrics.record_job(job.messages, job.took);
+        if let Some(state) = sharing.left_state {
+            self.left_state(state);
+            return false;
+        }
+        if sharing.is_behind_stored || (self.source.is_database() && only_waits(failed)) {
+            return false;
+        }
+        let position = (job.position)(*at);
+        if job.messages > 1
+            && (sharing.conflict || matches!(kind, FailureKind::Handler | FailureKind::Rejected))
+        {
+            self.metrics.split();
+            self.log.split(&position, job.messages, failure);
+            return false;
+        }
+        self.metrics.failed(kind);
+        self.count([Err(kind)]);
+        if matches!(kind, FailureKind::Environment | FailureKind::CommitUnknown) {
+            self.consumer.health.database_failed(failure);
+        }
+        // These park a held message at once, which is logged instead.
+        let is_final = matches!(
+            kind,
+            FailureKind::Rejected | FailureKind::Key | FailureKind::Decode | FailureKind::TransactionEnded
+        );
+        if !(self.source.is_database() && is_final) {
+            self.attempt_failed(
+                &position,
+                job.letters.get(*at).map(|letter| letter.id),
+                job.attempt,
+                failure,
+            );
+        }
+        true
+    }
+
+    /// Logs the failure of a statement outside any job, such as a lease or a probe.
+    pub fn statement_failed(&self, failure: &Failure) {
+        self.attempt_failed(&self.source.name(), None, 0, failure);
+    }
+
+    fn attempt_failed(&self, position: &dyn Display, letter: Option<i64>, attempt: u32, failure: &Failure) {
+        let ConsumerReport { name, health, .. } = &*self.consumer;
+        if failure.kind() == FailureKind::Handler {
+            let error = failure.to_string();
+            health.update(|health| drop(health.handler_errors.insert(name, error)));
+        }
+        if failure.is_registry_outage() {
+            health.update(|health| health.registry_failure = Some((Instant::now(), failure.to_string())));
+        }
+        self.log.attempt_failed(position, letter, attempt, failure);
+    }
+
+    /// Returns how many log lines of this kind were suppressed, or `None` if this one is to be suppressed too.
+    pub fn should_log(&self, kind: &str) -> Option<u64> {
+        self.log.should_log(kind)
+    }
+
+    pub(super) fn count(&self, attempts: impl IntoIterator<Item = Attempt>) {
+        let mut counts = lock(&self.consumer.counts);
+        for attempt in attempts {
+            counters::count(&mut counts, attempt);
+        }
+    }
+}
+
+/// Returns whether a held message was closed by another actor, or must wait for a peer or for earlier versions.
+fn only_waits(failed: &JobFailure) -> bool {
+    failed.failure.kind() == FailureKind::Superseded
+        || failed.is_behind_peer()
+        || failed.failure.reason() == Some(Reason::Early)
+}

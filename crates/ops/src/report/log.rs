@@ -1,0 +1,162 @@
+//! Logs the results of jobs.
+
+use std::fmt::Display;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use tracing::{debug, error, info, warn};
+
+use super::{JobInfo, lock};
+use crate::limiter::Limiter;
+use handstamp_core::escape::Escaped;
+use handstamp_inbox::apply::{Disposition, JobDone, ParkedMessage, UnusableValue};
+use handstamp_inbox::failure::{Failure, FailureKind};
+
+/// How many messages a consumer may filter out before its first match without a warning.
+const MAX_UNMATCHED: u64 = 20;
+/// The limiter's key for database errors.
+const OUTAGE: &str = "outage";
+
+/// A consumer's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
+pub(super) struct JobLog {
+    consumer: &'static str,
+    /// The Kafka group, if the source is Kafka.
+    group: Option<Arc<str>>,
+    state: Arc<Mutex<LogState>>,
+}
+
+#[derive(Default)]
+pub(super) struct LogState {
+    limiter: Limiter,
+    has_matched: bool,
+    /// How many messages `when` filtered out before its first match.
+    unmatched: u64,
+}
+
+impl JobLog {
+    pub(super) fn new(consumer: &'static str, group: Option<Arc<str>>, state: Arc<Mutex<LogState>>) -> Self {
+        Self { consumer, group, state }
+    }
+
+    pub(super) fn group(&self) -> Option<&str> {
+        self.group.as_deref()
+    }
+
+    pub(super) fn should_log(&self, kind: &str) -> Option<u64> {
+        lock(&self.state).limiter.should_log(kind, Instant::now())
+    }
+
+    pub(super) fn database_works(&self) {
+        if lock(&self.state).limiter.reset(OUTAGE) {
+            info!(group = self.group(), consumer = self.consumer, "the database is available again");
+        }
+    }
+
+    /// Warns about messages that were skipped, or that an option could not use as intended.
+    pub(super) fn received(&self, job: JobInfo<'_>, done: &JobDone) {
+        let consumer = self.consumer;
+        let group = self.group();
+        for UnusableValue { option, problem } in &done.unusable {
+            if let Some(repeats) = self.should_log(option) {
+                warn!(group, consumer, option, repeats, "{}", Escaped(problem));
+            }
+        }
+        if done.quoted > 0
+            && let Some(repeats) = self.should_log("quoted")
+        {
+            warn!(
+                group,
+                consumer,
+                repeats,
+                "keys begin and end with a quote, so the same id without quotes would be applied again; wrap the key in \
+                 `unquoted(…)`"
+            );
+        }
+        let mut state = lock(&self.state);
+        for (index, disposition) in done.dispositions.iter().enumerate() {
+            if let Some(text) = state.skip_warning(*disposition)
+                && let Some(repeats) = state.limiter.should_log(text, Instant::now())
+            {
+                warn!(group, consumer, position = %(job.position)(index), key = key(done, index), repeats, "{text}");
+            }
+        }
+    }
+
+    pub(super) fn parked(&self, job: JobInfo<'_>, done: &JobDone) {
+        let consumer = self.consumer;
+        let group = self.group();
+        let parked =
+            (0..).zip(&done.dispositions).filter(|(_, disposition)| **disposition == Disposition::Parked);
+        for ((index, _), ParkedMessage { reason, error, letter }) in parked.zip(&done.parked) {
+            let (reason, error) = (reason.as_str(), Escaped(error));
+            if let Some(repeats) = self.should_log(reason) {
+                warn!(
+                    group, consumer, position = %(job.position)(index), key = key(done, index), letter, reason, repeats,
+                    "a message was parked: {error}; `handstamp dlq list {consumer}` shows all of them"
+                );
+            }
+        }
+    }
+
+    pub(super) fn split(&self, position: &str, messages: usize, failure: &Failure) {
+        debug!(
+            group = self.group(), consumer = self.consumer, %position, key = failure.key(), messages,
+            "a batch was rolled back; retrying it in smaller parts: {}", Escaped(failure)
+        );
+    }
+
+    pub(super) fn attempt_failed(
+        &self,
+        position: &dyn Display,
+        letter: Option<i64>,
+        attempt: u32,
+        failure: &Failure,
+    ) {
+        let consumer = self.consumer;
+        let repeats = match failure.kind() {
+            // Cancellations and immediate retries need no operator action.
+            FailureKind::Cancelled | FailureKind::CommitUnknown => None,
+            FailureKind::Environment => self.should_log(OUTAGE),
+            kind => self.should_log(&format!("{kind:?}")),
+        };
+        let Some(repeats) = repeats else { return };
+        let (group, kind, key, failure) =
+            (self.group.as_deref(), failure.kind(), failure.key(), Escaped(failure));
+        match kind {
+            FailureKind::Environment => {
+                warn!(group, consumer, %position, key, letter, repeats, "waiting to retry: {failure}");
+            }
+            FailureKind::TransactionEnded | FailureKind::Configuration => {
+                error!(group, consumer, %position, key, letter, "stopping: {failure}");
+            }
+            _ => {
+                warn!(group, consumer, %position, key, letter, attempt, repeats, "a message failed: {failure}");
+            }
+        }
+    }
+}
+
+impl LogState {
+    fn skip_warning(&mut self, disposition: Disposition) -> Option<&'static str> {
+        self.has_matched |= disposition != Disposition::Filtered;
+        self.unmatched += u64::from(!self.has_matched);
+        Some(match disposition {
+            _ if !self.has_matched && self.unmatched == MAX_UNMATCHED => {
+                "`when` has matched none of the first 20 messages; if that is unexpected, check its header names and \
+                 JSON pointers against this message"
+            }
+            Disposition::LateDuplicate => {
+                "skipped a late duplicate: its offset was processed, but its key is no longer stored"
+            }
+            Disposition::Expired => "skipped an event that is older than pruned keys (`on_late = skip`)",
+            Disposition::Collision => {
+                "skipped a message whose key was applied with another payload (`on_collision = skip`)"
+            }
+            _ => return None,
+        })
+    }
+}
+
+fn key(done: &JobDone, index: usize) -> Option<String> {
+    done.keys[index].as_ref().map(|key| Escaped(key).to_string())
+}

@@ -1,0 +1,67 @@
+//! Reports the results of jobs to the log, the metrics, the console's counts and the health report, for every source.
+
+mod counters;
+mod held;
+mod job;
+mod log;
+mod metrics;
+mod scheduler;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub use counters::ActivityWriter;
+pub(crate) use counters::PRUNE_INTERVAL;
+pub use held::HeldFailure;
+pub use job::{JobInfo, JobReporter, JobSource};
+
+use self::log::LogState;
+use self::metrics::HeldMetrics;
+use crate::health::Health;
+use handstamp_inbox::store::heartbeats::MessageCounts;
+
+/// Creates a worker's [`JobReporter`]s, and keeps what those of one consumer share.
+#[derive(Clone)]
+pub struct Reporters {
+    health: Health,
+    consumers: Arc<Mutex<BTreeMap<&'static str, Arc<ConsumerReport>>>>,
+}
+
+/// What the reporters of one consumer share.
+struct ConsumerReport {
+    name: &'static str,
+    health: Health,
+    /// The totals since the worker started.
+    counts: Mutex<MessageCounts>,
+    /// Shared by its Kafka topics, so that an outage logs one line.
+    topic_log: Arc<Mutex<LogState>>,
+    held: HeldMetrics,
+}
+
+impl Reporters {
+    pub fn new(health: &Health) -> Self {
+        Self { health: health.clone(), consumers: Arc::default() }
+    }
+
+    /// Creates the reporter of a consumer's jobs from one source, and registers its metrics.
+    pub fn reporter(&self, consumer: &'static str, source: JobSource) -> Arc<JobReporter> {
+        let shared = Arc::clone(lock(&self.consumers).entry(consumer).or_insert_with(|| {
+            Arc::new(ConsumerReport {
+                name: consumer,
+                health: self.health.clone(),
+                counts: Mutex::default(),
+                topic_log: Arc::default(),
+                held: HeldMetrics::new(consumer),
+            })
+        }));
+        Arc::new(JobReporter::new(shared, source))
+    }
+
+    pub(crate) fn totals(&self, consumer: &str) -> MessageCounts {
+        lock(&self.consumers).get(consumer).map(|shared| *lock(&shared.counts)).unwrap_or_default()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
