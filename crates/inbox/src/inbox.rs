@@ -13,7 +13,7 @@ use crate::store::consumers::ConsumerId;
 use crate::store::effects::Call;
 use crate::store::effects::PendingOutput;
 use crate::store::leases::{self, Lease};
-use crate::store::link::Link;
+use crate::store::link::InboxConnection;
 use crate::store::role::Role;
 use crate::store::sql::Timed as _;
 use crate::store::tracking::Tracking;
@@ -217,7 +217,7 @@ impl<DB: Store> Inbox<DB> {
     }
 
     pub(crate) async fn begin(
-        connection: Link<DB>,
+        connection: InboxConnection<DB>,
         home: &Connections<DB>,
         consumer: &'static str,
         attempt: u32,

@@ -16,7 +16,7 @@ use handstamp_flow::Millis;
 use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::{Held, NotHeld, RefusedEvent, WaitingEvent};
+use handstamp_inbox::store::outbox::{LockedEvents, NotLocked, RefusedEvent, WaitingEvent};
 
 /// The timeout for broker acknowledgements. Twice this must fit in a relay's lease.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,10 +83,10 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     /// Runs the round that the scheduler chooses, and returns the delay before the next.
     async fn next_round(&mut self) -> Result<Duration, Failure> {
         let round = self.scheduler.start(self.now());
-        let mut held = match Held::next(&self.pool, &self.destination, &round).await? {
+        let mut held = match LockedEvents::next(&self.pool, &self.destination, &round).await? {
             Ok(held) => held,
-            Err(NotHeld::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
-            Err(NotHeld::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
+            Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
+            Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
         };
         let waiting = std::mem::take(&mut held.events);
         let events: Vec<_> = waiting.iter().map(|waiting| &waiting.event).collect();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::{EventId, Inbox, Kafka, Message, Record, Warning, Worker, apply, idempotent};
-use handstamp_inbox::store::outbox::{Held, Round};
+use handstamp_inbox::store::outbox::{LockedEvents, Round};
 use handstamp_tests::{Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
 use serde_json::{Value, json};
 use sqlx::{Postgres, Sqlite, SqlitePool};
@@ -131,7 +131,7 @@ async fn an_invalid_selection_drops_nothing() {
 #[tokio::test]
 async fn an_event_that_a_relay_is_publishing_is_not_reported_as_dropped() {
     let (database, cli) = published_to("invoices").await;
-    let held = Held::next(database.pool(), "kafka", &Round::default())
+    let held = LockedEvents::next(database.pool(), "kafka", &Round::default())
         .await
         .expect("read the outbox")
         .expect("events are queued");

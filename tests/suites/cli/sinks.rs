@@ -8,7 +8,7 @@ use handstamp::{
     BoxError, Effects, Inbox, Json, Kafka, Message, PublishError, Publisher, Record, Warning, Worker, apply,
     idempotent,
 };
-use handstamp_inbox::store::outbox::{Held, NotHeld, Round};
+use handstamp_inbox::store::outbox::{LockedEvents, NotLocked, Round};
 use handstamp_tests::{Running, kafka_brokers, unique};
 use serde_json::json;
 use sqlx::Postgres;
@@ -148,13 +148,13 @@ on_both! {
     #[tokio::test]
     async fn a_lease_excludes_relays_and_operators_until_it_ends() {
         let fixture = published(&[["billing", "a", "1"], ["billing", "a", "2"]]).await;
-        let next = async || Held::next(&fixture.pool, "billing", &Round::default()).await.unwrap();
+        let next = async || LockedEvents::next(&fixture.pool, "billing", &Round::default()).await.unwrap();
         let expired = next().await.unwrap();
-        assert!(matches!(next().await, Err(NotHeld::Busy)));
+        assert!(matches!(next().await, Err(NotLocked::Busy)));
         fixture.execute("UPDATE handstamp.relay_leases SET expires_at = LONG_AGO").await;
         let held = next().await.unwrap();
         expired.done(&[], &[]).await.unwrap();
-        assert!(matches!(next().await, Err(NotHeld::Busy)), "an expired holder cannot release its successor's lease");
+        assert!(matches!(next().await, Err(NotLocked::Busy)), "an expired holder cannot release its successor's lease");
 
         let [sent, unsent] = [0, 1].map(|index| held.events[index].id);
         let dropping = fixture.cli.json(["outbox", "drop", "--via", "billing", "--all", "--yes", "--json"]);

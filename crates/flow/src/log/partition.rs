@@ -19,7 +19,7 @@ pub(crate) struct Partition<R> {
     pub(crate) paused: bool,
     lanes: Vec<Lane>,
     committed: Option<NextOffset>,
-    held: BTreeMap<Offset, Held<R>>,
+    held: BTreeMap<Offset, BufferedRecord<R>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ enum Phase {
 
 /// A record in memory, until all handlers are done with it.
 #[derive(Debug)]
-struct Held<R> {
+struct BufferedRecord<R> {
     bytes: usize,
     handle: R,
     handlers_left: usize,
@@ -94,7 +94,7 @@ impl<R> Partition<R> {
         if self.attached().all(|lane| lane.has_passed(offset)) {
             return None;
         }
-        self.held.insert(offset, Held { bytes, handle, handlers_left: self.attached().count() });
+        self.held.insert(offset, BufferedRecord { bytes, handle, handlers_left: self.attached().count() });
         let runnable =
             self.lanes_mut().filter(|(_, state)| !state.is_detached).filter_map(|(lane, state)| {
                 let number = state.fetched(offset, key)?;

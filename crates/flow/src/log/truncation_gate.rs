@@ -63,7 +63,7 @@ struct Gate<R> {
     probed_leader: i32,
     state: State,
     /// Signs keep their place, because a check vouches only for what was accepted before it.
-    held: VecDeque<Held<R>>,
+    held: VecDeque<GatedInput<R>>,
     was_paused: bool,
 }
 
@@ -77,7 +77,7 @@ enum State {
 }
 
 #[derive(Debug)]
-enum Held<R> {
+enum GatedInput<R> {
     Record(Arriving<R>),
     Position(i64),
     Sign,
@@ -108,7 +108,7 @@ impl<R> TruncationGate<R> {
     /// Drops a partition's held records, and those that arrive later.
     pub fn close(&mut self, tp: TopicPartition) {
         for held in self.partitions.remove(&tp).into_iter().flat_map(|gate| gate.held) {
-            if let Held::Record(record) = held {
+            if let GatedInput::Record(record) = held {
                 self.bytes -= record.bytes;
             }
         }
@@ -125,7 +125,7 @@ impl<R> TruncationGate<R> {
             gate.state = State::Due;
         }
         self.bytes += record.bytes;
-        gate.held.push_back(Held::Record(record));
+        gate.held.push_back(GatedInput::Record(record));
         None
     }
 
@@ -136,8 +136,8 @@ impl<R> TruncationGate<R> {
             gate.next = position;
             return true;
         }
-        gate.held.pop_back_if(|last| matches!(last, Held::Position(_)));
-        gate.held.push_back(Held::Position(position));
+        gate.held.pop_back_if(|last| matches!(last, GatedInput::Position(_)));
+        gate.held.push_back(GatedInput::Position(position));
         false
     }
 
@@ -159,7 +159,7 @@ impl<R> TruncationGate<R> {
         let due = self.partitions.iter_mut().filter(|(_, gate)| gate.state == State::Due);
         due.map(|(tp, gate)| {
             let leader = match gate.held.front() {
-                Some(Held::Record(first)) => first.leader_epoch,
+                Some(GatedInput::Record(first)) => first.leader_epoch,
                 _ => gate.verified_leader,
             };
             gate.state = State::Checking(leader);
@@ -194,21 +194,21 @@ impl<R> TruncationGate<R> {
             && let Some(held) = gate.held.pop_front()
         {
             match held {
-                Held::Record(record) if record.leader_epoch > gate.verified_leader => {
-                    gate.held.push_front(Held::Record(record));
+                GatedInput::Record(record) if record.leader_epoch > gate.verified_leader => {
+                    gate.held.push_front(GatedInput::Record(record));
                     gate.state = State::Due;
                 }
-                Held::Record(record) => {
+                GatedInput::Record(record) => {
                     self.bytes -= record.bytes;
                     gate.next = record.offset + 1;
                     cleared.position = None;
                     cleared.records.push(record.handle);
                 }
-                Held::Position(position) => {
+                GatedInput::Position(position) => {
                     gate.next = position;
                     cleared.position = Some(position);
                 }
-                Held::Sign => gate.state = State::Due,
+                GatedInput::Sign => gate.state = State::Due,
             }
         }
         Some(cleared)
@@ -219,7 +219,8 @@ impl<R> TruncationGate<R> {
         if self.bytes < MAX_BYTES {
             return Vec::new();
         }
-        let holds_records = |gate: &Gate<R>| gate.held.iter().any(|held| matches!(held, Held::Record(_)));
+        let holds_records =
+            |gate: &Gate<R>| gate.held.iter().any(|held| matches!(held, GatedInput::Record(_)));
         let full = self.partitions.iter_mut().filter(|(_, gate)| holds_records(gate));
         full.map(|(tp, gate)| {
             gate.was_paused = true;
@@ -236,11 +237,11 @@ impl<R> TruncationGate<R> {
 impl<R> Gate<R> {
     fn suspect(&mut self) {
         // One check covers all signs with no record between them.
-        let newest = self.held.iter().rev().find(|held| !matches!(held, Held::Position(_)));
+        let newest = self.held.iter().rev().find(|held| !matches!(held, GatedInput::Position(_)));
         match (self.state, newest) {
             (State::Open, _) => self.state = State::Due,
-            (State::Due | State::Failed, None) | (_, Some(Held::Sign)) => {}
-            _ => self.held.push_back(Held::Sign),
+            (State::Due | State::Failed, None) | (_, Some(GatedInput::Sign)) => {}
+            _ => self.held.push_back(GatedInput::Sign),
         }
     }
 }

@@ -8,7 +8,7 @@ use super::cause::{Gap, ParkCause, blocked, collision, form_conflict, late, vers
 use super::context::{BatchContext, CallPhase};
 use super::instance::HandlerInstance;
 use super::learned::{CHANGES_ROLE, UNOBSERVED};
-use super::read::{DecodedMessage, OrderKey};
+use super::read::{DecodedMessage, OrderDigest};
 use super::sharing::BatchMonitor;
 use super::spec::Input;
 use super::{
@@ -158,7 +158,7 @@ fn entries<DB: Store>(
     batch: &[DecodedMessage<'_>],
 ) -> Vec<BatchEntry> {
     let mut first: HashMap<&Key, usize> = HashMap::with_capacity(batch.len());
-    let mut orders: HashMap<&OrderKey, usize> = HashMap::new();
+    let mut orders: HashMap<&OrderDigest, usize> = HashMap::new();
     let mut entities: HashMap<&[u8], usize> = HashMap::new();
     let entries = batch.iter().enumerate().map(|(index, decoded)| BatchEntry {
         intent: decoded.intent,

@@ -23,9 +23,9 @@ pub(super) struct DecodedMessage<'a> {
     /// The key's stored encoding.
     pub(super) stored: Option<Vec<u8>>,
     /// Identifies the messages that this one blocks if it is parked.
-    pub(super) order_key: Option<OrderKey>,
+    pub(super) order_key: Option<OrderDigest>,
     /// Without an `order_key`, identifies the messages that this one blocks while it is stored.
-    pub(super) unit_key: Option<OrderKey>,
+    pub(super) unit_key: Option<OrderDigest>,
     /// The payload hash, if collision detection is enabled.
     pub(super) fingerprint: Option<Fingerprint>,
     /// The time of its event, if the handler checks for late events.
@@ -208,10 +208,10 @@ fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
 }
 
 /// The first 16 bytes of the SHA-256 of a message's topic and message key.
-pub(super) type OrderKey = [u8; 16];
+pub(super) type OrderDigest = [u8; 16];
 
 /// Returns `None` unless the handler orders by key, and the message comes from a broker with a message key.
-fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderKey> {
+fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderDigest> {
     let by_key = spec.options.order.is_by_key(spec.options.workers.is_some());
     let key = message.key().filter(|_| by_key)?;
     let source = match &job.origin {
@@ -223,7 +223,7 @@ fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderKe
     digest(source, 0, key)
 }
 
-pub(super) fn digest(source: &str, separator: u8, key: &[u8]) -> Option<OrderKey> {
+pub(super) fn digest(source: &str, separator: u8, key: &[u8]) -> Option<OrderDigest> {
     let digest: [u8; 32] =
         Sha256::new().chain_update(source).chain_update([separator]).chain_update(key).finalize().into();
     digest.first_chunk().copied()

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::Origin;
-use super::read::{DecodedMessage, OrderKey, digest};
+use super::read::{DecodedMessage, OrderDigest, digest};
 use crate::failure::{Failure, FailureKind};
 use crate::store::consumers::ConsumerId;
 use crate::store::replays::UNIT_KEYS_END;
@@ -30,7 +30,7 @@ pub(super) fn assign_units(batch: &mut [DecodedMessage<'_>], origin: &Origin) {
 }
 
 /// Returns a key that sorts below [`UNIT_KEYS_END`].
-fn unit_key(queue: &str, unit: &[u8]) -> Option<OrderKey> {
+fn unit_key(queue: &str, unit: &[u8]) -> Option<OrderDigest> {
     let mut key = digest(queue, UNIT_SEPARATOR, unit)?;
     key[..UNIT_KEYS_END.len()].fill(0);
     Some(key)

@@ -1,7 +1,7 @@
 //! Published events commit atomically with the handler's other effects.
 
 use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Record, apply, idempotent};
-use handstamp_inbox::store::outbox::{Depth, Held, RefusedEvent, Round, depth};
+use handstamp_inbox::store::outbox::{Depth, LockedEvents, RefusedEvent, Round, depth};
 use handstamp_inbox::store::outbox_admin::{self, OutboxChange, OutboxFilter};
 
 use super::{Store, new_database};
@@ -53,7 +53,7 @@ async fn keyed(inbox: &mut Inbox<Store>) -> Result<(), BoxError> {
 /// Publishes four events and marks the first as refused.
 async fn refuse_first(pool: &sqlx::Pool<Store>) {
     apply::<keyed>(pool, &message("a")).await.unwrap();
-    let held = Held::next(pool, "kafka", &Round::default()).await.unwrap().unwrap();
+    let held = LockedEvents::next(pool, "kafka", &Round::default()).await.unwrap().unwrap();
     let (shard, id) = (held.events[0].shard, held.events[0].id);
     held.done(&[], &[RefusedEvent { shard, id, error: "too large".to_owned(), retry_in_seconds: 3_600 }])
         .await
@@ -78,6 +78,6 @@ async fn a_retried_event_is_due_and_still_blocks_its_key() {
     let database = new_database().await;
     refuse_first(&database.pool).await;
     assert_eq!(outbox_admin::change(&database.pool, OutboxChange::Retry, &[1, 2]).await.unwrap(), [1]);
-    let held = Held::next(&database.pool, "kafka", &Round::default()).await.unwrap().unwrap();
+    let held = LockedEvents::next(&database.pool, "kafka", &Round::default()).await.unwrap().unwrap();
     assert_eq!(held.events.iter().map(|event| event.id).collect::<Vec<_>>(), [1, 3, 4]);
 }

@@ -74,7 +74,7 @@ pub struct Depth {
 }
 
 /// A batch of events locked against other relays. If it is dropped, a lease remains until it expires.
-pub struct Held<DB: Store> {
+pub struct LockedEvents<DB: Store> {
     lock: BatchLock<DB>,
     destination: String,
     /// The events, in the order they were written.
@@ -83,7 +83,7 @@ pub struct Held<DB: Store> {
 
 /// Why a relay got no events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotHeld {
+pub enum NotLocked {
     /// None can be sent now.
     Empty,
     /// Other relays hold them.
@@ -95,7 +95,7 @@ enum BatchLock<DB: Store> {
     Lease { pool: Pool<DB>, holder: Uuid },
 }
 
-impl<DB: Store> Held<DB> {
+impl<DB: Store> LockedEvents<DB> {
     /// Locks a round's events.
     ///
     /// # Errors
@@ -104,11 +104,11 @@ impl<DB: Store> Held<DB> {
         pool: &Pool<DB>,
         destination: &str,
         round: &Round,
-    ) -> Result<Result<Self, NotHeld>, Failure> {
+    ) -> Result<Result<Self, NotLocked>, Failure> {
         // The outbox is usually empty, so check before opening a transaction.
         let mut connection = acquire(pool).await?;
         if !DB::has_events(&mut connection, destination, round).timed::<DB>("reading the outbox").await? {
-            return Ok(Err(NotHeld::Empty));
+            return Ok(Err(NotLocked::Empty));
         }
         drop(connection);
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
@@ -122,7 +122,7 @@ impl<DB: Store> Held<DB> {
         if !is_locked {
             // Dropping the transaction would close its connection.
             transaction.rollback().await.map_err(unread)?;
-            return Ok(Err(NotHeld::Busy));
+            return Ok(Err(NotLocked::Busy));
         }
         let held = |lock, events| Self { lock, destination: destination.to_owned(), events };
         let lease = BatchLock::Lease { pool: pool.clone(), holder };
@@ -132,7 +132,7 @@ impl<DB: Store> Held<DB> {
             transaction.commit().await?;
             let held = held(lease, read::<DB>(&mut *acquire(pool).await?, destination, &[], round).await?);
             if held.events.is_empty() {
-                return held.done(&[], &[]).await.map(|()| Err(NotHeld::Empty));
+                return held.done(&[], &[]).await.map(|()| Err(NotLocked::Empty));
             }
             return Ok(Ok(held));
         }
@@ -140,7 +140,7 @@ impl<DB: Store> Held<DB> {
             read::<DB>(connection, destination, shards.as_deref().unwrap_or_default(), round).await?;
         if events.is_empty() {
             transaction.rollback().await.map_err(unread)?;
-            return Ok(Err(NotHeld::Empty));
+            return Ok(Err(NotLocked::Empty));
         }
         if shards.is_some() {
             return Ok(Ok(held(BatchLock::Shards(transaction), events)));

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 
 use super::checkout::{CheckedOutConnection, acquire};
 use crate::failure::{Failure, FailureKind};
-use crate::store::link::{JoinedTransaction, Link};
+use crate::store::link::{InboxConnection, JoinedTransaction};
 use crate::store::transaction::HOUSEKEEPING;
 use crate::store::{Begin, Store};
 
@@ -85,22 +85,22 @@ impl<DB: Store> Connections<DB> {
     }
 
     /// Returns what the next inbox transaction runs on.
-    pub(crate) async fn link(&self) -> Result<Link<DB>, Failure> {
+    pub(crate) async fn link(&self) -> Result<InboxConnection<DB>, Failure> {
         if self.is_joined() {
-            self.take_joined().map(Link::Joined)
+            self.take_joined().map(InboxConnection::Joined)
         } else {
-            self.acquire().await.map(Link::Pooled)
+            self.acquire().await.map(InboxConnection::Pooled)
         }
     }
 
     /// Takes back a link whose inbox transaction has ended cleanly.
-    pub(crate) fn unlink(&self, link: Link<DB>) {
+    pub(crate) fn unlink(&self, link: InboxConnection<DB>) {
         match (link, &self.joined) {
-            (Link::Pooled(checkout), _) => self.give_back(checkout),
-            (Link::Joined(joined), Some(slot)) => {
+            (InboxConnection::Pooled(checkout), _) => self.give_back(checkout),
+            (InboxConnection::Joined(joined), Some(slot)) => {
                 *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(joined);
             }
-            (Link::Joined(_), None) => {}
+            (InboxConnection::Joined(_), None) => {}
         }
     }
 

@@ -8,7 +8,7 @@ use super::checkout::CheckedOutConnection;
 use crate::store::Store;
 
 #[derive(Debug)]
-pub enum Link<DB: Store> {
+pub enum InboxConnection<DB: Store> {
     Pooled(CheckedOutConnection<DB>),
     Joined(JoinedTransaction<DB>),
 }
@@ -39,13 +39,13 @@ impl<DB: Store> Drop for JoinedTransaction<DB> {
     }
 }
 
-impl<DB: Store> From<CheckedOutConnection<DB>> for Link<DB> {
+impl<DB: Store> From<CheckedOutConnection<DB>> for InboxConnection<DB> {
     fn from(connection: CheckedOutConnection<DB>) -> Self {
         Self::Pooled(connection)
     }
 }
 
-impl<DB: Store> Deref for Link<DB> {
+impl<DB: Store> Deref for InboxConnection<DB> {
     type Target = DB::Connection;
 
     fn deref(&self) -> &DB::Connection {
@@ -56,7 +56,7 @@ impl<DB: Store> Deref for Link<DB> {
     }
 }
 
-impl<DB: Store> DerefMut for Link<DB> {
+impl<DB: Store> DerefMut for InboxConnection<DB> {
     fn deref_mut(&mut self) -> &mut DB::Connection {
         match self {
             Self::Pooled(connection) => connection,

@@ -14,7 +14,7 @@ use sqlx_core::transaction::TransactionManager;
 
 pub use self::checkout::acquire;
 use self::claim::{Begin, Guard, Guarded};
-use self::link::Link;
+use self::link::InboxConnection;
 use self::locks::LockWatcher;
 pub use super::sql::within;
 use super::{Connections, Store};
@@ -36,7 +36,7 @@ pub const HOUSEKEEPING: Duration = Duration::from_secs(30);
 /// It closes the connection whenever its state is uncertain: on a drop while open, a timeout or a failed COMMIT.
 #[derive(Debug)]
 pub struct Transaction<DB: Store> {
-    connection: Link<DB>,
+    connection: InboxConnection<DB>,
     mark: DB::Mark,
     home: Connections<DB>,
     /// The result of a COMMIT that was sent with the guard.
@@ -55,7 +55,7 @@ impl<DB: Store> Transaction<DB> {
     /// Begins a transaction, and closes the connection on a timeout. Only cancelling BEGIN would leave the connection
     /// in an untracked transaction.
     pub(crate) async fn begin_on(
-        connection: impl Into<Link<DB>>,
+        connection: impl Into<InboxConnection<DB>>,
         home: &Connections<DB>,
         options: impl Into<Begin>,
     ) -> Result<Self, Failure> {
@@ -68,13 +68,13 @@ impl<DB: Store> Transaction<DB> {
             was_cancelled: false,
         };
         let begun = match &mut this.connection {
-            Link::Pooled(connection) => {
+            InboxConnection::Pooled(connection) => {
                 // From here on, a drop closes the connection. Only a commit or rollback returns it for reuse.
                 connection.close_on_drop();
                 let (raw, session) = connection.parts();
                 within(DB::BEGIN_TIMEOUT, DB::begin(raw, session, &mut this.mark, options.into())).await
             }
-            joined @ Link::Joined(_) => {
+            joined @ InboxConnection::Joined(_) => {
                 within(DB::BEGIN_TIMEOUT, Box::pin(DB::join(joined, &mut this.mark, options.into()))).await
             }
         };
@@ -145,7 +145,7 @@ impl<DB: Store> Transaction<DB> {
 
     /// Commits. Fails with `CommitUnknown` if the outcome is uncertain.
     pub async fn commit(mut self) -> Result<(), Failure> {
-        if let Link::Joined(_) = self.connection {
+        if let InboxConnection::Joined(_) = self.connection {
             return self
                 .leave(RELEASE)
                 .await
@@ -188,7 +188,7 @@ impl<DB: Store> Transaction<DB> {
     /// # Errors
     /// The ROLLBACK's error, which shows that the connection was already lost.
     pub(crate) async fn rollback(mut self) -> sqlx::Result<()> {
-        if let Link::Joined(_) = self.connection {
+        if let InboxConnection::Joined(_) = self.connection {
             return self.leave(ROLL_BACK).await;
         }
         if DB::TransactionManager::get_transaction_depth(&self.connection) == 0 {

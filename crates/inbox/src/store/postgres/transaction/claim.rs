@@ -7,7 +7,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{FromRow as _, PgConnection, Row as _};
 
 use super::claim_in_order;
-use super::sharing::BatchEntry;
+use super::sharing::BatchBaseline;
 use crate::store::claim::{Claim, ClaimItem, ClaimRequest};
 use crate::store::consumers::ConsumerId;
 use crate::store::postgres::server::citus::{CLUSTER, Cluster, is_citus};
@@ -31,7 +31,7 @@ pub(super) struct Claimed {
     pub(super) lock_timeout: String,
     pub(super) deadlock_timeout: String,
     /// Set if the claim also started a batch.
-    pub(super) batch: Option<BatchEntry>,
+    pub(super) batch: Option<BatchBaseline>,
 }
 
 impl Claimed {

@@ -8,7 +8,7 @@ use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
 
 use super::claim::{Claimed, IS_CITUS, NOW, TRANSACTION, columns, table, uses_snapshot};
-use super::sharing::{BatchEntry, entry_columns, fallback_lock};
+use super::sharing::{BatchBaseline, entry_columns, fallback_lock};
 use crate::store::claim::{Claim, ClaimRequest};
 use crate::store::consumers::ConsumerId;
 use crate::store::progress::Tracking;
@@ -44,7 +44,7 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::
     let mut new: Option<HashSet<Vec<u8>>> = None;
     if request.messages.len() > 1 {
         new = row.try_get::<Option<Vec<_>>, _>("stamped")?.map(HashSet::from_iter);
-        claimed.batch = request.starts_batch.then(|| BatchEntry::read(row)).transpose()?;
+        claimed.batch = request.starts_batch.then(|| BatchBaseline::read(row)).transpose()?;
     }
     let found = request.messages.iter().map(|message| ClaimStatus {
         inserted: message.key.is_some_and(|key| new.as_ref().is_none_or(|new| new.contains(key))),

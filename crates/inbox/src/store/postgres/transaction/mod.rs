@@ -15,7 +15,7 @@ use sqlx_core::transaction::TransactionManager;
 
 use self::claim::Claimed;
 use self::settings::SessionCache;
-use self::sharing::BatchEntry;
+use self::sharing::BatchBaseline;
 use crate::store::claim::{
     Activity, Begin, Claim, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, Isolation, Tables,
 };
@@ -47,7 +47,7 @@ pub struct TransactionState {
     /// The limits on its lock waits now.
     locks: LockLimits,
     /// Set once it has a batch's lock timeout.
-    batch: Option<BatchEntry>,
+    batch: Option<BatchBaseline>,
     /// Whether it is a savepoint in the application's transaction, which handles its own lock waits.
     is_joined: bool,
 }

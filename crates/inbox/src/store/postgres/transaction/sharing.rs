@@ -47,7 +47,7 @@ static SETTINGS: LazyLock<String> = LazyLock::new(|| {
 
 /// The result of [`entry_columns`].
 #[derive(Debug)]
-pub(super) struct BatchEntry {
+pub(super) struct BatchBaseline {
     /// The values of [`WATCHED`] before the first handler call.
     pub(super) settings: String,
     budget: i32,
@@ -55,7 +55,7 @@ pub(super) struct BatchEntry {
     saw_fallback: bool,
 }
 
-impl BatchEntry {
+impl BatchBaseline {
     pub(super) fn read(row: &PgRow) -> sqlx::Result<Self> {
         Ok(Self {
             settings: row.try_get("settings")?,
@@ -114,12 +114,12 @@ impl SharingStore for Postgres {
             entry
         } else {
             let enter = assembled(format!("SELECT {}", entry_columns("$1::int8")));
-            BatchEntry::read(&enter.bind(fallback_lock(consumer)).fetch_one(connection).await?)?
+            BatchBaseline::read(&enter.bind(fallback_lock(consumer)).fetch_one(connection).await?)?
         };
         let timeout = milliseconds(&entry.lock_timeout);
         let patience = timeout.map(|Millis(timeout)| PATIENCE.min(Millis(timeout / 2)));
         state.locks = LockLimits { timeout, patience, deadlock: None };
-        let BatchEntry { budget, saw_fallback, .. } = *state.batch.insert(entry);
+        let BatchBaseline { budget, saw_fallback, .. } = *state.batch.insert(entry);
         let budget = Duration::from_millis(budget.unsigned_abs().into());
         Ok(BatchStart { budget, saw_fallback, guard_inspects: state.has_no_deferred_triggers })
     }
