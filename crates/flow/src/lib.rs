@@ -7,10 +7,12 @@
 //! |---|---|
 //! | `log` | What runs and what is committed on Kafka: [`LogScheduler`] |
 //! | `queue` | The same for sources that acknowledge single messages: [`queue::QueueScheduler`] |
+//! | `held` | How messages that wait in the database run beside live ones |
 //! | `transaction` | The steps of one job's transaction: [`TransactionMachine`] |
 //! | `policy` | Retries, batch sizes and failure limits, for both schedulers |
 //! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |
 
+pub mod held;
 mod ids;
 mod job;
 mod log;

@@ -109,6 +109,12 @@ impl HeldSearch {
         std::iter::from_fn(next).take(count).collect()
     }
 
+    /// Returns how many rows are known to be ready.
+    #[must_use]
+    pub fn candidates(&self) -> usize {
+        self.candidates.len()
+    }
+
     /// Returns when there is next something to scan or take.
     #[must_use]
     pub fn due(&self) -> Millis {

@@ -1,0 +1,173 @@
+//! Decides how many held messages to lease, so that those that keep failing leave room for untried ones.
+
+use std::collections::BTreeSet;
+
+use crate::Millis;
+
+/// Failing retries rest for this many times their duration, which leaves other messages three quarters of the time.
+const REST: u64 = 3;
+/// A unit's lock is fair, and a live batch may take as long as this. A shorter failure therefore needs no rest.
+const SLOW_FAILURE: Millis = Millis(250);
+/// The shortest rest while the circuit breaker is open.
+const OUTAGE_REST: Millis = Millis(100);
+/// How much of one key's work a lease reads ahead. Leasing then costs a few percent of the time.
+const READ_AHEAD: Millis = Millis(250);
+/// A longer delay is left to the poll, whose interval is then small beside it.
+const MAX_TIMED_DELAY: Millis = Millis(10_000);
+
+/// Returns how long a unit's retries wait after one has kept its live messages out for `took`, and failed.
+#[must_use]
+pub fn unit_rest(took: Millis) -> Option<Millis> {
+    (took >= SLOW_FAILURE).then_some(Millis(took.0.saturating_mul(REST)))
+}
+
+/// The pace of one consumer's leases. A retry is any held message that has been tried before.
+#[derive(Debug)]
+pub struct LeasePace {
+    poll: Millis,
+    slots: usize,
+    max_messages: usize,
+    /// How many retries may be leased at once. It grows with each success, and a failure resets it.
+    window: usize,
+    leased_retries: usize,
+    leased_untried: usize,
+    /// When the last retry failed and how long it took, unless one has succeeded since.
+    failure: Option<(Millis, Millis)>,
+    is_circuit_open: bool,
+    /// When to look for due retries.
+    next_search: Millis,
+    /// When the messages that this process deferred are due.
+    deferred: BTreeSet<Millis>,
+    /// How many messages one slot runs in [`READ_AHEAD`].
+    read_ahead: usize,
+}
+
+impl LeasePace {
+    #[must_use]
+    pub fn new(poll: Millis, slots: usize, max_messages: usize) -> Self {
+        Self {
+            poll,
+            slots,
+            max_messages,
+            window: (slots / 2).max(1),
+            leased_retries: 0,
+            leased_untried: 0,
+            failure: None,
+            is_circuit_open: false,
+            next_search: Millis(0),
+            deferred: BTreeSet::new(),
+            read_ahead: 0,
+        }
+    }
+
+    /// Returns when retries are next leased, or `None` until one of the leased ones ends. `has_untried` says whether
+    /// untried messages wait in the database.
+    #[must_use]
+    pub fn retries_at(&self, has_untried: bool) -> Option<Millis> {
+        let rested = self.failure.map_or(Millis(0), |(at, took)| {
+            let rest = Millis(if has_untried || self.leased_untried > 0 { took.0 * REST } else { 0 });
+            at + if self.is_circuit_open { rest.max(OUTAGE_REST) } else { rest }
+        });
+        let due = self.deferred.first().map_or(self.next_search, |at| self.next_search.min(*at));
+        (self.leased_retries < self.window).then_some(due.max(rested))
+    }
+
+    /// Returns how many of the next `room` messages may be retries.
+    #[must_use]
+    pub fn retries(&self, now: Millis, room: usize, has_untried: bool) -> usize {
+        if self.retries_at(has_untried).is_none_or(|at| now < at) {
+            return 0;
+        }
+        (self.window - self.leased_retries).min(if has_untried { room.div_ceil(2) } else { room })
+    }
+
+    /// Records a search for retries that began at `now`.
+    pub fn searched(&mut self, now: Millis, found_any: bool) {
+        self.deferred = self.deferred.split_off(&(now + Millis(1)));
+        self.next_search = if found_any { now } else { now + self.poll };
+    }
+
+    /// Records that a retry is due after `delay`.
+    pub fn deferred(&mut self, now: Millis, delay: Millis) {
+        // The clock is rounded down.
+        self.deferred.extend((delay <= MAX_TIMED_DELAY).then_some(now + delay + Millis(1)));
+    }
+
+    /// Returns how many successors to read behind each leased message, and how many in all.
+    #[must_use]
+    pub fn successors(&self) -> (usize, usize) {
+        let wanted = self.read_ahead.saturating_mul(self.slots).min(self.max_messages);
+        (self.read_ahead, wanted.saturating_sub(self.leased_retries + self.leased_untried))
+    }
+
+    pub fn leased(&mut self, is_retry: bool) {
+        *self.count(is_retry) += 1;
+    }
+
+    pub fn released(&mut self, is_retry: bool) {
+        *self.count(is_retry) -= 1;
+    }
+
+    fn count(&mut self, is_retry: bool) -> &mut usize {
+        if is_retry { &mut self.leased_retries } else { &mut self.leased_untried }
+    }
+
+    /// Records a committed job of this many messages, some of which were `retries`.
+    pub fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
+        let fitting = messages as u64 * READ_AHEAD.0 / took.0.max(1);
+        self.read_ahead = usize::try_from(fitting).unwrap_or(usize::MAX).min(self.max_messages);
+        if retries > 0 {
+            self.window = (self.window + retries).min(self.max_messages / 2);
+            self.failure = None;
+        }
+    }
+
+    pub fn retry_failed(&mut self, now: Millis, took: Millis) {
+        self.window = if self.is_circuit_open { 1 } else { (self.slots / 2).max(1) };
+        self.failure = Some((now, took));
+    }
+
+    pub fn set_circuit_open(&mut self, is_open: bool) {
+        self.is_circuit_open = is_open;
+    }
+
+    /// Returns whether the last retry failed.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        self.failure.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_retries_get_half_the_slots_and_succeeding_ones_all() {
+        let mut pace = LeasePace::new(Millis(250), 8, 1_000);
+        pace.succeeded(60, 60, Millis(10));
+        assert_eq!(pace.retries(Millis(0), 64, false), 64);
+        pace.retry_failed(Millis(0), Millis(5));
+        assert_eq!(pace.retries(Millis(0), 64, false), 4);
+        (0..4).for_each(|_| pace.leased(true));
+        assert_eq!(pace.retries_at(false), None);
+    }
+
+    #[test]
+    fn a_slow_failure_rests_only_while_untried_messages_wait() {
+        let mut pace = LeasePace::new(Millis(250), 1, 1_000);
+        pace.retry_failed(Millis(30_000), Millis(30_000));
+        assert_eq!(pace.retries_at(true), Some(Millis(120_000)));
+        assert_eq!(pace.retries_at(false), Some(Millis(30_000)));
+    }
+
+    #[test]
+    fn a_short_delay_does_not_wait_for_the_poll() {
+        let mut pace = LeasePace::new(Millis(2_000), 1, 1_000);
+        pace.deferred(Millis(0), Millis(100));
+        pace.searched(Millis(50), false);
+        assert_eq!(pace.retries_at(false), Some(Millis(101)));
+        pace.searched(Millis(101), false);
+        assert_eq!(pace.retries_at(false), Some(Millis(2_101)));
+    }
+}
