@@ -1,0 +1,236 @@
+//! Every fault on every path, with every `order` that applies.
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use handstamp_inbox::store::consumers::pauses;
+use handstamp_tests::eventually;
+use tokio::time::sleep;
+
+use crate::cell::{Cell, KEYS, Order, Path, Row};
+use crate::fixture::{SOON, WATCH};
+use crate::handlers::CONSUMER;
+use crate::script::Behaviour;
+use crate::worker::intervals;
+
+macro_rules! table {
+    ($($name:ident: $path:ident, $order:ident, $handler:ident;)*) => {$(
+        mod $name {
+            use crate::cell::{Order, Path, Row};
+
+            const ROW: Row = Row { path: Path::$path, order: Order::$order, handler: crate::handlers::$handler };
+
+            crate::own_process::tests! {
+                reject: super::reject(ROW);
+                failure: super::failure(ROW);
+                slow_failure: super::slow_failure(ROW);
+                crash: super::crash(ROW);
+                outage: super::outage(ROW);
+                schema_change: super::schema_change(ROW);
+                pause: super::pause(ROW);
+            }
+        }
+    )*};
+}
+
+table! {
+    kafka:              Kafka,    Partition, DEFAULT;
+    kafka_by_key:       Kafka,    Key,       BY_KEY;
+    kafka_unordered:    Kafka,    None,      UNORDERED;
+    queue:              Queue,    Partition, DEFAULT;
+    queue_by_key:       Queue,    Key,       BY_KEY;
+    queue_unordered:    Queue,    None,      UNORDERED;
+    stored_by_key:      Stored,   Key,       STORED;
+    stored_unordered:   Stored,   None,      STORED_UNORDERED;
+    enqueued:           Enqueued, None,      DEFAULT;
+    retried:            Retried,  Partition, DEFAULT;
+    retried_by_key:     Retried,  Key,       BY_KEY;
+    retried_unordered:  Retried,  None,      UNORDERED;
+    replayed:           Replayed, Partition, DEFAULT;
+    replayed_by_key:    Replayed, Key,       BY_KEY;
+    replayed_unordered: Replayed, None,      UNORDERED;
+    rescued:            Rescued,  Partition, DEFAULT;
+    rescued_by_key:     Rescued,  Key,       BY_KEY;
+    rescued_unordered:  Rescued,  None,      UNORDERED;
+    leased:             Leased,   Partition, LEASED;
+    leased_by_key:      Leased,   Key,       LEASED_BY_KEY;
+    leased_unordered:   Leased,   None,      LEASED_UNORDERED;
+    webhook:            Webhook,  None,      DEFAULT;
+    apply:              Apply,    None,      DEFAULT;
+}
+
+const HANDLER_FAILURES: &str = r#"handstamp_failures_total{kind="handler"}"#;
+const PARKED_AS_FAILED: &str = r#"handstamp_parked_messages_total{reason="failed"}"#;
+const NEEDS_OPERATOR: &str = "reason IN ('failed', 'rejected') AND replay_at IS NULL";
+const WILL_BE_RETRIED: &str = "reason = 'failed' AND replay_at IS NOT NULL";
+
+/// The handler rejects one event, until an operator fixes it and replays.
+async fn reject(row: Row) {
+    let mut cell = Cell::new(row).await;
+    let bad = cell.first[0].clone();
+    cell.fixture.script.set(&bad, Behaviour::Reject);
+    cell.send_first().await;
+    cell.fixture.until_held(NEEDS_OPERATOR, 1).await;
+    cell.send(&KEYS).await;
+    assert_contained(&cell, row).await;
+
+    cell.fixture.script.set_all(Behaviour::Succeed);
+    cell.fixture.replay().await;
+    cell.send(&KEYS).await;
+    cell.assert_recovered(Some(&bad)).await;
+    if row.path.starts_parked() {
+        cell.until_metric(r#"handstamp_replays_total{result="failed"}"#, 1..=1).await;
+    } else {
+        cell.until_metric(r#"handstamp_parked_messages_total{reason="rejected"}"#, 1..=1).await;
+    }
+}
+
+/// One event fails for longer than its attempts last.
+async fn failure(row: Row) {
+    let mut cell = Cell::new(row).await;
+    cell.fixture.script.set(&cell.first[0], Behaviour::Fail);
+    cell.send_first().await;
+    cell.send(&KEYS).await;
+    recover_from_one_failure(cell, row).await;
+}
+
+/// The same, but later events arrive during the failing call.
+async fn slow_failure(row: Row) {
+    let mut cell = Cell::new(row).await;
+    cell.fixture.script.set(&cell.first[0], Behaviour::Hang);
+    cell.send_first().await;
+    cell.fixture.until_running(&cell.first[..1]).await;
+    cell.send(&KEYS).await;
+    sleep(WATCH).await;
+    cell.fixture.script.set(&cell.first[0], Behaviour::FailSlowly);
+    recover_from_one_failure(cell, row).await;
+}
+
+async fn recover_from_one_failure(mut cell: Cell, row: Row) {
+    let (bad, is_replay) = (cell.first[0].clone(), row.path == Path::Replayed);
+    let parked = if is_replay { NEEDS_OPERATOR } else { WILL_BE_RETRIED };
+    assert_contained(&cell, row).await;
+    cell.fixture.until_held(parked, (!row.path.is_direct()).into()).await;
+    cell.worker.until_ready(true).await;
+    assert_eq!(cell.failed_requests().await, usize::from(row.path.is_direct()));
+
+    cell.fixture.script.set_all(Behaviour::Succeed);
+    cell.resend().await;
+    let mut after = cell.send(&KEYS).await;
+    if is_replay {
+        cell.fixture.replay().await;
+    } else if row.order != Order::Partition {
+        cell.fixture.make_retries_due().await;
+    }
+    cell.assert_recovered(Some(&bad)).await;
+    if row.order == Order::Partition && !is_replay {
+        after.push(bad);
+        cell.fixture.assert_order_of(&after).await;
+        cell.until_metric("handstamp_overtaken_total", 1..=1).await;
+    }
+    let new_letters = u64::from(!row.path.is_direct() && !row.path.starts_parked());
+    cell.until_metric(PARKED_AS_FAILED, new_letters..=new_letters).await;
+    cell.until_metric(HANDLER_FAILURES, 1..).await;
+}
+
+/// Checks that the first event's fault blocks only what is ordered behind it, and is no outage.
+async fn assert_contained(cell: &Cell, row: Row) {
+    let mut unaffected = cell.fixture.events[1..].to_vec();
+    unaffected.retain(|event| row.order != Order::Key || event.key != cell.first[0].key);
+    cell.fixture.until_applied(&unaffected).await;
+    sleep(intervals().retrying + intervals().inspect).await;
+    cell.worker.until_ready(true).await;
+    assert_eq!(cell.fixture.applied().await.len(), unaffected.len(), "a blocked event was applied");
+}
+
+/// The worker dies in a call, and another takes over.
+async fn crash(row: Row) {
+    let mut cell = Cell::new(row).await;
+    cell.fixture.script.set(&cell.first[1], Behaviour::Hang);
+    cell.send_first().await;
+    cell.fixture.until_running(&cell.first[1..2]).await;
+    cell.send(&KEYS).await;
+
+    cell.crash_and_restart().await;
+    cell.resend().await;
+    cell.send(&KEYS).await;
+    cell.assert_recovered(None).await;
+    cell.until_metric(r#"handstamp_parked_messages_total{reason="crashed"}"#, 0..=0).await;
+    cell.until_metric(PARKED_AS_FAILED, 0..=0).await;
+}
+
+/// A service that every call needs is down.
+async fn outage(row: Row) {
+    let mut cell = Cell::new(row).await;
+    cell.fixture.script.set_all(Behaviour::Fail);
+    send_until_unready(&mut cell, row).await;
+    cell.fixture.script.set_all(Behaviour::Succeed);
+    recover_from_total_failure(cell, row).await;
+}
+
+/// A migration makes every call violate a constraint, which opens no circuit breaker.
+async fn schema_change(row: Row) {
+    let mut cell = Cell::new(row).await;
+    cell.fixture.break_schema().await;
+    send_until_unready(&mut cell, row).await;
+    let parks = !row.path.is_direct() && !row.path.starts_parked();
+    eventually(SOON, async || {
+        ensure!(!parks || cell.fixture.held(WILL_BE_RETRIED).await > 0, "nothing is parked");
+        Ok(())
+    })
+    .await;
+    cell.fixture.repair_schema().await;
+    recover_from_total_failure(cell, row).await;
+}
+
+async fn send_until_unready(cell: &mut Cell, row: Row) {
+    cell.send_first().await;
+    if row.path == Path::Replayed {
+        let tried = if row.order == Order::Key { KEYS.len() } else { cell.first.len() };
+        cell.fixture.until_held(NEEDS_OPERATOR, tried).await;
+    }
+    let mut keys = KEYS.chunks(1).cycle();
+    let mut sent_at = Instant::now();
+    cell.send(&KEYS).await;
+    eventually(SOON, async || {
+        if sent_at.elapsed() >= Duration::from_millis(250) {
+            cell.send(keys.next().expect("a cycle")).await;
+            sent_at = Instant::now();
+        }
+        cell.worker.check_ready(false)
+    })
+    .await;
+    cell.until_metric(HANDLER_FAILURES, 1..).await;
+    assert_eq!(cell.fixture.applied().await.len(), 0);
+}
+
+async fn recover_from_total_failure(mut cell: Cell, row: Row) {
+    cell.resend().await;
+    if row.path == Path::Replayed {
+        cell.fixture.replay().await;
+    }
+    cell.send(&KEYS).await;
+    cell.assert_recovered(None).await;
+}
+
+/// An operator pauses the consumer, which stops everything but direct calls.
+async fn pause(row: Row) {
+    let mut cell = Cell::new(row).await;
+    pauses::set(cell.fixture.pool(), CONSUMER, Some(pauses::BY_OPERATOR)).await.expect("a pause");
+    cell.until_metric("handstamp_consumer_paused", 1..=1).await;
+    let calls = cell.fixture.script.calls();
+    cell.send_first().await;
+    cell.send(&KEYS).await;
+    if row.path.is_direct() {
+        cell.fixture.until_applied(&cell.fixture.events).await;
+    } else {
+        sleep(WATCH).await;
+        assert_eq!(cell.fixture.script.calls(), calls, "the handler ran during the pause");
+    }
+    cell.worker.until_ready(false).await;
+
+    pauses::set(cell.fixture.pool(), CONSUMER, None).await.expect("a resumption");
+    cell.send(&KEYS).await;
+    cell.assert_recovered(None).await;
+    cell.until_metric(HANDLER_FAILURES, 0..=0).await;
+}
