@@ -55,7 +55,7 @@ pub struct JobReport {
     /// How many of those will be retried on a schedule.
     pub scheduled: usize,
     /// How many records were not attempted, because they are blocked behind a dead letter.
-    pub waiting: usize,
+    pub blocked: usize,
     /// The retry delay that the handler requested.
     pub retry_after: Option<Millis>,
     /// Whether the failure occurred in the handler, after BEGIN and the claim succeeded.

@@ -9,16 +9,16 @@
 //! | `queue` | The same for sources that acknowledge single messages: [`queue::QueueScheduler`] |
 //! | `held` | How messages that wait in the database run beside live ones |
 //! | `transaction` | The steps of one job's transaction: [`TransactionMachine`] |
-//! | `policy` | Retries, batch sizes and failure limits, for both schedulers |
+//! | `handler` | Retries, batch sizes and failure limits, for both schedulers |
 //! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |
 
+mod handler;
 pub mod held;
 mod ids;
 mod job;
 mod log;
 mod offsets;
 mod order;
-mod policy;
 pub mod queue;
 pub mod relay;
 #[cfg(test)]
@@ -26,6 +26,13 @@ mod tests;
 mod time;
 mod transaction;
 
+pub use self::handler::circuit::CircuitBreaker;
+pub use self::handler::contention::{BatchMode, Coordination};
+pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
+pub use self::handler::ingest::IngestThrottle;
+pub use self::handler::park_limit::{OnFailure, ParkLimiter};
+pub use self::handler::retry::{RetryPolicy, outage_delay, serialization_delay};
+pub use self::handler::retry_schedule::RetrySchedule;
 use self::ids::SubLaneId;
 pub use self::ids::{Epoch, JobId, LaneId, NextOffset, Offset, OrderKey, TopicPartition};
 pub use self::job::{JobReport, Outcome, Task};
@@ -42,13 +49,6 @@ pub use self::log::truncation_gate::{Arriving, Check, Cleared, TruncationGate};
 pub use self::log::{start, truncation};
 pub use self::offsets::{Offsets, OutOfOrderOffsets};
 pub use self::order::Order;
-pub use self::policy::circuit::CircuitBreaker;
-pub use self::policy::contention::{BatchMode, Coordination};
-pub use self::policy::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
-pub use self::policy::ingest::IngestThrottle;
-pub use self::policy::park_limit::{OnFailure, ParkLimiter};
-pub use self::policy::retry::{RetryPolicy, outage_delay, serialization_delay};
-pub use self::policy::retry_schedule::RetrySchedule;
 pub use self::time::Millis;
 pub use self::transaction::abort_reason::AbortReason;
 pub use self::transaction::calls::{CallDecision, CallHistory, OnUnknown};

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use super::sub_lane::{CommittedJob, JobLimits, NextBatch, SharedLimit, SubLane};
 use super::watermark::Watermark;
-use crate::policy::retry::RetryDecision;
+use crate::handler::retry::RetryDecision;
 use crate::{
     Epoch, JobId, JobReport, LaneId, LaneSnapshot, LaneStart, Millis, NextOffset, Offset, Offsets, Order,
     OrderKey, OutOfOrderOffsets, Outcome, Restarts, Save,

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
-use crate::policy::retry::{RetryDecision, RetryPolicy, RetryState};
-use crate::policy::sizer::{BatchSizer, JobTimes};
+use crate::handler::retry::{RetryDecision, RetryPolicy, RetryState};
+use crate::handler::sizer::{BatchSizer, JobTimes};
 use crate::{
     CrashMarker, JobId, JobReport, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
     SubLaneSnapshot, Task,

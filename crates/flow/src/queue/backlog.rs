@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{Arrival, ParkReason, Ticket};
-use crate::policy::retry::RetryState;
+use crate::handler::retry::RetryState;
 use crate::{Millis, OrderKey};
 
 #[derive(Debug)]

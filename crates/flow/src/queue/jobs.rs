@@ -1,11 +1,11 @@
 //! Decides which messages run, and what follows from a job's result.
 
 use super::protocol::convicting_crashes;
-use super::scheduler::Link;
+use super::scheduler::SourceState;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
-use crate::policy::contention::{Sample, TURN_TIMEOUT};
-use crate::policy::retry::{RetryCause, RetryDecision, RetryState, delay};
-use crate::policy::sizer::JobTimes;
+use crate::handler::contention::{Sample, TURN_TIMEOUT};
+use crate::handler::retry::{RetryCause, RetryDecision, RetryState, delay};
+use crate::handler::sizer::JobTimes;
 use crate::{BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};
 
 /// How many messages an open circuit breaker pauses before it also rations untried ones.
@@ -46,14 +46,14 @@ impl QueueScheduler {
         self.backlog.ready.iter().copied().find(|ticket| {
             let entry = &self.backlog.entries[ticket];
             let saves = entry.retry.park || entry.is_rescued;
-            match self.link {
-                Link::Open => {
+            match self.source {
+                SourceState::Open => {
                     saves
                         || (!is_rescuing && (admits_untried || entry.retry.failures > entry.arrival.failures))
                 }
                 // Finish parking, or the next worker would call the handler again.
-                Link::Draining(deadline) => saves && self.now < deadline,
-                Link::Closing | Link::Closed(_) | Link::Opening => false,
+                SourceState::Draining(deadline) => saves && self.now < deadline,
+                SourceState::Closing | SourceState::Closed(_) | SourceState::Opening => false,
             }
         })
     }
@@ -164,7 +164,7 @@ impl QueueScheduler {
         if job.store.is_none() {
             self.adapt(done.len(), took, report);
         }
-        if report.waiting > 0 {
+        if report.blocked > 0 {
             self.breaker.blocked(self.now);
         }
         if report.applied > 0 {
@@ -176,7 +176,7 @@ impl QueueScheduler {
         // Messages parked because of an outage must not stop the worker.
         let is_outage = job.attempt > 1 && self.breaker.is_open();
         let (tried, limit) =
-            (done.len().saturating_sub(report.waiting), self.config.park_limit.filter(|_| !is_outage));
+            (done.len().saturating_sub(report.blocked), self.config.park_limit.filter(|_| !is_outage));
         let parked = report.towards_park_limit(self.config.pauses_at_limit);
         let trips = limit.is_some_and(|limit| self.park_limiter.trips(tried, parked, limit));
         if trips && self.config.pauses_at_limit {
@@ -215,7 +215,7 @@ impl QueueScheduler {
     /// of a batch.
     fn batch_failed(&mut self, job: &QueueJob, outcome: Outcome, report: JobReport) {
         // Closing forgets the culprit, so the same batch would form again and outlast every hold.
-        if self.link != Link::Open && matches!(outcome, Outcome::Failed | Outcome::Rejected) {
+        if self.source != SourceState::Open && matches!(outcome, Outcome::Failed | Outcome::Rejected) {
             self.run_alone = self.config.max_messages;
         }
         let is_first_failure =

@@ -5,8 +5,8 @@
 //! outage, extends the deadlines of what it holds, and stores a message in the database before the broker can drop it.
 
 mod backlog;
+mod connection;
 mod jobs;
-mod link;
 mod prefetch;
 mod protocol;
 mod rescue;

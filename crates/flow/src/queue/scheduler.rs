@@ -2,13 +2,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::backlog::Backlog;
 use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
-use crate::policy::contention::ContentionPolicy;
-use crate::policy::sizer::BatchSizer;
+use crate::handler::contention::ContentionPolicy;
+use crate::handler::sizer::BatchSizer;
 use crate::{BatchMode, CircuitBreaker, JobId, Millis, ParkLimiter};
 
 /// The state of the connection to the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Link {
+pub(super) enum SourceState {
     Open,
     /// Running jobs have until this time to finish. No handler call starts.
     Draining(Millis),
@@ -55,7 +55,7 @@ pub struct QueueScheduler {
     pub(super) limits: HoldLimits,
     pub(super) now: Millis,
     pub(super) actions: Vec<QueueAction>,
-    pub(super) link: Link,
+    pub(super) source: SourceState,
     pub(super) is_stopping: bool,
     pub(super) is_paused: bool,
     /// When a shutdown cancels the running jobs.
@@ -117,7 +117,7 @@ impl QueueScheduler {
             limits,
             now: Millis(0),
             actions: Vec::new(),
-            link: Link::Open,
+            source: SourceState::Open,
             is_stopping: false,
             is_paused: false,
             cancel_at: None,
@@ -167,7 +167,7 @@ impl QueueScheduler {
             self.drain();
         }
         self.dispatch();
-        self.maintain_link();
+        self.maintain_connection();
         std::mem::take(&mut self.actions)
     }
 
@@ -190,10 +190,10 @@ impl QueueScheduler {
             self.turn_deadline(),
             self.next_rescue().map(|(_, at)| at),
             self.cancel_at,
-            match self.link {
-                Link::Open => self.hold_deadline(),
-                Link::Draining(at) | Link::Closed(at) => Some(at),
-                Link::Closing | Link::Opening => None,
+            match self.source {
+                SourceState::Open => self.hold_deadline(),
+                SourceState::Draining(at) | SourceState::Closed(at) => Some(at),
+                SourceState::Closing | SourceState::Opening => None,
             },
         ]
         .into_iter()
@@ -206,7 +206,9 @@ impl QueueScheduler {
     /// Returns whether the shutdown is complete.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.is_stopping && matches!(self.link, Link::Closed(_) | Link::Opening) && self.jobs.is_empty()
+        self.is_stopping
+            && matches!(self.source, SourceState::Closed(_) | SourceState::Opening)
+            && self.jobs.is_empty()
     }
 
     #[must_use]

@@ -175,8 +175,8 @@ fn blocked_records_do_not_affect_the_park_limit() {
     for offset in 0..21 {
         driver.record(offset);
         let job = driver.start();
-        let (parked, waiting) = if offset % 10 == 0 { (1, 0) } else { (0, 1) };
-        driver.finish_as(job.id, Outcome::Done, JobReport { parked, waiting, ..JobReport::default() });
+        let (parked, blocked) = if offset % 10 == 0 { (1, 0) } else { (0, 1) };
+        driver.finish_as(job.id, Outcome::Done, JobReport { parked, blocked, ..JobReport::default() });
     }
     let reason = StopReason::TooManyParked { lane: LANE, offset: Offset(20) };
     assert!(driver.has(&Action::Stop { reason }));

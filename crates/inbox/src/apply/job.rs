@@ -271,7 +271,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
                 applied: done.dispositions.iter().filter(|it| **it == Disposition::Applied).count(),
                 parked: done.given_up,
                 scheduled: done.scheduled,
-                waiting: done.blocked,
+                blocked: done.blocked,
                 culprit: done.dispositions.iter().rposition(|it| *it == Disposition::Parked),
                 postponed: messages - done.dispositions.len(),
                 ..report

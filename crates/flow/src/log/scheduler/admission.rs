@@ -3,7 +3,7 @@
 use super::LogScheduler;
 use super::pending::Admission;
 use super::running::Running;
-use crate::policy::contention::{Sample, TURN_TIMEOUT};
+use crate::handler::contention::{Sample, TURN_TIMEOUT};
 use crate::{Action, BatchMode, Coordination, LaneId, Millis, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {

@@ -3,11 +3,11 @@
 use super::LogScheduler;
 use super::running::{Running, RunningPart};
 use super::sharing::COOLDOWN;
+use crate::handler::contention::Sample;
+use crate::handler::retry::RetryDecision;
+use crate::handler::sizer::JobTimes;
 use crate::log::lane::Lane;
 use crate::log::sub_lane::CommittedJob;
-use crate::policy::contention::Sample;
-use crate::policy::retry::RetryDecision;
-use crate::policy::sizer::JobTimes;
 use crate::{
     Action, JobId, JobReport, LaneId, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId,
 };
@@ -121,7 +121,7 @@ impl<R: Clone> LogScheduler<R> {
         self.applied(lane, report, job.attempt > 1, actions);
         // The few records that an open breaker releases must not end the worker in a long outage.
         let limit = limit.filter(|_| job.attempt == 1 || !self.is_circuit_open(lane));
-        let tried = records.saturating_sub(report.waiting);
+        let tried = records.saturating_sub(report.blocked);
         let limiter = self.park_limiters.entry(lane.handler_id()).or_default();
         let trips = limit.is_some_and(|limit| limiter.trips(tried, report.towards_park_limit(pauses), limit));
         if trips && pauses {

@@ -20,7 +20,7 @@ use self::pending::{Admission, Circuit, Commits, Saves};
 use self::ready_queue::ReadyQueue;
 use self::running::Running;
 use super::partition::Partition;
-use crate::policy::crash::MAX_ISOLATION;
+use crate::handler::crash::MAX_ISOLATION;
 use crate::{
     Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, ParkLimiter,
     Snapshot, SubLaneId, TopicPartition,

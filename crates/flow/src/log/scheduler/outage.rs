@@ -15,7 +15,7 @@ impl<R: Clone> LogScheduler<R> {
         actions: &mut Vec<Action<R>>,
     ) {
         let Some(Circuit { breaker, .. }) = self.circuits.get_mut(&lane.handler_id()) else { return };
-        if report.waiting > 0 {
+        if report.blocked > 0 {
             breaker.blocked(self.now);
         }
         if report.applied > 0 && breaker.succeeded(report.applied, on_retry) {

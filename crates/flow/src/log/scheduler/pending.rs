@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::policy::contention::ContentionPolicy;
-use crate::policy::pacer::Pacer;
+use crate::handler::contention::ContentionPolicy;
+use crate::handler::pacer::Pacer;
 use crate::{BatchMode, CircuitBreaker, LaneId, Millis, Offset, SubLaneId, TopicPartition};
 
 /// The batching state of one handler on one topic.

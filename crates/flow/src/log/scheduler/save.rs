@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::LogScheduler;
-use crate::policy::retry::{self, RetryCause};
+use crate::handler::retry::{self, RetryCause};
 use crate::{Action, JobId, LaneId, Millis, ReassignReason, Save, Saved, SavedResult};
 
 impl<R: Clone> LogScheduler<R> {

@@ -1,6 +1,6 @@
 //! Decides when to receive, extend, acknowledge, close and reconnect.
 
-use super::scheduler::{Link, Request};
+use super::scheduler::{Request, SourceState};
 use super::{Arrival, HoldLimits, QueueAction, QueueScheduler, Settlement, Ticket};
 use crate::{Millis, outage_delay};
 
@@ -16,7 +16,7 @@ const RELEASE_AFTER: Millis = Millis(10_000);
 impl QueueScheduler {
     pub(super) fn opened(&mut self, limits: Option<HoldLimits>) {
         if let Some(limits) = limits {
-            (self.link, self.limits) = (Link::Open, limits);
+            (self.source, self.limits) = (SourceState::Open, limits);
         } else {
             self.closed();
         }
@@ -25,7 +25,7 @@ impl QueueScheduler {
     pub(super) fn closed(&mut self) {
         self.streaks.source = self.streaks.source.saturating_add(1);
         let at = self.now + outage_delay(self.streaks.source, self.config.seed);
-        self.link = Link::Closed(at);
+        self.source = SourceState::Closed(at);
         self.probe.get_or_insert(Request::NotBefore(at));
     }
 
@@ -56,7 +56,7 @@ impl QueueScheduler {
         let mut has_failed = false;
         for (ticket, result) in results {
             // A drain does not retry, because a lost acknowledgement only causes a duplicate.
-            if *result == Settlement::Failed && self.link == Link::Open {
+            if *result == Settlement::Failed && self.source == SourceState::Open {
                 has_failed = true;
             } else {
                 self.committed.remove(ticket);
@@ -123,9 +123,9 @@ impl QueueScheduler {
     }
 
     pub(super) fn drain(&mut self) {
-        if self.link == Link::Open {
+        if self.source == SourceState::Open {
             let margin = self.limits.max_hold.map_or(self.config.drain, |Millis(max)| Millis(max / 10));
-            self.link = Link::Draining(self.now + self.config.drain.min(margin));
+            self.source = SourceState::Draining(self.now + self.config.drain.min(margin));
             self.actions.extend((self.receive == Request::Pending).then_some(QueueAction::CancelReceive));
         }
     }
@@ -139,9 +139,9 @@ impl QueueScheduler {
         self.expiry(self.backlog.entries.first_key_value()?.1.received)
     }
 
-    pub(super) fn maintain_link(&mut self) {
+    pub(super) fn maintain_connection(&mut self) {
         let now = self.now;
-        if self.link == Link::Open && self.hold_deadline().is_some_and(|at| at <= now) {
+        if self.source == SourceState::Open && self.hold_deadline().is_some_and(|at| at <= now) {
             self.drain();
             self.dispatch();
         }
@@ -157,14 +157,14 @@ impl QueueScheduler {
         if !self.committed.is_empty() && self.ack.start(now) {
             self.actions.push(QueueAction::Ack(self.committed.keys().copied().collect()));
         }
-        match self.link {
-            Link::Open => {
+        match self.source {
+            SourceState::Open => {
                 self.request_extension();
                 self.request_messages();
             }
             // A shutdown cancels its jobs and waits for them, so that it acknowledges whatever they committed.
             // A pause waits too, unless the broker would take the messages back.
-            Link::Draining(deadline)
+            SourceState::Draining(deadline)
                 if !self.jobs.is_empty()
                     && (self.is_stopping
                         || now < deadline
@@ -172,23 +172,23 @@ impl QueueScheduler {
             {
                 self.request_extension();
             }
-            Link::Draining(_)
+            SourceState::Draining(_)
                 if self.committed.is_empty() && ![self.receive, self.extend].contains(&Request::Pending) =>
             {
-                self.link = Link::Closing;
+                self.source = SourceState::Closing;
                 self.paused.clear();
                 self.actions.push(QueueAction::Close(
                     std::mem::take(&mut self.backlog).entries.into_keys().collect(),
                 ));
             }
-            Link::Closed(at)
+            SourceState::Closed(at)
                 if at <= now
                     && !self.is_stopping
                     && !self.is_paused
                     && self.probe.is_none()
                     && self.jobs.is_empty() =>
             {
-                self.link = Link::Opening;
+                self.source = SourceState::Opening;
                 self.actions.push(QueueAction::Open);
             }
             _ => {}
