@@ -1,11 +1,14 @@
 //! The rules for retries, batches and failing handlers, which apply to every source.
 
+pub(crate) mod batcher;
 pub(crate) mod circuit;
 pub(crate) mod contention;
 pub(crate) mod crash;
 pub(crate) mod ingest;
-pub(crate) mod pacer;
+mod pacer;
 pub(crate) mod park_limit;
+pub(crate) mod policy;
 pub(crate) mod retry;
 pub(crate) mod retry_schedule;
 pub(crate) mod sizer;
+pub(crate) mod verdict;

@@ -23,6 +23,8 @@ pub(crate) enum RetryDecision {
     After(Millis),
     /// Retry when the circuit breaker allows it.
     Probe,
+    /// Park it now.
+    Park,
     /// Stop the worker.
     Stop,
 }
@@ -70,7 +72,7 @@ impl RetryState {
             self.outages = self.outages.saturating_add(1);
             if self.outages >= STUCK && policy.parks_stuck && !self.park {
                 (self.park, self.failures) = (true, self.outages);
-                return RetryDecision::After(Millis(0));
+                return RetryDecision::Park;
             }
         }
         let cause = match outcome {
@@ -83,7 +85,7 @@ impl RetryState {
                     match policy.on_failure {
                         OnFailure::Park => {
                             self.park = true;
-                            return RetryDecision::After(Millis(0));
+                            return RetryDecision::Park;
                         }
                         OnFailure::Stop => return RetryDecision::Stop,
                         OnFailure::Block => {}

@@ -1,16 +1,15 @@
 use std::collections::BTreeSet;
 
-use super::sub_lane::{CommittedJob, JobLimits, NextBatch, SharedLimit, SubLane};
+use super::sub_lane::{JobLimits, NextBatch, SharedLimit, SubLane};
 use super::watermark::Watermark;
-use crate::handler::retry::RetryDecision;
+use crate::handler::verdict::{CommittedJob, FailureOptions};
 use crate::{
-    Epoch, JobId, JobReport, LaneId, LaneSnapshot, LaneStart, Millis, NextOffset, Offset, Offsets, Order,
-    OrderKey, OutOfOrderOffsets, Outcome, Restarts, Save,
+    Epoch, JobId, LaneId, LaneSnapshot, LaneStart, NextOffset, Offset, Offsets, Order, OrderKey,
+    OutOfOrderOffsets, Restarts, RetryPolicy, Save,
 };
 
 /// One handler on one partition. Its sub-lanes share one progress row and one watermark.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub(crate) struct Lane {
     watermark: Watermark,
     acknowledged: NextOffset,
@@ -20,11 +19,9 @@ pub(crate) struct Lane {
     sub_lanes: Vec<SubLane>,
     /// Unordered records that no sub-lane has taken yet.
     unassigned: BTreeSet<Offset>,
-    pub(crate) park_limit: Option<u32>,
-    pub(crate) pauses_at_limit: bool,
+    pub(crate) options: FailureOptions,
     /// Whether it takes no more records in this epoch, because its handler is paused.
     pub(crate) is_detached: bool,
-    circuit_breaker: bool,
     /// Whether the progress row was verified since the last confirmation round.
     confirmed: bool,
     restarts: Restarts,
@@ -50,10 +47,18 @@ impl Lane {
             order: lane.order,
             sub_lanes: (0..lane.order.sub_lanes()).map(|_| SubLane::new(lane)).collect(),
             unassigned: BTreeSet::new(),
-            park_limit: lane.park_limit,
-            pauses_at_limit: lane.pauses_at_limit,
+            options: FailureOptions {
+                retry: RetryPolicy {
+                    attempts: lane.attempts.max(1),
+                    on_failure: lane.on_failure,
+                    parks_stuck: lane.parks_stuck,
+                },
+                park_limit: lane.park_limit,
+                pauses_at_limit: lane.pauses_at_limit,
+                circuit_breaker: lane.circuit_breaker,
+                defer_after: None,
+            },
             is_detached: false,
-            circuit_breaker: lane.circuit_breaker,
             confirmed: true,
             restarts: lane.restarts,
             // In a crash loop, the first record of every sub-lane is suspect.
@@ -207,44 +212,8 @@ impl Lane {
         }
     }
 
-    /// See [`SubLane::attempt`], if the handler has a circuit breaker.
-    pub(crate) fn guarded_attempt(&self, sub_lane: u16) -> Option<(u32, u32)> {
-        self.sub_lanes.get(usize::from(sub_lane)).filter(|_| self.circuit_breaker)?.attempt()
-    }
-
     pub(crate) fn is_retrying(&self) -> bool {
-        self.sub_lanes.iter().any(|sub_lane| sub_lane.attempt().is_some_and(|(attempt, _)| attempt > 1))
-    }
-
-    /// See [`SubLane::hold`].
-    pub(crate) fn hold(&mut self, sub_lane: u16, report: JobReport) -> RetryDecision {
-        self.sub_lane(sub_lane).map_or(RetryDecision::Probe, |sub_lane| sub_lane.hold(report))
-    }
-
-    /// See [`SubLane::failed`].
-    pub(crate) fn failed(
-        &mut self,
-        sub_lane: u16,
-        offsets: &[Offset],
-        outcome: Outcome,
-        report: JobReport,
-        seed: u64,
-        job: JobId,
-    ) -> RetryDecision {
-        let after = RetryDecision::After(Millis(0));
-        self.sub_lane(sub_lane).map_or(after, |sub_lane| sub_lane.failed(offsets, outcome, report, seed, job))
-    }
-
-    pub(crate) fn shared_job_failed(&mut self, sub_lane: u16, outcome: Outcome, records: usize) {
-        if let Some(sub_lane) = self.sub_lane(sub_lane) {
-            sub_lane.shared_job_failed(outcome, records);
-        }
-    }
-
-    pub(crate) fn wait_until(&mut self, sub_lane: u16, failed_at: Option<Millis>, at: Millis) {
-        if let Some(sub_lane) = self.sub_lane(sub_lane) {
-            sub_lane.wait_until(failed_at, at);
-        }
+        self.sub_lanes.iter().any(|sub_lane| sub_lane.first.failures > 0 && !sub_lane.first.park)
     }
 
     /// Records that the progress row is at or above `next`.
@@ -290,7 +259,7 @@ impl Lane {
         }
     }
 
-    fn sub_lane(&mut self, sub_lane: u16) -> Option<&mut SubLane> {
+    pub(crate) fn sub_lane(&mut self, sub_lane: u16) -> Option<&mut SubLane> {
         self.sub_lanes.get_mut(usize::from(sub_lane))
     }
 }

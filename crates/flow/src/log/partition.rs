@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
 use super::lane::{Lane, LaneJob};
-use super::sub_lane::{CommittedJob, JobLimits};
+use super::sub_lane::JobLimits;
+use crate::handler::verdict::CommittedJob;
 use crate::{
     Action, Config, Coordination, Epoch, Job, JobId, JobPart, JobRecord, LaneId, LaneStart, NextOffset,
     Offset, OrderKey, PartitionSnapshot, SubLaneId, TopicPartition,

@@ -1,7 +1,8 @@
 use std::collections::BTreeSet;
 
-use crate::handler::retry::{RetryDecision, RetryPolicy, RetryState};
-use crate::handler::sizer::{BatchSizer, JobTimes};
+use crate::handler::batcher::Batcher;
+use crate::handler::retry::RetryState;
+use crate::handler::verdict::CommittedJob;
 use crate::{
     CrashMarker, JobId, JobReport, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
     SubLaneSnapshot, Task,
@@ -12,20 +13,17 @@ use crate::{
 pub(crate) struct SubLane {
     /// The unfinished records.
     pub(crate) queue: BTreeSet<Offset>,
-    policy: RetryPolicy,
+    on_failure: OnFailure,
     state: State,
-    first: RetryState,
+    /// The failures of its first record.
+    pub(crate) first: RetryState,
     /// When its first record first had to wait for a retry.
     retrying_since: Option<Millis>,
     /// Whether its last job failed.
     has_failed: bool,
     /// See [`LaneStart::shares`].
     shares: bool,
-    sizer: BatchSizer,
-    /// The record in whose handler a batch failed. The records before it run together, and it runs alone.
-    culprit: Option<Offset>,
-    /// The last record of a failed batch whose culprit is unknown. The sub-lane bisects the records up to it.
-    pub(crate) suspect_until: Option<Offset>,
+    pub(crate) batcher: Batcher<Offset>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,14 +59,6 @@ pub(crate) struct SharedLimit {
     pub(crate) brief: usize,
 }
 
-/// A successful job, as a whole.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CommittedJob {
-    pub(crate) records: usize,
-    pub(crate) took: JobTimes,
-    pub(crate) report: JobReport,
-}
-
 /// The batch that a sub-lane runs next.
 #[derive(Debug)]
 pub(crate) struct NextBatch {
@@ -83,19 +73,13 @@ impl SubLane {
     pub(crate) fn new(lane: &LaneStart) -> Self {
         Self {
             queue: BTreeSet::new(),
-            policy: RetryPolicy {
-                attempts: lane.attempts.max(1),
-                on_failure: lane.on_failure,
-                parks_stuck: lane.parks_stuck,
-            },
+            on_failure: lane.on_failure,
             state: State::Idle,
             first: RetryState::default(),
             retrying_since: None,
             has_failed: false,
             shares: lane.shares,
-            sizer: BatchSizer::new(lane.batch),
-            culprit: None,
-            suspect_until: None,
+            batcher: Batcher::new(lane.batch),
         }
     }
 
@@ -158,12 +142,10 @@ impl SubLane {
             return None;
         }
         let RetryState { failures, park, .. } = self.first;
-        let max_records = match self.suspects() {
+        let max_records = match self.queue.first() {
             _ if failures > 0 || park => 1,
-            0 => {
-                self.culprit.map_or(self.sizer.limit(), |culprit| self.queue.range(..culprit).count().max(1))
-            }
-            suspects => (suspects / 2).max(1),
+            Some(first) => self.batcher.limit_from(*first),
+            None => self.batcher.limit(),
         };
         let max_records = max_records.min(records);
         let mut offsets: Vec<_> =
@@ -173,7 +155,8 @@ impl SubLane {
         let mut left = max_bytes;
         let fits = |(index, offset): &(usize, &Offset)| {
             let bytes = bytes(**offset);
-            let fits = *index == 0 || bytes <= left;
+            let fits = *index == 0
+                || (bytes <= left && self.batcher.rerun_limit(**offset).is_none_or(|limit| *index < limit));
             left = left.saturating_sub(bytes);
             fits
         };
@@ -187,7 +170,7 @@ impl SubLane {
             return None;
         };
         let crashes = restarts.crashes(first);
-        if !park && crashes >= MAX_CRASHES && self.policy.on_failure == OnFailure::Park {
+        if !park && crashes >= MAX_CRASHES && self.on_failure == OnFailure::Park {
             self.first = RetryState::parking(crashes);
         }
         let RetryState { failures, park, .. } = self.first;
@@ -203,91 +186,33 @@ impl SubLane {
 
     /// Returns the limits of a job that it shares, if it is ready and no failure makes it run by itself.
     pub(crate) fn shared_limit(&self) -> Option<SharedLimit> {
-        let limit = SharedLimit { max_records: self.sizer.limit(), brief: self.sizer.brief() };
-        (self.shares && self.is_ready() && !self.has_failed && !self.is_searching()).then_some(limit)
-    }
-
-    /// Returns how many records are left to bisect.
-    fn suspects(&self) -> usize {
-        let Some(last) = self.suspect_until else { return 0 };
-        self.queue.iter().take_while(|offset| **offset <= last).count()
-    }
-
-    /// Returns whether it is still rerunning a failed batch.
-    fn is_searching(&self) -> bool {
-        self.culprit.is_some() || self.suspects() > 0
+        let limit = SharedLimit { max_records: self.batcher.limit(), brief: self.batcher.brief() };
+        (self.shares && self.is_ready() && !self.has_failed && !self.batcher.is_splitting()).then_some(limit)
     }
 
     pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {
-        let CommittedJob { records, took, report } = committed;
-        if records == 1 && (report.parked > 0 || self.first.failures > 0) && !self.is_searching() {
-            self.sizer.handler_failed();
+        if committed.messages == 1 && (committed.report.parked > 0 || self.first.failures > 0) {
+            self.batcher.message_failed(offsets);
         }
+        self.batcher.committed(offsets, committed);
         for offset in offsets {
             self.queue.remove(offset);
         }
-        self.culprit.take_if(|culprit| !self.queue.contains(culprit));
         self.state = State::Idle;
         self.first = RetryState::default();
         (self.retrying_since, self.has_failed) = (None, false);
-        if report.turn_wait.is_some() {
-            self.sizer.end_caution();
-        }
-        let all = Millis(took.all.0.saturating_sub(report.turn_wait.unwrap_or_default().0));
-        self.sizer.done(records, JobTimes { all, ..took });
-        self.sizer.used_subtransactions(records, report.subtransactions);
     }
 
-    /// Returns the current attempt of its first record and how many it may have, unless that record is being parked.
-    pub(crate) fn attempt(&self) -> Option<(u32, u32)> {
-        (!self.first.park).then_some((self.first.failures.saturating_add(1), self.policy.attempts))
-    }
-
-    /// Counts a failure of the first record without enforcing the attempt limit.
-    pub(crate) fn hold(&mut self, report: JobReport) -> RetryDecision {
+    pub(crate) fn failed(&mut self, offsets: &[Offset], outcome: Outcome, report: JobReport) {
         (self.state, self.has_failed) = (State::Idle, true);
-        self.first.hold(report)
-    }
-
-    /// Records a failed job, and decides what to retry and when.
-    pub(crate) fn failed(
-        &mut self,
-        offsets: &[Offset],
-        outcome: Outcome,
-        report: JobReport,
-        seed: u64,
-        job: JobId,
-    ) -> RetryDecision {
-        (self.state, self.has_failed) = (State::Idle, true);
-        let culprit = report.culprit.and_then(|index| offsets.get(index).copied());
-        if report.is_behind_stored && offsets.len() > 1 {
-            (self.culprit, self.suspect_until) = (culprit.or(offsets.first().copied()), None);
-            return RetryDecision::After(Millis(0));
-        }
-        if let (Outcome::Failed | Outcome::Rejected, [_, .., last]) = (outcome, offsets) {
-            // Do not count an attempt, because the record may have failed only as part of a batch.
-            if !self.is_searching() {
-                self.sizer.handler_failed();
-            }
-            (self.culprit, self.suspect_until) = (culprit, culprit.is_none().then_some(*last));
-            return RetryDecision::After(Millis(0));
-        }
-        if outcome == Outcome::Environment && offsets.len() > 1 {
-            self.sizer.aborted(offsets.len());
-            (self.culprit, self.suspect_until) = (culprit.filter(|_| !report.conflict), None);
-            if report.conflict {
-                return RetryDecision::After(Millis(0));
-            }
-        }
-        let in_handler = report.in_handler && offsets.len() == 1;
-        self.first.failed(self.policy, outcome, JobReport { in_handler, ..report }, seed, job)
+        self.batcher.failed(offsets, outcome, report);
     }
 
     /// Records the failure of a job with this many records from several partitions.
     pub(crate) fn shared_job_failed(&mut self, outcome: Outcome, records: usize) {
         (self.state, self.has_failed) = (State::Idle, true);
         if outcome == Outcome::Environment {
-            self.sizer.aborted(records);
+            self.batcher.aborted(records);
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{Arrival, ParkReason, Ticket};
+use crate::handler::batcher::Batcher;
 use crate::handler::retry::RetryState;
 use crate::{Millis, OrderKey};
 
@@ -19,8 +20,8 @@ pub(super) struct Entry {
     pub(super) park_reason: ParkReason,
     /// `None` until the stored count has been read.
     pub(super) crashes: Option<u32>,
-    /// The size of the largest batch that it may join. Failed batches lower it.
-    pub(super) max_batch: usize,
+    /// Whether it joins no batch.
+    pub(super) runs_alone: bool,
     /// When its handler may be called again.
     pub(super) retry_at: Millis,
     /// Whether it is to be stored in the database. If so, its predecessors are too.
@@ -67,7 +68,7 @@ impl Backlog {
                 retrying_since: None,
                 park_reason: ParkReason::Failed,
                 crashes: (!arrival.redelivered).then_some(0),
-                max_batch: if arrival.malformed { 1 } else { usize::MAX },
+                runs_alone: arrival.malformed,
                 retry_at: now,
                 is_rescued: false,
                 is_running: false,
@@ -87,6 +88,7 @@ impl Backlog {
         mut limit: usize,
         max_bytes: usize,
         slots: usize,
+        batcher: &Batcher<Ticket>,
     ) -> Vec<Ticket> {
         let (mut units, max_units) = (0, self.tails.len().div_ceil(slots).max(1));
         let (mut batch, mut bytes, mut successors) = (Vec::new(), 0, BTreeSet::new());
@@ -94,8 +96,9 @@ impl Backlog {
         while let Some((ticket, entry)) =
             next.and_then(|ticket| Some((ticket, self.entries.get_mut(&ticket)?)))
         {
-            let is_alone = entry.retry.park || entry.retry.failures > 0 || entry.crashes > Some(0);
-            limit = if is_alone { 1 } else { limit.min(entry.max_batch) };
+            let is_alone =
+                entry.runs_alone || entry.retry.park || entry.retry.failures > 0 || entry.crashes > Some(0);
+            limit = if is_alone { 1 } else { limit.min(batcher.rerun_limit(ticket).unwrap_or(limit)) };
             bytes += entry.arrival.bytes;
             if !batch.is_empty()
                 && (batch.len() >= limit || bytes > max_bytes || entry.is_stored_next() != stores)

@@ -37,7 +37,7 @@ impl QueueScheduler {
                 self.backlog.push(self.now, ticket, arrival);
                 if arrival.redelivered && self.run_alone > 0 {
                     self.run_alone -= 1;
-                    self.backlog.entries.entry(ticket).and_modify(|entry| entry.max_batch = 1);
+                    self.backlog.entries.entry(ticket).and_modify(|entry| entry.runs_alone = true);
                 }
             }
             if self.is_endangered(arrival) {
@@ -80,6 +80,8 @@ impl QueueScheduler {
                 // An ordered message stays, or its successors would overtake it. The inbox deduplicates it.
                 Settlement::Expired if entry.arrival.unit.is_none() && !entry.is_running => {
                     self.backlog.remove(ticket);
+                    self.batcher.remove(&[ticket]);
+                    self.policy.withdraw(|held| *held == ticket);
                     self.actions.push(QueueAction::Forget(ticket));
                 }
                 Settlement::Done | Settlement::Expired => entry.extended = self.extend_sent,
@@ -168,7 +170,7 @@ impl QueueScheduler {
                 if !self.jobs.is_empty()
                     && (self.is_stopping
                         || now < deadline
-                        || (self.is_paused && self.limits.max_hold.is_none())) =>
+                        || (self.policy.is_paused() && self.limits.max_hold.is_none())) =>
             {
                 self.request_extension();
             }
@@ -176,15 +178,15 @@ impl QueueScheduler {
                 if self.committed.is_empty() && ![self.receive, self.extend].contains(&Request::Pending) =>
             {
                 self.source = SourceState::Closing;
-                self.paused.clear();
-                self.actions.push(QueueAction::Close(
-                    std::mem::take(&mut self.backlog).entries.into_keys().collect(),
-                ));
+                let tickets: Vec<_> = std::mem::take(&mut self.backlog).entries.into_keys().collect();
+                self.policy.withdraw(|_| true);
+                self.batcher.remove(&tickets);
+                self.actions.push(QueueAction::Close(tickets));
             }
             SourceState::Closed(at)
                 if at <= now
                     && !self.is_stopping
-                    && !self.is_paused
+                    && !self.policy.is_paused()
                     && self.probe.is_none()
                     && self.jobs.is_empty() =>
             {

@@ -6,7 +6,8 @@
 
 mod backlog;
 mod connection;
-mod jobs;
+mod dispatch;
+mod finish;
 mod prefetch;
 mod protocol;
 mod rescue;

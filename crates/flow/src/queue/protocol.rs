@@ -1,5 +1,6 @@
 //! What the queue scheduler and its driver exchange.
 
+use crate::handler::verdict::FailureOptions;
 use crate::{
     BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, Order, OrderKey, Outcome, RetryPolicy,
 };
@@ -42,6 +43,13 @@ pub struct QueueConfig {
     pub seed: u64,
     /// The Unix time at zero on the scheduler's clock.
     pub unix_time: Millis,
+}
+
+impl QueueConfig {
+    pub(super) fn failure_options(&self) -> FailureOptions {
+        let Self { retry, park_limit, pauses_at_limit, circuit_breaker, defer_after, .. } = *self;
+        FailureOptions { retry, park_limit, pauses_at_limit, circuit_breaker, defer_after }
+    }
 }
 
 /// How long and how often a broker lets a worker hold a message.

@@ -26,7 +26,7 @@ impl QueueScheduler {
     #[must_use]
     pub fn is_rescuing(&self) -> bool {
         let is_rescued = |ticket| self.backlog.entries.get(ticket).is_some_and(|entry| entry.is_rescued);
-        let jobs = || self.jobs.values().map(|(job, _)| job);
+        let jobs = || self.jobs.values();
         self.backlog.rescued > 0
             && (jobs().any(|job| job.store.is_some())
                 || !jobs().any(|job| job.park.is_none() && job.tickets.iter().any(is_rescued)))
@@ -72,7 +72,7 @@ impl QueueScheduler {
         self.config.order == Order::Key
             && self.may_rescue()
             && self.backlog.ready.is_empty()
-            && !self.breaker.is_open()
+            && !self.policy.is_circuit_open()
             && self.probe.is_none()
             && (waiting >= CROWDED || self.held_bytes() >= self.config.max_bytes / 2)
     }
@@ -80,6 +80,6 @@ impl QueueScheduler {
     /// Rescues a message, and those that must precede it.
     pub(super) fn rescue(&mut self, ticket: Ticket) {
         let rescued = self.backlog.rescue(ticket);
-        self.paused.retain(|paused| !rescued.contains(paused));
+        self.policy.withdraw(|held| rescued.contains(held));
     }
 }

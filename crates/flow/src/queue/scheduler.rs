@@ -1,10 +1,10 @@
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use super::backlog::Backlog;
 use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
-use crate::handler::contention::ContentionPolicy;
-use crate::handler::sizer::BatchSizer;
-use crate::{BatchMode, CircuitBreaker, JobId, Millis, ParkLimiter};
+use crate::handler::batcher::Batcher;
+use crate::handler::policy::HandlerPolicy;
+use crate::{JobId, Millis};
 
 /// The state of the connection to the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,6 @@ pub struct QueueScheduler {
     pub(super) actions: Vec<QueueAction>,
     pub(super) source: SourceState,
     pub(super) is_stopping: bool,
-    pub(super) is_paused: bool,
     /// When a shutdown cancels the running jobs.
     pub(super) cancel_at: Option<Millis>,
     pub(super) streaks: Streaks,
@@ -75,24 +74,19 @@ pub struct QueueScheduler {
     pub(super) backlog: Backlog,
     /// The size of each committed message that is not acknowledged yet.
     pub(super) committed: BTreeMap<Ticket, usize>,
-    /// The running jobs, and when they started.
-    pub(super) jobs: BTreeMap<JobId, (QueueJob, Millis)>,
+    /// The running jobs.
+    pub(super) jobs: BTreeMap<JobId, QueueJob>,
     pub(super) next_job: u64,
     /// How many running or ready messages keep the handler busy for `prefetch`.
     pub(super) window: usize,
-    pub(super) sizer: BatchSizer,
+    pub(super) batcher: Batcher<Ticket>,
     /// How many more redelivered messages run alone, because a failed batch was returned before it could be split.
     pub(super) run_alone: usize,
-    pub(super) contention: ContentionPolicy,
-    pub(super) mode: BatchMode,
-    pub(super) breaker: CircuitBreaker<Ticket>,
-    /// The failed messages that wait for the circuit breaker.
-    pub(super) paused: VecDeque<Ticket>,
+    pub(super) policy: HandlerPolicy<Ticket>,
     /// Whether the open breaker lets one more untried message run.
     pub(super) has_trial: bool,
     /// The messages before this one have been rescued for their age.
     pub(super) aged_before: Ticket,
-    pub(super) park_limiter: ParkLimiter,
 }
 
 /// The state that metrics and health report.
@@ -119,7 +113,6 @@ impl QueueScheduler {
             actions: Vec::new(),
             source: SourceState::Open,
             is_stopping: false,
-            is_paused: false,
             cancel_at: None,
             streaks: Streaks::default(),
             receive: idle,
@@ -134,15 +127,11 @@ impl QueueScheduler {
             jobs: BTreeMap::new(),
             next_job: 0,
             window: config.max_running,
-            sizer: BatchSizer::new(config.batch),
+            batcher: Batcher::new(config.batch),
             run_alone: 0,
-            contention: ContentionPolicy::default(),
-            mode: BatchMode::default(),
-            breaker: CircuitBreaker::default(),
-            paused: VecDeque::new(),
+            policy: HandlerPolicy::new(config.seed, config.unix_time),
             has_trial: false,
             aged_before: Ticket(0),
-            park_limiter: ParkLimiter::default(),
         }
     }
 
@@ -159,11 +148,11 @@ impl QueueScheduler {
             QueueEvent::Extended(results) => self.extended(&results),
             QueueEvent::Probed(works) => self.probed(works),
             QueueEvent::Closed => self.closed(),
-            QueueEvent::Paused(is_paused) => self.is_paused = is_paused,
+            QueueEvent::Paused(is_paused) => self.policy.set_paused(is_paused),
             QueueEvent::Tick => {}
             QueueEvent::Drain => self.shut_down(),
         }
-        if self.is_paused {
+        if self.policy.is_paused() {
             self.drain();
         }
         self.dispatch();
@@ -182,12 +171,11 @@ impl QueueScheduler {
         let holds_any = !self.backlog.entries.is_empty();
         [
             self.backlog.next_wakeup(),
-            self.breaker.probe_at().filter(|_| holds_any),
+            self.policy.next_wakeup(),
             self.extend.due().filter(|_| holds_any),
             self.ack.due(),
             self.receive.due(),
             self.probe.and_then(Request::due),
-            self.turn_deadline(),
             self.next_rescue().map(|(_, at)| at),
             self.cancel_at,
             match self.source {
@@ -218,8 +206,8 @@ impl QueueScheduler {
             messages: self.held_messages(),
             bytes: self.held_bytes(),
             running: self.jobs.len(),
-            is_circuit_open: self.breaker.is_open()
-                && (!self.backlog.entries.is_empty() || self.breaker.is_blocking(self.now)),
+            is_circuit_open: self.policy.is_circuit_open()
+                && (!self.backlog.entries.is_empty() || self.policy.is_circuit_blocking(self.now)),
             retrying: entries
                 .clone()
                 .filter_map(|(ticket, entry)| Some((entry.retrying_since?, *ticket)))
@@ -233,7 +221,7 @@ impl QueueScheduler {
     }
 
     pub(super) fn running_messages(&self) -> usize {
-        self.jobs.values().map(|(job, _)| job.tickets.len()).sum()
+        self.jobs.values().map(|job| job.tickets.len()).sum()
     }
 
     pub(super) fn held_bytes(&self) -> usize {

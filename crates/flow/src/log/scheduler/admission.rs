@@ -1,73 +1,59 @@
-//! Holds back the sub-lanes that a pause or a handler's batch mode does not let run now.
+//! Holds back the sub-lanes that their handler's policy does not let run now.
 
 use super::LogScheduler;
-use super::pending::Admission;
+use super::pending::TopicHandler;
 use super::running::Running;
-use crate::handler::contention::{Sample, TURN_TIMEOUT};
-use crate::{Action, BatchMode, Coordination, LaneId, Millis, SubLaneId};
+use crate::log::lane::Lane;
+use crate::log::partition::Partition;
+use crate::{Action, LaneId, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
-    pub(crate) fn admission(&mut self, lane: LaneId) -> &mut Admission {
-        self.admissions.entry(lane.handler_id()).or_default()
+    pub(crate) fn handler(&mut self, id: (u16, u16)) -> &mut TopicHandler {
+        self.handlers.entry(id).or_insert_with(|| TopicHandler::new(&self.config))
     }
 
-    /// Returns the mode that a sub-lane runs in now, or defers it.
-    pub(crate) fn admit(&mut self, sub_lane: SubLaneId) -> Option<(BatchMode, Coordination)> {
-        let handler = sub_lane.lane.handler_id();
-        let admission = self.admissions.entry(handler).or_default();
-        let mode = admission.mode();
-        if admission.is_paused
-            || (admission.uses_snapshot
-                && self.jobs.values().flat_map(Running::lanes).any(|lane| lane == sub_lane.lane))
-        {
-            admission.deferred.push(sub_lane);
-            return None;
+    /// Returns whether a sub-lane may run now, and otherwise defers it.
+    pub(crate) fn admit(&mut self, sub_lane: SubLaneId) -> bool {
+        let id = sub_lane.lane.handler_id();
+        let is_excluded = self.handler(id).uses_snapshot
+            && self.jobs.values().flat_map(Running::lanes).any(|lane| lane == sub_lane.lane);
+        let handler = self.handler(id);
+        let is_admitted = !is_excluded && handler.policy.admit();
+        if !is_admitted {
+            handler.deferred.push(sub_lane);
         }
-        if mode == BatchMode::Isolated {
-            return Some((mode, Coordination::Independent));
+        is_admitted
+    }
+
+    /// Requeues a handler's deferred sub-lanes.
+    pub(crate) fn readmit(&mut self, handler: (u16, u16)) {
+        for sub_lane in std::mem::take(&mut self.handler(handler).deferred) {
+            self.ready.push(sub_lane);
         }
-        if mode == BatchMode::Turns {
-            let running =
-                self.jobs.values().filter(|job| job.lanes().any(|lane| lane.handler_id() == handler));
-            if let Some(started) = running.map(|job| job.started).min() {
-                admission.turn_deadline = Some(started + TURN_TIMEOUT);
-                admission.deferred.push(sub_lane);
-                return None;
+    }
+
+    /// Advances each handler's policy, schedules the sub-lanes that it releases, and reports changes of mode.
+    pub(crate) fn tick_handlers(&mut self, actions: &mut Vec<Action<R>>) {
+        for (&(topic, handler), TopicHandler { policy, deferred, .. }) in &mut self.handlers {
+            let is_due = policy.next_wakeup().is_some_and(|at| at <= self.now);
+            let new_mode = policy.tick(self.now);
+            if is_due || new_mode.is_some() {
+                deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
             }
-        }
-        Some((mode, admission.policy.coordination()))
-    }
-
-    /// Requeues the sub-lanes that waited for a job of this lane's handler.
-    pub(crate) fn readmit(&mut self, lane: LaneId) {
-        let admission = self.admissions.entry(lane.handler_id()).or_default();
-        admission.turn_deadline = None;
-        admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
-    }
-
-    pub(crate) fn observe(&mut self, lane: LaneId, sample: Sample) {
-        let now = self.config.unix_time + self.now;
-        self.admission(lane).policy.observe(now, sample);
-    }
-
-    /// Advances each handler's policy, and reports changes of mode.
-    pub(crate) fn update_modes(&mut self, actions: &mut Vec<Action<R>>) {
-        let now = self.config.unix_time + self.now;
-        for (&(topic, handler), admission) in &mut self.admissions {
-            if admission.turn_deadline.take_if(|deadline| *deadline <= self.now).is_some() {
-                admission.policy.turn_overran(now);
-            }
-            admission.policy.tick(now);
-            let mode = admission.mode();
-            if std::mem::replace(&mut admission.reported, mode) != mode {
-                admission.turn_deadline = None;
-                admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
-                actions.push(Action::BatchMode { topic, handler, mode });
+            actions.extend(new_mode.map(|mode| Action::BatchMode { topic, handler, mode }));
+            while let Some((sub_lane, _)) = policy.release(self.now) {
+                self.waiting.insert((self.now, sub_lane));
             }
         }
     }
 
-    pub(crate) fn next_turn_deadline(&self) -> Option<Millis> {
-        self.admissions.values().filter_map(|admission| admission.turn_deadline).min()
+    /// Returns the lanes that an open breaker holds back.
+    pub(crate) fn circuit_open_lanes(&self) -> Vec<LaneId> {
+        let is_held = |(id, lane): &(LaneId, &Lane)| {
+            self.handlers.get(&id.handler_id()).is_some_and(|TopicHandler { policy, .. }| {
+                (policy.is_circuit_open() && lane.is_retrying()) || policy.is_circuit_blocking(self.now)
+            })
+        };
+        self.partitions.values().flat_map(Partition::lanes).filter(is_held).map(|(id, _)| id).collect()
     }
 }

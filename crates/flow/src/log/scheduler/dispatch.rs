@@ -45,11 +45,9 @@ impl<R: Clone> LogScheduler<R> {
     /// Removes a partition's sub-lanes from every queue.
     pub(crate) fn dequeue(&mut self, tp: TopicPartition) {
         self.ready.remove(tp);
-        for circuit in self.circuits.values_mut() {
-            circuit.held.retain(|sub_lane| sub_lane.lane.tp != tp);
-        }
-        for admission in self.admissions.values_mut() {
-            admission.deferred.retain(|sub_lane| sub_lane.lane.tp != tp);
+        for handler in self.handlers.values_mut() {
+            handler.policy.withdraw(|(sub_lane, _)| sub_lane.lane.tp == tp);
+            handler.deferred.retain(|sub_lane| sub_lane.lane.tp != tp);
         }
         self.waiting.retain(|(_, sub_lane)| sub_lane.lane.tp != tp);
     }
@@ -73,6 +71,7 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Starts jobs for ready sub-lanes, up to the concurrency limit.
     pub(crate) fn dispatch(&mut self, actions: &mut Vec<Action<R>>) {
+        let now = self.now;
         let alone = self.is_isolating();
         let max_jobs = if alone { 1 } else { self.config.max_running.max(1) };
         let mut paced = None;
@@ -84,8 +83,13 @@ impl<R: Clone> LogScheduler<R> {
             if self.busy.contains(&sub_lane) || self.resuming.contains(&sub_lane.lane.tp) {
                 continue;
             }
-            let Some((mode, coordination)) = self.admit(sub_lane) else { continue };
-            let batches = matches!(mode, BatchMode::Parallel | BatchMode::Turns) && !alone;
+            if !self.admit(sub_lane) {
+                continue;
+            }
+            let policy = &self.handler(sub_lane.lane.handler_id()).policy;
+            let mode = policy.mode();
+            let coordination = policy.coordination();
+            let batches = policy.batches() && !alone;
             let mut limits = JobLimits {
                 records: if batches { usize::MAX } else { 1 },
                 bytes: self.config.batch_bytes,
@@ -103,10 +107,10 @@ impl<R: Clone> LogScheduler<R> {
                 self.add_parts(&mut job, limit, limits, max_jobs - self.jobs.len());
             }
             self.next_job += 1;
-            let running =
-                Running::new(&job, self.now, (job.parts.len() > 1).then_some(self.now + SHARED_TIMEOUT));
+            let running = Running::new(&job, (job.parts.len() > 1).then_some(self.now + SHARED_TIMEOUT));
             self.busy.extend(running.parts.iter().map(|part| part.sub_lane));
             self.jobs.insert(id, running);
+            self.handler(sub_lane.lane.handler_id()).policy.started(now, id);
             actions.push(Action::Start(job));
             paced = None;
         }

@@ -3,14 +3,9 @@
 use super::LogScheduler;
 use super::running::{Running, RunningPart};
 use super::sharing::COOLDOWN;
-use crate::handler::contention::Sample;
-use crate::handler::retry::RetryDecision;
-use crate::handler::sizer::JobTimes;
+use crate::handler::verdict::{AtParkLimit, CommittedJob, FinishedJob, Verdict};
 use crate::log::lane::Lane;
-use crate::log::sub_lane::CommittedJob;
-use crate::{
-    Action, JobId, JobReport, LaneId, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId,
-};
+use crate::{Action, JobId, JobReport, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn finished(
@@ -25,16 +20,16 @@ impl<R: Clone> LogScheduler<R> {
             return;
         };
         job.postpone(report.postponed);
-        let took =
-            JobTimes { all: Millis(self.now.0.saturating_sub(job.started.0)), handlers: report.handlers };
         for part in &job.parts {
             self.busy.remove(&part.sub_lane);
             self.saves.touch([part.sub_lane.lane]);
             self.commits.touch(part.sub_lane.lane.tp);
         }
-        self.readmit(lane);
-        self.admission(lane).leaves_state |= report.left_state;
-        self.admission(lane).uses_snapshot |= report.uses_snapshot;
+        self.readmit(lane.handler_id());
+        let now = self.now;
+        let handler = self.handler(lane.handler_id());
+        let took = handler.policy.stopped(now, id, report);
+        handler.uses_snapshot |= report.uses_snapshot;
 
         let stop = match outcome {
             Outcome::TransactionEnded => Some(StopReason::TransactionEnded { lane, offset }),
@@ -42,16 +37,12 @@ impl<R: Clone> LogScheduler<R> {
             _ => None,
         };
         if let Some(reason) = stop {
-            for part in &job.parts {
-                if let Some(state) = self.current(part) {
-                    state.halt(part.sub_lane.number);
-                }
-            }
-            return self.stop(reason, actions);
+            return self.halt(&job, reason, actions);
         }
-        let (is_shared, records) = (job.parts.len() > 1, job.records());
+        let is_shared = job.parts.len() > 1;
+        let messages = job.records();
         if is_shared && job.deadline.is_none() && report.in_handler {
-            self.admission(lane).shares_from = self.now + COOLDOWN;
+            self.handler(lane.handler_id()).shares_from = now + COOLDOWN;
         }
         job.parts.retain(|part| {
             let is_current = self.current(part).is_some();
@@ -60,27 +51,32 @@ impl<R: Clone> LogScheduler<R> {
             }
             is_current
         });
-        let Some(first) = job.parts.first() else { return };
+        let Some(part) = job.parts.first() else { return };
         match outcome {
-            Outcome::Done | Outcome::Skipped => {
-                let committed = CommittedJob { records, took, report };
-                self.succeeded(&job, outcome, committed, (lane, offset), actions);
-            }
+            Outcome::Done | Outcome::Skipped => {}
             // The failure may belong to any of the partitions, and recurs in that one's own job.
-            _ if is_shared => {
-                for part in &job.parts {
-                    if let Some(state) = self.current(part) {
-                        state.shared_job_failed(part.sub_lane.number, outcome, records);
-                    }
-                    self.schedule(part.sub_lane);
-                }
-            }
+            _ if is_shared => return self.shared_job_failed(&job, outcome, messages),
             Outcome::WentBack => return self.reassign(lane.tp, ReassignReason::WentBack, actions),
             Outcome::Superseded => return self.reassign(lane.tp, ReassignReason::Superseded, actions),
-            _ => self.failed(first.sub_lane, id, &first.offsets, outcome, report, actions),
+            _ => {}
         }
-        if report.conflict {
-            self.observe(lane, Sample { committed: 0, took, has_backlog: true, saw_fallback: false });
+        let first = (part.sub_lane, part.offsets.first().copied().unwrap_or(offset));
+        match self.verdict(FinishedJob { id, first, messages, attempt: job.attempt, outcome, report }) {
+            Some(Verdict::Done { ends_outage, park_limit }) => {
+                self.succeeded(&job, outcome, CommittedJob { messages, took, report }, actions);
+                actions.extend(ends_outage.then_some(Action::RetryParked { lane }));
+                match park_limit {
+                    Some(AtParkLimit::Pause) => actions.push(Action::ParkLimitReached { lane }),
+                    Some(AtParkLimit::Stop) => self.stop(StopReason::TooManyParked { lane, offset }, actions),
+                    None => {}
+                }
+            }
+            Some(Verdict::Split | Verdict::Park) => self.rerun(part, outcome, report, Some(now)),
+            Some(Verdict::RetryAt(at)) => self.rerun(part, outcome, report, Some(at)),
+            Some(Verdict::Defer(delay)) => self.rerun(part, outcome, report, Some(now + delay)),
+            Some(Verdict::Hold) => self.rerun(part, outcome, report, None),
+            Some(Verdict::Stop) => self.halt(&job, StopReason::GivenUp { lane, offset }, actions),
+            None => {}
         }
     }
 
@@ -90,22 +86,23 @@ impl<R: Clone> LogScheduler<R> {
         self.partitions.get_mut(&lane.tp).filter(|partition| partition.epoch == part.epoch)?.lane(lane)
     }
 
-    /// `lane` and `offset` name the record to report if the job reaches the park limit.
+    fn verdict(&mut self, job: FinishedJob<(SubLaneId, Offset)>) -> Option<Verdict> {
+        let (SubLaneId { lane, number }, _) = job.first;
+        let state = self.partitions.get_mut(&lane.tp)?.lane(lane)?;
+        let policy = &mut self.handlers.get_mut(&lane.handler_id())?.policy;
+        Some(policy.finished(self.now, state.options, job, &mut state.sub_lane(number)?.first))
+    }
+
     fn succeeded(
         &mut self,
         job: &Running,
         outcome: Outcome,
         committed: CommittedJob,
-        (lane, offset): (LaneId, Offset),
         actions: &mut Vec<Action<R>>,
     ) {
-        let CommittedJob { records, took, report } = committed;
-        let (mut has_backlog, mut limit, mut pauses) = (false, None, false);
+        let mut has_backlog = false;
         for RunningPart { sub_lane, offsets, watermark, .. } in &job.parts {
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            if let Some(state) = partition.lane(sub_lane.lane) {
-                (limit, pauses) = (state.park_limit, state.pauses_at_limit);
-            }
             let acknowledged = (outcome == Outcome::Done).then_some(*watermark);
             let freed = partition.finished(*sub_lane, offsets, committed, acknowledged);
             self.end_isolation();
@@ -113,79 +110,43 @@ impl<R: Clone> LogScheduler<R> {
             self.apply_backpressure(sub_lane.lane.tp, actions);
             has_backlog |= self.schedule(*sub_lane);
         }
-        self.observe(
-            lane,
-            Sample { committed: records as u64, took, has_backlog, saw_fallback: report.saw_fallback },
-        );
-        self.admission(lane).pacer.observe(report.round_trip, report.handlers, records);
-        self.applied(lane, report, job.attempt > 1, actions);
-        // The few records that an open breaker releases must not end the worker in a long outage.
-        let limit = limit.filter(|_| job.attempt == 1 || !self.is_circuit_open(lane));
-        let tried = records.saturating_sub(report.blocked);
-        let limiter = self.park_limiters.entry(lane.handler_id()).or_default();
-        let trips = limit.is_some_and(|limit| limiter.trips(tried, report.towards_park_limit(pauses), limit));
-        if trips && pauses {
-            self.set_paused(lane.handler_id(), true);
-            actions.push(Action::ParkLimitReached { lane });
-        } else if trips {
-            self.stop(StopReason::TooManyParked { lane, offset }, actions);
+        if let Some(handler) = job.lanes().next().and_then(|lane| self.handlers.get_mut(&lane.handler_id())) {
+            handler.policy.measure(self.now, committed, has_backlog);
         }
     }
 
-    fn failed(
-        &mut self,
-        sub_lane: SubLaneId,
-        job: JobId,
-        offsets: &[Offset],
-        outcome: Outcome,
-        report: JobReport,
-        actions: &mut Vec<Action<R>>,
-    ) {
-        let (seed, now) = (self.config.seed, self.now);
-        let SubLaneId { lane, number } = sub_lane;
-        let Some(partition) = self.partitions.get_mut(&lane.tp) else { return };
-        let open = partition.is_open();
-        let Some(state) = partition.lane(lane) else { return };
-        let is_held = if let (Outcome::Failed, [offset], Some((attempt, attempts))) =
-            (outcome, offsets, state.guarded_attempt(number).filter(|_| !report.is_data_error))
-        {
-            self.circuits.entry(lane.handler_id()).or_default().breaker.failed(
-                now,
-                (lane, *offset),
-                attempt,
-                attempts,
-            )
-        } else {
-            false
-        };
-        let next = if is_held {
-            state.hold(number, report)
-        } else {
-            state.failed(number, offsets, outcome, report, seed, job)
-        };
-        let delay = match next {
-            RetryDecision::Probe => {
-                if open {
-                    state.wait_until(number, Some(now), Millis(u64::MAX));
-                    self.circuits.entry(lane.handler_id()).or_default().held.push_back(sub_lane);
-                }
-                return;
+    fn halt(&mut self, job: &Running, reason: StopReason, actions: &mut Vec<Action<R>>) {
+        for part in &job.parts {
+            if let Some(state) = self.current(part) {
+                state.halt(part.sub_lane.number);
             }
-            RetryDecision::After(delay) => delay,
-            RetryDecision::Stop => {
-                state.halt(number);
-                let offset = offsets.first().copied().unwrap_or(Offset(0));
-                return self.stop(StopReason::GivenUp { lane, offset }, actions);
-            }
-        };
-        if !open {
-            return;
         }
-        if delay == Millis(0) {
+        self.stop(reason, actions);
+    }
+
+    fn shared_job_failed(&mut self, job: &Running, outcome: Outcome, records: usize) {
+        for part in &job.parts {
+            if let Some(state) = self.current(part).and_then(|lane| lane.sub_lane(part.sub_lane.number)) {
+                state.shared_job_failed(outcome, records);
+            }
+            self.schedule(part.sub_lane);
+        }
+    }
+
+    /// Runs a failed job's sub-lane again at this time, or when the policy releases it.
+    fn rerun(&mut self, part: &RunningPart, outcome: Outcome, report: JobReport, at: Option<Millis>) {
+        let sub_lane @ SubLaneId { lane, number } = part.sub_lane;
+        let Some(partition) = self.partitions.get_mut(&lane.tp) else { return };
+        let is_open = partition.is_open();
+        let Some(state) = partition.lane(lane).and_then(|lane| lane.sub_lane(number)) else { return };
+        state.failed(&part.offsets, outcome, report);
+        if !is_open {
+            self.dequeue(lane.tp);
+        } else if at == Some(self.now) {
             self.schedule(sub_lane);
         } else {
-            state.wait_until(number, (!report.is_behind_stored).then_some(now), now + delay);
-            self.waiting.insert((now + delay, sub_lane));
+            state.wait_until((!report.is_behind_stored).then_some(self.now), at.unwrap_or(Millis(u64::MAX)));
+            self.waiting.extend(at.map(|at| (at, sub_lane)));
         }
     }
 }

@@ -5,7 +5,6 @@ mod commit;
 mod dispatch;
 mod drain;
 mod finish;
-mod outage;
 mod pacing;
 mod pause;
 mod pending;
@@ -16,14 +15,14 @@ mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::pending::{Admission, Circuit, Commits, Saves};
+use self::pending::{Commits, Saves, TopicHandler};
 use self::ready_queue::ReadyQueue;
 use self::running::Running;
 use super::partition::Partition;
 use crate::handler::crash::MAX_ISOLATION;
 use crate::{
-    Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, ParkLimiter,
-    Snapshot, SubLaneId, TopicPartition,
+    Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, Snapshot,
+    SubLaneId, TopicPartition,
 };
 
 /// Schedules the jobs and offset commits of one Kafka client. `R` is the driver's handle to a record.
@@ -47,12 +46,8 @@ pub struct LogScheduler<R> {
     pub(crate) ready: ReadyQueue,
     pub(crate) waiting: BTreeSet<(Millis, SubLaneId)>,
     pub(crate) next_job: u64,
-    /// The park limiters, keyed by topic and handler index and shared across partitions.
-    pub(crate) park_limiters: BTreeMap<(u16, u16), ParkLimiter>,
-    /// The circuit breakers, created on a handler's first failure.
-    pub(crate) circuits: BTreeMap<(u16, u16), Circuit>,
-    /// The batching state of each handler that has run.
-    pub(crate) admissions: BTreeMap<(u16, u16), Admission>,
+    /// The handlers that have run or were paused, by topic and handler index.
+    pub(crate) handlers: BTreeMap<(u16, u16), TopicHandler>,
     bytes: usize,
     /// Whether the buffered records have reached the memory limit.
     is_memory_full: bool,
@@ -86,9 +81,7 @@ impl<R: Clone> LogScheduler<R> {
             ready: ReadyQueue::default(),
             waiting: BTreeSet::new(),
             next_job: 0,
-            park_limiters: BTreeMap::new(),
-            circuits: BTreeMap::new(),
-            admissions: BTreeMap::new(),
+            handlers: BTreeMap::new(),
             bytes: 0,
             is_memory_full: false,
             isolating_until: Millis(0),
@@ -113,9 +106,8 @@ impl<R: Clone> LogScheduler<R> {
         }
         self.reopen_resumed(actions);
         self.detach_paused(actions);
-        self.update_modes(actions);
+        self.tick_handlers(actions);
         self.cancel_slow_shared(actions);
-        self.admit_held();
         self.wake();
         self.dispatch(actions);
         self.save(actions);
@@ -150,9 +142,9 @@ impl<R: Clone> LogScheduler<R> {
     pub fn next_wakeup(&self) -> Option<Millis> {
         let retry = self.waiting.first().map(|&(at, ..)| at);
         let isolation_end = (self.is_isolating() && !self.ready.is_empty()).then_some(self.isolating_until);
-        [retry, isolation_end, self.next_probe(), self.next_save(), self.next_commit()]
+        [retry, isolation_end, self.next_shared_deadline(), self.next_save(), self.next_commit()]
             .into_iter()
-            .chain([self.next_turn_deadline(), self.next_shared_deadline()])
+            .chain(self.handlers.values().map(|handler| handler.policy.next_wakeup()))
             .flatten()
             .chain(self.paced_handlers().into_values())
             .min()

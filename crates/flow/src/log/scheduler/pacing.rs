@@ -6,26 +6,19 @@
 use std::collections::BTreeMap;
 
 use super::LogScheduler;
-use super::pending::Admission;
-use crate::{BatchMode, Millis, SubLaneId};
+use super::pending::TopicHandler;
+use crate::{Millis, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
     /// Returns the handlers whose ready records are too few for another job, and until when they wait for more.
     pub(crate) fn paced_handlers(&self) -> BTreeMap<(u16, u16), Millis> {
-        let until = |(&handler, admission)| Some((handler, self.paced_until(handler, admission)?));
-        self.admissions.iter().filter_map(until).collect()
+        let until = |(&handler, state)| Some((handler, self.paced_until(handler, state)?));
+        self.handlers.iter().filter_map(until).collect()
     }
 
-    fn paced_until(&self, handler: (u16, u16), admission: &Admission) -> Option<Millis> {
-        let mut min_records = admission.pacer.min_records();
-        if min_records == 0 || admission.mode() != BatchMode::Parallel {
-            return None;
-        }
-        let running = self.jobs.values().filter(|job| job.lanes().any(|lane| lane.handler_id() == handler));
-        let until = running.map(|job| job.started).max()? + admission.pacer.gap();
-        if until <= self.now {
-            return None;
-        }
+    fn paced_until(&self, handler: (u16, u16), state: &TopicHandler) -> Option<Millis> {
+        let until = state.policy.paced_until(self.now)?;
+        let mut min_records = state.policy.small_job();
         let mut waiting = 0;
         for sub_lane in self.ready.heads().filter(|head| head.lane.handler_id() == handler) {
             min_records = min_records.min(self.shared_limit(sub_lane)?.max_records);

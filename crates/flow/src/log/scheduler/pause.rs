@@ -10,13 +10,14 @@ use crate::{Action, LaneId, MAX_ISOLATION, ReassignReason};
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn is_lane_paused(&self, lane: LaneId) -> bool {
-        self.admissions.get(&lane.handler_id()).is_some_and(|handler| handler.is_paused)
+        self.handlers.get(&lane.handler_id()).is_some_and(|handler| handler.policy.is_paused())
     }
 
     pub(crate) fn set_paused(&mut self, handler: (u16, u16), is_paused: bool) {
-        let admission = self.admissions.entry(handler).or_default();
-        let resumes = std::mem::replace(&mut admission.is_paused, is_paused) && !is_paused;
-        admission.deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
+        let policy = &mut self.handler(handler).policy;
+        let resumes = policy.is_paused() && !is_paused;
+        policy.set_paused(is_paused);
+        self.readmit(handler);
         if resumes {
             for partition in self.partitions.values() {
                 let is_detached =
@@ -44,7 +45,7 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Detaches the paused lanes of partitions whose buffers are full.
     pub(crate) fn detach_paused(&mut self, actions: &mut Vec<Action<R>>) {
-        if !self.admissions.values().any(|handler| handler.is_paused) {
+        if !self.handlers.values().any(|handler| handler.policy.is_paused()) {
             return;
         }
         let full = self.partitions.values().filter(|partition| partition.paused && partition.is_open());

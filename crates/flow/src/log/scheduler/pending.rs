@@ -1,43 +1,32 @@
 //! The work that the log scheduler holds back: waiting sub-lanes, offset commits and progress updates.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
-use crate::handler::contention::ContentionPolicy;
-use crate::handler::pacer::Pacer;
-use crate::{BatchMode, CircuitBreaker, LaneId, Millis, Offset, SubLaneId, TopicPartition};
+use crate::handler::policy::HandlerPolicy;
+use crate::{Config, LaneId, Millis, Offset, SubLaneId, TopicPartition};
 
-/// The batching state of one handler on one topic.
-#[derive(Debug, Default)]
-pub(crate) struct Admission {
-    pub(crate) policy: ContentionPolicy,
-    pub(crate) pacer: Pacer,
-    /// Sub-lanes that are ready, and wait for another job of the handler to end.
+/// One handler on one topic.
+#[derive(Debug)]
+pub(crate) struct TopicHandler {
+    pub(crate) policy: HandlerPolicy<(SubLaneId, Offset)>,
+    /// Sub-lanes that are ready, and were not admitted.
     pub(crate) deferred: Vec<SubLaneId>,
-    /// When the job that has the turn is overdue.
-    pub(crate) turn_deadline: Option<Millis>,
-    /// Whether the handler has left state in a transaction. This lasts as long as the scheduler.
-    pub(crate) leaves_state: bool,
-    /// Whether none of its sub-lanes may run.
-    pub(crate) is_paused: bool,
     /// Whether its transactions read from one snapshot. Of those that update one progress row concurrently, only one
     /// could commit, so a lane then runs one job at a time.
     pub(crate) uses_snapshot: bool,
     /// When its jobs may serve several partitions again, after a slow one.
     pub(crate) shares_from: Millis,
-    pub(crate) reported: BatchMode,
 }
 
-impl Admission {
-    pub(crate) fn mode(&self) -> BatchMode {
-        if self.leaves_state { BatchMode::Isolated } else { self.policy.mode() }
+impl TopicHandler {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            policy: HandlerPolicy::new(config.seed, config.unix_time),
+            deferred: Vec::new(),
+            uses_snapshot: false,
+            shares_from: Millis(0),
+        }
     }
-}
-
-/// One handler's breaker on one topic, and the sub-lanes that wait for it.
-#[derive(Debug, Default)]
-pub(crate) struct Circuit {
-    pub(crate) breaker: CircuitBreaker<(LaneId, Offset)>,
-    pub(crate) held: VecDeque<SubLaneId>,
 }
 
 /// The schedule of Kafka offset commits. A failed commit is superseded by the next one instead of being retried.

@@ -5,7 +5,6 @@ use crate::{Epoch, Job, LaneId, Millis, NextOffset, Offset, SubLaneId};
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) parts: Vec<RunningPart>,
-    pub(crate) started: Millis,
     pub(crate) attempt: u32,
     /// When a job of several parts is cancelled for being slow.
     pub(crate) deadline: Option<Millis>,
@@ -20,14 +19,14 @@ pub(crate) struct RunningPart {
 }
 
 impl Running {
-    pub(crate) fn new<R>(job: &Job<R>, started: Millis, deadline: Option<Millis>) -> Self {
+    pub(crate) fn new<R>(job: &Job<R>, deadline: Option<Millis>) -> Self {
         let parts = job.parts.iter().map(|part| RunningPart {
             sub_lane: SubLaneId { lane: part.lane, number: part.sub_lane },
             epoch: part.epoch,
             offsets: part.records.iter().map(|record| record.offset).collect(),
             watermark: part.watermark,
         });
-        Self { parts: parts.collect(), started, attempt: job.attempt, deadline }
+        Self { parts: parts.collect(), attempt: job.attempt, deadline }
     }
 
     pub(crate) fn lanes(&self) -> impl Iterator<Item = LaneId> {

@@ -18,13 +18,13 @@ impl<R: Clone> LogScheduler<R> {
     /// Returns how many records a job may have if this sub-lane shares it, or `None` if it must run by itself.
     pub(crate) fn shared_limit(&self, sub_lane: SubLaneId) -> Option<SharedLimit> {
         let SubLaneId { lane, number } = sub_lane;
-        let admission = self.admissions.get(&lane.handler_id())?;
+        let handler = self.handlers.get(&lane.handler_id())?;
         let is_free = !self.busy.contains(&sub_lane) && !self.resuming.contains(&lane.tp);
-        if !is_free || admission.uses_snapshot || self.now < admission.shares_from {
+        if !is_free || handler.uses_snapshot || self.now < handler.shares_from {
             return None;
         }
         let limit = self.partitions.get(&lane.tp)?.lane_ref(lane)?.shared_limit(number)?;
-        Some(SharedLimit { brief: limit.brief.max(admission.pacer.min_records()), ..limit })
+        Some(SharedLimit { brief: limit.brief.max(handler.policy.small_job()), ..limit })
     }
 
     /// Adds an even share of the waiting lanes to a job, given how many connections are free for them. Adds more while

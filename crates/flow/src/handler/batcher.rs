@@ -1,0 +1,137 @@
+//! Decides how many messages share a job, and splits a failed batch until its culprit runs alone.
+
+use std::collections::BTreeSet;
+
+use super::sizer::{BatchSizer, JobTimes};
+use super::verdict::CommittedJob;
+use crate::{JobReport, Outcome};
+
+/// Sizes the batches of a sub-lane or a queue. `M` identifies a message.
+#[derive(Debug)]
+pub(crate) struct Batcher<M> {
+    sizer: BatchSizer,
+    /// The messages at which a batch failed. Each runs alone.
+    culprits: BTreeSet<M>,
+    reruns: Vec<Rerun<M>>,
+}
+
+/// The unfinished messages of a failed batch.
+#[derive(Debug)]
+struct Rerun<M> {
+    messages: BTreeSet<M>,
+    /// Whether the culprit is among them, so that they run in halves. Otherwise they precede it, and run together.
+    has_culprit: bool,
+}
+
+impl<M: Copy + Ord> Batcher<M> {
+    pub(crate) fn new(max_messages: usize) -> Self {
+        Self { sizer: BatchSizer::new(max_messages), culprits: BTreeSet::new(), reruns: Vec::new() }
+    }
+
+    /// Returns the size of a batch of messages that have not run yet.
+    pub(crate) fn limit(&self) -> usize {
+        self.sizer.limit()
+    }
+
+    /// Returns how many calls take no longer than a transaction's overhead.
+    pub(crate) fn brief(&self) -> usize {
+        self.sizer.brief()
+    }
+
+    /// Returns the size of a batch that starts with this message.
+    pub(crate) fn limit_from(&self, first: M) -> usize {
+        self.rerun_limit(first).unwrap_or_else(|| self.limit())
+    }
+
+    /// Returns the largest batch that a message of a failed batch may join.
+    pub(crate) fn rerun_limit(&self, message: M) -> Option<usize> {
+        if self.culprits.contains(&message) {
+            return Some(1);
+        }
+        let Rerun { messages, has_culprit } =
+            self.reruns.iter().find(|rerun| rerun.messages.contains(&message))?;
+        Some(if *has_culprit { (messages.len() / 2).max(1) } else { messages.len() })
+    }
+
+    /// Returns whether it is still splitting a failed batch.
+    pub(crate) fn is_splitting(&self) -> bool {
+        !self.culprits.is_empty() || !self.reruns.is_empty()
+    }
+
+    fn is_rerun(&self, messages: &[M]) -> bool {
+        messages.first().is_some_and(|first| self.rerun_limit(*first).is_some())
+    }
+
+    /// Records that a message failed by itself, unless a failed batch has already counted it.
+    pub(crate) fn message_failed(&mut self, messages: &[M]) {
+        if !self.is_rerun(messages) {
+            self.sizer.handler_failed();
+        }
+    }
+
+    /// Records a successful job, of which `own` are this batcher's messages.
+    pub(crate) fn committed(&mut self, own: &[M], job: CommittedJob) {
+        let CommittedJob { messages, took, report } = job;
+        self.remove(own);
+        if report.turn_wait.is_some() {
+            self.sizer.end_caution();
+        }
+        self.sizer.done(messages, JobTimes { all: job.working_time(), ..took });
+        self.sizer.used_subtransactions(messages, report.subtransactions);
+    }
+
+    /// Records a failed job, and decides how its messages run again.
+    pub(crate) fn failed(&mut self, batch: &[M], outcome: Outcome, report: JobReport) {
+        let is_failure = matches!(outcome, Outcome::Failed | Outcome::Rejected);
+        if batch.len() == 1 {
+            if self.is_rerun(batch) {
+                self.remove(batch);
+                self.culprits.extend(batch);
+            }
+            return;
+        }
+        match outcome {
+            Outcome::Environment => self.aborted(batch.len()),
+            _ if is_failure && !self.is_rerun(batch) => self.sizer.handler_failed(),
+            _ if is_failure || report.is_behind_stored => {}
+            _ => return,
+        }
+        match report.culprit.filter(|index| *index < batch.len() && !report.conflict) {
+            Some(index) => {
+                self.culprits.insert(batch[index]);
+                self.rerun(batch, index, false);
+            }
+            None if outcome == Outcome::Environment => self.rerun(batch, 0, false),
+            None => self.bisect(batch),
+        }
+    }
+
+    /// Makes a batch run again in halves.
+    pub(crate) fn bisect(&mut self, batch: &[M]) {
+        self.rerun(batch, batch.len(), true);
+    }
+
+    /// Replaces the reruns that a batch was part of with one of its first `count` messages.
+    fn rerun(&mut self, batch: &[M], count: usize, has_culprit: bool) {
+        self.reruns.retain(|rerun| !batch.iter().any(|message| rerun.messages.contains(message)));
+        if count > 0 {
+            self.reruns.push(Rerun { messages: batch[..count].iter().copied().collect(), has_culprit });
+        }
+    }
+
+    /// Records that the database aborted a transaction of this many messages.
+    pub(crate) fn aborted(&mut self, messages: usize) {
+        self.sizer.aborted(messages);
+    }
+
+    /// Drops what it knows about messages that will not run again.
+    pub(crate) fn remove(&mut self, messages: &[M]) {
+        for message in messages {
+            self.culprits.remove(message);
+            self.reruns.retain_mut(|rerun| {
+                rerun.messages.remove(message);
+                !rerun.messages.is_empty()
+            });
+        }
+    }
+}

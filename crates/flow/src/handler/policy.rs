@@ -1,0 +1,222 @@
+//! Decides whether a handler may start a job, and what follows from a job's result.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::contention::{ContentionPolicy, Sample, TURN_TIMEOUT};
+use super::pacer::Pacer;
+use super::retry::{RetryCause, RetryDecision, RetryState, delay};
+use super::sizer::JobTimes;
+use super::verdict::{AtParkLimit, CommittedJob, FailureOptions, FinishedJob, Verdict};
+use crate::{BatchMode, CircuitBreaker, Coordination, JobId, JobReport, Millis, Outcome, ParkLimiter};
+
+/// The state of one handler on one topic or queue. `M` identifies a message.
+#[derive(Debug)]
+pub(crate) struct HandlerPolicy<M> {
+    seed: u64,
+    /// The Unix time at zero on the scheduler's clock.
+    unix_time: Millis,
+    /// When each running job started.
+    running: BTreeMap<JobId, Millis>,
+    is_paused: bool,
+    breaker: CircuitBreaker<M>,
+    /// The failed messages that wait for the breaker.
+    on_hold: VecDeque<M>,
+    park_limiter: ParkLimiter,
+    contention: ContentionPolicy,
+    /// When the job that has the turn is overdue, if another waits for it.
+    turn_deadline: Option<Millis>,
+    /// Whether the handler has ever left state in a transaction.
+    leaves_state: bool,
+    reported_mode: BatchMode,
+    pacer: Pacer,
+}
+
+impl<M: Copy + PartialEq> HandlerPolicy<M> {
+    pub(crate) fn new(seed: u64, unix_time: Millis) -> Self {
+        Self {
+            seed,
+            unix_time,
+            running: BTreeMap::new(),
+            is_paused: false,
+            breaker: CircuitBreaker::default(),
+            on_hold: VecDeque::new(),
+            park_limiter: ParkLimiter::default(),
+            contention: ContentionPolicy::default(),
+            turn_deadline: None,
+            leaves_state: false,
+            reported_mode: BatchMode::default(),
+            pacer: Pacer::default(),
+        }
+    }
+
+    /// Returns whether a job may start. If not, ask again when a job has ended, or at [`Self::next_wakeup`].
+    pub(crate) fn admit(&mut self) -> bool {
+        if self.is_paused {
+            return false;
+        }
+        let turn_started = self.running.values().next().filter(|_| self.mode() == BatchMode::Turns);
+        self.turn_deadline = turn_started.map(|started| *started + TURN_TIMEOUT);
+        self.turn_deadline.is_none()
+    }
+
+    pub(crate) fn started(&mut self, now: Millis, job: JobId) {
+        self.running.insert(job, now);
+    }
+
+    /// Records that a job no longer runs, even if its result is obsolete. Returns how long it took.
+    pub(crate) fn stopped(&mut self, now: Millis, job: JobId, report: JobReport) -> JobTimes {
+        let started = self.running.remove(&job).unwrap_or(now);
+        let took = JobTimes { all: Millis(now.0 - started.0), handlers: report.handlers };
+        self.turn_deadline = None;
+        self.leaves_state |= report.left_state;
+        if report.conflict {
+            let sample = Sample { committed: 0, took, has_backlog: true, saw_fallback: false };
+            self.contention.observe(self.unix_time + now, sample);
+        }
+        took
+    }
+
+    /// Decides what happens to a job's messages. `retry` belongs to the first.
+    pub(crate) fn finished(
+        &mut self,
+        now: Millis,
+        options: FailureOptions,
+        job: FinishedJob<M>,
+        retry: &mut RetryState,
+    ) -> Verdict {
+        let FinishedJob { outcome, report, .. } = job;
+        let is_failure = matches!(outcome, Outcome::Failed | Outcome::Rejected);
+        if matches!(outcome, Outcome::Done | Outcome::Skipped) {
+            return self.committed(now, options, job);
+        }
+        if job.messages > 1 && (is_failure || report.conflict || report.is_behind_stored) {
+            return Verdict::Split;
+        }
+        let may_be_outage =
+            options.circuit_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
+        let decision =
+            if may_be_outage && self.breaker.failed(now, job.first, job.attempt, options.retry.attempts) {
+                retry.hold(report)
+            } else {
+                let report = JobReport { in_handler: report.in_handler && job.messages == 1, ..report };
+                retry.failed(options.retry, outcome, report, self.seed, job.id)
+            };
+        match (decision, options.defer_after.filter(|_| is_failure && !retry.park)) {
+            (RetryDecision::Stop, _) => Verdict::Stop,
+            (RetryDecision::Park, _) => Verdict::Park,
+            (RetryDecision::After(delay), Some(shortest)) if delay >= shortest => self.defer(now, delay),
+            (RetryDecision::After(delay), _) => Verdict::RetryAt(now + delay),
+            (RetryDecision::Probe, Some(_)) => {
+                self.defer(now, delay(RetryCause::OpenCircuit, retry.failures, self.seed, job.id))
+            }
+            (RetryDecision::Probe, None) => {
+                self.on_hold.push_back(job.first);
+                Verdict::Hold
+            }
+        }
+    }
+
+    fn defer(&mut self, now: Millis, delay: Millis) -> Verdict {
+        self.breaker.blocked(now);
+        Verdict::Defer(delay)
+    }
+
+    fn committed(&mut self, now: Millis, options: FailureOptions, job: FinishedJob<M>) -> Verdict {
+        let FinishedJob { messages, attempt, report, .. } = job;
+        if report.blocked > 0 {
+            self.breaker.blocked(now);
+        }
+        let ends_outage = report.applied > 0 && self.breaker.succeeded(report.applied, attempt > 1);
+        // The few messages that an open breaker releases must not end the worker in a long outage.
+        let limit = options.park_limit.filter(|_| attempt <= 1 || !self.breaker.is_open());
+        let tried = messages.saturating_sub(report.blocked);
+        let parked = report.towards_park_limit(options.pauses_at_limit);
+        let trips = limit.is_some_and(|limit| self.park_limiter.trips(tried, parked, limit));
+        self.is_paused |= trips && options.pauses_at_limit;
+        let at_limit = if options.pauses_at_limit { AtParkLimit::Pause } else { AtParkLimit::Stop };
+        Verdict::Done { ends_outage, park_limit: trips.then_some(at_limit) }
+    }
+
+    /// Adapts the batch mode and the pacing to a job's speed. `has_backlog` says that more messages were ready.
+    pub(crate) fn measure(&mut self, now: Millis, job: CommittedJob, has_backlog: bool) {
+        let CommittedJob { messages, took, report } = job;
+        let sample =
+            Sample { committed: messages as u64, took, has_backlog, saw_fallback: report.saw_fallback };
+        self.contention.observe(self.unix_time + now, sample);
+        self.pacer.observe(report.round_trip, report.handlers, messages);
+    }
+
+    /// Acts on the deadlines that have passed, and returns the batch mode if it has changed.
+    pub(crate) fn tick(&mut self, now: Millis) -> Option<BatchMode> {
+        if self.turn_deadline.take_if(|deadline| *deadline <= now).is_some() {
+            self.contention.turn_overran(self.unix_time + now);
+        }
+        self.contention.tick(self.unix_time + now);
+        let mode = self.mode();
+        if std::mem::replace(&mut self.reported_mode, mode) == mode {
+            return None;
+        }
+        self.turn_deadline = None;
+        Some(mode)
+    }
+
+    /// Returns a message on hold that may be retried now: one per probe, or each once the breaker has closed.
+    pub(crate) fn release(&mut self, now: Millis) -> Option<M> {
+        self.on_hold.pop_front_if(|_| self.breaker.admit(now))
+    }
+
+    /// Takes messages off hold without a retry.
+    pub(crate) fn withdraw(&mut self, is_gone: impl Fn(&M) -> bool) {
+        self.on_hold.retain(|message| !is_gone(message));
+    }
+
+    pub(crate) fn on_hold(&self) -> usize {
+        self.on_hold.len()
+    }
+
+    pub(crate) fn next_wakeup(&self) -> Option<Millis> {
+        let probe = self.breaker.probe_at().filter(|_| !self.on_hold.is_empty());
+        [probe, self.turn_deadline].into_iter().flatten().min()
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
+    pub(crate) fn is_circuit_open(&self) -> bool {
+        self.breaker.is_open()
+    }
+
+    /// Returns whether the breaker is open, and has recently left messages waiting in the database.
+    pub(crate) fn is_circuit_blocking(&self, now: Millis) -> bool {
+        self.breaker.is_blocking(now)
+    }
+
+    pub(crate) fn mode(&self) -> BatchMode {
+        if self.leaves_state { BatchMode::Isolated } else { self.contention.mode() }
+    }
+
+    /// Returns whether a job may have several messages.
+    pub(crate) fn batches(&self) -> bool {
+        matches!(self.mode(), BatchMode::Parallel | BatchMode::Turns)
+    }
+
+    pub(crate) fn coordination(&self) -> Coordination {
+        if self.leaves_state { Coordination::Independent } else { self.contention.coordination() }
+    }
+
+    /// Returns the number of messages below which a job is small.
+    pub(crate) fn small_job(&self) -> usize {
+        self.pacer.min_records()
+    }
+
+    /// Returns until when a small job waits for more messages, if it does.
+    pub(crate) fn paced_until(&self, now: Millis) -> Option<Millis> {
+        let until = *self.running.values().next_back()? + self.pacer.gap();
+        (now < until && self.small_job() > 0 && self.mode() == BatchMode::Parallel).then_some(until)
+    }
+}

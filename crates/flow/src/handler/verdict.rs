@@ -1,0 +1,75 @@
+//! What a scheduler tells the handler's policy about a job, and the answer.
+
+use super::sizer::JobTimes;
+use crate::{JobId, JobReport, Millis, Outcome, RetryPolicy};
+
+/// A handler's options for failures.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailureOptions {
+    pub(crate) retry: RetryPolicy,
+    pub(crate) park_limit: Option<u32>,
+    pub(crate) pauses_at_limit: bool,
+    pub(crate) circuit_breaker: bool,
+    /// See [`QueueConfig::defer_after`](crate::queue::QueueConfig::defer_after).
+    pub(crate) defer_after: Option<Millis>,
+}
+
+/// A job and its result.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FinishedJob<M> {
+    pub(crate) id: JobId,
+    pub(crate) first: M,
+    /// How many messages it ran, without those that it postponed.
+    pub(crate) messages: usize,
+    pub(crate) attempt: u32,
+    pub(crate) outcome: Outcome,
+    pub(crate) report: JobReport,
+}
+
+/// The size and speed of a successful job.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CommittedJob {
+    pub(crate) messages: usize,
+    pub(crate) took: JobTimes,
+    pub(crate) report: JobReport,
+}
+
+impl CommittedJob {
+    /// Returns its duration without the wait for a turn.
+    pub(crate) fn working_time(&self) -> Millis {
+        Millis(self.took.all.0.saturating_sub(self.report.turn_wait.unwrap_or_default().0))
+    }
+}
+
+/// What happens to the messages of a finished job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// They may be acknowledged.
+    Done {
+        /// Whether the circuit breaker has closed, so that scheduled retries should run now.
+        ends_outage: bool,
+        /// Set if the job reached the park limit.
+        park_limit: Option<AtParkLimit>,
+    },
+    /// They run again at once, in smaller jobs. That uses no attempt, because a message may fail only in a batch.
+    Split,
+    /// They run again at this time.
+    RetryAt(Millis),
+    /// The message waits until the policy releases it.
+    Hold,
+    /// The message returns to its source, which delivers it again after this delay.
+    Defer(Millis),
+    /// The message is parked at once.
+    Park,
+    /// The message stops the worker.
+    Stop,
+}
+
+/// The consequence of reaching the park limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AtParkLimit {
+    /// The policy has paused the handler.
+    Pause,
+    /// The worker must stop.
+    Stop,
+}

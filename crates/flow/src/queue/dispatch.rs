@@ -1,0 +1,116 @@
+//! Decides which messages run next.
+
+use super::protocol::convicting_crashes;
+use super::scheduler::SourceState;
+use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, Ticket};
+use crate::handler::retry::RetryState;
+use crate::{BatchMode, JobId, JobReport, MAX_CRASHES, Millis, OnFailure};
+
+/// How many messages an open circuit breaker pauses before it also rations untried ones.
+const MAX_PAUSED: usize = 16;
+/// How long the process must have lived before a message's last try. A restart loop then cannot convict it.
+const PROBATION: Millis = Millis(3_000);
+
+impl QueueScheduler {
+    pub(super) fn dispatch(&mut self) {
+        self.actions.extend(self.policy.tick(self.now).map(QueueAction::BatchMode));
+        while let Some(ticket) = self.policy.release(self.now) {
+            self.has_trial = true;
+            self.backlog.schedule(ticket, self.now);
+        }
+        self.backlog.wake(self.now);
+        self.check_rescue();
+        let slots = if self.policy.mode() == BatchMode::Turns { 1 } else { self.config.max_running };
+        while self.probe.is_none()
+            && let Some(first) = self.next_ready(slots)
+        {
+            self.start(first, slots);
+        }
+    }
+
+    fn next_ready(&mut self, slots: usize) -> Option<Ticket> {
+        self.backlog.ready.first()?;
+        let is_admitted = self.policy.admit();
+        // The running jobs may be waiting for a rescue, so that has a slot of its own.
+        if self.jobs.len() >= slots + usize::from(self.backlog.rescued > 0) {
+            return None;
+        }
+        let admits_untried = self.policy.on_hold() < MAX_PAUSED || self.has_trial;
+        // No handler may crash the process before the rescued messages are safe.
+        let is_rescuing = self.backlog.rescued > 0
+            && (self.jobs.values().any(|job| job.store.is_some())
+                || self.backlog.ready.iter().any(|ticket| self.backlog.entries[ticket].is_rescued));
+        let first = self.backlog.ready.iter().copied().find(|ticket| {
+            let entry = &self.backlog.entries[ticket];
+            let saves = entry.retry.park || entry.is_rescued;
+            match self.source {
+                SourceState::Open => {
+                    saves
+                        || (is_admitted
+                            && !is_rescuing
+                            && (admits_untried || entry.retry.failures > entry.arrival.failures))
+                }
+                // Finish parking, or the next worker would call the handler again.
+                SourceState::Draining(deadline) => saves && self.now < deadline,
+                SourceState::Closing | SourceState::Closed(_) | SourceState::Opening => false,
+            }
+        });
+        first.filter(|first| self.jobs.len() < slots || self.backlog.entries[first].is_stored_next())
+    }
+
+    /// Returns how many messages a job may have now.
+    #[must_use]
+    pub fn batch_limit(&self) -> usize {
+        if self.policy.batches() && !self.policy.is_circuit_open() { self.batcher.limit() } else { 1 }
+    }
+
+    fn start(&mut self, first: Ticket, slots: usize) {
+        let stores = self.backlog.entries[&first].is_stored_next();
+        let limit = if stores {
+            self.config.batch
+        } else if self.policy.batches() && !self.policy.is_circuit_open() {
+            self.batcher.limit_from(first)
+        } else {
+            1
+        };
+        let tickets = self.backlog.take(first, limit, self.config.max_bytes / 8, slots, &self.batcher);
+        let entries = || tickets.iter().map(|ticket| &self.backlog.entries[ticket]);
+        let head = &self.backlog.entries[&first];
+        let RetryState { failures, park, .. } = head.retry;
+        self.has_trial &= stores || failures > head.arrival.failures;
+        let calls = !park && !stores;
+        let is_marked = !stores && entries().any(|entry| entry.arrival.redelivered);
+        let crashes = is_marked.then(|| head.crashes.unwrap_or(0));
+        let job = QueueJob {
+            id: JobId(self.next_job),
+            attempt: failures.saturating_add(calls.into()),
+            park: park.then_some(head.park_reason),
+            store: stores.then(|| Millis(head.retry_at.0.saturating_sub(self.now.0))),
+            crashes,
+            verifies_crashes: calls && entries().any(|entry| entry.crashes.is_none()),
+            isolated: calls && crashes >= Some(MAX_CRASHES - 1),
+            coordination: self.policy.coordination(),
+            tickets,
+        };
+        self.next_job += 1;
+        self.jobs.insert(job.id, job.clone());
+        self.policy.started(self.now, job.id);
+        self.actions.push(QueueAction::Start(job));
+    }
+
+    pub(super) fn suspected(&mut self, id: JobId, crashes: &[u32]) {
+        let Some(job) = self.jobs.remove(&id) else { return };
+        self.policy.stopped(self.now, id, JobReport::default());
+        for (&ticket, &crashes) in job.tickets.iter().zip(crashes) {
+            let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
+            (entry.is_running, entry.crashes) = (false, Some(crashes));
+            if let Some(crashes) = convicting_crashes(crashes)
+                && self.config.retry.on_failure == OnFailure::Park
+            {
+                (entry.retry, entry.park_reason) = (RetryState::parking(crashes), ParkReason::Crashed);
+            }
+            let may_convict = !entry.retry.park && !entry.is_rescued && crashes >= MAX_CRASHES - 1;
+            self.backlog.schedule(ticket, if may_convict { self.now.max(PROBATION) } else { self.now });
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Applies a job's outcome to its messages.
+
+use super::scheduler::SourceState;
+use super::{QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
+use crate::handler::retry::RetryState;
+use crate::handler::verdict::{AtParkLimit, CommittedJob, FinishedJob, Verdict};
+use crate::{JobId, JobReport, Millis, Outcome};
+
+impl QueueScheduler {
+    pub(super) fn finished(&mut self, id: JobId, outcome: Outcome, report: JobReport) {
+        let Some(job) = self.jobs.remove(&id) else { return };
+        let took = self.policy.stopped(self.now, id, report);
+        for ticket in &job.tickets {
+            self.backlog.entries.entry(*ticket).and_modify(|entry| entry.is_running = false);
+        }
+        if matches!(outcome, Outcome::Environment | Outcome::Unknown)
+            && !report.in_handler
+            && !report.conflict
+        {
+            self.database_failed();
+        }
+        let first = job.tickets[0];
+        let messages = job.tickets.len().saturating_sub(report.postponed);
+        let mut retry = self.backlog.entries.get(&first).map(|entry| entry.retry).unwrap_or_default();
+        match outcome {
+            Outcome::TransactionEnded => return self.stop(first, QueueStop::TransactionEnded),
+            Outcome::Misconfigured => return self.stop(first, QueueStop::Misconfigured),
+            // Such a source skips the messages that may not run yet, which says nothing about the handler.
+            Outcome::Skipped if self.config.defer_after.is_some() => {
+                self.batcher.remove(&job.tickets);
+                return self.acknowledge(&job, report);
+            }
+            Outcome::Done | Outcome::Skipped => self.acknowledge(&job, report),
+            _ if messages == 1 && !self.backlog.entries.contains_key(&first) => return,
+            _ => {}
+        }
+        let finished = FinishedJob { id, first, messages, attempt: job.attempt, outcome, report };
+        match self.policy.finished(self.now, self.config.failure_options(), finished, &mut retry) {
+            Verdict::Done { ends_outage, park_limit } => {
+                self.adapt(&job, CommittedJob { messages, took, report });
+                self.actions.extend(ends_outage.then_some(QueueAction::RetryParked));
+                match park_limit {
+                    Some(AtParkLimit::Pause) => self.actions.push(QueueAction::ParkLimitReached),
+                    Some(AtParkLimit::Stop) => self.stop(first, QueueStop::TooManyParked),
+                    None => {}
+                }
+            }
+            // After a database failure, the probe delays the batch.
+            _ if messages > 1 => self.batch_failed(&job, outcome, report),
+            verdict => {
+                self.message_failed(&job, retry, outcome, report);
+                self.follow(&job, verdict, took.all);
+            }
+        }
+    }
+
+    /// Queues a committed job's messages for acknowledgement, except those that it postponed.
+    fn acknowledge(&mut self, job: &QueueJob, report: JobReport) {
+        let (done, postponed) = job.tickets.split_at(job.tickets.len().saturating_sub(report.postponed));
+        for &ticket in done {
+            self.committed.extend(self.backlog.remove(ticket).map(|entry| (ticket, entry.arrival.bytes)));
+        }
+        for &ticket in postponed {
+            self.backlog.schedule(ticket, self.now);
+        }
+        self.streaks.database = 0;
+        if report.applied + report.parked > 0 {
+            self.last_write = self.now;
+        }
+        self.has_trial |= report.applied > 0;
+    }
+
+    /// Adapts the batch size, the window and the batch mode to a committed job.
+    fn adapt(&mut self, job: &QueueJob, committed: CommittedJob) {
+        let done = &job.tickets[..committed.messages];
+        if job.store.is_some() {
+            return self.batcher.remove(done);
+        }
+        self.batcher.committed(done, committed);
+        let rounds =
+            usize::try_from(self.config.prefetch.0 / committed.working_time().0.max(1)).unwrap_or(0) + 1;
+        let wanted = self.config.max_running * rounds * self.batcher.limit();
+        self.window = wanted.min(self.window * 2).min(self.config.max_messages);
+        self.policy.measure(self.now, committed, !self.backlog.ready.is_empty());
+    }
+
+    fn batch_failed(&mut self, job: &QueueJob, outcome: Outcome, report: JobReport) {
+        // Closing forgets the culprit, so the same batch would form again and outlast every hold.
+        if self.source != SourceState::Open && matches!(outcome, Outcome::Failed | Outcome::Rejected) {
+            self.run_alone = self.config.max_messages;
+        }
+        self.batcher.failed(&job.tickets, outcome, report);
+        // Concurrent batches raise the size again, so a lower size alone might never isolate the cause.
+        if report.culprit.is_none() && !report.conflict {
+            self.batcher.bisect(&job.tickets);
+        }
+        for &ticket in &job.tickets {
+            if self.backlog.entries.contains_key(&ticket) {
+                self.backlog.schedule(ticket, self.now);
+            } else {
+                self.batcher.remove(&[ticket]);
+            }
+        }
+    }
+
+    fn message_failed(&mut self, job: &QueueJob, retry: RetryState, outcome: Outcome, report: JobReport) {
+        let Some(entry) = self.backlog.entries.get_mut(&job.tickets[0]) else { return };
+        self.batcher.failed(&job.tickets, outcome, report);
+        entry.retry = retry;
+        entry.runs_alone = true;
+        if job.crashes.is_some() {
+            entry.crashes = entry.crashes.map(|_| job.crashes_after(outcome, report));
+        }
+        // Stored predecessors report their own failures.
+        if !report.is_behind_stored {
+            entry.retrying_since.get_or_insert(self.now);
+        }
+    }
+
+    /// Carries out the verdict on a message whose job failed after `took`.
+    fn follow(&mut self, job: &QueueJob, verdict: Verdict, took: Millis) {
+        let ticket = job.tickets[0];
+        let Some(entry) = self.backlog.entries.get_mut(&ticket) else { return };
+        match verdict {
+            Verdict::Stop => self.stop(ticket, QueueStop::GivenUp),
+            Verdict::Defer(delay) => {
+                self.actions.push(QueueAction::Defer { ticket, failures: entry.retry.failures, delay });
+                self.backlog.remove(ticket);
+                self.batcher.remove(&[ticket]);
+            }
+            Verdict::Hold if entry.is_rescued => {
+                self.policy.withdraw(|held| *held == ticket);
+                self.backlog.schedule(ticket, self.now);
+            }
+            Verdict::Hold | Verdict::Done { .. } => {}
+            Verdict::Park | Verdict::Split => self.backlog.schedule(ticket, self.now),
+            Verdict::RetryAt(at) if job.park.is_some() || job.store.is_some() => {
+                self.backlog.schedule(ticket, at)
+            }
+            Verdict::RetryAt(at) => {
+                entry.retry_at = at;
+                let received = entry.received;
+                let ready_at = if entry.is_rescued { self.now } else { at };
+                self.backlog.schedule(ticket, ready_at);
+                // Another attempt as long as this one would end too late, and attempts start again with each delivery.
+                if self.rescue_time(received).is_some_and(|rescue_at| rescue_at <= at + took) {
+                    self.rescue(ticket);
+                }
+            }
+        }
+    }
+
+    fn stop(&mut self, ticket: Ticket, reason: QueueStop) {
+        self.actions.push(QueueAction::Stop(ticket, reason));
+        self.shut_down();
+    }
+}
