@@ -62,16 +62,13 @@ impl<M: Copy + Ord> Batcher<M> {
         messages.first().is_some_and(|first| self.rerun_limit(*first).is_some())
     }
 
-    /// Records that a message failed by itself, unless a failed batch has already counted it.
-    pub(crate) fn message_failed(&mut self, messages: &[M]) {
-        if !self.is_rerun(messages) {
-            self.sizer.handler_failed();
-        }
-    }
-
     /// Records a successful job, of which `own` are this batcher's messages.
     pub(crate) fn committed(&mut self, own: &[M], job: CommittedJob) {
-        let CommittedJob { messages, took, report } = job;
+        let CommittedJob { messages, attempt, took, report } = job;
+        // A failed batch has already counted its culprit.
+        if messages == 1 && (report.parked > 0 || attempt > 1) && !self.is_rerun(own) {
+            self.sizer.handler_failed();
+        }
         self.remove(own);
         if report.turn_wait.is_some() {
             self.sizer.end_caution();

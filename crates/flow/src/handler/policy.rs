@@ -139,7 +139,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
 
     /// Adapts the batch mode and the pacing to a job's speed. `has_backlog` says that more messages were ready.
     pub(crate) fn measure(&mut self, now: Millis, job: CommittedJob, has_backlog: bool) {
-        let CommittedJob { messages, took, report } = job;
+        let CommittedJob { messages, took, report, .. } = job;
         let sample =
             Sample { committed: messages as u64, took, has_backlog, saw_fallback: report.saw_fallback };
         self.contention.observe(self.unix_time + now, sample);

@@ -30,6 +30,7 @@ pub(crate) struct FinishedJob<M> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommittedJob {
     pub(crate) messages: usize,
+    pub(crate) attempt: u32,
     pub(crate) took: JobTimes,
     pub(crate) report: JobReport,
 }

@@ -191,9 +191,6 @@ impl SubLane {
     }
 
     pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {
-        if committed.messages == 1 && (committed.report.parked > 0 || self.first.failures > 0) {
-            self.batcher.message_failed(offsets);
-        }
         self.batcher.committed(offsets, committed);
         for offset in offsets {
             self.queue.remove(offset);

@@ -37,7 +37,7 @@ impl QueueScheduler {
         let finished = FinishedJob { id, first, messages, attempt: job.attempt, outcome, report };
         match self.policy.finished(self.now, self.config.failure_options(), finished, &mut retry) {
             Verdict::Done { ends_outage, park_limit } => {
-                self.adapt(&job, CommittedJob { messages, took, report });
+                self.adapt(&job, CommittedJob { messages, attempt: job.attempt, took, report });
                 self.actions.extend(ends_outage.then_some(QueueAction::RetryParked));
                 match park_limit {
                     Some(AtParkLimit::Pause) => self.actions.push(QueueAction::ParkLimitReached),

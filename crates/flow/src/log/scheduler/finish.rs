@@ -63,7 +63,12 @@ impl<R: Clone> LogScheduler<R> {
         let first = (part.sub_lane, part.offsets.first().copied().unwrap_or(offset));
         match self.verdict(FinishedJob { id, first, messages, attempt: job.attempt, outcome, report }) {
             Some(Verdict::Done { ends_outage, park_limit }) => {
-                self.succeeded(&job, outcome, CommittedJob { messages, took, report }, actions);
+                self.succeeded(
+                    &job,
+                    outcome,
+                    CommittedJob { messages, attempt: job.attempt, took, report },
+                    actions,
+                );
                 actions.extend(ends_outage.then_some(Action::RetryParked { lane }));
                 match park_limit {
                     Some(AtParkLimit::Pause) => actions.push(Action::ParkLimitReached { lane }),
