@@ -21,6 +21,8 @@ pub(crate) struct HandlerPolicy<M> {
     breaker: CircuitBreaker<M>,
     /// The failed messages that wait for the breaker.
     on_hold: VecDeque<M>,
+    /// Whether the last job committed without a handler call, as for duplicates and blocked messages.
+    is_skipping: bool,
     park_limiter: ParkLimiter,
     contention: ContentionPolicy,
     /// When the job that has the turn is overdue, if another waits for it.
@@ -40,6 +42,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             is_paused: false,
             breaker: CircuitBreaker::default(),
             on_hold: VecDeque::new(),
+            is_skipping: false,
             park_limiter: ParkLimiter::default(),
             contention: ContentionPolicy::default(),
             turn_deadline: None,
@@ -86,7 +89,9 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     ) -> Verdict {
         let FinishedJob { outcome, report, .. } = job;
         let is_failure = matches!(outcome, Outcome::Failed | Outcome::Rejected);
-        if matches!(outcome, Outcome::Done | Outcome::Skipped) {
+        let is_committed = matches!(outcome, Outcome::Done | Outcome::Skipped);
+        self.is_skipping = is_committed && report.applied == 0 && !retry.park;
+        if is_committed {
             return self.committed(now, options, job);
         }
         if job.messages > 1 && (is_failure || report.conflict || report.is_behind_stored) {
@@ -200,9 +205,10 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if self.leaves_state { BatchMode::Isolated } else { self.contention.mode() }
     }
 
-    /// Returns whether a job may have several messages.
+    /// Returns whether a job may have several messages. In an outage, a batch of calls would only be split again.
     pub(crate) fn batches(&self) -> bool {
         matches!(self.mode(), BatchMode::Parallel | BatchMode::Turns)
+            && (!self.breaker.is_open() || self.is_skipping)
     }
 
     pub(crate) fn coordination(&self) -> Coordination {
