@@ -2,7 +2,7 @@
 //!
 //! A crash aborts every running job, and the next process reads the same records again.
 
-use crate::{Config, Millis, NextOffset, Offset, Order};
+use crate::{Config, Millis, NextOffset, Offset, OnFailure, Order};
 
 /// The number of consecutive starts, each within the reach of the previous one, that indicates a crash loop.
 const STARTS: u32 = 3;
@@ -10,6 +10,13 @@ const STARTS: u32 = 3;
 pub const MAX_ISOLATION: Millis = Millis(60_000);
 /// How often a record or a replayed dead letter may crash a process before it fails permanently.
 pub const MAX_CRASHES: u32 = 3;
+/// How long the process must have lived before a message's last try. A restart loop then cannot convict it.
+const PROBATION: Millis = Millis(3_000);
+
+/// Returns the earliest time to call the handler, if one more crash may park a message with this many.
+pub(crate) fn probation_end(crashes: u32, on_failure: OnFailure) -> Option<Millis> {
+    (crashes >= MAX_CRASHES - 1 && on_failure == OnFailure::Park).then_some(PROBATION)
+}
 
 /// A record that ran in isolation, and its crash count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

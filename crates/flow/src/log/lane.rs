@@ -2,10 +2,11 @@ use std::collections::BTreeSet;
 
 use super::sub_lane::{JobLimits, NextBatch, SharedLimit, SubLane};
 use super::watermark::Watermark;
+use crate::handler::crash::probation_end;
 use crate::handler::verdict::{CommittedJob, FailureOptions};
 use crate::{
-    Epoch, JobId, LaneId, LaneSnapshot, LaneStart, NextOffset, Offset, Offsets, Order, OrderKey,
-    OutOfOrderOffsets, Restarts, RetryPolicy, Save,
+    Epoch, JobId, LaneId, LaneSnapshot, LaneStart, MAX_CRASHES, Millis, NextOffset, Offset, Offsets, Order,
+    OrderKey, OutOfOrderOffsets, Restarts, RetryPolicy, Save,
 };
 
 /// One handler on one partition. Its sub-lanes share one progress row and one watermark.
@@ -152,6 +153,17 @@ impl Lane {
     pub(crate) fn head(&self, sub_lane: u16) -> Option<Offset> {
         let own = self.sub_lanes.get(usize::from(sub_lane))?.queue.first();
         own.into_iter().chain(self.unassigned.first()).min().copied()
+    }
+
+    /// Makes a ready sub-lane wait if it is too early for its next record's last try, and returns until when.
+    pub(crate) fn start_probation(&mut self, sub_lane: u16, now: Millis) -> Option<Millis> {
+        let crashed = self.restarts.crashed.filter(|crashed| crashed.times < MAX_CRASHES)?;
+        let until = probation_end(crashed.times, self.options.retry.on_failure)?;
+        if until <= now || !self.is_ready(sub_lane) || self.head(sub_lane) != Some(crashed.offset) {
+            return None;
+        }
+        self.sub_lane(sub_lane)?.wait_until(None, until);
+        Some(until)
     }
 
     /// Starts the next job of a ready sub-lane.

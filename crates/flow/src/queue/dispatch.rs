@@ -3,13 +3,12 @@
 use super::protocol::convicting_crashes;
 use super::scheduler::SourceState;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, Ticket};
+use crate::handler::crash::probation_end;
 use crate::handler::retry::RetryState;
 use crate::{BatchMode, JobId, JobReport, MAX_CRASHES, Millis, OnFailure};
 
 /// How many messages an open circuit breaker pauses before it also rations untried ones.
 const MAX_PAUSED: usize = 16;
-/// How long the process must have lived before a message's last try. A restart loop then cannot convict it.
-const PROBATION: Millis = Millis(3_000);
 
 impl QueueScheduler {
     pub(super) fn dispatch(&mut self) {
@@ -109,8 +108,9 @@ impl QueueScheduler {
             {
                 (entry.retry, entry.park_reason) = (RetryState::parking(crashes), ParkReason::Crashed);
             }
-            let may_convict = !entry.retry.park && !entry.is_rescued && crashes >= MAX_CRASHES - 1;
-            self.backlog.schedule(ticket, if may_convict { self.now.max(PROBATION) } else { self.now });
+            let not_before = probation_end(crashes, self.config.retry.on_failure)
+                .filter(|_| !entry.retry.park && !entry.is_rescued);
+            self.backlog.schedule(ticket, not_before.unwrap_or(self.now));
         }
     }
 }

@@ -154,6 +154,7 @@ fn crashes_until_parked(order: Order, batch: usize, lethal: i64) -> usize {
     let run = |_: &usize| {
         row = row.with_start(next, Restarts::reach(next, end, order, batch));
         let mut driver = TestDriver { order, batch, restarts: row, ..TestDriver::new(Config::default()) };
+        driver.after(3_000);
         driver.assign(TP, EPOCH, Some(next.0), next.0);
         (next.0..end.0)
             .for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(offset.unsigned_abs())));
@@ -197,4 +198,13 @@ fn a_paused_handlers_restarts_isolate_nothing_until_it_resumes() {
     driver.finish(job.id, Outcome::Done);
     driver.feed(pause(false));
     assert!(driver.start().crash_marker.is_some());
+}
+
+#[test]
+fn a_suspect_waits_for_its_last_try() {
+    let mut driver = restarted(restarts(1, Some((0, 2))));
+    while driver.started().is_empty() {
+        driver.sleep();
+    }
+    assert_eq!(driver.now, Millis(3_000));
 }
