@@ -29,7 +29,7 @@ impl QueueScheduler {
 
     fn next_ready(&mut self, slots: usize) -> Option<Ticket> {
         self.backlog.ready.first()?;
-        let is_admitted = self.policy.admit();
+        let is_admitted = self.policy.admit() && self.paced_until().is_none();
         // The running jobs may be waiting for a rescue, so that has a slot of its own.
         if self.jobs.len() >= slots + usize::from(self.backlog.rescued > 0) {
             return None;
@@ -55,6 +55,13 @@ impl QueueScheduler {
             }
         });
         first.filter(|first| self.jobs.len() < slots || self.backlog.entries[first].is_stored_next())
+    }
+
+    /// Returns until when the messages wait for more, if they are too few for another job.
+    pub(super) fn paced_until(&self) -> Option<Millis> {
+        let until = self.policy.paced_until(self.now).filter(|_| !self.backlog.ready.is_empty())?;
+        let waiting = self.backlog.entries.len().saturating_sub(self.running_messages());
+        (waiting < self.policy.small_job().min(self.batch_limit())).then_some(until)
     }
 
     /// Returns how many messages a job may have now.

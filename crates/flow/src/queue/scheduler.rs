@@ -177,6 +177,7 @@ impl QueueScheduler {
             self.receive.due(),
             self.probe.and_then(Request::due),
             self.next_rescue().map(|(_, at)| at),
+            self.paced_until(),
             self.cancel_at,
             match self.source {
                 SourceState::Open => self.hold_deadline(),

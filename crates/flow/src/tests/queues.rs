@@ -8,7 +8,11 @@ fn scheduler(limits: HoldLimits) -> QueueScheduler {
 }
 
 fn ordered(order: Order, limits: HoldLimits) -> QueueScheduler {
-    let config = QueueConfig {
+    QueueScheduler::new(config(order), limits)
+}
+
+pub(super) fn config(order: Order) -> QueueConfig {
+    QueueConfig {
         max_running: 3,
         batch: 20,
         max_messages: 1_000,
@@ -24,8 +28,7 @@ fn ordered(order: Order, limits: HoldLimits) -> QueueScheduler {
         drain: Millis(1_000),
         seed: 0,
         unix_time: Millis(0),
-    };
-    QueueScheduler::new(config, limits)
+    }
 }
 
 /// Returns the batches that an idle scheduler with three connections starts for 100 messages, once its batches have
@@ -245,4 +248,50 @@ fn parking_keeps_the_crash_count_for_later_deliveries() {
         start(QueueEvent::Received(vec![(Ticket(1), Arrival { redelivered: true, ..Arrival::default() })]));
     let park = start(QueueEvent::Suspected { job: call.id, crashes: vec![3] });
     assert_eq!(park.crashes_after(Outcome::Done, JobReport::default()), 3);
+}
+
+fn deferring() -> QueueScheduler {
+    QueueScheduler::new(
+        QueueConfig { defer_after: Some(Millis(0)), ..config(Order::Key) },
+        HoldLimits::default(),
+    )
+}
+
+#[test]
+fn a_source_that_stores_attempts_takes_back_what_the_breaker_would_hold() {
+    let mut scheduler = deferring();
+    for message in 0..20 {
+        let now = Millis(message * 100);
+        let job = started(scheduler.step(now, received(message..message + 1, Arrival::default())))[0].id;
+        let actions = scheduler
+            .step(now, QueueEvent::Finished { job, outcome: Outcome::Failed, report: JobReport::default() });
+        assert!(matches!(actions[0], QueueAction::Defer { failures: 1, delay: Millis(1..=5_000), .. }));
+        let snapshot = scheduler.snapshot();
+        assert_eq!((snapshot.messages, snapshot.is_circuit_open), (0, message >= 4));
+    }
+}
+
+#[test]
+fn what_such_a_source_skips_does_not_grow_batches() {
+    for (outcome, limit) in [(Outcome::Skipped, 1), (Outcome::Done, 17)] {
+        let mut scheduler = deferring();
+        let job = started(scheduler.step(Millis(0), received(0..1, Arrival::default())))[0].id;
+        scheduler.step(Millis(0), QueueEvent::Finished { job, outcome, report: JobReport::default() });
+        assert_eq!(scheduler.batch_limit(), limit);
+    }
+}
+
+#[test]
+fn a_small_job_waits_while_statements_queue_for_a_cpu() {
+    let mut scheduler = scheduler(HoldLimits::default());
+    let one = |message| QueueEvent::Received(vec![(Ticket(message), Arrival::default())]);
+    for message in 0..50 {
+        let job = started(scheduler.step(Millis(0), one(message)))[0].id;
+        let round_trip = std::time::Duration::from_micros(if message == 0 { 100 } else { 3_000 });
+        let report = JobReport { round_trip, ..JobReport::default() };
+        scheduler.step(Millis(0), QueueEvent::Finished { job, outcome: Outcome::Done, report });
+    }
+    assert_eq!([50, 51, 52].map(|message| started(scheduler.step(Millis(0), one(message))).len()), [1, 0, 0]);
+    assert_eq!(scheduler.next_wakeup(), Some(Millis(10)));
+    assert_eq!(started(scheduler.step(Millis(10), QueueEvent::Tick))[0].tickets, [Ticket(51), Ticket(52)]);
 }
