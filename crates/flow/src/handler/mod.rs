@@ -10,5 +10,7 @@ pub(crate) mod park_limit;
 pub(crate) mod policy;
 pub(crate) mod retry;
 pub(crate) mod retry_schedule;
+pub(crate) mod retry_slots;
 pub(crate) mod sizer;
+pub(crate) mod throttle;
 pub(crate) mod verdict;

@@ -6,6 +6,7 @@ use super::contention::{ContentionPolicy, Sample, TURN_TIMEOUT};
 use super::pacer::Pacer;
 use super::retry::{RetryCause, RetryDecision, RetryState, delay};
 use super::sizer::JobTimes;
+use super::throttle::Throttle;
 use super::verdict::{AtParkLimit, CommittedJob, FailureOptions, FinishedJob, Verdict};
 use crate::{BatchMode, CircuitBreaker, Coordination, JobId, JobReport, Millis, Outcome, ParkLimiter};
 
@@ -21,6 +22,10 @@ pub(crate) struct HandlerPolicy<M> {
     breaker: CircuitBreaker<M>,
     /// The failed messages that wait for the breaker.
     on_hold: VecDeque<M>,
+    /// The pace of untried messages and of retries while the breaker is open. Neither uses up the other's.
+    throttles: [Throttle; 2],
+    /// When a job that a throttle refused may start.
+    throttled_until: Option<Millis>,
     /// Whether the last job committed without a handler call, as for duplicates and blocked messages.
     is_skipping: bool,
     park_limiter: ParkLimiter,
@@ -42,6 +47,8 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             is_paused: false,
             breaker: CircuitBreaker::default(),
             on_hold: VecDeque::new(),
+            throttles: Default::default(),
+            throttled_until: None,
             is_skipping: false,
             park_limiter: ParkLimiter::default(),
             contention: ContentionPolicy::default(),
@@ -53,13 +60,21 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     /// Returns whether a job may start. If not, ask again when a job has ended, or at [`Self::next_wakeup`].
-    pub(crate) fn admit(&mut self) -> bool {
+    pub(crate) fn admit(&mut self, now: Millis, retry: RetryState) -> bool {
         if self.is_paused {
+            return false;
+        }
+        if let Some(until) = self.throttle(retry).until(now).filter(|_| !retry.park) {
+            self.throttled_until = Some(self.throttled_until.map_or(until, |other| other.min(until)));
             return false;
         }
         let turn_started = self.running.values().next().filter(|_| self.mode() == BatchMode::Turns);
         self.turn_deadline = turn_started.map(|started| *started + TURN_TIMEOUT);
         self.turn_deadline.is_none()
+    }
+
+    fn throttle(&mut self, retry: RetryState) -> &mut Throttle {
+        &mut self.throttles[usize::from(retry.is_retry())]
     }
 
     pub(crate) fn started(&mut self, now: Millis, job: JobId) {
@@ -101,6 +116,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             options.circuit_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
         let decision =
             if may_be_outage && self.breaker.failed(now, job.first, job.attempt, options.retry.attempts) {
+                self.throttle(*retry).charge(now, 1);
                 retry.hold(report)
             } else {
                 let report = JobReport { in_handler: report.in_handler && job.messages == 1, ..report };
@@ -131,6 +147,9 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if report.blocked > 0 {
             self.breaker.blocked(now);
         }
+        if report.applied > 0 {
+            self.throttles = Default::default();
+        }
         let ends_outage = report.applied > 0 && self.breaker.succeeded(report.applied, attempt > 1);
         // The few messages that an open breaker releases must not end the worker in a long outage.
         let limit = options.park_limit.filter(|_| attempt <= 1 || !self.breaker.is_open());
@@ -153,6 +172,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
 
     /// Acts on the deadlines that have passed, and returns the batch mode if it has changed.
     pub(crate) fn tick(&mut self, now: Millis) -> Option<BatchMode> {
+        self.throttled_until.take_if(|until| *until <= now);
         if self.turn_deadline.take_if(|deadline| *deadline <= now).is_some() {
             self.contention.turn_overran(self.unix_time + now);
         }
@@ -175,13 +195,9 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         self.on_hold.retain(|message| !is_gone(message));
     }
 
-    pub(crate) fn on_hold(&self) -> usize {
-        self.on_hold.len()
-    }
-
     pub(crate) fn next_wakeup(&self) -> Option<Millis> {
         let probe = self.breaker.probe_at().filter(|_| !self.on_hold.is_empty());
-        [probe, self.turn_deadline].into_iter().flatten().min()
+        [probe, self.throttled_until, self.turn_deadline].into_iter().flatten().min()
     }
 
     pub(crate) fn is_paused(&self) -> bool {

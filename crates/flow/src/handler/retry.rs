@@ -36,6 +36,8 @@ pub(crate) struct RetryState {
     interruptions: u32,
     /// How often the database failed in its handler.
     outages: u32,
+    /// Whether it has had to wait for held messages.
+    was_behind: bool,
     /// Whether its next job parks it.
     pub(crate) park: bool,
 }
@@ -47,6 +49,11 @@ impl RetryState {
 
     pub(crate) fn parking(failures: u32) -> Self {
         Self { park: true, ..Self::after(failures) }
+    }
+
+    /// Returns whether its next job repeats a call that failed or had to wait. A database outage does not count.
+    pub(crate) fn is_retry(&self) -> bool {
+        !self.park && (self.failures > 0 || self.outages > 0 || self.was_behind)
     }
 
     pub(crate) fn is_stuck(&self) -> bool {
@@ -75,6 +82,7 @@ impl RetryState {
                 return RetryDecision::Park;
             }
         }
+        self.was_behind |= report.is_behind_stored;
         let cause = match outcome {
             _ if report.is_behind_stored => RetryCause::BehindHeld,
             Outcome::Unknown | Outcome::Cancelled => RetryCause::Unknown,

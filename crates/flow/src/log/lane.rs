@@ -3,6 +3,7 @@ use std::collections::BTreeSet;
 use super::sub_lane::{JobLimits, NextBatch, SharedLimit, SubLane};
 use super::watermark::Watermark;
 use crate::handler::crash::probation_end;
+use crate::handler::retry::RetryState;
 use crate::handler::verdict::{CommittedJob, FailureOptions};
 use crate::{
     Epoch, JobId, LaneId, LaneSnapshot, LaneStart, MAX_CRASHES, Millis, NextOffset, Offset, Offsets, Order,
@@ -222,6 +223,11 @@ impl Lane {
         if let Some(next) = acknowledged {
             self.acknowledge(next);
         }
+    }
+
+    /// Returns the failures of a sub-lane's first record.
+    pub(crate) fn retry(&self, sub_lane: u16) -> Option<RetryState> {
+        Some(self.sub_lanes.get(usize::from(sub_lane))?.first)
     }
 
     pub(crate) fn is_retrying(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The messages that are received and not yet committed, and which of them can run.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use super::{Arrival, ParkReason, Ticket};
 use crate::handler::batcher::Batcher;
@@ -32,6 +32,10 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    pub(super) fn is_retry(&self) -> bool {
+        self.retry.is_retry() && !self.is_rescued
+    }
+
     /// Returns whether its next job stores it. Parking it is as safe.
     pub(super) fn is_stored_next(&self) -> bool {
         self.is_rescued && !self.retry.park
@@ -46,17 +50,16 @@ pub(super) struct Backlog {
     /// How many of them are rescued.
     pub(super) rescued: usize,
     tails: HashMap<OrderKey, Ticket>,
+    /// The messages that can be tried for the first time, parked or stored.
     pub(super) ready: BTreeSet<Ticket>,
+    /// The retries that are due, longest first.
+    pub(super) retries: VecDeque<Ticket>,
     waiting: BTreeSet<(Millis, Ticket)>,
 }
 
 impl Backlog {
     pub(super) fn push(&mut self, now: Millis, ticket: Ticket, arrival: Arrival) {
         let predecessor = arrival.unit.and_then(|unit| self.tails.insert(unit, ticket));
-        match predecessor.and_then(|predecessor| self.entries.get_mut(&predecessor)) {
-            Some(predecessor) => predecessor.successor = Some(ticket),
-            None => drop(self.ready.insert(ticket)),
-        }
         self.bytes += arrival.bytes;
         self.entries.insert(
             ticket,
@@ -76,6 +79,18 @@ impl Backlog {
                 successor: None,
             },
         );
+        match predecessor.and_then(|predecessor| self.entries.get_mut(&predecessor)) {
+            Some(predecessor) => predecessor.successor = Some(ticket),
+            None => self.make_ready(ticket),
+        }
+    }
+
+    fn make_ready(&mut self, ticket: Ticket) {
+        match self.entries.get(&ticket) {
+            Some(entry) if entry.is_retry() => self.retries.push_back(ticket),
+            Some(_) => drop(self.ready.insert(ticket)),
+            None => {}
+        }
     }
 
     /// Starts a batch with the ready message `first`, followed by the oldest messages that can run with it.
@@ -90,6 +105,7 @@ impl Backlog {
         slots: usize,
         batcher: &Batcher<Ticket>,
     ) -> Vec<Ticket> {
+        self.retries.pop_front_if(|retry| *retry == first);
         let (mut units, max_units) = (0, self.tails.len().div_ceil(slots).max(1));
         let (mut batch, mut bytes, mut successors) = (Vec::new(), 0, BTreeSet::new());
         let (mut next, stores) = (Some(first), self.entries[&first].is_stored_next());
@@ -120,11 +136,14 @@ impl Backlog {
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<Entry> {
         let entry = self.entries.remove(&ticket)?;
         self.ready.remove(&ticket);
+        if entry.is_retry() {
+            self.retries.retain(|retry| *retry != ticket);
+        }
         self.bytes -= entry.arrival.bytes;
         self.rescued -= usize::from(entry.is_rescued);
         if let Some(successor) = entry.successor {
             self.entries.entry(successor).and_modify(|next| next.predecessor = None);
-            self.ready.insert(successor);
+            self.make_ready(successor);
         } else if let Some(unit) = entry.arrival.unit {
             self.tails.remove(&unit);
         }
@@ -143,7 +162,7 @@ impl Backlog {
             && at <= now
         {
             self.waiting.pop_first();
-            self.ready.extend(self.entries.contains_key(&ticket).then_some(ticket));
+            self.make_ready(ticket);
         }
     }
 
@@ -157,6 +176,7 @@ impl Backlog {
             if next.is_none() && !entry.is_running {
                 self.waiting.retain(|(_, waiting)| *waiting != ticket);
                 self.ready.insert(ticket);
+                self.retries.retain(|retry| *retry != ticket);
             }
             rescued.push(ticket);
         }

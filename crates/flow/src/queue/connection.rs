@@ -227,7 +227,13 @@ impl QueueScheduler {
             return;
         }
         let is_starved = self.backlog.ready.is_empty() && self.jobs.len() < self.config.max_running;
-        let wanted = self.window.saturating_sub(self.running_messages() + self.backlog.ready.len());
+        // Failing retries take no room from untried messages, or a single slot would never be offered one.
+        let taken = if self.retry_slots.is_limited() {
+            self.running_messages().saturating_sub(self.retry_slots.running())
+        } else {
+            self.running_messages() + self.backlog.retries.len()
+        };
+        let wanted = self.window.saturating_sub(taken + self.backlog.ready.len());
         // The hold and the delivery count of a prefetched message run whether or not it is received.
         let is_pushed = self.limits.prefetch.is_some();
         let wanted = if is_pushed { usize::MAX } else { wanted.max(usize::from(is_starved)) };

@@ -1,20 +1,17 @@
 //! Decides which messages run next.
 
+use super::backlog::Backlog;
 use super::protocol::convicting_crashes;
 use super::scheduler::SourceState;
 use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, Ticket};
 use crate::handler::crash::probation_end;
 use crate::handler::retry::RetryState;
-use crate::{BatchMode, JobId, JobReport, MAX_CRASHES, Millis, OnFailure};
-
-/// How many messages an open circuit breaker pauses before it also rations untried ones.
-const MAX_PAUSED: usize = 16;
+use crate::{BatchMode, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};
 
 impl QueueScheduler {
     pub(super) fn dispatch(&mut self) {
         self.actions.extend(self.policy.tick(self.now).map(QueueAction::BatchMode));
         while let Some(ticket) = self.policy.release(self.now) {
-            self.has_trial = true;
             self.backlog.schedule(ticket, self.now);
         }
         self.backlog.wake(self.now);
@@ -28,33 +25,30 @@ impl QueueScheduler {
     }
 
     fn next_ready(&mut self, slots: usize) -> Option<Ticket> {
-        self.backlog.ready.first()?;
-        let is_admitted = self.policy.admit() && self.paced_until().is_none();
+        let Backlog { entries, ready, retries, rescued, .. } = &self.backlog;
+        let untried = ready.first().filter(|_| self.policy.admit(self.now, RetryState::default()));
+        let retry = retries.front().filter(|ticket| {
+            self.retry_slots.admit(self.now, untried.is_some())
+                && self.policy.admit(self.now, entries[ticket].retry)
+        });
+        let has_slot = self.jobs.len() < slots;
         // The running jobs may be waiting for a rescue, so that has a slot of its own.
-        if self.jobs.len() >= slots + usize::from(self.backlog.rescued > 0) {
+        if self.jobs.len() >= slots + usize::from(*rescued > 0) {
             return None;
         }
-        let admits_untried = self.policy.on_hold() < MAX_PAUSED || self.has_trial;
         // No handler may crash the process before the rescued messages are safe.
-        let is_rescuing = self.backlog.rescued > 0
+        let is_rescuing = *rescued > 0
             && (self.jobs.values().any(|job| job.store.is_some())
-                || self.backlog.ready.iter().any(|ticket| self.backlog.entries[ticket].is_rescued));
-        let first = self.backlog.ready.iter().copied().find(|ticket| {
-            let entry = &self.backlog.entries[ticket];
-            let saves = entry.retry.park || entry.is_rescued;
-            match self.source {
-                SourceState::Open => {
-                    saves
-                        || (is_admitted
-                            && !is_rescuing
-                            && (admits_untried || entry.retry.failures > entry.arrival.failures))
-                }
-                // Finish parking, or the next worker would call the handler again.
-                SourceState::Draining(deadline) => saves && self.now < deadline,
-                SourceState::Closing | SourceState::Closed(_) | SourceState::Opening => false,
-            }
-        });
-        first.filter(|first| self.jobs.len() < slots || self.backlog.entries[first].is_stored_next())
+                || ready.iter().any(|ticket| entries[ticket].is_rescued));
+        let call = match self.source {
+            SourceState::Open if !is_rescuing => retry.or(untried.filter(|_| self.paced_until().is_none())),
+            SourceState::Open => None,
+            // Finish parking, or the next worker would call the handler again.
+            SourceState::Draining(deadline) if self.now < deadline => None,
+            _ => return None,
+        };
+        let save = || ready.iter().find(|ticket| entries[ticket].retry.park || entries[ticket].is_rescued);
+        call.or_else(save).copied().filter(|first| has_slot || entries[first].is_stored_next())
     }
 
     /// Returns until when the messages wait for more, if they are too few for another job.
@@ -83,7 +77,6 @@ impl QueueScheduler {
         let entries = || tickets.iter().map(|ticket| &self.backlog.entries[ticket]);
         let head = &self.backlog.entries[&first];
         let RetryState { failures, park, .. } = head.retry;
-        self.has_trial &= stores || failures > head.arrival.failures;
         let calls = !park && !stores;
         let is_marked = !stores && entries().any(|entry| entry.arrival.redelivered);
         let crashes = is_marked.then(|| head.crashes.unwrap_or(0));
@@ -98,6 +91,9 @@ impl QueueScheduler {
             coordination: self.policy.coordination(),
             tickets,
         };
+        if head.is_retry() {
+            self.retry_slots.started(job.id);
+        }
         self.next_job += 1;
         self.jobs.insert(job.id, job.clone());
         self.policy.started(self.now, job.id);
@@ -106,7 +102,8 @@ impl QueueScheduler {
 
     pub(super) fn suspected(&mut self, id: JobId, crashes: &[u32]) {
         let Some(job) = self.jobs.remove(&id) else { return };
-        self.policy.stopped(self.now, id, JobReport::default());
+        let took = self.policy.stopped(self.now, id, JobReport::default());
+        self.retry_slots.finished(self.now, id, took.all, Outcome::Cancelled, JobReport::default());
         for (&ticket, &crashes) in job.tickets.iter().zip(crashes) {
             let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
             (entry.is_running, entry.crashes) = (false, Some(crashes));

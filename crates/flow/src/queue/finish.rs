@@ -10,6 +10,7 @@ impl QueueScheduler {
     pub(super) fn finished(&mut self, id: JobId, outcome: Outcome, report: JobReport) {
         let Some(job) = self.jobs.remove(&id) else { return };
         let took = self.policy.stopped(self.now, id, report);
+        self.retry_slots.finished(self.now, id, took.all, outcome, report);
         for ticket in &job.tickets {
             self.backlog.entries.entry(*ticket).and_modify(|entry| entry.is_running = false);
         }
@@ -67,7 +68,6 @@ impl QueueScheduler {
         if report.applied + report.parked > 0 {
             self.last_write = self.now;
         }
-        self.has_trial |= report.applied > 0;
     }
 
     /// Adapts the batch size, the window and the batch mode to a committed job.

@@ -4,6 +4,7 @@ use super::backlog::Backlog;
 use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
+use crate::handler::retry_slots::RetrySlots;
 use crate::{JobId, Millis};
 
 /// The state of the connection to the source.
@@ -83,8 +84,7 @@ pub struct QueueScheduler {
     /// How many more redelivered messages run alone, because a failed batch was returned before it could be split.
     pub(super) run_alone: usize,
     pub(super) policy: HandlerPolicy<Ticket>,
-    /// Whether the open breaker lets one more untried message run.
-    pub(super) has_trial: bool,
+    pub(super) retry_slots: RetrySlots,
     /// The messages before this one have been rescued for their age.
     pub(super) aged_before: Ticket,
 }
@@ -130,7 +130,7 @@ impl QueueScheduler {
             batcher: Batcher::new(config.batch),
             run_alone: 0,
             policy: HandlerPolicy::new(config.seed, config.unix_time),
-            has_trial: false,
+            retry_slots: RetrySlots::new(config.max_running),
             aged_before: Ticket(0),
         }
     }

@@ -3,6 +3,7 @@
 use super::LogScheduler;
 use super::pending::TopicHandler;
 use super::running::Running;
+use crate::handler::retry::RetryState;
 use crate::log::lane::Lane;
 use crate::log::partition::Partition;
 use crate::{Action, LaneId, SubLaneId};
@@ -13,7 +14,7 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Returns whether a sub-lane may run now, and otherwise defers it.
-    pub(crate) fn admit(&mut self, sub_lane: SubLaneId) -> bool {
+    pub(crate) fn admit(&mut self, sub_lane: SubLaneId, retry: RetryState) -> bool {
         let lane =
             self.partitions.get_mut(&sub_lane.lane.tp).and_then(|partition| partition.lane(sub_lane.lane));
         if let Some(until) = lane.and_then(|lane| lane.start_probation(sub_lane.number, self.now)) {
@@ -23,8 +24,9 @@ impl<R: Clone> LogScheduler<R> {
         let id = sub_lane.lane.handler_id();
         let is_excluded = self.handler(id).uses_snapshot
             && self.jobs.values().flat_map(Running::lanes).any(|lane| lane == sub_lane.lane);
+        let now = self.now;
         let handler = self.handler(id);
-        let is_admitted = !is_excluded && handler.policy.admit();
+        let is_admitted = !is_excluded && handler.policy.admit(now, retry);
         if !is_admitted {
             handler.deferred.push(sub_lane);
         }

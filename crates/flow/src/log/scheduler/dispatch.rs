@@ -1,6 +1,7 @@
 use super::LogScheduler;
 use super::running::Running;
 use super::sharing::SHARED_TIMEOUT;
+use crate::handler::retry::RetryState;
 use crate::log::partition::Partition;
 use crate::log::sub_lane::JobLimits;
 use crate::{Action, BatchMode, JobId, LaneId, SubLaneId, TopicPartition};
@@ -45,6 +46,7 @@ impl<R: Clone> LogScheduler<R> {
     /// Removes a partition's sub-lanes from every queue.
     pub(crate) fn dequeue(&mut self, tp: TopicPartition) {
         self.ready.remove(tp);
+        self.retries.retain(|sub_lane| sub_lane.lane.tp != tp);
         for handler in self.handlers.values_mut() {
             handler.policy.withdraw(|(sub_lane, _)| sub_lane.lane.tp == tp);
             handler.deferred.retain(|sub_lane| sub_lane.lane.tp != tp);
@@ -69,6 +71,24 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
+    /// Removes the sub-lane that gets the next slot, and returns it with the failures of its first record.
+    fn next_ready(&mut self, may_run: impl Fn(LaneId) -> bool) -> Option<(SubLaneId, RetryState)> {
+        loop {
+            let admitted =
+                self.retries.pop_front_if(|_| self.retry_slots.admit(self.now, !self.ready.is_empty()));
+            let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| self.ready.pop(&may_run))?;
+            let retry = self
+                .partitions
+                .get(&lane.tp)
+                .and_then(|partition| partition.lane_ref(lane)?.retry(number))
+                .unwrap_or_default();
+            if admitted.is_some() || !retry.is_retry() {
+                return Some((sub_lane, retry));
+            }
+            self.retries.push_back(sub_lane);
+        }
+    }
+
     /// Starts jobs for ready sub-lanes, up to the concurrency limit.
     pub(crate) fn dispatch(&mut self, actions: &mut Vec<Action<R>>) {
         let now = self.now;
@@ -77,13 +97,14 @@ impl<R: Clone> LogScheduler<R> {
         let mut paced = None;
         while self.jobs.len() < max_jobs {
             let waits = paced.get_or_insert_with(|| self.paced_handlers());
-            let Some(sub_lane) = self.ready.pop(|lane| !waits.contains_key(&lane.handler_id())) else {
+            let Some((sub_lane, retry)) = self.next_ready(|lane| !waits.contains_key(&lane.handler_id()))
+            else {
                 break;
             };
             if self.busy.contains(&sub_lane) || self.resuming.contains(&sub_lane.lane.tp) {
                 continue;
             }
-            if !self.admit(sub_lane) {
+            if !self.admit(sub_lane, retry) {
                 continue;
             }
             let policy = &self.handler(sub_lane.lane.handler_id()).policy;
@@ -105,6 +126,9 @@ impl<R: Clone> LogScheduler<R> {
             };
             if let Some(limit) = shared_limit {
                 self.add_parts(&mut job, limit, limits, max_jobs - self.jobs.len());
+            }
+            if retry.is_retry() {
+                self.retry_slots.started(id);
             }
             self.next_job += 1;
             let running = Running::new(&job, (job.parts.len() > 1).then_some(self.now + SHARED_TIMEOUT));

@@ -30,6 +30,7 @@ impl<R: Clone> LogScheduler<R> {
         let handler = self.handler(lane.handler_id());
         let took = handler.policy.stopped(now, id, report);
         handler.uses_snapshot |= report.uses_snapshot;
+        self.retry_slots.finished(now, id, took.all, outcome, report);
 
         let stop = match outcome {
             Outcome::TransactionEnded => Some(StopReason::TransactionEnded { lane, offset }),

@@ -13,13 +13,14 @@ mod running;
 mod save;
 mod sharing;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use self::pending::{Commits, Saves, TopicHandler};
 use self::ready_queue::ReadyQueue;
 use self::running::Running;
 use super::partition::Partition;
 use crate::handler::crash::MAX_ISOLATION;
+use crate::handler::retry_slots::RetrySlots;
 use crate::{
     Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, Snapshot,
     SubLaneId, TopicPartition,
@@ -44,6 +45,9 @@ pub struct LogScheduler<R> {
     /// The sub-lanes with a running job from any epoch.
     pub(crate) busy: BTreeSet<SubLaneId>,
     pub(crate) ready: ReadyQueue,
+    /// The ready sub-lanes that wait for one of `retry_slots`, oldest first.
+    pub(crate) retries: VecDeque<SubLaneId>,
+    pub(crate) retry_slots: RetrySlots,
     pub(crate) waiting: BTreeSet<(Millis, SubLaneId)>,
     pub(crate) next_job: u64,
     /// The handlers that have run or were paused, by topic and handler index.
@@ -69,6 +73,8 @@ impl<R: Clone> LogScheduler<R> {
         Self {
             commits: Commits::default(),
             saves: Saves::default(),
+            retries: VecDeque::new(),
+            retry_slots: RetrySlots::new(config.max_running),
             config,
             now: Millis(0),
             partitions: BTreeMap::new(),
@@ -141,7 +147,8 @@ impl<R: Clone> LogScheduler<R> {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Millis> {
         let retry = self.waiting.first().map(|&(at, ..)| at);
-        let isolation_end = (self.is_isolating() && !self.ready.is_empty()).then_some(self.isolating_until);
+        let has_ready = !self.ready.is_empty() || !self.retries.is_empty();
+        let isolation_end = (self.is_isolating() && has_ready).then_some(self.isolating_until);
         [retry, isolation_end, self.next_shared_deadline(), self.next_save(), self.next_commit()]
             .into_iter()
             .chain(self.handlers.values().map(|handler| handler.policy.next_wakeup()))

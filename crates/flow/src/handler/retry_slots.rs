@@ -1,0 +1,65 @@
+//! Divides a scheduler's slots between retries and untried messages.
+
+use std::collections::BTreeSet;
+
+use crate::{JobId, JobReport, Millis, Outcome};
+
+/// Due retries run before untried messages. While they fail, they get half the slots, or half the time of a single one.
+/// Handlers that share slots share this too, or two failing ones could take them all.
+#[derive(Debug)]
+pub(crate) struct RetrySlots {
+    slots: usize,
+    /// How many retries may run beside untried messages. A failure resets it, and each successful retry adds one.
+    limit: usize,
+    running: BTreeSet<JobId>,
+    /// Until when untried messages go first, if there is only one slot.
+    yields_until: Millis,
+}
+
+impl RetrySlots {
+    pub(crate) fn new(slots: usize) -> Self {
+        Self { slots, limit: slots, running: BTreeSet::new(), yields_until: Millis(0) }
+    }
+
+    /// Returns whether a retry may take a free slot. `has_untried` says that an untried message would otherwise.
+    pub(crate) fn admit(&self, now: Millis, has_untried: bool) -> bool {
+        match self.limit {
+            0 => !has_untried || self.yields_until <= now,
+            limit => self.running.len() < limit,
+        }
+    }
+
+    /// Returns whether retries are kept out of some slots.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limit < self.slots
+    }
+
+    /// Returns how many retries are running.
+    pub(crate) fn running(&self) -> usize {
+        self.running.len()
+    }
+
+    pub(crate) fn started(&mut self, retry: JobId) {
+        self.running.insert(retry);
+    }
+
+    /// Records the end of any job.
+    pub(crate) fn finished(
+        &mut self,
+        now: Millis,
+        job: JobId,
+        took: Millis,
+        outcome: Outcome,
+        report: JobReport,
+    ) {
+        let is_retry = self.running.remove(&job);
+        if outcome == Outcome::Done {
+            self.limit = self.slots.min(self.limit + usize::from(is_retry));
+        } else if outcome == Outcome::Failed || report.in_handler || report.is_behind_stored {
+            self.limit = self.slots / 2;
+            if is_retry {
+                self.yields_until = now + took.max(Millis(1));
+            }
+        }
+    }
+}
