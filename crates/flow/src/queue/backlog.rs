@@ -42,6 +42,18 @@ impl Entry {
     }
 }
 
+/// A message that is being retried, and those behind it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WaitingUnit {
+    pub(super) since: Millis,
+    pub(super) retry_at: Millis,
+    /// Whether it is ordered, and backs off after a failure of its own.
+    pub(super) is_failing_key: bool,
+    pub(super) last: Ticket,
+    pub(super) messages: usize,
+    pub(super) bytes: usize,
+}
+
 /// Each unit is a linked list, of which only the head can be ready or waiting.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
@@ -55,11 +67,18 @@ pub(super) struct Backlog {
     /// The retries that are due, longest first.
     pub(super) retries: VecDeque<Ticket>,
     waiting: BTreeSet<(Millis, Ticket)>,
+    /// When each message that is being retried first had to wait.
+    waiting_since: BTreeMap<Ticket, Millis>,
+    last_unit: Option<OrderKey>,
+    /// Whether the queue is known not to be a single ordering unit.
+    pub(super) has_seen_several_units: bool,
 }
 
 impl Backlog {
     pub(super) fn push(&mut self, now: Millis, ticket: Ticket, arrival: Arrival) {
         let predecessor = arrival.unit.and_then(|unit| self.tails.insert(unit, ticket));
+        self.has_seen_several_units |=
+            arrival.unit.is_none_or(|unit| self.last_unit.replace(unit).is_some_and(|last| last != unit));
         self.bytes += arrival.bytes;
         self.entries.insert(
             ticket,
@@ -139,6 +158,7 @@ impl Backlog {
         if entry.is_retry() {
             self.retries.retain(|retry| *retry != ticket);
         }
+        self.waiting_since.remove(&ticket);
         self.bytes -= entry.arrival.bytes;
         self.rescued -= usize::from(entry.is_rescued);
         if let Some(successor) = entry.successor {
@@ -184,13 +204,33 @@ impl Backlog {
         rescued
     }
 
-    /// Returns the last message of each unit whose handler will have been failing for `duration` at its next retry.
-    pub(super) fn blocked_units(&self, duration: Millis) -> Vec<Ticket> {
-        let last = |(at, ticket): &(Millis, Ticket)| {
-            let entry = self.entries.get(ticket)?;
-            (entry.retrying_since? + duration <= *at).then_some(*self.tails.get(&entry.arrival.unit?)?)
-        };
-        self.waiting.iter().filter_map(last).collect()
+    /// Records that a message, which is the first of its unit, must be retried.
+    pub(super) fn set_waiting(&mut self, ticket: Ticket, now: Millis) {
+        self.waiting_since.entry(ticket).or_insert(now);
+    }
+
+    pub(super) fn waiting_units(&self, now: Millis) -> impl Iterator<Item = WaitingUnit> {
+        self.waiting_since.iter().filter_map(move |(&first, &since)| {
+            let head = self.entries.get(&first).filter(|head| head.is_retry())?;
+            let is_failing_key = head.arrival.unit.is_some()
+                && head.retrying_since.is_some()
+                && !head.is_running
+                && head.retry_at > now;
+            let mut unit = WaitingUnit {
+                since,
+                retry_at: head.retry_at,
+                is_failing_key,
+                last: first,
+                messages: 0,
+                bytes: 0,
+            };
+            for ticket in std::iter::successors(Some(first), |ticket| self.entries[ticket].successor) {
+                unit.last = ticket;
+                unit.messages += 1;
+                unit.bytes += self.entries[&ticket].arrival.bytes;
+            }
+            Some(unit)
+        })
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Millis> {

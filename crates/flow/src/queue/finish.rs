@@ -3,6 +3,7 @@
 use super::scheduler::SourceState;
 use super::{QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
 use crate::handler::retry::RetryState;
+use crate::handler::throttle::Throttle;
 use crate::handler::verdict::{AtParkLimit, CommittedJob, FinishedJob, Verdict};
 use crate::{JobId, JobReport, Millis, Outcome};
 
@@ -51,6 +52,9 @@ impl QueueScheduler {
             verdict => {
                 self.message_failed(&job, retry, outcome, report);
                 self.follow(&job, verdict, took.all);
+                if self.source == SourceState::Open {
+                    self.adjust_prefetch();
+                }
             }
         }
     }
@@ -65,6 +69,9 @@ impl QueueScheduler {
             self.backlog.schedule(ticket, self.now);
         }
         self.streaks.database = 0;
+        if report.applied > 0 {
+            self.rescue_throttle = Throttle::default();
+        }
         if report.applied + report.parked > 0 {
             self.last_write = self.now;
         }
@@ -114,6 +121,9 @@ impl QueueScheduler {
         // Stored predecessors report their own failures.
         if !report.is_behind_stored {
             entry.retrying_since.get_or_insert(self.now);
+        }
+        if retry.is_retry() {
+            self.backlog.set_waiting(job.tickets[0], self.now);
         }
     }
 

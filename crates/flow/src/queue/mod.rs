@@ -6,6 +6,7 @@
 
 mod backlog;
 mod connection;
+mod crowding;
 mod dispatch;
 mod finish;
 mod prefetch;

@@ -1,4 +1,4 @@
-//! Fits what a broker sends unasked to the handler's speed and the messages' size.
+//! Fits what a broker sends unasked to the handler's speed, the messages' size, and how many of them wait.
 
 use super::{QueueAction, QueueConfig, QueueScheduler};
 use crate::{OnFailure, Order};
@@ -23,9 +23,16 @@ impl QueueScheduler {
         let (Some(current), held @ 1..) = (self.limits.prefetch, self.held_messages()) else { return };
         let (bytes, budget) = (self.held_bytes(), self.config.max_bytes / 2);
         let fitting = (budget / (bytes / held).max(1)).max(MIN_LARGE);
-        let needed = (2 * self.window).max(first_prefetch(&self.config)).min(self.config.max_messages);
+        let runnable = (2 * self.window).max(first_prefetch(&self.config));
+        // A brief failure is no reason to take more of its unit.
+        let waiting: usize =
+            self.waiting_units().map(|unit| if self.is_blocked(&unit) { unit.messages } else { 1 }).sum();
+        // Waiting messages count twice, so that a growing number causes few changes.
+        let needed = (runnable + 2 * waiting).min(self.config.max_messages);
         let wanted = needed.min(fitting);
-        let grows = wanted >= (2 * current).min(self.config.max_messages) && wanted > current;
+        let is_crowded =
+            waiting > 0 && current < waiting + runnable / 2 && wanted >= needed.min(current + current / 4);
+        let grows = (is_crowded || wanted >= (2 * current).min(self.config.max_messages)) && wanted > current;
         let is_too_large = bytes >= budget && fitting <= current / 2;
         // Ordered messages are not shared among workers, and a smaller prefetch would take only part of those returned.
         let hoards = self.config.order == Order::None && needed <= current / 4;

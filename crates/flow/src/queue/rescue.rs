@@ -5,14 +5,10 @@
 
 use super::scheduler::QueueScheduler;
 use super::{Arrival, Ticket};
-use crate::{Millis, OnFailure, Order};
+use crate::{Millis, OnFailure};
 
-/// How long a key's first message may be retried before the key must make room for the others.
-const BLOCKED_AFTER: Millis = Millis(2_000);
 /// Below the time after which a waiting backlog is a stall.
 const MAX_START_DELAY: Millis = Millis(30_000);
-/// With fewer waiting messages than this, even the smallest prefetch has room.
-const CROWDED: usize = 8;
 
 /// Returns how long a new worker waits before it receives, after this many in a row died before their first messages were
 /// safe. A restart loop that is too fast for a rescue then stops spending deliveries.
@@ -59,22 +55,7 @@ impl QueueScheduler {
             self.rescue(ticket);
             self.aged_before = Ticket(ticket.0 + 1);
         }
-        if self.is_crowded() {
-            for last in self.backlog.blocked_units(BLOCKED_AFTER) {
-                self.rescue(last);
-            }
-        }
-    }
-
-    /// Returns whether waiting messages may be keeping out those of other keys. In an outage, those would fail too.
-    fn is_crowded(&self) -> bool {
-        let waiting = self.backlog.entries.len().saturating_sub(self.running_messages());
-        self.config.order == Order::Key
-            && self.may_rescue()
-            && self.backlog.ready.is_empty()
-            && !self.policy.is_circuit_open()
-            && self.probe.is_none()
-            && (waiting >= CROWDED || self.held_bytes() >= self.config.max_bytes / 2)
+        self.make_room();
     }
 
     /// Rescues a message, and those that must precede it.

@@ -5,6 +5,7 @@ use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
 use crate::handler::retry_slots::RetrySlots;
+use crate::handler::throttle::Throttle;
 use crate::{JobId, Millis};
 
 /// The state of the connection to the source.
@@ -87,6 +88,8 @@ pub struct QueueScheduler {
     pub(super) retry_slots: RetrySlots,
     /// The messages before this one have been rescued for their age.
     pub(super) aged_before: Ticket,
+    /// The pace at which messages are rescued to make room, while none applies.
+    pub(super) rescue_throttle: Throttle,
 }
 
 /// The state that metrics and health report.
@@ -132,6 +135,7 @@ impl QueueScheduler {
             policy: HandlerPolicy::new(config.seed, config.unix_time),
             retry_slots: RetrySlots::new(config.max_running),
             aged_before: Ticket(0),
+            rescue_throttle: Throttle::default(),
         }
     }
 
@@ -178,6 +182,7 @@ impl QueueScheduler {
             self.probe.and_then(Request::due),
             self.next_rescue().map(|(_, at)| at),
             self.paced_until(),
+            self.rescue_throttle.until(self.now),
             self.cancel_at,
             match self.source {
                 SourceState::Open => self.hold_deadline(),
