@@ -7,7 +7,7 @@ use super::verdict::CommittedJob;
 use crate::{JobReport, Outcome};
 
 /// Sizes the batches of a sub-lane or a queue. `M` identifies a message.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Batcher<M> {
     sizer: BatchSizer,
     /// The messages at which a batch failed. Each runs alone.
@@ -16,7 +16,7 @@ pub(crate) struct Batcher<M> {
 }
 
 /// The unfinished messages of a failed batch.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Rerun<M> {
     messages: BTreeSet<M>,
     /// Whether the culprit is among them, so that they run in halves. Otherwise they precede it, and run together.

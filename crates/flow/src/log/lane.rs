@@ -1,12 +1,13 @@
 use std::collections::BTreeSet;
 
+use super::routing::Routing;
 use super::sub_lane::{JobLimits, NextBatch, SharedLimit, SubLane};
 use super::watermark::Watermark;
 use crate::handler::crash::probation_end;
 use crate::handler::retry::RetryState;
 use crate::handler::verdict::{CommittedJob, FailureOptions};
 use crate::{
-    Epoch, JobId, LaneId, LaneSnapshot, LaneStart, MAX_CRASHES, Millis, NextOffset, Offset, Offsets, Order,
+    Epoch, JobId, LaneId, LaneSnapshot, LaneStart, MAX_CRASHES, Millis, NextOffset, Offset, Offsets,
     OrderKey, OutOfOrderOffsets, Restarts, RetryPolicy, Save,
 };
 
@@ -17,7 +18,7 @@ pub(crate) struct Lane {
     acknowledged: NextOffset,
     /// The offsets above `acknowledged` that were committed out of order.
     ahead: Offsets,
-    order: Order,
+    pub(crate) routing: Routing,
     sub_lanes: Vec<SubLane>,
     /// Unordered records that no sub-lane has taken yet.
     unassigned: BTreeSet<Offset>,
@@ -46,7 +47,7 @@ impl Lane {
             watermark: Watermark::new(start),
             acknowledged: lane.acknowledged,
             ahead: Offsets::default(),
-            order: lane.order,
+            routing: Routing::new(lane.order),
             sub_lanes: (0..lane.order.sub_lanes()).map(|_| SubLane::new(lane)).collect(),
             unassigned: BTreeSet::new(),
             options: FailureOptions {
@@ -88,14 +89,36 @@ impl Lane {
     /// idle.
     pub(crate) fn fetched(&mut self, offset: Offset, key: Option<OrderKey>) -> Option<u16> {
         self.watermark.fetched(offset);
-        let sub_lane = self.order.sub_lane(key);
+        let sub_lane = self.routing.sub_lane(key);
         match sub_lane.and_then(|sub_lane| self.sub_lane(sub_lane)) {
             Some(own) => own.queue.insert(offset),
             None => self.unassigned.insert(offset),
         };
-        sub_lane.or_else(|| {
-            (0..).zip(&self.sub_lanes).find(|(_, sub_lane)| sub_lane.is_idle()).map(|(number, _)| number)
-        })
+        sub_lane
+            .or_else(|| self.routing.shared().find(|number| self.sub_lanes[usize::from(*number)].is_idle()))
+    }
+
+    /// Returns the unordered records, if this sub-lane takes them.
+    fn unassigned_for(&self, sub_lane: u16) -> Option<&BTreeSet<Offset>> {
+        self.routing.is_shared(sub_lane).then_some(&self.unassigned)
+    }
+
+    /// Sets a sub-lane aside if its first record blocks unrelated ones, and returns the sub-lane that takes them over.
+    pub(crate) fn set_aside(
+        &mut self,
+        sub_lane: u16,
+        key: impl Fn(Offset) -> Option<OrderKey>,
+    ) -> Option<u16> {
+        let blocked = self.sub_lanes.get_mut(usize::from(sub_lane)).filter(|_| !self.is_detached)?;
+        let first = blocked.blocker()?;
+        let number = self.routing.set_aside(sub_lane, key(first))?;
+        let replacement = blocked
+            .split_off(|offset| offset == first || self.routing.sub_lane(key(offset)) == Some(sub_lane));
+        match self.sub_lane(number) {
+            Some(unused) => *unused = replacement,
+            None => self.sub_lanes.push(replacement),
+        }
+        Some(number)
     }
 
     /// Stops taking records, and returns those that it has not finished.
@@ -116,9 +139,8 @@ impl Lane {
 
     /// Marks an idle sub-lane ready if it has work, and returns whether it did.
     pub(crate) fn mark_ready(&mut self, sub_lane: u16) -> bool {
-        self.sub_lanes
-            .get_mut(usize::from(sub_lane))
-            .is_some_and(|sub_lane| sub_lane.mark_ready(&self.unassigned))
+        let has_unassigned = self.unassigned_for(sub_lane).is_some_and(|records| !records.is_empty());
+        self.sub_lane(sub_lane).is_some_and(|sub_lane| sub_lane.mark_ready(has_unassigned))
     }
 
     /// Ends the back-off of a sub-lane.
@@ -147,13 +169,13 @@ impl Lane {
     /// Returns how many records a sub-lane could run.
     pub(crate) fn waiting_records(&self, sub_lane: u16) -> usize {
         self.sub_lanes.get(usize::from(sub_lane)).map_or(0, |sub_lane| sub_lane.queue.len())
-            + self.unassigned.len()
+            + self.unassigned_for(sub_lane).map_or(0, BTreeSet::len)
     }
 
     /// Returns the record that a sub-lane runs next.
     pub(crate) fn head(&self, sub_lane: u16) -> Option<Offset> {
         let own = self.sub_lanes.get(usize::from(sub_lane))?.queue.first();
-        own.into_iter().chain(self.unassigned.first()).min().copied()
+        own.into_iter().chain(self.unassigned_for(sub_lane).and_then(BTreeSet::first)).min().copied()
     }
 
     /// Makes a ready sub-lane wait if it is too early for its next record's last try, and returns until when.
@@ -175,8 +197,10 @@ impl Lane {
         bytes: impl Fn(Offset) -> usize,
         limits: JobLimits,
     ) -> Option<LaneJob> {
+        let unassigned =
+            if self.routing.is_shared(sub_lane) { &mut self.unassigned } else { &mut BTreeSet::new() };
         let sub_lane = self.sub_lanes.get_mut(usize::from(sub_lane))?;
-        let batch = sub_lane.start(job, &mut self.unassigned, bytes, limits, self.restarts)?;
+        let batch = sub_lane.start(job, unassigned, bytes, limits, self.restarts)?;
         // Other sub-lanes' unfinished records cap the watermark, because they may still fail.
         let watermark = self.watermark.next_without(&batch.offsets);
         Some(self.job_for(batch, watermark))
@@ -217,8 +241,11 @@ impl Lane {
         let is_new =
             acknowledged.is_some() && offsets.last().map(|last| last.next()) > Some(self.acknowledged);
         self.suspects = self.suspects.saturating_sub(usize::from(is_new));
-        if let Some(sub_lane) = self.sub_lane(sub_lane) {
-            sub_lane.finished(offsets, committed);
+        if let Some(state) = self.sub_lane(sub_lane) {
+            state.finished(offsets, committed);
+            if state.queue.is_empty() {
+                self.routing.emptied(sub_lane);
+            }
         }
         if let Some(next) = acknowledged {
             self.acknowledge(next);

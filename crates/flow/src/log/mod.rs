@@ -16,6 +16,7 @@ mod lane;
 mod partition;
 pub(crate) mod processed;
 pub(crate) mod range;
+mod routing;
 pub(crate) mod scheduler;
 pub(crate) mod snapshot;
 pub(crate) mod stall;

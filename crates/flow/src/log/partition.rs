@@ -36,6 +36,7 @@ enum Phase {
 /// A record in memory, until all handlers are done with it.
 #[derive(Debug)]
 struct BufferedRecord<R> {
+    key: Option<OrderKey>,
     bytes: usize,
     handle: R,
     handlers_left: usize,
@@ -95,7 +96,8 @@ impl<R> Partition<R> {
         if self.attached().all(|lane| lane.has_passed(offset)) {
             return None;
         }
-        self.held.insert(offset, BufferedRecord { bytes, handle, handlers_left: self.attached().count() });
+        self.held
+            .insert(offset, BufferedRecord { key, bytes, handle, handlers_left: self.attached().count() });
         let runnable =
             self.lanes_mut().filter(|(_, state)| !state.is_detached).filter_map(|(lane, state)| {
                 let number = state.fetched(offset, key)?;
@@ -172,6 +174,13 @@ impl<R> Partition<R> {
             }
         }
         offsets.iter().map(|offset| self.release_record(*offset)).sum()
+    }
+
+    /// See [`Lane::set_aside`].
+    pub(crate) fn set_aside(&mut self, SubLaneId { lane, number }: SubLaneId) -> Option<SubLaneId> {
+        let state = self.lanes.get_mut(usize::from(lane.handler))?;
+        let number = state.set_aside(number, |offset| self.held.get(&offset)?.key)?;
+        Some(SubLaneId { lane, number })
     }
 
     /// Detaches a lane, and returns the number of bytes freed.

@@ -8,6 +8,10 @@ use crate::{
     SubLaneSnapshot, Task,
 };
 
+/// How long a record may keep the unrelated records of its sub-lane waiting. Quick retries stay in place, so that a
+/// handler without a circuit breaker does not fail through its whole buffer at full speed.
+const MAX_BLOCKING: Millis = Millis(1_000);
+
 /// A serial queue within a lane. It runs one job at a time, of one or more records.
 #[derive(Debug)]
 pub(crate) struct SubLane {
@@ -19,8 +23,8 @@ pub(crate) struct SubLane {
     pub(crate) first: RetryState,
     /// When its first record first had to wait for a retry.
     retrying_since: Option<Millis>,
-    /// Whether its last job failed.
-    has_failed: bool,
+    /// When the first of its consecutive failed jobs ended.
+    failing_since: Option<Millis>,
     /// See [`LaneStart::shares`].
     shares: bool,
     pub(crate) batcher: Batcher<Offset>,
@@ -77,7 +81,7 @@ impl SubLane {
             state: State::Idle,
             first: RetryState::default(),
             retrying_since: None,
-            has_failed: false,
+            failing_since: None,
             shares: lane.shares,
             batcher: Batcher::new(lane.batch),
         }
@@ -98,9 +102,9 @@ impl SubLane {
         }
     }
 
-    /// Marks an idle sub-lane ready if its queue or `unassigned` has records, and returns whether it did.
-    pub(crate) fn mark_ready(&mut self, unassigned: &BTreeSet<Offset>) -> bool {
-        if self.state == State::Idle && !(self.queue.is_empty() && unassigned.is_empty()) {
+    /// Marks an idle sub-lane ready if it has records or can take some, and returns whether it did.
+    pub(crate) fn mark_ready(&mut self, has_unassigned: bool) -> bool {
+        if self.state == State::Idle && (has_unassigned || !self.queue.is_empty()) {
             self.state = State::Ready;
             return true;
         }
@@ -187,7 +191,8 @@ impl SubLane {
     /// Returns the limits of a job that it shares, if it is ready and no failure makes it run by itself.
     pub(crate) fn shared_limit(&self) -> Option<SharedLimit> {
         let limit = SharedLimit { max_records: self.batcher.limit(), brief: self.batcher.brief() };
-        (self.shares && self.is_ready() && !self.has_failed && !self.batcher.is_splitting()).then_some(limit)
+        (self.shares && self.is_ready() && self.failing_since.is_none() && !self.batcher.is_splitting())
+            .then_some(limit)
     }
 
     pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {
@@ -197,17 +202,20 @@ impl SubLane {
         }
         self.state = State::Idle;
         self.first = RetryState::default();
-        (self.retrying_since, self.has_failed) = (None, false);
+        self.retrying_since = None;
+        self.failing_since = None;
     }
 
-    pub(crate) fn failed(&mut self, offsets: &[Offset], outcome: Outcome, report: JobReport) {
-        (self.state, self.has_failed) = (State::Idle, true);
+    pub(crate) fn failed(&mut self, now: Millis, offsets: &[Offset], outcome: Outcome, report: JobReport) {
+        self.state = State::Idle;
+        self.failing_since.get_or_insert(now);
         self.batcher.failed(offsets, outcome, report);
     }
 
     /// Records the failure of a job with this many records from several partitions.
-    pub(crate) fn shared_job_failed(&mut self, outcome: Outcome, records: usize) {
-        (self.state, self.has_failed) = (State::Idle, true);
+    pub(crate) fn shared_job_failed(&mut self, now: Millis, outcome: Outcome, records: usize) {
+        self.state = State::Idle;
+        self.failing_since.get_or_insert(now);
         if outcome == Outcome::Environment {
             self.batcher.aborted(records);
         }
@@ -216,6 +224,31 @@ impl SubLane {
     pub(crate) fn wait_until(&mut self, failed_at: Option<Millis>, at: Millis) {
         self.retrying_since = self.retrying_since.or(failed_at);
         self.state = State::Waiting(at);
+    }
+
+    /// Returns its first record, if that will have blocked the others for too long by its next retry.
+    pub(crate) fn blocker(&self) -> Option<Offset> {
+        let State::Waiting(until) = self.state else { return None };
+        let is_blocking = self.first.is_retry() && self.failing_since? + MAX_BLOCKING <= until;
+        self.queue.first().copied().filter(|_| is_blocking)
+    }
+
+    /// Moves the records that do not stay to a new, idle sub-lane.
+    pub(crate) fn split_off(&mut self, stays: impl Fn(Offset) -> bool) -> Self {
+        let (kept, moved): (Vec<_>, Vec<_>) = self.queue.iter().partition(|offset| stays(**offset));
+        let mut batcher = self.batcher.clone();
+        batcher.remove(&kept);
+        self.batcher.remove(&moved);
+        self.queue = kept.into_iter().collect();
+        Self {
+            queue: moved.into_iter().collect(),
+            state: State::Idle,
+            first: RetryState::default(),
+            retrying_since: None,
+            failing_since: None,
+            batcher,
+            ..*self
+        }
     }
 
     pub(crate) fn snapshot(&self) -> SubLaneSnapshot {

@@ -298,3 +298,22 @@ fn a_drain_waits_for_every_sub_lane_and_commits_no_unfinished_record() {
     assert_eq!(driver.complete_commit(true), 1);
     assert!(driver.has(&released) && driver.started().is_empty());
 }
+
+#[test]
+fn a_key_that_changed_its_sub_lane_waits_for_its_job_of_an_old_epoch() {
+    let mut driver = by_key(&[1, 17]);
+    let first = driver.start();
+    driver.finish_as(
+        first.id,
+        Outcome::Failed,
+        JobReport { retry_after: Some(Millis(60_000)), ..JobReport::default() },
+    );
+    let moved = driver.start();
+    assert_eq!(moved.offsets(), [1]);
+    driver.feed(Event::Lost { tps: vec![TP] });
+    driver.assign(TP, Epoch(2), Some(1), 1);
+    driver.keyed_record_of(TP, Epoch(2), 1, Some(17));
+    assert!(driver.started().is_empty());
+    driver.finish(moved.id, Outcome::Cancelled);
+    assert_eq!(driver.start().offsets(), [1]);
+}

@@ -24,6 +24,7 @@ impl<R: Clone> LogScheduler<R> {
         let id = sub_lane.lane.handler_id();
         let is_excluded = self.handler(id).uses_snapshot
             && self.jobs.values().flat_map(Running::lanes).any(|lane| lane == sub_lane.lane);
+        let is_excluded = is_excluded || self.has_rerouted_job(sub_lane.lane);
         let now = self.now;
         let handler = self.handler(id);
         let is_admitted = !is_excluded && handler.policy.admit(now, retry);
@@ -31,6 +32,10 @@ impl<R: Clone> LogScheduler<R> {
             handler.deferred.push(sub_lane);
         }
         is_admitted
+    }
+
+    pub(crate) fn has_rerouted_job(&self, lane: LaneId) -> bool {
+        self.rerouted.iter().any(|(other, _)| *other == lane)
     }
 
     /// Requeues a handler's deferred sub-lanes.

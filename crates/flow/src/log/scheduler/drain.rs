@@ -78,6 +78,9 @@ impl<R: Clone> LogScheduler<R> {
         }
         self.dequeue(tp);
         self.resuming.remove(&tp);
+        for (id, lane) in partition.lanes().filter(|(_, lane)| lane.routing.has_changed()) {
+            self.rerouted.extend(lane.running().map(|job| (id, job)));
+        }
         if self.draining.remove(&tp) {
             self.released.push(tp);
         }

@@ -25,6 +25,7 @@ impl<R: Clone> LogScheduler<R> {
             self.saves.touch([part.sub_lane.lane]);
             self.commits.touch(part.sub_lane.lane.tp);
         }
+        self.rerouted.retain(|(_, job)| *job != id);
         self.readmit(lane.handler_id());
         let now = self.now;
         let handler = self.handler(lane.handler_id());
@@ -131,9 +132,10 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     fn shared_job_failed(&mut self, job: &Running, outcome: Outcome, records: usize) {
+        let now = self.now;
         for part in &job.parts {
             if let Some(state) = self.current(part).and_then(|lane| lane.sub_lane(part.sub_lane.number)) {
-                state.shared_job_failed(outcome, records);
+                state.shared_job_failed(now, outcome, records);
             }
             self.schedule(part.sub_lane);
         }
@@ -145,7 +147,7 @@ impl<R: Clone> LogScheduler<R> {
         let Some(partition) = self.partitions.get_mut(&lane.tp) else { return };
         let is_open = partition.is_open();
         let Some(state) = partition.lane(lane).and_then(|lane| lane.sub_lane(number)) else { return };
-        state.failed(&part.offsets, outcome, report);
+        state.failed(self.now, &part.offsets, outcome, report);
         if !is_open {
             self.dequeue(lane.tp);
         } else if at == Some(self.now) {
@@ -153,6 +155,9 @@ impl<R: Clone> LogScheduler<R> {
         } else {
             state.wait_until((!report.is_behind_stored).then_some(self.now), at.unwrap_or(Millis(u64::MAX)));
             self.waiting.extend(at.map(|at| (at, sub_lane)));
+            if let Some(replacement) = partition.set_aside(sub_lane) {
+                self.schedule(replacement);
+            }
         }
     }
 }

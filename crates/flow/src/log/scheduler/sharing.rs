@@ -19,7 +19,9 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn shared_limit(&self, sub_lane: SubLaneId) -> Option<SharedLimit> {
         let SubLaneId { lane, number } = sub_lane;
         let handler = self.handlers.get(&lane.handler_id())?;
-        let is_free = !self.busy.contains(&sub_lane) && !self.resuming.contains(&lane.tp);
+        let is_free = !self.busy.contains(&sub_lane)
+            && !self.resuming.contains(&lane.tp)
+            && !self.has_rerouted_job(lane);
         if !is_free || handler.uses_snapshot || self.now < handler.shares_from {
             return None;
         }
