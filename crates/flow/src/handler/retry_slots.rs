@@ -14,19 +14,26 @@ pub(crate) struct RetrySlots {
     running: BTreeSet<JobId>,
     /// Until when untried messages go first, if there is only one slot.
     yields_until: Millis,
+    /// Whether one has used that time. The slot then stays free for the next, which may be on its way.
+    has_yielded: bool,
 }
 
 impl RetrySlots {
     pub(crate) fn new(slots: usize) -> Self {
-        Self { slots, limit: slots, running: BTreeSet::new(), yields_until: Millis(0) }
+        Self { slots, limit: slots, running: BTreeSet::new(), yields_until: Millis(0), has_yielded: false }
     }
 
     /// Returns whether a retry may take a free slot. `has_untried` says that an untried message would otherwise.
     pub(crate) fn admit(&self, now: Millis, has_untried: bool) -> bool {
         match self.limit {
-            0 => !has_untried || self.yields_until <= now,
+            0 => !(has_untried || self.has_yielded) || self.yields_until <= now,
             limit => self.running.len() < limit,
         }
+    }
+
+    /// Returns when a refused retry may start, unless it waits for a job to end.
+    pub(crate) fn next_wakeup(&self, now: Millis) -> Option<Millis> {
+        (self.limit == 0 && now < self.yields_until).then_some(self.yields_until)
     }
 
     /// Returns whether retries are kept out of some slots.
@@ -53,6 +60,7 @@ impl RetrySlots {
         report: JobReport,
     ) {
         let is_retry = self.running.remove(&job);
+        self.has_yielded = !is_retry;
         if outcome == Outcome::Done {
             self.limit = self.slots.min(self.limit + usize::from(is_retry));
         } else if outcome == Outcome::Failed || report.in_handler || report.is_behind_stored {

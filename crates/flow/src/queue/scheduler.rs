@@ -183,6 +183,7 @@ impl QueueScheduler {
             self.next_rescue().map(|(_, at)| at),
             self.paced_until(),
             self.rescue_throttle.until(self.now),
+            self.retry_slots.next_wakeup(self.now).filter(|_| !self.backlog.retries.is_empty()),
             self.cancel_at,
             match self.source {
                 SourceState::Open => self.hold_deadline(),

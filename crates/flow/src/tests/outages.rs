@@ -59,10 +59,14 @@ fn run(partitions: i32, order: Order, fails: impl Fn(u64, i64) -> bool) -> Summa
 
 #[test]
 fn a_short_outage_parks_nothing_and_is_probed_sparingly() {
-    for (partitions, order) in [(12, Order::Partition), (4, Order::Partition), (1, Order::None)] {
+    // Each unordered record is tried once, because it may be one that works.
+
+    for (partitions, order, most) in
+        [(12, Order::Partition, 40), (4, Order::Partition, 40), (1, Order::None, 200 + 24)]
+    {
         let summary = run(partitions, order, |second, _| second < 20);
         assert!(
-            summary.opened && summary.parked.is_empty() && summary.failures < 40 && summary.seconds <= 25,
+            summary.opened && summary.parked.is_empty() && summary.failures < most && summary.seconds <= 25,
             "{summary:?}"
         );
     }

@@ -152,7 +152,8 @@ impl<R: Clone> LogScheduler<R> {
         let retry = self.waiting.first().map(|&(at, ..)| at);
         let has_ready = !self.ready.is_empty() || !self.retries.is_empty();
         let isolation_end = (self.is_isolating() && has_ready).then_some(self.isolating_until);
-        [retry, isolation_end, self.next_shared_deadline(), self.next_save(), self.next_commit()]
+        let retry_slot = self.retry_slots.next_wakeup(self.now).filter(|_| !self.retries.is_empty());
+        [retry, retry_slot, isolation_end, self.next_shared_deadline(), self.next_save(), self.next_commit()]
             .into_iter()
             .chain(self.handlers.values().map(|handler| handler.policy.next_wakeup()))
             .flatten()
