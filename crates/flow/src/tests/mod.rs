@@ -3,6 +3,7 @@
 mod any_order;
 mod batches;
 mod blocked;
+mod both;
 mod collisions;
 mod contention;
 mod crashes;

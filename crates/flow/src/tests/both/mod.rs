@@ -1,0 +1,5 @@
+//! Runs the same workloads on both schedulers.
+
+mod batching;
+mod harness;
+mod waiting;
