@@ -99,9 +99,15 @@ impl Transaction<'_> {
         ensure(overtaken.is_none(), Invariant::Order, || format!("message {index} overtook {overtaken:?}"))?;
         if job.store.is_some() {
             let Scenario { limits, config, .. } = self.scenario;
-            let has_reason =
-                limits.deliveries.is_some() || limits.max_hold.is_some() || config.order == Order::Key;
-            let is_justified = has_reason && config.retry.on_failure == OnFailure::Park;
+            let bytes: usize = messages.iter().map(|message| message.bytes).sum();
+            let may_be_crowded = self.rows.iter().any(|row| row.failures > 0)
+                && (messages.len() >= config.max_messages / 2 || bytes >= config.max_bytes / 4);
+            let has_reason = may_be_crowded
+                || limits.deliveries.is_some()
+                || limits.max_hold.is_some()
+                || config.order == Order::Key;
+            let is_justified =
+                has_reason && config.defer_after.is_none() && config.retry.on_failure == OnFailure::Park;
             return ensure(is_justified, Invariant::OnlyBadParked, || format!("{job:?} stored {message:?}"));
         }
         if job.park.is_none() && message.behaviour != Behaviour::Malformed {
