@@ -178,15 +178,10 @@ impl Lane {
         own.into_iter().chain(self.unassigned_for(sub_lane).and_then(BTreeSet::first)).min().copied()
     }
 
-    /// Makes a ready sub-lane wait if it is too early for its next record's last try, and returns until when.
-    pub(crate) fn start_probation(&mut self, sub_lane: u16, now: Millis) -> Option<Millis> {
+    /// Returns the earliest time for the last try of a record that has crashed the process.
+    pub(crate) fn probation_end(&self) -> Option<Millis> {
         let crashed = self.restarts.crashed.filter(|crashed| crashed.times < MAX_CRASHES)?;
-        let until = probation_end(crashed.times, self.options.retry.on_failure)?;
-        if until <= now || !self.is_ready(sub_lane) || self.head(sub_lane) != Some(crashed.offset) {
-            return None;
-        }
-        self.sub_lane(sub_lane)?.wait_until(None, until);
-        Some(until)
+        probation_end(crashed.times, self.options.retry.on_failure)
     }
 
     /// Starts the next job of a ready sub-lane.

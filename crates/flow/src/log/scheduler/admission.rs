@@ -15,12 +15,6 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Returns whether a sub-lane may run now, and otherwise defers it.
     pub(crate) fn admit(&mut self, sub_lane: SubLaneId, retry: RetryState) -> bool {
-        let lane =
-            self.partitions.get_mut(&sub_lane.lane.tp).and_then(|partition| partition.lane(sub_lane.lane));
-        if let Some(until) = lane.and_then(|lane| lane.start_probation(sub_lane.number, self.now)) {
-            self.waiting.insert((until, sub_lane));
-            return false;
-        }
         let id = sub_lane.lane.handler_id();
         let is_excluded = self.handler(id).uses_snapshot
             && self.jobs.values().flat_map(Running::lanes).any(|lane| lane == sub_lane.lane);

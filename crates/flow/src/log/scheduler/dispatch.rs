@@ -4,7 +4,7 @@ use super::sharing::SHARED_TIMEOUT;
 use crate::handler::retry::RetryState;
 use crate::log::partition::Partition;
 use crate::log::sub_lane::JobLimits;
-use crate::{Action, BatchMode, JobId, LaneId, SubLaneId, TopicPartition};
+use crate::{Action, BatchMode, JobId, LaneId, Millis, SubLaneId, TopicPartition};
 
 /// Dispatch: moves sub-lanes from back-off to the ready queue, and starts their jobs.
 impl<R: Clone> LogScheduler<R> {
@@ -59,6 +59,13 @@ impl<R: Clone> LogScheduler<R> {
         self.now < self.isolating_until
     }
 
+    /// Returns until when no job starts, because it is too early for a suspect's last try. A lane stores only one crash
+    /// count, so a second crashing record that ran meanwhile would erase it.
+    pub(crate) fn probation_end(&self) -> Option<Millis> {
+        let lanes = self.is_isolating().then(|| self.partitions.values().flat_map(Partition::lanes))?;
+        lanes.filter_map(|(_, lane)| lane.probation_end()).find(|until| self.now < *until)
+    }
+
     /// Returns the lanes that have a suspect record.
     pub(crate) fn suspects(&self) -> impl Iterator<Item = LaneId> {
         self.partitions.values().flat_map(Partition::suspects)
@@ -91,6 +98,9 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Starts jobs for ready sub-lanes, up to the concurrency limit.
     pub(crate) fn dispatch(&mut self, actions: &mut Vec<Action<R>>) {
+        if self.probation_end().is_some() {
+            return;
+        }
         let now = self.now;
         let alone = self.is_isolating();
         let max_jobs = if alone { 1 } else { self.config.max_running.max(1) };

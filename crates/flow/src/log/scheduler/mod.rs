@@ -151,7 +151,8 @@ impl<R: Clone> LogScheduler<R> {
     pub fn next_wakeup(&self) -> Option<Millis> {
         let retry = self.waiting.first().map(|&(at, ..)| at);
         let has_ready = !self.ready.is_empty() || !self.retries.is_empty();
-        let isolation_end = (self.is_isolating() && has_ready).then_some(self.isolating_until);
+        let isolation_end =
+            (self.is_isolating() && has_ready).then(|| self.probation_end().unwrap_or(self.isolating_until));
         let retry_slot = self.retry_slots.next_wakeup(self.now).filter(|_| !self.retries.is_empty());
         [retry, retry_slot, isolation_end, self.next_shared_deadline(), self.next_save(), self.next_commit()]
             .into_iter()
