@@ -29,7 +29,7 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     pub(crate) fn has_rerouted_job(&self, lane: LaneId) -> bool {
-        self.rerouted.iter().any(|(other, _)| *other == lane)
+        self.jobs.values().filter(|job| job.is_rerouted).flat_map(Running::lanes).any(|other| other == lane)
     }
 
     /// Requeues a handler's deferred sub-lanes.

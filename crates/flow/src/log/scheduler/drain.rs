@@ -78,8 +78,9 @@ impl<R: Clone> LogScheduler<R> {
         }
         self.dequeue(tp);
         self.resuming.remove(&tp);
-        for (id, lane) in partition.lanes().filter(|(_, lane)| lane.routing.has_changed()) {
-            self.rerouted.extend(lane.running().map(|job| (id, job)));
+        let rerouted = partition.lanes().filter(|(_, lane)| lane.routing.has_changed());
+        for job in rerouted.flat_map(|(_, lane)| lane.running()) {
+            self.jobs.entry(job).and_modify(|job| job.is_rerouted = true);
         }
         if self.draining.remove(&tp) {
             self.released.push(tp);

@@ -25,7 +25,6 @@ impl<R: Clone> LogScheduler<R> {
             self.saves.touch([part.sub_lane.lane]);
             self.commits.touch(part.sub_lane.lane.tp);
         }
-        self.rerouted.retain(|(_, job)| *job != id);
         self.readmit(lane.handler_id());
         let now = self.now;
         let handler = self.handler(lane.handler_id());

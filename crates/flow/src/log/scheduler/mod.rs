@@ -22,7 +22,7 @@ use super::partition::Partition;
 use crate::handler::crash::MAX_ISOLATION;
 use crate::handler::retry_slots::RetrySlots;
 use crate::{
-    Action, Config, Epoch, Event, JobId, LaneId, LaneStart, Millis, NextOffset, Offset, OrderKey, Snapshot,
+    Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, Snapshot,
     SubLaneId, TopicPartition,
 };
 
@@ -44,8 +44,6 @@ pub struct LogScheduler<R> {
     pub(crate) lifecycle: Lifecycle,
     /// The sub-lanes with a running job from any epoch.
     pub(crate) busy: BTreeSet<SubLaneId>,
-    /// The jobs of closed epochs whose keys may belong to any sub-lane now. Their whole lanes wait for them.
-    pub(crate) rerouted: Vec<(LaneId, JobId)>,
     pub(crate) ready: ReadyQueue,
     /// The ready sub-lanes that wait for one of `retry_slots`, oldest first.
     pub(crate) retries: VecDeque<SubLaneId>,
@@ -86,7 +84,6 @@ impl<R: Clone> LogScheduler<R> {
             released: Vec::new(),
             lifecycle: Lifecycle::Running,
             busy: BTreeSet::new(),
-            rerouted: Vec::new(),
             ready: ReadyQueue::default(),
             waiting: BTreeSet::new(),
             next_job: 0,

@@ -6,6 +6,8 @@ use crate::{Epoch, Job, LaneId, Millis, NextOffset, Offset, SubLaneId};
 pub(crate) struct Running {
     pub(crate) parts: Vec<RunningPart>,
     pub(crate) attempt: u32,
+    /// Whether its epoch has closed and its keys may belong to any sub-lane now. Its whole lane then waits for it.
+    pub(crate) is_rerouted: bool,
     /// When a job of several parts is cancelled for being slow.
     pub(crate) deadline: Option<Millis>,
 }
@@ -26,7 +28,7 @@ impl Running {
             offsets: part.records.iter().map(|record| record.offset).collect(),
             watermark: part.watermark,
         });
-        Self { parts: parts.collect(), attempt: job.attempt, deadline }
+        Self { parts: parts.collect(), attempt: job.attempt, is_rerouted: false, deadline }
     }
 
     pub(crate) fn lanes(&self) -> impl Iterator<Item = LaneId> {
