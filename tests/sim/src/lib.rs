@@ -2,7 +2,7 @@
 //!
 //! It models Kafka (offset gaps, evictions, offsets that move back), the database (locks, crashes, unacknowledged
 //! commits, restores), misbehaving handlers and worker processes. Each seed also runs the queue scheduler against a
-//! model of a broker.
+//! model of a broker, and scheduled retries beside live traffic.
 //!
 //! A seed determines every rate. Each run has a fault phase, a quiet phase in which all records must be processed, and
 //! a graceful shutdown.
@@ -13,6 +13,7 @@
     reason = "only the lab uses this crate"
 )]
 
+mod check;
 mod database;
 mod faults;
 mod group;
@@ -26,6 +27,7 @@ mod oracle;
 mod process;
 mod queue;
 pub mod random;
+mod recovery;
 mod report;
 pub mod seeds;
 mod state;
@@ -33,6 +35,7 @@ mod topics;
 mod world;
 
 use self::queue::QueueWorld;
+use self::recovery::RecoveryWorld;
 pub use self::report::{Invariant, Report, Violation};
 use self::world::World;
 
@@ -42,13 +45,29 @@ const REGRESSIONS: &str = include_str!("regressions.txt");
 /// Runs one seed. With `trace`, prints its parameters and every step.
 pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let (mut world, mut queue) = (World::new(seed, trace), QueueWorld::new(seed, trace));
+    let mut recovery = RecoveryWorld::new(seed, trace);
     let result = world
         .run()
-        .and_then(|()| queue.run().map_err(|(invariant, details)| (invariant, format!("queue: {details}"))));
-    let mut report = Report { queue_steps: queue.steps, ..world.report };
+        .and_then(|()| queue.run().map_err(|(invariant, details)| (invariant, format!("queue: {details}"))))
+        .and_then(|()| {
+            recovery.run().map_err(|(invariant, details)| (invariant, format!("recovery: {details}")))
+        });
+    let mut report = Report {
+        queue_steps: queue.steps,
+        recovery_steps: recovery.steps,
+        recovered: recovery.recovered(),
+        ..world.report
+    };
     let violation = result.err().map(|(invariant, details)| {
         report.violations = 1;
-        Violation { seed, step: report.steps + report.queue_steps, invariant, details }
+        report.overlapped = u64::from(invariant == Invariant::NoneOverlapped);
+        report.stale = u64::from(invariant == Invariant::NoneStale);
+        Violation {
+            seed,
+            step: report.steps + report.queue_steps + report.recovery_steps,
+            invariant,
+            details,
+        }
     });
     (report, violation)
 }

@@ -51,8 +51,16 @@ pub struct Report {
     pub turns: u64,
     /// Records that an overdue batch left for the next.
     pub postponed: u64,
-    /// Steps of the queue simulation. The other events are those of the Kafka simulation.
+    /// Steps of the queue simulation. The events above are those of the Kafka simulation.
     pub queue_steps: u64,
+    /// Steps of the simulation of retries beside live traffic.
+    pub recovery_steps: u64,
+    /// The dead letters that it applied.
+    pub recovered: u64,
+    /// Seeds in which overlapping calls lost an update.
+    pub overlapped: u64,
+    /// Seeds in which a message overwrote a later one, without having been rightly overtaken and reported.
+    pub stale: u64,
 }
 
 impl AddAssign for Report {
@@ -95,6 +103,10 @@ impl AddAssign for Report {
         self.turns += other.turns;
         self.postponed += other.postponed;
         self.queue_steps += other.queue_steps;
+        self.recovery_steps += other.recovery_steps;
+        self.recovered += other.recovered;
+        self.overlapped += other.overlapped;
+        self.stale += other.stale;
     }
 }
 
@@ -136,6 +148,10 @@ pub enum Invariant {
     Bounded,
     /// The queue driver can execute every action.
     DriverContract,
+    /// An ordering unit has one call at a time, whether its messages are live or held.
+    NoneOverlapped,
+    /// A key's retries apply in order and before its later messages, unless they keep failing while those succeed.
+    NoneStale,
 }
 
 impl fmt::Display for Violation {

@@ -4,8 +4,8 @@ use handstamp_flow::queue::{ParkReason, QueueJob};
 use handstamp_flow::{JobReport, Millis, OnFailure, Order, Outcome};
 
 use super::broker::Receipt;
-use super::check::{Checked, ensure};
 use super::scenario::{Behaviour, Faults, Scenario};
+use crate::check::{Checked, ensure};
 use crate::random::Random;
 use crate::report::Invariant;
 

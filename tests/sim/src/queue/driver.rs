@@ -6,10 +6,10 @@ use handstamp_flow::queue::{Arrival, QueueAction, QueueEvent, QueueJob, QueueSch
 use handstamp_flow::{JobId, JobReport, Millis, Outcome};
 
 use super::broker::{Broker, Receipt};
-use super::check::{Checked, ensure};
 use super::database::{Row, Transaction};
 use super::scenario::{Behaviour, Faults, Scenario};
 use super::timeline::{Input, Occurrence, Timeline};
+use crate::check::{Checked, ensure};
 use crate::random::Random;
 use crate::report::Invariant;
 

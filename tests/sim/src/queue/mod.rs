@@ -3,7 +3,6 @@
 //! Time jumps from event to event. A scheduler gets a tick only when it asks for one, so a missing wakeup is a stall.
 
 mod broker;
-mod check;
 mod database;
 mod driver;
 mod scenario;

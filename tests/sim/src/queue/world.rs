@@ -3,11 +3,11 @@
 use handstamp_flow::queue::QueueEvent;
 
 use super::broker::Broker;
-use super::check::{Checked, ensure};
 use super::database::Row;
 use super::driver::{Driver, Environment};
 use super::scenario::{Faults, SAFE_LIMIT, Scenario};
 use super::timeline::{Input, Occurrence, Timeline};
+use crate::check::{Checked, ensure};
 use crate::random::Random;
 use crate::report::Invariant;
 

@@ -1,0 +1,94 @@
+//! The open dead letters, and the application's tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use handstamp_flow::held::Rank;
+use handstamp_flow::{Millis, Order, RetrySchedule};
+
+use super::handlers::Handlers;
+use super::scenario::{MessageId, Scenario};
+
+const SCHEDULE: RetrySchedule = RetrySchedule { window: Millis(86_400_000) };
+const LEASE: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Letter {
+    pub(super) level: i32,
+    /// When it was first parked for a failure. `None` if it is only blocked.
+    pub(super) failed_at: Option<u64>,
+    pub(super) due: u64,
+    pub(super) leased_by: Option<u32>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Database {
+    pub(super) letters: BTreeMap<MessageId, Letter>,
+    pub(super) handlers: Handlers,
+}
+
+impl Database {
+    /// Returns whether the inbox treats a record as a duplicate.
+    pub(super) fn is_processed(&self, id: MessageId) -> bool {
+        !self.handlers.unapplied.contains(&id) || self.letters.contains_key(&id)
+    }
+
+    pub(super) fn rank(&self, id: MessageId) -> Rank {
+        self.letters.get(&id).map_or(Rank::LIVE, |letter| Rank { id, level: letter.level })
+    }
+
+    /// Returns the dead letters with a message's key that must run before it.
+    pub(super) fn preceding(&self, scenario: &Scenario, id: MessageId) -> Vec<MessageId> {
+        let with_key = self.letters.keys().copied().filter(|other| scenario.key(*other) == scenario.key(id));
+        with_key.filter(|other| self.rank(*other).precedes(self.rank(id))).collect()
+    }
+
+    /// Records a failure and schedules the next retry, unless the message has been applied meanwhile.
+    pub(super) fn park(&mut self, now: u64, id: MessageId) {
+        if self.handlers.unapplied.contains(&id) {
+            let letter = self.letters.entry(id).or_default();
+            let age = Millis(now - *letter.failed_at.get_or_insert(now));
+            letter.due = now + SCHEDULE.delay(age).expect("a run is shorter than the schedule").0;
+        }
+    }
+
+    /// Returns the dead letters that can be leased, longest due first.
+    pub(super) fn due(&self, scenario: &Scenario, now: u64) -> Vec<MessageId> {
+        let mut keys = BTreeSet::new();
+        let first = self
+            .letters
+            .iter()
+            .filter(|(id, _)| scenario.order != Order::Key || keys.insert(scenario.key(**id)));
+        let mut due: Vec<_> =
+            first.filter(|(_, letter)| letter.leased_by.is_none() && letter.due <= now).collect();
+        due.sort_by_key(|(_, letter)| letter.due);
+        due.into_iter().map(|(id, _)| *id).collect()
+    }
+
+    /// Leases a dead letter and up to this many that it blocks. Returns each, and whether it has failed before.
+    pub(super) fn lease(
+        &mut self,
+        scenario: &Scenario,
+        worker: u32,
+        first: MessageId,
+        successors: usize,
+    ) -> Vec<(MessageId, bool)> {
+        let chain =
+            self.letters.range_mut(first..).filter(|(id, _)| scenario.key(**id) == scenario.key(first));
+        let chain = chain.take_while(|(id, letter)| {
+            **id == first || (letter.failed_at.is_none() && letter.leased_by.is_none())
+        });
+        let lease = |(id, letter): (&MessageId, &mut Letter)| {
+            letter.leased_by = Some(worker);
+            (*id, letter.failed_at.is_some())
+        };
+        chain.take(1 + successors).map(lease).collect()
+    }
+
+    /// Lets the leases of a killed worker expire.
+    pub(super) fn abandon(&mut self, now: u64, worker: u32) {
+        for letter in self.letters.values_mut().filter(|letter| letter.leased_by == Some(worker)) {
+            letter.leased_by = None;
+            letter.due = now + LEASE;
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Simulates retries from the database beside live Kafka records, with handlers whose effects do not commute.
+//!
+//! It runs both schedulers and the decisions of [`handstamp_flow::held`]. Traffic continues through and after each fault.
+
+mod database;
+mod handlers;
+mod runner;
+mod scenario;
+mod worker;
+mod world;
+
+pub(crate) use world::RecoveryWorld;

@@ -1,0 +1,98 @@
+//! What a seed decides before the run starts.
+
+use std::ops::Range;
+
+use handstamp_flow::{Millis, Order};
+
+use crate::random::Random;
+
+/// Traffic outlasts the last fault by more than the longest delay of a scheduled retry.
+const TRAFFIC_ENDS: u64 = 65_000;
+const FAULTS_END: u64 = 45_000;
+
+/// A message's place in the traffic. It is also its offset, the id of its dead letter, and the value that it writes.
+pub(super) type MessageId = i64;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Message {
+    pub(super) sent: u64,
+    pub(super) key: u32,
+    /// Whether it fails until the repair, while others succeed.
+    is_bad: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Scenario {
+    pub(super) order: Order,
+    pub(super) workers: u32,
+    pub(super) partitions: u32,
+    pub(super) slots: usize,
+    pub(super) batch: usize,
+    pub(super) attempts: u32,
+    /// Without one, an outage parks every message, as a bad migration does.
+    pub(super) circuit_breaker: bool,
+    pub(super) retry_after: Option<Millis>,
+    pub(super) call_time: u64,
+    pub(super) failure_time: u64,
+    /// When a worker is killed and restarted, latest first.
+    pub(super) kills: Vec<u64>,
+    /// When every call fails. They are far apart, because a retry that fails on both sides of a success counts as bad.
+    outages: [Range<u64>; 2],
+    repaired: u64,
+    pub(super) messages: Vec<Message>,
+}
+
+impl Scenario {
+    pub(super) fn draw(random: &mut Random) -> Self {
+        let outages = [1_000, 33_000].map(|start| start..start + random.below(10_000));
+        let mut kills: Vec<_> = (0..random.below(3)).map(|_| random.below(FAULTS_END)).collect();
+        kills.sort_unstable_by(|one, other| other.cmp(one));
+        let bad_rate = random.pick(&[0, 30, 150]);
+        let mut messages = Vec::new();
+        let mut sent = 0;
+        while sent < TRAFFIC_ENDS {
+            // Bursts form batches, and half of the traffic has key 0.
+            sent += if random.chance(500) { 0 } else { random.below(1_600) };
+            let key = if random.chance(500) { 0 } else { random.pick(&[1, 2, 3, 4, 5, 6]) };
+            messages.push(Message { sent, key, is_bad: random.chance(bad_rate) });
+        }
+        Self {
+            order: random.pick(&[Order::Partition, Order::Partition, Order::Key]),
+            workers: random.pick(&[1, 2, 3]),
+            partitions: random.pick(&[1, 2, 3]),
+            slots: random.pick(&[1, 2, 8]),
+            batch: random.pick(&[1, 4, 100]),
+            attempts: random.pick(&[1, 2, 5]),
+            circuit_breaker: random.chance(400),
+            retry_after: random.chance(300).then_some(Millis(1_500)),
+            call_time: random.pick(&[1, 20, 150]),
+            failure_time: random.pick(&[1, 50, 700]),
+            kills,
+            outages,
+            repaired: random.pick(&[20_000, FAULTS_END]),
+            messages,
+        }
+    }
+
+    pub(super) fn message(&self, id: MessageId) -> Option<Message> {
+        self.messages.get(usize::try_from(id).ok()?).copied()
+    }
+
+    pub(super) fn key(&self, id: MessageId) -> u32 {
+        self.message(id).expect("it was published").key
+    }
+
+    pub(super) fn partition(&self, id: MessageId) -> u32 {
+        self.key(id) % self.partitions
+    }
+
+    /// Returns what the handler may assume that no other call uses at the same time.
+    pub(super) fn unit(&self, id: MessageId) -> u32 {
+        if self.order == Order::Key { self.key(id) } else { self.partition(id) }
+    }
+
+    pub(super) fn fails(&self, now: u64, id: MessageId) -> bool {
+        let is_bad = now < self.repaired && self.message(id).is_some_and(|message| message.is_bad);
+        is_bad || self.outages.iter().any(|outage| outage.contains(&now))
+    }
+}

@@ -1,0 +1,257 @@
+//! One process: a log scheduler for its partitions, and a queue scheduler for the dead letters of all partitions.
+
+use std::collections::BTreeMap;
+
+use handstamp_flow::held::LeasePace;
+use handstamp_flow::queue::{
+    Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
+};
+use handstamp_flow::{
+    Action, Config, Epoch, Event, JobReport, LaneStart, LogScheduler, Millis, NextOffset, Offset, OnFailure,
+    Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task, TopicPartition,
+};
+
+use super::runner::{Environment, Request};
+use super::scenario::{MessageId, Scenario};
+
+const EPOCH: Epoch = Epoch(1);
+const POLL: Millis = Millis(2_000);
+const MAX_LEASED: usize = 100;
+
+pub(super) struct Worker {
+    number: u32,
+    live: LogScheduler<()>,
+    /// The next message to fetch. A restarted worker reads from the oldest unapplied one, and the inbox deduplicates.
+    position: MessageId,
+    held: QueueScheduler,
+    pace: LeasePace,
+    /// The room of the pending receive, or 0.
+    room: usize,
+    /// Each leased dead letter, and whether it has failed before.
+    leased: BTreeMap<Ticket, (MessageId, bool)>,
+    next_ticket: u64,
+    /// The jobs that the world has yet to run.
+    pub(super) started: Vec<Request>,
+}
+
+fn tp(partition: u32) -> TopicPartition {
+    TopicPartition { topic: 0, partition: partition.cast_signed() }
+}
+
+impl Worker {
+    pub(super) fn new(env: &mut Environment, number: u32, seed: u64) -> Self {
+        let Scenario { order, workers, partitions, slots, batch, attempts, circuit_breaker, .. } =
+            env.scenario;
+        let on_failure = OnFailure::Park;
+        let held = QueueConfig {
+            max_running: slots,
+            batch,
+            max_messages: MAX_LEASED,
+            max_bytes: 1 << 20,
+            prefetch: Millis(250),
+            refill_at: 8 * slots,
+            order: Order::None,
+            retry: RetryPolicy { attempts, on_failure, parks_stuck: false },
+            park_limit: None,
+            pauses_at_limit: false,
+            circuit_breaker,
+            defer_after: Some(Millis(0)),
+            drain: Millis(0),
+            seed,
+            unix_time: Millis(0),
+        };
+        let mut worker = Self {
+            number,
+            live: LogScheduler::new(Config { max_running: slots, seed, ..Config::default() }),
+            position: env.database.handlers.unapplied.first().copied().unwrap_or_default(),
+            held: QueueScheduler::new(held, HoldLimits::default()),
+            pace: LeasePace::new(POLL, slots, MAX_LEASED),
+            room: 0,
+            leased: BTreeMap::new(),
+            next_ticket: 0,
+            started: Vec::new(),
+        };
+        let start = NextOffset(worker.position);
+        let lane = LaneStart {
+            acknowledged: start,
+            order,
+            attempts,
+            on_failure,
+            park_limit: None,
+            pauses_at_limit: false,
+            circuit_breaker,
+            batch,
+            shares: true,
+            parks_stuck: false,
+            restarts: Restarts::default(),
+        };
+        let assign = |partition| Event::Assigned {
+            tp: tp(partition),
+            epoch: EPOCH,
+            start: Some(start),
+            lanes: vec![lane],
+        };
+        worker.step_live(
+            env,
+            (0..partitions).filter(|partition| partition % workers == number).map(assign).collect(),
+        );
+        worker.step_held(env, QueueEvent::Tick);
+        worker
+    }
+
+    pub(super) fn next_wakeup(&self, scenario: &Scenario) -> Option<u64> {
+        let record = scenario.message(self.position).map(|message| Millis(message.sent));
+        let lease = self.pace.retries_at(false).filter(|_| self.room > 0);
+        [record, lease, self.live.next_wakeup(), self.held.next_wakeup()]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|at| at.0)
+    }
+
+    /// Fetches records, leases dead letters and fires timers.
+    pub(super) fn poll(&mut self, env: &mut Environment) {
+        let mut events = vec![Event::Tick];
+        while let Some(message) =
+            env.scenario.message(self.position).filter(|message| message.sent <= env.now)
+        {
+            // Keys share two sub-lanes. The scheduler ignores the partitions of other workers.
+            let key = Some(OrderKey(u64::from(message.key) * 8));
+            events.push(Event::Record {
+                tp: tp(env.scenario.partition(self.position)),
+                epoch: EPOCH,
+                offset: Offset(self.position),
+                key,
+                bytes: 1,
+                handle: (),
+            });
+            self.position += 1;
+        }
+        self.step_live(env, events);
+        self.step_held(env, QueueEvent::Tick);
+        self.lease(env);
+    }
+
+    pub(super) fn finished(
+        &mut self,
+        env: &mut Environment,
+        request: &Request,
+        outcome: Outcome,
+        report: JobReport,
+    ) {
+        let job = request.id;
+        if !request.is_held {
+            return self.step_live(env, vec![Event::Finished { job, outcome, report }]);
+        }
+        let retries =
+            self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
+        if report.applied > 0 {
+            self.pace.succeeded(report.applied, retries, report.handlers);
+        } else if outcome == Outcome::Rejected && retries > 0 {
+            self.pace.retry_failed(Millis(env.now), Millis(env.scenario.failure_time));
+        }
+        self.step_held(env, QueueEvent::Finished { job, outcome, report });
+        self.lease(env);
+    }
+
+    fn lease(&mut self, env: &mut Environment) {
+        let Environment { scenario, database, now, .. } = env;
+        let allowed = self.pace.retries(Millis(*now), self.room, false);
+        let (mut due, untried): (Vec<_>, Vec<_>) =
+            database.due(scenario, *now).into_iter().partition(|id| database.letters[id].failed_at.is_some());
+        due.truncate(allowed);
+        if allowed > 0 {
+            self.pace.searched(Millis(*now), !due.is_empty());
+        }
+        let mut arrivals = Vec::new();
+        for first in untried.into_iter().chain(due).take(self.room) {
+            let (each, in_all) = self.pace.successors();
+            let arrival = Arrival { unit: Some(OrderKey(scenario.unit(first).into())), ..Arrival::default() };
+            for (id, is_retry) in database.lease(scenario, self.number, first, each.min(in_all)) {
+                self.pace.leased(is_retry);
+                self.next_ticket += 1;
+                self.leased.insert(Ticket(self.next_ticket), (id, is_retry));
+                arrivals.push((Ticket(self.next_ticket), arrival));
+            }
+        }
+        if !arrivals.is_empty() {
+            self.room = 0;
+            self.step_held(env, QueueEvent::Received(arrivals));
+        }
+    }
+
+    fn step_live(&mut self, env: &mut Environment, events: Vec<Event<()>>) {
+        let mut actions = Vec::new();
+        self.live.step_all(Millis(env.now), events, &mut actions);
+        for action in actions {
+            match action {
+                Action::Start(job) => {
+                    let messages = job
+                        .parts
+                        .iter()
+                        .flat_map(|part| &part.records)
+                        .map(|record| record.offset.0)
+                        .collect();
+                    self.started.push(Request {
+                        worker: self.number,
+                        id: job.id,
+                        is_held: false,
+                        task: job.task,
+                        messages,
+                    });
+                }
+                Action::Commit(offsets) => self.step_live(env, vec![Event::Committed { offsets, ok: true }]),
+                Action::SaveProgress(requests) => {
+                    let save = |Save { lane, epoch, watermark, .. }| Saved {
+                        lane,
+                        epoch,
+                        watermark,
+                        result: SavedResult::Ok,
+                    };
+                    self.step_live(
+                        env,
+                        vec![Event::ProgressSaved { saved: requests.into_iter().map(save).collect() }],
+                    );
+                }
+                Action::RetryParked { .. } => {
+                    env.database.letters.values_mut().for_each(|letter| letter.due = env.now)
+                }
+                // A cancellation may come too late.
+                Action::Cancel { .. } => {}
+                other => unreachable!("nothing here causes {other:?}"),
+            }
+        }
+    }
+
+    fn step_held(&mut self, env: &mut Environment, event: QueueEvent) {
+        for action in self.held.step(Millis(env.now), event) {
+            match action {
+                QueueAction::Receive(room) => self.room = room,
+                QueueAction::Start(job) => {
+                    let messages = job.tickets.iter().map(|ticket| self.leased[ticket].0).collect();
+                    let task = job.park.map_or(Task::Apply, |_| Task::Park);
+                    self.started.push(Request {
+                        worker: self.number,
+                        id: job.id,
+                        is_held: true,
+                        task,
+                        messages,
+                    });
+                }
+                QueueAction::Ack(tickets) => {
+                    for (id, is_retry) in tickets.iter().filter_map(|ticket| self.leased.remove(ticket)) {
+                        self.pace.released(is_retry);
+                        env.database.letters.entry(id).and_modify(|letter| letter.leased_by = None);
+                    }
+                    self.step_held(
+                        env,
+                        QueueEvent::Acked(
+                            tickets.into_iter().map(|ticket| (ticket, Settlement::Done)).collect(),
+                        ),
+                    );
+                }
+                other => unreachable!("nothing here causes {other:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Runs one scenario until every message is applied.
+
+use super::database::Database;
+use super::runner::{Environment, Run};
+use super::scenario::Scenario;
+use super::worker::Worker;
+use crate::check::{Checked, ensure};
+use crate::random::Random;
+use crate::report::Invariant;
+
+/// Separates this simulation's random numbers from those of the others.
+const STREAM: u64 = 0x7265_636f_7665;
+/// The time by which every message must be applied: 45 seconds after the traffic ends.
+const TIME_LIMIT: u64 = 110_000;
+/// More steps than this count as a busy loop.
+const MAX_STEPS: u64 = 50_000;
+
+pub(crate) struct RecoveryWorld {
+    env: Environment,
+    random: Random,
+    workers: Vec<Worker>,
+    /// The running jobs, in the order in which their transactions asked for locks.
+    runs: Vec<Run>,
+    trace: bool,
+    pub(crate) steps: u64,
+}
+
+impl RecoveryWorld {
+    pub(crate) fn new(seed: u64, trace: bool) -> Self {
+        let mut random = Random::new(seed ^ STREAM);
+        let scenario = Scenario::draw(&mut random);
+        if trace {
+            println!("{scenario:?}");
+        }
+        let mut database = Database::default();
+        database.handlers.unapplied.extend((0..).take(scenario.messages.len()));
+        let mut env = Environment { scenario, database, now: 0, recovered: 0 };
+        let workers =
+            (0..env.scenario.workers).map(|number| Worker::new(&mut env, number, random.next())).collect();
+        Self { env, random, workers, runs: Vec::new(), trace, steps: 0 }
+    }
+
+    /// Returns how many dead letters were applied.
+    pub(crate) fn recovered(&self) -> u64 {
+        self.env.recovered
+    }
+
+    pub(crate) fn run(&mut self) -> Checked {
+        while let Some(oldest) = self.env.database.handlers.unapplied.first() {
+            let now = self.env.now;
+            ensure(now < TIME_LIMIT && self.steps < MAX_STEPS, Invariant::Liveness, || {
+                format!("message {oldest} is unapplied at {now}")
+            })?;
+            self.steps += 1;
+            self.step()?;
+            let started = self.workers.iter_mut().flat_map(|worker| worker.started.drain(..));
+            self.runs.extend(started.map(|request| Run::new(&self.env, request)));
+            for index in 0..self.runs.len() {
+                let (earlier, rest) = self.runs.split_at_mut(index);
+                rest[0].try_lock(&mut self.env, earlier);
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances to the next kill, end of a transaction or timer.
+    fn step(&mut self) -> Checked {
+        let Self { env, random, workers, runs, trace, .. } = self;
+        let wakeup = workers
+            .iter()
+            .enumerate()
+            .filter_map(|(index, worker)| Some((worker.next_wakeup(&env.scenario)?, index)))
+            .min();
+        let times = runs
+            .iter()
+            .map(|run| run.ends)
+            .chain(wakeup.map(|(at, _)| at))
+            .chain(env.scenario.kills.last().copied());
+        env.now = env.now.max(times.min().unwrap_or(TIME_LIMIT));
+        if env.scenario.kills.pop_if(|at| *at <= env.now).is_some() {
+            let number = random.pick(&[0, env.scenario.workers - 1]);
+            runs.retain(|run| run.request.worker != number);
+            env.database.abandon(env.now, number);
+            workers[number as usize] = Worker::new(env, number, random.next());
+        } else if let Some(index) = runs.iter().position(|run| run.ends <= env.now) {
+            let mut run = runs.remove(index);
+            if *trace {
+                println!("{} {run:?}", env.now);
+            }
+            match run.end(env)? {
+                Some((outcome, report)) => {
+                    workers[run.request.worker as usize].finished(env, &run.request, outcome, report)
+                }
+                None => runs.push(run),
+            }
+        } else if let Some((_, index)) = wakeup {
+            workers[index].poll(env);
+        }
+        Ok(())
+    }
+}
