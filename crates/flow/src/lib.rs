@@ -10,9 +10,11 @@
 //! | `held` | How messages that wait in the database run beside live ones |
 //! | `transaction` | The steps of one job's transaction: [`TransactionMachine`] |
 //! | `handler` | Retries, batch sizes and failure limits, for both schedulers |
+//! | `health` | Whether a consumer's calls succeed and its due work finishes |
 //! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |
 
 mod handler;
+pub mod health;
 pub mod held;
 mod ids;
 mod job;
