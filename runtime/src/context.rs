@@ -56,10 +56,6 @@ impl StopSignal {
     pub(crate) fn send(&self) {
         self.0.send_replace(true);
     }
-
-    pub(crate) fn is_sent(&self) -> bool {
-        *self.0.borrow()
-    }
 }
 
 impl Drop for StopSignal {

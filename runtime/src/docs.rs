@@ -46,6 +46,7 @@ macro_rules! page {
         #[doc = "[nats]: crate::docs::nats"]
         #[doc = "[operations]: crate::docs::operations"]
         #[doc = "[operations#database-restore-and-failover]: crate::docs::operations#database-restore-and-failover"]
+        #[doc = "[operations#health-from-outcomes]: crate::docs::operations#health-from-outcomes"]
         #[doc = "[operations#pause-a-consumer]: crate::docs::operations#pause-a-consumer"]
         #[doc = "[pooler]: crate::docs::pooler"]
         #[doc = "[pubsub]: crate::docs::pubsub"]

@@ -89,6 +89,7 @@ mod context;
 extern crate self as handstamp;
 
 mod avro;
+mod direct;
 #[cfg(doc)]
 pub mod docs;
 mod error;
@@ -111,6 +112,7 @@ pub mod cli {
     pub use handstamp_cli::main;
 }
 
+pub use direct::{apply, apply_in, apply_in_with_state, apply_with_state};
 pub use error::WorkerError;
 #[cfg(feature = "avro")]
 #[doc(inline)]
@@ -139,9 +141,7 @@ pub use handstamp_http::{
     InvalidSecret, Signature, Verifier, VerifyError, Webhook, webhook, webhook_with_state,
 };
 #[doc(inline)]
-pub use handstamp_inbox::apply::{
-    Disposition, Next, apply, apply_in, apply_in_with_state, apply_with_state, stored_result,
-};
+pub use handstamp_inbox::apply::{Disposition, Next, stored_result};
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
     BoxError, Failure, FailureKind, MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after,

@@ -65,12 +65,7 @@ pub(crate) async fn register<DB: Store>(
     readers::check_owner(pool, registration, queues).await?;
     let (name, options, id) =
         (consumer.name(), consumer.options(), consumers::register(pool, registration).await?);
-    if options.lease.is_none() {
-        pending::require_no_calls(pool, name, id).await?;
-    }
-    if !consumer.has_sequence() {
-        pending::require_no_early(pool, name, id).await?;
-    }
+    check_pending(pool, consumer, id).await?;
     retention::declare_option(pool, id, options.retention).await?;
     if options.by_day && options.retention.is_some() {
         days::prepare(pool, id).await?;
@@ -82,6 +77,49 @@ pub(crate) async fn register<DB: Store>(
         scopes.push(ConsumerScope { id, name, options, group, topics });
     });
     Ok(id)
+}
+
+/// Adds a consumer to `scopes` before its broker has answered. A known consumer keeps its stored topics and retention,
+/// because the new ones are not yet checked against the broker, and other workers prune by them.
+pub(crate) async fn register_provisionally<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer<DB>,
+    registration: &Registration<'_>,
+    queues: &[&str],
+    scopes: &watch::Sender<Vec<ConsumerScope>>,
+) -> Result<(), Failure> {
+    let Some(id) = consumers::check(pool, registration).await? else {
+        return register(pool, consumer, registration, queues, scopes).await.map(drop);
+    };
+    readers::check_owner(pool, registration, queues).await?;
+    check_pending(pool, consumer, id).await?;
+    scopes.send_modify(|scopes| {
+        if scopes.iter().all(|scope| scope.id != id) {
+            scopes.push(ConsumerScope {
+                id,
+                name: consumer.name(),
+                options: consumer.options(),
+                group: None,
+                topics: Vec::new(),
+            });
+        }
+    });
+    Ok(())
+}
+
+/// Refuses a handler that lacks an option that its unfinished work needs.
+async fn check_pending<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer<DB>,
+    id: ConsumerId,
+) -> Result<(), Failure> {
+    if consumer.options().lease.is_none() {
+        pending::require_no_calls(pool, consumer.name(), id).await?;
+    }
+    if !consumer.has_sequence() {
+        pending::require_no_early(pool, consumer.name(), id).await?;
+    }
+    Ok(())
 }
 
 /// Warns about the Kafka topics that a consumer used to read, when this worker reads only queues for it.

@@ -2,6 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
@@ -10,8 +11,8 @@ use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_inbox::apply::{Consumer, Disposition, HandlerSpec};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
-use handstamp_ops::report::ActivityWriter;
+use handstamp_inbox::store::{Connections, Store};
+use handstamp_ops::report::DirectReporter;
 
 /// Returns whether a handler's arguments can be extracted from a message.
 pub(crate) type HasArguments = fn(&Message, &Key) -> bool;
@@ -32,13 +33,13 @@ pub(crate) struct BoundTarget<DB: Store> {
     consumer: Consumer<DB>,
     pool: Pool<DB>,
     has_arguments: HasArguments,
-    activity: Arc<ActivityWriter<DB>>,
+    reporter: Arc<DirectReporter>,
 }
 
 impl<DB: Store> BoundTarget<DB> {
     pub(crate) fn new(consumer: Consumer<DB>, pool: &Pool<DB>, has_arguments: HasArguments) -> Self {
         Self {
-            activity: ActivityWriter::new(pool, consumer.name()),
+            reporter: DirectReporter::of(pool, consumer.name(), "webhook"),
             consumer,
             pool: pool.clone(),
             has_arguments,
@@ -61,9 +62,9 @@ impl<DB: Store> Target for BoundTarget<DB> {
 
     fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>> {
         Box::pin(async {
-            let applied = self.consumer.apply(&self.pool, message).await;
-            self.activity.count(applied.as_ref().copied().map_err(Failure::kind));
-            applied
+            let started = Instant::now();
+            let result = self.consumer.apply(&Connections::of(&self.pool), message).await;
+            self.reporter.call_ended(&self.pool, message, started, result)
         })
     }
 }

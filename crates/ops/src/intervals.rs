@@ -7,7 +7,7 @@ pub struct Intervals {
     pub inspect: Duration,
     /// How long a partition may be idle before its log is probed. Two probes in a row that find lag make a stall.
     pub idle: Duration,
-    /// How long a message may be retried before the worker is not ready.
+    /// How long retries, failures or a backlog without progress may last before the worker is not ready.
     pub retrying: Duration,
     /// Between polls for requested replays, scheduled retries and pauses.
     pub replay_poll: Duration,

@@ -61,8 +61,7 @@ pub(super) const QUOTED_KEYS: Metric = define_counter(
 pub(super) const PARKED: Metric = define_counter(
     "handstamp_parked_messages_total",
     &["consumer", "topic", "reason"],
-    "Messages parked as dead letters, by reason. Excludes messages whose handler ended the transaction, \
-     which count as `transaction_ended` failures.",
+    "Messages parked as dead letters, by reason. A dead letter that fails again does not count again.",
 );
 pub(super) const FAILURES: Metric = define_counter(
     "handstamp_failures_total",
@@ -350,6 +349,10 @@ pub const ALL: &[Metric] = &[
     NO_PROGRESS,
     CONSUMER_PAUSED,
     BATCH_MODE,
+    UNHEALTHY,
+    WAITING_MESSAGES,
+    WAITING_AGE,
+    GAP_AGE,
 ];
 
 pub(super) const PUBLISHED: Metric = define_counter(
@@ -438,6 +441,35 @@ pub(super) const BATCH_MODE: Metric = define_gauge(
     Unit::Count,
     "1 for a handler's current batch mode: parallel, turns or single (after lock conflicts), or isolated (the \
      handler leaves state in its transaction).",
+);
+
+pub(super) const UNHEALTHY: Metric = define_gauge(
+    "handstamp_unhealthy",
+    &["consumer", "topic", "problem"],
+    Unit::Count,
+    "1 while a consumer has this problem: its calls are all `failing`, its messages stay \
+     `unacknowledged`, its `backlog` in the database does not finish, or its worker is `awaiting_broker` \
+     at startup.",
+);
+pub(super) const WAITING_MESSAGES: Metric = define_gauge(
+    "handstamp_waiting_messages",
+    &["consumer"],
+    Unit::Count,
+    "The lag in the database: stored, enqueued, blocked and retrying messages. Exact up to 20,000. Take \
+     the maximum across processes.",
+);
+pub(super) const WAITING_AGE: Metric = define_gauge(
+    "handstamp_waiting_age_seconds",
+    &["consumer"],
+    Unit::Seconds,
+    "Age of the oldest message that `handstamp_waiting_messages` counts, or 0 if there is none.",
+);
+pub(super) const GAP_AGE: Metric = define_gauge(
+    "handstamp_sequence_gap_age_seconds",
+    &["consumer"],
+    Unit::Seconds,
+    "Age of the oldest message that waits for an earlier version of its `sequence`, or 0 if there is \
+     none.",
 );
 
 /// Registers each metric's unit and help text with the installed recorder.

@@ -20,6 +20,13 @@ impl<DB: Store> LogConfig<DB> {
     pub(crate) fn new() -> Self {
         Self { kafka: None, group: None, subscriptions: Vec::new(), copies: false }
     }
+
+    /// Returns a consumer's group, and the topics that it names without a pattern.
+    pub(crate) fn named_topics(&self, consumer: &str) -> (Option<Arc<str>>, Vec<Arc<str>>) {
+        let own = || self.subscriptions.iter().filter(|own| own.consumer.name() == consumer);
+        let topics = own().filter(|own| !own.by_pattern).map(|own| Arc::clone(&own.topic));
+        (own().next().map(|own| Arc::clone(&own.group)), topics.collect())
+    }
 }
 
 pub(super) fn groups<DB: Store>(subscriptions: &[Subscription<DB>]) -> BTreeSet<Arc<str>> {

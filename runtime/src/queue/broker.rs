@@ -106,10 +106,14 @@ impl<DB: Store> BrokerFeed<DB> {
             };
             context.wait_to_retry(kind(text)).await?;
         }
-        if this.has_limit() {
-            this.start_gate.hold_handlers(&this.binding);
-        }
         Ok(Arc::new(this))
+    }
+
+    /// Holds back the worker's handlers until messages near their delivery limit are stored. Call it before any driver runs.
+    pub(crate) fn hold_handlers(&self) {
+        if self.has_limit() {
+            self.start_gate.hold_handlers(&self.binding);
+        }
     }
 
     /// Records the queue in the database, unless it clashes with one that the worker opened `earlier`.
@@ -425,6 +429,12 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             results.iter().find(|result| matches!(result, Settled::Failed(_)))
         {
             self.failed(action, error);
+            if how == Settle::Ack {
+                self.binding.reporter.acknowledgement_failed(error);
+            }
+        }
+        if how == Settle::Ack && results.iter().any(|result| matches!(result, Settled::Done)) {
+            self.binding.reporter.acknowledged();
         }
         let settlement = |result| match result {
             Settled::Done => Settlement::Done,

@@ -1,13 +1,17 @@
 //! Builds a worker, and supervises its sources and maintenance tasks.
 
+mod brokers;
 mod builder;
 mod config;
+mod consumer;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod run;
 mod server;
 mod shutdown;
 mod sink;
+mod start;
+mod tasks;
 
 pub use builder::{Serves, Worker, WorkerBuilder};
 #[cfg(feature = "kafka")]

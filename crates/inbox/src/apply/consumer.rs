@@ -8,10 +8,7 @@ use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::Bound;
-use super::{
-    Disposition, HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, ParkedMessage, Task, UnusableValue,
-    execute, format, leased,
-};
+use super::{HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, execute, format, leased};
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::handler::{BULK, Handler, Options};
 use crate::precompiled;
@@ -32,11 +29,10 @@ type Cancel<'a> = BoxFuture<'a, ()>;
 type Running<'a> = BoxFuture<'a, Result<JobDone, JobFailure>>;
 type Run<DB> =
     for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a [&'a Message], &'a Job, Cancel<'a>) -> Running<'a>;
-type Applying<'a> = BoxFuture<'a, Result<Disposition, Failure>>;
 
 struct EntryPoints<DB: Store> {
     run: Run<DB>,
-    apply: for<'a> fn(&'a Consumer<DB>, Connections<DB>, &'a Message) -> Applying<'a>,
+    apply: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message) -> Running<'a>,
 }
 
 impl<DB: Store> EntryPoints<DB> {
@@ -164,27 +160,27 @@ impl<DB: Store> Consumer<DB> {
     }
 
     /// Applies a message without a worker. Registers the consumer on first use.
-    pub fn apply<'a>(&'a self, pool: &'a Pool<DB>, message: &'a Message) -> Applying<'a> {
-        (precompiled!(EntryPoints<DB>).apply)(self, Connections::of(pool), message)
+    pub fn apply<'a>(&'a self, connections: &'a Connections<DB>, message: &'a Message) -> Running<'a> {
+        (precompiled!(EntryPoints<DB>).apply)(self, connections, message)
     }
 
     /// Applies a message inside the application's transaction, and returns that unless it fails.
-    pub(super) async fn apply_in(
+    pub async fn apply_in(
         &self,
         pool: &Pool<DB>,
         transaction: Transaction<'static, DB>,
         message: &Message,
-    ) -> Result<(Transaction<'static, DB>, Disposition), Failure> {
+    ) -> Result<(Transaction<'static, DB>, JobDone), JobFailure> {
         if self.spec().options.lease.is_some() {
             let text = format!(
                 "consumer `{}` has `effect = lease(…)`, whose call cannot run inside a transaction; use `Outbox::enqueue`",
                 self.name()
             );
-            return Err(Failure::new(FailureKind::Configuration, text));
+            return Err(JobFailure::elsewhere(Failure::new(FailureKind::Configuration, text)));
         }
         let connections = Connections::joining(pool, transaction);
-        let disposition = (precompiled!(EntryPoints<DB>).apply)(self, connections.clone(), message).await?;
-        Ok((connections.leave()?, disposition))
+        let done = self.apply(&connections, message).await?;
+        Ok((connections.leave().map_err(JobFailure::elsewhere)?, done))
     }
 
     async fn run_job(
@@ -226,44 +222,32 @@ impl<DB: Store> Consumer<DB> {
 
     async fn register_and_apply(
         &self,
-        connections: Connections<DB>,
+        connections: &Connections<DB>,
         message: &Message,
-    ) -> Result<Disposition, Failure> {
-        let message = &format::decode(self.spec().format, message).await?;
-        if let Some(disposition) = self.direct(&connections, message).await? {
-            return Ok(disposition);
+    ) -> Result<JobDone, JobFailure> {
+        let message = format::decode(self.spec().format, message).await.map_err(JobFailure::elsewhere)?;
+        let messages: [&Message; 1] = [&message];
+        let job = Job::direct();
+        let run = || self.execute(connections, &messages, &job, Box::pin(std::future::pending()));
+        if let Some(done) = run().await? {
+            return Ok(done);
         }
+        self.register(connections).await.map_err(JobFailure::elsewhere)?;
+        run().await?.ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
+    }
+
+    async fn register(&self, connections: &Connections<DB>) -> Result<(), Failure> {
         let (pool, registration, options) =
             (connections.pool(), self.registration(None, &[]), self.spec().options);
         // The application may hold the pool's last connection, or SQLite's write lock.
         if connections.is_joined() {
             let window = options.retention.map(Window::new).transpose()?.map(Window::seconds);
-            consumers::register_joined(&connections, &registration, window).await?;
+            consumers::register_joined(connections, &registration, window).await?;
         } else {
             let id = consumers::register(pool, &registration).await?;
             retention::declare_option(pool, id, options.retention).await?;
         }
-        self.direct(&connections, message).await?.ok_or_else(|| self.unregistered())
-    }
-
-    /// Runs one message without progress tracking. Returns `None` if the consumer is not registered.
-    async fn direct(
-        &self,
-        connections: &Connections<DB>,
-        message: &Message,
-    ) -> Result<Option<Disposition>, Failure> {
-        let never = Box::pin(std::future::pending());
-        let ended = self.execute(connections, &[message], &Job::direct(), never).await;
-        let Some(done) = ended.map_err(|failed| failed.failure)? else { return Ok(None) };
-        let (consumer, key) = (self.name(), || self.logged_key(message));
-        for UnusableValue { option, problem } in done.unusable {
-            tracing::warn!(consumer, key = key(), option, "{}", Escaped(problem));
-        }
-        for ParkedMessage { reason, error, letter } in done.parked {
-            let reason = reason.as_str();
-            tracing::warn!(consumer, key = key(), letter, reason, "a message was parked: {}", Escaped(error));
-        }
-        Ok(done.dispositions.into_iter().next())
+        Ok(())
     }
 
     /// Runs messages in one transaction, after the handler's external call if it has one. Returns `None` if the

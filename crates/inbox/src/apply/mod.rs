@@ -22,7 +22,7 @@ mod sharing;
 mod spec;
 
 use serde::de::DeserializeOwned;
-use sqlx::{Pool, Transaction};
+use sqlx::Pool;
 
 pub use consumer::Consumer;
 pub use hook::{Hook, Next};
@@ -39,98 +39,8 @@ use crate::failure::{Failure, FailureKind};
 use crate::handler::Handler;
 use crate::store::results;
 use handstamp_core::key::fingerprint_without;
-use handstamp_core::message::{Arguments, Message, Provides};
+use handstamp_core::message::Message;
 use handstamp_flow::AbortReason;
-
-/// Runs `message` through the handler `H` in one inbox transaction, unless its key was already applied.
-///
-/// Use this for messages that arrive outside a worker, and acknowledge the message only after it returns `Ok`. The caller must limit
-/// retries: every call counts as attempt 1, so `attempts` and the circuit breaker have no effect, and an ordinary
-/// handler error is returned without ever parking the message.
-///
-/// A message that can never be applied (no key, undecodable, rejected by the handler) becomes a dead letter, and the
-/// result is `Ok(Parked)`; with `on_failure = block` or `stop` it is an error instead. The first call registers the
-/// consumer.
-///
-/// ```no_run
-/// # use handstamp::{Failure, Handler, Message};
-/// # async fn receive<credit>(pool: &sqlx::PgPool, id: &str, body: &[u8]) -> Result<(), Failure>
-/// # where credit: Handler<Arguments = (), Access = sqlx::PgConnection> {
-/// let message = Message::builder().header("event_id", id).payload(body).build();
-/// let disposition = handstamp::apply::<credit>(pool, &message).await?;
-/// # Ok(()) }
-/// ```
-///
-/// # Errors
-/// Fails if the message could not be processed. Nothing was committed, unless the [kind](FailureKind) is
-/// `CommitUnknown` or `TransactionEnded`. `Failure::is_retryable` reports whether a retry can help.
-pub async fn apply<H>(pool: &Pool<DatabaseOf<H>>, message: &Message) -> Result<Disposition, Failure>
-where
-    H: Handler<Arguments: Arguments>,
-    (): Provides<NeedsOf<H>>,
-{
-    apply_with_state::<H>(pool, &(), message).await
-}
-
-/// As [`apply`], for handlers that take `State`.
-///
-/// # Errors
-/// As [`apply`].
-pub async fn apply_with_state<H: Handler<Arguments: Arguments>>(
-    pool: &Pool<DatabaseOf<H>>,
-    state: &impl Provides<NeedsOf<H>>,
-    message: &Message,
-) -> Result<Disposition, Failure> {
-    Consumer::of::<H>(state).apply(pool, message).await
-}
-
-/// As [`apply`], but inside your own transaction, so that the message and your other writes commit together.
-///
-/// It takes the transaction and returns it. On an error, or if the future is dropped, the whole transaction rolls back. A
-/// duplicate or a parked message is no error: check the disposition before you write anything that depends on it.
-///
-/// ```no_run
-/// # use handstamp::{BoxError, Disposition, Handler, Message};
-/// # async fn receive<credit>(pool: &sqlx::PgPool, message: &Message) -> Result<(), BoxError>
-/// # where credit: Handler<Arguments = (), Access = sqlx::PgConnection> {
-/// let (mut tx, disposition) = handstamp::apply_in::<credit>(pool, pool.begin().await?, message).await?;
-/// if disposition == Disposition::Applied {
-///     sqlx::query("UPDATE imports SET rows = rows + 1").execute(&mut *tx).await?;
-/// }
-/// tx.commit().await?;
-/// # Ok(()) }
-/// ```
-///
-/// The handler runs in a savepoint. Your transaction's lock timeout and durability apply, and settings that the handler
-/// changes stay until it ends. If the handler has `isolation`, your transaction must be at that level or have run no
-/// query yet. `pool` must be the transaction's pool, and is used only to diagnose a failure.
-///
-/// # Errors
-/// As [`apply`]. Retry the whole transaction. Fails with `Configuration` if the handler has `effect = lease(…)`.
-pub async fn apply_in<H>(
-    pool: &Pool<DatabaseOf<H>>,
-    transaction: Transaction<'static, DatabaseOf<H>>,
-    message: &Message,
-) -> Result<(Transaction<'static, DatabaseOf<H>>, Disposition), Failure>
-where
-    H: Handler<Arguments: Arguments>,
-    (): Provides<NeedsOf<H>>,
-{
-    apply_in_with_state::<H>(pool, transaction, &(), message).await
-}
-
-/// As [`apply_in`], for handlers that take `State`.
-///
-/// # Errors
-/// As [`apply_in`].
-pub async fn apply_in_with_state<H: Handler<Arguments: Arguments>>(
-    pool: &Pool<DatabaseOf<H>>,
-    transaction: Transaction<'static, DatabaseOf<H>>,
-    state: &impl Provides<NeedsOf<H>>,
-    message: &Message,
-) -> Result<(Transaction<'static, DatabaseOf<H>>, Disposition), Failure> {
-    Consumer::of::<H>(state).apply_in(pool, transaction, message).await
-}
 
 /// Returns the result that the handler `H` saved with `store_result` when it applied this message.
 ///

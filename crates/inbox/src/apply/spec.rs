@@ -34,7 +34,7 @@ pub struct HandlerSpec {
     pub needs_position: bool,
     /// Whether its statements are written after all calls of a transaction.
     pub(super) records: bool,
-    pub(super) has_hook: bool,
+    pub has_hook: bool,
     pub(super) publishes: bool,
     /// Extracts the handler's arguments from one message.
     pub(super) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,

@@ -33,8 +33,9 @@ use state::State;
 /// # Ok(()) }
 /// ```
 ///
-/// A worker is *live* until `run` ends. It is *ready* if it is reading all its assigned partitions and its database is
-/// available. A standby worker, in a group with more members than partitions, is also ready.
+/// A worker is *live* until `run` ends. It is *ready* if its sources and its database are available, its calls succeed
+/// and its due work finishes. That includes the webhooks and `apply` calls of its process that use its database.
+/// A standby worker, in a group with more members than partitions, is also ready.
 ///
 /// Restart the process only when it is not live: a restart does not fix problems such as a database outage. Send it
 /// requests while it is [*serving*](Self::is_serving), and alert when it is not ready.
@@ -64,7 +65,7 @@ impl Health {
         self.report().serving
     }
 
-    /// Returns whether the worker is reading all its assigned partitions and the database is available.
+    /// Returns whether the worker has no [`Problem`].
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.report().ready

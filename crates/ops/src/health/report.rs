@@ -14,7 +14,7 @@ pub struct HealthReport {
     pub live: bool,
     /// Whether the worker has started and is not stopping, whatever the state of its consumers.
     pub serving: bool,
-    /// Whether every assigned partition, matched topic and queue recently made progress or had no work.
+    /// Whether calls succeed, and due work finishes in every assigned partition, queue and the database.
     pub ready: bool,
     /// Why it is not ready; empty if it is.
     pub problems: Vec<Problem>,
@@ -235,6 +235,33 @@ pub enum Problem {
         /// The most recent error.
         error: String,
     },
+    /// For 45 seconds, every message from one source has failed or been parked, and at least five different ones have.
+    Failing {
+        /// The consumer.
+        consumer: &'static str,
+        /// The topic or queue, `database` for stored and enqueued messages, `webhook` or `apply`.
+        #[serde(serialize_with = "text")]
+        source: Arc<str>,
+        /// The most recent error.
+        error: String,
+    },
+    /// For 45 seconds, a queue's broker has accepted no acknowledgement.
+    Unacknowledged {
+        /// The consumer.
+        consumer: &'static str,
+        /// The source's name.
+        #[serde(serialize_with = "text")]
+        source: Arc<str>,
+        /// The most recent error.
+        error: String,
+    },
+    /// Messages that wait in the database do not finish, or blocked ones keep accumulating.
+    Backlog {
+        /// The consumer.
+        consumer: &'static str,
+        /// What the worker observed.
+        reason: String,
+    },
 }
 
 /// A condition that needs attention but does not affect readiness. It may worsen over time.
@@ -310,6 +337,11 @@ pub enum Warning {
         consumer: &'static str,
         /// Its handler's most recent error.
         error: String,
+    },
+    /// A message has waited 10 minutes for an earlier version of its `sequence`.
+    SequenceGap {
+        /// The consumer.
+        consumer: &'static str,
     },
 }
 
@@ -398,12 +430,21 @@ impl fmt::Display for Problem {
                     Escaped(reason)
                 )
             }
+            Self::Failing { consumer, source, error } => {
+                write!(f, "consumer {consumer} fails on every message from {source}: {}", Escaped(error))
+            }
+            Self::Unacknowledged { consumer, source, error } => {
+                write!(f, "consumer {consumer} cannot acknowledge messages of {source}: {}", Escaped(error))
+            }
+            Self::Backlog { consumer, reason } => {
+                write!(f, "consumer {consumer} has a backlog in the database: {reason}")
+            }
             Self::AccessDenied { group, error } => write!(f, "group {group}: cannot access Kafka: {error}"),
             Self::Source { consumer, source, error } => {
                 write!(f, "consumer {consumer} cannot receive from {source}: {}", Escaped(error))
             }
             Self::CircuitOpen { consumer } => {
-                write!(f, "consumer {consumer} is paused because most of its messages fail")
+                write!(f, "consumer {consumer} has an open circuit breaker because most of its messages fail")
             }
             Self::Database { seconds, error } => {
                 let error = Escaped(error);
@@ -418,6 +459,12 @@ impl fmt::Display for Warning {
         match self {
             Self::Failing { consumer, error } => {
                 write!(f, "consumer {consumer} last failed with: {}", Escaped(error))
+            }
+            Self::SequenceGap { consumer } => {
+                write!(
+                    f,
+                    "consumer {consumer} waits for a missing version; see `handstamp dlq list {consumer} --reason early`"
+                )
             }
             Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {

@@ -34,6 +34,9 @@ pub struct State {
     sweeps: BTreeMap<&'static str, (u32, String)>,
     outbox: Option<OutboxHealth>,
     outbox_delays: Vec<Warning>,
+    /// What the outcomes of calls, acknowledgements and held messages show.
+    outcome_problems: Vec<Problem>,
+    outcome_warnings: Vec<Warning>,
     /// When a message last waited for a schema registry, and why.
     pub(crate) registry_failure: Option<(Instant, String)>,
 }
@@ -212,6 +215,20 @@ impl State {
         self.update_group(group, |group| (group.problems, group.warnings) = (problems, warnings));
     }
 
+    pub(crate) fn outcomes_evaluated(&mut self, problems: Vec<Problem>, warnings: Vec<Warning>) {
+        self.outcome_problems = problems;
+        self.outcome_warnings = warnings;
+    }
+
+    /// Returns whether a pause or an open circuit breaker is the reported cause of a problem.
+    fn explains(&self, problem: &Problem) -> bool {
+        matches!(
+            problem,
+            Problem::NoProgress { consumer, .. } | Problem::Failing { consumer, .. } | Problem::Backlog { consumer, .. }
+                if self.open_circuits.contains_key(consumer) || self.pauses.contains_key(consumer)
+        )
+    }
+
     pub(crate) fn outbox_counted(&mut self, pending: u64, refused: u64, delays: Vec<Warning>) {
         self.outbox_delays = delays;
         self.outbox = Some(OutboxHealth { pending, refused });
@@ -300,12 +317,12 @@ impl State {
         problems.extend(
             self.pauses.iter().map(|(consumer, reason)| Problem::Paused { consumer, reason: reason.clone() }),
         );
-        // An outage or a pause already explains it.
+        // An outage already explains these.
         if !problems.iter().any(|problem| matches!(problem, Problem::Database { .. })) {
-            let unexplained = self.retrying.iter().filter(|((consumer, _), _)| {
-                !self.open_circuits.contains_key(consumer) && !self.pauses.contains_key(consumer)
-            });
-            problems.extend(unexplained.map(|(_, problem)| problem.clone()));
+            let outcomes = self.outcome_problems.iter().filter(|_| self.is_live());
+            problems.extend(
+                self.retrying.values().chain(outcomes).filter(|problem| !self.explains(problem)).cloned(),
+            );
         }
         problems.extend(self.queues.values().filter_map(QueueHealth::problem));
         problems.extend(self.excluded_topics.iter().cloned());
@@ -334,7 +351,7 @@ impl State {
             self.handler_errors.iter().filter(|(consumer, _)| self.open_circuits.contains_key(*consumer));
         let warnings = warnings
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
-        let warnings = warnings.chain(self.outbox_delays.iter().cloned());
+        let warnings = warnings.chain(self.outbox_delays.iter().chain(&self.outcome_warnings).cloned());
         let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING_PERIOD);
         let warnings =
             warnings.chain(registry.map(|(_, error)| Warning::SchemaRegistry { error: error.clone() }));

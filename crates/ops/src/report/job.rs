@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::counters::{self, Attempt};
 use super::log::JobLog;
 use super::metrics::JobMetrics;
+use super::outcomes::Outcomes;
 use super::scheduler::SchedulerReport;
 use super::{ConsumerReport, lock};
 use handstamp_inbox::apply::{JobDone, JobFailure};
@@ -23,6 +24,8 @@ pub enum JobSource {
     Queue(Arc<str>),
     /// Held messages.
     Database,
+    /// `webhook` or `apply`, whose caller retries.
+    Direct(&'static str),
 }
 
 impl JobSource {
@@ -31,7 +34,12 @@ impl JobSource {
         match self {
             Self::Topic { topic: name, .. } | Self::Queue(name) => Arc::clone(name),
             Self::Database => "database".into(),
+            Self::Direct(name) => (*name).into(),
         }
+    }
+
+    pub(super) fn is_direct(&self) -> bool {
+        matches!(self, Self::Direct(_))
     }
 
     pub(super) fn is_database(&self) -> bool {
@@ -58,6 +66,7 @@ pub struct JobReporter {
     pub(super) log: JobLog,
     pub(super) metrics: JobMetrics,
     pub(super) scheduler: Mutex<SchedulerReport>,
+    pub(super) outcomes: Mutex<Outcomes>,
 }
 
 impl JobReporter {
@@ -72,6 +81,7 @@ impl JobReporter {
             log,
             metrics: JobMetrics::new(consumer.name, &source),
             scheduler: Mutex::new(SchedulerReport::new(consumer.name, &source.name())),
+            outcomes: Mutex::new(Outcomes::new(consumer.name, &source.name())),
             consumer,
             source,
         }
@@ -110,6 +120,7 @@ impl JobReporter {
             self.log.received(job, done);
         }
         self.log.parked(job, done);
+        lock(&self.outcomes).done(job, done);
     }
 
     fn failed(&self, job: JobInfo<'_>, failed: &JobFailure) -> bool {
@@ -133,6 +144,15 @@ impl JobReporter {
         }
         self.metrics.failed(kind);
         self.count([Err(kind)]);
+        lock(&self.outcomes).failed(job, failed, self.source.is_direct());
+        // The executor has parked it outside the job's transaction.
+        if kind == FailureKind::TransactionEnded && job.letters.is_empty() {
+            self.metrics.parked(Reason::TransactionEnded);
+        }
+        // The caller gets the error, and logs it.
+        if self.source.is_direct() {
+            return true;
+        }
         if matches!(kind, FailureKind::Environment | FailureKind::CommitUnknown) {
             self.consumer.health.database_failed(failure);
         }

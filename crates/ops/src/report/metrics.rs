@@ -176,8 +176,8 @@ fn cause(cause: Cause) -> &'static str {
     }
 }
 
-/// The reasons for which a committed transaction can park a message.
-const REASONS: [Reason; 14] = [
+/// The reasons for which a message can be parked.
+const REASONS: [Reason; 15] = [
     Reason::Failed,
     Reason::Rejected,
     Reason::Decode,
@@ -192,6 +192,7 @@ const REASONS: [Reason; 14] = [
     Reason::Tombstone,
     Reason::Crashed,
     Reason::Stuck,
+    Reason::TransactionEnded,
 ];
 
 const KINDS: [FailureKind; 11] = [

@@ -1,19 +1,23 @@
 //! Reports the results of jobs to the log, the metrics, the console's counts and the health report, for every source.
 
 mod counters;
+mod direct;
 mod held;
 mod job;
 mod log;
 mod metrics;
+mod outcomes;
 mod scheduler;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-pub use counters::ActivityWriter;
 pub(crate) use counters::PRUNE_INTERVAL;
+pub(crate) use direct::DirectCalls;
+pub use direct::DirectReporter;
 pub use held::HeldFailure;
 pub use job::{JobInfo, JobReporter, JobSource};
+pub(crate) use outcomes::{ProblemGauge, last_applied, now};
 
 use self::log::LogState;
 use self::metrics::HeldMetrics;
@@ -25,6 +29,7 @@ use handstamp_inbox::store::heartbeats::MessageCounts;
 pub struct Reporters {
     health: Health,
     consumers: Arc<Mutex<BTreeMap<&'static str, Arc<ConsumerReport>>>>,
+    jobs: Arc<Mutex<Vec<Weak<JobReporter>>>>,
 }
 
 /// What the reporters of one consumer share.
@@ -40,7 +45,7 @@ struct ConsumerReport {
 
 impl Reporters {
     pub fn new(health: &Health) -> Self {
-        Self { health: health.clone(), consumers: Arc::default() }
+        Self { health: health.clone(), consumers: Arc::default(), jobs: Arc::default() }
     }
 
     /// Creates the reporter of a consumer's jobs from one source, and registers its metrics.
@@ -54,7 +59,16 @@ impl Reporters {
                 held: HeldMetrics::new(consumer),
             })
         }));
-        Arc::new(JobReporter::new(shared, source))
+        let reporter = Arc::new(JobReporter::new(shared, source));
+        lock(&self.jobs).push(Arc::downgrade(&reporter));
+        reporter
+    }
+
+    /// Returns the reporters that are still in use.
+    pub(crate) fn active(&self) -> Vec<Arc<JobReporter>> {
+        let mut jobs = lock(&self.jobs);
+        jobs.retain(|reporter| reporter.strong_count() > 0);
+        jobs.iter().filter_map(Weak::upgrade).collect()
     }
 
     pub(crate) fn totals(&self, consumer: &str) -> MessageCounts {

@@ -135,11 +135,15 @@ impl ConsumerScope {
                 _ => status.problems.push(truncate(problem)),
             }
         }
-        // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself.
+        // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself,
+        // and find gaps in the table too.
         let warnings = report.warnings.iter().filter(|warning| {
             !matches!(
                 warning,
-                Warning::OutboxRefused { .. } | Warning::OutboxDelayed { .. } | Warning::Failing { .. }
+                Warning::OutboxRefused { .. }
+                    | Warning::OutboxDelayed { .. }
+                    | Warning::Failing { .. }
+                    | Warning::SequenceGap { .. }
             )
         });
         status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(truncate));
@@ -165,7 +169,7 @@ impl ConsumerScope {
     }
 }
 
-fn truncate(text: &impl ToString) -> String {
+pub(crate) fn truncate(text: &impl ToString) -> String {
     text.to_string().chars().take(MAX_ERROR_CHARS).collect()
 }
 

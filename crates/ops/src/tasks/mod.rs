@@ -3,6 +3,7 @@
 pub mod backlog;
 pub mod heartbeat;
 pub mod outbox_monitor;
+pub mod outcomes;
 pub mod pauses;
 pub mod sweeper;
 

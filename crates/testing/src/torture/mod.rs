@@ -54,7 +54,7 @@ impl<F: AsyncFn() -> T, T: PartialEq + Debug> Look for F {
 /// `batch = 1` or a `mode` are exempt.
 ///
 /// A handler with `effect = lease(…)` may repeat its external calls under the same idempotency key. Test it with
-/// [`apply`](handstamp_inbox::apply::apply()) and a failing provider instead.
+/// `apply` and a failing provider instead.
 ///
 /// # Errors
 /// Fails if a rolled-back run left an effect behind, an effect happened twice or not at all, or batching changed the

@@ -47,6 +47,20 @@ pub async fn register<DB: Store>(
     transaction.commit().await.map(|()| id)
 }
 
+/// Checks a registration without storing it. Returns the consumer's id if it is registered.
+///
+/// # Errors
+/// As [`register`].
+pub async fn check<DB: Store>(
+    pool: &Pool<DB>,
+    registration: &Registration<'_>,
+) -> Result<Option<ConsumerId>, Failure> {
+    Ok(match registration.evaluate(&list(pool).await?)? {
+        RegistrationStatus::Known(id) | RegistrationStatus::Changed(id) => Some(id),
+        RegistrationStatus::New => None,
+    })
+}
+
 /// Registers a consumer and its retention window inside the application's transaction.
 pub(crate) async fn register_joined<DB: Store>(
     connections: &Connections<DB>,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Add;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sqlx::Pool;
@@ -39,6 +40,9 @@ pub struct WorkerStatus {
     pub problems: Vec<String>,
     /// Conditions that need attention if they last.
     pub warnings: Vec<String>,
+    /// Whether the report is about webhooks or `apply`, and not from a worker. It exists only while they fail.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub direct: bool,
 }
 
 /// A partition in a [`WorkerStatus`].
@@ -164,6 +168,40 @@ pub async fn add_activity<DB: Store>(
     added
 }
 
+/// Deletes one heartbeat.
+///
+/// # Errors
+/// `Environment`.
+pub async fn withdraw<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, worker: Uuid) -> Result<(), Failure> {
+    sql("DELETE FROM handstamp.heartbeats WHERE consumer = $1 AND worker = $2")
+        .bind(consumer.0)
+        .bind(worker)
+        .execute(&mut *acquire(pool).await?)
+        .timed::<DB>("deleting a heartbeat")
+        .await
+        .map(drop)
+}
+
+/// Returns the most and the least time that can have passed since a process applied a message of this consumer. Returns
+/// `None` if none has in the last hour.
+///
+/// # Errors
+/// `Environment`.
+pub async fn last_applied<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+) -> Result<Option<[Duration; 2]>, Failure> {
+    let age: Option<i64> = sql("
+        SELECT {unix_now} - max(at) FROM handstamp.activity
+        WHERE consumer = $1 AND at > {unix_now} - 3600 AND applied > 0")
+    .bind(consumer.0)
+    .fetch_one(&mut *acquire(pool).await?)
+    .timed::<DB>("reading message counts")
+    .await?;
+    // A bucket covers ten seconds, and counts reach it with the next heartbeat.
+    Ok(age.map(|age| [age + 7, age - 10].map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0)))))
+}
+
 /// Deletes a consumer's expired heartbeats and message counts.
 ///
 /// # Errors
@@ -194,18 +232,32 @@ pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(
     pruned.map(drop)
 }
 
-/// Returns the recent heartbeats, and each consumer's last one however old it is. The newest come first.
+/// Returns the workers' recent heartbeats, and each consumer's last one however old it is. The newest come first.
 ///
 /// # Errors
 /// `Environment`.
 pub async fn latest<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
-    sql("
+    read(pool, false).await
+}
+
+/// Returns the current reports of failing webhooks and `apply` calls.
+///
+/// # Errors
+/// `Environment`.
+pub async fn direct<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
+    Ok(read(pool, true).await?.into_iter().filter(Heartbeat::is_live).collect())
+}
+
+async fn read<DB: Store>(pool: &Pool<DB>, direct: bool) -> Result<Vec<Heartbeat>, Failure> {
+    // An error text cannot match the pattern, because JSON escapes its quotes.
+    sql(r#"
         SELECT consumer, age, status
         FROM (SELECT consumer, worker, status, {unix_now} - seen_at AS age,
                      rank() OVER (PARTITION BY consumer ORDER BY seen_at DESC) AS place
-              FROM handstamp.heartbeats) AS ranked
-        WHERE age < $1 OR place = 1 ORDER BY age, worker DESC")
+              FROM handstamp.heartbeats WHERE (status LIKE '%"direct":true%') = $2) AS ranked
+        WHERE age < $1 OR place = 1 ORDER BY age, worker DESC"#)
     .bind(HEARTBEAT_TIMEOUT)
+    .bind(direct)
     .fetch_all(&mut *acquire(pool).await?)
     .timed::<DB>("reading heartbeats")
     .await

@@ -35,6 +35,8 @@ pub struct ConsumerStats {
     pub retrying: u64,
     /// The number of messages stored for background processing (`mode = stored`).
     pub stored: u64,
+    /// The number of stored, enqueued, blocked and scheduled messages.
+    pub waiting: u64,
     /// The number of order keys blocked by a dead letter.
     pub blocked: u64,
 }
@@ -58,6 +60,8 @@ struct LetterCount {
     open: u64,
     /// How many of them will be retried automatically.
     retrying: u64,
+    /// How many of them are scheduled or blocked.
+    waiting: u64,
 }
 
 impl FromRow for LetterCount {
@@ -68,6 +72,7 @@ impl FromRow for LetterCount {
             reason: row.at(1)?,
             open: count(2)?,
             retrying: count(3)?,
+            waiting: count(4)?,
         })
     }
 }
@@ -82,7 +87,8 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
     let (counted, keys) = DB::key_counts(&mut connection, pages).timed_by(HOUSEKEEPING, step).await?;
     let letters: Vec<LetterCount> = sql("
         SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
-                                                              AND replay_at IS NOT NULL)
+                                                              AND replay_at IS NOT NULL),
+               count(*) FILTER (WHERE replay_at IS NOT NULL OR reason = 'blocked')
         FROM handstamp.dead_letters WHERE closed_at IS NULL
         GROUP BY consumer, reason")
     .fetch_all(&mut *connection)
@@ -97,8 +103,9 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
         let stats = consumers.entry(consumer).or_default();
         (stats.keys, stats.oldest) = (keys, oldest.filter(|_| counted));
     }
-    for LetterCount { consumer, reason, open: count, retrying } in letters {
+    for LetterCount { consumer, reason, open: count, retrying, waiting } in letters {
         let stats = consumers.entry(consumer).or_default();
+        stats.waiting += waiting;
         stats.retrying += retrying;
         if HeldState::of(&reason) == HeldState::Queued {
             stats.stored = count;

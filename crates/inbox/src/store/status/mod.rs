@@ -4,3 +4,4 @@ pub mod heartbeats;
 pub mod inbox_stats;
 pub mod server;
 pub mod server_info;
+pub mod waiting;

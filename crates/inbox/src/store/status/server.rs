@@ -1,5 +1,7 @@
 //! Startup checks that a server can hold the inbox.
 
+use std::any::Any;
+
 use sqlx::Pool;
 
 use crate::failure::Failure;
@@ -15,6 +17,27 @@ pub const OLDEST: i32 = 150_000;
 /// `Configuration` if the setup is unsupported; `Environment` if the server is unreachable or currently read-only.
 pub async fn examine<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
     DB::examine(pool).await
+}
+
+/// Returns a text that is equal for pools that connect to one database at one address, whatever their role.
+pub fn address<DB: Store>(pool: &Pool<DB>) -> String {
+    // `to_url_lossy` panics on the name of an in-memory SQLite database.
+    let options: &dyn Any = &*pool.connect_options();
+    #[cfg(feature = "postgres")]
+    if let Some(options) = options.downcast_ref::<sqlx::postgres::PgConnectOptions>() {
+        let database = options.get_database().unwrap_or(options.get_username());
+        return format!(
+            "{:?} {}:{}/{database}",
+            options.get_socket(),
+            options.get_host(),
+            options.get_port()
+        );
+    }
+    #[cfg(feature = "sqlite")]
+    if let Some(options) = options.downcast_ref::<sqlx::sqlite::SqliteConnectOptions>() {
+        return options.get_filename().display().to_string();
+    }
+    format!("{options:p}")
 }
 
 pub const CHECK_THE_ADDRESS: &str = "check the address and the role, and that the server is running";

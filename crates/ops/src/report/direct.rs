@@ -1,0 +1,150 @@
+//! Reports webhooks and `apply` calls, which need no worker.
+//!
+//! Their callers pass only a pool, so the reporters are kept per process and database, where a worker finds them too.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use sqlx::Pool;
+use tokio::task::JoinHandle;
+use uuid::Uuid;
+
+use super::{JobInfo, JobReporter, JobSource, PRUNE_INTERVAL, Reporters, lock};
+use crate::health::{Health, Problem};
+use crate::tasks::heartbeat::truncate;
+use crate::{Intervals, names};
+use handstamp_core::message::Message;
+use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::heartbeats::{self, MessageCounts, WorkerStatus};
+use handstamp_inbox::store::{Store, audit, consumers, dead_letters, server};
+
+/// How long counts are collected before they are written.
+const WRITE_DELAY: Duration = Duration::from_secs(2);
+
+/// The direct calls of this process to one database.
+#[derive(Default)]
+pub(crate) struct DirectCalls {
+    /// By consumer and source.
+    reporters: Mutex<BTreeMap<[&'static str; 2], Arc<DirectReporter>>>,
+}
+
+impl DirectCalls {
+    pub(crate) fn to<DB: Store>(pool: &Pool<DB>) -> Arc<Self> {
+        static DATABASES: Mutex<BTreeMap<String, Arc<DirectCalls>>> = Mutex::new(BTreeMap::new());
+        let address = server::address(pool);
+        Arc::clone(lock(&DATABASES).entry(address).or_default())
+    }
+
+    /// Returns their problems. They keep this `patience`, so that their reports agree with the worker's.
+    pub(crate) fn evaluate(&self, patience: Duration) -> Vec<Problem> {
+        let evaluate = |direct: &Arc<DirectReporter>| {
+            lock(&direct.writer).patience = patience;
+            direct.jobs.evaluate(patience)
+        };
+        lock(&self.reporters).values().flat_map(evaluate).collect()
+    }
+}
+
+/// Reports one consumer's direct calls. A task writes their counts and problems to the database while there are any.
+pub struct DirectReporter {
+    jobs: Arc<JobReporter>,
+    /// Identifies its heartbeat.
+    id: Uuid,
+    writer: Mutex<Writer>,
+}
+
+struct Writer {
+    task: Option<JoinHandle<()>>,
+    patience: Duration,
+    prune_at: Instant,
+    has_heartbeat: bool,
+}
+
+impl DirectReporter {
+    /// Returns the reporter of a consumer's calls through `source`, which is `webhook` or `apply`.
+    pub fn of<DB: Store>(pool: &Pool<DB>, consumer: &'static str, source: &'static str) -> Arc<Self> {
+        let create = || {
+            names::describe();
+            Arc::new(Self {
+                jobs: Reporters::new(&Health::default()).reporter(consumer, JobSource::Direct(source)),
+                id: Uuid::now_v7(),
+                writer: Mutex::new(Writer {
+                    task: None,
+                    patience: Intervals::default().retrying,
+                    prune_at: Instant::now(),
+                    has_heartbeat: false,
+                }),
+            })
+        };
+        Arc::clone(lock(&DirectCalls::to(pool).reporters).entry([consumer, source]).or_insert_with(create))
+    }
+
+    /// Reports a call, and returns its result for the caller.
+    pub fn call_ended<DB: Store>(
+        self: &Arc<Self>,
+        pool: &Pool<DB>,
+        message: &Message,
+        started: Instant,
+        result: Result<JobDone, JobFailure>,
+    ) -> Result<Disposition, Failure> {
+        // Only the payload identifies a resent message that has no key.
+        let position = &|_| {
+            let [a, b, c, d, ..] = dead_letters::digest(message, Some(&[]));
+            format!("{}@{:08x}", self.jobs.source.name(), u32::from_be_bytes([a, b, c, d]))
+        };
+        self.jobs.job_ended(
+            JobInfo { messages: 1, attempt: 1, took: started.elapsed(), position, letters: &[] },
+            &result,
+        );
+        let mut writer = lock(&self.writer);
+        // The task also ends with its runtime.
+        if writer.task.as_ref().is_none_or(JoinHandle::is_finished) {
+            writer.task = Some(tokio::spawn(Arc::clone(self).write_until_idle(pool.clone())));
+        }
+        result.map(|done| done.dispositions[0]).map_err(|failed| failed.failure)
+    }
+
+    async fn write_until_idle<DB: Store>(self: Arc<Self>, pool: Pool<DB>) {
+        while !pool.is_closed() {
+            tokio::time::sleep(WRITE_DELAY).await;
+            let was_suspect = self.jobs.is_suspect();
+            if let Err(error) = self.write(&pool).await {
+                tracing::debug!(%error, "failed to report direct calls; the console will lack them");
+            }
+            let mut writer = lock(&self.writer);
+            if !was_suspect
+                && !self.jobs.is_suspect()
+                && *lock(&self.jobs.consumer.counts) == MessageCounts::default()
+            {
+                writer.task = None;
+                return;
+            }
+        }
+    }
+
+    async fn write<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), Failure> {
+        let Writer { patience, prune_at, has_heartbeat, .. } = *lock(&self.writer);
+        let problems: Vec<_> = self.jobs.evaluate(patience).iter().map(truncate).collect();
+        let counts = std::mem::take(&mut *lock(&self.jobs.consumer.counts));
+        let consumer = consumers::get(pool, self.jobs.consumer()).await?.id;
+        if counts != MessageCounts::default() {
+            heartbeats::add_activity(pool, consumer, counts).await?;
+        }
+        if !problems.is_empty() {
+            lock(&self.writer).has_heartbeat = true;
+            let status =
+                WorkerStatus { host: audit::hostname(), problems, direct: true, ..WorkerStatus::default() };
+            heartbeats::write(pool, consumer, self.id, MessageCounts::default(), &status).await?;
+        } else if has_heartbeat {
+            heartbeats::withdraw(pool, consumer, self.id).await?;
+            lock(&self.writer).has_heartbeat = false;
+        }
+        if prune_at <= Instant::now() {
+            lock(&self.writer).prune_at = Instant::now() + PRUNE_INTERVAL;
+            heartbeats::prune(pool, consumer).await?;
+        }
+        self.jobs.check_recovery(pool, consumer, patience).await
+    }
+}

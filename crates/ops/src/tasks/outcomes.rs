@@ -1,0 +1,158 @@
+//! Checks for each consumer that its calls succeed and that its messages in the database finish.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::{Gauge, Label};
+use sqlx::Pool;
+use tokio::sync::watch;
+
+use super::pauses::{Paused, Pauses};
+use super::{ConsumerScope, MaintenanceTask};
+use crate::health::{Health, Problem, Warning};
+use crate::report::{DirectCalls, ProblemGauge, Reporters, last_applied, now};
+use crate::{Intervals, names};
+use handstamp_core::error::BoxError;
+use handstamp_flow::Millis;
+use handstamp_flow::health::{BacklogFault, BacklogHealth, BacklogSample, is_long_gap};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::{Store, waiting};
+
+/// Publishes the problems of a worker's consumers, and of the webhooks and `apply` calls in its process and database.
+pub struct OutcomeMonitor<DB: Store> {
+    pool: Pool<DB>,
+    health: Health,
+    reporters: Reporters,
+    direct: Arc<DirectCalls>,
+    paused: watch::Receiver<Paused>,
+    intervals: Intervals,
+    consumers: Vec<ConsumerWatch>,
+}
+
+struct ConsumerWatch {
+    id: ConsumerId,
+    name: &'static str,
+    backlog: BacklogHealth,
+    problem: Option<Problem>,
+    has_long_gap: bool,
+    unfinished: ProblemGauge,
+    awaiting_broker: ProblemGauge,
+    waiting: Gauge,
+    age: Gauge,
+    gap_age: Gauge,
+}
+
+impl<DB: Store> OutcomeMonitor<DB> {
+    pub fn new(
+        pool: &Pool<DB>,
+        scopes: &[ConsumerScope],
+        health: &Health,
+        reporters: &Reporters,
+        pauses: &Pauses,
+        intervals: Intervals,
+    ) -> Self {
+        Self {
+            pool: pool.clone(),
+            health: health.clone(),
+            reporters: reporters.clone(),
+            direct: DirectCalls::to(pool),
+            paused: pauses.subscribe(),
+            intervals,
+            consumers: scopes.iter().map(|scope| ConsumerWatch::new(scope, intervals.retrying)).collect(),
+        }
+    }
+
+    async fn sample(&mut self) -> Result<(), Failure> {
+        let reporters = self.reporters.active();
+        for consumer in &mut self.consumers {
+            let mut ran_at = None;
+            for reporter in reporters.iter().filter(|reporter| reporter.consumer() == consumer.name) {
+                reporter.check_recovery(&self.pool, consumer.id, self.intervals.retrying).await?;
+                ran_at = ran_at.max(reporter.held_ran_at());
+            }
+            let is_paused = self.paused.borrow().contains_key(consumer.name);
+            consumer.sample(&self.pool, ran_at, is_paused).await?;
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self) {
+        let patience = self.intervals.retrying;
+        let mut problems = self.direct.evaluate(patience);
+        problems.extend(self.reporters.active().iter().flat_map(|reporter| reporter.evaluate(patience)));
+        let mut warnings = Vec::new();
+        let report = self.health.report();
+        let awaiting =
+            report.problems.iter().find(|problem| matches!(problem, Problem::AwaitingBroker { .. }));
+        for consumer in &mut self.consumers {
+            consumer.awaiting_broker.set(awaiting);
+            consumer.unfinished.set(consumer.problem.as_ref());
+            problems.extend(consumer.problem.clone());
+            warnings
+                .extend(consumer.has_long_gap.then_some(Warning::SequenceGap { consumer: consumer.name }));
+        }
+        self.health.update(|health| health.outcomes_evaluated(problems, warnings));
+    }
+}
+
+impl<DB: Store> MaintenanceTask for OutcomeMonitor<DB> {
+    const ACTIVITY: &'static str = "checking whether waiting messages finish";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        let sampled = self.sample().await;
+        self.publish();
+        Ok(sampled.map(|()| self.intervals.inspect)?)
+    }
+}
+
+impl ConsumerWatch {
+    fn new(&ConsumerScope { id, name, options, .. }: &ConsumerScope, patience: Duration) -> Self {
+        let labels = [Label::new("consumer", name)];
+        Self {
+            id,
+            name,
+            backlog: BacklogHealth::new(patience.into(), options.timeout.into()),
+            problem: None,
+            has_long_gap: false,
+            unfinished: ProblemGauge::new(name, "database", "backlog"),
+            awaiting_broker: ProblemGauge::new(name, "", "awaiting_broker"),
+            waiting: names::WAITING_MESSAGES.gauge(&labels),
+            age: names::WAITING_AGE.gauge(&labels),
+            gap_age: names::GAP_AGE.gauge(&labels),
+        }
+    }
+
+    async fn sample<DB: Store>(
+        &mut self,
+        pool: &Pool<DB>,
+        ran_at: Option<Millis>,
+        is_paused: bool,
+    ) -> Result<(), Failure> {
+        let sample = waiting::sample(pool, self.id).await?;
+        let seconds = |age: Option<i64>| age.and_then(|age| u32::try_from(age).ok()).unwrap_or(0);
+        self.waiting.set(u32::try_from(sample.backlog.waiting).unwrap_or(u32::MAX));
+        self.age.set(seconds(sample.age));
+        self.gap_age.set(seconds(sample.gap_age));
+        self.has_long_gap = sample.gap_age.is_some_and(is_long_gap);
+
+        // Nothing is due during a pause.
+        let backlog = if is_paused { BacklogSample::default() } else { sample.backlog };
+        let applied = if backlog.obstructed > 0 { last_applied(pool, self.id).await? } else { None };
+        let fault = self.backlog.sampled(now(), backlog, ran_at, applied.map(|[_, latest]| latest));
+        self.problem = fault.map(|fault| Problem::Backlog {
+            consumer: self.name,
+            reason: match fault {
+                BacklogFault::Stalled => "messages are due, but none finishes; look for a call that hangs",
+                BacklogFault::Obstructed => {
+                    "new messages only queue up behind failed ones; see `handstamp dlq list`"
+                }
+                BacklogFault::Outpaced => {
+                    "blocked keys receive messages faster than the handler applies them"
+                }
+            }
+            .to_owned(),
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! A consumer of a starting worker, and its registration.
+
+use std::sync::Arc;
+
+use sqlx::Pool;
+use tokio::sync::watch;
+use tracing::info;
+
+use super::config::WorkerConfig;
+use crate::startup;
+use handstamp_inbox::apply::{Consumer, banner};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_ops::tasks::ConsumerScope;
+
+pub(super) type ScopeSender = watch::Sender<Vec<ConsumerScope>>;
+
+/// A handler with the names of its sources.
+pub(super) struct WorkerConsumer<DB: Store> {
+    pub(super) handler: Arc<Consumer<DB>>,
+    /// How many of its stored messages may run concurrently.
+    pub(super) workers: usize,
+    pub(super) queues: Vec<String>,
+    /// Its Kafka group, if it reads Kafka.
+    pub(super) group: Option<Arc<str>>,
+    /// The topics that it names without a pattern.
+    topics: Vec<Arc<str>>,
+}
+
+impl<DB: Store> WorkerConsumer<DB> {
+    pub(super) fn all(config: &WorkerConfig<DB>) -> Arc<[Self]> {
+        let describe = |(handler, workers): (Arc<Consumer<DB>>, usize)| {
+            let queues = config.queues.iter().filter(|(reader, _)| reader.name() == handler.name());
+            let queues = queues.map(|(_, source)| source.name()).collect();
+            #[cfg(feature = "kafka")]
+            let (group, topics) = config.log.named_topics(handler.name());
+            #[cfg(not(feature = "kafka"))]
+            let (group, topics) = Default::default();
+            Self { handler, workers, queues, group, topics }
+        };
+        config.distinct_consumers().into_iter().map(describe).collect()
+    }
+
+    pub(super) fn reads_broker(&self) -> bool {
+        self.group.is_some() || !self.queues.is_empty()
+    }
+
+    /// Returns its id once it is registered.
+    pub(super) fn id(&self, scopes: &ScopeSender) -> Option<ConsumerId> {
+        scopes.borrow().iter().find(|scope| scope.name == self.handler.name()).map(|scope| scope.id)
+    }
+
+    /// Registers it, unless that was done together with its topics, and logs its options.
+    pub(super) async fn register(
+        &self,
+        pool: &Pool<DB>,
+        scopes: &ScopeSender,
+    ) -> Result<ConsumerId, Failure> {
+        let handler = &self.handler;
+        let queues: Vec<_> = self.queues.iter().map(String::as_str).collect();
+        let id = match self.id(scopes).filter(|_| self.group.is_some()) {
+            Some(id) => id,
+            None => {
+                startup::register(pool, handler, &handler.registration(None, &[]), &queues, scopes).await?
+            }
+        };
+        for line in
+            banner::lines(&handler.registration(None, &queues), &handler.options(), &DB::tables(), false)
+        {
+            info!("{line}");
+        }
+        if self.group.is_none() && !queues.is_empty() {
+            startup::warn_of_unread_topics(pool, handler.name()).await?;
+        }
+        Ok(id)
+    }
+
+    /// Registers it as far as its held messages need, without a broker.
+    pub(super) async fn register_provisionally(
+        &self,
+        pool: &Pool<DB>,
+        scopes: &ScopeSender,
+    ) -> Result<(), Failure> {
+        let queues: Vec<_> = self.queues.iter().map(String::as_str).collect();
+        let topics: Vec<_> = self.topics.iter().map(|topic| &**topic).collect();
+        let registration = self.handler.registration(self.group.as_deref(), &topics);
+        startup::register_provisionally(pool, &self.handler, &registration, &queues, scopes).await
+    }
+}

@@ -1,0 +1,218 @@
+//! Starts a worker's parts.
+//!
+//! No handler runs before all parts have passed their checks, unless startup has to wait for a broker. The work that
+//! needs only the database then starts without it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, watch};
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::brokers::{Brokers, OpenSources};
+use super::config::WorkerConfig;
+use super::consumer::{ScopeSender, WorkerConsumer};
+use super::tasks::Tasks;
+use crate::context::WorkerContext;
+use crate::error::WorkerError;
+use crate::notice::{Notice, Observers};
+use crate::queue::{self, HeldFeed, QueueMonitor};
+use crate::startup;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::Store;
+use handstamp_ops::outbox::OutboxRelay;
+use handstamp_ops::report::Reporters;
+use handstamp_ops::tasks::backlog::BacklogMonitor;
+use handstamp_ops::tasks::heartbeat::Heartbeat;
+use handstamp_ops::tasks::outbox_monitor::OutboxMonitor;
+use handstamp_ops::tasks::outcomes::OutcomeMonitor;
+use handstamp_ops::tasks::pauses::{PauseMonitor, Pauses};
+use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
+use handstamp_ops::{batching, names};
+
+pub(super) async fn start<DB: Store>(
+    mut config: WorkerConfig<DB>,
+    tasks: &mut Tasks,
+) -> Result<(), WorkerError> {
+    let (max_running, max_replays) = config.check()?;
+    let consumers = WorkerConsumer::all(&config);
+    startup::check_database(&config.pool).await?;
+    let batched: Vec<_> = consumers
+        .iter()
+        .map(|consumer| &consumer.handler)
+        .filter(|handler| {
+            handler.options().batch_size() > 1
+                && handler.options().lease.is_none()
+                && !handler.spec().has_hook
+        })
+        .map(|handler| handler.name())
+        .collect();
+    batching::check_row_security(&config.pool, &batched).await;
+    names::describe();
+    add_outbox(&mut config, tasks);
+    let ends = fetch_ends(&config);
+    let WorkerConfig { pool, health, intervals, .. } = config;
+    let observers = Observers::new(config.observers);
+    let context = Arc::new(WorkerContext {
+        pool: pool.clone(),
+        observers: observers.clone(),
+        health: health.clone(),
+        reporters: Reporters::new(&health),
+        pauses: Pauses::default(),
+        intervals,
+        max_running,
+        replay_slot: Semaphore::new(max_replays),
+        rescues: watch::Sender::default(),
+        waits_for_brokers: config.has_server,
+    });
+    let scopes = ScopeSender::default();
+    // A server can enqueue for these as soon as they are registered.
+    for consumer in consumers.iter().filter(|consumer| !consumer.reads_broker()) {
+        consumer.register(&pool, &scopes).await.map_err(WorkerError::startup)?;
+    }
+    let brokers = Brokers {
+        #[cfg(feature = "kafka")]
+        log: config.log,
+        queues: config.queues,
+    };
+    let mut startup = Startup { context, consumers, scopes, tasks, runs_held: false };
+    startup.start_drivers(brokers).await?;
+    let sweeps = SweeperConfig {
+        ends,
+        interval: config.sweep_every,
+        archive: config.archive,
+        observer: Box::new(move |consumer, event| observers.notify(&Notice::of_sweep(consumer, event))),
+        health,
+    };
+    startup.tasks.maintain(Sweeper::new(&pool, startup.scopes.subscribe(), sweeps));
+    tasks.start_maintenance();
+    Ok(())
+}
+
+fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, tasks: &mut Tasks) {
+    let publishes = config.has_outbox || config.consumers.iter().any(|consumer| consumer.publishes());
+    if publishes || !config.sinks.is_empty() {
+        tasks.maintain(OutboxMonitor::new(&config.pool, &config.health, config.intervals.inspect));
+    }
+    for (destination, sink) in config.sinks.drain(..) {
+        tasks.maintain(OutboxRelay::new(&config.pool, &destination, sink));
+    }
+    #[cfg(feature = "kafka")]
+    if let Some(kafka) = config.log.kafka.as_ref().filter(|_| publishes) {
+        let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(kafka));
+        tasks.maintain(OutboxRelay::new(&config.pool, handstamp_core::sink::KAFKA, sink));
+    }
+    // A server publishes while startup waits for a broker, so its events must already reach the others.
+    if config.has_server {
+        tasks.start_maintenance();
+    }
+}
+
+/// Returns how the sweeper fetches end offsets.
+#[cfg(feature = "kafka")]
+fn fetch_ends<DB: Store>(config: &WorkerConfig<DB>) -> Option<FetchEnds> {
+    let kafka = config.log.kafka.clone()?;
+    Some(Arc::new(move |partitions, topics| handstamp_kafka::ends(&kafka, partitions, topics)))
+}
+
+#[cfg(not(feature = "kafka"))]
+fn fetch_ends<DB: Store>(_: &WorkerConfig<DB>) -> Option<FetchEnds> {
+    None
+}
+
+struct Startup<'a, DB: Store> {
+    context: Arc<WorkerContext<DB>>,
+    consumers: Arc<[WorkerConsumer<DB>]>,
+    scopes: ScopeSender,
+    tasks: &'a mut Tasks,
+    /// Whether the drivers of held messages have started.
+    runs_held: bool,
+}
+
+impl<DB: Store> Startup<'_, DB> {
+    async fn start_drivers(&mut self, brokers: Brokers<DB>) -> Result<(), WorkerError> {
+        let mut open = OpenSources::new();
+        let connecting = brokers.connect(
+            Arc::clone(&self.context),
+            Arc::clone(&self.consumers),
+            self.scopes.clone(),
+            &mut open,
+        );
+        let mut result = tokio::select! {
+            connected = connecting => connected,
+            Err(failure) = self.work_without_brokers() => Err(WorkerError::startup(failure)),
+        };
+        if result.is_ok() && !self.runs_held {
+            result = self.start_held().await.map_err(WorkerError::startup);
+        }
+        if result.is_err() {
+            open.close().await;
+            return result;
+        }
+        for feed in open.queues {
+            self.tasks.maintain(QueueMonitor::new(&feed));
+            self.tasks.drive(|stopping| queue::run(feed, stopping));
+        }
+        // The Kafka supervisor reports that the worker runs, together with its groups.
+        #[cfg(feature = "kafka")]
+        if let Some(log) = open.log {
+            self.tasks.drive(|stopping| log.run(stopping));
+            return Ok(());
+        }
+        self.context.health.update(|health| health.running([]));
+        Ok(())
+    }
+
+    /// Starts the held messages once startup waits for a broker. Completes only if a consumer is refused.
+    async fn work_without_brokers(&mut self) -> Result<Infallible, Failure> {
+        // A starting worker serves only while it waits.
+        while !self.context.health.is_serving() {
+            sleep(self.context.intervals.stored_poll).await;
+        }
+        while let Err(failure) = self.start_held().await {
+            if !failure.is_retryable() {
+                return Err(failure);
+            }
+            warn!("failed to start the work that needs no broker; retrying: {failure}");
+            sleep(self.context.intervals.inspect).await;
+        }
+        self.tasks.start_maintenance();
+        std::future::pending().await
+    }
+
+    /// Starts the drivers of held messages, and adds the tasks that need only the database. If it fails or is
+    /// cancelled, it has started nothing.
+    async fn start_held(&mut self) -> Result<(), Failure> {
+        let Self { context, consumers, scopes, tasks, .. } = self;
+        let WorkerContext { pool, pauses, health, reporters, intervals, .. } = &**context;
+        for consumer in consumers.iter() {
+            if consumer.id(scopes).is_none() {
+                consumer.register_provisionally(pool, scopes).await?;
+            }
+        }
+        let registered = scopes.borrow().clone();
+        // Read the pauses first, so that a restart processes no message of a paused consumer.
+        let mut monitor = PauseMonitor::new(pool, pauses, &registered, health, intervals.replay_poll);
+        monitor.refresh().await?;
+        tasks.maintain(monitor);
+
+        for (consumer, id) in consumers.iter().filter_map(|consumer| Some((consumer, consumer.id(scopes)?))) {
+            let held = HeldFeed::new(context, Arc::clone(&consumer.handler), id, consumer.workers);
+            tasks.drive(|stopping| queue::run(held, stopping));
+        }
+        let mut heartbeat =
+            Heartbeat::new(pool, scopes.subscribe(), health, reporters.clone(), intervals.inspect);
+        heartbeat.probes_database = !consumers.iter().any(WorkerConsumer::reads_broker);
+        tasks.maintain(heartbeat);
+        let stores = |name: &str| {
+            consumers.iter().any(|consumer| {
+                consumer.handler.name() == name && (consumer.workers > 0 || !consumer.queues.is_empty())
+            })
+        };
+        tasks.maintain(BacklogMonitor::new(pool, &registered, stores, *intervals));
+        tasks.maintain(OutcomeMonitor::new(pool, &registered, health, reporters, pauses, *intervals));
+        self.runs_held = true;
+        Ok(())
+    }
+}
