@@ -13,7 +13,7 @@ pub(crate) enum ConsumerState {
     Stopped,
     /// An operator or the park limit has paused it.
     Paused,
-    /// A worker runs and reports a problem.
+    /// A process reports a problem, or due messages have no worker.
     Degraded,
     /// The consumer has a group, but its workers send no heartbeats.
     Unknown,

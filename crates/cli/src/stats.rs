@@ -14,7 +14,6 @@ use handstamp_core::duration;
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::retention::{self, Window};
-use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer, ConsumerId};
 use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
 use handstamp_inbox::store::leases::{self, AbandonedCall};
@@ -23,6 +22,8 @@ use handstamp_inbox::store::progress::{self, Listed};
 use handstamp_inbox::store::queues::{self, Queue};
 use handstamp_inbox::store::retention::SweepRecord;
 use handstamp_inbox::store::sweep::ProcessedAt;
+use handstamp_inbox::store::waiting::{self, WaitingMessages};
+use handstamp_inbox::store::{Store, heartbeats};
 use handstamp_kafka::Kafka;
 
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
@@ -53,6 +54,9 @@ pub(super) struct StatsReport {
     /// The progress rows, each with Kafka's view if it was fetched.
     pub(super) progress: Vec<(Listed, Option<KafkaView>)>,
     pub(super) queues: Vec<Queue>,
+    pub(super) waiting: WaitingMessages,
+    /// The problems of its webhooks and `apply` calls.
+    pub(super) direct_problems: Vec<String>,
 }
 
 /// Loads the progress of one consumer or all of them. Also returns the error if the Kafka lookup failed.
@@ -92,6 +96,8 @@ pub(super) async fn progress<DB: Store>(
         record: SweepRecord::default(),
         calls: Vec::new(),
         queues: Vec::new(),
+        waiting: WaitingMessages::default(),
+        direct_problems: Vec::new(),
         progress: progress.remove(&name).unwrap_or_default(),
         consumer: name,
     });
@@ -112,7 +118,7 @@ pub(super) async fn sources<DB: Store>(
     Ok((reports, error))
 }
 
-/// Like `sources`, but also loads table counts and abandoned calls.
+/// Like `sources`, but also loads table counts, waiting messages, abandoned calls and failing direct calls.
 pub(super) async fn collect<DB: Store>(
     pool: &Pool<DB>,
     kafka: Option<Kafka>,
@@ -121,7 +127,11 @@ pub(super) async fn collect<DB: Store>(
     let (mut reports, error) = sources(pool, kafka, consumer).await?;
     let calls = leases::abandoned(pool).await?;
     let mut inbox = inbox_stats(pool, SAMPLE_PAGES).await?;
+    let direct = heartbeats::direct(pool).await?;
     for report in &mut reports {
+        let own = direct.iter().filter(|heartbeat| heartbeat.consumer == report.id);
+        report.direct_problems = own.flat_map(|heartbeat| heartbeat.status.problems.clone()).collect();
+        report.waiting = waiting::sample(pool, report.id).await?;
         report.counts = inbox.consumers.remove(&report.id).unwrap_or_default();
         report.counted = inbox.counted;
         report.calls = calls.iter().filter(|call| call.consumer == report.consumer).cloned().collect();
@@ -191,7 +201,19 @@ impl StatsReport {
         if self.counted { self.counts.oldest } else { self.record.oldest }
     }
 
-    /// Returns the total lag, or `None` if any partition's lag is unknown.
+    /// Adds the messages that wait in queues and in the database to the lag in Kafka. If a broker's part is unknown,
+    /// returns the rest, unless that is 0.
+    pub(super) fn total_lag(&self, kafka: Option<i64>) -> Option<i64> {
+        let queues = self.queues.iter().map(|queue| queue.backlog.and_then(|count| count.try_into().ok()));
+        let brokers: Vec<_> = queues.chain((!self.progress.is_empty()).then_some(kafka)).collect();
+        let total = brokers
+            .iter()
+            .flatten()
+            .fold(self.counts.waiting.cast_signed(), |sum, lag| sum.saturating_add(*lag));
+        (total > 0 || (!brokers.is_empty() && !brokers.contains(&None))).then_some(total)
+    }
+
+    /// Returns the lag in Kafka, or `None` if any partition's lag is unknown.
     pub(super) fn lag(&self) -> Option<i64> {
         self.progress.iter().map(|(row, view)| view.as_ref()?.lag(row)).sum()
     }
@@ -215,7 +237,7 @@ impl StatsReport {
                 0 => outbox.pending.to_string(),
                 refused => format!("{} ({refused} refused)", outbox.pending),
             },
-            self.lag().filter(|_| !self.progress.is_empty()).map_or_else(none, |lag| lag.to_string()),
+            self.total_lag(self.lag()).map_or_else(none, |lag| lag.to_string()),
         ]
     }
 
@@ -239,6 +261,8 @@ impl StatsReport {
             "forgotten_before": self.record.forgotten_before.map(time),
             "swept_at": self.record.swept_at.map(time),
             "stored_messages": self.counts.stored,
+            "waiting_messages": self.counts.waiting,
+            "waiting_age_seconds": self.waiting.age,
             "open_dead_letters": self.counts.letters,
             "retrying_dead_letters": self.counts.retrying,
             "blocked_order_keys": self.counts.blocked,

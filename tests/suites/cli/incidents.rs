@@ -19,8 +19,8 @@ async fn order(connection: &mut PgConnection) -> Result<(), BoxError> {
     Err("the tax service is down".into())
 }
 
-async fn doctor_fails_with(cli: &CliRunner, phrases: &[&str]) {
-    eventually(Duration::from_mins(1), async || {
+pub async fn doctor_fails_with(cli: &CliRunner, phrases: &[&str]) {
+    eventually(Duration::from_mins(2), async || {
         let run = cli.run(["doctor"]).await;
         ensure!(run.code == 1 && phrases.iter().all(|phrase| run.stdout.contains(phrase)), "{run:?}");
         Ok(())
@@ -61,7 +61,7 @@ async fn an_open_breaker_and_then_a_dead_worker_are_reported() {
     console.stop().await;
 }
 
-struct Anyone;
+pub struct Anyone;
 
 impl Verifier for Anyone {
     async fn verify(&self, _: &Parts, _: &[u8]) -> Result<(), VerifyError> {

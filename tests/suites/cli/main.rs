@@ -16,6 +16,7 @@ mod incidents;
 mod keys;
 mod migrate;
 mod outbox;
+mod outcomes;
 mod progress;
 mod prune;
 mod publish;

@@ -30,6 +30,7 @@ pub(crate) fn evaluate(
     [pause.or_else(|| workers(consumer, heartbeats, progress_age)), dead_letters(stats)]
         .into_iter()
         .flatten()
+        .chain(super::outcomes::evaluate(stats, heartbeats))
         .collect()
 }
 

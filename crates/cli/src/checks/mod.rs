@@ -5,6 +5,7 @@ mod finding;
 pub(crate) mod halted;
 pub(crate) mod kafka;
 pub(crate) mod outbox;
+pub(crate) mod outcomes;
 mod postgres;
 pub(crate) mod queues;
 mod replication;

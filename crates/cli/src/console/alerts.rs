@@ -74,7 +74,7 @@ pub(super) fn collect(
         alerts.extend(state(snapshot, now));
         alerts.extend(worker_reports(snapshot));
         alerts.extend(snapshot.outbox.iter().filter_map(|backlog| outbox(backlog, now)));
-        alerts.extend(queues(snapshot, now));
+        alerts.extend(findings(snapshot, now));
         alerts.extend(dead_letters(snapshot));
         alerts.extend(abandoned_calls(snapshot));
     }
@@ -160,8 +160,10 @@ fn worker_reports(snapshot: &ConsumerSnapshot) -> Vec<Alert> {
         .collect()
 }
 
-fn queues(snapshot: &ConsumerSnapshot, now: i64) -> impl Iterator<Item = Alert> {
-    checks::queues::evaluate(&snapshot.stats, &[], now).into_iter().filter_map(|finding| {
+/// Returns the alerts that `doctor` has as findings.
+fn findings(snapshot: &ConsumerSnapshot, now: i64) -> impl Iterator<Item = Alert> {
+    let outcomes = checks::outcomes::evaluate(&snapshot.stats, &snapshot.heartbeats);
+    checks::queues::evaluate(&snapshot.stats, &[], now).into_iter().chain(outcomes).filter_map(|finding| {
         let advice = prose(&format!("Impact: {}. {}.", finding.meaning, finding.remedy?));
         let alert = if finding.severity == checks::Severity::Danger { Alert::error } else { Alert::warning };
         Some(alert(one_line(&finding.subject.replace('`', ""), TEXT_WIDTH), advice))

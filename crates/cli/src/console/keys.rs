@@ -9,7 +9,7 @@ use sqlx::Pool;
 use super::context::SharedContext;
 use super::layout::Page;
 use super::letters::consumer_select;
-use crate::dlq::state;
+use crate::dlq::LetterStates;
 use crate::keys::{KeyEncoding, stored};
 use crate::utc::utc;
 use handstamp_inbox::failure::Failure;
@@ -41,10 +41,11 @@ pub(super) async fn show<DB: Store>(
     Query(query): Query<KeyQuery>,
 ) -> Result<Page, Page> {
     let consumers = consumers::list(&context.pool).await?;
+    let states = LetterStates::load(&context.pool).await?;
     let mut results = Vec::new();
     for consumer in &consumers {
         if !query.key.is_empty() && (query.consumer.is_empty() || query.consumer == consumer.name) {
-            results.push((consumer, look_up(&context.pool, consumer, &query).await?));
+            results.push((consumer, look_up(&context.pool, consumer, &query, &states).await?));
         }
     }
     let body = html! {
@@ -76,6 +77,7 @@ async fn look_up<DB: Store>(
     pool: &Pool<DB>,
     consumer: &Consumer,
     query: &KeyQuery,
+    states: &LetterStates,
 ) -> Result<Markup, Failure> {
     let (definition, _) = days::split(&consumer.key_definition);
     let key = match stored(definition, &query.key, KeyEncoding::from_str(&query.format, true).ok()) {
@@ -95,7 +97,7 @@ async fn look_up<DB: Store>(
             @if let Some(at) = pruned_before { " Keys from before " (utc(at.unix())) " have been pruned." }
         }
         @for letter in &known.letters {
-            div { a href={ "/letters/" (letter.id) } { "Dead letter " (letter.id) } ": " (letter.reason) ", " (state(letter)) }
+            div { a href={ "/letters/" (letter.id) } { "Dead letter " (letter.id) } ": " (letter.reason) ", " (states.describe(letter)) }
         }
     })
 }

@@ -9,7 +9,7 @@ use super::actions::unlock_form;
 use super::context::SharedContext;
 use super::format::{count, url};
 use super::layout::Page;
-use crate::dlq::{event_key, origin, state};
+use crate::dlq::{LetterStates, event_key, origin};
 use crate::printable::printable;
 use crate::utc::utc;
 use handstamp_inbox::failure::FailureKind;
@@ -27,6 +27,7 @@ pub(super) async fn show<DB: Store>(
         FailureKind::Configuration => Page::error(StatusCode::NOT_FOUND, &failure.to_string()),
         _ => failure.into(),
     })?;
+    let states = LetterStates::load(&context.pool).await?;
     let permission = context.permission(&headers);
     let title = format!("Dead letter {id} of {}", letter.consumer);
     let body = html! {
@@ -41,7 +42,7 @@ pub(super) async fn show<DB: Store>(
             }
         }
         dl.card {
-            dt { "State" } dd { (state(&letter)) }
+            dt { "State" } dd { (states.describe(&letter)) }
             dt { "Source" } dd { (origin(&letter)) }
             dt { "Reason" } dd { (letter.reason) }
             dt { "Parked" } dd { (utc(letter.parked_at)) }

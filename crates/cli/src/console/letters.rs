@@ -11,7 +11,7 @@ use super::context::SharedContext;
 use super::format::{count, number, short_event_key, short_key};
 use super::grouping::group;
 use super::layout::Page;
-use crate::dlq::{event_key, origin, state};
+use crate::dlq::{LetterStates, event_key, origin};
 use crate::utc::utc;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
@@ -69,6 +69,7 @@ pub(super) async fn show<DB: Store>(
     let is_truncated = letters.len() == usize::from(MAX_LETTERS);
     letters.retain(|letter| query.matches(letter));
     let (groups, permission) = (group(&letters), context.permission(&headers));
+    let states = LetterStates::load(&context.pool).await?;
     let can_write = permission == Permission::Write;
     let body = html! {
         h1 { "Dead letters" }
@@ -102,8 +103,8 @@ pub(super) async fn show<DB: Store>(
                     }
                     @if can_write { (replay_form("Replay", group.letters.iter().copied())) }
                 }
-                (table(preview))
-                @if !rest.is_empty() { details { summary { (rest.len()) " more" } (table(rest)) } }
+                (table(preview, &states))
+                @if !rest.is_empty() { details { summary { (rest.len()) " more" } (table(rest, &states)) } }
             }
         }
     };
@@ -139,7 +140,7 @@ fn replay_form<'a>(label: &str, letters: impl Iterator<Item = &'a DeadLetter>) -
     }
 }
 
-fn table(letters: &[&DeadLetter]) -> Markup {
+fn table(letters: &[&DeadLetter], states: &LetterStates) -> Markup {
     html! {
         div.scroll { table.letters {
             thead { tr { @for name in ["ID", "Event key", "Message key", "Source", "Parked", "State"] { th { (name) } } } }
@@ -149,7 +150,7 @@ fn table(letters: &[&DeadLetter]) -> Markup {
                 td { (short_key(letter.message_key.as_deref())) }
                 td { (origin(letter)) }
                 td { (utc(letter.parked_at)) }
-                td { (state(letter)) }
+                td { (states.describe(letter)) }
             } } }
         } }
     }

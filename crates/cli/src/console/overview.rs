@@ -84,8 +84,8 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
                 @let name = &snapshot.consumer.name;
                 td { a href={ "#consumer-" (snapshot.consumer.id.0) } { (name) } }
                 td { (snapshot.state) " " span.muted { (snapshot.reason) } }
-                td.number { @if let Some(age) = snapshot.lag.age { (duration::approximate(age)) } @else { "–" } }
-                (cell(snapshot.lag.total()))
+                td.number { @if let Some(age) = snapshot.lag.age.max(snapshot.stats.waiting.age) { (duration::approximate(age)) } @else { "–" } }
+                (cell(snapshot.stats.total_lag(snapshot.lag.total())))
                 (cell(snapshot.totals().map(|totals| totals.applied)))
                 (cell(snapshot.totals().map(|totals| totals.duplicates)))
                 @for (path, total) in [("/letters", snapshot.dead_letters()), ("/outbox", snapshot.unpublished())] {

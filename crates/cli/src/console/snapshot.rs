@@ -5,6 +5,7 @@ use std::ops::Add;
 use super::chart::TimeRange;
 use super::context::ConsoleContext;
 use super::lag::ConsumerLag;
+use crate::checks::{self, Severity};
 use crate::consumer_state::ConsumerState;
 use crate::stats::{self, StatsReport};
 use handstamp_inbox::failure::Failure;
@@ -75,6 +76,9 @@ pub(super) async fn load<DB: Store>(
         let halted: Vec<_> = halted.extract_if(.., |halt| halt.consumer == consumer.name).collect();
         let progress_age = report.progress.iter().map(|(row, _)| now - row.updated_at).min();
         let (state, reason) = ConsumerState::evaluate(consumer, &heartbeats, halted.len(), progress_age);
+        let findings = checks::outcomes::evaluate(&report, &heartbeats);
+        let is_degraded = findings.iter().any(|finding| finding.severity == Severity::Danger);
+        let state = if is_degraded { state.min(ConsumerState::Degraded) } else { state };
         snapshots.push(ConsumerSnapshot {
             consumer: consumer.clone(),
             state: if paused.contains_key(&consumer.id) { state.min(ConsumerState::Paused) } else { state },

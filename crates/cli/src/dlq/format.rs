@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use super::LetterStates;
 use crate::printable::one_line;
 use crate::utc::utc;
 use handstamp_core::key::Kind;
@@ -20,17 +21,6 @@ pub(crate) fn origin(letter: &DeadLetter) -> String {
     parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
 }
 
-/// Returns a dead letter's state for display.
-pub(crate) fn state(letter: &DeadLetter) -> String {
-    match (letter.closed_at, letter.retry_at()) {
-        (Some(_), _) => letter.outcome.as_deref().unwrap_or("closed").to_owned(),
-        (None, Some(at)) => format!("will be retried at {}", utc(at)),
-        (None, None) if letter.replay_at.is_some() => "to be replayed".to_owned(),
-        (None, None) if letter.needs_operator() => "needs you".to_owned(),
-        (None, None) => "waits for an earlier message".to_owned(),
-    }
-}
-
 /// Formats a stored key like the `processed_messages` view: UUIDs and text as they are, other keys in hexadecimal.
 pub(crate) fn event_key(stored: &[u8]) -> String {
     const UUID: u8 = Kind::Uuid as u8;
@@ -44,7 +34,7 @@ pub(crate) fn event_key(stored: &[u8]) -> String {
 }
 
 /// Returns a dead letter's summary as a JSON object.
-pub(crate) fn document(letter: &DeadLetter) -> Value {
+pub(crate) fn document(letter: &DeadLetter, states: &LetterStates) -> Value {
     json!({
         "id": letter.id,
         "consumer": letter.consumer,
@@ -61,7 +51,7 @@ pub(crate) fn document(letter: &DeadLetter) -> Value {
         "outcome": letter.outcome,
         "replay_at": letter.replay_at.map(utc),
         "retry_at": letter.retry_at().map(utc),
-        "needs_operator": letter.needs_operator(),
+        "needs_operator": states.needs_operator(letter),
         "replays": letter.replays,
         "replay_error": letter.replay_error,
         "relay_error": letter.relay_error,

@@ -1,7 +1,8 @@
 use clap::Args;
 use sqlx::Pool;
 
-use super::format::{document, origin, state};
+use super::LetterStates;
+use super::format::{document, origin};
 use crate::error::CliError;
 use crate::printable::one_line;
 use crate::utc::utc;
@@ -52,8 +53,9 @@ impl database::Command for List {
         let shown = usize::try_from(self.limit).unwrap_or(usize::MAX);
         let more = letters.len() > shown;
         letters.truncate(shown);
+        let states = LetterStates::load(pool).await?;
         if self.json {
-            return output::json(&letters.iter().map(document).collect::<Vec<_>>());
+            return output::json(&letters.iter().map(|letter| document(letter, &states)).collect::<Vec<_>>());
         }
         let mut table =
             output::table(["id", "consumer", "reason", "from", "attempts", "parked", "state", "error"]);
@@ -65,7 +67,7 @@ impl database::Command for List {
                 origin(letter),
                 letter.attempts.to_string(),
                 utc(letter.parked_at),
-                state(letter),
+                states.describe(letter),
                 one_line(&letter.error, ERROR_WIDTH),
             ]);
         }

@@ -5,10 +5,12 @@ mod list;
 mod replay;
 mod selection;
 mod show;
+mod state;
 
 use clap::Subcommand;
 
-pub(super) use self::format::{document, event_key, origin, state};
+pub(super) use self::format::{document, event_key, origin};
+pub(super) use self::state::LetterStates;
 
 use super::database::Database;
 use super::error::CliError;

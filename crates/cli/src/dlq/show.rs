@@ -2,7 +2,8 @@ use clap::Args;
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use super::format::{document, event_key, origin, state};
+use super::LetterStates;
+use super::format::{document, event_key, origin};
 use crate::details::Details;
 use crate::error::CliError;
 use crate::printable::{lossless, lossless_headers};
@@ -28,12 +29,17 @@ pub(crate) struct Show {
 impl database::Command for Show {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let letter = dead_letters::show(pool, self.id).await?;
-        if self.json { output::json(&full_document(&letter)) } else { output::text(page(&letter, self.full)) }
+        let states = LetterStates::load(pool).await?;
+        if self.json {
+            output::json(&full_document(&letter, &states))
+        } else {
+            output::text(page(&letter, &states, self.full))
+        }
     }
 }
 
-fn page(letter: &DeadLetter, full: bool) -> String {
-    let title = format!("dead letter {} of `{}`, {}", letter.id, letter.consumer, state(letter));
+fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {
+    let title = format!("dead letter {} of `{}`, {}", letter.id, letter.consumer, states.describe(letter));
     let mut details = Details::new(title, full);
     details.field("from", origin(letter));
     if let Some(id) = &letter.message_id {
@@ -65,8 +71,8 @@ fn page(letter: &DeadLetter, full: bool) -> String {
 }
 
 /// Returns the JSON summary with the message's keys, headers, payload and timestamp added.
-fn full_document(letter: &DeadLetter) -> Value {
-    let mut document = document(letter);
+fn full_document(letter: &DeadLetter, states: &LetterStates) -> Value {
+    let mut document = document(letter, states);
     document["event_key"] = json!(letter.event_key.as_deref().map(event_key));
     document["message_key"] = json!(letter.message_key.as_deref().map(lossless));
     document["headers"] = lossless_headers(&letter.headers);

@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use sqlx::Pool;
 
 use super::{KeyArgs, ResolvedKey};
-use crate::dlq::{self, origin, state};
+use crate::dlq::{self, LetterStates, origin};
 use crate::error::CliError;
 use crate::utc::utc;
 use crate::{database, output};
@@ -33,8 +33,9 @@ impl database::Command for Seen {
         let record = retention::record(pool, resolved.consumer.id).await?;
         let pruned_before = record.and_then(|record| record.forgotten_before);
         let ResolvedKey { consumer, name, .. } = &resolved;
+        let states = LetterStates::load(pool).await?;
         if self.json {
-            output::json(&document(&resolved, &status, pruned_before))?;
+            output::json(&document(&resolved, &status, &states, pruned_before))?;
         } else {
             if let Some(at) = status.processed_at {
                 output::text(format_args!(
@@ -44,7 +45,7 @@ impl database::Command for Seen {
                 ))?;
             }
             for letter in &status.letters {
-                output::text(describe_letter(letter))?;
+                output::text(describe_letter(letter, &states))?;
             }
         }
         match status.processed_at {
@@ -54,14 +55,14 @@ impl database::Command for Seen {
     }
 }
 
-fn describe_letter(letter: &DeadLetter) -> String {
+fn describe_letter(letter: &DeadLetter, states: &LetterStates) -> String {
     format!(
         "dead letter {} ({}), from {}, parked {}, {}",
         letter.id,
         letter.reason,
         origin(letter),
         utc(letter.parked_at),
-        state(letter)
+        states.describe(letter)
     )
 }
 
@@ -81,7 +82,12 @@ fn describe_missing(
     format!("the inbox of `{}` does not contain key {name}: {why}", consumer.name)
 }
 
-fn document(resolved: &ResolvedKey, status: &KeyStatus, pruned_before: Option<ProcessedAt>) -> Value {
+fn document(
+    resolved: &ResolvedKey,
+    status: &KeyStatus,
+    states: &LetterStates,
+    pruned_before: Option<ProcessedAt>,
+) -> Value {
     let at = |at: ProcessedAt| utc(at.unix());
     json!({
         "consumer": resolved.consumer.name,
@@ -90,6 +96,6 @@ fn document(resolved: &ResolvedKey, status: &KeyStatus, pruned_before: Option<Pr
         "remembered": status.processed_at.is_some(),
         "since": status.processed_at.map(at),
         "forgotten_before": pruned_before.map(at),
-        "dead_letters": status.letters.iter().map(dlq::document).collect::<Vec<_>>(),
+        "dead_letters": status.letters.iter().map(|letter| dlq::document(letter, states)).collect::<Vec<_>>(),
     })
 }

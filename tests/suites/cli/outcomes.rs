@@ -1,0 +1,127 @@
+//! What `doctor` and the console say about work that no running worker reports.
+
+use axum::handler::Handler as _;
+use handstamp::testing::MemoryQueue;
+use handstamp::{
+    BoxError, Inbox, Kafka, Message, Outbox, Signature, Worker, apply, idempotent, reject, webhook,
+};
+use handstamp_ops::Intervals;
+use handstamp_tests::{PrivateKafka, TestTopic};
+use serde_json::json;
+use sqlx::{PgConnection, Postgres};
+
+use crate::both_databases::{Fixture, on_both, until};
+use crate::console_server::ConsoleServer;
+use crate::incidents::{Anyone, doctor_fails_with};
+use crate::runner::{CONSUMER, credit};
+
+#[idempotent(consumer = "payments", key = header("event_id"))]
+async fn pay(connection: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO payments (cents) VALUES (1)").execute(connection).await.map(drop)
+}
+
+fn event(id: &str) -> Message {
+    Message::builder().header("event_id", id).payload("{}").build()
+}
+
+#[tokio::test]
+async fn failing_webhooks_are_reported_without_a_worker() {
+    let fixture = Fixture::<Postgres>::new().await;
+    fixture.execute("CREATE TABLE payments (cent int)").await;
+    let endpoint = webhook::<pay>(&fixture.pool, Signature::custom(Anyone));
+    let post = async |id: u32| {
+        let request = axum::http::Request::post("/").header("event_id", id).body("{}".into()).unwrap();
+        endpoint.clone().call(request, ()).await.status()
+    };
+    for id in 0..5 {
+        assert!(post(id).await.is_server_error());
+    }
+    let console = ConsoleServer::start(&fixture.url, &[]).await;
+    doctor_fails_with(&fixture.cli, &["`payments` is degraded", "every message from webhook", "cents"]).await;
+    console.wait_for("/", &["1 problem", "payments Degraded", "every message from webhook"]).await;
+
+    fixture.execute("ALTER TABLE payments RENAME cent TO cents").await;
+    assert!(post(0).await.is_success());
+    apply::<pay>(&fixture.pool, &event("direct")).await.unwrap();
+    console.wait_for("/", &["No problems found", "payments No worker", "2 applied"]).await;
+    fixture.cli.run(["doctor"]).await.done();
+    console.stop().await;
+}
+
+#[tokio::test]
+async fn a_worker_that_waits_for_kafka_runs_its_jobs_and_is_reported() {
+    let fixture = Fixture::<Postgres>::new().await;
+    fixture.execute("CREATE TABLE payments (cents int)").await;
+    let kafka = PrivateKafka::launch().await;
+    let topic = TestTopic::on(kafka.brokers(), 1).await;
+    topic.produce(handstamp_tests::Record::new("{}").header("event_id", "record")).await;
+    kafka.pause().await;
+    let queue = MemoryQueue::new("credits");
+    queue.publish(&event("queued"));
+    let (stop, stopping) = tokio::sync::oneshot::channel();
+    let worker = Worker::builder(fixture.pool.clone())
+        .kafka(Kafka::new(kafka.brokers()))
+        .consume::<pay>(topic.name())
+        .consume_from::<credit>(queue.source())
+        .intervals(Intervals { inspect: std::time::Duration::from_secs(1), ..Intervals::default() })
+        .with_graceful_shutdown(async { stopping.await.unwrap() });
+    let health = worker.health();
+    let running = tokio::spawn(worker.run_with(async |shutdown| {
+        shutdown.await;
+        Ok::<_, BoxError>(())
+    }));
+    let payments = async || sqlx::query("SELECT FROM payments").fetch_all(&fixture.pool).await.unwrap().len();
+
+    doctor_fails_with(&fixture.cli, &["`payments` is degraded", CONSUMER, "the worker is waiting to start"])
+        .await;
+    Outbox::without_relay()
+        .enqueue(&mut *fixture.pool.acquire().await.unwrap(), "payments", &0)
+        .await
+        .unwrap();
+    until("the job runs", async || payments().await == 1).await;
+    assert!(health.is_serving() && !health.is_ready());
+
+    kafka.resume().await;
+    until("both brokers are read", async || payments().await == 2 && queue.is_empty()).await;
+    until("doctor passes", async || fixture.cli.run(["doctor"]).await.code == 0).await;
+    stop.send(()).unwrap();
+    running.await.unwrap().unwrap();
+}
+
+on_both! {
+    #[idempotent(consumer = "jobs", key = header("event_id"))]
+    async fn job(_: &mut Inbox<Db>) -> Result<(), BoxError> {
+        tokio::task::yield_now().await;
+        Err(reject("not now").into())
+    }
+
+    #[tokio::test]
+    async fn waits_that_nothing_will_end_need_the_operator() {
+        let fixture = Fixture::<Db>::new().await;
+        let cli = &fixture.cli;
+        for id in ["early", "dead", "follower"] {
+            apply::<job>(&fixture.pool, &event(id)).await.unwrap();
+        }
+        fixture.execute("
+            UPDATE handstamp.dead_letters SET reason = 'early' WHERE id = 1;
+            UPDATE handstamp.dead_letters SET order_key = payload WHERE id > 1;
+            UPDATE handstamp.dead_letters SET reason = 'stored', replay_at = LONG_AGO WHERE id = 3").await;
+        let report = cli.run(["doctor"]).await.stdout;
+        assert!(report.contains("2 dead letters"), "{report}");
+        assert!(!report.contains("no worker runs") && !report.contains("missing version"), "{report}");
+        assert_eq!(cli.json(["dlq", "show", "1", "--json"]).await["needs_operator"], json!(false));
+
+        fixture.execute("
+            UPDATE handstamp.dead_letters SET parked_at = LONG_AGO;
+            UPDATE handstamp.dead_letters SET replay_at = LONG_AGO WHERE id = 2").await;
+        doctor_fails_with(cli, &["2 waiting messages that no worker runs", "for a missing version"]).await;
+        for (id, state) in [("1", "needs you: a version is missing"), ("2", "needs you: no worker is running")] {
+            assert!(cli.run(["dlq", "show", id]).await.done().contains(state));
+            assert_eq!(cli.json(["dlq", "show", id, "--json"]).await["needs_operator"], json!(true));
+        }
+        assert_eq!(cli.json(["stats", "--json"]).await[0]["waiting_messages"], json!(2));
+        let console = ConsoleServer::start(&fixture.url, &[]).await;
+        console.wait_for("/", &["no worker runs", "jobs Degraded called by the application 1 h 2 "]).await;
+        console.stop().await;
+    }
+}
