@@ -183,6 +183,13 @@ tests:
                 Run `handstamp dlq list c`. It shows which dead letters will be retried automatically. Replay or drop
                 those that need you.
               runbook: docs/operations/runbook.md#handstampparked
+          - exp_labels: { severity: warning, consumer: other, topic: t }
+            exp_annotations:
+              summary: "other parked messages from t"
+              description: >-
+                Run `handstamp dlq list other`. It shows which dead letters will be retried automatically. Replay or drop
+                those that need you.
+              runbook: docs/operations/runbook.md#handstampparked
       - eval_time: 5m
         alertname: HandstampCollision
         exp_alerts: []
@@ -819,4 +826,86 @@ tests:
               runbook: docs/operations/runbook.md#handstampconsumerpaused
       - eval_time: 35m
         alertname: HandstampConsumerPaused
+        exp_alerts: []
+
+  - name: every webhook fails, and acknowledgements fail briefly
+    interval: 1m
+    input_series:
+      - series: 'handstamp_unhealthy{consumer="x", topic="webhook", problem="failing"}'
+        values: '0x10 1x20 0x10'
+      - series: 'handstamp_unhealthy{consumer="x", topic="q", problem="unacknowledged"}'
+        values: '0x16 1 1 0x22'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: HandstampUnhealthy
+        exp_alerts: []
+      - eval_time: 18m
+        alertname: HandstampUnhealthy
+        exp_alerts:
+          - exp_labels: { severity: critical, consumer: x, problem: failing }
+            exp_annotations:
+              summary: "x does not finish its work: failing"
+              description: >-
+                `handstamp doctor` and /readyz show the source and the error. Check the last deploy or migration, and
+                the broker's permissions.
+              runbook: docs/operations/runbook.md#handstampunhealthy
+      - eval_time: 35m
+        alertname: HandstampUnhealthy
+        exp_alerts: []
+
+  - name: a gap in a sequence stays open
+    interval: 1m
+    input_series:
+      - series: 'handstamp_sequence_gap_age_seconds{consumer="x"}'
+        values: '0+60x30 0x10'
+      - series: 'handstamp_sequence_gap_age_seconds{consumer="brief"}'
+        values: '30x40'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: HandstampSequenceGap
+        exp_alerts: []
+      - eval_time: 18m
+        alertname: HandstampSequenceGap
+        exp_alerts:
+          - exp_labels: { severity: warning, consumer: x }
+            exp_annotations:
+              summary: "x waits for a missing version"
+              description: >-
+                Run `handstamp dlq list x --reason early`. Republish or replay the missing event, or skip it with
+                `handstamp set-version`.
+              runbook: docs/operations/runbook.md#handstampsequencegap
+      - eval_time: 35m
+        alertname: HandstampSequenceGap
+        exp_alerts: []
+
+  - name: a stored message is parked, and so is the first message of a process
+    interval: 1m
+    input_series:
+      - series: 'handstamp_parked_messages_total{consumer="x", topic="database", reason="rejected"}'
+        values: '0x12 1x30'
+      - series: 'handstamp_parked_messages_total{consumer="x", topic="apply", reason="transaction_ended_by_handler"}'
+        values: '_x12 1x30'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: HandstampParked
+        exp_alerts: []
+      - eval_time: 18m
+        alertname: HandstampParked
+        exp_alerts:
+          - exp_labels: { severity: warning, consumer: x, topic: database }
+            exp_annotations:
+              summary: "x parked messages from database"
+              description: >-
+                Run `handstamp dlq list x`. It shows which dead letters will be retried automatically. Replay or drop
+                those that need you.
+              runbook: docs/operations/runbook.md#handstampparked
+          - exp_labels: { severity: warning, consumer: x, topic: apply }
+            exp_annotations:
+              summary: "x parked messages from apply"
+              description: >-
+                Run `handstamp dlq list x`. It shows which dead letters will be retried automatically. Replay or drop
+                those that need you.
+              runbook: docs/operations/runbook.md#handstampparked
+      - eval_time: 35m
+        alertname: HandstampParked
         exp_alerts: []

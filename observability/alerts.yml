@@ -79,8 +79,13 @@ groups:
             `handstamp dlq list {{ $labels.consumer }}`.
           runbook: docs/operations/runbook.md#handstampcollision
 
+      # The counter can rise before the first scrape, so a new series counts from zero.
       - alert: HandstampParked
-        expr: sum by (consumer, topic) (increase(handstamp_messages_total{disposition="parked"}[10m])) > 0
+        expr: |
+          sum by (consumer, topic) (
+            (handstamp_parked_messages_total unless handstamp_parked_messages_total offset 10m)
+            or increase(handstamp_parked_messages_total[10m])
+          ) > 0
         labels:
           severity: warning
         annotations:
@@ -102,7 +107,12 @@ groups:
           runbook: docs/operations/runbook.md#handstampretriesended
 
       - alert: HandstampCrashed
-        expr: sum by (consumer, topic) (increase(handstamp_parked_messages_total{reason="crashed"}[10m])) > 0
+        expr: |
+          sum by (consumer, topic) (
+            (handstamp_parked_messages_total{reason="crashed"}
+              unless handstamp_parked_messages_total{reason="crashed"} offset 10m)
+            or increase(handstamp_parked_messages_total{reason="crashed"}[10m])
+          ) > 0
         labels:
           severity: critical
         annotations:
@@ -420,3 +430,27 @@ groups:
             It does not resume by itself. /readyz shows the reason. Fix the cause, then run
             `handstamp consumers resume {{ $labels.consumer }}`.
           runbook: docs/operations/runbook.md#handstampconsumerpaused
+
+      - alert: HandstampUnhealthy
+        expr: max by (consumer, problem) (handstamp_unhealthy) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.consumer }} does not finish its work: {{ $labels.problem }}"
+          description: >-
+            `handstamp doctor` and /readyz show the source and the error. Check the last deploy or migration, and the
+            broker's permissions.
+          runbook: docs/operations/runbook.md#handstampunhealthy
+
+      - alert: HandstampSequenceGap
+        expr: max by (consumer) (handstamp_sequence_gap_age_seconds) >= 600
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.consumer }} waits for a missing version"
+          description: >-
+            Run `handstamp dlq list {{ $labels.consumer }} --reason early`. Republish or replay the missing event, or
+            skip it with `handstamp set-version`.
+          runbook: docs/operations/runbook.md#handstampsequencegap

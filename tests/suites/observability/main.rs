@@ -5,6 +5,7 @@ mod health;
 mod metric_values;
 mod no_broker;
 mod once;
+mod outcomes;
 mod queues;
 mod rules;
 mod service;

@@ -111,6 +111,8 @@ async fn exactly_the_listed_metrics_are_emitted() {
     unreachable().await;
     run_once(crate::health::refusal).await;
     run_once(crate::queues::sources).await;
+    run_once(crate::outcomes::unfinished).await;
+    run_once(crate::outcomes::overtaken).await;
     let listed: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();
     let ours = |name: &String| name.starts_with("handstamp");
     let emitted: BTreeSet<_> =
