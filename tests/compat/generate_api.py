@@ -26,6 +26,7 @@ EXEMPT = {
     r"|^pub \w+ handstamp::State<T>::": "hidden trait; src/attribute.rs checks State arguments",
     r"^pub (mod|use) handstamp_": "module of an inner crate",
     r"^impl.* handstamp_(inbox|kafka|ops)::[\w:]+(<[\w, ]+>)?$"
+    r"|::register<DB.*handstamp_inbox::store::"
     r"|^pub fn handstamp_ops::spans::": "internal item",
     r"^pub (type|(async )?fn) sqlx::(Postgres|Sqlite)::": "member of a hidden trait",
     r"::drop\(&mut self\)$": "a destructor cannot be called",
@@ -59,16 +60,22 @@ FEATURES = {
         "redis": r"handstamp::RedisStream",
         "sqs": r"handstamp::Sqs",
         "pubsub": r"handstamp::PubSub",
-        "nats": r"handstamp::Nats",
-        "share-groups": r"handstamp::ShareGroup",
-        "service-bus": r"handstamp::ServiceBus",
     },
+}
+FEATURES["66e19139"] = FEATURES["e0707f4"] | {
+    "sqs": r"handstamp::(Sqs|aws_)",
+    "pubsub": r"handstamp::(PubSub|google_cloud_auth)",
+    "nats": r"handstamp::Nats",
+    "share-groups": r"handstamp::ShareGroup",
+    "service-bus": r"handstamp::ServiceBus",
+    "sea-orm": r"handstamp::SeaOrmConnection",
 }
 
 # Public items whose re-export the list omits. src/queues.rs checks their members.
 UNLISTED = {
     "handstamp::sink": ["NewEvent", "Sent"],
     "handstamp::source": [
+        "Backlog",
         "Delivery",
         "Demand",
         "Settle",
@@ -92,7 +99,7 @@ REWRITES = [
     ),
     (r"(pub trait handstamp::Store): .*", r"\1: sqlx::Database"),
     (r"\balloc::", "std::"),
-    (r"core::future::future::", "core::future::"),
+    (r"core::future::(into_)?future::", "core::future::"),
     (r"core::iter::traits::\w+::", "core::iter::"),
     (r"core::ops::[a-z_]+::", "core::ops::"),
     (r"bytes::bytes::", "bytes::"),
@@ -105,7 +112,20 @@ REWRITES = [
     (r"aws_sdk_sqs::client::", "aws_sdk_sqs::"),
     (r"(?<=[< ])handstamp_sqs::\w+::SqsReceipt(?=[]>])", "Self::Receipt"),
     (r"axum_core::", "axum::"),
+    (r"sea_orm::(?:[a-z_]+::)+", "sea_orm::"),
+    (r"tokio::sync::mutex::MutexGuard<'_", "tokio::sync::MutexGuard<'s"),
+    (r"core::task::[a-z_]+::", "core::task::"),
+    (r"IntoFuturecore::", "IntoFuture: core::"),
     (r" for \(A\)", " for (A,)"),
+    # A function cannot elide these lifetimes, as an impl can.
+    (r"impl (core::convert::From)<&str>", r"impl<'a> \1<&'a str>"),
+    (r"SeaOrmConnection<'_", "SeaOrmConnection<'static"),
+    # Members do not inherit a where clause. src/attribute.rs checks SQLite.
+    (
+        r"impl<.*> (sea_orm::TransactionTrait for .*?)DB> where .*",
+        r"impl \1sqlx::Postgres>",
+    ),
+    (r"(::Transaction = )handstamp::SeaOrmConnection.*", r"\1Self"),
 ]
 
 
@@ -333,4 +353,6 @@ if __name__ == "__main__":
     for folder in (PACKAGE / "released").iterdir():
         recorded = (folder / "public-api.txt").read_text(encoding="utf-8")
         source = generate(folder.name, recorded)
-        (PACKAGE / f"src/api/{folder.name}.rs").write_text(source, encoding="utf-8")
+        # A module's name cannot start with a digit.
+        module = re.sub(r"^(?=\d)", "r", folder.name)
+        (PACKAGE / f"src/api/{module}.rs").write_text(source, encoding="utf-8")

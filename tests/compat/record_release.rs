@@ -27,6 +27,11 @@ async fn record_release() {
         if release >= Release::E0707f4 {
             consume_queues(release, &database).await;
         }
+        if release >= Release::R66e19139 {
+            hold_messages(release, &database).await;
+            run(Released(release).cli_on(&database, "consumers pause audits")).await;
+            run(Released(release).service(&database, &["announce"])).await;
+        }
         // No worker runs from here on, so replay requests, outbox rows and enqueued messages stay pending.
         operate_on_dead_letters(release, &database).await;
         apply_events(release, &database, dialect).await;
@@ -101,6 +106,46 @@ async fn consume_queues(release: Release, database: &Database) {
     broker.publish("transfers", &Event::crashing());
     run(command()).await;
     assert_eq!(database.column("crashes", "handstamp.crashes").await, ["1"]);
+}
+
+/// Leaves scheduled retries and rescued messages, from Kafka and from queues, with and without `order = key`.
+async fn hold_messages(release: Release, database: &Database) {
+    let (topic, broker) = (TestTopic::create(1).await, Broker::new());
+    // The third event overtakes the others by default. With `order = key`, the first one blocks them.
+    let events = |consumer| {
+        let id = |number| format!("{consumer}-{number}");
+        [Event::fragile(consumer, &id(1)), Event::fragile(consumer, &id(2)), Event::new(consumer, &id(3))]
+    };
+    for consumer in ["balances", "shipments"] {
+        topic.produce_all(events(consumer).map(|event| event.record().key("a"))).await;
+    }
+    topic.produce(Event::fragile("balances", "keyless").record()).await;
+    topic.produce(Event::fragile("quotes", "expired").record()).await;
+    for queue in ["deposits", "parcels"] {
+        for event in events(queue) {
+            broker.publish(queue, &event.queued("a"));
+        }
+        for event in [Event::postponed(queue, "rescued-1"), Event::new(queue, "rescued-2")] {
+            broker.publish(queue, &event.redelivered("b"));
+        }
+    }
+    let arguments = ["held-worker", topic.name(), broker.path()];
+    let worker = Server::start(during_outage(release, database, &arguments)).await;
+    wait_until_consumed(&topic, 1).await;
+    broker.wait_until_acknowledged().await;
+    let held = format!("dead_letters WHERE (source LIKE 'stream:%' OR topic = '{}')", topic.name());
+    for (rows, count) in [
+        (format!("{held} AND retrying_since IS NOT NULL AND replay_at IS NULL"), 1),
+        (format!("{held} AND reason = 'failed' AND replay_at IS NOT NULL AND replay_error IS NOT NULL"), 7),
+        (format!("{held} AND reason = 'blocked'"), 4),
+        (format!("{held} AND reason = 'stored'"), 4),
+        (format!("{held} AND reason = 'stored' AND attempts = 1"), 2),
+        ("queues WHERE bookmark IS NOT NULL".to_owned(), 2),
+    ] {
+        database.wait_for_count(&format!("handstamp.{rows}"), count).await;
+    }
+    worker.stop().await;
+    topic.delete().await;
 }
 
 async fn operate_on_dead_letters(release: Release, database: &Database) {

@@ -24,6 +24,8 @@ const PARTITIONS: i32 = 4;
 const LOAD: [(&str, usize); 3] = [("orders", 10), ("reports", 1), ("charges", 1)];
 /// The queue handler, which also publishes to the sink. It gets one new event per tick.
 const QUEUE: &str = "payments";
+/// How long an event of `held-worker` fails, if it does. It is parked meanwhile, and either version may retry it.
+const FAULT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(100);
 /// The producer pauses at this many unapplied events, so that a slow machine builds no backlog that it cannot drain.
 const MAX_BACKLOG: usize = 100;
@@ -34,6 +36,8 @@ struct Deployment {
     topic: TestTopic,
     /// `None` if the release has no queues.
     broker: Option<Broker>,
+    /// The topic of `held-worker`. `None` if the release has no scheduled retries.
+    held_topic: Option<TestTopic>,
 }
 
 mod every_event_is_applied_exactly_once {
@@ -45,8 +49,13 @@ async fn every_event_is_applied_exactly_once(release: Release) {
         database: Database::new(Dialect::Postgres).await,
         topic: TestTopic::create(PARTITIONS).await,
         broker: (release >= Release::E0707f4).then(Broker::new),
+        held_topic: if release >= Release::R66e19139 {
+            Some(TestTopic::create(PARTITIONS).await)
+        } else {
+            None
+        },
     };
-    let Deployment { database, topic, broker } = &deployment;
+    let Deployment { database, topic, broker, held_topic } = &deployment;
     let finished = Cell::new(false);
     let (events, workers) = tokio::join!(deployment.produce_until(&finished), async {
         let workers = deployment.upgrade(Released(release)).await;
@@ -61,6 +70,14 @@ async fn every_event_is_applied_exactly_once(release: Release) {
         let ids: BTreeSet<_> = broker.sent().iter().map(|event| event["event_id"].to_string()).collect();
         let payments = events.iter().filter(|event| event.consumer == QUEUE).count();
         assert_eq!(ids.len(), payments, "the sink must get one event id per payment");
+    }
+    if let Some(topic) = held_topic {
+        wait_until_consumed(topic, PARTITIONS).await;
+        database.wait_for_count("handstamp.dead_letters WHERE closed_at IS NULL", 0).await;
+        let retried = database.count("handstamp.dead_letters WHERE reason IN ('failed', 'blocked')").await;
+        println!("{retried} events were parked and retried");
+        assert!(retried > 0, "no event was parked");
+        assert_shipments_kept_their_order(database).await;
     }
     stop(workers).await;
 
@@ -81,6 +98,16 @@ async fn every_event_is_applied_exactly_once(release: Release) {
         0,
         "open dead letters"
     );
+}
+
+/// A key that one version blocked must also block the other version.
+async fn assert_shipments_kept_their_order(database: &Database) {
+    for key in 0..PARTITIONS {
+        let prefix = format!("shipments:{key}-");
+        let from = format!("applied WHERE idempotency_key LIKE '{prefix}%' ORDER BY id");
+        let applied = database.column("idempotency_key", &from).await;
+        assert!(!applied.is_empty() && applied.is_sorted(), "key {key} is out of order: {applied:?}");
+    }
 }
 
 async fn stop(workers: Vec<Server>) {
@@ -118,6 +145,9 @@ impl Deployment {
         let mut workers = vec![build.worker(&self.database, &self.topic).await];
         if let Some(broker) = &self.broker {
             workers.push(build.queue_worker(&self.database, broker).await);
+            if let Some(topic) = &self.held_topic {
+                workers.push(build.held_worker(&self.database, topic, broker).await);
+            }
         }
         workers
     }
@@ -146,6 +176,7 @@ impl Deployment {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut with_duplicates = false;
+        let mut tick = 0;
         while !finished.get() {
             ticks.tick().await;
             if events.len() >= self.database.count("applied").await + MAX_BACKLOG {
@@ -173,7 +204,29 @@ impl Deployment {
                 broker.publish(QUEUE, &event.queued("a"));
                 events.push(event);
             }
+            events.extend(self.produce_held(tick).await);
+            tick += 1;
         }
         events
+    }
+
+    /// Produces an event for one consumer of `held-worker` after another. Every seventh fails at first.
+    async fn produce_held(&self, tick: i32) -> Option<Event> {
+        let (topic, broker) = self.held_topic.as_ref().zip(self.broker.as_ref())?;
+        let (consumer, is_queue) = match tick % 4 {
+            0 => ("balances", false),
+            1 => ("shipments", false),
+            2 => ("deposits", true),
+            _ => ("parcels", true),
+        };
+        let fault = if tick % 7 == 0 { FAULT } else { Duration::ZERO };
+        let key = tick / 4 % PARTITIONS;
+        let event = Event::failing_for(consumer, &format!("{key}-{tick:06}"), fault);
+        if is_queue {
+            broker.publish(consumer, &event.queued(&key.to_string()));
+        } else {
+            topic.produce(event.record().key(key.to_string()).partition(key)).await;
+        }
+        Some(event)
     }
 }

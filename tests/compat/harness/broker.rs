@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::TIMEOUT;
 
 /// Each queue is named after the consumer that reads it.
-const QUEUES: [&str; 3] = ["payments", "transfers", "exports"];
+const QUEUES: [&str; 5] = ["payments", "transfers", "exports", "deposits", "parcels"];
 
 pub struct Broker {
     folder: TempDir,
@@ -49,6 +49,12 @@ impl Broker {
             Ok(())
         })
         .await;
+    }
+
+    /// Returns what the first worker to open a stream asked of it.
+    pub async fn demand(&self, stream: &str) -> Value {
+        let file = self.folder.path().join(format!("{stream}.demand"));
+        eventually(TIMEOUT, async || Ok(serde_json::from_slice(&fs::read(&file)?)?)).await
     }
 
     /// Returns the events that the sink acknowledged, in order.

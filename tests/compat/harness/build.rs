@@ -43,10 +43,15 @@ impl Build {
         command
     }
 
+    pub async fn cli_json(self, database: &Database, arguments: &str) -> Value {
+        let output = run(self.cli_on(database, &format!("{arguments} --json"))).await;
+        serde_json::from_str(&output).expect("JSON output")
+    }
+
     pub fn service(self, database: &Database, arguments: &[&str]) -> Command {
         let mut command = Command::new(match self {
             Self::Released(release) => release.tree().join("target/debug/compat-service"),
-            Self::Current => env!("CARGO_BIN_EXE_compat-service").into(),
+            Self::Current => handstamp_tests::binary("compat-service"),
         });
         command.args(arguments).env("DATABASE_URL", database.url()).env("COMPAT_BUILD", self.label());
         // Heartbeats store the host name, which must stay out of the committed dumps.
@@ -69,6 +74,10 @@ impl Build {
 
     pub async fn queue_worker(self, database: &Database, broker: &Broker) -> Server {
         Server::start(self.service(database, &["queue-worker", broker.path()])).await
+    }
+
+    pub async fn held_worker(self, database: &Database, topic: &TestTopic, broker: &Broker) -> Server {
+        Server::start(self.service(database, &["held-worker", topic.name(), broker.path()])).await
     }
 }
 

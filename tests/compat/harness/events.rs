@@ -1,5 +1,7 @@
 //! Events that the releases processed for the fixtures and that the tests deliver again.
 
+use std::time::{Duration, SystemTime};
+
 use handstamp_tests::Record;
 use serde_json::{Value, json};
 
@@ -29,6 +31,16 @@ impl Event {
         Self::with_fields(consumer, id, r#","fragile":true"#)
     }
 
+    /// An event that the handlers of `held-worker` postpone during the outage.
+    pub fn postponed(consumer: &'static str, id: &str) -> Self {
+        Self::with_fields(consumer, id, r#","fragile":true,"invoice":"""#)
+    }
+
+    /// An event that fails in every process for this long from now.
+    pub fn failing_for(consumer: &'static str, id: &str, duration: Duration) -> Self {
+        Self::with_fields(consumer, id, &format!(r#","fails_until":{}"#, json!(SystemTime::now() + duration)))
+    }
+
     pub fn versioned(consumer: &'static str, version: u8) -> Self {
         Self::with_fields(consumer, &format!("v{version}"), &format!(r#","entity":7,"version":{version}"#))
     }
@@ -39,6 +51,11 @@ impl Event {
         Self::with_fields("profiles", &format!("h{hour}"), &fields)
     }
 
+    /// A profile with a number for the entity whose versions are times.
+    pub fn undated() -> Self {
+        Self::with_fields("profiles", "undated", r#","entity":8,"version":1767225600"#)
+    }
+
     /// An order that stores a result, writes to the outbox and enqueues a report.
     pub fn invoiced() -> Self {
         Self::with_fields("orders", "invoiced", r#","invoice":"invoice 42""#)
@@ -46,8 +63,11 @@ impl Event {
 
     /// A transfer that crashes the process during the recorder's simulated outage. Only a redelivery is counted.
     pub fn crashing() -> Value {
-        let event = Self::with_fields("transfers", "crashing", r#","fragile":true,"invoice":"""#);
-        let mut message = event.queued("a");
+        Self::with_fields("transfers", "crashing", r#","fragile":true,"invoice":"""#).redelivered("a")
+    }
+
+    pub fn redelivered(&self, key: &str) -> Value {
+        let mut message = self.queued(key);
         message["redelivered"] = true.into();
         message
     }
@@ -150,10 +170,33 @@ pub fn key_samples(release: Release, dialect: Dialect) -> Vec<(&'static str, Val
             ("key-cloudevents", http_cloud_event),
             ("key-connect-content", payload(r#"{"schema":null,"payload":{"line":2}}"#)),
         ]);
-        samples
-            .extend(encoding_samples(dialect).into_iter().map(|sample| (sample.consumer, sample.original)));
+        samples.extend(
+            encoding_samples(release, dialect).into_iter().map(|sample| (sample.consumer, sample.original)),
+        );
+    }
+    if release >= Release::R66e19139 {
+        let amqp_cloud_event = json!({
+            "headers": { "cloudEvents_specversion": "1.0", "cloudEvents_source": "/shop", "cloudEvents_id": "5" },
+            "payload": DOCUMENT,
+        });
+        samples.extend([
+            ("key-cloudevents", amqp_cloud_event),
+            ("key-message-key-fields", key(br#"{"id":7,"shop":"north"}"#)),
+            // A snapshot read, a truncation, and a row whose message key has a registry frame.
+            ("key-debezium", change_event("r", br#"{"schema":null,"payload":{"id":1}}"#, 1, "a")),
+            ("key-debezium", change_event("t", b"", 1, "a")),
+            ("key-debezium", change_event("c", b"\0\0\0\0\x07\x02", 1, "a")),
+        ]);
     }
     samples
+}
+
+/// A change event that Debezium's PostgreSQL connector sent at `sent_at`.
+fn change_event(op: &str, key: &[u8], sent_at: u8, name: &str) -> Value {
+    let source = r#"{"connector":"postgresql","name":"shop","schema":"public","table":"users","lsn":42,"ts_ms":1735689600000}"#;
+    let payload =
+        format!(r#"{{"op":"{op}","after":{{"name":"{name}"}},"source":{source},"ts_ms":{sent_at}}}"#);
+    json!({ "key": key, "payload": payload })
 }
 
 /// An event that a release with canonical fingerprints applied, and two resends under the same key.
@@ -166,7 +209,7 @@ pub struct EncodingSample {
 }
 
 /// Returns samples for every canonical form that needs no schema registry.
-pub fn encoding_samples(dialect: Dialect) -> Vec<EncodingSample> {
+pub fn encoding_samples(release: Release, dialect: Dialect) -> Vec<EncodingSample> {
     const SPELLINGS: [&str; 3] =
         [r#"{"b":1.50,"a":"\u00e9"}"#, r#"{ "a": "é", "b": 1.5 }"#, r#"{"a":"é","b":2}"#];
     let sample = |consumer, id: &str, payloads: [&str; 3]| {
@@ -202,6 +245,19 @@ pub fn encoding_samples(dialect: Dialect) -> Vec<EncodingSample> {
     ];
     if dialect == Dialect::Postgres {
         samples.push(sample("key-daily", "0194bbbb-0000-7000-8000-000000000001", SPELLINGS));
+    }
+    if release >= Release::R66e19139 {
+        let mut compressed = sample("key-header", "compressed", ["", r#"{"a":1}"#, r#"{"a":2}"#]);
+        compressed.original["headers"]["content-encoding"] = "gzip".into();
+        compressed.original["payload"] = json!(b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xab\x56\x4a\x54\xb2\x32\xac\x05\x00\xaf\xac\x1b\x56\x07\x00\x00\x00");
+        let resent = [r#"{"a":1,"sent_at":1}"#, r#"{"a":1,"sent_at":2}"#, r#"{"a":2,"sent_at":1}"#];
+        let [original, equivalent, different] = [(1, "a"), (2, "a"), (1, "b")]
+            .map(|(sent_at, name)| change_event("u", br#"{"shop":2,"id":1}"#, sent_at, name));
+        samples.extend([
+            compressed,
+            sample("key-volatile", "volatile", resent),
+            EncodingSample { consumer: "key-debezium", original, equivalent, different },
+        ]);
     }
     samples
 }

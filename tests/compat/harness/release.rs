@@ -2,13 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-/// A release, named after its commit. Later releases compare greater.
+/// A release, named after its commit, with an `R` before a leading digit. Later releases compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
     /// Schema 14.
     Ac3c584,
     /// Schema 22. Adds queues, sinks, formats and canonical fingerprints.
     E0707f4,
+    /// Schema 28. Adds scheduled retries, rescued messages, pauses, readers and the application's outbox.
+    R66e19139,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -20,6 +22,10 @@ macro_rules! release_tests {
     };
     (since E0707f4: $($call:tt)*) => {
         release_tests!(e0707f4 = E0707f4: $($call)*);
+        release_tests!(since R66e19139: $($call)*);
+    };
+    (since R66e19139: $($call:tt)*) => {
+        release_tests!(r66e19139 = R66e19139: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -30,9 +36,14 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 2] = [Self::Ac3c584, Self::E0707f4];
+    pub const ALL: [Self; 3] = [Self::Ac3c584, Self::E0707f4, Self::R66e19139];
 
     pub fn commit(self) -> String {
+        self.module().trim_start_matches('r').to_owned()
+    }
+
+    /// Returns the name of its module in `src/api`.
+    pub fn module(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 

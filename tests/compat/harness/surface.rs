@@ -100,6 +100,14 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("progress drop", "payments --topic folder:payments --yes").await;
         invoke("set-version", "ledger 9 --as text --to 41 --reason test --yes").await;
     }
+    if release >= Release::R66e19139 {
+        invoke("dlq show", &database.dead_letter("balances-1").await).await;
+        invoke("dlq replay", "shipments --no-wait").await;
+        invoke("dlq cancel", "shipments").await;
+        invoke("dlq drop", "quotes --yes").await;
+        invoke("consumers pause", "balances").await;
+        invoke("consumers resume", "balances").await;
+    }
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 
@@ -152,7 +160,8 @@ pub async fn routes(release: Release, build: Build) -> Surface {
             Ok(())
         })
         .await;
-        for path in ["/livez", "/readyz"] {
+        let serving = (release >= Release::R66e19139).then_some("/servingz");
+        for path in ["/livez", "/readyz"].into_iter().chain(serving) {
             let response = worker.get(path).await;
             surface.insert(format!("{name} GET {path} {}", response.status));
             let report = serde_json::from_str(&response.body).unwrap_or_default();
@@ -181,9 +190,16 @@ async fn console_routes(release: Release, build: Build) -> Surface {
     if release >= Release::E0707f4 {
         routes.extend(["GET /outbox", "GET /keys?key=done&consumer=orders&as=text", "POST /letters/replay"]);
     }
+    if release >= Release::R66e19139 {
+        routes.extend(["POST /consumers/pause", "POST /consumers/resume"]);
+    }
     let mut surface = Surface::from([format!("console POST /token {}", login.status)]);
     for route in routes.into_iter().chain(["POST /letters/ID/replay", "POST /letters/ID/drop"]) {
-        let form = if route == "POST /letters/replay" { format!("ids={id}") } else { String::new() };
+        let form = match route {
+            "POST /letters/replay" => format!("ids={id}"),
+            "POST /consumers/pause" | "POST /consumers/resume" => "consumer=orders".to_owned(),
+            _ => String::new(),
+        };
         let response = console.request(&route.replace("ID", &id), &[FORM, &cookie], &form).await;
         surface.insert(format!("console {route} {}", response.status));
     }
@@ -193,7 +209,7 @@ async fn console_routes(release: Release, build: Build) -> Surface {
 /// Running workers by name, and the resources that must outlive them.
 struct Workers {
     servers: Vec<(&'static str, Server)>,
-    _resources: (Database, TestTopic, Broker),
+    _resources: (Database, Vec<TestTopic>, Broker),
 }
 
 /// Starts each kind of worker that `release` had on a new database, and waits until it has applied an event.
@@ -206,9 +222,18 @@ async fn busy_workers(release: Release, build: Build) -> Workers {
         broker.publish("payments", &Event::new("payments", "new").queued("a"));
         servers.push(("queue-worker", build.queue_worker(&database, &broker).await));
     }
-    wait_until_consumed(&topic, 1).await;
+    let mut topics = vec![topic];
+    if release >= Release::R66e19139 {
+        let topic = TestTopic::create(1).await;
+        topic.produce(Event::new("balances", "new").record()).await;
+        servers.push(("held-worker", build.held_worker(&database, &topic, &broker).await));
+        topics.push(topic);
+    }
+    for topic in &topics {
+        wait_until_consumed(topic, 1).await;
+    }
     broker.wait_until_acknowledged().await;
-    Workers { servers, _resources: (database, topic, broker) }
+    Workers { servers, _resources: (database, topics, broker) }
 }
 
 /// Scrapes workers until they export `required`. Lists metric names, types, labels and fixed label values.

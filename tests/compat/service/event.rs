@@ -1,6 +1,7 @@
 //! Payloads, and messages given on the command line.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use handstamp::{BoxError, Key, KeyError, Message, Position};
 use serde::Deserialize;
@@ -9,13 +10,14 @@ use serde::Deserialize;
 pub struct Event {
     #[serde(default)]
     fragile: bool,
+    fails_until: Option<SystemTime>,
     pub invoice: Option<String>,
 }
 
 impl Event {
     /// Whether the handler must fail, which leaves pending work in the database.
     pub fn fails(&self) -> bool {
-        self.fragile && is_outage()
+        (self.fragile && is_outage()) || self.fails_until.is_some_and(|end| SystemTime::now() < end)
     }
 }
 
@@ -32,12 +34,22 @@ struct MessageArgument {
     key: Option<Vec<u8>>,
     offset: Option<i64>,
     topic_id: Option<String>,
-    payload: String,
+    payload: Payload,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Payload {
+    Text(String),
+    Binary(Vec<u8>),
 }
 
 pub fn parse_message(json: &str) -> Result<Message, BoxError> {
     let argument: MessageArgument = serde_json::from_str(json)?;
-    let mut message = Message::builder().payload(argument.payload);
+    let mut message = Message::builder().payload(match argument.payload {
+        Payload::Text(text) => text.into_bytes(),
+        Payload::Binary(bytes) => bytes,
+    });
     for (name, value) in argument.headers {
         message = message.header(name, value);
     }

@@ -67,10 +67,18 @@ macro_rules! shared_handlers {
             by_enveloped_content("key-connect-content", key = content_hash, format = connect);
             #[cfg(feature = "since-e0707f4")]
             in_frame("key-protobuf", key = header("event_id"), format = protobuf);
+            #[cfg(feature = "since-66e19139")]
+            by_change("key-debezium", key = debezium);
+            #[cfg(feature = "since-66e19139")]
+            by_message_key_fields("key-message-key-fields", key = message_key("/shop", "/id"));
+            #[cfg(feature = "since-66e19139")]
+            with_volatile("key-volatile", key = header("event_id"), volatile = ["/sent_at"]);
         }
 
         #[cfg(feature = "since-e0707f4")]
         crate::queues::queue_handlers!($db);
+        #[cfg(feature = "since-66e19139")]
+        crate::held::held_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retention = "30 days")]
@@ -125,6 +133,12 @@ macro_rules! shared_handlers {
                 }
                 #[cfg(feature = "since-e0707f4")]
                 ["queue-worker", broker] => Box::pin(crate::serve(pool, queue_worker(pool, broker)?, webhook)).await?,
+                #[cfg(feature = "since-66e19139")]
+                ["held-worker", topic, broker] => {
+                    Box::pin(crate::serve(pool, held_worker(pool, topic, broker)?, webhook)).await?;
+                }
+                #[cfg(feature = "since-66e19139")]
+                ["announce"] => announce(pool).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

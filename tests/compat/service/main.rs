@@ -7,6 +7,8 @@
 //! compat-service confirm IDEMPOTENCY_KEY  confirms an external call
 //! compat-service worker TOPIC             consumes in a group named after the topic
 //! compat-service queue-worker FOLDER      consumes and publishes through a folder, without Kafka
+//! compat-service held-worker TOPIC FOLDER runs the consumers with scheduled retries, rescues and a pause
+//! compat-service announce                 publishes and enqueues in the application's own transaction
 //! ```
 //!
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
@@ -16,10 +18,14 @@
 mod broker;
 mod event;
 mod handlers;
+#[cfg(feature = "since-66e19139")]
+mod held;
 mod postgres;
 #[cfg(feature = "since-e0707f4")]
 mod queues;
 mod sqlite;
+#[cfg(feature = "since-66e19139")]
+mod stream;
 
 use std::env;
 

@@ -2,8 +2,8 @@
 #![allow(clippy::unused_async, clippy::unnecessary_wraps, reason = "the attribute requires these signatures")]
 
 use handstamp::{
-    BoxError, CloudEvent, EventId, Headers, Inbox, Json, Key, KeyError, Message, Payload, Position, State,
-    Text, idempotent,
+    BoxError, CloudEvent, EventId, Headers, Inbox, Json, Key, KeyError, Message, MessageKey, Next, Payload,
+    Position, State, Text, idempotent,
 };
 
 use crate::traits::Custom;
@@ -31,6 +31,10 @@ fn read_key(_: &Message) -> Result<Key, KeyError> {
 
 fn is_wanted(_: &Message) -> bool {
     true
+}
+
+async fn hook(_: &Message, mut next: Next<'_, Db>) -> Result<(), BoxError> {
+    Ok(next.run().await?)
 }
 
 mod reexport {
@@ -107,6 +111,29 @@ handlers! { (_: Json<u8>, _: &mut Inbox<Db>):
     [key = message_key, isolation = serializable]
 }
 
+// Since 66e19139.
+handlers! { (_: MessageKey<u8>, _: Json<u8>, _: &mut sqlx::Transaction<'_, Db>):
+    [key = debezium]
+    [key = debezium, format = connect, retention = "14d"]
+    [key = message_key("/id")]
+    [key = message_key("/shop", "/id")]
+    [key = uuid(message_key(""))]
+
+    [key = message_key, retry_for = off]
+    [key = message_key, retry_for = "1 second"]
+    [key = message_key, retry_for = "3 days", attempts = 1, order = key]
+    [key = message_key, volatile = ["/sent_at", "/trace/id"]]
+    [key = message_key, around = hook]
+}
+
+#[cfg(feature = "sea-orm")]
+handlers! { (_: &handstamp::SeaOrmConnection<'_, Db>): [key = position] }
+
+#[cfg(all(feature = "sea-orm", feature = "sqlite"))]
+fn has_savepoints(db: handstamp::SeaOrmConnection<'_, sqlx::Sqlite>) -> impl sea_orm::TransactionTrait {
+    db
+}
+
 #[cfg(feature = "protobuf")]
 handlers! { (_: handstamp::Protobuf<String>, _: &mut Inbox<Db>):
     [key = message_key, format = protobuf]
@@ -146,6 +173,25 @@ async fn bulk(_: Vec<Json<u8>>, _: Vec<EventId>, _: State<String>, _: &mut Inbox
 
 fn apply_is_send(pool: sqlx::Pool<Db>, message: Message) -> impl Send {
     async move { handstamp::apply_with_state::<single>(&pool, &String::new(), &message).await }
+}
+
+fn own_transaction_is_send(pool: sqlx::Pool<Db>, outbox: handstamp::Outbox, message: Message) -> impl Send {
+    async move {
+        let mut transaction = pool.begin().await?;
+        outbox.publish(&mut transaction, handstamp::Record::to("topic")).await?;
+        outbox.enqueue(&mut transaction, "bulk", &1).await?;
+        let state = String::new();
+        Ok::<_, BoxError>(
+            handstamp::apply_in_with_state::<single>(&pool, transaction, &state, &message).await?,
+        )
+    }
+}
+
+fn worker_with_server_is_send(pool: sqlx::Pool<Db>) -> impl Send {
+    handstamp::Worker::builder(pool).run_with(|shutdown| async {
+        shutdown.await;
+        std::io::Result::Ok(())
+    })
 }
 
 #[cfg(feature = "kafka")]

@@ -1,11 +1,11 @@
-//! The modules `source`, `sink` and `testing::conformance` of e0707f4, whose types its list of the API omits.
+//! The modules `source`, `sink` and `testing::conformance`, whose types the lists of the API omit.
 
 use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::Bytes;
 use handstamp::sink::{NewEvent, RefusalScope, Sent};
-use handstamp::source::{Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
+use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp::{BoxError, Headers, Message, Sink, Source};
 
 use crate::traits::Custom;
@@ -73,6 +73,24 @@ fn sent(sent: Sent) -> Option<String> {
         Sent::Refused { error, refused: RefusalScope::Record | RefusalScope::Topic }
         | Sent::Unknown(error) => Some(error),
     }
+}
+
+// Since 66e19139.
+fn resumed_demand(demand: Demand) -> (usize, [Option<String>; 2]) {
+    (demand.prefetch, [demand.group, demand.bookmark])
+}
+
+fn reader_terms(terms: Terms) -> (String, bool, Option<String>) {
+    (terms.server, terms.prefetches, terms.unordered)
+}
+
+fn counted_delivery(delivery: &Delivery<u8>) -> [Option<u32>; 2] {
+    [delivery.deliveries, delivery.delivery_limit]
+}
+
+fn backlog() -> (Option<u64>, bool, Option<String>) {
+    let Backlog { messages, is_approximate, bookmark, .. } = Backlog::default();
+    (messages, is_approximate, bookmark)
 }
 
 #[cfg(all(feature = "testing", feature = "sqlite"))]

@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 
 use handstamp::handler::{KeySource, Outcome};
-use handstamp::{BoxError, Failure, FromMessage, FromRef, Handler, Inbox, Key, Message, Store};
+use handstamp::{AsConnection, BoxError, Failure, FromMessage, FromRef, Handler, Inbox, Key, Message, Store};
 
 pub struct Custom;
 
@@ -44,6 +44,16 @@ impl handstamp::Verifier for Custom {
 
     fn secret_headers(&self) -> &[&str] {
         &[]
+    }
+}
+
+struct UnitOfWork<DB: Store>(DB::Connection);
+
+impl<DB: Store> AsConnection for UnitOfWork<DB> {
+    type Database = DB;
+
+    fn as_connection(&mut self) -> &mut DB::Connection {
+        &mut self.0
     }
 }
 

@@ -29,11 +29,18 @@ on_both_databases! { since E0707f4:
     keyless_messages_are_not_parked_again,
 }
 
+on_both_databases! { since R66e19139:
+    entities_keep_the_form_of_their_version,
+}
+
 per_release! { since Ac3c584:
     unanswered_call_is_repeated_with_on_unknown_retry,
     unanswered_call_is_parked_with_on_unknown_park,
     confirmed_call_is_not_repeated,
 }
+
+/// Consumer 0 is the application.
+const HANDLER_EVENTS: &str = "handstamp.outbox WHERE consumer <> 0";
 
 async fn upgraded(release: Release, dialect: Dialect) -> Database {
     Database::from_fixture(release, dialect, Current).await
@@ -58,9 +65,10 @@ async fn old_events_are_duplicates(release: Release, dialect: Dialect) {
 async fn added_whitespace_collides_only_with_raw_fingerprints(release: Release, dialect: Dialect) {
     let database = upgraded(release, dialect).await;
     let mut collisions = 0;
-    // Whitespace is significant in Protobuf.
-    for (consumer, mut message) in
-        key_samples(release, dialect).into_iter().filter(|(name, _)| *name != "key-protobuf")
+    // Whitespace is significant in Protobuf and gzip.
+    for (consumer, mut message) in key_samples(release, dialect)
+        .into_iter()
+        .filter(|(name, message)| *name != "key-protobuf" && message["payload"].is_string())
     {
         // Trailing whitespace changes the raw fingerprint, but neither the canonical one nor the key.
         message["payload"] = format!("{} ", message["payload"].as_str().expect("a text payload")).into();
@@ -75,7 +83,7 @@ async fn added_whitespace_collides_only_with_raw_fingerprints(release: Release, 
 
 async fn canonical_fingerprints_tell_resends_from_collisions(release: Release, dialect: Dialect) {
     let database = upgraded(release, dialect).await;
-    let samples = encoding_samples(dialect);
+    let samples = encoding_samples(release, dialect);
     for sample in &samples {
         for (message, expected) in [(&sample.equivalent, "duplicate"), (&sample.different, "parked")] {
             let disposition = Current.apply(&database, sample.consumer, message).await;
@@ -102,7 +110,7 @@ async fn idempotency_keys_are_unchanged(release: Release, dialect: Dialect) {
 /// Downstream consumers deduplicate by these ids.
 async fn derived_event_ids_are_unchanged(release: Release, dialect: Dialect) {
     let database = upgraded(release, dialect).await;
-    let released = database.column("event_id", "handstamp.outbox").await;
+    let released = database.column("event_id", HANDLER_EVENTS).await;
     for table in ["inbox", "results", "outbox"] {
         database.execute(&format!("DELETE FROM handstamp.{table}")).await;
     }
@@ -116,6 +124,12 @@ async fn versions_still_reject_stale_events(release: Release, dialect: Dialect) 
     assert_eq!(apply(&database, Event::versioned("profiles", 6)).await, "applied");
     assert_eq!(apply(&database, Event::dated(11)).await, "stale");
     assert_eq!(apply(&database, Event::dated(13)).await, "applied");
+}
+
+async fn entities_keep_the_form_of_their_version(release: Release, dialect: Dialect) {
+    let database = upgraded(release, dialect).await;
+    assert_eq!(apply(&database, Event::undated()).await, "parked");
+    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'version'").await, 1);
 }
 
 async fn stored_results_are_readable(release: Release, dialect: Dialect) {
@@ -160,7 +174,7 @@ async fn pending_work_completes(release: Release, dialect: Dialect) {
     let database = upgraded(release, dialect).await;
     let (topic, invoices) = (TestTopic::create(1).await, TestTopic::create(1).await);
     database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", invoices.name())).await;
-    let outbox_id = database.column("event_id", "handstamp.outbox").await.pop().expect("an outbox row");
+    let outbox_id = database.column("event_id", HANDLER_EVENTS).await.pop().expect("an outbox row");
     let events = [Event::new("orders", "done"), Event::versioned("ledger", 1), Event::versioned("ledger", 2)];
     topic.produce_all(events.iter().map(Event::record)).await;
 

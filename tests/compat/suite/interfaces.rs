@@ -68,12 +68,12 @@ fn json_keys_cover_every_released_command_with_json_output() {
 #[test]
 fn compile_test_covers_every_line_of_the_released_api() {
     for release in Release::ALL {
-        let commit = release.commit();
+        let module = release.module();
         assert!(
-            include_str!("../src/api/mod.rs").contains(&format!("mod {commit};")),
-            "{commit} is not compiled"
+            include_str!("../src/api/mod.rs").contains(&format!("mod {module};")),
+            "{module} is not compiled"
         );
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/api/{commit}.rs"));
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/api/{module}.rs"));
         let source = fs::read_to_string(source).expect("read the compile test");
         let items = source.split(" line_").skip(1);
         let covered: BTreeSet<usize> =
@@ -81,6 +81,6 @@ fn compile_test_covers_every_line_of_the_released_api() {
         let listing = fs::read_to_string(release.file("public-api.txt")).expect("read the list");
         let missing: Vec<_> =
             (1..).zip(listing.lines()).filter(|(line, _)| !covered.contains(line)).collect();
-        assert!(missing.is_empty(), "run generate_api.py; not covered in {commit}: {missing:#?}");
+        assert!(missing.is_empty(), "run generate_api.py; not covered in {module}: {missing:#?}");
     }
 }

@@ -29,5 +29,6 @@ macro_rules! on_both_databases {
 }
 
 mod fixtures;
+mod held;
 mod interfaces;
 mod queues;

@@ -1,10 +1,9 @@
 //! The current build continues the queue consumers and the sink of a database that a release wrote.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::harness::broker::Broker;
 use crate::harness::build::Build::Current;
-use crate::harness::build::run;
 use crate::harness::database::{Database, Dialect};
 use crate::harness::events::{Event, garbled};
 use crate::harness::release::Release;
@@ -16,27 +15,23 @@ on_both_databases! { since E0707f4:
     pending_work_completes,
 }
 
-async fn cli(database: &Database, arguments: &str) -> Value {
-    let output = run(Current.cli_on(database, &format!("{arguments} --json"))).await;
-    serde_json::from_str(&output).expect("JSON output")
-}
-
 async fn dead_letters_keep_their_origin(release: Release, dialect: Dialect) {
     let database = Database::from_fixture(release, dialect, Current).await;
-    let shown = cli(&database, &format!("dlq show {}", database.dead_letter("garbled").await)).await;
+    let shown =
+        Current.cli_json(&database, &format!("dlq show {}", database.dead_letter("garbled").await)).await;
     assert_eq!([&shown["source"], &shown["message_id"]], ["folder:payments", "id-garbled"], "{shown}");
 }
 
 async fn refused_event_still_blocks_its_key(release: Release, dialect: Dialect) {
     let database = Database::from_fixture(release, dialect, Current).await;
-    let events = cli(&database, "outbox list --via billing").await;
+    let events = Current.cli_json(&database, "outbox list --via billing").await;
     assert_eq!([&events[0]["state"], &events[1]["state"]], ["refused", "blocked"], "{events}");
     assert_eq!(events[1]["blocked_by"], events[0]["id"]);
 }
 
 async fn queue_still_limits_pruning(release: Release, dialect: Dialect) {
     let database = Database::from_fixture(release, dialect, Current).await;
-    let limit = &cli(&database, "prune payments --dry-run").await[0]["held_back_by"];
+    let limit = &Current.cli_json(&database, "prune payments --dry-run").await[0]["held_back_by"];
     assert_eq!(limit["topic"], "folder:payments", "{limit}");
     assert!(limit["caught_up_at"].is_string(), "{limit}");
 }
@@ -47,7 +42,9 @@ async fn pending_work_completes(release: Release, dialect: Dialect) {
     let stored_ids = database.column("event_id", "handstamp.sink_outbox ORDER BY id").await;
     // Before the worker starts, so that the outcome is the same whether or not it retries them by itself.
     for event in ["declined", "bounced"] {
-        cli(&database, &format!("dlq replay --no-wait {}", database.dead_letter(event).await)).await;
+        Current
+            .cli_json(&database, &format!("dlq replay --no-wait {}", database.dead_letter(event).await))
+            .await;
     }
     let broker = Broker::new();
     broker.publish("payments", &Event::new("payments", "paid-1").queued("a"));
@@ -58,7 +55,7 @@ async fn pending_work_completes(release: Release, dialect: Dialect) {
     broker.wait_until_acknowledged().await;
     let open = "handstamp.dead_letters WHERE closed_at IS NULL AND source LIKE 'folder:%'";
     database.wait_for_count(&format!("{open} AND reason <> 'decode'"), 0).await;
-    database.wait_for_count("handstamp.sink_outbox", 0).await;
+    database.wait_for_count("handstamp.sink_outbox WHERE topic = 'receipts'", 0).await;
     // The worker clears the count only if it recognises the message.
     database.wait_for_count("handstamp.crashes", 0).await;
     worker.stop().await;

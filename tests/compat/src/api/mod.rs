@@ -2,3 +2,4 @@
 
 mod ac3c584;
 mod e0707f4;
+mod r66e19139;
