@@ -29,6 +29,17 @@ pub async fn credit_alone(
     Ok(work.credit(conn, &event, &deposit).await?)
 }
 
+/// Keeps order per message key.
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
+pub async fn credit_by_key(
+    event: EventId,
+    deposit: Json<Deposit>,
+    work: State<Work>,
+    conn: &mut PgConnection,
+) -> Result<(), BoxError> {
+    credit(event, deposit, work, conn).await
+}
+
 /// Stores each message first, and applies it from the database.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), mode = stored)]
 pub async fn credit_stored(

@@ -2,7 +2,7 @@ use handstamp::{Kafka, Notice, Worker, WorkerError};
 use sqlx::PgPool;
 
 use crate::Work;
-use crate::handlers::{credit, credit_all, credit_alone, credit_stored, record};
+use crate::handlers::{credit, credit_all, credit_alone, credit_by_key, credit_stored, record};
 
 /// A worker's Kafka configuration.
 #[derive(Clone, Debug)]
@@ -30,6 +30,8 @@ pub enum Handling {
     WriteOnly,
     /// With `mode = stored`.
     Stored,
+    /// With `order = key`.
+    OrderKey,
 }
 
 /// A message that a worker has processed.
@@ -64,6 +66,7 @@ pub async fn run(
     let worker = match handling {
         Handling::Adaptive => worker.consume::<credit>(source.topic),
         Handling::Batch1 => worker.consume::<credit_alone>(source.topic),
+        Handling::OrderKey => worker.consume::<credit_by_key>(source.topic),
         Handling::Bulk => worker.consume::<credit_all>(source.topic),
         Handling::WriteOnly => worker.consume::<record>(source.topic),
         Handling::Stored => worker.consume::<credit_stored>(source.topic),

@@ -7,6 +7,7 @@ mod completion;
 mod concurrent;
 mod consumers;
 mod database;
+mod drain;
 mod feed;
 mod group;
 mod inbox;
@@ -40,6 +41,8 @@ pub enum Experiment {
     Queues(queues::Arguments),
     /// Measure how fast `mode = stored` applies messages while it ingests a backlog.
     Stored(stored::Arguments),
+    /// Measure how fast a blocked message key's backlog drains, against its live rate.
+    Drain(drain::Arguments),
     /// Measure storage per key, and claim time by inbox size.
     Storage(storage::Arguments),
     /// Measure latency during pruning.
@@ -71,6 +74,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Throughput(arguments) => throughput::run(arguments).await,
             Experiment::Queues(arguments) => queues::run(arguments).await,
             Experiment::Stored(arguments) => stored::run(arguments).await,
+            Experiment::Drain(arguments) => drain::run(arguments).await,
             Experiment::Storage(arguments) => storage::run(arguments).await,
             Experiment::Sweep(arguments) => sweep::run(arguments).await,
             Experiment::Windows(arguments) => windows::run(arguments).await,

@@ -43,6 +43,8 @@ pub enum Consumer {
     WriteOnly,
     /// c with `mode = stored`.
     Stored,
+    /// c with `order = key`.
+    OrderKey,
     SeedLoop,
     Handwritten,
     HandwrittenKept,
@@ -113,6 +115,7 @@ impl Consumer {
             Self::Bulk => Some(Handling::Bulk),
             Self::WriteOnly => Some(Handling::WriteOnly),
             Self::Stored => Some(Handling::Stored),
+            Self::OrderKey => Some(Handling::OrderKey),
             _ => None,
         }
     }

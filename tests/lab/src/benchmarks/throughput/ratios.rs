@@ -14,11 +14,12 @@ struct Claim {
     limit: Option<&'static str>,
 }
 
-const CLAIMS: [Claim; 11] = [
+const CLAIMS: [Claim; 12] = [
     claim("batch1_vs_handwritten", "batch1", "handwritten", 0.95),
     claim("batch1_vs_handwritten_kept", "batch1", "handwritten_kept", 0.8),
     Claim { limit: Some("raw"), ..claim("adaptive_vs_seed_loop", "adaptive", "seed_loop", 10.0) },
     claim("adaptive_vs_handwritten_batch", "adaptive", "handwritten_batch", 1.0),
+    claim("order_key_vs_handwritten_batch", "order_key", "handwritten_batch", 1.0),
     claim("adaptive_vs_raw", "adaptive", "raw", 0.85),
     Claim { limit: Some("bulk_raw"), ..claim("bulk_vs_seed_loop", "bulk", "seed_loop", 100.0) },
     claim("bulk_vs_handwritten_bulk", "bulk", "handwritten_bulk", 1.05),
