@@ -29,6 +29,8 @@ pub struct LedgerState {
     pub truncated: BTreeSet<(i32, i64, usize)>,
     /// Valid events that were already reported as left parked, and so are not counted again as lost.
     pub left_parked: BTreeSet<usize>,
+    /// The number of events that existed when the dependency's outage ended; 0 if there was none.
+    pub events_before_repair: usize,
     /// Whether order is required only per account, which is the message key.
     pub keyed: bool,
 }
@@ -110,6 +112,12 @@ impl Ledger {
     /// Records that these events were reported as left parked.
     pub fn left_parked(&self, events: impl IntoIterator<Item = usize>) {
         self.state().left_parked.extend(events);
+    }
+
+    /// Records that the dependency's outage has ended.
+    pub fn repaired(&self) {
+        let mut state = self.state();
+        state.events_before_repair = state.events.len();
     }
 
     pub fn not_written(&self) {

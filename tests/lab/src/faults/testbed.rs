@@ -22,7 +22,9 @@ use super::offsets::Offsets;
 use super::oracle::{Copies, DatabaseState, Subject, Verdict, Watch, WatchPause, Watched};
 use super::process::{WAIT_TIMEOUT, WorkerProcess};
 use super::scenarios::{calls, maintenance, services, stored};
-use super::worker::{Broken, Dependency, Handler, Provider, Receipts, Trigger, argument};
+use super::worker::{
+    Broken, Dependency, Handler, OrderingUnit, Projection, Provider, Receipts, Service, Trigger, argument,
+};
 use handstamp_sim::random::Random;
 
 /// How long the final drain may go without progress.
@@ -57,6 +59,10 @@ pub struct Setup {
     pub handler: Handler,
     /// A second handler in each process.
     pub receipts: Option<Receipts>,
+    /// The unit of the handler's [`Projection`], if it keeps one.
+    pub projection: Option<OrderingUnit>,
+    /// The folder for the workers' sockets, if they run the [`Service`].
+    pub sockets: Option<PathBuf>,
     /// Bootstrap servers and name of an existing topic to use instead of a new one on the run's broker.
     pub topic: Option<(String, String)>,
     /// URL of a PostgreSQL server to use instead of the run's.
@@ -75,6 +81,8 @@ impl Default for Setup {
             next: None,
             handler: Handler::InOrder,
             receipts: None,
+            projection: None,
+            sockets: None,
             topic: None,
             postgres: None,
         }
@@ -268,6 +276,8 @@ impl Testbed {
             Provider::TABLES,
             Dependency::TABLES,
             Receipts::TABLE,
+            Projection::TABLES,
+            Service::TABLES,
         ] {
             sqlx::raw_sql(statement).execute(database.pool()).await?;
         }
@@ -350,6 +360,12 @@ impl Testbed {
         if let Some(receipts) = &self.setup.receipts {
             command.args(["--receipts", &argument(receipts)]);
         }
+        if let Some(unit) = &self.setup.projection {
+            command.args(["--projection", &argument(unit)]);
+        }
+        if let Some(sockets) = &self.setup.sockets {
+            command.arg("--sockets").arg(sockets);
+        }
         if spec.is_static {
             command.args(["--property", &format!("group.instance.id={}", spec.name)]);
         }
@@ -386,10 +402,20 @@ impl Testbed {
     /// Writes a record for each pair of partition and event number. Uses a new producer, which earlier faults
     /// cannot affect.
     pub async fn write_all(&self, events: &[(i32, usize)]) {
+        self.write_through(&self.new_client(), events).await;
+    }
+
+    /// Returns a new client of the topic.
+    pub fn new_client(&self) -> TestTopic {
+        TestTopic::named(&self.brokers, self.topic.name())
+    }
+
+    /// Like [`write_all`](Self::write_all), with the caller's client.
+    pub async fn write_through(&self, client: &TestTopic, events: &[(i32, usize)]) {
         let records = events
             .iter()
             .map(|&(partition, number)| self.ledger.event(number).record(number).partition(partition));
-        let written = TestTopic::named(&self.brokers, self.topic.name()).produce_all(records).await;
+        let written = client.produce_all(records).await;
         for (&(_, number), (partition, offset)) in events.iter().zip(written) {
             self.ledger.written(number, partition, offset);
         }

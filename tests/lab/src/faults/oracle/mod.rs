@@ -2,14 +2,18 @@
 
 mod copies;
 mod database_state;
+mod ordering;
 mod parked;
 mod readiness;
+mod service;
 mod verdict;
 mod watch;
 
 pub use self::copies::{Copies, DeadLetter};
 pub use self::database_state::DatabaseState;
+pub use self::ordering::{lost_updates, stale_keys};
 pub use self::parked::LeftParked;
 pub use self::readiness::ReadinessWatch;
+pub use self::service::{audit_jobs, audit_webhooks};
 pub use self::verdict::Verdict;
 pub use self::watch::{Subject, Watch, WatchPause, Watched};

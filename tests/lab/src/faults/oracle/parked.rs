@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const OPEN: &str = r#"
 SELECT c.name, l.partition, l."offset", l.reason
 FROM handstamp.dead_letters l JOIN handstamp.consumers c ON c.id = l.consumer
-WHERE l.closed_at IS NULL AND l.reason <> 'stored'"#;
+WHERE l.closed_at IS NULL AND l.reason <> 'stored' AND c.name IN ('laboratory', 'receipts')"#;
 
 /// Consumer, partition, offset and reason.
 type OpenDeadLetter = (String, i32, i64, String);

@@ -13,8 +13,6 @@ use tokio::time::{sleep, timeout};
 use crate::faults::journal::Journal;
 use crate::faults::ledger::Ledger;
 
-/// How long a worker may stay ready while records wait in a partition that makes no progress.
-const MAX_WAIT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -38,6 +36,9 @@ struct Waits {
 }
 
 impl ReadinessWatch {
+    /// How long a worker may stay ready while records wait in a partition that makes no progress.
+    pub const MAX_WAIT: Duration = Duration::from_mins(1);
+
     pub fn start(database: PgConnectOptions, ledger: Arc<Ledger>, journal: Arc<Journal>) -> Self {
         let (stop, mut stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
@@ -79,7 +80,7 @@ impl ReadinessWatch {
     }
 }
 
-/// Returns each consumer with its partitions and their next offsets. Keeps the connection only if it works.
+/// Returns each Kafka consumer with its partitions and their next offsets. Keeps the connection only if it works.
 async fn read(
     database: &PgConnectOptions,
     idle: &mut Option<PgConnection>,
@@ -91,7 +92,7 @@ async fn read(
     let progress = sqlx::query_as(
         "SELECT name, ARRAY (SELECT partition FROM handstamp.progress WHERE consumer = c.id ORDER BY partition),
                       ARRAY (SELECT next FROM handstamp.progress WHERE consumer = c.id ORDER BY partition)
-         FROM handstamp.consumers c",
+         FROM handstamp.consumers c WHERE c.name IN ('laboratory', 'receipts')",
     )
     .fetch_all(&mut connection)
     .await?;
@@ -108,7 +109,7 @@ impl Waits {
         let since = before.filter(|(earlier, _)| *earlier == offset).map_or(now, |(_, since)| since);
         let overlap =
             ready_since.map_or(Duration::ZERO, |ready| now.saturating_duration_since(ready.max(since)));
-        if overlap > MAX_WAIT {
+        if overlap > ReadinessWatch::MAX_WAIT {
             let ((consumer, partition), seconds) = (&lane, overlap.as_secs());
             let text = format!("ready for {seconds} s while `{consumer}` stood at {partition}@{offset}");
             self.violations.insert(lane.clone(), text);

@@ -3,32 +3,26 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Error, Result, ensure};
+use anyhow::Result;
 use handstamp_tests::PrivatePostgres;
-use sqlx::AssertSqlSafe;
+use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::time::Instant;
 
 use super::brokers::Brokers;
 use super::incident::{Incident, elections, trigger};
 use super::inject::Injector;
 use super::plan::Plan;
+use super::recovery;
 use super::report::SeedReport;
-use super::traffic::{drain, write, write_each};
-use crate::faults::oracle::{LeftParked, ReadinessWatch};
-use crate::faults::process::WorkerProcess;
-use crate::faults::scenarios::services::until_none;
-use crate::faults::testbed::{Endpoints, Testbed, oracle_options};
+use super::traffic::{drain, write};
+use super::webhooks::WebhookSender;
+use crate::faults::oracle::{
+    LeftParked, ReadinessWatch, Verdict, audit_jobs, audit_webhooks, lost_updates, stale_keys,
+};
+use crate::faults::scenarios::stored;
+use crate::faults::testbed::{Endpoints, Setup, Testbed, oracle_options};
+use crate::faults::worker::Handler;
 use handstamp_sim::random::Random;
-
-/// Part of the error that a worker logs when it rebuilds its client to recover a stalled partition.
-const STALL_MESSAGE: &str = "stopped fetching";
-/// New records per partition after the workers have caught up.
-const PROBES: u64 = 5;
-/// How many records the slowest consumer is behind the fastest.
-const LAG_BETWEEN_CONSUMERS: &str = "
-SELECT coalesce(max(total) - min(total), 0)::int8
-FROM (SELECT (SELECT coalesce(sum(next), 0) FROM handstamp.progress WHERE consumer = c.id) AS total
-      FROM handstamp.consumers c) AS totals";
 
 /// Runs a plan and fills in the report. An error means that the seed ended before its audit.
 pub async fn run(
@@ -40,24 +34,31 @@ pub async fn run(
     // Every seed has new brokers. Earlier seeds' offsets slow down the coordinator's load after a restart, and if
     // leadership changes during that load, Kafka 4.3.1 can leave the coordinator unusable.
     let brokers = Brokers::launch(plan.theme).await?;
-    let mut testbed = open(postgres, &brokers, plan, logs).await?;
+    let folder = tempfile::tempdir()?;
+    let sockets = plan.has_service().then(|| folder.path().to_owned());
+    let mut testbed = open(postgres, &brokers, plan, sockets.clone(), logs).await?;
     let (ledger, journal) = (Arc::clone(&testbed.ledger), Arc::clone(&testbed.journal));
     write(&testbed, &plan.backlog, plan.max_backlog_events()).await;
     let mut injector = Injector::start(postgres, &brokers, &testbed, plan).await?;
     let readiness =
         ReadinessWatch::start(oracle_options(&testbed.database), Arc::clone(&ledger), Arc::clone(&journal));
+    let webhooks = sockets.map(|sockets| WebhookSender::start(sockets, Arc::clone(&journal)));
     for wave in &plan.waves {
         report.faults_hit += injector.run(&testbed, wave).await?;
     }
     if let Some(incident) = plan.incident {
         drain(&testbed).await?;
-        incident.inject(&mut testbed, &brokers, &injector).await?;
+        incident.inject(&mut testbed, &brokers, &injector, report).await?;
         report.faults_hit += 1;
     }
     let faults_ended = Instant::now();
     let members = injector.take_members()?;
-    report.stalls_during_faults = count_stalls(&members);
-    let recovery = recover(&mut testbed, &members, report.stalls_during_faults).await;
+    report.stalls_during_faults = recovery::count_stalls(&members);
+    let mut recovery = recovery::under_load(&testbed, plan, faults_ended).await;
+    testbed.stop_load().await;
+    if recovery.is_ok() {
+        recovery = recovery::after_load(&testbed, &members, report.stalls_during_faults).await;
+    }
     report.recovery_seconds = faults_ended.elapsed().as_secs();
     let stuck = recovery.err().map(|error| error.to_string());
 
@@ -69,12 +70,32 @@ pub async fn run(
     if let Some(Incident::SwallowingTrigger { .. }) = plan.incident {
         report.record_lost_writes(trigger::lost_writes(&mut connection).await?);
     }
-    report.record(testbed.audit(members, stuck).await?, &journal);
+    let service = match webhooks {
+        Some(webhooks) => audit_service(webhooks, &mut connection, report).await?,
+        None => Verdict::default(),
+    };
+    if plan.handler == Handler::Stored {
+        // The next checks need all effects. The audit reports the messages that remain.
+        let _remaining = stored::work_all(testbed.database.pool()).await?;
+    }
+    if plan.projection().is_some() {
+        report.record_overlapped(lost_updates(&mut connection).await?);
+    }
+    report.record_stale(stale_keys(&ledger.snapshot(), &mut connection).await?);
+    let mut findings = testbed.audit(members, stuck).await?;
+    findings.verdict += service;
+    report.record(findings, &journal);
     Ok(())
 }
 
-async fn open(postgres: &PrivatePostgres, brokers: &Brokers, plan: &Plan, logs: PathBuf) -> Result<Testbed> {
-    let mut setup = plan.setup();
+async fn open(
+    postgres: &PrivatePostgres,
+    brokers: &Brokers,
+    plan: &Plan,
+    sockets: Option<PathBuf>,
+    logs: PathBuf,
+) -> Result<Testbed> {
+    let mut setup = Setup { sockets, ..plan.setup() };
     if let Brokers::Replicated(cluster) = brokers {
         let topic = match plan.incident {
             Some(Incident::UncleanElections { .. }) => {
@@ -94,20 +115,17 @@ async fn open(postgres: &PrivatePostgres, brokers: &Brokers, plan: &Plan, logs: 
     Ok(testbed)
 }
 
-/// The fault-free phase: the running workers must catch up, then process new records on every partition.
-async fn recover(testbed: &mut Testbed, members: &[WorkerProcess], earlier_stalls: usize) -> Result<()> {
-    testbed.stop_load().await;
-    drain(testbed).await?;
-    write_each(testbed, PROBES).await;
-    drain(testbed).await?;
-    // A second handler may have a group of its own.
-    let what = "records were not processed by the second handler";
-    until_none(testbed.database.pool(), LAG_BETWEEN_CONSUMERS, what).await?.map_err(Error::msg)?;
-    ensure!(!members.iter().any(WorkerProcess::has_exited), "a worker exited and needs a restart");
-    ensure!(count_stalls(members) == earlier_stalls, "a worker logged `{STALL_MESSAGE}` after the faults");
-    Ok(())
-}
-
-fn count_stalls(members: &[WorkerProcess]) -> usize {
-    members.iter().map(|member| member.count_errors(STALL_MESSAGE)).sum()
+/// Stops the webhooks, and checks them and the jobs.
+async fn audit_service(
+    webhooks: WebhookSender,
+    connection: &mut PgConnection,
+    report: &mut SeedReport,
+) -> Result<Verdict> {
+    let (sent, were_accepted) = webhooks.stop().await;
+    report.failures.extend((!were_accepted).then(|| "a webhook never got a 200".to_owned()));
+    let (jobs, mut verdict) = audit_jobs(connection).await?;
+    report.failures.extend((jobs == 0).then(|| "no job was enqueued".to_owned()));
+    (report.jobs, report.webhooks) = (jobs, sent);
+    verdict += audit_webhooks(sent, connection).await?;
+    Ok(verdict)
 }

@@ -9,10 +9,12 @@ mod incident;
 mod inject;
 mod plan;
 mod queue;
+mod recovery;
 mod report;
 mod slot;
 mod theme;
 mod traffic;
+mod webhooks;
 
 use std::fmt::Display;
 use std::fs;

@@ -4,9 +4,9 @@ use serde::Serialize;
 
 use super::incident::Incident;
 use super::theme::Theme;
-use crate::faults::load::Mix;
+use crate::faults::load::{Mix, Slow};
 use crate::faults::testbed::Setup;
-use crate::faults::worker::{Handler, Receipts};
+use crate::faults::worker::{Handler, OrderingUnit, Receipts};
 use handstamp_sim::random::Random;
 
 /// The session timeout of the classic protocols. With KIP-848 the broker sets it, to 6 s.
@@ -118,7 +118,11 @@ impl Plan {
     /// Favours default options, because most applications run with them.
     fn draw_themed(random: &mut Random, seed: u64, theme: Theme) -> Self {
         use Protocol::{Cooperative, Eager, Kip848};
-        let handler = random.pick(&[Handler::DefaultsKeyed, Handler::Defaults, Handler::Defaults]);
+        let handler = match theme {
+            Theme::BusyKey => Handler::DefaultsKeyed,
+            Theme::BadMigration => Handler::Defaults,
+            _ => random.pick(&[Handler::DefaultsKeyed, Handler::Defaults, Handler::Defaults]),
+        };
         let protocol = random.pick(&[Eager, Eager, Cooperative, Kip848]);
         let workers = random.pick(&[1, 1, 2]);
         let (workers, partitions) = match theme {
@@ -160,6 +164,20 @@ impl Plan {
         deadlock.into_iter().chain(statement.map(|timeout| ("statement_timeout", timeout)))
     }
 
+    /// The unit of the handler's projection. A handler that only records effects cannot load one.
+    pub fn projection(&self) -> Option<OrderingUnit> {
+        match self.handler {
+            Handler::Recorded | Handler::Charging => None,
+            Handler::Keyed | Handler::DefaultsKeyed | Handler::Stored => Some(OrderingUnit::Key),
+            _ => Some(OrderingUnit::Partition),
+        }
+    }
+
+    /// Whether the workers also run jobs and accept webhooks.
+    pub fn has_service(&self) -> bool {
+        self.theme == Theme::Cluster || self.incident.is_some_and(Incident::causes_retries)
+    }
+
     pub fn faults(&self) -> impl Iterator<Item = FaultKind> {
         self.waves.iter().flat_map(|wave| &wave.faults).map(|fault| fault.kind)
     }
@@ -169,15 +187,27 @@ impl Plan {
         let mix = Mix { rate: 20, backlog: i64::MAX, ..Mix::default() };
         let mix = match self.incident {
             // Few accounts put events behind a parked one with the same key. A transient failure on a retry would
-            // extend the outage.
+            // extend the outage. Slow calls give a retry time to overlap one.
             Some(Incident::Outage { one_in, .. }) => {
-                Mix { dependent_every: Some(one_in), accounts: 100, flaky: 0, ..mix }
+                let slow = Some(Slow { usual: 15, long: 50 });
+                Mix { dependent_every: Some(one_in), accounts: 30, flaky: 0, slow, ..mix }
             }
+            // To the oracle, this is an outage that every event depends on. Skipped records would be successes. At a low
+            // rate, some keys recover through their retries alone, and others meet a live event first.
+            Some(Incident::BadMigration { .. }) => Mix {
+                rate: 4,
+                dependent_every: Some(1),
+                accounts: 30,
+                flaky: 0,
+                repeated: 0,
+                tombstones: 0,
+                ..mix
+            },
             _ => mix,
         };
         let session = if self.theme == Theme::UncleanElections { ELECTION_SESSION_MS } else { SESSION_MS };
         let setup = Setup { partitions: self.partitions(), mix, receipts: self.receipts, ..Setup::default() };
-        let setup = setup.session(session);
+        let setup = Setup { projection: self.projection(), ..setup.session(session) };
         let setup = match self.handler {
             Handler::Recorded => setup.recorded(),
             handler @ (Handler::Keyed | Handler::DefaultsKeyed) => Setup { handler, ..setup.keyed() },
@@ -266,7 +296,7 @@ mod tests {
     #[test]
     fn the_first_seeds_meet_their_themes_with_default_options() {
         let first = |theme| {
-            let seed = (1..=11).find(|seed| Theme::of(*seed, &[]) == theme).expect("every theme comes early");
+            let seed = (1..=13).find(|seed| Theme::of(*seed, &[]) == theme).expect("every theme comes early");
             Plan::draw(seed, theme)
         };
         for theme in [Theme::PartialOutage, Theme::SwallowingTrigger, Theme::UncleanElections] {

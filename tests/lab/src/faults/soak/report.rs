@@ -21,10 +21,16 @@ pub struct Violations {
     pub lost: u64,
     pub twice: u64,
     pub out_of_order: u64,
+    /// Updates that a load-change-save handler lost, because two calls of one ordering unit overlapped.
+    pub overlapped: u64,
+    /// Message keys in which an older event overwrote a newer one that had no reason to overtake it.
+    pub stale: u64,
+    /// Blocked message keys whose backlog did not drain while their events kept arriving.
+    pub unrecovered: u64,
     pub stuck: u64,
     /// Valid events that the workers did not recover from the dead letters in time.
     pub left_parked: u64,
-    /// Partitions, per consumer, in which records waited for over a minute under a ready worker.
+    /// Partitions, per consumer, in which records waited or were only parked for over a minute under a ready worker.
     pub false_ready: u64,
     /// The oracle's remaining checks, such as wrong dead letters and offsets committed early.
     #[serde(rename = "other_violations")]
@@ -40,6 +46,8 @@ pub struct SeedReport<P = Plan> {
     #[serde(flatten)]
     pub violations: Violations,
     pub events: u64,
+    pub jobs: usize,
+    pub webhooks: usize,
     pub redeliveries: u64,
     pub faults_hit: usize,
     /// Stalls that the surviving workers logged before the faults ended. These are not violations.
@@ -70,6 +78,8 @@ impl<P> SeedReport<P> {
             plan,
             violations: Violations::default(),
             events: 0,
+            jobs: 0,
+            webhooks: 0,
             redeliveries: 0,
             faults_hit: 0,
             stalls_during_faults: 0,
@@ -94,8 +104,23 @@ impl<P> SeedReport<P> {
         let Some(violations) = violations else {
             return self.failures.push("no worker was ever seen to be ready".to_owned());
         };
-        self.violations.false_ready = u64::try_from(violations.len()).expect("counts fit");
+        self.violations.false_ready += u64::try_from(violations.len()).expect("counts fit");
         self.failures.extend(violations.into_iter().take(EXAMPLES));
+    }
+
+    pub fn record_overlapped(&mut self, lost: u64) {
+        self.violations.overlapped = lost;
+        self.failures.extend((lost > 0).then(|| format!("overlapping calls lost {lost} updates")));
+    }
+
+    pub fn record_stale(&mut self, keys: Vec<String>) {
+        self.violations.stale = u64::try_from(keys.len()).expect("counts fit");
+        self.failures.extend(keys.into_iter().take(EXAMPLES));
+    }
+
+    pub fn record_unrecovered(&mut self, key: Option<String>) {
+        self.violations.unrecovered = u64::from(key.is_some());
+        self.failures.extend(key);
     }
 
     pub fn record_lost_writes(&mut self, lost: u64) {
@@ -134,6 +159,9 @@ impl<P> SoakSummary<P> {
                 lost: sum(|seed| seed.violations.lost),
                 twice: sum(|seed| seed.violations.twice),
                 out_of_order: sum(|seed| seed.violations.out_of_order),
+                overlapped: sum(|seed| seed.violations.overlapped),
+                stale: sum(|seed| seed.violations.stale),
+                unrecovered: sum(|seed| seed.violations.unrecovered),
                 stuck: sum(|seed| seed.violations.stuck),
                 left_parked: sum(|seed| seed.violations.left_parked),
                 false_ready: sum(|seed| seed.violations.false_ready),
@@ -153,11 +181,22 @@ impl<P> SoakSummary<P> {
 
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { lost, twice, out_of_order, stuck, left_parked, false_ready, other } = self;
+        let Self {
+            lost,
+            twice,
+            out_of_order,
+            overlapped,
+            stale,
+            unrecovered,
+            stuck,
+            left_parked,
+            false_ready,
+            other,
+        } = self;
         write!(
             f,
-            "lost {lost}, twice {twice}, out of order {out_of_order}, stuck {stuck}, left parked {left_parked}, \
-             false ready {false_ready}, other {other}"
+            "lost {lost}, twice {twice}, out of order {out_of_order}, overlapped {overlapped}, stale {stale}, \
+             unrecovered {unrecovered}, stuck {stuck}, left parked {left_parked}, false ready {false_ready}, other {other}"
         )
     }
 }

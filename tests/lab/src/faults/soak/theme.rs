@@ -27,11 +27,15 @@ pub enum Theme {
     SwallowingTrigger,
     /// Two handlers share a process, and a message crashes one of them.
     SeveralHandlers,
+    /// A short outage blocks a message key whose events keep arriving quickly.
+    BusyKey,
+    /// Every event violates a constraint until a migration is repaired.
+    BadMigration,
 }
 
 impl Theme {
     /// The themes of seeds 1 and up. The quick ones come first, for short runs.
-    const ROTATION: [Self; 13] = [
+    const ROTATION: [Self; 15] = [
         Self::Waves,
         Self::PartialOutage,
         Self::SwallowingTrigger,
@@ -40,6 +44,8 @@ impl Theme {
         Self::UnreachableBroker,
         Self::StatementTimeout,
         Self::SeveralHandlers,
+        Self::BusyKey,
+        Self::BadMigration,
         Self::FullOutage,
         Self::LockedRows,
         Self::Cluster,
@@ -60,9 +66,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_eleven_seeds_have_every_theme() {
+    fn the_first_thirteen_seeds_have_every_theme() {
         for theme in Theme::value_variants() {
-            assert!((1..=11).any(|seed| Theme::of(seed, &[]) == *theme), "{theme:?}");
+            assert!((1..=13).any(|seed| Theme::of(seed, &[]) == *theme), "{theme:?}");
         }
     }
 

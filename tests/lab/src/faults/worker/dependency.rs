@@ -17,6 +17,11 @@ impl Dependency {
         refusal.map_or(Ok(()), |_| Err("the dependency is unavailable".into()))
     }
 
+    /// Reads the switch without counting a refused call.
+    pub async fn is_up(connection: &mut PgConnection) -> sqlx::Result<bool> {
+        sqlx::query_scalar("SELECT is_up FROM dependency").fetch_one(connection).await
+    }
+
     /// Starts or ends an outage.
     pub async fn set_up(connection: &mut PgConnection, is_up: bool) -> sqlx::Result<()> {
         sqlx::query("UPDATE dependency SET is_up = $1").bind(is_up).execute(connection).await.map(drop)

@@ -9,6 +9,8 @@ use tokio::time::sleep;
 use super::dependency::Dependency;
 use super::lock_conflict::LockConflict;
 use super::misuse::TransactionMisuse;
+use super::projection::Projection;
+use super::service::Service;
 use super::trigger::signal_self;
 
 /// The consumer name of every handler that makes deposits.
@@ -56,9 +58,23 @@ pub async fn deposit(
     position: Position,
     inbox: &mut Inbox<Postgres>,
 ) -> Result<(), BoxError> {
-    let attempt = inbox.attempt();
-    deposit.apply(position.partition, position.offset, attempt, inbox).await?;
+    let projection = Projection::load(&deposit, &position, inbox).await?;
+    deposit.apply(position.partition, position.offset, inbox.attempt(), inbox).await?;
+    Service::enqueue(&deposit, inbox).await?;
     reached(Point::InHandler);
+    inject_fault(&deposit, &position, inbox).await?;
+    if let Some(projection) = projection {
+        projection.save(&deposit, &position, inbox).await?;
+    }
+    Ok(())
+}
+
+async fn inject_fault(
+    deposit: &Deposit,
+    position: &Position,
+    inbox: &mut Inbox<Postgres>,
+) -> Result<(), BoxError> {
+    let attempt = inbox.attempt();
     match deposit.trouble {
         HandlerFault::Rejected => Err(reject("not a deposit").into()),
         HandlerFault::Works(milliseconds) => {

@@ -10,9 +10,12 @@ mod lock_conflict;
 mod misuse;
 mod pass_on;
 mod plain;
+mod projection;
 mod receipt;
+mod service;
 mod trigger;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
@@ -31,7 +34,9 @@ pub use self::event::{RecordOutcome, WorkerEvent};
 pub use self::lock_conflict::LockConflict;
 pub use self::misuse::TransactionMisuse;
 use self::pass_on::NextTopic;
+pub use self::projection::{OrderingUnit, Projection};
 pub use self::receipt::Receipts;
+pub use self::service::Service;
 pub use self::trigger::Trigger;
 
 /// The `application_name` of workers' connections.
@@ -64,6 +69,12 @@ pub struct WorkerArguments {
     /// Run a second handler on the same topic.
     #[arg(long, value_enum)]
     pub receipts: Option<Receipts>,
+    /// Also keep a load-change-save counter per unit, and each message key's last write.
+    #[arg(long, value_enum)]
+    pub projection: Option<OrderingUnit>,
+    /// Also run jobs, and accept webhooks on a socket in this folder.
+    #[arg(long)]
+    pub sockets: Option<PathBuf>,
     #[arg(long)]
     pub broken: Option<Broken>,
 }
@@ -162,6 +173,12 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
             worker.state(NextTopic(next.into())).consume::<pass_on::pass_on>(topic).state(())
         }
     };
+    if let Some(unit) = arguments.projection {
+        Projection::enable(unit);
+    }
+    if let Some(sockets) = &arguments.sockets {
+        worker = Service::start(worker, &self::pool(&arguments.database)?, sockets)?;
+    }
     if arguments.copies {
         worker = worker.copy_dead_letters();
     }

@@ -1,8 +1,10 @@
 //! The fault that gives a seed its theme. It follows the waves, and fails the seed if it misses its target.
 
+mod busy_key;
 mod crash;
 pub mod elections;
 mod locks;
+mod migration;
 mod outage;
 pub mod trigger;
 mod unreachable;
@@ -14,6 +16,7 @@ use serde::Serialize;
 
 use super::brokers::Brokers;
 use super::inject::Injector;
+use super::report::SeedReport;
 use super::theme::Theme;
 use crate::faults::testbed::Testbed;
 use handstamp_sim::random::Random;
@@ -47,6 +50,13 @@ pub enum Incident {
         burst: u64,
     },
     CrashingMessage,
+    /// The outage lasts longer if the key is not yet blocked.
+    BusyKey {
+        duration_ms: u64,
+    },
+    BadMigration {
+        duration_ms: u64,
+    },
 }
 
 impl Incident {
@@ -76,7 +86,15 @@ impl Incident {
             },
             Theme::SwallowingTrigger => Self::SwallowingTrigger { burst: random.between(500, 1_000) },
             Theme::SeveralHandlers => Self::CrashingMessage,
+            Theme::BusyKey => Self::BusyKey { duration_ms: random.between(4_000, 6_000) },
+            // Longer than the minute for which a worker may stay ready.
+            Theme::BadMigration => Self::BadMigration { duration_ms: 70_000 },
         })
+    }
+
+    /// Whether valid events fail, and so wait in the database for a scheduled retry.
+    pub fn causes_retries(self) -> bool {
+        matches!(self, Self::Outage { .. } | Self::BusyKey { .. } | Self::BadMigration { .. })
     }
 
     /// Returns once the fault is over. The workers must have caught up before it starts.
@@ -85,6 +103,7 @@ impl Incident {
         testbed: &mut Testbed,
         brokers: &Brokers,
         injector: &Injector<'_>,
+        report: &mut SeedReport,
     ) -> Result<()> {
         let millis = Duration::from_millis;
         match self {
@@ -100,6 +119,14 @@ impl Incident {
             Self::LockedRows { duration_ms, .. } => locks::inject(testbed, millis(duration_ms)).await,
             Self::SwallowingTrigger { burst } => trigger::inject(testbed, burst).await,
             Self::CrashingMessage => crash::inject(testbed, injector).await,
+            Self::BusyKey { duration_ms } => {
+                report.record_unrecovered(busy_key::inject(testbed, millis(duration_ms)).await?);
+                Ok(())
+            }
+            Self::BadMigration { duration_ms } => {
+                report.record_false_ready(Some(migration::inject(testbed, millis(duration_ms)).await?));
+                Ok(())
+            }
         }
     }
 }

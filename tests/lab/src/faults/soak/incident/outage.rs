@@ -21,7 +21,9 @@ pub async fn inject(
     Dependency::set_up(&mut connection, false).await?;
     let outage = async {
         sleep(duration).await;
-        anyhow::Ok(Dependency::set_up(&mut connection, true).await?)
+        Dependency::set_up(&mut connection, true).await?;
+        testbed.ledger.repaired();
+        anyhow::Ok(())
     };
     let restarted = async {
         sleep(duration / 2).await;

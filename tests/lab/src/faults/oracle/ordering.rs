@@ -1,0 +1,97 @@
+//! Finds calls that overlapped, and old values that replaced newer ones. Only committed writes count, so a worker may
+//! call a handler and roll back at any time.
+
+use std::collections::BTreeMap;
+
+use sqlx::PgConnection;
+
+use crate::faults::ledger::{Fate, LedgerState};
+use crate::faults::worker::HandlerFault;
+
+/// Partition, account, offset and event.
+type Write = (i32, i64, i64, i64);
+
+/// Each key's writes in commit order, followed by the value that it ends on. A deposit locks its account before its
+/// effect gets an id.
+const WRITES: &str = "
+SELECT partition, account, position, event
+FROM (SELECT partition, account, position, event, id FROM effects
+      UNION ALL SELECT partition, account, position, event, NULL FROM last_writes) AS writes
+ORDER BY id NULLS LAST";
+
+/// Returns how many updates the load-change-save counters lost.
+pub async fn lost_updates(connection: &mut PgConnection) -> sqlx::Result<u64> {
+    let lost = "SELECT (SELECT count(*) FROM effects) - coalesce(sum(events), 0)::int8 FROM counters";
+    sqlx::query_scalar(lost).fetch_one(connection).await.map(i64::unsigned_abs)
+}
+
+/// Describes each message key that went back to an older value, even if a later event has corrected it.
+pub async fn stale_keys(state: &LedgerState, connection: &mut PgConnection) -> sqlx::Result<Vec<String>> {
+    Ok(stale_among(&sqlx::query_as(WRITES).fetch_all(connection).await?, state))
+}
+
+fn stale_among(writes: &[Write], state: &LedgerState) -> Vec<String> {
+    let (mut newest, mut stale) = (BTreeMap::new(), BTreeMap::new());
+    for &(partition, account, offset, event) in writes {
+        // After log truncation, the offset belongs to another event and says nothing about order.
+        let is_event = |number: &usize| usize::try_from(event) == Ok(*number);
+        let Some(number) = state.number_at(partition, offset).filter(is_event) else { continue };
+        let newer = newest.entry((partition, account)).or_insert(-1);
+        if offset < *newer {
+            let text =
+                format!("stale: {partition}@{offset} overwrote {partition}@{newer} in account {account}");
+            stale.insert((partition, account), text);
+        } else if !may_overtake(number, state) {
+            *newer = offset;
+        }
+    }
+    stale.into_values().collect()
+}
+
+/// Whether an event could succeed while an earlier one of its key still failed. One that shares the cause cannot, nor
+/// can one that was published after the repair. This needs no clock, so a slow worker cannot change the result.
+fn may_overtake(number: usize, state: &LedgerState) -> bool {
+    !state.keyed
+        && number < state.events_before_repair
+        && state.events[number].fate != Fate::Applied(HandlerFault::NeedsDependency)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::faults::ledger::Event;
+
+    /// Events 0 and 1 need the dependency. Event 3 follows its repair.
+    fn state() -> LedgerState {
+        let dependent = Event { fate: Fate::Applied(HandlerFault::NeedsDependency), ..Event::valid(1) };
+        let events = vec![dependent, dependent, Event::valid(1), Event::valid(1)];
+        LedgerState {
+            events,
+            logs: vec![vec![0, 1, 2, 3]],
+            events_before_repair: 3,
+            ..LedgerState::default()
+        }
+    }
+
+    fn stale(order: [i64; 4], state: &LedgerState) -> usize {
+        stale_among(&order.map(|event| (0, 1, event, event)), state).len()
+    }
+
+    #[test]
+    fn swapped_retries_are_stale_although_the_key_ends_on_its_newest_value() {
+        assert_eq!(stale([0, 1, 2, 3], &state()), 0);
+        assert_eq!(stale([1, 0, 2, 3], &state()), 1);
+    }
+
+    #[test]
+    fn an_event_may_overtake_only_before_the_repair_and_without_key_order() {
+        assert_eq!(stale([2, 0, 1, 3], &state()), 0);
+        assert_eq!(stale([2, 0, 3, 1], &state()), 1);
+        assert_eq!(stale([2, 0, 1, 3], &LedgerState { keyed: true, ..state() }), 1);
+    }
+
+    #[test]
+    fn other_keys_and_truncated_records_set_no_order() {
+        assert!(stale_among(&[(0, 2, 1, 1), (0, 1, 3, 9), (0, 1, 0, 0)], &state()).is_empty());
+    }
+}
