@@ -121,7 +121,7 @@ on_both! {
         }
         assert_eq!(cli.json(["stats", "--json"]).await[0]["waiting_messages"], json!(2));
         let console = ConsoleServer::start(&fixture.url, &[]).await;
-        console.wait_for("/", &["no worker runs", "jobs Degraded called by the application 1 h 2 "]).await;
+        console.wait_for("/", &["no worker runs", "jobs Degraded", " min 2 0 0 2 0 "]).await;
         console.stop().await;
     }
 }

@@ -42,6 +42,8 @@ async fn key_and_dead_letter_counts_are_shown_per_consumer() {
         "forgotten_before": "2020-01-01T00:00:30Z",
         "swept_at": "2020-01-01T00:02:00Z",
         "stored_messages": 2,
+        "waiting_messages": 0,
+        "waiting_age_seconds": null,
         "open_dead_letters": { "failed": 1 },
         "retrying_dead_letters": 0,
         "blocked_order_keys": 1,
