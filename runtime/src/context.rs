@@ -1,12 +1,17 @@
 //! What the drivers of one worker share.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
 use sqlx::Pool;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::error::WorkerError;
+use crate::job::JobResources;
 use crate::notice::Observers;
 use handstamp_flow::Millis;
+use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::store::Store;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
@@ -22,8 +27,7 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent jobs of each Kafka group and each queue.
     pub(crate) max_running: usize,
-    /// Limits replays to a third of the pool. Each consumer runs one at a time.
-    pub(crate) replay_slot: Semaphore,
+    pub(crate) jobs: JobResources<DB>,
     /// Has a receiver while messages near their delivery limit may be on their way to the database. Queue handlers wait
     /// for that, because a crash would cost those messages another delivery.
     pub(crate) rescues: watch::Sender<()>,
@@ -84,4 +88,26 @@ pub(crate) fn seed() -> u64 {
 
 pub(crate) fn unix_time() -> Millis {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default().into()
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// How long a shutdown waits for a statement outside an inbox transaction. A lease or a redelivery covers what it abandons.
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs `work`, but no longer than [`SHUTDOWN_TIMEOUT`] after `cancel`.
+pub(crate) async fn until_abandoned<T>(
+    cancel: &watch::Receiver<bool>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let abandoned = async {
+        stopped(cancel.clone()).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    };
+    tokio::select! {
+        result = work => result,
+        () = abandoned => Err(Failure::new(FailureKind::Cancelled, "the worker is shutting down")),
+    }
 }

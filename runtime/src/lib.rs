@@ -93,8 +93,7 @@ mod direct;
 #[cfg(doc)]
 pub mod docs;
 mod error;
-mod isolation;
-mod job_report;
+mod job;
 #[cfg(feature = "kafka")]
 mod log;
 mod notice;

@@ -18,6 +18,16 @@ pub async fn lease_next<DB: Store>(
     consumer: ConsumerId,
     duration: Duration,
 ) -> Option<DeadLetter> {
-    let request = LeaseRequest { consumer, count: 1, duration, finished: &[], now: Millis(0) };
-    held::lease(pool, &mut HeldSearch::default(), request).await.expect("a lease").pop()
+    let request = LeaseRequest {
+        consumer,
+        count: 1,
+        retries: 1,
+        almost_due: &[],
+        successors: (0, 0),
+        follows_versions: false,
+        duration,
+        finished: &[],
+        now: Millis(0),
+    };
+    held::lease(pool, &mut HeldSearch::default(), request).await.expect("a lease").pop()?.pop()
 }

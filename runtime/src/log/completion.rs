@@ -6,9 +6,9 @@ use uuid::Uuid;
 
 use super::ownership::Ticket;
 use super::start_error::StartError;
+use crate::job::JobResult;
 use handstamp_flow::truncation::{Anchor, LogRange};
 use handstamp_flow::{Check, Epoch, Idle, JobId, LaneStart, NextOffset, Saved, TopicPartition};
-use handstamp_inbox::apply::{JobDone, JobFailure};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::progress::TrackedPartition;
 use handstamp_kafka::LookupError;
@@ -27,9 +27,6 @@ pub(super) enum Completion {
     CheckRoundEnded,
     Probed(Vec<(Idle, Result<LogRange, LookupError>)>),
 }
-
-/// How a job ended.
-pub(super) type JobResult = Result<JobDone, JobFailure>;
 
 /// A lane's progress row.
 #[derive(Clone, Debug)]

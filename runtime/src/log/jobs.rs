@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sqlx::Pool;
-use tokio::sync::{mpsc, oneshot};
-use tracing::Instrument as _;
+use tokio::sync::{mpsc, watch};
 
-use super::completion::{Completion, JobResult, ProgressRow};
-use crate::isolation::Permit;
+use super::completion::{Completion, ProgressRow};
+use crate::job::{CrashStore, JobRequest, JobResult, JobRunner, Slot};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
+use handstamp_core::source::async_trait;
 use handstamp_flow::{
-    Job, JobId, LaneId, Offset, Offsets, OutOfOrderOffsets, Save, Saved, SavedResult, Task,
+    CrashMarker, Job, LaneId, Offset, Offsets, OutOfOrderOffsets, Restarts, Save, Saved, SavedResult, Task,
 };
-use handstamp_inbox::apply::{self, Consumer, JobFailure};
+use handstamp_inbox::apply::{self, JobFailure};
 use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::Reason;
 use handstamp_inbox::store::progress::{self, RestartUpdate, Tracking};
-use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::spans;
 
 pub(super) const UNRECORDED: &str = "the cause was not recorded";
@@ -67,72 +67,21 @@ impl LastFailures {
     }
 }
 
-/// Sends a job's result to the driver on drop, even if the task panics.
-struct CompletionGuard {
-    job: JobId,
-    ended: Option<JobResult>,
-    completion_sender: mpsc::UnboundedSender<Completion>,
-}
-
-impl Drop for CompletionGuard {
-    fn drop(&mut self) {
-        let ended = if let Some(ended) = self.ended.take() {
-            ended
-        } else {
-            Err(JobFailure::elsewhere(Failure::new(
-                FailureKind::CommitUnknown,
-                "the message's task ended without a result",
-            )))
-        };
-        let _closed = self.completion_sender.send(Completion::Job(self.job, ended));
-    }
-}
-
-/// Runs a job's messages. The task owns a connection, so it is never aborted; `cancelled` interrupts only the handler.
-#[expect(clippy::too_many_arguments, reason = "a spawned task owns all of its inputs")]
+/// Runs a job's messages. It keeps a sender of `cancel`, so that the job finishes even if its driver has ended.
 pub(super) async fn run<DB: Store>(
     group: Arc<str>,
-    consumer: Arc<Consumer<DB>>,
-    connections: Connections<DB>,
+    runner: JobRunner<DB>,
     job: Job<Arc<Message>>,
     rows: Option<Vec<ProgressRow>>,
     task: apply::Task,
-    cancelled: oneshot::Receiver<()>,
-    completion_sender: mpsc::UnboundedSender<Completion>,
-) {
-    let mut guard = CompletionGuard { job: job.id, ended: None, completion_sender };
-    let Some(rows) = rows else {
-        let failure =
-            Failure::new(FailureKind::Superseded, "the partition was revoked before the message ran");
-        guard.ended = Some(Err(JobFailure::elsewhere(failure)));
-        return;
-    };
-    // A dropped sender is not a cancellation.
-    let mut cancelled = Box::pin(async {
-        if cancelled.await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    });
-    let crash_marker = job.crash_marker.filter(|_| job.task == Task::Apply);
-    let permit = tokio::select! {
-        biased;
-        permit = Permit::acquire(crash_marker.is_some()) => permit,
-        () = &mut cancelled => {
-            let failure = Failure::new(FailureKind::Cancelled, "cancelled while another message ran in isolation");
-            guard.ended = Some(Err(JobFailure::elsewhere(failure)));
-            return;
-        }
-    };
-    // A job with a crash marker has one record.
-    let save_restarts = async |restarts| {
-        let row = &rows[0];
-        let partition = Arc::clone(&row.partition);
-        progress::save_restarts(
-            connections.pool(),
-            &[RestartUpdate { consumer: row.consumer, partition, restarts }],
-        )
-        .await
-    };
+    cancel: watch::Sender<bool>,
+) -> JobResult {
+    let rows = rows.ok_or_else(|| {
+        JobFailure::elsewhere(Failure::new(
+            FailureKind::Superseded,
+            "the partition was revoked before the message ran",
+        ))
+    })?;
     let partitions = job.parts.iter().zip(&rows).map(|(part, row)| Tracking {
         partition: Arc::clone(&row.partition),
         watermark: part.watermark.0,
@@ -140,33 +89,57 @@ pub(super) async fn run<DB: Store>(
         ahead: part.ahead.clone(),
         anchor: row.anchor,
     });
-    let apply = apply::Job {
-        attempt: job.attempt,
-        origin: apply::Origin::Log(partitions.collect()),
-        task,
-        coordination: Some(job.coordination),
-    };
     let messages: Vec<_> = job.records().map(|(_, record)| &*record.handle).collect();
-    let span = spans::apply(consumer.name(), &group, &messages, job.attempt);
-    let marked = async {
-        if let Some(crash_marker) = crash_marker {
-            save_restarts(crash_marker.before).await.map_err(JobFailure::elsewhere)?;
-        }
-        let ended = consumer.run(&connections, &messages, &apply, cancelled).instrument(span).await;
-        if let Some(crash_marker) = crash_marker
-            && let Err(error) = save_restarts(crash_marker.after).await
-        {
-            tracing::debug!(%error, "failed to clear the crash marker; a crash now would be attributed to a processed message");
-        }
-        ended
+    // A job with a crash marker has one record.
+    let marker = job.crash_marker.filter(|_| job.task == Task::Apply);
+    let crashes = marker.map(|marker| RowCrashes { pool: &runner.context.pool, row: &rows[0], marker });
+    let request = JobRequest {
+        messages: &messages,
+        job: &apply::Job {
+            attempt: job.attempt,
+            origin: apply::Origin::Log(partitions.collect()),
+            task,
+            coordination: Some(job.coordination),
+        },
+        span: &spans::apply(runner.consumer.name(), &group, &messages, job.attempt),
+        crashes: crashes.as_ref().map(|crashes| crashes as &dyn CrashStore),
+        cancel: &cancel.subscribe(),
     };
-    // A progress row cannot record that its suspect ran beside others, so a suspect keeps the gate until its timeout.
-    let leave = async {
-        if crash_marker.is_some() {
-            std::future::pending::<()>().await;
-        }
-    };
-    guard.ended = Some(permit.run(marked, leave).await);
+    runner.run(request, Slot::Shared).await
+}
+
+/// Counts a record's crashes in its progress row.
+struct RowCrashes<'a, DB: Store> {
+    pool: &'a Pool<DB>,
+    row: &'a ProgressRow,
+    marker: CrashMarker,
+}
+
+impl<DB: Store> RowCrashes<'_, DB> {
+    async fn save(&self, restarts: Restarts) -> Result<(), Failure> {
+        let ProgressRow { consumer, partition, .. } = self.row.clone();
+        progress::save_restarts(self.pool, &[RestartUpdate { consumer, partition, restarts }]).await
+    }
+}
+
+#[async_trait]
+impl<DB: Store> CrashStore for RowCrashes<'_, DB> {
+    async fn mark(&self) -> Result<(), Failure> {
+        self.save(self.marker.before).await
+    }
+
+    async fn unmark(&self, _: &JobResult) -> Result<(), Failure> {
+        self.save(self.marker.after).await
+    }
+
+    fn is_isolated(&self) -> bool {
+        true
+    }
+
+    /// A progress row cannot record that its suspect ran beside others, so a suspect stays alone until its timeout.
+    async fn end_isolation(&self) {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// Saves progress outside a message's transaction. A save whose epoch has ended has no row and is reported as failed.

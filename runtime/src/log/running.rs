@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use handstamp_core::message::Message;
@@ -18,13 +18,13 @@ pub(super) struct RunningJob {
     pub(super) first: Arc<Message>,
     pub(super) attempt: u32,
     pub(super) started: Instant,
-    cancel: Option<oneshot::Sender<()>>,
+    cancel: watch::Sender<bool>,
 }
 
 impl RunningJob {
     /// Also returns the signal that [`Self::cancel`] sends.
-    pub(super) fn new(job: &Job<Arc<Message>>) -> (Self, oneshot::Receiver<()>) {
-        let (cancel, cancelled) = oneshot::channel();
+    pub(super) fn new(job: &Job<Arc<Message>>) -> (Self, watch::Sender<bool>) {
+        let cancel = watch::Sender::new(false);
         let JobPart { lane, sub_lane, ref records, .. } = job.parts[0];
         let positions =
             job.records().map(|(part, record)| (job.parts[part].lane.tp.partition, record.offset));
@@ -36,14 +36,12 @@ impl RunningJob {
             first: Arc::clone(&records[0].handle),
             attempt: job.attempt,
             started: Instant::now(),
-            cancel: Some(cancel),
+            cancel: cancel.clone(),
         };
-        (running, cancelled)
+        (running, cancel)
     }
 
     pub(super) fn cancel(&mut self) {
-        if let Some(cancel) = self.cancel.take() {
-            let _ended = cancel.send(());
-        }
+        self.cancel.send_replace(true);
     }
 }

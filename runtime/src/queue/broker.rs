@@ -8,25 +8,26 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::timeout;
-use tracing::{Instrument as _, error, info, warn};
+use tracing::{error, info, warn};
 
 use super::erased::{AnyReceipt, AnySource};
-use super::feed::{Binding, Feed, Item, Items, JobEnd, lock};
+use super::feed::{Binding, Feed, Item, Items, JobEnd};
 use super::start_gate::StartGate;
 use super::terms;
-use crate::context::{WorkerContext, stopped};
+use crate::context::{WorkerContext, lock, stopped};
 use crate::error::WorkerError;
-use crate::job_report::{self, MessageOrigin};
+use crate::job::report::{self, MessageOrigin};
+use crate::job::{CrashStore, JobRequest, Slot};
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch};
-use handstamp_flow::{Cause, Disposition, Order, OrderKey};
+use handstamp_flow::{Cause, Disposition, OrderKey};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::queues::QueueReport;
-use handstamp_inbox::store::{Store, pending, queues, readers};
+use handstamp_inbox::store::{Connections, Store, pending, queues, readers};
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::metrics::QueueMetrics;
 use handstamp_ops::report::{JobInfo, JobSource};
@@ -57,6 +58,8 @@ pub(crate) struct BrokerFeed<DB: Store> {
     pub(super) is_open: watch::Sender<bool>,
     /// Whether a message has arrived since the last probe of the backlog.
     pub(super) has_received: AtomicBool,
+    /// Whether its last job rescued messages that were never tried.
+    is_rescuing: AtomicBool,
     /// Fails the pending receive, so that the scheduler reconnects.
     pub(super) reconnect: Notify,
     /// Crash counts that an outage left too high, with their right values.
@@ -89,6 +92,7 @@ impl<DB: Store> BrokerFeed<DB> {
             prefetch: AtomicUsize::default(),
             is_open: watch::Sender::default(),
             has_received: AtomicBool::default(),
+            is_rescuing: AtomicBool::default(),
             reconnect: Notify::new(),
             unrestored: Mutex::default(),
             may_receive: OnceCell::new(),
@@ -202,7 +206,7 @@ impl<DB: Store> BrokerFeed<DB> {
         backlog: Option<&Backlog>,
         is_active: bool,
     ) -> Result<Duration, Failure> {
-        let (Binding { context, id, connections, .. }, terms) = (&self.binding, lock(&self.terms).clone());
+        let (Binding { context, id, .. }, terms) = (&self.binding, lock(&self.terms).clone());
         let idle = queues::report(
             &context.pool,
             QueueReport { done_until, backlog, is_active, ..self.report(&terms) },
@@ -215,6 +219,7 @@ impl<DB: Store> BrokerFeed<DB> {
         if is_idle {
             context.health.database_works();
         }
+        let connections = &Connections::of(&context.pool);
         let unrestored = std::mem::take(&mut *lock(&self.unrestored));
         for (index, (messages, crashes)) in unrestored.iter().enumerate() {
             let restored = queues::set_crashes(connections, *id, messages, *crashes).await;
@@ -248,11 +253,21 @@ impl<DB: Store> BrokerFeed<DB> {
         self.demand.ordered && lock(&self.terms).unordered.is_none()
     }
 
-    /// Returns the broker's ordering units, if the scheduler may have stored an earlier message of one.
+    /// Waits while the worker rescues messages faster than it runs them, so that the backlog stays at the broker.
+    async fn wait_for_rescued(&self) {
+        let Binding { context, runner, .. } = &self.binding;
+        // The hold of a prefetched message runs whether or not it is received.
+        let may_wait = self.is_rescuing.load(Ordering::Relaxed) && self.limits().prefetch.is_none();
+        while may_wait && runner.held.has_backlog.load(Ordering::Relaxed) {
+            // This wait is no stall.
+            self.has_received.store(true, Ordering::Relaxed);
+            tokio::time::sleep(context.intervals.stored_poll).await;
+        }
+    }
+
+    /// Returns the broker's ordering units, if the handler relies on them.
     fn units(&self, items: &Items<Self>) -> Vec<Option<Bytes>> {
-        let (limits, options) = (self.limits(), &self.binding.consumer.spec().options);
-        let rescues = limits.deliveries.is_some() || limits.max_hold.is_some() || options.order == Order::Key;
-        let is_needed = rescues && self.keeps_order() && options.workers.is_none();
+        let is_needed = self.demand.ordered && self.binding.consumer.spec().options.workers.is_none();
         items.iter().filter(|_| is_needed).map(|item| item.order.clone()).collect()
     }
 
@@ -377,6 +392,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
                     .map_err(SourceError::unavailable)
             };
             self.may_receive.get_or_try_init(prepare).await?;
+            self.wait_for_rescued().await;
             with_request_timeout(self.source.receive(room, wait)).await
         };
         let received = tokio::select! {
@@ -462,7 +478,9 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     async fn load_crashes(&self, items: &Items<Self>) -> Result<(), Failure> {
-        let counts = queues::crashes(&self.binding.connections, self.binding.id, &crash_ids(items)).await?;
+        // The job has no slot yet, so it must not add a connection to the cache.
+        let connections = Connections::of(&self.binding.context.pool);
+        let counts = queues::crashes(&connections, self.binding.id, &crash_ids(items)).await?;
         for (item, crashes) in items.iter().zip(counts) {
             item.crashes.get_or_init(|| crashes);
         }
@@ -470,7 +488,13 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
-        queues::set_crashes(&self.binding.connections, self.binding.id, &crash_ids(items), crashes).await
+        queues::set_crashes(
+            &self.binding.context.jobs.connections,
+            self.binding.id,
+            &crash_ids(items),
+            crashes,
+        )
+        .await
     }
 
     async fn restore_crashes(
@@ -489,20 +513,28 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         items: &Items<Self>,
         job: &QueueJob,
         task: Task,
-        cancel: watch::Receiver<bool>,
+        crashes: Option<&dyn CrashStore>,
+        cancel: &watch::Receiver<bool>,
     ) -> JobEnd {
-        let Binding { context, consumer: handler, name, connections, reporter, .. } = &self.binding;
+        let Binding { context, consumer: handler, name, runner, reporter, .. } = &self.binding;
         let (consumer, attempt, started) = (handler.name(), job.attempt, Instant::now());
         let messages: Vec<_> = items.iter().map(|item| &item.message).collect();
+        self.is_rescuing.store(job.store.is_some() && attempt == 0, Ordering::Relaxed);
         let job = Job {
             attempt,
-            origin: Origin::Queue(QueueOrigin { name: Arc::clone(name), units: self.units(items) }),
+            origin: Origin::Queue(QueueOrigin {
+                name: Arc::clone(name),
+                units: self.units(items),
+                keeps_order: self.keeps_order(),
+            }),
             task,
             coordination: Some(job.coordination),
         };
         let span = spans::queue(consumer, name, &messages, attempt);
-        let mut ended =
-            handler.run(connections, &messages, &job, Box::pin(stopped(cancel))).instrument(span).await;
+        let mut ended = runner
+            .run(JobRequest { messages: &messages, job: &job, span: &span, crashes, cancel }, Slot::Shared)
+            .await;
+        drop(span);
 
         let position = &|index: usize| self.describe(&items[index]);
         let info =
@@ -514,7 +546,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             source: Arc::clone(name),
             id: messages[index].id().map(str::to_owned),
         };
-        job_report::report(reporter, &context.observers, info, &ended, origin);
+        report::report(reporter, &context.observers, info, &ended, origin);
         JobEnd::of(&ended, messages.len())
     }
 

@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::feed::{Binding, Feed, Item, JobEnd, SHUTDOWN_TIMEOUT};
-use super::job::{self, JobResult};
-use crate::context::{StopSignal, sleep_until};
+use super::feed::{Binding, Feed, Item, JobEnd};
+use super::job::{self, JobAnswer};
+use crate::context::{SHUTDOWN_TIMEOUT, StopSignal, sleep_until};
 use crate::error::WorkerError;
 use handstamp_core::source::Settle;
 use handstamp_flow::JobId;
@@ -20,7 +20,6 @@ use handstamp_flow::queue::{
 };
 use handstamp_inbox::apply::Task;
 use handstamp_inbox::failure::Reason;
-use handstamp_ops::circuit;
 
 /// How long after the first messages the rest of what the broker has sent may take to arrive.
 const ARRIVAL_TIME: Duration = Duration::from_millis(500);
@@ -29,7 +28,7 @@ const ARRIVAL_TIME: Duration = Duration::from_millis(500);
 enum Completion<R> {
     Event(QueueEvent),
     Received(Vec<Item<R>>),
-    Job(QueueJob, JobResult),
+    Job(QueueJob, JobAnswer),
     Settled(Settle, Vec<(Ticket, Arc<Item<R>>)>, Vec<Settlement>),
 }
 
@@ -109,7 +108,7 @@ pub(crate) async fn run<F: Feed>(
     }
     drop(rescue);
     driver.inspect();
-    driver.feed.binding().connections.release();
+    driver.feed.binding().context.jobs.connections.release();
     let _abandoned = tokio::time::timeout(SHUTDOWN_TIMEOUT, driver.writes.join_all()).await;
     driver.error.map_or(Ok(()), Err)
 }
@@ -143,8 +142,8 @@ impl<F: Feed> QueueDriver<F> {
             Completion::Job(job, result) => {
                 self.running.remove(&job.id);
                 match result {
-                    JobResult::Suspected(crashes) => QueueEvent::Suspected { job: job.id, crashes },
-                    JobResult::Ended(JobEnd { outcome, report, cause }) => {
+                    JobAnswer::Suspected(crashes) => QueueEvent::Suspected { job: job.id, crashes },
+                    JobAnswer::Ended(JobEnd { outcome, report, cause }) => {
                         self.causes.extend(cause.map(|cause| (job.tickets[0], cause)));
                         QueueEvent::Finished { job: job.id, outcome, report }
                     }
@@ -271,8 +270,7 @@ impl<F: Feed> QueueDriver<F> {
                 });
             }
             QueueAction::RetryParked => {
-                self.writes
-                    .spawn(circuit::retry_parked(feed.binding().context.pool.clone(), feed.binding().id));
+                self.writes.spawn(feed.binding().runner.retry_parked());
             }
             QueueAction::ParkLimitReached => {
                 let Binding { context, consumer, config, .. } = feed.binding();
@@ -328,7 +326,7 @@ impl<F: Feed> QueueDriver<F> {
     }
 
     fn inspect(&mut self) {
-        let Binding { context, consumer, name, connections, reporter, .. } = self.feed.binding();
+        let Binding { context, consumer, name, reporter, .. } = self.feed.binding();
         let snapshot = self.scheduler.snapshot();
         let stuck = snapshot.stuck.map(|ticket| self.cause(ticket).1);
         if let Some((ticket, error)) = snapshot.stuck.zip(stuck.as_ref()) {
@@ -347,7 +345,7 @@ impl<F: Feed> QueueDriver<F> {
         );
         reporter.set_circuit(snapshot.is_circuit_open);
         self.feed.report_state(snapshot, stuck);
-        connections.release_idle();
+        context.jobs.connections.release_idle();
         while self.writes.try_join_next().is_some() {}
     }
 }

@@ -1,21 +1,22 @@
 //! What the queue driver needs from a broker or from the database.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
-use crate::context::{WorkerContext, seed, stopped, unix_time};
+use crate::context::{WorkerContext, seed, unix_time};
+use crate::job::{CrashStore, JobRunner};
 use handstamp_core::message::Message;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueConfig, QueueJob, QueueSnapshot, Settlement};
 use handstamp_flow::{JobReport, Millis, Outcome, RetryPolicy};
 use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
-use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
+use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::handler::OnStuck;
+use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::report::{JobReporter, JobSource};
 
 /// A handler on one feed.
@@ -26,7 +27,7 @@ pub(crate) struct Binding<DB: Store> {
     /// The feed's name.
     pub(super) name: Arc<str>,
     pub(super) config: QueueConfig,
-    pub(super) connections: Connections<DB>,
+    pub(super) runner: JobRunner<DB>,
     pub(super) reporter: Arc<JobReporter>,
 }
 
@@ -59,11 +60,15 @@ impl<DB: Store> Binding<DB> {
             seed: seed(),
             unix_time: unix_time(),
         };
+        let runner = JobRunner::new(context, &consumer, id);
         Self {
             context: Arc::clone(context),
             name: source.name(),
-            connections: Connections::keeping(&context.pool),
-            reporter: context.reporters.reporter(consumer.name(), source),
+            reporter: match source {
+                JobSource::Database => Arc::clone(&runner.held.reporter),
+                source => context.reporters.reporter(consumer.name(), source),
+            },
+            runner,
             consumer,
             id,
             config,
@@ -125,11 +130,6 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     fn limits(&self) -> HoldLimits;
 
-    /// Returns the limit on jobs that this feed shares with others, if any.
-    fn slots(&self) -> Option<&Semaphore> {
-        None
-    }
-
     /// Returns whether it reconnected.
     async fn open(&self) -> bool {
         true
@@ -167,7 +167,8 @@ pub(crate) trait Feed: Send + Sync + 'static {
         items: &Items<Self>,
         job: &QueueJob,
         task: Task,
-        cancel: watch::Receiver<bool>,
+        crashes: Option<&dyn CrashStore>,
+        cancel: &watch::Receiver<bool>,
     ) -> JobEnd;
 
     /// Schedules a retry. Called only if the configuration has `defer_after`.
@@ -177,26 +178,4 @@ pub(crate) trait Feed: Send + Sync + 'static {
     fn describe(&self, item: &Item<Self::Receipt>) -> String;
 
     fn report_state(&self, _snapshot: QueueSnapshot, _stuck: Option<String>) {}
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// How long a shutdown waits for a statement outside an inbox transaction. A lease or a redelivery covers what it abandons.
-pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Runs `work`, but no longer than [`SHUTDOWN_TIMEOUT`] after `cancel`.
-pub(super) async fn until_abandoned<T>(
-    cancel: &watch::Receiver<bool>,
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    let abandoned = async {
-        stopped(cancel.clone()).await;
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-    };
-    tokio::select! {
-        result = work => result,
-        () = abandoned => Err(Failure::new(FailureKind::Cancelled, "the worker is shutting down")),
-    }
 }

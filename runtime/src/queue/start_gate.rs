@@ -11,7 +11,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
-use super::feed::{Binding, lock};
+use super::feed::Binding;
+use crate::context::lock;
 use handstamp_flow::queue::start_delay;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;

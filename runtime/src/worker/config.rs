@@ -55,7 +55,7 @@ impl<DB: Store> WorkerConfig<DB> {
     }
 
     /// Validates the configuration without I/O. Returns how many jobs may run concurrently per group or queue, and how
-    /// many replays in total.
+    /// many in total, apart from those of `workers`.
     pub(super) fn check(&self) -> Result<(usize, usize), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
         if self.consumers.is_empty() && !self.has_outbox {
@@ -129,8 +129,7 @@ impl<DB: Store> WorkerConfig<DB> {
             connections = (connections / 2).max(sources + spare);
         }
         let max_running = ((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS);
-        // Replays take one spare connection, and those that no source can use. Lease renewals need the other.
-        let unused = (connections - spare).saturating_sub(max_running * sources);
-        Ok((max_running, (1 + unused).min(DB::WRITERS)))
+        // Held messages take one spare connection, and those that no source is using. Lease renewals need the other.
+        Ok((max_running, (connections - spare + 1).min(sources.saturating_add(DB::WRITERS))))
     }
 }

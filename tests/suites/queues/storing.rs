@@ -15,10 +15,7 @@ handler!(stored, key = header("event_id"), mode = stored);
 async fn store(fixture: &QueueFixture, messages: &[Message]) -> Vec<DeadLetter> {
     let consumer = Consumer::of::<stored>(&());
     consumers::register(fixture.pool(), &consumer.registration(None, &[])).await.expect("a registration");
-    let job = Job {
-        origin: Origin::Queue(QueueOrigin { name: "events".into(), units: Vec::new() }),
-        ..Job::direct()
-    };
+    let job = Job { origin: Origin::Queue(QueueOrigin::from("events")), ..Job::direct() };
     let (connections, messages) = (Connections::of(fixture.pool()), Vec::from_iter(messages));
     consumer.run(&connections, &messages, &job, Box::pin(pending())).await.expect("a stored batch");
     let selection = Selection { reason: Some("stored".into()), ..Selection::default() };

@@ -15,7 +15,7 @@ use crate::utc::utc;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention;
 use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::dead_letters::HeldState;
+use handstamp_inbox::store::dead_letters::Reason;
 use handstamp_inbox::store::{Store, days, keys};
 
 /// The values of `seen --as`, and their labels.
@@ -91,7 +91,7 @@ async fn look_up<DB: Store>(
         @if let Some(at) = known.processed_at {
             span.badge.ok { "Processed" } " at " (utc(at.unix())) ". A redelivery is skipped."
         } @else if let Some(letter) = known.open().next() {
-            span.badge.warning { @if letter.state == HeldState::Queued { "Queued" } @else { "Parked" } }
+            span.badge.warning { @if letter.has_reason(Reason::Stored) { "Queued" } @else { "Parked" } }
         } @else {
             span.badge.muted { "Not found" }
             @if let Some(at) = pruned_before { " Keys from before " (utc(at.unix())) " have been pruned." }

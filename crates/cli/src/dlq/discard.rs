@@ -36,14 +36,13 @@ impl database::Command for Discard {
             output::text("no open dead letters match")
         } else if self.yes {
             output::text(format_args!(
-                "dropped {count} dead letter(s): {}. Any that were blocked behind them stay open; see \
-                 `handstamp dlq list`",
+                "dropped {count} dead letter(s): {}. Any that were blocked behind them run next",
                 output::ids(&letters)
             ))
         } else {
             output::text(format_args!(
-                "would drop {count} dead letter(s): {}. Their messages would never be applied; add --yes \
-                 to confirm",
+                "would drop {count} dead letter(s): {}. Their messages would never be applied, and any \
+                 blocked behind them would run; add --yes to confirm",
                 output::ids(&letters)
             ))
         }

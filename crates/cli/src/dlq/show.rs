@@ -53,7 +53,7 @@ fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {
     }
     if let Some(error) = &letter.replay_error {
         details.field("replay", format!("failed {} time(s), last error: {error}", letter.replays));
-    } else if letter.replay_stopped && letter.closed_at.is_none() {
+    } else if letter.state == dead_letters::HeldState::Stopped {
         details.field("replay", STOPPED);
     }
     if let Some(replay_at) = letter.replay_at.filter(|_| letter.retry_at().is_none()) {

@@ -37,7 +37,9 @@ pub struct LeasePace {
     /// When to look for due retries.
     next_search: Millis,
     /// When the messages that this process deferred are due.
-    deferred: BTreeSet<Millis>,
+    deferred: BTreeSet<(Millis, i64)>,
+    /// How many more messages are leased one by one.
+    caution: usize,
     /// How many messages one slot runs in [`READ_AHEAD`].
     read_ahead: usize,
 }
@@ -57,6 +59,7 @@ impl LeasePace {
             next_search: Millis(0),
             deferred: BTreeSet::new(),
             read_ahead: 0,
+            caution: 0,
         }
     }
 
@@ -68,7 +71,7 @@ impl LeasePace {
             let rest = Millis(if has_untried || self.leased_untried > 0 { took.0 * REST } else { 0 });
             at + if self.is_circuit_open { rest.max(OUTAGE_REST) } else { rest }
         });
-        let due = self.deferred.first().map_or(self.next_search, |at| self.next_search.min(*at));
+        let due = self.deferred.first().map_or(self.next_search, |(at, _)| self.next_search.min(*at));
         (self.leased_retries < self.window).then_some(due.max(rested))
     }
 
@@ -83,21 +86,41 @@ impl LeasePace {
 
     /// Records a search for retries that began at `now`.
     pub fn searched(&mut self, now: Millis, found_any: bool) {
-        self.deferred = self.deferred.split_off(&(now + Millis(1)));
+        self.deferred = self.deferred.split_off(&(now, i64::MAX));
         self.next_search = if found_any { now } else { now + self.poll };
     }
 
     /// Records that a retry is due after `delay`.
-    pub fn deferred(&mut self, now: Millis, delay: Millis) {
+    pub fn deferred(&mut self, now: Millis, id: i64, delay: Millis) {
         // The clock is rounded down.
-        self.deferred.extend((delay <= MAX_TIMED_DELAY).then_some(now + delay + Millis(1)));
+        self.deferred.extend((delay <= MAX_TIMED_DELAY).then_some((now + delay + Millis(1), id)));
+    }
+
+    /// Returns the deferred messages that are due within a second from now.
+    #[must_use]
+    pub fn almost_due(&self, now: Millis) -> Vec<i64> {
+        self.deferred.range((now, i64::MAX)..(now + Millis(1_000), i64::MAX)).map(|(_, id)| *id).collect()
+    }
+
+    /// Searches at once, because retries may have become due.
+    pub fn expect_more(&mut self) {
+        self.next_search = Millis(0);
+    }
+
+    /// Records that a worker died with a lease. Any message that it read ahead may have crashed it, and only a message
+    /// with a lease of its own is counted as a suspect.
+    pub fn found_abandoned(&mut self, batch: usize) {
+        self.caution = batch;
     }
 
     /// Returns how many successors to read behind each leased message, and how many in all.
     #[must_use]
     pub fn successors(&self) -> (usize, usize) {
         let wanted = self.read_ahead.saturating_mul(self.slots).min(self.max_messages);
-        (self.read_ahead, wanted.saturating_sub(self.leased_retries + self.leased_untried))
+        (
+            if self.caution > 0 { 0 } else { self.read_ahead },
+            wanted.saturating_sub(self.leased_retries + self.leased_untried),
+        )
     }
 
     pub fn leased(&mut self, is_retry: bool) {
@@ -116,6 +139,7 @@ impl LeasePace {
     pub fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
         let fitting = messages as u64 * READ_AHEAD.0 / took.0.max(1);
         self.read_ahead = usize::try_from(fitting).unwrap_or(usize::MAX).min(self.max_messages);
+        self.caution = self.caution.saturating_sub(messages);
         if retries > 0 {
             self.window = (self.window + retries).min(self.max_messages / 2);
             self.failure = None;
@@ -164,7 +188,7 @@ mod tests {
     #[test]
     fn a_short_delay_does_not_wait_for_the_poll() {
         let mut pace = LeasePace::new(Millis(2_000), 1, 1_000);
-        pace.deferred(Millis(0), Millis(100));
+        pace.deferred(Millis(0), 1, Millis(100));
         pace.searched(Millis(50), false);
         assert_eq!(pace.retries_at(false), Some(Millis(101)));
         pace.searched(Millis(101), false);

@@ -95,6 +95,11 @@ impl HeldSearch {
         }
     }
 
+    /// Scans for new rows at once.
+    pub fn expect_new(&mut self) {
+        self.front.due = Millis(0);
+    }
+
     /// Removes and returns the oldest candidates.
     pub fn take(&mut self, count: usize) -> Vec<i64> {
         let next = || {

@@ -90,6 +90,19 @@ impl<DB: Store> Consumer<DB> {
         self.spec().versions.is_some_and(|guard| matches!(guard.versions, Versions::Sequence { .. }))
     }
 
+    /// Returns whether an early event runs as soon as its gap closes.
+    pub fn buffers_gaps(&self) -> bool {
+        self.spec().versions.is_some_and(|guard| {
+            matches!(guard.versions, Versions::Sequence { gaps: handstamp_flow::OnGap::Buffer, .. })
+        })
+    }
+
+    /// Returns how many held messages may share a transaction.
+    pub fn held_batch(&self) -> usize {
+        let options = self.options();
+        if options.lease.is_some() { 1 } else { options.batch_size() }
+    }
+
     /// Returns why its keys cannot deduplicate after log truncation, if they cannot.
     pub fn rewind_hazard(&self) -> Option<Hazard> {
         if self.spec().options.upsert {

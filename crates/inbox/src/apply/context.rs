@@ -1,5 +1,7 @@
 use super::Job;
 use super::read::DecodedMessage;
+use super::units::BatchUnits;
+use crate::store::claim::UnitEntry;
 use crate::store::effects::PendingOutput;
 use crate::store::leases::Lease;
 use crate::store::progress::TrackedPartition;
@@ -26,6 +28,7 @@ pub(super) struct BatchContext<'a, DB: Store> {
     /// The initial version of an entity with no applied events.
     pub(super) start: Option<i64>,
     pub(super) job: &'a Job,
+    pub(super) units: BatchUnits<'a>,
 }
 
 impl<'a, DB: Store> BatchContext<'a, DB> {
@@ -59,7 +62,11 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
         }
     }
 
-    pub(super) fn request<'c>(&'c self, messages: &'c [ClaimItem<'c>]) -> ClaimRequest<'c> {
+    pub(super) fn request<'c>(
+        &'c self,
+        messages: &'c [ClaimItem<'c>],
+        units: Option<&'c UnitEntry<'c>>,
+    ) -> ClaimRequest<'c> {
         ClaimRequest {
             consumer: self.consumer,
             definition: self.key_definition,
@@ -72,6 +79,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
                 && messages.len() > 1
                 && messages.iter().all(|message| message.entity.is_none() && message.event_time.is_none()),
             start: self.start,
+            units,
             messages,
         }
     }

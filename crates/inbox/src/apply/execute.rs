@@ -1,3 +1,5 @@
+mod order;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -11,17 +13,15 @@ use super::learned::{CHANGES_ROLE, UNOBSERVED};
 use super::read::{DecodedMessage, OrderDigest};
 use super::sharing::BatchMonitor;
 use super::spec::Input;
-use super::{
-    Disposition, Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, ParkedMessage, Times,
-    UnusableValue,
-};
+use super::units::BatchUnits;
+use super::{Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, ParkedMessage, Times, UnusableValue};
 use super::{park, rescued};
 use crate::failure::{Condition, Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::Reason;
 use crate::store::footprint::Footprint;
-use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE};
+
 use crate::store::role::Role;
 use crate::store::versions::{self, Reached};
 use crate::store::{Begin, Connections, Guard, GuardedPartition, Inbox, Store};
@@ -46,6 +46,10 @@ pub(super) async fn execute<DB: Store>(
     loop {
         match Box::pin(execute_once(handler, connections, messages, job, cancel.as_mut(), phase)).await {
             Err(failed) if failed.sharing.found_role_change => {}
+            // The live jobs that waited behind this one are backing off, so its unit is probably free now.
+            Err(failed) if failed.sharing.has_old_snapshot && job.held().is_some() && conflicts == 0 => {
+                conflicts = 1
+            }
             Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
                 UNOBSERVED.insert(handler.spec.type_id);
             }
@@ -92,6 +96,12 @@ async fn execute_once<DB: Store>(
         stored_block: spec.options.workers.is_none(),
         start,
         job,
+        // After an external call, its lease holds the units.
+        units: if matches!(phase, CallPhase::Made { .. }) {
+            BatchUnits::default()
+        } else {
+            BatchUnits::of(spec, job, messages)
+        },
     };
     let mut batch: Vec<_> =
         messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, job)).collect();
@@ -139,6 +149,7 @@ async fn execute_once<DB: Store>(
         cancel,
         phase,
         failure: None,
+        earlier_retries: Vec::new(),
         at: 0,
         in_handler: false,
         parked: Vec::new(),
@@ -187,6 +198,8 @@ struct Executor<'a, DB: Store> {
     phase: &'a mut CallPhase<DB>,
     /// The error of the last failed step.
     failure: Option<Failure>,
+    /// See [`JobFailure::earlier_retries`].
+    earlier_retries: Vec<i64>,
     /// The index of the most recently processed message.
     at: usize,
     /// Whether the last step that failed was a handler's.
@@ -227,6 +240,7 @@ impl<DB: Store> Executor<'_, DB> {
                         failure,
                         in_handler: self.in_handler,
                         culprit: machine.culprit(),
+                        earlier_retries: self.earlier_retries,
                     });
                 }
                 _ => machine.advance(self.failed(out_of_order())),
@@ -345,28 +359,22 @@ impl<DB: Store> Executor<'_, DB> {
         machine: &mut TransactionMachine,
         inbox: &mut Inbox<DB>,
     ) -> Result<Option<ConsumerId>, Failure> {
+        let units = &self.context.units;
+        // A live job with the same key would hold the unit and wait for the claim.
+        let waited = units.locks.is_exclusive && self.lock_units(inbox).await?;
+        let entry = units.entry();
         let claimed: Vec<_> = self.batch.iter().map(|decoded| self.context.claimed(decoded)).collect();
-        let mut claim = inbox.claim(&self.context.request(&claimed)).await.inspect_err(|failure| {
-            self.monitor.report.mispredicted =
-                self.context.expects_new && failure.condition() == Some(Condition::UniqueViolation);
-            // A cached daily table may have been dropped.
-            self.handler.days.forget();
-        })?;
+        let mut claim =
+            inbox.claim(&self.context.request(&claimed, entry.as_ref())).await.inspect_err(|failure| {
+                self.monitor.report.mispredicted =
+                    self.context.expects_new && failure.condition() == Some(Condition::UniqueViolation);
+                // A cached daily table may have been dropped.
+                self.handler.days.forget();
+            })?;
         let Some(consumer) = claim.consumer else { return Ok(None) };
-        if self.context.stored_block && matches!(self.context.job.origin, Origin::Queue(_)) {
-            let connection = inbox.transaction().connection();
-            if let Some(first) =
-                rescued::first_waiting::<DB>(connection, consumer, &mut self.batch, &mut claim.found).await?
-            {
-                (self.at, self.monitor.report.is_behind_stored) = (first, true);
-                return Err(rescued::waiting());
-            }
-        }
-        self.ages = claim.ages;
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
-        if let Some(letter) = self.context.job.letter().filter(|_| claim.uses_snapshot) {
-            park::lock(inbox.transaction(), letter).await?;
-        }
+        self.check_held(consumer, &mut claim, inbox).await?;
+        self.ages = claim.ages;
         self.footprint = self.handler.footprint.start::<DB>(inbox.transaction().connection()).await;
         if self.restores_role {
             inbox.save_role().await?;
@@ -381,6 +389,8 @@ impl<DB: Store> Executor<'_, DB> {
                 }
                 _ => inbox.refused(self.context.job.partitions(), &claim.rows),
             });
+        } else if !claim.has_entered_units && !units.is_empty() {
+            self.enter_units(machine, consumer, waited, inbox).await?;
         }
         Ok(Some(consumer))
     }
@@ -561,8 +571,7 @@ impl<DB: Store> Executor<'_, DB> {
         let order_key = order_key.filter(|_| !machine.is_early(index));
         let sequence = decoded.version.as_ref().filter(|_| machine.is_in_sequence(index));
         let sequence = sequence.map(|version| (&*version.entity, version.number));
-        let key = decoded.stored.as_deref();
-        let letter = park_cause.letter(self.context, decoded.message, consumer, key, order_key, sequence);
+        let letter = park_cause.letter(self.context, decoded, consumer, order_key, sequence);
         let written = park::write_blocking(inbox.transaction(), &letter).await;
         let ParkCause { reason, error, .. } = park_cause;
         let written = written.map(|letter| self.parked.push(ParkedMessage { reason, error, letter }));
@@ -581,6 +590,9 @@ impl<DB: Store> Executor<'_, DB> {
         consumer: ConsumerId,
         inbox: &mut Inbox<DB>,
     ) -> StepResult {
+        if let Err(failure) = self.end_rehearsal(machine, inbox).await {
+            return self.failed(failure);
+        }
         let partitions = self.guarded_partitions(machine);
         // The guard runs under the worker's role, so it cannot see whether the handler has changed its own.
         let can_delegate = !partitions.is_empty() && !self.restores_role;
@@ -607,13 +619,9 @@ impl<DB: Store> Executor<'_, DB> {
         let mut guarded = inbox.guard(&Guard { consumer, partitions: &partitions, checks_state }).await;
         self.monitor.report.left_state = inbox.left_state;
         self.times.commit += begun.elapsed();
-        if let (Ok(()), Some(letter)) = (&guarded, self.context.job.letter()) {
-            let outcome = match machine.dispositions().next() {
-                Some(Disposition::Applied) => REPLAYED,
-                Some(Disposition::Stale) => STALE,
-                _ => APPLIED_ELSEWHERE,
-            };
-            guarded = park::close(inbox.transaction(), letter, outcome).await;
+        if let (Ok(()), Some(held)) = (&guarded, self.context.job.held()) {
+            guarded =
+                held.close::<DB>(inbox.transaction().connection(), machine.dispositions().collect()).await;
         }
         self.answer(guarded)
     }
@@ -677,14 +685,7 @@ impl<DB: Store> Executor<'_, DB> {
         let letters: Vec<_> = handled
             .map(|(_, decoded)| {
                 // The message runs again after a restart, so its dead letter must not block others.
-                park_cause.letter(
-                    self.context,
-                    decoded.message,
-                    consumer,
-                    decoded.stored.as_deref(),
-                    None,
-                    None,
-                )
+                park_cause.letter(self.context, decoded, consumer, None, None)
             })
             .collect();
         self.failure = Some(park::park_in_doubt(self.context.connections, &letters, failure).await);

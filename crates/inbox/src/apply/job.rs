@@ -4,8 +4,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::HandlerSpec;
+use super::HeldOrigin;
 use crate::failure::{Condition, Failure, FailureKind};
-use crate::store::dead_letters::DeadLetter;
+use handstamp_flow::held::Rank;
+
 use crate::store::dead_letters::Reason;
 use crate::store::progress::Tracking;
 use handstamp_core::key::Key;
@@ -33,25 +35,32 @@ pub enum Origin {
     Queue(QueueOrigin),
     /// A call to `apply`, or a webhook. The caller retries, and no worker need be running.
     Direct,
-    /// The held message with this id, which the transaction closes.
-    Replay(i64),
+    /// Held messages, which the transaction closes.
+    Held(HeldOrigin),
 }
 
 /// The queue that a job's messages come from.
 #[derive(Clone, Debug)]
 pub struct QueueOrigin {
     pub name: Arc<str>,
-    /// Each message's ordering unit at the broker. Empty if no earlier message of a unit can be in the database.
+    /// Each message's ordering unit at the broker. Empty if the handler relies on none.
     pub units: Vec<Option<Bytes>>,
+    /// Whether a message that is stored makes the later ones of its unit wait.
+    pub keeps_order: bool,
 }
 
 impl From<&str> for QueueOrigin {
     fn from(name: &str) -> Self {
-        Self { name: name.into(), units: Vec::new() }
+        Self { name: name.into(), units: Vec::new(), keeps_order: false }
     }
 }
 
 impl Origin {
+    /// Returns the origin of a job that closes this row, whatever its unit and its schedule.
+    pub fn replay(id: i64) -> Self {
+        Self::Held(HeldOrigin::unchecked(id))
+    }
+
     /// Returns whether a worker received the messages from a broker.
     pub(super) fn is_broker(&self) -> bool {
         matches!(self, Self::Log(_) | Self::Queue(_))
@@ -63,6 +72,8 @@ impl Origin {
 pub enum Task {
     /// Run the handler.
     Apply,
+    /// Run the handler ahead of its key's retries, and roll back. An external call cannot be undone, so it commits.
+    Rehearse,
     /// Park a message that its source could not unwrap, for this reason, without reading it.
     ParkMalformed(String),
     /// Park the message without calling the handler.
@@ -97,16 +108,19 @@ impl Task {
 }
 
 impl Job {
-    /// Creates a job that replays a dead letter. `attempt` is added to its earlier attempts and replays.
-    pub fn replay(letter: &DeadLetter, attempt: u32) -> Self {
-        let tried = letter.attempts.saturating_add(letter.replays);
-        let attempt = u32::try_from(tried).unwrap_or(0).saturating_add(attempt);
-        Self { attempt, origin: Origin::Replay(letter.id), task: Task::Apply, coordination: None }
+    /// Returns the rows that it closes, if its messages are held.
+    pub fn held(&self) -> Option<&HeldOrigin> {
+        if let Origin::Held(held) = &self.origin { Some(held) } else { None }
     }
 
-    /// Returns the dead letter's id if this job is a replay.
+    /// Returns the id of its first held message.
     pub(super) fn letter(&self) -> Option<i64> {
-        if let Origin::Replay(id) = self.origin { Some(id) } else { None }
+        Some(self.held()?.rows.first()?.rank.id)
+    }
+
+    /// Returns the rank of the message at an index.
+    pub fn rank(&self, index: usize) -> Rank {
+        self.held().and_then(|held| held.rows.get(index)).map_or(Rank::LIVE, |row| row.rank)
     }
 
     /// Returns whether it stores its messages instead of calling the handler.
@@ -209,8 +223,12 @@ pub struct SharingReport {
     pub uses_snapshot: bool,
     /// Whether the job failed because the handler's role was not yet known to lack privileges on the inbox.
     pub found_role_change: bool,
-    /// Whether the job failed because earlier messages of its ordering unit are stored and have not run yet.
+    /// Whether the job failed because other messages of its ordering unit must run or finish first.
     pub is_behind_stored: bool,
+    /// Whether the job failed because it waited for its unit, after which its snapshot was out of date.
+    pub has_old_snapshot: bool,
+    /// Whether the job was a rehearsal that succeeded.
+    pub was_rehearsed: bool,
     /// The transaction-scoped state that the batch was rolled back for.
     pub left_state: Option<&'static str>,
     /// How many subtransactions of a batch have written, if the server tells.
@@ -228,6 +246,8 @@ pub struct JobFailure {
     pub in_handler: bool,
     /// The message whose handler call failed, if the failure belongs to one call.
     pub culprit: Option<usize>,
+    /// The ids of the scheduled retries that must run before the message `at`, oldest first.
+    pub earlier_retries: Vec<i64>,
     /// What it learned about sharing transactions and locks.
     pub sharing: SharingReport,
 }
@@ -245,9 +265,22 @@ impl JobFailure {
         !self.in_handler && self.failure.condition() == Some(Condition::LockTimeout)
     }
 
+    /// Returns the failure of a job that must wait for other messages of its ordering unit.
+    pub fn waiting() -> Self {
+        let sharing = SharingReport { is_behind_stored: true, ..SharingReport::default() };
+        Self { sharing, ..Self::elsewhere(super::units::waiting()) }
+    }
+
     /// Wraps a failure that occurred outside the transaction's handler steps.
     pub fn elsewhere(failure: Failure) -> Self {
-        Self { at: 0, failure, in_handler: false, culprit: None, sharing: SharingReport::default() }
+        Self {
+            at: 0,
+            failure,
+            in_handler: false,
+            culprit: None,
+            earlier_retries: Vec::new(),
+            sharing: SharingReport::default(),
+        }
     }
 }
 
@@ -285,7 +318,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
                 JobReport {
                     retry_after,
                     in_handler,
-                    culprit: culprit.or(sharing.is_behind_stored.then_some(at)),
+                    culprit: sharing.is_behind_stored.then_some(at).or(culprit),
                     is_behind_stored: sharing.is_behind_stored,
                     is_data_error: failure.describes_data(),
                     ..report

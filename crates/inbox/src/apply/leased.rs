@@ -15,6 +15,7 @@ use super::execute;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::{Input, Target};
+use super::units::BatchUnits;
 use super::{Disposition, Job, JobDone, JobFailure, Task};
 use crate::failure::{Failure, FailureKind, report};
 use crate::store::dead_letters::Reason;
@@ -51,6 +52,7 @@ pub(super) async fn run<DB: Store>(
         CallOutcome::AlreadyApplied => {
             execute::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await
         }
+        CallOutcome::UnitBusy => Err(JobFailure::waiting()),
         CallOutcome::Park(failure) => park(handler, connections, message, job, &failure).await,
     }
 }
@@ -62,6 +64,8 @@ enum CallOutcome<E> {
     /// Another process applied the message in the meantime.
     AlreadyApplied,
     Park(Failure),
+    /// Another message of its unit is being called.
+    UnitBusy,
 }
 
 /// The job of a new message that needs an external call.
@@ -96,14 +100,16 @@ impl<DB: Store> CallJob<'_, DB> {
             duration,
             on_unknown: handler.spec.options.on_unknown,
             letter: job.letter(),
+            units: BatchUnits::of(&handler.spec, job, &[message]).locks,
         };
         let since = Instant::now();
-        let Some(CallLeaseResult { idempotency_key, decision, lease, open }) =
+        let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy }) =
             leases::take(pool, &request).await?
         else {
             return Ok(CallOutcome::AlreadyApplied);
         };
         match (decision, lease) {
+            _ if is_unit_busy => Ok(CallOutcome::UnitBusy),
             (CallDecision::Skip, Some(lease)) => Ok(CallOutcome::Made(lease, DB::Effects::default())),
             (CallDecision::Make, Some(lease)) => {
                 let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };

@@ -9,6 +9,7 @@ mod consumer;
 mod context;
 mod execute;
 mod format;
+mod held;
 mod hook;
 mod ingest;
 mod instance;
@@ -20,11 +21,13 @@ mod read;
 mod rescued;
 mod sharing;
 mod spec;
+mod units;
 
 use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
 pub use consumer::Consumer;
+pub use held::{HeldOrigin, HeldRow, Tenure};
 pub use hook::{Hook, Next};
 pub use instance::key_definition;
 pub use job::{

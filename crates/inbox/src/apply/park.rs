@@ -9,9 +9,9 @@ use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{self, NewDeadLetter, Reason};
 use crate::store::sql::Timed as _;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, within};
-use crate::store::{Connections, Store, order_keys, replays};
+use crate::store::{Connections, Store, order_keys};
 use handstamp_core::failpoint::{self, Point};
-use handstamp_core::message::Message;
+
 use handstamp_flow::Millis;
 
 /// Writes dead letters for messages whose handler ended the transaction. Their keys may be committed, so this changes
@@ -41,9 +41,8 @@ impl ParkCause {
     pub(super) fn letter<'a, DB: Store>(
         &'a self,
         context: &BatchContext<'a, DB>,
-        message: &'a Message,
+        decoded: &'a DecodedMessage<'_>,
         consumer: ConsumerId,
-        key: Option<&'a [u8]>,
         order_key: Option<&'a [u8]>,
         sequence: Option<(&'a [u8], i64)>,
     ) -> NewDeadLetter<'a> {
@@ -57,11 +56,12 @@ impl ParkCause {
             reason: self.reason,
             error: &self.error,
             attempts: self.attempts,
-            message,
-            key,
+            message: decoded.message,
+            key: decoded.stored.as_deref(),
+            unit: decoded.unit,
             order_key,
             sequence,
-            position: context.position(message),
+            position: context.position(decoded.message),
             source: if let Origin::Queue(queue) = &context.job.origin {
                 &queue.name
             } else {
@@ -106,24 +106,6 @@ async fn block_successors<DB: Store>(
     Err(Failure::new(FailureKind::Cancelled, "the blocking dead letter was replayed or dropped concurrently"))
 }
 
-/// Closes a dead letter in the transaction that replays it.
-///
-/// # Errors
-/// Fails with `Superseded` if another worker or an operator already closed it.
-pub(super) async fn close<DB: Store>(
-    transaction: &mut Transaction<DB>,
-    letter: i64,
-    outcome: &str,
-) -> Result<(), Failure> {
-    if replays::close::<DB>(transaction.connection(), letter, outcome).await? {
-        return Ok(());
-    }
-    Err(Failure::new(
-        FailureKind::Superseded,
-        format!("dead letter {letter} was closed by another worker or an operator"),
-    ))
-}
-
 /// Writes a dead letter in the open transaction. Returns its id, unless the message already has one.
 pub(super) async fn write<DB: Store>(
     transaction: &mut Transaction<DB>,
@@ -152,13 +134,13 @@ pub(super) async fn store<DB: Store>(
     };
     let cause = ParkCause { reason: Reason::Stored, error: String::new(), attempts };
     let mut letters = Vec::with_capacity(messages.len());
-    for DecodedMessage { message, stored, order_key, unit_key, version, .. } in messages {
+    for decoded @ DecodedMessage { order_key, unit_key, version, .. } in &*messages {
         let sequence = version
             .as_ref()
             .filter(|_| context.start.is_some())
             .map(|version| (&*version.entity, version.number));
         let order_key = order_key.as_ref().or(unit_key.as_ref()).map(<[u8; 16]>::as_slice);
-        let letter = cause.letter(context, message, consumer, stored.as_deref(), order_key, sequence);
+        let letter = cause.letter(context, decoded, consumer, order_key, sequence);
         letters.push(NewDeadLetter { retry_in: delay, ..letter });
     }
     let keys: BTreeSet<_> =
@@ -185,9 +167,4 @@ pub(super) async fn store<DB: Store>(
         }
     }
     Ok(())
-}
-
-/// Locks a dead letter for the transaction that replays it.
-pub(super) async fn lock<DB: Store>(transaction: &mut Transaction<DB>, letter: i64) -> Result<(), Failure> {
-    replays::lock::<DB>(transaction.connection(), letter).await
 }

@@ -5,10 +5,10 @@ use sha2::{Digest, Sha256};
 use super::call::caught;
 use super::cause::ParkCause;
 use super::spec::Extracted;
-use super::{HandlerSpec, Job, Origin, Task, UnusableValue};
+use super::{HandlerSpec, Job, Origin, Task, Tenure, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
-use crate::store::dead_letters::Reason;
+use crate::store::dead_letters::{NO_UNIT, Reason};
 use handstamp_core::key::{EventTime, Key, event_time, fingerprint_without, uuid_timestamp};
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
@@ -26,6 +26,8 @@ pub(super) struct DecodedMessage<'a> {
     pub(super) order_key: Option<OrderDigest>,
     /// Without an `order_key`, identifies the messages that this one blocks while it is stored.
     pub(super) unit_key: Option<OrderDigest>,
+    /// The unit to store with it.
+    pub(super) unit: i32,
     /// The payload hash, if collision detection is enabled.
     pub(super) fingerprint: Option<Fingerprint>,
     /// The time of its event, if the handler checks for late events.
@@ -43,6 +45,22 @@ pub(super) struct DecodedMessage<'a> {
 impl<'a> DecodedMessage<'a> {
     /// Reads everything that is needed before a transaction is opened.
     pub(super) fn of(spec: &HandlerSpec, message: &'a Message, job: &Job) -> Self {
+        let decoded = Self::read(spec, message, job);
+        // Skipping a held message would close it unapplied.
+        let is_held = job.held().is_some_and(|held| held.tenure != Tenure::Unchecked);
+        let (reason, error) = match decoded.intent {
+            Intent::FilterOut if is_held => {
+                (Reason::Filter, "the message does not match `when`; drop it, or fix the filter")
+            }
+            Intent::Skip if is_held => {
+                (Reason::Tombstone, "the handler skips messages without a payload; drop it")
+            }
+            _ => return decoded,
+        };
+        decoded.given_up(ParkCause { reason, error: error.to_owned(), attempts: job.attempt })
+    }
+
+    fn read(spec: &HandlerSpec, message: &'a Message, job: &Job) -> Self {
         let mut nothing = Self {
             message,
             intent: Intent::Skip,
@@ -50,6 +68,7 @@ impl<'a> DecodedMessage<'a> {
             stored: None,
             order_key: order_key(spec, message, job),
             unit_key: None,
+            unit: NO_UNIT,
             fingerprint: None,
             event_time: EventTime::Absent,
             near_miss: None,
@@ -217,7 +236,7 @@ fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderDi
     let source = match &job.origin {
         Origin::Log(_) => &message.position()?.topic,
         Origin::Queue(queue) => &queue.name,
-        Origin::Direct | Origin::Replay(_) => return None,
+        Origin::Direct | Origin::Held(_) => return None,
     };
     // NUL is a safe separator because topic names cannot contain it.
     digest(source, 0, key)

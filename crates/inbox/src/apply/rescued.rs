@@ -1,15 +1,17 @@
-//! Keeps a queue's order after some of its messages were stored in the database.
+//! Makes a live message wait for the held messages of its order key, if they will have run soon.
 //!
 //! Storing a message blocks its order key, which every claim looks up. A later message then waits at the worker until the
 //! stored ones have run, whichever process stored them. The last of them unblocks the key.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 use super::Origin;
 use super::read::{DecodedMessage, OrderDigest, digest};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
+use crate::store::order_keys::KeyHead;
 use crate::store::replays::UNIT_KEYS_END;
+use crate::store::sql::Timed as _;
 use crate::store::{Store, order_keys};
 use handstamp_flow::{ClaimStatus, Intent};
 
@@ -19,6 +21,12 @@ const UNIT_SEPARATOR: u8 = 1;
 /// Gives the messages that are not ordered by key the key of their broker's ordering unit.
 pub(super) fn assign_units(batch: &mut [DecodedMessage<'_>], origin: &Origin) {
     let Origin::Queue(queue) = origin else { return };
+    for (index, decoded) in batch.iter_mut().enumerate() {
+        decoded.unit = super::units::of_queue(origin, index);
+    }
+    if !queue.keeps_order {
+        return;
+    }
     let mut last = None;
     for (decoded, unit) in
         batch.iter_mut().zip(&queue.units).filter(|(decoded, _)| decoded.order_key.is_none())
@@ -36,38 +44,43 @@ fn unit_key(queue: &str, unit: &[u8]) -> Option<OrderDigest> {
     Some(key)
 }
 
-/// Returns the first message that must wait for stored ones. Only a message key can make it a `blocked` dead letter.
+/// Returns the first message that must wait for held ones. Only a message key can make it a `blocked` dead letter.
 pub(super) async fn first_waiting<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
+    origin: &Origin,
     batch: &mut [DecodedMessage<'_>],
     found: &mut [ClaimStatus],
 ) -> Result<Option<usize>, Failure> {
-    let mut checked = BTreeSet::new();
+    let mut heads = BTreeMap::new();
     for (index, (decoded, found)) in batch.iter_mut().zip(found).enumerate() {
         if !found.blocked {
             continue;
         }
         let runs = decoded.intent == Intent::Apply && (found.inserted || decoded.stored.is_none());
-        let is_stored = decoded.intent == Intent::Store;
-        let follows_stored = match decoded.order_key {
-            None => true,
-            Some(key) if (runs || is_stored) && !checked.contains(&key) => {
-                let is_running = order_keys::starts_with_untried::<DB>(connection, consumer, &key).await?;
-                checked.extend((!is_running).then_some(key));
-                is_running
+        let head = match decoded.order_key.map(|key| heads.entry(key)) {
+            None => KeyHead::Stored,
+            Some(_) if !runs && decoded.intent != Intent::Store => KeyHead::Other,
+            Some(Entry::Occupied(known)) => *known.get(),
+            Some(Entry::Vacant(unknown)) => {
+                let head = order_keys::head::<DB>(connection, consumer, unknown.key()).await?;
+                *unknown.insert(head)
             }
-            Some(_) => false,
         };
-        if follows_stored && runs {
+        let follows_stored = head == KeyHead::Stored && matches!(origin, Origin::Queue(_));
+        // If every new message were parked, a busy key would never be unblocked.
+        if runs && (follows_stored || head == KeyHead::CatchingUp) {
             return Ok(Some(index));
         }
         found.blocked = !follows_stored;
     }
+    // Parking would lock the keys in message order, and could deadlock with a batch that closes their rows.
+    if heads.len() > 1 {
+        for key in heads.keys() {
+            order_keys::is_blocked::<DB>(connection, consumer, key)
+                .timed::<DB>("locking an order key")
+                .await?;
+        }
+    }
     Ok(None)
-}
-
-pub(super) fn waiting() -> Failure {
-    let text = "waiting for earlier messages that were moved to the database; `handstamp stats` counts them as stored";
-    Failure::new(FailureKind::Cancelled, text)
 }

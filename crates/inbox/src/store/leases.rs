@@ -8,12 +8,14 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
+use super::claim::UnitWait;
 use super::consumers::ConsumerId;
 use super::dialect::Dialect;
 use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use super::{Store, keys};
 use crate::failure::Failure;
+use handstamp_flow::held::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown};
 
 /// The lease on one external call.
@@ -42,6 +44,8 @@ pub struct CallLeaseRequest<'a> {
     pub on_unknown: OnUnknown,
     /// The id of the dead letter being replayed.
     pub letter: Option<i64>,
+    /// The units that the call must have to itself, or must not share with a retry.
+    pub units: UnitLocks,
 }
 
 /// The result of a lease request.
@@ -55,6 +59,8 @@ pub struct CallLeaseResult {
     pub lease: Option<Lease>,
     /// The number of earlier calls that may have taken effect.
     pub open: u32,
+    /// Whether it must wait because another message of its unit is being called.
+    pub is_unit_busy: bool,
 }
 
 /// A call that may have taken effect and whose lease has ended.
@@ -185,6 +191,9 @@ pub async fn take<DB: Store>(
         None => false,
     };
     let decision = calls.evaluate(request.on_unknown, decided);
+    let is_unit_busy =
+        decision == CallDecision::Make && !enter_units::<DB>(connection, consumer, &effect, request).await?;
+    let decision = if is_unit_busy { CallDecision::Wait } else { decision };
     let token = match decision {
         CallDecision::Wait | CallDecision::Park => None,
         CallDecision::Skip => Some(token),
@@ -196,7 +205,38 @@ pub async fn take<DB: Store>(
         decision,
         lease: token.map(|token| Lease { effect, token }),
         open: calls.open,
+        is_unit_busy,
     }))
+}
+
+/// How long a waiting retry keeps live calls out of its unit. It asks again within half of that.
+const RESERVATION: Duration = Duration::from_secs(1);
+
+/// Returns whether a call may begin in its units. A call outlasts any transaction, so its lease holds them.
+async fn enter_units<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    effect: &[u8],
+    request: &CallLeaseRequest<'_>,
+) -> Result<bool, Failure> {
+    let CallLeaseRequest { units, .. } = *request;
+    if units.slots == 0 {
+        return Ok(true);
+    }
+    let step = "acquiring a lease";
+    if DB::lock_units(connection, request.consumer, units, RESERVATION / 2).timed::<DB>(step).await?
+        == UnitWait::TimedOut
+    {
+        return Ok(false);
+    }
+    sql("
+        UPDATE handstamp.leases SET units = $3, is_exclusive = $4, reserved_until = CASE WHEN $4 AND is_busy THEN {clock + $5} END
+        FROM (SELECT EXISTS (SELECT 1 FROM handstamp.leases
+                             WHERE consumer = $1 AND effect <> $2 AND units & $3 <> 0 AND ($4 OR is_exclusive)
+                               AND (locked_until > {clock} OR NOT $4 AND reserved_until > {clock})) AS is_busy) AS others
+        WHERE effect = $2 RETURNING NOT is_busy")
+    .bind(consumer.0).bind(effect).bind(units.slots.cast_signed()).bind(units.is_exclusive).bind(milliseconds(RESERVATION))
+    .fetch_one(connection).timed::<DB>(step).await
 }
 
 /// Records the start of a call and returns the new token.

@@ -46,6 +46,7 @@ macro_rules! include_migrations {
             "0026_application"
             "0027_failures"
             "0028_partitions"
+            "0029_units"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

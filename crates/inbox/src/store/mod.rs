@@ -31,7 +31,7 @@ mod sqlite;
 // Callers name a subject's module without its folder.
 pub use consumers::pauses;
 pub(crate) use dead_letters::order_keys;
-pub use dead_letters::{bulk_replay, held, pending, replays, sequences, versions};
+pub use dead_letters::{bulk_replay, held, pending, replays, retries, sequences, versions};
 pub use outbox::admin as outbox_admin;
 pub(crate) use progress::tracking;
 pub use progress::truncation;

@@ -91,6 +91,7 @@ pub async fn enqueue<DB: Store>(
         sequence: None,
         position: None,
         source: dead_letters::DIRECT_SOURCE,
+        unit: dead_letters::NO_UNIT,
         retry_in: None,
     };
     dead_letters::park::<DB>(connection, &letter).await.map(drop)

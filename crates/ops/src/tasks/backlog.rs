@@ -70,6 +70,7 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
                 replays::release_units(&self.pool, *id).await?;
             }
             for (id, window, unretried) in &self.retries {
+                replays::stop_stranded(&self.pool, *id).await?;
                 let count = replays::resume_retries(&self.pool, *id, *window).await?;
                 unretried.set(u32::try_from(count).unwrap_or(u32::MAX));
             }

@@ -29,15 +29,11 @@ pub(super) async fn dry_run<H: Handler<Arguments: Arguments>>(
     messages: &[Message],
 ) -> Result<Option<[Footprint; 2]>, Failure> {
     // With `upsert` every redelivery calls the handler, so the single transactions are no fair comparison.
-    if messages.len() < 2
-        || H::OPTIONS.upsert
-        || handler.options().batch == Some(1)
-        || H::OPTIONS.workers.is_some()
-    {
+    if messages.len() < 2 || H::OPTIONS.upsert || handler.held_batch() == 1 {
         return Ok(None);
     }
     let messages: Vec<_> = messages.iter().collect();
-    let job = Job { origin: Origin::Replay(NO_DEAD_LETTER), ..Job::direct() };
+    let job = Job { origin: Origin::replay(NO_DEAD_LETTER), ..Job::direct() };
     let run = async || {
         handler.footprint().replace(Some(Footprint::default()));
         let result = handler.run(&Connections::of(pool), &messages, &job, Box::pin(pending())).await;

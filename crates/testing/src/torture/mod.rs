@@ -184,7 +184,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
         cancel_after: usize,
     ) -> bool {
         let before = self.look.look().await;
-        let result = self.run(message, Origin::Replay(NO_DEAD_LETTER), polls, cancel_after).await;
+        let result = self.run(message, Origin::replay(NO_DEAD_LETTER), polls, cancel_after).await;
         let after = self.look.look().await;
         let why = match result {
             Err(failure) if is_deliberate(failure.kind()) && before == after => return true,

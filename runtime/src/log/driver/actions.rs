@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
+
 use super::Driver;
 use crate::error::WorkerError;
+use crate::job::JobRunner;
 use crate::log::completion::Completion;
 use crate::log::jobs;
 use crate::log::running::RunningJob;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::{Message, Position};
-use handstamp_flow::{Action, Job, StopReason, Task, TopicPartition};
+use handstamp_flow::{Action, Job, LaneId, StopReason, Task, TopicPartition};
 use handstamp_inbox::apply;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::Command;
-use handstamp_ops::circuit;
 
 impl<DB: Store> Driver<DB> {
     pub(super) fn perform(&mut self) {
@@ -39,8 +41,7 @@ impl<DB: Store> Driver<DB> {
                 }
             }
             Action::SaveProgress(saves) => {
-                let (pool, completion_sender) =
-                    (self.connections.pool().clone(), self.completion_sender.clone());
+                let (pool, completion_sender) = (self.context.pool.clone(), self.completion_sender.clone());
                 let rows = saves.iter().map(|save| self.rows.get(save.lane, save.epoch).cloned()).collect();
                 tokio::spawn(jobs::save(pool, saves, rows, completion_sender));
             }
@@ -63,8 +64,7 @@ impl<DB: Store> Driver<DB> {
                 }
             }
             Action::RetryParked { lane } => {
-                let consumer = self.handlers.consumer_id(lane);
-                tokio::spawn(circuit::retry_parked(self.connections.pool().clone(), consumer));
+                tokio::spawn(self.runner(lane).retry_parked());
             }
             Action::ParkLimitReached { lane } => {
                 let consumer = self.handlers.consumer(lane);
@@ -117,18 +117,14 @@ impl<DB: Store> Driver<DB> {
                 None => self.failures.park((lane, sub_lane), first, job.attempt),
             },
         };
-        let consumer = Arc::clone(self.handlers.consumer(lane));
         let rows = job.parts.iter().map(|part| self.rows.get(part.lane, part.epoch).cloned()).collect();
-        let (connections, completion_sender) = (self.connections.clone(), self.completion_sender.clone());
-        tokio::spawn(jobs::run(
-            Arc::clone(&self.group),
-            consumer,
-            connections,
-            job,
-            rows,
-            task,
-            cancelled,
-            completion_sender,
-        ));
+        let completion_sender = self.completion_sender.clone();
+        let id = job.id;
+        let running = jobs::run(Arc::clone(&self.group), self.runner(lane), job, rows, task, cancelled);
+        tokio::spawn(running.map(move |result| drop(completion_sender.send(Completion::Job(id, result)))));
+    }
+
+    fn runner(&self, lane: LaneId) -> JobRunner<DB> {
+        JobRunner::new(&self.context, self.handlers.consumer(lane), self.handlers.consumer_id(lane))
     }
 }

@@ -2,7 +2,8 @@
 
 use super::Driver;
 use crate::error::WorkerError;
-use crate::log::completion::{Completion, JobResult};
+use crate::job::JobResult;
+use crate::log::completion::Completion;
 use crate::log::running::RunningJob;
 use handstamp_flow::{Event, JobId, Saved, SavedResult};
 use handstamp_inbox::apply::{JobFailure, summarise};

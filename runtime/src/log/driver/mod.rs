@@ -31,7 +31,7 @@ use handstamp_core::message::Message;
 use handstamp_flow::{
     Action, Event, JobId, LogScheduler, Millis, StallDetector, TopicPartition, TruncationGate,
 };
-use handstamp_inbox::store::{Connections, Store};
+use handstamp_inbox::store::Store;
 use handstamp_kafka::{Broker, Command, Fetched, Input, Kafka, Topics};
 use handstamp_ops::tasks::pauses::{Paused, Pauses};
 
@@ -57,7 +57,7 @@ pub(super) struct Parts<DB: Store> {
 pub(super) struct Driver<DB: Store> {
     group: Arc<str>,
     handlers: Arc<Handlers<DB>>,
-    connections: Connections<DB>,
+    context: Arc<WorkerContext<DB>>,
     broker: Broker,
     inputs: mpsc::Receiver<Input>,
     pauses: Pauses,
@@ -88,7 +88,7 @@ pub(super) struct Driver<DB: Store> {
 }
 
 impl<DB: Store> Driver<DB> {
-    pub(super) fn new(context: &WorkerContext<DB>, parts: Parts<DB>) -> Self {
+    pub(super) fn new(context: &Arc<WorkerContext<DB>>, parts: Parts<DB>) -> Self {
         let Parts { group, topics, handlers, broker, kafka, inputs, scheduler, drain_limit, parked } = parts;
         let (completion_sender, completions) = mpsc::unbounded_channel();
         let reporter =
@@ -106,7 +106,7 @@ impl<DB: Store> Driver<DB> {
         Self {
             group,
             handlers,
-            connections: Connections::keeping(&context.pool),
+            context: Arc::clone(context),
             broker,
             inputs,
             pauses: context.pauses.clone(),
@@ -181,6 +181,7 @@ impl<DB: Store> Driver<DB> {
                 self.release().await;
             }
         }
+        self.context.jobs.connections.release();
         self.close().await;
         self.shutdown.into_result()
     }

@@ -88,7 +88,7 @@ impl<DB: Store> Driver<DB> {
     /// Hands drained partitions back to the group, and keeps their next owner from counting that as a crash.
     pub(super) async fn release(&mut self) {
         let tps = &std::mem::take(&mut self.drained);
-        let (pool, rows) = (self.connections.pool().clone(), self.rows.keys(tps));
+        let (pool, rows) = (self.context.pool.clone(), self.rows.keys(tps));
         let recorded = tokio::spawn(async move {
             if let Err(error) = progress::clear_starts(&pool, &rows).await {
                 tracing::debug!(%error, "failed to record a clean handover");

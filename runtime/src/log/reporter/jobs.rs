@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::GroupReporter;
-use crate::job_report::{self, MessageOrigin};
-use crate::log::completion::JobResult;
+use crate::job::JobResult;
+use crate::job::report::{self, MessageOrigin};
 use crate::log::running::RunningJob;
 use crate::notice::Notice;
 use handstamp_core::message::Position;
@@ -34,7 +34,7 @@ impl GroupReporter {
             position: &|index| position(index).to_string(),
         };
         let origin = |index| MessageOrigin::Log(position(index));
-        let failure = job_report::report(self.jobs(lane), &self.observers, info, result, origin);
+        let failure = report::report(self.jobs(lane), &self.observers, info, result, origin);
         let has_parked = result.as_ref().is_ok_and(|done| !done.parked.is_empty())
             || failure.is_some_and(|failed| failed.failure.kind() == FailureKind::TransactionEnded);
         if has_parked {

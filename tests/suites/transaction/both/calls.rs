@@ -18,6 +18,7 @@ const SPAN: Duration = Duration::from_mins(1);
 
 async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResult {
     let asked = CallLeaseRequest {
+        units: handstamp_flow::held::UnitLocks::default(),
         consumer: "Credits",
         key_definition: r#"header("event_id")"#,
         key: b"a",

@@ -42,7 +42,7 @@ async fn pruned_keys(consumer: &Consumer<Store>, ids: &[&str]) -> (Database<Stor
 async fn replay(database: &Database<Store>, consumer: &Consumer<Store>) -> Result<Disposition, Failure> {
     let letter = dead_letters::list(&database.pool, None, false, 1).await.unwrap().remove(0);
     let connections = Connections::of(&database.pool);
-    let job = Job { origin: Origin::Replay(letter.id), ..Job::direct() };
+    let job = Job { origin: Origin::replay(letter.id), ..Job::direct() };
     run_alone(consumer, &connections, &letter.message(), &job, pending()).await
 }
 

@@ -37,3 +37,8 @@ use super::{
     Connection, MIGRATIONS, Store, effects, empty_database, execute, in_dialect, insert_keys, keys,
     new_database, payloads, processed_times, versions,
 };
+
+/// Lets later messages pass the scheduled retries, as a worker does when those keep failing.
+async fn overtake_retries(database: &crate::database::Database<Store>) {
+    execute(database, "UPDATE {dead_letters} SET overtaken = 1").await;
+}

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{Disposition, Failure, FailureKind, Message, Position};
+use handstamp_flow::held::HeldState::{
+    self, Blocked, Closed, Dead, Leased, Queued, Replaying, Retrying, Stopped,
+};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
 use handstamp_inbox::store::replays::ReplayLimits;
@@ -47,6 +50,10 @@ async fn letters(database: &Database<Store>) -> Vec<DeadLetter> {
     letters
 }
 
+async fn states(database: &Database<Store>) -> Vec<HeldState> {
+    letters(database).await.iter().map(|letter| letter.state).collect()
+}
+
 fn outcomes(letters: &[DeadLetter]) -> Vec<Option<&str>> {
     letters.iter().map(|letter| letter.outcome.as_deref()).collect()
 }
@@ -56,7 +63,7 @@ async fn replay(
     consumer: &Consumer<Store>,
     letter: &DeadLetter,
 ) -> Result<Disposition, Failure> {
-    let job = Job { coordination: None, attempt: 6, origin: Origin::Replay(letter.id), task: Task::Apply };
+    let job = Job { coordination: None, attempt: 6, origin: Origin::replay(letter.id), task: Task::Apply };
     run_alone(consumer, &Connections::of(&database.pool), &letter.message(), &job, pending()).await
 }
 
@@ -227,13 +234,35 @@ async fn newly_blocked_messages_join_a_requested_replay() {
 }
 
 #[tokio::test]
-async fn messages_blocked_by_a_dropped_one_wait_for_an_operator() {
-    let (database, by_key, assigned) = parked(0..1).await;
-    assert_eq!(assigned.run(&by_key, &event(1)).await.unwrap(), Parked);
-    let first = letters(&database).await[0].id;
-    let selection = Selection { letters: vec![first], ..Selection::default() };
-    replays::drop_letters(&database.pool, &selection).await.unwrap();
-    assert!(handstamp_tests::lease_next(&database.pool, assigned.id, LEASE).await.is_none());
+async fn a_blocked_key_passes_through_the_documented_states() {
+    let (database, _, assigned) = parked(0..3).await;
+    let pool = &database.pool;
+    let first = Selection { letters: vec![1], ..Selection::default() };
+    assert_eq!(states(&database).await, [Retrying, Blocked, Blocked]);
+    replays::cancel(pool, &first).await.unwrap();
+    assert_eq!(states(&database).await, [Stopped; 3]);
+    replays::request(pool, &first).await.unwrap();
+    assert_eq!(states(&database).await, [Replaying, Queued, Queued]);
+    handstamp_tests::lease_next(pool, assigned.id, LEASE).await.unwrap();
+    assert_eq!(states(&database).await, [Leased, Queued, Queued]);
+    replays::failed(pool, 1, Reason::Failed, "no", None).await.unwrap();
+    assert_eq!(states(&database).await, [Dead, Blocked, Blocked]);
+    replays::drop_letters(pool, &first).await.unwrap();
+    assert_eq!(states(&database).await, [Closed, Queued, Blocked]);
+}
+
+#[tokio::test]
+async fn a_message_that_an_older_drop_left_blocked_needs_an_operator() {
+    let (database, _, assigned) = parked(0..3).await;
+    replays::stop_stranded(&database.pool, assigned.id).await.unwrap();
+    assert_eq!(states(&database).await, [Retrying, Blocked, Blocked]);
+    execute(
+        &database,
+        "UPDATE {dead_letters} SET closed_at = parked_at, outcome = 'dropped', replay_at = NULL WHERE id = 1",
+    )
+    .await;
+    replays::stop_stranded(&database.pool, assigned.id).await.unwrap();
+    assert_eq!(states(&database).await, [Closed, Stopped, Blocked]);
 }
 
 #[tokio::test]
@@ -322,6 +351,7 @@ async fn an_applied_resend_closes_its_dead_letter() {
         assert_eq!(assigned.run_task(&credits, &resent(event, payload, offset), task).await.unwrap(), Parked);
     }
     assert_eq!(close_resent(&database, &credits, assigned.id).await, 0, "none is applied yet");
+    super::overtake_retries(&database).await;
     // One comes with another payload, and one is not published again.
     for (event, payload, offset) in [("a", payload, 4), ("b", r#"{"amount": 6}"#, 5), ("d", payload, 6)] {
         assert_eq!(assigned.run(&credits, &resent(event, payload, offset)).await.unwrap(), Applied);
@@ -344,6 +374,7 @@ async fn a_dead_letter_of_a_long_applied_key_stays_open() {
     let payload = r#"{"amount": 5}"#;
     let task = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
     assigned.run_task(&credits, &resent("a", payload, 0), task).await.unwrap();
+    super::overtake_retries(&database).await;
     assigned.run(&credits, &resent("a", payload, 1)).await.unwrap();
     execute(&database, "UPDATE {inbox} SET at = at - 3660").await;
     assert_eq!(close_resent(&database, &credits, assigned.id).await, 0);
@@ -403,9 +434,8 @@ async fn a_running_replay_does_not_restart_cancelled_ones() {
     assert_eq!(replay_due(&database, &by_key).await, [0; 0]);
     let tally = replays::progress(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.cancelled, tally.failed), (1, 3, 0));
-    assert!(
-        letters(&database).await.iter().all(|letter| letter.replay_stopped && letter.replay_error.is_none())
-    );
+    assert_eq!(states(&database).await, [Closed, Stopped, Stopped, Stopped]);
+    assert!(letters(&database).await.iter().all(|letter| letter.replay_error.is_none()));
     replays::request(&database.pool, &Selection::default()).await.unwrap();
     assert_eq!(replay_due(&database, &by_key).await, [2, 3, 4]);
 }

@@ -77,7 +77,7 @@ impl Model {
         {
             let letter = taken;
             let job =
-                Job { coordination: None, attempt: 1, origin: Origin::Replay(letter.id), task: Task::Apply };
+                Job { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
             let result =
                 run_alone(&self.handler, &Connections::of(pool), &letter.message(), &job, pending()).await;
             if result.is_err() && dead_letters::show(pool, letter.id).await.unwrap().reason != "early" {

@@ -106,7 +106,7 @@ async fn check(database: &Database<Store>, version: usize, pairs: i64) {
     let letters = dead_letters::list(&database.pool, None, false, 1_000).await.unwrap();
     assert_eq!(letters.len(), usize::try_from(pairs).unwrap());
     let letter = &letters[0];
-    let job = Job { coordination: None, attempt: 1, origin: Origin::Replay(letter.id), task: Task::Apply };
+    let job = Job { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
     let replayed =
         run_alone(&credits, &Connections::of(&database.pool), &letter.message(), &job, pending()).await;
     assert_eq!(replayed.unwrap(), Applied);

@@ -53,7 +53,7 @@ async fn replay_all(database: &Database<Store>) -> usize {
     let consumer = Consumer::of::<latest>(&());
     let open = async || dead_letters::list(&database.pool, None, false, 99).await.unwrap();
     for letter in open().await.into_iter().rev() {
-        let job = Job { origin: Origin::Replay(letter.id), ..Job::direct() };
+        let job = Job { origin: Origin::replay(letter.id), ..Job::direct() };
         let never = Box::pin(std::future::pending());
         let done = consumer.run(&Connections::of(&database.pool), &[&letter.message()], &job, never).await;
         if let Err(failed) = done {

@@ -57,7 +57,7 @@ async fn replay_due(
     while let Some(taken) = handstamp_tests::lease_next(&database.pool, id, lease).await {
         let letter = taken;
         let job =
-            Job { coordination: None, attempt: 2, origin: Origin::Replay(letter.id), task: Task::Apply };
+            Job { coordination: None, attempt: 2, origin: Origin::replay(letter.id), task: Task::Apply };
         let message = letter.message();
         let never = Box::pin(std::future::pending());
         consumer

@@ -259,7 +259,7 @@ async fn c29_an_unknown_outcome_without_a_key_needs_an_operator() {
     let [letter] = &letters[..] else { panic!("{letters:?}") };
     assert!(letter.reason == "unknown" && letter.error.contains("`charges:a`"), "{letter:?}");
     let consumer = Consumer::of::<parks>(&client);
-    let replay = Job { origin: Origin::Replay(letter.id), ..Job::direct() };
+    let replay = Job { origin: Origin::replay(letter.id), ..Job::direct() };
     let (connections, message) = (Connections::of(&database.pool), letter.message());
     let run = || run_alone(&consumer, &connections, &message, &replay, std::future::pending());
     let unasked = run().await.unwrap_err();
@@ -286,7 +286,7 @@ async fn c29_bulk_replays_and_drops_leave_unresolved_calls_alone() {
     sqlx::query("UPDATE handstamp.dead_letters SET reason = 'failed'").execute(&database.pool).await.unwrap();
     let letter = dead_letters::list(&database.pool, None, false, 9).await.unwrap().remove(0);
     let consumer = Consumer::of::<parks>(&client);
-    let replay = Job { origin: Origin::Replay(letter.id), ..Job::direct() };
+    let replay = Job { origin: Origin::replay(letter.id), ..Job::direct() };
     let (connections, message) = (Connections::of(&database.pool), letter.message());
     let run = || run_alone(&consumer, &connections, &message, &replay, std::future::pending());
 

@@ -40,7 +40,7 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
     replays::request(pool, &Selection::default()).await.unwrap();
     let leased = handstamp_tests::lease_next(pool, assigned.id, WAIT_TIMEOUT).await.unwrap();
     let (job, connections) =
-        (Job { origin: Origin::Replay(leased.id), ..Job::direct() }, Connections::of(pool));
+        (Job { origin: Origin::replay(leased.id), ..Job::direct() }, Connections::of(pool));
 
     let meanwhile = async {
         gate.wait_until_entered().await;

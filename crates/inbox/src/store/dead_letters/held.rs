@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::DeadLetter;
-use crate::store::replays::seconds;
+use crate::store::replays::{STOPPED, seconds};
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use handstamp_flow::Millis;
@@ -22,6 +22,14 @@ use handstamp_flow::queue::HeldSearch;
 pub struct LeaseRequest<'a> {
     pub consumer: ConsumerId,
     pub count: usize,
+    /// How many of them may have been tried before.
+    pub retries: usize,
+    /// Retries that are due within a second. SQLite stores whole seconds, and would take them as due now.
+    pub almost_due: &'a [i64],
+    /// How many successors to read behind each message, and how many in all.
+    pub successors: (usize, usize),
+    /// Whether an early message is followed by the next versions of its entity.
+    pub follows_versions: bool,
     pub duration: Duration,
     /// The order keys of the messages that were finished since the last request.
     pub finished: &'a [Vec<u8>],
@@ -29,13 +37,14 @@ pub struct LeaseRequest<'a> {
     pub now: Millis,
 }
 
-/// Leases due messages that have no open predecessor with their order key, oldest first.
+/// Leases due messages that have no open predecessor with their order key. Each is followed by successors that can run
+/// after it. Those need no lease, because no worker can lease them until their predecessor closes.
 pub async fn lease<DB: Store>(
     pool: &Pool<DB>,
     search: &mut HeldSearch,
     request: LeaseRequest<'_>,
-) -> Result<Vec<DeadLetter>, Failure> {
-    let LeaseRequest { consumer, count, duration, finished, now } = request;
+) -> Result<Vec<Vec<DeadLetter>>, Failure> {
+    let LeaseRequest { consumer, count, retries, duration, finished, now, .. } = request;
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let leased = async {
@@ -46,41 +55,68 @@ pub async fn lease<DB: Store>(
         for scan in search.scans(now) {
             search.scanned(now, scan, &DB::scan_due(connection, consumer, scan).await?);
         }
-        let ids = search.take(count);
+        let mut ids = if retries == 0 { Vec::new() } else { due_retries::<DB>(connection, request).await? };
+        ids.extend(search.take(count.saturating_sub(ids.len())));
         if ids.is_empty() {
-            Ok(Vec::new())
-        } else {
-            DB::lease_held(connection, &ids, seconds(duration)).await
+            return Ok(Vec::new());
         }
+        let heads = DB::lease_held(connection, &ids, seconds(duration)).await?;
+        super::successors::read::<DB>(connection, heads, request).await
     };
     let leased = leased.timed::<DB>("leasing held messages").await?;
     transaction.commit().await?;
     Ok(leased)
 }
 
-/// Extends leases. Returns the ids that are still scheduled, which excludes dropped messages and cancelled replays.
-pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) -> Result<Vec<i64>, Failure> {
+/// Returns the messages that were tried before and have been due for longest.
+async fn due_retries<DB: Store>(
+    connection: &mut DB::Connection,
+    request: LeaseRequest<'_>,
+) -> sqlx::Result<Vec<i64>> {
+    sql("
+        SELECT id FROM handstamp.dead_letters d
+        WHERE consumer = $1 AND replay_at <= {now} AND closed_at IS NULL AND (attempts > 0 OR replays > 0)
+          AND NOT id {in $3} AND (order_key IS NULL OR id = (
+              SELECT id FROM handstamp.dead_letters
+              WHERE consumer = $1 AND order_key BETWEEN d.order_key AND d.order_key AND closed_at IS NULL
+              ORDER BY order_key, id LIMIT 1))
+        ORDER BY replay_at, id LIMIT $2 {FOR UPDATE SKIP LOCKED}")
+    .bind(request.consumer.0)
+    .bind(i64::try_from(request.retries).unwrap_or(i64::MAX))
+    .bind_list(request.almost_due)
+    .fetch_all(connection)
+    .await
+}
+
+/// Returns whether messages may still run: no operator has stopped or postponed them, and no other worker has tried them.
+/// `tries` holds the sum of each one's `replays` and `overtaken` when it was read.
+pub(crate) async fn are_runnable<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+    tries: &[i32],
+    is_leased: bool,
+) -> Result<bool, Failure> {
+    let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, $3, $4)")
+    .sqlite(
+        "SELECT count(*) FROM json_each($1) AS expected CROSS JOIN handstamp.dead_letters d ON d.id = expected.value
+         WHERE closed_at IS NULL AND replays + overtaken = $2 ->> expected.key
+           AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $4
+                    ELSE taken > 0 OR replay_at <= {now} OR NOT $3 END",
+    )
+    .bind_list(ids).bind_list(tries).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
+    Ok(usize::try_from(count) == Ok(ids.len()))
+}
+
+/// Extends the leases of those of `ids` that have one.
+pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     // A renewal does not wait for the replay's own lock, which keeps other workers away as well.
-    let scheduled: Vec<i64> = sql("
-        WITH renewed AS (
-            UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2)
-            WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
-                                  WHERE id = ANY ($1) AND replay_at IS NOT NULL
-                                    AND taken > 0 FOR UPDATE SKIP LOCKED))
-        )
-        SELECT id FROM handstamp.dead_letters WHERE id = ANY ($1) AND replay_at IS NOT NULL")
-    .sqlite(
-        "UPDATE handstamp.dead_letters SET replay_at = iif(taken > 0, unixepoch() + $2, replay_at)
-         WHERE id {in $1} AND replay_at IS NOT NULL RETURNING id",
-    )
-    .persistent(false)
-    .bind_list(ids)
-    .bind(f64::from(seconds(duration)))
-    .fetch_all(transaction.connection())
-    .timed::<DB>("leasing held messages")
-    .await?;
-    transaction.commit().await.map(|()| scheduled)
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now + $2}
+        WHERE id {in $1} AND id IN (SELECT id FROM handstamp.dead_letters
+                                    WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0 {FOR UPDATE SKIP LOCKED})")
+    .persistent(false).bind_list(ids).bind(f64::from(seconds(duration))).execute(transaction.connection()).timed::<DB>("leasing held messages").await?;
+    transaction.commit().await
 }
 
 /// Sets the crash count of leased messages, and makes them due after `delay`.

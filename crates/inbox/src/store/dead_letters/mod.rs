@@ -2,13 +2,16 @@
 //! the transaction that advances the progress past it.
 
 pub mod bulk_replay;
+pub(crate) mod close;
 pub mod held;
 pub(crate) mod order_keys;
 mod park;
 pub mod pending;
 mod replay_plan;
 pub mod replays;
+pub mod retries;
 pub mod sequences;
+mod successors;
 pub mod versions;
 
 use std::time::Duration;
@@ -23,15 +26,20 @@ use self::replays::STOPPED;
 use super::Store;
 use super::consumers::ConsumerId;
 use super::dialect::Dialect;
+use handstamp_flow::held::{HeldColumns, Rank};
 
 use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 pub use crate::failure::Reason;
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::message::{Headers, Message, Position};
+pub use handstamp_flow::held::HeldState;
 
 /// The `source` of a message that has no tracked position.
 pub const DIRECT_SOURCE: &str = "apply";
+
+/// The `unit` of a message that is ordered with no other.
+pub const NO_UNIT: i32 = -1;
 
 /// A stored dead letter.
 #[derive(Clone, Debug)]
@@ -43,7 +51,7 @@ pub struct DeadLetter {
     pub consumer: String,
     /// The reason, as returned by [`Reason::as_str`].
     pub reason: String,
-    /// The state that the reason implies.
+    /// What it waits for.
     pub state: HeldState,
     /// The error text.
     pub error: String,
@@ -89,35 +97,35 @@ pub struct DeadLetter {
     pub replays: i32,
     /// The error of the last failed replay.
     pub replay_error: Option<String>,
-    /// Whether its last replay was cancelled or cut off by a limit.
-    pub replay_stopped: bool,
+    /// Whether its replay is scheduled for now or earlier.
+    pub is_due: bool,
+    /// Its partition, or a hash of its ordering unit at a queue broker. [`NO_UNIT`] if it has none, and `None` if unknown.
+    pub unit: Option<i32>,
+    /// Its place among the failed messages with its message key.
+    pub rank: Rank,
+    /// Its entity and version, if it belongs to a sequence.
+    pub sequence: Option<(Vec<u8>, i64)>,
     /// The error of the last failed attempt to forward it to Kafka.
     pub relay_error: Option<String>,
 }
 
-/// The state of an open row of `dead_letters`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeldState {
-    /// A stored or enqueued message.
-    Queued,
-    /// A message behind a dead letter with its message key.
-    Blocked,
-    /// A message that waits for earlier versions of its sequence.
-    Early,
-    /// A message that failed, and needs an operator.
-    Dead,
-}
-
-impl HeldState {
-    /// Decodes a row's `reason`.
-    pub(super) fn of(reason: &str) -> Self {
-        let states =
-            [(Reason::Stored, Self::Queued), (Reason::Blocked, Self::Blocked), (Reason::Early, Self::Early)];
-        states.into_iter().find(|(known, _)| known.as_str() == reason).map_or(Self::Dead, |(_, state)| state)
-    }
-}
-
 impl DeadLetter {
+    #[must_use]
+    pub fn has_reason(&self, reason: Reason) -> bool {
+        self.reason == reason.as_str()
+    }
+
+    /// Returns whether it was parked for a failure of its own, and not merely to wait.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        ![Reason::Stored, Reason::Blocked, Reason::Early].into_iter().any(|reason| self.has_reason(reason))
+    }
+
+    #[must_use]
+    pub fn was_tried(&self) -> bool {
+        self.attempts > 0 || self.replays > 0
+    }
+
     /// Returns when it is retried automatically, in Unix seconds.
     #[must_use]
     pub fn retry_at(&self) -> Option<i64> {
@@ -127,9 +135,7 @@ impl DeadLetter {
     /// Returns whether it stays parked until an operator replays or drops it.
     #[must_use]
     pub fn needs_operator(&self) -> bool {
-        self.closed_at.is_none()
-            && self.replay_at.is_none()
-            && (self.state == HeldState::Dead || self.replay_stopped)
+        self.state.needs_operator()
     }
 
     /// Reconstructs the original message.
@@ -183,7 +189,8 @@ macro_rules! letters {
                   {unix d.parked_at} AS parked_at,
                   {unix d.closed_at} AS closed_at, d.outcome,
                   {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
-                  {unix {now} - d.retrying_since} AS retried_for
+                  {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
+                  coalesce(d.partition, d.unit) AS unit, d.overtaken, d.entity, d.version
            FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
            "#
     };
@@ -194,16 +201,31 @@ impl FromRow for DeadLetter {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         let bytes = |column| row.get::<Option<Vec<u8>>>(column).map(|bytes| bytes.map(Bytes::from));
         let mut replay_error: Option<String> = row.get("replay_error")?;
-        let replay_stopped = replay_error.take_if(|error| error == STOPPED).is_some();
+        let is_stopped = replay_error.take_if(|error| error == STOPPED).is_some();
         let retried_for: Option<i64> = row.get("retried_for")?;
+        let id = row.get("id")?;
+        let reason: String = row.get("reason")?;
+        let closed_at: Option<i64> = row.get("closed_at")?;
+        let replay_at: Option<i64> = row.get("replay_at")?;
+        let is_due = row.get("is_due")?;
+        let crashes = row.get::<i32>("taken")?.unsigned_abs();
+        let state = HeldState::of(HeldColumns {
+            reason: &reason,
+            is_closed: closed_at.is_some(),
+            is_scheduled: replay_at.is_some(),
+            is_due,
+            is_taken: crashes > 0,
+            has_retry_schedule: retried_for.is_some(),
+            is_stopped,
+        });
         Ok(Self {
-            id: row.get("id")?,
+            id,
             consumer: row.get("name")?,
-            reason: row.get("reason")?,
-            state: HeldState::of(&row.get::<String>("reason")?),
+            reason,
+            state,
             message_id: bytes("message_id")?.map(|id| String::from_utf8_lossy(&id).into_owned()),
             order_key: row.get("order_key")?,
-            crashes: row.get::<i32>("taken")?.unsigned_abs(),
+            crashes,
             error: row.get("error")?,
             attempts: row.get("attempts")?,
             topic: row.get("topic")?,
@@ -217,13 +239,16 @@ impl FromRow for DeadLetter {
             headers: Headers::from_encoded(bytes("headers")?.unwrap_or_default()),
             timestamp: row.get("timestamp_ms")?,
             parked_at: row.get("parked_at")?,
-            closed_at: row.get("closed_at")?,
+            closed_at,
             outcome: row.get("outcome")?,
-            replay_at: row.get("replay_at")?,
+            replay_at,
             retried_for: retried_for.map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0))),
             replays: row.get("replays")?,
             replay_error,
-            replay_stopped,
+            is_due,
+            unit: row.get("unit")?,
+            rank: Rank { id, level: row.get("overtaken")? },
+            sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,
         })
     }

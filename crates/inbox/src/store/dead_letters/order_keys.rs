@@ -66,22 +66,34 @@ pub(crate) async fn unblock_if_unused<DB: Store>(
     .map(drop)
 }
 
-/// Returns whether an order key's first open row is a stored message that has not failed, and so will run soon.
-pub(crate) async fn starts_with_untried<DB: Store>(
+/// What the first open row of a blocked key means for a new message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyHead {
+    /// A stored message that has not failed, and so will run soon.
+    Stored,
+    /// A worker is applying the key's blocked messages, and has nearly caught up.
+    CatchingUp,
+    Other,
+}
+
+/// How many seconds a key may be behind and count as nearly caught up. New messages then wait for at most that long.
+const NEARLY_CAUGHT_UP: f64 = 5.0;
+
+pub(crate) async fn head<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
-) -> Result<bool, Failure> {
-    let is_untried: Option<bool> = sql("
-        SELECT reason = 'stored' AND attempts = 0 FROM handstamp.dead_letters
-        WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL
-        ORDER BY order_key, id LIMIT 1")
-    .bind(consumer.0)
-    .bind(order_key)
-    .fetch_optional(connection)
-    .timed::<DB>("looking for stored messages")
-    .await?;
-    Ok(is_untried == Some(true))
+) -> Result<KeyHead, Failure> {
+    let head: Option<(bool, bool)> = sql("
+        SELECT reason = 'stored' AND attempts = 0, reason = 'blocked' AND attempts = 0 AND taken > 0 AND parked_at > {now + $3}
+        FROM handstamp.dead_letters
+        WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL ORDER BY order_key, id LIMIT 1")
+    .persistent(false).bind(consumer.0).bind(order_key).bind(-NEARLY_CAUGHT_UP).fetch_optional(connection).timed::<DB>("looking for held messages").await?;
+    Ok(match head {
+        Some((true, _)) => KeyHead::Stored,
+        Some((_, true)) => KeyHead::CatchingUp,
+        _ => KeyHead::Other,
+    })
 }
 
 /// Locks the blocked order key of an open dead letter, if it has one, against workers that park behind it.
@@ -89,25 +101,37 @@ pub(crate) async fn lock<DB: Store>(
     connection: &mut DB::Connection,
     id: i64,
 ) -> Result<Option<LockedKey>, Failure> {
-    let step = "locking an order key";
-    let row: Option<(i16, Option<Vec<u8>>)> = sql("
-        SELECT consumer, order_key FROM handstamp.dead_letters WHERE id = $1 AND closed_at IS NULL")
-    .persistent(false)
-    .bind(id)
-    .fetch_optional(connection)
-    .timed::<DB>(step)
-    .await?;
-    let Some((consumer, Some(order_key))) = row else { return Ok(None) };
-    let consumer = ConsumerId(consumer);
-    let is_blocked = is_blocked::<DB>(connection, consumer, &order_key).timed::<DB>(step).await?;
-    Ok(is_blocked.then_some(LockedKey { consumer, order_key }))
+    Ok(lock_all::<DB>(connection, &[id]).await?.pop())
 }
 
-/// Unblocks a locked key that has no open dead letter left.
+/// Locks the blocked order keys of open dead letters in sorted order, as every transaction with several does.
+pub(crate) async fn lock_all<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<Vec<LockedKey>, Failure> {
+    let step = "locking an order key";
+    let keys: Vec<(i16, Vec<u8>)> = sql("
+        SELECT DISTINCT consumer, order_key FROM handstamp.dead_letters
+        WHERE id {in $1} AND (order_key IS NOT NULL AND closed_at IS NULL) IS TRUE ORDER BY order_key")
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .timed::<DB>(step)
+    .await?;
+    let mut locked = Vec::new();
+    for (consumer, order_key) in keys {
+        let consumer = ConsumerId(consumer);
+        if is_blocked::<DB>(connection, consumer, &order_key).timed::<DB>(step).await? {
+            locked.push(LockedKey { consumer, order_key });
+        }
+    }
+    Ok(locked)
+}
+
+/// Unblocks a locked key that has no open dead letter left, or queues its next one.
 pub(crate) async fn release<DB: Store>(
     connection: &mut DB::Connection,
     locked: Option<LockedKey>,
-    replay_next: bool,
 ) -> Result<(), Failure> {
     let Some(LockedKey { consumer, order_key }) = locked else { return Ok(()) };
     unblock_if_unused::<DB>(connection, consumer, &order_key).await?;
@@ -116,10 +140,9 @@ pub(crate) async fn release<DB: Store>(
         UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
         WHERE id = (SELECT min(id) FROM handstamp.dead_letters
                     WHERE consumer = $1 AND order_key = $2 AND closed_at IS NULL)
-          AND reason = 'blocked' AND replay_at IS NULL AND $3 AND replay_error IS DISTINCT FROM $4")
+          AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3")
     .bind(consumer.0)
     .bind(&order_key)
-    .bind(replay_next)
     .bind(STOPPED)
     .execute(connection)
     .timed::<DB>("unblocking an order key")

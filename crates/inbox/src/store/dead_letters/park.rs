@@ -36,6 +36,8 @@ pub struct NewDeadLetter<'a> {
     pub position: Option<(&'a TrackedPartition, i64)>,
     /// The queue's name, or [`DIRECT_SOURCE`](super::DIRECT_SOURCE). Unused if the message has a position.
     pub source: &'a str,
+    /// A hash of its ordering unit at a queue broker, or [`NO_UNIT`](super::NO_UNIT).
+    pub unit: i32,
     /// The delay of its first automatic retry, if it gets one.
     pub retry_in: Option<Duration>,
 }
@@ -114,9 +116,9 @@ async fn insert<DB: Store>(
         INSERT INTO handstamp.dead_letters
             (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
              payload_digest, event_key, message_key, payload, headers, timestamp_ms,
-             order_key, entity, version, replay_at, message_id, retrying_since)
+             order_key, entity, version, replay_at, message_id, retrying_since, unit)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19,
-                {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END)
+                {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END, $23)
         ON CONFLICT DO NOTHING RETURNING id"#)
     .bind(letter.consumer.0)
     .bind(letter.reason.as_str())
@@ -140,6 +142,7 @@ async fn insert<DB: Store>(
     .bind(letter.due_in())
     .bind(letter.message.id().map(str::as_bytes))
     .bind(letter.is_retrying())
+    .bind(letter.unit)
     .fetch_all(connection)
     .await?;
     Ok(written.first().copied())

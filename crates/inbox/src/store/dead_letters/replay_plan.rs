@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{HeldState, Reason, Selection};
+use super::{Reason, Selection};
 use crate::store::consumers::ConsumerId;
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row};
@@ -123,7 +123,7 @@ impl FromRow for ReplayCandidate {
             id: row.get("id")?,
             consumer: ConsumerId(row.get("consumer")?),
             order_key: row.get("order_key")?,
-            is_blocked: HeldState::of(&reason) == HeldState::Blocked,
+            is_blocked: reason == Reason::Blocked.as_str(),
             may_be_done: may_be_done(&reason),
         })
     }

@@ -18,7 +18,7 @@ use sqlx::Pool;
 pub use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
 use crate::failure::{Failure, FailureKind, storable};
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::{HeldState, Reason, Selection, selected};
+use crate::store::dead_letters::{Reason, Selection, selected};
 
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
@@ -84,7 +84,7 @@ impl FromIterator<(bool, bool, String)> for ReplayProgress {
                 (true, _) => &mut progress.closed,
                 (false, _) if is_asked => &mut progress.waiting,
                 (false, STOPPED) => &mut progress.cancelled,
-                (false, reason) if HeldState::of(reason) == HeldState::Early => &mut progress.early,
+                (false, reason) if reason == Reason::Early.as_str() => &mut progress.early,
                 (false, _) => &mut progress.failed,
             } += 1;
         }
@@ -373,6 +373,33 @@ pub async fn resume_retries<DB: Store>(
     DB::resume_retries(&mut connection, consumer, seconds(window)).timed::<DB>("resuming retries").await
 }
 
+/// Marks a blocked message that has nothing left to wait for as needing an operator. An older `dlq drop` leaves one
+/// behind, with the promise that it stays open.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn stop_stranded<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let step = "looking for stranded messages";
+    DB::prepare_search(transaction.connection()).timed::<DB>(step).await?;
+    sql("
+        UPDATE handstamp.dead_letters SET replay_error = $2
+        WHERE id IN (SELECT (SELECT CASE WHEN reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $2
+                                         THEN id END
+                             FROM handstamp.dead_letters d
+                             WHERE d.consumer = $1 AND d.order_key BETWEEN b.order_key AND b.order_key AND closed_at IS NULL
+                             ORDER BY d.order_key, id LIMIT 1)
+                     FROM handstamp.blocked b WHERE b.consumer = $1)
+          AND (replay_at IS NULL AND closed_at IS NULL) IS TRUE")
+    .persistent(false)
+    .bind(consumer.0)
+    .bind(STOPPED)
+    .execute(transaction.connection())
+    .timed::<DB>(step)
+    .await?;
+    transaction.commit().await
+}
+
 /// The order keys of a broker's ordering units sort below this, and those of message keys above it.
 pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
 
@@ -401,13 +428,12 @@ pub async fn release_units<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> 
             .execute(connection)
             .timed::<DB>("unblocking a queue")
             .await?;
-        order_keys::release::<DB>(connection, locked, true).await?;
+        order_keys::release::<DB>(connection, locked).await?;
     }
     transaction.commit().await
 }
 
-/// Closes dead letters permanently without applying them. An order key is unblocked once all its dead letters are
-/// closed.
+/// Closes dead letters permanently without applying them. The messages that they blocked run next.
 ///
 /// # Errors
 /// `Configuration` if one has an external call in progress, which would go unrecorded. Nothing is dropped in that case.
@@ -426,7 +452,7 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
     }
     let mut dropped = Vec::new();
     for id in selected {
-        if close::<DB>(connection, id, DROPPED).await? {
+        if super::close::one::<DB>(connection, id, DROPPED).await? {
             versions::skip_dropped::<DB>(connection, id).await?;
             dropped.push(id);
         }
@@ -435,61 +461,6 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
     record::<DB>(connection, "dlq drop", selection, &dropped).await?;
     transaction.commit().await?;
     Ok(dropped)
-}
-
-/// Closes a dead letter in an open transaction, and unblocks its order key if it was the last open one. Returns `false`
-/// if it was already closed.
-///
-/// # Errors
-/// `Environment`.
-pub async fn close<DB: Store>(
-    connection: &mut DB::Connection,
-    id: i64,
-    outcome: &str,
-) -> Result<bool, Failure> {
-    let step = "closing a dead letter";
-    // The common case takes one statement.
-    if outcome != DROPPED && DB::delete_stored(connection, id).timed::<DB>(step).await? {
-        return Ok(true);
-    }
-    let locked = order_keys::lock::<DB>(connection, id).await?;
-    // A stored message is deleted once it is applied.
-    let deleted = sql("
-        DELETE FROM handstamp.dead_letters
-        WHERE id = $1 AND reason = 'stored' AND $2 <> 'dropped' AND closed_at IS NULL")
-    .persistent(false)
-    .bind(id)
-    .bind(outcome)
-    .execute(connection)
-    .timed::<DB>(step)
-    .await?;
-    let closed = sql("
-        UPDATE handstamp.dead_letters SET closed_at = {now}, outcome = $2, replay_at = NULL
-        WHERE id = $1 AND closed_at IS NULL")
-    .persistent(false)
-    .bind(id)
-    .bind(outcome)
-    .execute(connection)
-    .timed::<DB>(step)
-    .await?;
-    order_keys::release::<DB>(connection, locked, outcome != DROPPED).await?;
-    Ok(deleted + closed == 1)
-}
-
-/// Locks the rows that closing a dead letter will write. A transaction that reads from one snapshot needs this first,
-/// or any update during its handler, such as a lease renewal, would fail it.
-pub(crate) async fn lock<DB: Store>(connection: &mut DB::Connection, id: i64) -> Result<(), Failure> {
-    if DB::WRITERS == 1 {
-        return Ok(());
-    }
-    order_keys::lock::<DB>(connection, id).await?;
-    sql("SELECT 1 FROM handstamp.dead_letters WHERE id = $1 {FOR UPDATE}")
-        .persistent(false)
-        .bind(id)
-        .execute(connection)
-        .timed::<DB>("locking a dead letter")
-        .await
-        .map(drop)
 }
 
 async fn record<DB: Store>(
@@ -609,7 +580,7 @@ pub async fn mark_dead<DB: Store>(
     .execute(connection)
     .timed::<DB>("parking a stored message")
     .await?;
-    order_keys::release::<DB>(connection, locked, true).await?;
+    order_keys::release::<DB>(connection, locked).await?;
     transaction.commit().await
 }
 
@@ -630,9 +601,14 @@ pub async fn retry_later<DB: Store>(
         UPDATE handstamp.dead_letters
         SET replay_at = {now + $2}, taken = 0, attempts = $3, error = $4
         WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL")
+    .sqlite(
+        "UPDATE handstamp.dead_letters
+         SET replay_at = CAST(unixepoch('subsec') + $2 AS INTEGER), taken = 0, attempts = $3, error = $4
+         WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL",
+    )
     .persistent(false)
     .bind(id)
-    .bind(f64::from(seconds(delay)))
+    .bind(delay.as_secs_f64())
     .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
     .bind(storable(error))
     .execute(connection)

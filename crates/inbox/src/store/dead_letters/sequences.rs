@@ -44,7 +44,7 @@ impl Early<'_> {
         .execute(connection)
         .timed::<DB>("deferring an early dead letter")
         .await?;
-        order_keys::release::<DB>(connection, blocked, true).await?;
+        order_keys::release::<DB>(connection, blocked).await?;
         // Its turn may have come since the replay.
         versions::raise::<DB>(
             connection,

@@ -57,7 +57,7 @@ pub trait MaintenanceStore: Database {
         order_keys: &[Vec<u8>],
     ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
 
-    /// Returns a page of due rows, and whether each is the first of its order key.
+    /// Returns a page of due rows that were never tried, and whether each is the first of its order key.
     fn scan_due(
         connection: &mut Self::Connection,
         consumer: ConsumerId,

@@ -1,4 +1,5 @@
 use std::fmt::Debug;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -6,6 +7,7 @@ use sqlx::Pool;
 
 use super::Dialect;
 use crate::failure::Failure;
+use crate::store::claim::UnitWait;
 use crate::store::consumers::ConsumerId;
 use crate::store::days::{Closed, Day};
 use crate::store::dead_letters::NewDeadLetter;
@@ -17,6 +19,7 @@ use crate::store::outbox::Round;
 use crate::store::role::RoleStore;
 use crate::store::sharing::SharingStore;
 use crate::store::sweep::ProcessedAt;
+use handstamp_flow::held::UnitLocks;
 
 /// Features and shortcuts that only PostgreSQL has. The defaults suit a database with one writer, no round trips to save
 /// and no daily tables.
@@ -184,12 +187,14 @@ pub trait PostgresOnly: Dialect + LockStore + RoleStore + SharingStore {
         async { Ok(()) }
     }
 
-    /// Deletes an applied stored message in one statement. Returns `false` if it must be closed step by step.
-    fn delete_stored(
+    /// Takes a consumer's unit locks until the transaction ends.
+    fn lock_units(
         _connection: &mut Self::Connection,
-        _id: i64,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        async { Ok(false) }
+        _consumer: &str,
+        _locks: UnitLocks,
+        _patience: Duration,
+    ) -> impl Future<Output = sqlx::Result<UnitWait>> + Send {
+        async { Ok(UnitWait::None) }
     }
 }
 

@@ -15,9 +15,9 @@ pub(super) async fn store_all(
     let ids: Vec<i64> = query_scalar(
         r#"INSERT INTO handstamp.dead_letters
                (consumer, reason, error, attempts, replay_at, topic, source, cluster, topic_id, partition, "offset",
-                payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id)
+                payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id, unit)
            SELECT $1, 'stored', '', 0, now(), $2, $3, *
-           FROM unnest($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)
+           FROM unnest($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)
            ON CONFLICT DO NOTHING RETURNING id"#,
     )
     .bind(first.consumer.0)
@@ -35,7 +35,8 @@ pub(super) async fn store_all(
     .bind(column(letters, |letter| letter.message.timestamp()))
     .bind(column(letters, |letter| letter.order_key))
     .bind(column(letters, |letter| letter.message.id().map(str::as_bytes)))
-    .fetch_all(&mut *connection)
+    .bind(column(letters, |letter| letter.unit))
+.fetch_all(&mut *connection)
     .await?;
     if ids.len() == letters.len() {
         return Ok(true);

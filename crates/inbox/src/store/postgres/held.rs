@@ -44,6 +44,7 @@ pub(super) async fn scan_due(
                            THEN false ELSE ", is_head!(), " END
          FROM (SELECT id, consumer, order_key FROM handstamp.dead_letters
                WHERE consumer = $1 AND id > $2 AND id <= $3 AND replay_at <= now() AND closed_at IS NULL
+                 AND attempts = 0 AND replays = 0
                ORDER BY id LIMIT $4) AS d
          ORDER BY d.id"
     ));

@@ -3,8 +3,9 @@ use futures_util::stream::BoxStream;
 use sqlx::{PgConnection, Pool, Postgres};
 
 use super::effects::Effects;
-use super::{consumers, days, dead_letters, effects, footprint, held, keys, outbox, replays, server};
+use super::{consumers, days, dead_letters, effects, footprint, held, keys, outbox, server};
 use crate::failure::Failure;
+use crate::store::claim::UnitWait;
 use crate::store::consumers::ConsumerId;
 use crate::store::days::{Closed, Day};
 use crate::store::dead_letters::NewDeadLetter;
@@ -13,6 +14,7 @@ use crate::store::effects::{Call, PendingOutput};
 use crate::store::footprint::Footprint;
 use crate::store::outbox::Round;
 use crate::store::sweep::ProcessedAt;
+use handstamp_flow::held::UnitLocks;
 
 impl PostgresOnly for Postgres {
     type Effects = Effects;
@@ -129,7 +131,12 @@ impl PostgresOnly for Postgres {
         outbox::lock_shards(connection, ids).await
     }
 
-    async fn delete_stored(connection: &mut PgConnection, id: i64) -> sqlx::Result<bool> {
-        replays::delete_stored(connection, id).await
+    async fn lock_units(
+        connection: &mut PgConnection,
+        consumer: &str,
+        locks: UnitLocks,
+        patience: std::time::Duration,
+    ) -> sqlx::Result<UnitWait> {
+        super::transaction::units::lock(connection, consumer, locks, patience).await
     }
 }

@@ -47,7 +47,3 @@ pub(super) async fn resume_retries(
     );
     count.bind(consumer.0).bind(window_seconds).bind(STOPPED).fetch_one(connection).await
 }
-
-pub(super) async fn delete_stored(connection: &mut PgConnection, id: i64) -> sqlx::Result<bool> {
-    query_scalar("SELECT handstamp.delete_stored($1)").bind(id).fetch_one(connection).await
-}

@@ -12,8 +12,6 @@ mod types;
 
 pub use markers::Syntax;
 pub use row::{FromRow, Row};
-#[cfg(feature = "postgres")]
-pub use statement::Statement;
-pub use statement::{Rendered, sql};
+pub use statement::{Rendered, Statement, sql};
 pub use timeout::{Timed, within};
 pub use types::{Column, List, Parameter};

@@ -38,7 +38,7 @@ pub(super) async fn scan_due(
     let page = sqlx::query_as(concat!(
         "SELECT d.id, ", is_head!(), " FROM handstamp_dead_letters d
          WHERE d.consumer = ?1 AND d.id > ?2 AND d.id <= ?3 AND d.replay_at <= unixepoch() AND d.closed_at IS NULL
-         ORDER BY d.id LIMIT ?4"
+         AND d.attempts = 0 AND d.replays = 0 ORDER BY d.id LIMIT ?4"
     ));
     let limit = i64::try_from(scan.limit).unwrap_or(i64::MAX);
     page.bind(consumer.0).bind(scan.after).bind(scan.until).bind(limit).fetch_all(connection).await

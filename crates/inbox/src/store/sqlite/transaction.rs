@@ -90,6 +90,7 @@ impl ClaimStore for Sqlite {
             ages: Vec::new(),
             rows: Vec::new(),
             uses_snapshot: false,
+            has_entered_units: false,
         };
         let Some(id) = claim.consumer else { return Ok(claim) };
         let mut stored = Vec::new();

@@ -7,7 +7,7 @@ use sqlx::Pool;
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::HeldState;
+use crate::store::dead_letters::Reason;
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::sweep::ProcessedAt;
@@ -107,7 +107,7 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
         let stats = consumers.entry(consumer).or_default();
         stats.waiting += waiting;
         stats.retrying += retrying;
-        if HeldState::of(&reason) == HeldState::Queued {
+        if reason == Reason::Stored.as_str() {
             stats.stored = count;
         } else {
             stats.letters.insert(reason, count);

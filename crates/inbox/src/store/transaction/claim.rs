@@ -5,6 +5,7 @@ use sqlx::{Database, Pool};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::tracking::Tracking;
+use handstamp_flow::held::UnitLocks;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
 
 /// The isolation level of a handler's transactions on PostgreSQL. SQLite is always serializable.
@@ -59,6 +60,27 @@ pub struct ClaimRequest<'a> {
     pub start: Option<i64>,
     /// The messages.
     pub messages: &'a [ClaimItem<'a>],
+    /// The units to enter in the same round trip, if nothing is in the way.
+    pub units: Option<&'a UnitEntry<'a>>,
+}
+
+/// The ordering units of messages from one source.
+#[derive(Clone, Debug)]
+pub struct UnitEntry<'a> {
+    pub locks: UnitLocks,
+    pub source: &'a str,
+    /// The message keys. An empty one stands for none.
+    pub keys: Vec<&'a [u8]>,
+    /// The units of the messages without a key.
+    pub keyless: Vec<i32>,
+}
+
+/// How a request for unit locks ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnitWait {
+    None,
+    Waited,
+    TimedOut,
 }
 
 /// One message in a `ClaimRequest`.
@@ -106,6 +128,8 @@ pub struct Claim {
     pub rows: Vec<Option<ClaimedRow>>,
     /// Whether the transaction reads from one snapshot, and so fails if another updates the same progress row.
     pub uses_snapshot: bool,
+    /// Whether it has locked the request's units, and no failed message precedes its messages.
+    pub has_entered_units: bool,
 }
 
 /// The conditions that must hold just before COMMIT.

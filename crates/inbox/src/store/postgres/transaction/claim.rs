@@ -109,6 +109,10 @@ async fn claim_any(
         .bind(&raw)
         .bind(&canonical)
         .bind(messages.iter().filter_map(|message| message.order_key).collect::<Vec<_>>())
+        .bind(request.units.map(|units| super::units::lock_ids(request.consumer, units.locks)))
+        .bind(request.units.map(|units| units.source))
+        .bind(request.units.map(|units| &units.keys))
+        .bind(request.units.map(|units| &units.keyless))
         .fetch_one(&mut *connection)
         .await?;
     let claimed = Claimed::verify(connection, &row, request.by_day).await?;
@@ -141,6 +145,7 @@ async fn claim_any(
         ages: Vec::new(),
         rows,
         uses_snapshot: uses_snapshot(&row)?,
+        has_entered_units: row.try_get("has_entered")?,
     };
     Ok((claimed, claim))
 }
@@ -155,7 +160,8 @@ fn statement(table: &str) -> String {
     format!(
         r#"
 WITH consumer AS (
-    SELECT id FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
+    SELECT id, handstamp.enter_units(id, $15, $16, $17, $18) AS has_entered
+    FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
 ), tracked AS (
     SELECT part, partition, cluster, topic_id, next, passed, ahead,
            NOT ahead + int8multirange(int8range(NULL, next)) @> ($8::text[])[part]::int8multirange AS forgot
@@ -177,7 +183,8 @@ WITH consumer AS (
     SELECT {NOW}, id, key, fingerprint, canonical FROM consumer, asked WHERE key IS NOT NULL AND is_parked IS NULL
     ORDER BY key, fingerprint IS NULL, number ON CONFLICT DO NOTHING RETURNING key
 )
-SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer, ARRAY (SELECT key FROM stamped) AS stamped,
+SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer,
+       (SELECT has_entered FROM consumer) IS TRUE AS has_entered, ARRAY (SELECT key FROM stamped) AS stamped,
        ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
        ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
        ARRAY (SELECT order_key FROM handstamp.blocked

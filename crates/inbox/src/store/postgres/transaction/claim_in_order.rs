@@ -16,7 +16,7 @@ use crate::store::schema::in_schema;
 use handstamp_flow::{ClaimStatus, ClaimedRow, NextOffset};
 
 /// Claims the keys, if each progress row is as expected, has no offset of the request and nothing in `ahead`, no order
-/// key is blocked and some key is new. Otherwise writes nothing and returns `None`.
+/// key is blocked, the units are free and some key is new. Otherwise writes nothing and returns `None`.
 pub(super) async fn claim(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
@@ -64,6 +64,7 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::
         ages: Vec::new(),
         rows: rows.collect(),
         uses_snapshot: uses_snapshot(row)?,
+        has_entered_units: request.units.is_some(),
     };
     Ok((claimed, claim))
 }
@@ -127,6 +128,15 @@ fn conditions(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::
         conditions.push(format!(
             "NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY ({keys}))"
         ));
+    }
+    if let Some(units) = request.units {
+        let arguments = [
+            parameters.add(super::units::lock_ids(request.consumer, units.locks))?,
+            parameters.add(units.source)?,
+            parameters.add(&units.keys)?,
+            parameters.add(&units.keyless)?,
+        ];
+        conditions.push(format!("handstamp.enter_units(id, {})", arguments.join(", ")));
     }
     Ok(conditions.join(" AND "))
 }

@@ -5,6 +5,7 @@ mod locks;
 mod role;
 mod settings;
 mod sharing;
+pub(super) mod units;
 
 use std::time::Duration;
 

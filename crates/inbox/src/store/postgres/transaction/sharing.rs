@@ -161,7 +161,7 @@ pub(super) fn fallback_lock(consumer: &str) -> i64 {
     lock_id("fallback", consumer)
 }
 
-fn lock_id(purpose: &str, consumer: &str) -> i64 {
+pub(super) fn lock_id(purpose: &str, consumer: &str) -> i64 {
     let digest = Sha256::digest(format!("{}.{purpose}.{consumer}", here("handstamp")));
     digest.first_chunk().copied().map_or(0, i64::from_be_bytes)
 }

@@ -1,0 +1,109 @@
+//! The executor's checks that its messages may run now: in order, and beside no other message of their units.
+
+use futures_util::FutureExt as _;
+
+use super::Executor;
+use crate::apply::call::cancelled;
+use crate::apply::context::CallPhase;
+use crate::apply::{Task, rescued, units};
+use crate::failure::Failure;
+use crate::store::claim::{Claim, UnitWait};
+use crate::store::consumers::ConsumerId;
+use crate::store::dead_letters::close;
+use crate::store::{Inbox, Store};
+use handstamp_flow::TransactionMachine;
+
+impl<DB: Store> Executor<'_, DB> {
+    fn must_wait(&mut self, index: usize) -> Failure {
+        self.at = index;
+        self.monitor.report.is_behind_stored = true;
+        units::waiting()
+    }
+
+    /// Returns whether it had to wait.
+    pub(super) async fn lock_units(&mut self, inbox: &mut Inbox<DB>) -> Result<bool, Failure> {
+        match self.context.units.lock::<DB>(inbox.transaction().connection(), self.context.consumer).await? {
+            UnitWait::TimedOut => Err(self.must_wait(0)),
+            wait => Ok(wait == UnitWait::Waited),
+        }
+    }
+
+    /// Checks the job's own rows if its messages are held, and otherwise the rows that block them.
+    pub(super) async fn check_held(
+        &mut self,
+        consumer: ConsumerId,
+        claim: &mut Claim,
+        inbox: &mut Inbox<DB>,
+    ) -> Result<(), Failure> {
+        let connection = inbox.transaction().connection();
+        let job = self.context.job;
+        if let Some(held) = job.held() {
+            // A call that was made is recorded, even if its replay was cancelled meanwhile.
+            if !matches!(self.phase, CallPhase::Made { .. }) {
+                held.check::<DB>(connection).await?;
+            }
+            if claim.uses_snapshot {
+                close::lock::<DB>(connection, &held.ids()).await?;
+            }
+        } else if self.context.stored_block
+            && let Some(first) = rescued::first_waiting::<DB>(
+                connection,
+                consumer,
+                &job.origin,
+                &mut self.batch,
+                &mut claim.found,
+            )
+            .await?
+        {
+            return Err(self.must_wait(first));
+        }
+        Ok(())
+    }
+
+    /// Enters the units that the claim could not. `waited` says whether an exclusive lock had to wait.
+    pub(super) async fn enter_units(
+        &mut self,
+        machine: &TransactionMachine,
+        consumer: ConsumerId,
+        waited: bool,
+        inbox: &mut Inbox<DB>,
+    ) -> Result<(), Failure> {
+        let units = &self.context.units;
+        let runs = |index| machine.is_handled(index);
+        if !(0..self.batch.len()).any(runs) {
+            return Ok(());
+        }
+        let waited = if units.locks.is_exclusive { waited } else { self.lock_units(inbox).await? };
+        if waited && self.monitor.report.uses_snapshot {
+            self.monitor.report.has_old_snapshot = true;
+            return Err(self.must_wait(0));
+        }
+        if !matches!(self.context.job.task, Task::Rehearse)
+            && let Some((index, retries)) =
+                units.first_behind::<DB>(inbox.transaction().connection(), consumer, runs).await?
+        {
+            self.earlier_retries = retries;
+            return Err(self.must_wait(index));
+        }
+        Ok(())
+    }
+
+    /// Fails a rehearsal whose handler and deferred constraints have succeeded, so that it rolls back.
+    pub(super) async fn end_rehearsal(
+        &mut self,
+        machine: &TransactionMachine,
+        inbox: &mut Inbox<DB>,
+    ) -> Result<(), Failure> {
+        let is_rehearsal =
+            matches!((&self.context.job.task, &*self.phase), (Task::Rehearse, CallPhase::None));
+        // The guard reports a handler that ended its transaction.
+        if !is_rehearsal
+            || !machine.is_handled(0)
+            || inbox.inspect_batch(true, self.cancel.as_mut().map(|()| cancelled())).await?.ended
+        {
+            return Ok(());
+        }
+        self.monitor.report.was_rehearsed = true;
+        Err(self.must_wait(0))
+    }
+}

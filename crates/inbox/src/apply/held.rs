@@ -1,0 +1,122 @@
+//! Checks and closes the rows of a job whose messages come from the database.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Disposition, HandlerSpec};
+use crate::failure::{Failure, FailureKind};
+use crate::store::dead_letters::{DIRECT_SOURCE, DeadLetter, NO_UNIT, close};
+use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE, UNIT_KEYS_END};
+use crate::store::{Store, held};
+use handstamp_flow::Order;
+use handstamp_flow::held::{Rank, Route};
+
+/// The rows that a job's messages were read from.
+#[derive(Clone, Debug)]
+pub struct HeldOrigin {
+    pub rows: Vec<HeldRow>,
+    pub tenure: Tenure,
+}
+
+/// What entitles a job to its rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenure {
+    /// The worker has leased them for this long.
+    Leased(Duration),
+    /// They run ahead of their schedule, because a later message waits for them.
+    Preceding,
+    /// The caller runs them whatever their state.
+    Unchecked,
+}
+
+/// What a transaction needs to know about a held message.
+#[derive(Clone, Debug)]
+pub struct HeldRow {
+    pub rank: Rank,
+    pub source: Arc<str>,
+    /// See [`DeadLetter::unit`].
+    pub unit: Option<i32>,
+    /// `None` if it is ordered with no other message.
+    pub route: Option<Route>,
+    /// The row that this worker runs after it.
+    pub successor: Option<i64>,
+    replays: i32,
+}
+
+impl HeldRow {
+    pub fn of(spec: &HandlerSpec, letter: &DeadLetter) -> Self {
+        let is_stored = spec.options.workers.is_some();
+        let by_key = spec.options.order.is_by_key(is_stored);
+        let source = letter.topic.as_deref().or(letter.source.as_deref()).unwrap_or_default();
+        let blocks_key = letter.order_key.as_ref().is_some_and(|key| key[..] >= UNIT_KEYS_END[..]);
+        let is_unordered = spec.options.order == Order::None
+            || letter.source.as_deref() == Some(DIRECT_SOURCE)
+            || letter.unit == Some(NO_UNIT)
+            || (by_key && letter.message_key.is_none() && (is_stored || letter.topic.is_some()));
+        Self {
+            rank: letter.rank,
+            source: source.into(),
+            unit: letter.unit,
+            route: (!is_unordered).then_some(if by_key && blocks_key {
+                Route::HeldWithItsKey
+            } else {
+                Route::Held
+            }),
+            successor: None,
+            replays: letter.replays,
+        }
+    }
+}
+
+impl HeldOrigin {
+    pub(super) fn unchecked(id: i64) -> Self {
+        let rank = Rank { id, level: 0 };
+        let row = HeldRow { rank, source: "".into(), unit: None, route: None, successor: None, replays: 0 };
+        Self { rows: vec![row], tenure: Tenure::Unchecked }
+    }
+
+    pub(super) fn ids(&self) -> Vec<i64> {
+        self.rows.iter().map(|row| row.rank.id).collect()
+    }
+
+    /// Fails with `Superseded` if an operator or another worker has changed one of the rows since it was read.
+    pub(super) async fn check<DB: Store>(&self, connection: &mut DB::Connection) -> Result<(), Failure> {
+        let tries: Vec<_> = self.rows.iter().map(|row| row.replays + row.rank.level).collect();
+        let is_leased = self.tenure != Tenure::Preceding;
+        if self.tenure == Tenure::Unchecked
+            || held::are_runnable::<DB>(connection, &self.ids(), &tries, is_leased).await?
+        {
+            return Ok(());
+        }
+        Err(superseded())
+    }
+
+    /// Closes the rows that have a disposition. Fails with `Superseded` if one is already closed.
+    pub(super) async fn close<DB: Store>(
+        &self,
+        connection: &mut DB::Connection,
+        dispositions: Vec<Disposition>,
+    ) -> Result<(), Failure> {
+        let outcome = |disposition| match disposition {
+            Disposition::Applied => REPLAYED,
+            Disposition::Stale => STALE,
+            _ => APPLIED_ELSEWHERE,
+        };
+        let (ids, outcomes): (Vec<_>, Vec<_>) =
+            self.ids().into_iter().zip(dispositions.into_iter().map(outcome)).unzip();
+        let mut kept = BTreeSet::new();
+        for row in &self.rows[..ids.len()] {
+            kept.remove(&row.rank.id);
+            kept.extend(row.successor);
+        }
+        let lease = if let Tenure::Leased(lease) = self.tenure { lease } else { Duration::ZERO };
+        let were_open =
+            close::applied::<DB>(connection, &ids, &outcomes, &Vec::from_iter(kept), lease).await?;
+        were_open.then_some(()).ok_or_else(superseded)
+    }
+}
+
+fn superseded() -> Failure {
+    Failure::new(FailureKind::Superseded, "another worker or an operator closed or changed the dead letter")
+}

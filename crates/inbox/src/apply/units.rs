@@ -1,0 +1,151 @@
+//! Locks a job's ordering units, and finds the retries that precede its messages.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::{HandlerSpec, Job, Origin, Task};
+use crate::failure::{Failure, FailureKind};
+use crate::store::claim::{UnitEntry, UnitWait};
+use crate::store::consumers::ConsumerId;
+use crate::store::dead_letters::NO_UNIT;
+use crate::store::sql::Timed as _;
+use crate::store::{Store, retries};
+use handstamp_core::message::Message;
+use handstamp_flow::Order;
+use handstamp_flow::held::{Rank, Route, UnitLocks};
+
+/// How long a live job keeps its connection while a retry has its unit. That outlasts a batch, and ends before
+/// PostgreSQL looks for a deadlock.
+const SHARED_PATIENCE: Duration = Duration::from_millis(500);
+/// How long a retry waits for the running calls of its unit. No new one starts meanwhile.
+const EXCLUSIVE_PATIENCE: Duration = Duration::from_secs(4);
+
+/// A message that is ordered with others.
+struct OrderedMessage<'a> {
+    index: usize,
+    source: &'a str,
+    unit: Option<i32>,
+    key: Option<&'a [u8]>,
+    rank: Rank,
+}
+
+/// The ordering units of a job that calls the handler.
+#[derive(Default)]
+pub(super) struct BatchUnits<'a> {
+    pub(super) locks: UnitLocks,
+    messages: Vec<OrderedMessage<'a>>,
+}
+
+/// FNV-1a, which every process and version computes alike. Units that collide only wait for each other.
+fn hash(bytes: &[u8]) -> u32 {
+    bytes.iter().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+}
+
+/// Returns the unit to store with a queue's message.
+pub(super) fn of_queue(origin: &Origin, index: usize) -> i32 {
+    let Origin::Queue(queue) = origin else { return NO_UNIT };
+    queue.units.get(index).and_then(Option::as_ref).map_or(NO_UNIT, |unit| (hash(unit) >> 1).cast_signed())
+}
+
+impl<'a> BatchUnits<'a> {
+    pub(super) fn of(spec: &HandlerSpec, job: &'a Job, messages: &[&'a Message]) -> Self {
+        let mut units = Self::default();
+        let order = spec.options.order;
+        if order == Order::None || job.only_stores(spec) || !matches!(job.task, Task::Apply | Task::Rehearse)
+        {
+            return units;
+        }
+        for (index, message) in messages.iter().enumerate() {
+            let key = message.key();
+            let place = match &job.origin {
+                Origin::Direct => None,
+                Origin::Log(_) if order == Order::Key && key.is_none() => None,
+                Origin::Log(_) => message.position().map(|at| (&*at.topic, Some(at.partition), Route::Live)),
+                Origin::Queue(queue) => Some((&*queue.name, Some(of_queue(&job.origin, index)), Route::Live)),
+                Origin::Held(held) => {
+                    held.rows.get(index).and_then(|row| Some((&*row.source, row.unit, row.route?)))
+                }
+            };
+            if let Some((source, unit, route)) = place.filter(|(_, unit, _)| *unit != Some(NO_UNIT)) {
+                units.locks =
+                    units.locks.with(hash(source.as_bytes()), unit.map(i32::cast_unsigned), route.access());
+                units.messages.push(OrderedMessage { index, source, unit, key, rank: job.rank(index) });
+            }
+        }
+        units
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    fn keys(&self) -> Vec<&'a [u8]> {
+        let mut keys: Vec<_> = self.messages.iter().map(|message| message.key.unwrap_or_default()).collect();
+        keys.dedup();
+        keys
+    }
+
+    /// Returns what the claim needs to enter the units, unless that takes statements of its own.
+    pub(super) fn entry(&self) -> Option<UnitEntry<'a>> {
+        let source = self.messages.first().filter(|_| !self.locks.is_exclusive)?.source;
+        let keyless = self.messages.iter().filter(|message| message.key.is_none());
+        let mut keyless: Vec<_> = keyless.map(|message| message.unit).collect::<Option<_>>()?;
+        keyless.dedup();
+        let is_simple = self.messages.iter().all(|message| message.source == source);
+        is_simple.then(|| UnitEntry { locks: self.locks, source, keys: self.keys(), keyless })
+    }
+
+    pub(super) async fn lock<DB: Store>(
+        &self,
+        connection: &mut DB::Connection,
+        consumer: &str,
+    ) -> Result<UnitWait, Failure> {
+        let patience = if self.locks.is_exclusive { EXCLUSIVE_PATIENCE } else { SHARED_PATIENCE };
+        DB::lock_units(connection, consumer, self.locks, patience)
+            .timed::<DB>("locking an ordering unit")
+            .await
+    }
+
+    /// Returns the first message that `runs` although scheduled retries precede it, and their ids. Failed messages
+    /// without a schedule are overtaken in this transaction.
+    pub(super) async fn first_behind<DB: Store>(
+        &self,
+        connection: &mut DB::Connection,
+        consumer: ConsumerId,
+        runs: impl Fn(usize) -> bool,
+    ) -> Result<Option<(usize, Vec<i64>)>, Failure> {
+        let level = self.messages.iter().map(|message| message.rank.level).max().unwrap_or(0);
+        let failed = retries::with_keys::<DB>(connection, consumer, &self.keys(), level).await?;
+        let mut by_key: HashMap<_, Vec<_>> = HashMap::new();
+        for failed in &failed {
+            by_key.entry((&*failed.source, failed.key.as_deref())).or_default().push(failed);
+        }
+        for &OrderedMessage { index, source, unit, key, rank } in &self.messages {
+            let Some(failed) = by_key.get_mut(&(source, key)) else { continue };
+            failed.retain(|failed| failed.rank.id != rank.id);
+            let (mut scheduled, mut ended) = (Vec::new(), Vec::new());
+            failed.retain(|failed| {
+                let shares_order =
+                    key.is_some() || unit.zip(failed.unit).is_none_or(|(own, other)| own == other);
+                let precedes = shares_order && failed.rank.precedes(rank) && runs(index);
+                if precedes {
+                    if failed.is_scheduled { &mut scheduled } else { &mut ended }.push(failed.rank.id);
+                }
+                !precedes
+            });
+            if !scheduled.is_empty() {
+                return Ok(Some((index, scheduled)));
+            }
+            if !ended.is_empty() {
+                retries::overtake_in::<DB>(connection, &ended, rank).await?;
+            }
+        }
+        Ok(None)
+    }
+}
+
+pub(super) fn waiting() -> Failure {
+    let text =
+        "waiting for other messages of its ordering unit; `handstamp stats` counts those in the database";
+    Failure::new(FailureKind::Cancelled, text)
+}

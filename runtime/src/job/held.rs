@@ -1,0 +1,227 @@
+//! Builds the jobs of held messages, and records how they ended.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::{Span, debug};
+
+use super::{CrashStore, JobRequest, JobResult, JobRunner};
+use crate::context::{lock, seed};
+use crate::notice::Notice;
+use handstamp_core::message::Message;
+use handstamp_flow::held::{Route, unit_rest};
+use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
+use handstamp_inbox::apply::{Consumer, Disposition, HeldOrigin, HeldRow, Job, Origin, Task, Tenure};
+use handstamp_inbox::failure::{Failure, Reason, report};
+use handstamp_inbox::store::dead_letters::DeadLetter;
+use handstamp_inbox::store::{Store, replays, retries};
+use handstamp_ops::report::{HeldFailure, JobInfo};
+use handstamp_ops::{circuit, spans};
+
+/// The shortest time between two successful retries that each bring the others forward.
+const RETRY_ALL_INTERVAL: Duration = Duration::from_mins(1);
+
+/// A message that was read from the database.
+pub(crate) struct HeldMessage {
+    /// Its row, without the payload.
+    pub(crate) letter: DeadLetter,
+    pub(crate) message: Message,
+    pub(crate) row: HeldRow,
+}
+
+impl HeldMessage {
+    pub(crate) fn new<DB: Store>(consumer: &Consumer<DB>, mut letter: DeadLetter) -> Self {
+        let message = letter.message();
+        letter.payload = None;
+        Self { row: HeldRow::of(consumer.spec(), &letter), letter, message }
+    }
+}
+
+/// One attempt at held messages.
+pub(crate) struct HeldJob<'a> {
+    letters: Vec<&'a DeadLetter>,
+    messages: Vec<&'a Message>,
+    job: Job,
+    span: Span,
+    started: Instant,
+}
+
+impl<'a> HeldJob<'a> {
+    pub(crate) fn new<DB: Store>(
+        consumer: &Consumer<DB>,
+        held: &[&'a HeldMessage],
+        tenure: Tenure,
+        coordination: Coordination,
+    ) -> Self {
+        let (letters, messages): (Vec<_>, Vec<_>) =
+            held.iter().map(|held| (&held.letter, &held.message)).unzip();
+        let tried = letters.iter().map(|letter| letter.attempts.saturating_add(letter.replays)).max();
+        let job = Job {
+            attempt: tried.unwrap_or(0).unsigned_abs() + 1,
+            origin: Origin::Held(HeldOrigin {
+                rows: held.iter().map(|held| held.row.clone()).collect(),
+                tenure,
+            }),
+            task: Task::Apply,
+            coordination: Some(coordination),
+        };
+        let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, job.attempt);
+        Self { letters, messages, job, span, started: Instant::now() }
+    }
+
+    pub(crate) fn request(
+        &'a self,
+        crashes: Option<&'a dyn CrashStore>,
+        cancel: &'a watch::Receiver<bool>,
+    ) -> JobRequest<'a> {
+        JobRequest { messages: &self.messages, job: &self.job, span: &self.span, crashes, cancel }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+}
+
+/// The failure that ends a held message's attempts.
+#[derive(Clone, Copy)]
+pub(crate) struct ParkRequest<'a> {
+    pub(crate) reason: Reason,
+    pub(crate) error: &'a str,
+    /// The attempts of a stored message.
+    pub(crate) attempts: u32,
+    /// The delay that the handler asked for.
+    pub(crate) retry_after: Option<Duration>,
+    pub(crate) took: Duration,
+}
+
+impl<DB: Store> JobRunner<DB> {
+    pub(crate) fn held_job_ended(&self, held: &HeldJob<'_>, result: &JobResult) {
+        let HeldJob { letters, messages, job, .. } = held;
+        let reporter = &self.held.reporter;
+        let position = &|index: usize| letters[index].id.to_string();
+        let info = JobInfo {
+            messages: messages.len(),
+            attempt: job.attempt,
+            took: held.elapsed(),
+            position,
+            letters,
+        };
+        reporter.job_ended(info, result);
+        let dispositions = match (result, &letters[..]) {
+            (Ok(done), _) => &done.dispositions,
+            (Err(failed), [letter]) if failed.failure.reason() == Some(Reason::Early) => {
+                return self.notify(letter, Some(failed.failure.to_string()));
+            }
+            (Err(_), _) => return,
+        };
+        for ((letter, message), &disposition) in letters.iter().zip(messages).zip(dispositions) {
+            reporter.held_closed(disposition);
+            self.notify(letter, None);
+            if disposition == Disposition::Applied {
+                if letter.rank.level > 0 {
+                    reporter.overtaken_applied(letter.id, self.consumer.logged_key(message).as_deref());
+                }
+                self.retry_others(letter);
+            }
+        }
+    }
+
+    /// With `order = key`, every new message may be blocked, so that only a retry can show that an outage has ended.
+    fn retry_others(&self, applied: &DeadLetter) {
+        let mut not_before = lock(&self.held.retry_all_at);
+        if applied.retried_for.is_some_and(|age| RetrySchedule::ends_long_outage(age.into()))
+            && *not_before <= Instant::now()
+        {
+            *not_before = Instant::now() + RETRY_ALL_INTERVAL;
+            tokio::spawn(self.retry_parked());
+        }
+    }
+
+    /// Runs the consumer's scheduled retries now.
+    pub(crate) fn retry_parked(&self) -> impl Future<Output = ()> + use<DB> {
+        let brought_forward = circuit::retry_parked(self.context.pool.clone(), self.id);
+        let held = Arc::clone(&self.held);
+        async move {
+            brought_forward.await;
+            held.added.notify_one();
+        }
+    }
+
+    /// Records a failure, and leaves the row open for a scheduled retry or an operator. Returns whether it will be retried.
+    pub(crate) async fn park(&self, held: &HeldMessage, request: ParkRequest<'_>) -> Result<bool, Failure> {
+        let ParkRequest { reason, error, attempts, retry_after, took } = request;
+        let HeldMessage { letter, message, row } = held;
+        let options = &self.consumer.spec().options;
+        let pool = &self.context.pool;
+        // An operator's replay starts no schedule.
+        let age = letter.retried_for.or((!letter.has_failed()).then_some(Duration::ZERO));
+        let delay = age
+            .filter(|_| reason == Reason::Failed)
+            .and_then(|age| options.retry_schedule()?.delay(age.into()));
+        let retry_in = delay.map(|delay| Duration::from(delay).max(retry_after.unwrap_or_default()));
+        if letter.has_reason(Reason::Stored) {
+            let is_by_key =
+                letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some());
+            let blocks = is_by_key && reason != Reason::Filter;
+            replays::mark_dead(pool, letter.id, reason, error, attempts, retry_in, blocks).await?;
+        } else {
+            replays::failed(pool, letter.id, reason, error, retry_in).await?;
+        }
+        if let (Some(Route::Held), Some(rest)) = (row.route, unit_rest(took.into()))
+            && let Err(error) = retries::rest_unit(pool, self.id, letter, rest.into()).await
+        {
+            debug!(%error, "failed to postpone a unit's retries; they run as scheduled");
+        }
+        let key = self.consumer.logged_key(message);
+        let failure = HeldFailure {
+            letter: letter.id,
+            key: key.as_deref(),
+            reason,
+            error,
+            will_retry: retry_in.is_some(),
+        };
+        if letter.has_failed() {
+            self.held.reporter.held_failed_again(failure);
+        } else {
+            self.held.reporter.held_parked(failure);
+        }
+        self.notify(letter, Some(error.to_owned()));
+        Ok(retry_in.is_some())
+    }
+
+    /// Parks the messages of a transaction that the handler ended. They must not run again, so this outlasts an outage.
+    pub(crate) async fn park_in_doubt(
+        &self,
+        messages: &[&HeldMessage],
+        failure: &Failure,
+    ) -> Result<(), Failure> {
+        let error = &report(failure);
+        for held in messages {
+            let attempts = held.letter.attempts.unsigned_abs() + 1;
+            let request = ParkRequest {
+                reason: Reason::TransactionEnded,
+                error,
+                attempts,
+                retry_after: None,
+                took: Duration::ZERO,
+            };
+            let mut failures = 0;
+            while let Err(failure) = self.park(held, request).await {
+                self.held.reporter.statement_failed(&failure);
+                failures += 1;
+                tokio::time::sleep(outage_delay(failures, seed()).into()).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn notify(&self, letter: &DeadLetter, error: Option<String>) {
+        self.context.observers.notify(&Notice::Replayed {
+            consumer: self.consumer.name(),
+            letter: letter.id,
+            error,
+        });
+    }
+}

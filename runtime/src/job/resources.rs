@@ -1,0 +1,73 @@
+//! What the jobs of one worker share.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use sqlx::Pool;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use crate::context::lock;
+use handstamp_inbox::store::{Connections, Store};
+use handstamp_ops::report::{JobReporter, JobSource, Reporters};
+
+/// Whose connection a job uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Slot {
+    /// One that live and held messages take in turn.
+    Shared,
+    /// The same, but retries that keep failing get at most half of them, however many consumers have some.
+    Failing,
+    /// One that is reserved for the consumer's `workers`.
+    Reserved,
+}
+
+pub(crate) struct JobResources<DB: Store> {
+    /// One cache for all sources, so that held messages can use what an idle source does not.
+    pub(crate) connections: Connections<DB>,
+    slots: Semaphore,
+    failing_slots: Semaphore,
+    held: Mutex<BTreeMap<&'static str, Arc<HeldWork>>>,
+}
+
+/// What a consumer's sources share about its held messages.
+pub(crate) struct HeldWork {
+    pub(crate) reporter: Arc<JobReporter>,
+    /// Signals that this process has stored messages or made them due.
+    pub(crate) added: Notify,
+    /// Whether more are ready than the worker will run soon.
+    pub(crate) has_backlog: AtomicBool,
+    /// When a successful retry may next bring the others forward.
+    pub(super) retry_all_at: Mutex<Instant>,
+}
+
+impl<DB: Store> JobResources<DB> {
+    pub(crate) fn new(pool: &Pool<DB>, slots: usize) -> Self {
+        Self {
+            connections: Connections::keeping(pool),
+            slots: Semaphore::new(slots),
+            failing_slots: Semaphore::new((slots / 2).max(1)),
+            held: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn acquire(&self, slot: Slot) -> [Option<SemaphorePermit<'_>>; 2] {
+        match slot {
+            Slot::Shared => [None, self.slots.acquire().await.ok()],
+            Slot::Failing => [self.failing_slots.acquire().await.ok(), self.slots.acquire().await.ok()],
+            Slot::Reserved => [None, None],
+        }
+    }
+
+    pub(super) fn held(&self, consumer: &'static str, reporters: &Reporters) -> Arc<HeldWork> {
+        Arc::clone(lock(&self.held).entry(consumer).or_insert_with(|| {
+            Arc::new(HeldWork {
+                reporter: reporters.reporter(consumer, JobSource::Database),
+                added: Notify::new(),
+                has_backlog: AtomicBool::default(),
+                retry_all_at: Mutex::new(Instant::now()),
+            })
+        }))
+    }
+}

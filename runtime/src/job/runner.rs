@@ -1,0 +1,132 @@
+//! The only way from a worker to a handler.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use tokio::sync::watch;
+use tracing::{Instrument as _, Span, debug};
+
+use super::isolation::Permit;
+use super::resources::{HeldWork, Slot};
+use crate::context::{WorkerContext, stopped, until_abandoned};
+use handstamp_core::message::Message;
+use handstamp_core::source::async_trait;
+use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Task};
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::{Connections, Store};
+
+/// How a job ended.
+pub(crate) type JobResult = Result<JobDone, JobFailure>;
+
+/// Stores the crash count of a job's messages, which are suspected of crashing the process.
+#[async_trait]
+pub(crate) trait CrashStore: Sync {
+    /// Counts a crash, before the handler runs.
+    async fn mark(&self) -> Result<(), Failure>;
+
+    /// Takes that back, because the process survived.
+    async fn unmark(&self, result: &JobResult) -> Result<(), Failure>;
+
+    /// Returns whether no other job may run, so that a crash is attributed to these messages only.
+    fn is_isolated(&self) -> bool;
+
+    /// Completes once other jobs may run beside an isolated one that takes long.
+    async fn end_isolation(&self) {}
+}
+
+/// A job, with what its source contributes.
+#[derive(Clone, Copy)]
+pub(crate) struct JobRequest<'a> {
+    pub(crate) messages: &'a [&'a Message],
+    pub(crate) job: &'a Job,
+    pub(crate) span: &'a Span,
+    pub(crate) crashes: Option<&'a dyn CrashStore>,
+    /// Interrupts the handler. The job owns a connection, so its future must not be dropped.
+    pub(crate) cancel: &'a watch::Receiver<bool>,
+}
+
+/// Runs one handler's jobs.
+pub(crate) struct JobRunner<DB: Store> {
+    pub(crate) context: Arc<WorkerContext<DB>>,
+    pub(crate) consumer: Arc<Consumer<DB>>,
+    pub(super) id: ConsumerId,
+    pub(crate) held: Arc<HeldWork>,
+}
+
+impl<DB: Store> JobRunner<DB> {
+    pub(crate) fn new(
+        context: &Arc<WorkerContext<DB>>,
+        consumer: &Arc<Consumer<DB>>,
+        id: ConsumerId,
+    ) -> Self {
+        let held = context.jobs.held(consumer.name(), &context.reporters);
+        Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, held }
+    }
+
+    pub(super) fn connections(&self) -> &Connections<DB> {
+        &self.context.jobs.connections
+    }
+
+    /// Runs a job once it has a connection and no suspect runs alone, and after the retries that precede it.
+    pub(crate) async fn run(&self, request: JobRequest<'_>, slot: Slot) -> JobResult {
+        // The executor catches a handler's panic. After any other, the inbox shows whether the job committed.
+        AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.unwrap_or_else(|_| {
+            Err(JobFailure::elsewhere(Failure::new(
+                FailureKind::CommitUnknown,
+                "the job panicked outside its handler",
+            )))
+        })
+    }
+
+    async fn admit(&self, request: JobRequest<'_>, slot: Slot) -> JobResult {
+        // A rescue calls no handler. It must not wait for handlers, or for a suspect that may crash the process.
+        if let Task::Store { .. } = request.job.task {
+            let result = self.attempt(request, &Connections::of(&self.context.pool)).await;
+            self.held.added.notify_one();
+            return result;
+        }
+        let isolated = request.crashes.filter(|crashes| crashes.is_isolated());
+        let admission =
+            async { (self.context.jobs.acquire(slot).await, Permit::acquire(isolated.is_some()).await) };
+        let (_slot, permit) = tokio::select! {
+            biased;
+            admitted = admission => admitted,
+            () = stopped(request.cancel.clone()) => {
+                return Err(JobFailure::elsewhere(Failure::new(FailureKind::Cancelled, "cancelled before it began")));
+            }
+        };
+        let job = async {
+            match self.attempt(request, self.connections()).await {
+                // A scheduler splits a batch, and so runs the message alone.
+                Err(failed) if request.messages.len() == 1 && !failed.earlier_retries.is_empty() => {
+                    Box::pin(self.catch_up(request, failed.earlier_retries)).await
+                }
+                result => result,
+            }
+        };
+        let leave = async {
+            if let Some(crashes) = isolated {
+                crashes.end_isolation().await;
+            }
+        };
+        permit.run(job, leave).await
+    }
+
+    /// Runs a job's transaction inside its crash marker.
+    pub(super) async fn attempt(&self, request: JobRequest<'_>, connections: &Connections<DB>) -> JobResult {
+        let JobRequest { messages, job, span, crashes, cancel } = request;
+        if let Some(crashes) = crashes {
+            until_abandoned(cancel, crashes.mark()).await.map_err(JobFailure::elsewhere)?;
+        }
+        let running = self.consumer.run(connections, messages, job, Box::pin(stopped(cancel.clone())));
+        let result = running.instrument(span.clone()).await;
+        if let Some(crashes) = crashes
+            && let Err(error) = until_abandoned(cancel, crashes.unmark(&result)).await
+        {
+            debug!(%error, "failed to clear a crash marker");
+        }
+        result
+    }
+}

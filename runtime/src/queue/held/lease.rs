@@ -1,0 +1,86 @@
+//! A worker's right to run a held message.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::context::lock;
+use crate::job::HeldMessage;
+use handstamp_flow::held::LeasePace;
+
+/// A feed's pace, and the signal that it has changed.
+pub(super) struct SharedPace {
+    pub(super) pace: Mutex<LeasePace>,
+    pub(super) changed: Notify,
+}
+
+/// A leased row, or a successor that was read with it and inherits its lease.
+pub(crate) struct Lease {
+    pub(super) held: HeldMessage,
+    /// How long its last failure took, and the delay that the handler asked for.
+    pub(super) last_failure: Mutex<(Duration, Option<Duration>)>,
+    /// When the lease expires. It stays expired, because another worker may then have taken and parked the row.
+    until: Mutex<Instant>,
+    /// Its place among the rows that were read together, and how many of those may still run.
+    position: usize,
+    runnable: Arc<AtomicUsize>,
+    shared: Arc<SharedPace>,
+}
+
+impl Lease {
+    /// Creates the leases of a row and its successors.
+    pub(super) fn chain(
+        mut messages: Vec<HeldMessage>,
+        until: Instant,
+        shared: &Arc<SharedPace>,
+    ) -> Vec<Self> {
+        let runnable = Arc::new(AtomicUsize::new(messages.len()));
+        let mut successor = None;
+        for held in messages.iter_mut().rev() {
+            held.row.successor = successor.replace(held.letter.id);
+            lock(&shared.pace).leased(held.letter.was_tried());
+        }
+        let lease = |(position, held)| Self {
+            held,
+            last_failure: Mutex::default(),
+            until: Mutex::new(until),
+            position,
+            runnable: Arc::clone(&runnable),
+            shared: Arc::clone(shared),
+        };
+        messages.into_iter().enumerate().map(lease).collect()
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        self.position < self.runnable.load(Ordering::Relaxed) && Instant::now() < *lock(&self.until)
+    }
+
+    /// Returns whether it was still valid.
+    pub(super) fn extend(&self, until: Instant) -> bool {
+        let is_valid = self.is_valid();
+        if is_valid {
+            *lock(&self.until) = until;
+        }
+        is_valid
+    }
+
+    /// Keeps its successors from running, because its row stays open.
+    pub(super) fn end_chain(&self) {
+        self.runnable.fetch_min(self.position + 1, Ordering::Relaxed);
+    }
+
+    /// Returns whether the next row of its key is still to be leased.
+    pub(super) fn is_last(&self) -> bool {
+        self.position + 1 == self.runnable.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        lock(&self.shared.pace).released(self.held.letter.was_tried());
+        self.shared.changed.notify_one();
+    }
+}

@@ -1,0 +1,206 @@
+//! Connects the queue driver to the messages held in the database: stored, enqueued and rescued ones, retries and replays.
+//!
+//! A message's own transaction closes its row, so there is nothing to acknowledge. A message that fails returns to the
+//! database at once, where it takes no room from untried ones.
+
+mod lease;
+mod receive;
+mod run;
+
+use std::hash::RandomState;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+use tracing::debug;
+
+use self::lease::{Lease, SharedPace};
+use super::feed::{Binding, Feed, Item, Items, JobEnd};
+use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
+use crate::job::CrashStore;
+use handstamp_core::source::{Settle, async_trait};
+use handstamp_flow::held::LeasePace;
+use handstamp_flow::queue::{HeldSearch, HoldLimits, QueueJob, QueueSnapshot, Settlement};
+use handstamp_flow::{Millis, OnFailure, Order};
+use handstamp_inbox::apply::{Consumer, Task};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::{Store, held, replays};
+use handstamp_ops::report::JobSource;
+
+/// How long other workers leave a message alone after its lease was last renewed.
+const LEASE: Duration = Duration::from_secs(30);
+/// The same for a consumer without `workers`. Its queue may be waiting for that message after a crash.
+const SHORT_LEASE: Duration = Duration::from_secs(10);
+/// How many ready messages keep a worker busy while the next ones are leased.
+const READY_PER_WORKER: usize = 8;
+
+pub(crate) struct HeldFeed<DB: Store> {
+    binding: Binding<DB>,
+    /// Whether the consumer has no `workers`, and so runs held messages on the connections of live ones.
+    shares_slots: bool,
+    lease: Duration,
+    search: tokio::sync::Mutex<HeldSearch>,
+    shared: Arc<SharedPace>,
+    clock_origin: Instant,
+    /// The order key of each chain that has ended since the last search.
+    finished: Mutex<Vec<Option<Vec<u8>>>>,
+    hasher: RandomState,
+}
+
+impl<DB: Store> HeldFeed<DB> {
+    /// `workers` is the number of stored messages that may run concurrently, or 0 if the consumer stores none.
+    pub(crate) fn new(
+        context: &Arc<WorkerContext<DB>>,
+        consumer: Arc<Consumer<DB>>,
+        id: ConsumerId,
+        workers: usize,
+    ) -> Arc<Self> {
+        let shares_slots = workers == 0;
+        let mut binding = Binding::new(context, consumer, id, JobSource::Database);
+        let config = &mut binding.config;
+        if shares_slots {
+            config.park_limit = None;
+        } else {
+            config.max_running = workers;
+        }
+        config.batch = binding.consumer.held_batch();
+        config.defer_after = Some(Millis(0));
+        config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch);
+        config.retry.on_failure = OnFailure::Park;
+        config.order = Order::None;
+        // External calls vary too much in duration to keep a message from other workers.
+        if binding.consumer.options().lease.is_some() {
+            config.prefetch = Millis(0);
+        }
+        let poll = if shares_slots { context.intervals.replay_poll } else { context.intervals.stored_poll };
+        let pace = LeasePace::new(poll.into(), config.max_running, config.max_messages);
+        Arc::new(Self {
+            binding,
+            shares_slots,
+            lease: if shares_slots { SHORT_LEASE } else { LEASE },
+            search: HeldSearch::new(poll.into()).into(),
+            shared: Arc::new(SharedPace { pace: pace.into(), changed: Notify::new() }),
+            clock_origin: Instant::now(),
+            finished: Mutex::default(),
+            hasher: RandomState::new(),
+        })
+    }
+
+    fn now(&self) -> Millis {
+        self.clock_origin.elapsed().into()
+    }
+
+    fn pace(&self) -> MutexGuard<'_, LeasePace> {
+        lock(&self.shared.pace)
+    }
+
+    /// Makes messages due after `delay`, with the crash counts that they were leased with.
+    async fn release(&self, leases: &[&Lease], delay: Duration) -> Result<(), Failure> {
+        for alike in leases.chunk_by(|one, other| one.held.letter.crashes == other.held.letter.crashes) {
+            held::reschedule(&self.binding.context.pool, &ids(alike), alike[0].held.letter.crashes, delay)
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+fn valid(items: &[Arc<Item<Lease>>]) -> Vec<&Lease> {
+    items.iter().map(|item| &item.receipt).filter(|lease| lease.is_valid()).collect()
+}
+
+fn ids(leases: &[&Lease]) -> Vec<i64> {
+    leases.iter().map(|lease| lease.held.letter.id).collect()
+}
+
+#[async_trait]
+impl<DB: Store> Feed for HeldFeed<DB> {
+    type Database = DB;
+    type Receipt = Lease;
+
+    fn binding(&self) -> &Binding<DB> {
+        &self.binding
+    }
+
+    fn limits(&self) -> HoldLimits {
+        HoldLimits { hold: Some(self.lease.into()), ..HoldLimits::default() }
+    }
+
+    async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<Lease>>> {
+        let items =
+            until_abandoned(&cancel, async { Ok(self.next_items(room, &cancel).await) }).await.ok()?;
+        self.binding.consumer.record_lease(items.len(), self.binding.config.max_running);
+        Some(items)
+    }
+
+    async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {
+        match how {
+            Settle::Ack => {
+                let last = items.iter().map(|item| &item.receipt).filter(|lease| lease.is_last());
+                lock(&self.finished).extend(last.map(|lease| lease.held.letter.order_key.clone()));
+                self.shared.changed.notify_one();
+            }
+            Settle::Extend(_) => {
+                let until = Instant::now() + self.lease;
+                let ids = ids(&valid(items));
+                let Ok(Ok(())) =
+                    timeout(self.lease / 3, held::renew(&self.binding.context.pool, &ids, self.lease)).await
+                else {
+                    return vec![Settlement::Failed; items.len()];
+                };
+                let extended = items.iter().map(|item| item.receipt.extend(until));
+                return extended
+                    .map(|is_valid| if is_valid { Settlement::Done } else { Settlement::Expired })
+                    .collect();
+            }
+            Settle::Release => {
+                drop(timeout(SHUTDOWN_TIMEOUT, self.release(&valid(items), Duration::ZERO)).await)
+            }
+        }
+        vec![Settlement::Done; items.len()]
+    }
+
+    async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
+        held::reschedule(&self.binding.context.pool, &ids(&valid(items)), crashes, self.lease).await
+    }
+
+    async fn restore_crashes(&self, items: &Items<Self>, crashes: u32, is_done: bool) -> Result<(), Failure> {
+        // Closing the row has already cleared its count. A leased row counts at least one.
+        if is_done { Ok(()) } else { self.set_crashes(items, crashes.max(1)).await }
+    }
+
+    async fn run(
+        &self,
+        items: &Items<Self>,
+        job: &QueueJob,
+        task: Task,
+        crashes: Option<&dyn CrashStore>,
+        cancel: &watch::Receiver<bool>,
+    ) -> JobEnd {
+        let Task::Park { reason, error, attempts } = task else {
+            return self.apply(items, job.coordination, crashes, cancel).await;
+        };
+        until_abandoned(cancel, self.park(&items[0].receipt, reason, error, attempts))
+            .await
+            .unwrap_or_else(JobEnd::failed)
+    }
+
+    async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {
+        let letter = item.receipt.held.letter.id;
+        match replays::retry_later(&self.binding.context.pool, letter, failures, error, delay).await {
+            Ok(()) => self.pace().deferred(self.now(), letter, delay.into()),
+            Err(error) => {
+                debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires")
+            }
+        }
+    }
+
+    fn describe(&self, item: &Item<Lease>) -> String {
+        format!("dead letter {}", item.receipt.held.letter.id)
+    }
+
+    fn report_state(&self, snapshot: QueueSnapshot, _stuck: Option<String>) {
+        self.pace().set_circuit_open(snapshot.is_circuit_open);
+    }
+}

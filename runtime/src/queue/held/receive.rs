@@ -1,0 +1,132 @@
+//! Waits for held messages, and leases them. `HeldSearch` and `LeasePace` make the decisions.
+
+use std::hash::BuildHasher as _;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::HeldFeed;
+use super::lease::Lease;
+use crate::context::{lock, stopped};
+use crate::job::HeldMessage;
+use crate::queue::feed::{Binding, Item};
+use handstamp_flow::held::Route;
+use handstamp_flow::queue::{Arrival, HeldSearch};
+use handstamp_flow::{Millis, Order, OrderKey};
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::dead_letters::{DIRECT_SOURCE, DeadLetter};
+use handstamp_inbox::store::held::{self, LeaseRequest};
+
+/// The most messages leased in one statement, which bounds the memory of large ones.
+const MAX_LEASED: usize = 64;
+/// The delay before polling again after a database error.
+const RETRY_DELAY: Millis = Millis(1_000);
+
+impl<DB: Store> HeldFeed<DB> {
+    /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
+    pub(super) async fn next_items(&self, room: usize, cancel: &watch::Receiver<bool>) -> Vec<Item<Lease>> {
+        let Binding { runner, reporter, .. } = &self.binding;
+        let mut search = self.search.lock().await;
+        let mut not_before = Millis(0);
+        loop {
+            let retries_at = self.pace().retries_at(search.candidates() > 0);
+            let due = if lock(&self.finished).is_empty() { search.due() } else { Millis(0) };
+            let due = retries_at.map_or(due, |at| at.min(due)).max(not_before);
+            tokio::select! {
+                biased;
+                () = stopped(cancel.clone()) => return Vec::new(),
+                () = runner.held.added.notified() => {
+                    search.expect_new();
+                    self.pace().expect_more();
+                }
+                () = sleep_until(self.clock_origin + Duration::from(due)) => {}
+                () = self.shared.changed.notified() => continue,
+            }
+            let until = Instant::now() + self.lease;
+            let leased = self.lease(&mut search, room.min(MAX_LEASED)).await;
+            runner.held.has_backlog.store(search.candidates() >= MAX_LEASED, Ordering::Relaxed);
+            match leased {
+                Ok(chains) if chains.is_empty() => {}
+                Ok(chains) => return chains.into_iter().flat_map(|chain| self.items(chain, until)).collect(),
+                Err(failure) => {
+                    reporter.statement_failed(&failure);
+                    not_before = self.now() + RETRY_DELAY;
+                }
+            }
+        }
+    }
+
+    async fn lease(&self, search: &mut HeldSearch, count: usize) -> Result<Vec<Vec<DeadLetter>>, Failure> {
+        let Binding { context, consumer, id, .. } = &self.binding;
+        let finished = std::mem::take(&mut *lock(&self.finished));
+        if finished.contains(&None) {
+            search.expect_more();
+        }
+        if consumer.has_sequence() && !finished.is_empty() {
+            search.expect_more();
+            self.pace().expect_more();
+        }
+        let now = self.now();
+        let retries = self.pace().retries(now, count, search.candidates() > 0);
+        let almost_due = self.pace().almost_due(now);
+        let successors = self.pace().successors();
+        let request = LeaseRequest {
+            consumer: *id,
+            count,
+            retries,
+            almost_due: &almost_due,
+            successors,
+            follows_versions: consumer.buffers_gaps(),
+            duration: self.lease,
+            finished: &finished.into_iter().flatten().collect::<Vec<_>>(),
+            now,
+        };
+        let chains = held::lease(&context.pool, search, request).await?;
+        if retries > 0 {
+            self.pace().searched(now, chains.iter().any(|chain| chain[0].was_tried()));
+        }
+        if chains.iter().any(|chain| chain[0].crashes > 0) {
+            self.pace().found_abandoned(consumer.held_batch());
+        }
+        Ok(chains)
+    }
+
+    fn items(&self, chain: Vec<DeadLetter>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
+        let chain: Vec<_> =
+            chain.into_iter().map(|letter| HeldMessage::new(&self.binding.consumer, letter)).collect();
+        let unit = self.unit(&chain[0], chain.len());
+        Lease::chain(chain, until, &self.shared).into_iter().map(move |lease| {
+            let HeldMessage { letter, message, .. } = &lease.held;
+            let arrival = Arrival {
+                unit,
+                bytes: message.expanded_size(),
+                redelivered: letter.crashes > 0,
+                failures: if letter.has_failed() { 0 } else { letter.attempts.unsigned_abs() },
+                ..Arrival::default()
+            };
+            Item {
+                message: message.clone(),
+                arrival,
+                order: None,
+                identity: None,
+                malformed: None,
+                crashes: letter.crashes.into(),
+                receipt: lease,
+            }
+        })
+    }
+
+    /// Returns what the scheduler must run a chain of this length in sequence with.
+    fn unit(&self, HeldMessage { letter, row, .. }: &HeldMessage, length: usize) -> Option<OrderKey> {
+        let order = self.binding.consumer.spec().options.order;
+        // Only `workers` or `order = none` says that a handler's jobs may overlap.
+        let is_serial = self.shares_slots && order != Order::None && &*row.source == DIRECT_SOURCE;
+        if is_serial || row.route == Some(Route::Held) {
+            return Some(OrderKey(self.hasher.hash_one((&row.source, row.unit.filter(|_| !is_serial)))));
+        }
+        (length > 1).then(|| OrderKey(self.hasher.hash_one(letter.id)))
+    }
+}

@@ -1,0 +1,156 @@
+//! Runs leased messages, and translates the result for the scheduler.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::HeldFeed;
+use super::lease::Lease;
+use crate::context::{StopSignal, lock, stopped, until_abandoned};
+use crate::job::{CrashStore, HeldJob, ParkRequest, Slot};
+use crate::queue::feed::{Binding, Items, JobEnd};
+use handstamp_flow::{Coordination, JobReport, Outcome};
+use handstamp_inbox::apply::{JobFailure, Tenure};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason};
+use handstamp_inbox::store::Store;
+
+/// How long a batch of stored messages may run. One of them may take hours, and then reruns alone so that other workers
+/// can take the rest. A batch without such a message commits in half of this.
+const MAX_STORED_BATCH: Duration = Duration::from_secs(1);
+
+impl<DB: Store> HeldFeed<DB> {
+    /// Runs those of a job's messages that the worker still has the right to. The scheduler drops the others.
+    pub(super) async fn apply(
+        &self,
+        items: &Items<Self>,
+        coordination: Coordination,
+        crashes: Option<&dyn CrashStore>,
+        cancel: &watch::Receiver<bool>,
+    ) -> JobEnd {
+        let Binding { consumer, runner, config, .. } = &self.binding;
+        let (mut indexes, mut leases) = (Vec::new(), Vec::new());
+        for (index, lease) in items.iter().map(|item| &item.receipt).enumerate() {
+            if lease.is_valid() {
+                indexes.push(index);
+                leases.push(lease);
+            } else {
+                lease.end_chain();
+            }
+        }
+        let messages: Vec<_> = leases.iter().map(|lease| &lease.held).collect();
+        let retries = messages.iter().filter(|held| held.letter.was_tried()).count();
+        let slot = match messages.len() {
+            0 => return JobEnd::skipped(),
+            _ if !self.shares_slots => Slot::Reserved,
+            all if retries == all && self.pace().is_failing() => Slot::Failing,
+            _ => Slot::Shared,
+        };
+        let job = HeldJob::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
+        let result = if slot == Slot::Reserved
+            && config.max_running > 1
+            && messages.len() > 1
+            && !consumer.takes_batches()
+        {
+            let limit = StopSignal::default();
+            let limited = limit.subscribe();
+            let mut running = pin!(runner.run(job.request(crashes, &limited), slot));
+            tokio::select! {
+             result = &mut running => result,
+             _ = timeout(MAX_STORED_BATCH, stopped(cancel.clone())) => { limit.send(); running.await }
+            }
+        } else {
+            runner.run(job.request(crashes, cancel), slot).await
+        };
+        runner.held_job_ended(&job, &result);
+
+        let mut end = JobEnd::of(&result, messages.len());
+        end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);
+        match result {
+            Ok(done) => {
+                self.pace().succeeded(done.dispositions.len(), retries, job.elapsed().into());
+                end.report.postponed =
+                    indexes.get(done.dispositions.len()).map_or(0, |first| items.len() - first);
+            }
+            Err(failed) => {
+                if let Some(outcome) = self.withdraw(&leases, &failed, cancel).await {
+                    return JobEnd { outcome, cause: end.cause, ..JobEnd::skipped() };
+                }
+                if items.len() == 1 && matches!(end.outcome, Outcome::Failed | Outcome::Rejected) {
+                    self.failed(leases[0], &failed.failure, job.elapsed(), &mut end);
+                }
+            }
+        }
+        end
+    }
+
+    /// Takes a failed job's messages from the scheduler if it has nothing to decide. Returns the outcome to report then.
+    async fn withdraw(
+        &self,
+        leases: &[&Lease],
+        failed: &JobFailure,
+        cancel: &watch::Receiver<bool>,
+    ) -> Option<Outcome> {
+        let is_alone = leases.len() == 1;
+        let mut outcome = Outcome::Skipped;
+        let written = match failed.failure.kind() {
+            // Another worker or an operator changed a row. The next lease finds those that can still run.
+            FailureKind::Superseded => until_abandoned(cancel, self.release(leases, Duration::ZERO)).await,
+            FailureKind::TransactionEnded => {
+                let messages: Vec<_> = leases.iter().map(|lease| &lease.held).collect();
+                if messages.iter().any(|held| held.letter.has_reason(Reason::Stored)) {
+                    outcome = Outcome::TransactionEnded;
+                }
+                until_abandoned(cancel, self.binding.runner.park_in_doubt(&messages, &failed.failure)).await
+            }
+            // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
+            _ if is_alone && failed.is_behind_peer() => {
+                until_abandoned(cancel, self.release(leases, self.lease)).await
+            }
+            // It now waits for earlier versions.
+            _ if is_alone && failed.failure.reason() == Some(Reason::Early) => Ok(()),
+            _ => return None,
+        };
+        if let Err(failure) = written {
+            self.binding.reporter.statement_failed(&failure);
+        }
+        leases.iter().for_each(|lease| lease.end_chain());
+        self.pace().expect_more();
+        Some(outcome)
+    }
+
+    /// Handles a message's failed attempt, after which the scheduler defers or parks it.
+    fn failed(&self, lease: &Lease, failure: &Failure, took: Duration, end: &mut JobEnd) {
+        let letter = &lease.held.letter;
+        lease.end_chain();
+        *lock(&lease.last_failure) = (took, failure.retry_after());
+        if letter.was_tried() {
+            self.pace().retry_failed(self.now(), took.into());
+        }
+        // A message that was parked before says nothing about an outage.
+        end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);
+        // A replay gets one attempt.
+        if letter.has_failed() {
+            end.outcome = Outcome::Rejected;
+        }
+    }
+
+    pub(super) async fn park(
+        &self,
+        lease: &Lease,
+        reason: Reason,
+        error: String,
+        attempts: u32,
+    ) -> Result<JobEnd, Failure> {
+        lease.end_chain();
+        let (took, retry_after) = *lock(&lease.last_failure);
+        let request = ParkRequest { reason, error: &error, attempts, retry_after, took };
+        let will_retry = self.binding.runner.park(&lease.held, request).await?;
+        // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
+        let counts = lease.held.letter.has_reason(Reason::Stored) && reason != Reason::Filter;
+        let report =
+            JobReport { parked: counts.into(), scheduled: will_retry.into(), ..JobReport::default() };
+        Ok(JobEnd { outcome: Outcome::Done, report, cause: Some((reason, error)) })
+    }
+}
