@@ -35,7 +35,7 @@ pub(super) async fn start<DB: Store>(
     mut config: WorkerConfig<DB>,
     tasks: &mut Tasks,
 ) -> Result<(), WorkerError> {
-    let (max_running, slots) = config.check()?;
+    let (max_running, jobs) = config.check()?;
     let consumers = WorkerConsumer::all(&config);
     startup::check_database(&config.pool).await?;
     let batched: Vec<_> = consumers
@@ -62,7 +62,7 @@ pub(super) async fn start<DB: Store>(
         pauses: Pauses::default(),
         intervals,
         max_running,
-        jobs: crate::job::JobResources::new(&pool, slots),
+        jobs,
         rescues: watch::Sender::default(),
         waits_for_brokers: config.has_server,
     });
