@@ -16,8 +16,8 @@ COMMENT ON COLUMN handstamp.leases.reserved_until IS 'Until when live calls leav
 
 -- These functions force index scans, because a plan that was cached while the table was empty would scan a backlog.
 
--- Returns the failed messages with one of these message keys, up to a level. An empty key stands for none.
-CREATE FUNCTION handstamp.failed_with_keys(owner int2, keys bytea[], level int4)
+-- Returns the failed messages with one of these message keys, up to a level and an id. An empty key stands for none.
+CREATE FUNCTION handstamp.failed_with_keys(owner int2, keys bytea[], level int4, last int8)
 RETURNS TABLE (id int8, source text, unit int4, message_key bytea, overtaken int4, is_scheduled boolean)
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -26,7 +26,7 @@ BEGIN
     SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
     FROM handstamp.dead_letters d
     WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL AND d.overtaken <= level
-      AND sha256(coalesce(d.message_key, '')) = ANY (ARRAY(SELECT sha256(k) FROM unnest(keys) AS k));
+      AND (d.id <= last) IS TRUE AND sha256(coalesce(d.message_key, '')) = ANY (ARRAY(SELECT sha256(k) FROM unnest(keys) AS k));
 END $$;
 
 -- Takes shared unit locks without waiting. Returns whether it got them and no failed message precedes these keys.
@@ -53,7 +53,7 @@ BEGIN
         WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL LIMIT 1;
     END IF;
     IF NOT FOUND THEN RETURN true; END IF;
-    RETURN NOT EXISTS (SELECT FROM handstamp.failed_with_keys(owner, keys, 0)
+    RETURN NOT EXISTS (SELECT FROM handstamp.failed_with_keys(owner, keys, 0, 9223372036854775807)
                        WHERE source = origin AND (message_key IS NOT NULL OR unit IS NULL OR unit = ANY (units)));
 END $$;
 

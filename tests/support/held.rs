@@ -9,7 +9,7 @@ use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::DeadLetter;
 use handstamp_inbox::store::held::{self, LeaseRequest};
 
-/// Leases the oldest message that is due.
+/// Leases a due retry, or else the oldest untried message.
 ///
 /// # Panics
 /// Panics on a database error.
@@ -29,5 +29,12 @@ pub async fn lease_next<DB: Store>(
         finished: &[],
         now: Millis(0),
     };
-    held::lease(pool, &mut HeldSearch::default(), request).await.expect("a lease").pop()?.pop()
+    for request in [LeaseRequest { count: 0, ..request }, LeaseRequest { retries: 0, ..request }] {
+        if let Some(mut chain) =
+            held::lease(pool, &mut HeldSearch::default(), request).await.expect("a lease").pop()
+        {
+            return chain.pop();
+        }
+    }
+    None
 }

@@ -22,20 +22,20 @@ impl<DB: Store> JobRunner<DB> {
         let mut catch_up = CatchUp::new(earlier, batch);
         let deadline = Instant::now() + MAX_DURATION;
         let rank = request.job.rank(0);
+        let is_leased = self.consumer.options().lease.is_some();
         loop {
             let result = match catch_up.step() {
                 CatchUpStep::Run => return self.attempt(request, self.connections()).await,
-                CatchUpStep::Retry(ids) => match self.retry(request, &ids).await {
-                    // A retry whose unit is unknown also follows those of other units.
-                    Err(failed) if !failed.earlier_retries.is_empty() => {
-                        catch_up = CatchUp::new(failed.earlier_retries, batch);
-                        RetryResult::Finished(0)
-                    }
-                    result => result?,
-                },
+                CatchUpStep::Retry(ids) => self.retry(request, &ids).await?,
                 CatchUpStep::Overtake(id) => {
                     statement(request, retries::overtake(self.connections(), &[id], rank)).await?;
                     RetryResult::Finished(1)
+                }
+                // An external call cannot be rolled back, so the next retry must be the first to overtake.
+                CatchUpStep::Rehearse
+                    if is_leased && self.next_retry_ends(request, catch_up.remaining()).await? =>
+                {
+                    RetryResult::KeepsFailing
                 }
                 CatchUpStep::Rehearse => {
                     let job = &Job { task: Task::Rehearse, ..request.job.clone() };
@@ -59,6 +59,11 @@ impl<DB: Store> JobRunner<DB> {
         }
     }
 
+    async fn next_retry_ends(&self, request: JobRequest<'_>, retries: &[i64]) -> Result<bool, JobFailure> {
+        let Some(next) = retries.get(1..2) else { return Ok(false) };
+        Ok(self.retry(request, next).await? == RetryResult::Finished(1))
+    }
+
     /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. An error ends the job.
     async fn retry(&self, request: JobRequest<'_>, ids: &[i64]) -> Result<RetryResult, JobFailure> {
         let letters = statement(request, retries::load(self.connections(), ids, request.job.rank(0))).await?;
@@ -72,7 +77,7 @@ impl<DB: Store> JobRunner<DB> {
             let crashes = statement(request, queues::crashes(self.connections(), self.id, ids)).await?[0];
             let marker = suspect.insert(RetryCrashes { runner: self, ids, crashes });
             if crashes >= MAX_CRASHES {
-                return statement(request, marker.set(0)).await.map(|()| RetryResult::Crashes);
+                return statement(request, marker.set(0)).await.map(|()| RetryResult::KeepsFailing);
             }
         }
         let job = HeldJob::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
@@ -86,6 +91,7 @@ impl<DB: Store> JobRunner<DB> {
             }
             Err(failed) => failed,
         };
+        let retry_after = self.rest_unit(&job, &failed, request.job.rank(0).id, request.cancel).await;
         match (failed.failure.kind(), failed.failure.reason()) {
             (FailureKind::TransactionEnded, _) => {
                 statement(request, self.park_in_doubt(&messages, &failed.failure)).await?;
@@ -95,13 +101,7 @@ impl<DB: Store> JobRunner<DB> {
             _ if ids.len() > 1 => Ok(RetryResult::Failed),
             (_, Some(Reason::Early)) => Ok(RetryResult::Finished(1)),
             (_, Some(reason)) => {
-                let park = ParkRequest {
-                    reason,
-                    error: &report(&failed.failure),
-                    attempts: 0,
-                    retry_after: failed.failure.retry_after(),
-                    took: job.elapsed(),
-                };
+                let park = ParkRequest { reason, error: &report(&failed.failure), attempts: 0, retry_after };
                 let will_retry = statement(request, self.park(first, park)).await?;
                 Ok(if will_retry { RetryResult::Failed } else { RetryResult::Finished(1) })
             }

@@ -8,12 +8,14 @@ use tokio::time::Instant;
 use tracing::{Span, debug};
 
 use super::{CrashStore, JobRequest, JobResult, JobRunner};
-use crate::context::{lock, seed};
+use crate::context::{lock, seed, until_abandoned};
 use crate::notice::Notice;
 use handstamp_core::message::Message;
 use handstamp_flow::held::{Route, unit_rest};
 use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
-use handstamp_inbox::apply::{Consumer, Disposition, HeldOrigin, HeldRow, Job, Origin, Task, Tenure};
+use handstamp_inbox::apply::{
+    Consumer, Disposition, HeldOrigin, HeldRow, Job, JobFailure, Origin, Task, Tenure,
+};
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::store::dead_letters::DeadLetter;
 use handstamp_inbox::store::{Store, replays, retries};
@@ -91,9 +93,8 @@ pub(crate) struct ParkRequest<'a> {
     pub(crate) error: &'a str,
     /// The attempts of a stored message.
     pub(crate) attempts: u32,
-    /// The delay that the handler asked for.
+    /// The shortest delay before a scheduled retry.
     pub(crate) retry_after: Option<Duration>,
-    pub(crate) took: Duration,
 }
 
 impl<DB: Store> JobRunner<DB> {
@@ -149,10 +150,36 @@ impl<DB: Store> JobRunner<DB> {
         }
     }
 
+    /// Leaves a unit to its live messages after a retry has held it for long, and failed. The row `spared` keeps its
+    /// lease. Returns the shortest delay of that retry itself.
+    pub(crate) async fn rest_unit(
+        &self,
+        held: &HeldJob<'_>,
+        failed: &JobFailure,
+        spared: i64,
+        cancel: &watch::Receiver<bool>,
+    ) -> Option<Duration> {
+        let is_exclusive = held.job.held().is_some_and(|held| held.rows[0].route == Some(Route::Held));
+        let was_called = failed.in_handler || failed.failure.reason().is_some();
+        let rest =
+            unit_rest(held.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);
+        if let Some(rest) = rest
+            && let Err(error) = until_abandoned(
+                cancel,
+                retries::rest_unit(&self.context.pool, self.id, held.letters[0], spared, rest),
+            )
+            .await
+        {
+            debug!(%error, "failed to postpone a unit's retries; they run as scheduled");
+        }
+        // Its delay is rounded down to seconds, and must end after those of the others.
+        rest.map(|rest| rest + Duration::from_secs(1)).max(failed.failure.retry_after())
+    }
+
     /// Records a failure, and leaves the row open for a scheduled retry or an operator. Returns whether it will be retried.
     pub(crate) async fn park(&self, held: &HeldMessage, request: ParkRequest<'_>) -> Result<bool, Failure> {
-        let ParkRequest { reason, error, attempts, retry_after, took } = request;
-        let HeldMessage { letter, message, row } = held;
+        let ParkRequest { reason, error, attempts, retry_after } = request;
+        let HeldMessage { letter, message, .. } = held;
         let options = &self.consumer.spec().options;
         let pool = &self.context.pool;
         // An operator's replay starts no schedule.
@@ -168,11 +195,6 @@ impl<DB: Store> JobRunner<DB> {
             replays::mark_dead(pool, letter.id, reason, error, attempts, retry_in, blocks).await?;
         } else {
             replays::failed(pool, letter.id, reason, error, retry_in).await?;
-        }
-        if let (Some(Route::Held), Some(rest)) = (row.route, unit_rest(took.into()))
-            && let Err(error) = retries::rest_unit(pool, self.id, letter, rest.into()).await
-        {
-            debug!(%error, "failed to postpone a unit's retries; they run as scheduled");
         }
         let key = self.consumer.logged_key(message);
         let failure = HeldFailure {
@@ -200,13 +222,8 @@ impl<DB: Store> JobRunner<DB> {
         let error = &report(failure);
         for held in messages {
             let attempts = held.letter.attempts.unsigned_abs() + 1;
-            let request = ParkRequest {
-                reason: Reason::TransactionEnded,
-                error,
-                attempts,
-                retry_after: None,
-                took: Duration::ZERO,
-            };
+            let request =
+                ParkRequest { reason: Reason::TransactionEnded, error, attempts, retry_after: None };
             let mut failures = 0;
             while let Err(failure) = self.park(held, request).await {
                 self.held.reporter.statement_failed(&failure);

@@ -311,7 +311,7 @@ impl<DB: Store> BrokerFeed<DB> {
             redelivered,
             deliveries,
             malformed: malformed.is_some(),
-            failures: 0,
+            ..Arrival::default()
         };
         Item { message, receipt, arrival, order, identity, malformed, crashes: OnceLock::new() }
     }

@@ -7,6 +7,7 @@ use sqlx::Pool;
 
 use super::sink::AnySink;
 use crate::error::WorkerError;
+use crate::job::JobResources;
 use crate::notice::Observer;
 use crate::queue::AnySource;
 use handstamp_core::sink::{KAFKA, check_destination};
@@ -54,9 +55,9 @@ impl<DB: Store> WorkerConfig<DB> {
         distinct.map(|consumer| (Arc::clone(consumer), workers(consumer))).collect()
     }
 
-    /// Validates the configuration without I/O. Returns how many jobs may run concurrently per group or queue, and how
-    /// many in total, apart from those of `workers`.
-    pub(super) fn check(&self) -> Result<(usize, usize), WorkerError> {
+    /// Validates the configuration without I/O. Returns how many jobs may run concurrently per group or queue, and the
+    /// connections that they share.
+    pub(super) fn check(&self) -> Result<(usize, JobResources<DB>), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
         if self.consumers.is_empty() && !self.has_outbox {
             return refuse(
@@ -109,7 +110,7 @@ impl<DB: Store> WorkerConfig<DB> {
         self.concurrency(sources)
     }
 
-    fn concurrency(&self, sources: usize) -> Result<(usize, usize), WorkerError> {
+    fn concurrency(&self, sources: usize) -> Result<(usize, JobResources<DB>), WorkerError> {
         let pool = self.pool.options().get_max_connections();
         let (limit, owner) = match self.max_connections {
             Some(limit) if limit < pool => (limit, "the worker's limit is"),
@@ -130,6 +131,7 @@ impl<DB: Store> WorkerConfig<DB> {
         }
         let max_running = ((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS);
         // Held messages take one spare connection, and those that no source is using. Lease renewals need the other.
-        Ok((max_running, (connections - spare + 1).min(sources.saturating_add(DB::WRITERS))))
+        let slots = (connections - spare + 1).min(sources.saturating_add(DB::WRITERS));
+        Ok((max_running, JobResources::new(&self.pool, slots, sources)))
     }
 }

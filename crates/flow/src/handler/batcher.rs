@@ -90,6 +90,7 @@ impl<M: Copy + Ord> Batcher<M> {
         match outcome {
             Outcome::Environment => self.aborted(batch.len()),
             _ if is_failure && !self.is_rerun(batch) => self.sizer.handler_failed(),
+            Outcome::Cancelled if report.culprit.is_some() => {}
             _ if is_failure || report.is_behind_stored => {}
             _ => return,
         }

@@ -31,6 +31,11 @@ impl RetrySlots {
         }
     }
 
+    /// Returns whether untried messages go first where only one job can run.
+    pub(crate) fn yields(&self, now: Millis) -> bool {
+        now < self.yields_until
+    }
+
     /// Returns when a refused retry may start, unless it waits for a job to end.
     pub(crate) fn next_wakeup(&self, now: Millis) -> Option<Millis> {
         (self.limit == 0 && now < self.yields_until).then_some(self.yields_until)
@@ -63,7 +68,11 @@ impl RetrySlots {
         self.has_yielded = !is_retry;
         if outcome == Outcome::Done {
             self.limit = self.slots.min(self.limit + usize::from(is_retry));
-        } else if outcome == Outcome::Failed || report.in_handler || report.is_behind_stored {
+        } else if outcome == Outcome::Failed
+            || (is_retry && outcome == Outcome::Rejected)
+            || report.in_handler
+            || report.is_behind_stored
+        {
             self.limit = self.slots / 2;
             if is_retry {
                 self.yields_until = now + took.max(Millis(1));

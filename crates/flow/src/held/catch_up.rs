@@ -52,8 +52,8 @@ pub enum RetryResult {
     /// This many of the first retries no longer precede the message.
     Finished(usize),
     Failed,
-    /// The retry keeps crashing the process, and was not run.
-    Crashes,
+    /// It needs no rehearsal, because it keeps crashing the process or a later retry has succeeded.
+    KeepsFailing,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl CatchUp {
             // A message may fail only as part of a batch.
             RetryResult::Failed if self.batch > 1 => (self.max_batch, self.batch) = (self.batch / 2, 1),
             RetryResult::Failed if self.evidence == Evidence::None => self.evidence = Evidence::Failed,
-            RetryResult::Failed | RetryResult::Crashes => self.evidence = Evidence::KeepsFailing,
+            RetryResult::Failed | RetryResult::KeepsFailing => self.evidence = Evidence::KeepsFailing,
         }
     }
 

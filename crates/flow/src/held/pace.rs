@@ -8,8 +8,6 @@ use crate::Millis;
 const REST: u64 = 3;
 /// A unit's lock is fair, and a live batch may take as long as this. A shorter failure therefore needs no rest.
 const SLOW_FAILURE: Millis = Millis(250);
-/// The shortest rest while the circuit breaker is open.
-const OUTAGE_REST: Millis = Millis(100);
 /// How much of one key's work a lease reads ahead. Leasing then costs a few percent of the time.
 const READ_AHEAD: Millis = Millis(250);
 /// A longer delay is left to the poll, whose interval is then small beside it.
@@ -31,9 +29,7 @@ pub struct LeasePace {
     window: usize,
     leased_retries: usize,
     leased_untried: usize,
-    /// When the last retry failed and how long it took, unless one has succeeded since.
-    failure: Option<(Millis, Millis)>,
-    is_circuit_open: bool,
+    is_failing: bool,
     /// When to look for due retries.
     next_search: Millis,
     /// When the messages that this process deferred are due.
@@ -51,11 +47,10 @@ impl LeasePace {
             poll,
             slots,
             max_messages,
-            window: (slots / 2).max(1),
+            window: slots,
             leased_retries: 0,
             leased_untried: 0,
-            failure: None,
-            is_circuit_open: false,
+            is_failing: false,
             next_search: Millis(0),
             deferred: BTreeSet::new(),
             read_ahead: 0,
@@ -63,25 +58,20 @@ impl LeasePace {
         }
     }
 
-    /// Returns when retries are next leased, or `None` until one of the leased ones ends. `has_untried` says whether
-    /// untried messages wait in the database.
+    /// Returns when retries are next leased, or `None` until one of the leased ones ends.
     #[must_use]
-    pub fn retries_at(&self, has_untried: bool) -> Option<Millis> {
-        let rested = self.failure.map_or(Millis(0), |(at, took)| {
-            let rest = Millis(if has_untried || self.leased_untried > 0 { took.0 * REST } else { 0 });
-            at + if self.is_circuit_open { rest.max(OUTAGE_REST) } else { rest }
-        });
+    pub fn retries_at(&self) -> Option<Millis> {
         let due = self.deferred.first().map_or(self.next_search, |(at, _)| self.next_search.min(*at));
-        (self.leased_retries < self.window).then_some(due.max(rested))
+        (self.leased_retries < self.window).then_some(due)
     }
 
-    /// Returns how many of the next `room` messages may be retries.
+    /// Returns how many retries to lease now, up to `room`.
     #[must_use]
-    pub fn retries(&self, now: Millis, room: usize, has_untried: bool) -> usize {
-        if self.retries_at(has_untried).is_none_or(|at| now < at) {
+    pub fn retries(&self, now: Millis, room: usize) -> usize {
+        if self.retries_at().is_none_or(|at| now < at) {
             return 0;
         }
-        (self.window - self.leased_retries).min(if has_untried { room.div_ceil(2) } else { room })
+        (self.window - self.leased_retries).min(room)
     }
 
     /// Records a search for retries that began at `now`.
@@ -142,23 +132,19 @@ impl LeasePace {
         self.caution = self.caution.saturating_sub(messages);
         if retries > 0 {
             self.window = (self.window + retries).min(self.max_messages / 2);
-            self.failure = None;
+            self.is_failing = false;
         }
     }
 
-    pub fn retry_failed(&mut self, now: Millis, took: Millis) {
-        self.window = if self.is_circuit_open { 1 } else { (self.slots / 2).max(1) };
-        self.failure = Some((now, took));
-    }
-
-    pub fn set_circuit_open(&mut self, is_open: bool) {
-        self.is_circuit_open = is_open;
+    pub fn retry_failed(&mut self) {
+        self.window = self.slots;
+        self.is_failing = true;
     }
 
     /// Returns whether the last retry failed.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        self.failure.is_some()
+        self.is_failing
     }
 }
 
@@ -167,22 +153,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failing_retries_get_half_the_slots_and_succeeding_ones_all() {
+    fn failing_retries_are_not_prefetched() {
         let mut pace = LeasePace::new(Millis(250), 8, 1_000);
         pace.succeeded(60, 60, Millis(10));
-        assert_eq!(pace.retries(Millis(0), 64, false), 64);
-        pace.retry_failed(Millis(0), Millis(5));
-        assert_eq!(pace.retries(Millis(0), 64, false), 4);
-        (0..4).for_each(|_| pace.leased(true));
-        assert_eq!(pace.retries_at(false), None);
-    }
-
-    #[test]
-    fn a_slow_failure_rests_only_while_untried_messages_wait() {
-        let mut pace = LeasePace::new(Millis(250), 1, 1_000);
-        pace.retry_failed(Millis(30_000), Millis(30_000));
-        assert_eq!(pace.retries_at(true), Some(Millis(120_000)));
-        assert_eq!(pace.retries_at(false), Some(Millis(30_000)));
+        assert_eq!(pace.retries(Millis(0), 64), 64);
+        pace.retry_failed();
+        assert_eq!(pace.retries(Millis(0), 64), 8);
+        (0..8).for_each(|_| pace.leased(true));
+        assert_eq!(pace.retries_at(), None);
     }
 
     #[test]
@@ -190,8 +168,8 @@ mod tests {
         let mut pace = LeasePace::new(Millis(2_000), 1, 1_000);
         pace.deferred(Millis(0), 1, Millis(100));
         pace.searched(Millis(50), false);
-        assert_eq!(pace.retries_at(false), Some(Millis(101)));
+        assert_eq!(pace.retries_at(), Some(Millis(101)));
         pace.searched(Millis(101), false);
-        assert_eq!(pace.retries_at(false), Some(Millis(2_101)));
+        assert_eq!(pace.retries_at(), Some(Millis(2_101)));
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn is_retry(&self) -> bool {
-        self.retry.is_retry() && !self.is_rescued
+        (self.retry.is_retry() || (self.arrival.is_failing && !self.retry.park)) && !self.is_rescued
     }
 
     /// Returns whether its next job stores it. Parking it is as safe.
@@ -124,7 +124,9 @@ impl Backlog {
         slots: usize,
         batcher: &Batcher<Ticket>,
     ) -> Vec<Ticket> {
-        self.retries.pop_front_if(|retry| *retry == first);
+        self.retries.retain(|retry| *retry != first);
+        let group = self.entries[&first].arrival.group;
+        let mut heads_from = first;
         let (mut units, max_units) = (0, self.tails.len().div_ceil(slots).max(1));
         let (mut batch, mut bytes, mut successors) = (Vec::new(), 0, BTreeSet::new());
         let (mut next, stores) = (Some(first), self.entries[&first].is_stored_next());
@@ -145,7 +147,9 @@ impl Backlog {
             units += usize::from(self.ready.remove(&ticket) && entry.arrival.unit.is_some());
             successors.remove(&ticket);
             successors.extend(entry.successor);
-            let head = self.ready.range(ticket..).next().filter(|_| units < max_units);
+            let mut heads = self.ready.range(heads_from..).take_while(|_| units < max_units);
+            let head = heads.find(|head| self.entries[head].arrival.group == group);
+            heads_from = head.copied().unwrap_or(Ticket(u64::MAX));
             next = head.into_iter().chain(successors.first()).min().copied();
         }
         batch

@@ -26,8 +26,15 @@ impl QueueScheduler {
 
     fn next_ready(&mut self, slots: usize) -> Option<Ticket> {
         let Backlog { entries, ready, retries, rescued, .. } = &self.backlog;
-        let untried = ready.first().filter(|_| self.policy.admit(self.now, RetryState::default()));
-        let retry = retries.front().filter(|ticket| {
+        let group = |ticket: &Ticket| entries.get(ticket)?.arrival.group;
+        let busy: Vec<_> = self.jobs.values().filter_map(|job| group(&job.tickets[0])).collect();
+        let is_free = |ticket: &&Ticket| group(ticket).is_none_or(|group| !busy.contains(&group));
+        let untried =
+            ready.iter().find(is_free).filter(|_| self.policy.admit(self.now, RetryState::default()));
+        // A group is a single slot.
+        let yielded = untried.and_then(group).filter(|_| self.retry_slots.yields(self.now));
+        let mut retries = retries.iter().filter(|ticket| yielded.is_none() || group(ticket) != yielded);
+        let retry = retries.find(is_free).filter(|ticket| {
             self.retry_slots.admit(self.now, untried.is_some())
                 && self.policy.admit(self.now, entries[ticket].retry)
         });

@@ -79,6 +79,10 @@ pub(super) fn convicting_crashes(count: u32) -> Option<u32> {
 pub struct Arrival {
     /// Messages of one unit are processed in the order received.
     pub unit: Option<OrderKey>,
+    /// One job at a time runs the messages of a group. Unlike in a unit, one that waits lets later ones pass.
+    pub group: Option<OrderKey>,
+    /// Whether it counts as a retry even without `failures`, because it is a dead letter that will probably fail again.
+    pub is_failing: bool,
     pub bytes: usize,
     /// Whether it may have crashed a process before.
     pub redelivered: bool,

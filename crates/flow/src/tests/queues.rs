@@ -295,3 +295,29 @@ fn a_small_job_waits_while_statements_queue_for_a_cpu() {
     assert_eq!(scheduler.next_wakeup(), Some(Millis(10)));
     assert_eq!(started(scheduler.step(Millis(10), QueueEvent::Tick))[0].tickets, [Ticket(51), Ticket(52)]);
 }
+
+#[test]
+fn a_group_runs_one_job_at_a_time_and_passes_a_message_that_waits() {
+    let mut scheduler = deferring();
+    let grouped = Arrival { group: Some(OrderKey(1)), ..Arrival::default() };
+    let jobs = started(scheduler.step(Millis(0), received(0..3, grouped)));
+    assert_eq!(jobs.len(), 1);
+    let report = JobReport { in_handler: true, ..JobReport::default() };
+    let locked = QueueEvent::Finished { job: jobs[0].id, outcome: Outcome::Environment, report };
+    let next: Vec<_> =
+        started(scheduler.step(Millis(1), locked)).into_iter().map(|job| job.tickets).collect();
+    assert_eq!(next, [[Ticket(1)]]);
+}
+
+#[test]
+fn a_message_whose_call_was_cancelled_in_a_batch_reruns_alone() {
+    let mut scheduler = deferring();
+    let mut jobs = started(
+        scheduler.step(Millis(0), received(0..5, Arrival { unit: Some(OrderKey(1)), ..Arrival::default() })),
+    );
+    for (outcome, culprit, next) in [(Outcome::Done, None, 4), (Outcome::Cancelled, Some(0), 1)] {
+        let report = JobReport { culprit, ..JobReport::default() };
+        jobs = started(scheduler.step(Millis(0), QueueEvent::Finished { job: jobs[0].id, outcome, report }));
+        assert_eq!(jobs[0].tickets.len(), next);
+    }
+}

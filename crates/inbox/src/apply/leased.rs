@@ -292,6 +292,7 @@ impl<DB: Store> Leased<'_, DB> {
         if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is
             // still processing.
+            log_failure(leases::leave_units(self.pool, self.lease).await);
             return Err(failure);
         }
         log_failure(leases::release(self.pool, self.lease, may_have_acted).await);

@@ -55,6 +55,9 @@ impl<'a> BatchUnits<'a> {
         {
             return units;
         }
+        // An early message does not block its key, and is too common to stop the other keys of its partition.
+        let locks_keys =
+            order == Order::Key && spec.versions.is_some_and(|guard| guard.versions.start().is_some());
         for (index, message) in messages.iter().enumerate() {
             let key = message.key();
             let place = match &job.origin {
@@ -67,8 +70,8 @@ impl<'a> BatchUnits<'a> {
                 }
             };
             if let Some((source, unit, route)) = place.filter(|(_, unit, _)| *unit != Some(NO_UNIT)) {
-                units.locks =
-                    units.locks.with(hash(source.as_bytes()), unit.map(i32::cast_unsigned), route.access());
+                let locked = key.filter(|_| locks_keys).map(hash).or(unit.map(i32::cast_unsigned));
+                units.locks = units.locks.with(hash(source.as_bytes()), locked, route.access());
                 units.messages.push(OrderedMessage { index, source, unit, key, rank: job.rank(index) });
             }
         }
@@ -115,7 +118,8 @@ impl<'a> BatchUnits<'a> {
         runs: impl Fn(usize) -> bool,
     ) -> Result<Option<(usize, Vec<i64>)>, Failure> {
         let level = self.messages.iter().map(|message| message.rank.level).max().unwrap_or(0);
-        let failed = retries::with_keys::<DB>(connection, consumer, &self.keys(), level).await?;
+        let id = self.messages.iter().map(|message| message.rank.id).max().unwrap_or(0);
+        let failed = retries::with_keys::<DB>(connection, consumer, &self.keys(), Rank { id, level }).await?;
         let mut by_key: HashMap<_, Vec<_>> = HashMap::new();
         for failed in &failed {
             by_key.entry((&*failed.source, failed.key.as_deref())).or_default().push(failed);

@@ -239,6 +239,17 @@ async fn enter_units<DB: Store>(
     .fetch_one(connection).timed::<DB>(step).await
 }
 
+/// Frees the units of a call that has ended, while its lease runs on.
+pub(crate) async fn leave_units<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Failure> {
+    sql("UPDATE handstamp.leases SET units = NULL WHERE effect = $1 AND token = $2")
+        .bind(lease.effect.as_slice())
+        .bind(lease.token)
+        .execute(&mut *acquire(pool).await?)
+        .timed::<DB>("releasing a lease")
+        .await
+        .map(drop)
+}
+
 /// Records the start of a call and returns the new token.
 async fn begin_call<DB: Store>(
     connection: &mut DB::Connection,

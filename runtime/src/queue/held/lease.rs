@@ -1,6 +1,6 @@
 //! A worker's right to run a held message.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,13 +20,15 @@ pub(super) struct SharedPace {
 /// A leased row, or a successor that was read with it and inherits its lease.
 pub(crate) struct Lease {
     pub(super) held: HeldMessage,
-    /// How long its last failure took, and the delay that the handler asked for.
-    pub(super) last_failure: Mutex<(Duration, Option<Duration>)>,
+    /// The shortest delay after its last failure.
+    pub(super) retry_after: Mutex<Option<Duration>>,
     /// When the lease expires. It stays expired, because another worker may then have taken and parked the row.
     until: Mutex<Instant>,
     /// Its place among the rows that were read together, and how many of those may still run.
     position: usize,
     runnable: Arc<AtomicUsize>,
+    /// Whether it takes a place among the leased retries.
+    is_retry: AtomicBool,
     shared: Arc<SharedPace>,
 }
 
@@ -43,9 +45,10 @@ impl Lease {
             held.row.successor = successor.replace(held.letter.id);
             lock(&shared.pace).leased(held.letter.was_tried());
         }
-        let lease = |(position, held)| Self {
+        let lease = |(position, held): (usize, HeldMessage)| Self {
+            is_retry: held.letter.was_tried().into(),
             held,
-            last_failure: Mutex::default(),
+            retry_after: Mutex::default(),
             until: Mutex::new(until),
             position,
             runnable: Arc::clone(&runnable),
@@ -72,6 +75,16 @@ impl Lease {
         self.runnable.fetch_min(self.position + 1, Ordering::Relaxed);
     }
 
+    /// Gives its place to another retry, because it stays with the scheduler for an unknown time.
+    pub(super) fn step_aside(&self) {
+        if self.is_retry.swap(false, Ordering::Relaxed) {
+            let mut pace = lock(&self.shared.pace);
+            pace.released(true);
+            pace.leased(false);
+            self.shared.changed.notify_one();
+        }
+    }
+
     /// Returns whether the next row of its key is still to be leased.
     pub(super) fn is_last(&self) -> bool {
         self.position + 1 == self.runnable.load(Ordering::Relaxed)
@@ -80,7 +93,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.pace).released(self.held.letter.was_tried());
+        lock(&self.shared.pace).released(*self.is_retry.get_mut());
         self.shared.changed.notify_one();
     }
 }

@@ -21,7 +21,7 @@ use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use crate::job::CrashStore;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::held::LeasePace;
-use handstamp_flow::queue::{HeldSearch, HoldLimits, QueueJob, QueueSnapshot, Settlement};
+use handstamp_flow::queue::{HeldSearch, HoldLimits, QueueJob, Settlement};
 use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::failure::Failure;
@@ -198,9 +198,5 @@ impl<DB: Store> Feed for HeldFeed<DB> {
 
     fn describe(&self, item: &Item<Lease>) -> String {
         format!("dead letter {}", item.receipt.held.letter.id)
-    }
-
-    fn report_state(&self, snapshot: QueueSnapshot, _stuck: Option<String>) {
-        self.pace().set_circuit_open(snapshot.is_circuit_open);
     }
 }

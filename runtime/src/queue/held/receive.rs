@@ -32,7 +32,7 @@ impl<DB: Store> HeldFeed<DB> {
         let mut search = self.search.lock().await;
         let mut not_before = Millis(0);
         loop {
-            let retries_at = self.pace().retries_at(search.candidates() > 0);
+            let retries_at = self.pace().retries_at();
             let due = if lock(&self.finished).is_empty() { search.due() } else { Millis(0) };
             let due = retries_at.map_or(due, |at| at.min(due)).max(not_before);
             tokio::select! {
@@ -70,7 +70,7 @@ impl<DB: Store> HeldFeed<DB> {
             self.pace().expect_more();
         }
         let now = self.now();
-        let retries = self.pace().retries(now, count, search.candidates() > 0);
+        let retries = self.pace().retries(now, count);
         let almost_due = self.pace().almost_due(now);
         let successors = self.pace().successors();
         let request = LeaseRequest {
@@ -97,11 +97,15 @@ impl<DB: Store> HeldFeed<DB> {
     fn items(&self, chain: Vec<DeadLetter>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
         let chain: Vec<_> =
             chain.into_iter().map(|letter| HeldMessage::new(&self.binding.consumer, letter)).collect();
-        let unit = self.unit(&chain[0], chain.len());
+        let unit = (chain.len() > 1).then(|| OrderKey(chain[0].letter.id.cast_unsigned()));
+        let group = self.group(&chain[0]);
+        let is_failing = self.pace().is_failing();
         Lease::chain(chain, until, &self.shared).into_iter().map(move |lease| {
             let HeldMessage { letter, message, .. } = &lease.held;
             let arrival = Arrival {
                 unit,
+                group,
+                is_failing: is_failing && letter.has_failed(),
                 bytes: message.expanded_size(),
                 redelivered: letter.crashes > 0,
                 failures: if letter.has_failed() { 0 } else { letter.attempts.unsigned_abs() },
@@ -119,14 +123,12 @@ impl<DB: Store> HeldFeed<DB> {
         })
     }
 
-    /// Returns what the scheduler must run a chain of this length in sequence with.
-    fn unit(&self, HeldMessage { letter, row, .. }: &HeldMessage, length: usize) -> Option<OrderKey> {
+    /// Returns the group of a message that must not run beside others. In it, a job does not wait for a lock.
+    fn group(&self, HeldMessage { row, .. }: &HeldMessage) -> Option<OrderKey> {
         let order = self.binding.consumer.spec().options.order;
         // Only `workers` or `order = none` says that a handler's jobs may overlap.
         let is_serial = self.shares_slots && order != Order::None && &*row.source == DIRECT_SOURCE;
-        if is_serial || row.route == Some(Route::Held) {
-            return Some(OrderKey(self.hasher.hash_one((&row.source, row.unit.filter(|_| !is_serial)))));
-        }
-        (length > 1).then(|| OrderKey(self.hasher.hash_one(letter.id)))
+        (is_serial || row.route == Some(Route::Held))
+            .then(|| OrderKey(self.hasher.hash_one((&row.source, row.unit.filter(|_| !is_serial)))))
     }
 }

@@ -45,7 +45,7 @@ impl<DB: Store> HeldFeed<DB> {
             0 => return JobEnd::skipped(),
             _ if !self.shares_slots => Slot::Reserved,
             all if retries == all && self.pace().is_failing() => Slot::Failing,
-            _ => Slot::Shared,
+            _ => Slot::Held,
         };
         let job = HeldJob::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
         let result = if slot == Slot::Reserved
@@ -77,8 +77,15 @@ impl<DB: Store> HeldFeed<DB> {
                 if let Some(outcome) = self.withdraw(&leases, &failed, cancel).await {
                     return JobEnd { outcome, cause: end.cause, ..JobEnd::skipped() };
                 }
-                if items.len() == 1 && matches!(end.outcome, Outcome::Failed | Outcome::Rejected) {
-                    self.failed(leases[0], &failed.failure, job.elapsed(), &mut end);
+                if items.len() > 1 {
+                    return end;
+                }
+                let delay = runner.rest_unit(&job, &failed, messages[0].letter.id, cancel).await;
+                *lock(&leases[0].retry_after) = delay;
+                if matches!(end.outcome, Outcome::Failed | Outcome::Rejected) {
+                    self.failed(leases[0], &mut end);
+                } else {
+                    leases[0].step_aside();
                 }
             }
         }
@@ -121,12 +128,12 @@ impl<DB: Store> HeldFeed<DB> {
     }
 
     /// Handles a message's failed attempt, after which the scheduler defers or parks it.
-    fn failed(&self, lease: &Lease, failure: &Failure, took: Duration, end: &mut JobEnd) {
+    fn failed(&self, lease: &Lease, end: &mut JobEnd) {
         let letter = &lease.held.letter;
         lease.end_chain();
-        *lock(&lease.last_failure) = (took, failure.retry_after());
+
         if letter.was_tried() {
-            self.pace().retry_failed(self.now(), took.into());
+            self.pace().retry_failed();
         }
         // A message that was parked before says nothing about an outage.
         end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);
@@ -144,8 +151,8 @@ impl<DB: Store> HeldFeed<DB> {
         attempts: u32,
     ) -> Result<JobEnd, Failure> {
         lease.end_chain();
-        let (took, retry_after) = *lock(&lease.last_failure);
-        let request = ParkRequest { reason, error: &error, attempts, retry_after, took };
+        let retry_after = *lock(&lease.retry_after);
+        let request = ParkRequest { reason, error: &error, attempts, retry_after };
         let will_retry = self.binding.runner.park(&lease.held, request).await?;
         // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
         let counts = lease.held.letter.has_reason(Reason::Stored) && reason != Reason::Filter;

@@ -67,6 +67,8 @@ impl Broker {
                 (slot.holder, slot.deadline) = (Some(process), end(limits.max_hold));
                 slot.hidden_until = slot.deadline.min(end(limits.hold));
                 let arrival = Arrival {
+                    group: None,
+                    is_failing: false,
                     unit: message.unit,
                     bytes: message.bytes,
                     redelivered: slot.deliveries > 1,

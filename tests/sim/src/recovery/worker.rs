@@ -101,7 +101,7 @@ impl Worker {
 
     pub(super) fn next_wakeup(&self, scenario: &Scenario) -> Option<u64> {
         let record = scenario.message(self.position).map(|message| Millis(message.sent));
-        let lease = self.pace.retries_at(false).filter(|_| self.room > 0);
+        let lease = self.pace.retries_at().filter(|_| self.room > 0);
         [record, lease, self.live.next_wakeup(), self.held.next_wakeup()]
             .into_iter()
             .flatten()
@@ -148,7 +148,7 @@ impl Worker {
         if report.applied > 0 {
             self.pace.succeeded(report.applied, retries, report.handlers);
         } else if outcome == Outcome::Rejected && retries > 0 {
-            self.pace.retry_failed(Millis(env.now), Millis(env.scenario.failure_time));
+            self.pace.retry_failed();
         }
         self.step_held(env, QueueEvent::Finished { job, outcome, report });
         self.lease(env);
@@ -156,7 +156,7 @@ impl Worker {
 
     fn lease(&mut self, env: &mut Environment) {
         let Environment { scenario, database, now, .. } = env;
-        let allowed = self.pace.retries(Millis(*now), self.room, false);
+        let allowed = self.pace.retries(Millis(*now), self.room);
         let (mut due, untried): (Vec<_>, Vec<_>) =
             database.due(scenario, *now).into_iter().partition(|id| database.letters[id].failed_at.is_some());
         due.truncate(allowed);
@@ -166,7 +166,12 @@ impl Worker {
         let mut arrivals = Vec::new();
         for first in untried.into_iter().chain(due).take(self.room) {
             let (each, in_all) = self.pace.successors();
-            let arrival = Arrival { unit: Some(OrderKey(scenario.unit(first).into())), ..Arrival::default() };
+            let arrival = Arrival {
+                group: Some(OrderKey(scenario.unit(first).into())),
+                unit: Some(OrderKey(first.try_into().unwrap_or_default())),
+                is_failing: self.pace.is_failing(),
+                ..Arrival::default()
+            };
             for (id, is_retry) in database.lease(scenario, self.number, first, each.min(in_all)) {
                 self.pace.leased(is_retry);
                 self.next_ticket += 1;

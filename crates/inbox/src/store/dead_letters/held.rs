@@ -22,7 +22,7 @@ use handstamp_flow::queue::HeldSearch;
 pub struct LeaseRequest<'a> {
     pub consumer: ConsumerId,
     pub count: usize,
-    /// How many of them may have been tried before.
+    /// How many messages that were tried before to lease besides.
     pub retries: usize,
     /// Retries that are due within a second. SQLite stores whole seconds, and would take them as due now.
     pub almost_due: &'a [i64],
@@ -56,7 +56,7 @@ pub async fn lease<DB: Store>(
             search.scanned(now, scan, &DB::scan_due(connection, consumer, scan).await?);
         }
         let mut ids = if retries == 0 { Vec::new() } else { due_retries::<DB>(connection, request).await? };
-        ids.extend(search.take(count.saturating_sub(ids.len())));
+        ids.extend(search.take(count));
         if ids.is_empty() {
             return Ok(Vec::new());
         }

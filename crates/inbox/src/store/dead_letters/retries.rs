@@ -31,23 +31,23 @@ impl FromRow for FailedMessage {
     }
 }
 
-/// Returns the failed messages with these message keys, up to a level and oldest first. An empty key stands for none.
+/// Returns the failed messages with these message keys, up to a rank and oldest first. An empty key stands for none.
 pub(crate) async fn with_keys<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     keys: &[&[u8]],
-    level: i32,
+    last: Rank,
 ) -> Result<Vec<FailedMessage>, Failure> {
     sql("
-        SELECT * FROM handstamp.failed_with_keys($1, ARRAY(SELECT decode(unnest($2::text[]), 'hex')), $3) ORDER BY id")
+        SELECT * FROM handstamp.failed_with_keys($1, ARRAY(SELECT decode(unnest($2::text[]), 'hex')), $3, $4) ORDER BY id")
     .sqlite(
         "SELECT id, coalesce(topic, source), coalesce(partition, unit), message_key, overtaken, replay_at IS NOT NULL
          FROM handstamp.dead_letters INDEXED BY handstamp.dead_letters_failed
-         WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL AND overtaken <= $3
+         WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL AND overtaken <= $3 AND id <= $4
            AND coalesce(message_key, x'') IN (SELECT unhex(value) FROM json_each($2))
          ORDER BY id",
     )
-    .bind(consumer.0).bind_list(keys.iter().map(hex::encode).collect::<Vec<_>>()).bind(level)
+    .bind(consumer.0).bind_list(keys.iter().map(hex::encode).collect::<Vec<_>>()).bind(last.level).bind(last.id)
     .fetch_all(connection).timed::<DB>("looking for earlier retries").await
 }
 
@@ -104,6 +104,7 @@ pub async fn rest_unit<DB: Store>(
     pool: &sqlx::Pool<DB>,
     consumer: ConsumerId,
     letter: &DeadLetter,
+    spared: i64,
     rest: Duration,
 ) -> Result<(), Failure> {
     // Whole seconds could not keep the turns, and one process paces itself.
@@ -114,14 +115,14 @@ pub async fn rest_unit<DB: Store>(
     sql("
         WITH due AS (
             SELECT id, replay_at, taken FROM handstamp.dead_letters
-            WHERE consumer = $1 AND (replay_at < {now + $4} AND taken = 0 OR taken = 1)
+            WHERE consumer = $1 AND (replay_at < {now + $4} AND taken = 0 OR taken = 1) AND id <> $5
               AND replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0) AND retrying_since IS NOT NULL
               AND coalesce(topic, source) = $2 AND coalesce(partition, unit) IS NOT DISTINCT FROM $3
             FOR UPDATE SKIP LOCKED
         )
         UPDATE handstamp.dead_letters d SET replay_at = {now + $4 + turn / 1e6}, taken = 0
         FROM (SELECT id, row_number() OVER (ORDER BY taken DESC, replay_at, id) AS turn FROM due) AS due WHERE d.id = due.id")
-    .persistent(false).bind(consumer.0).bind(letter.topic.as_ref().or(letter.source.as_ref())).bind(letter.unit).bind(rest.as_secs_f64())
+    .persistent(false).bind(consumer.0).bind(letter.topic.as_ref().or(letter.source.as_ref())).bind(letter.unit).bind(rest.as_secs_f64()).bind(spared)
     .execute(transaction.connection()).timed::<DB>("postponing retries").await?;
     transaction.commit().await
 }
