@@ -1,7 +1,7 @@
 -- Retries and replays exclude the live messages of their ordering unit, keep their order, and run in batches.
 ALTER TABLE handstamp.dead_letters ADD COLUMN unit int4, ADD COLUMN overtaken int4 NOT NULL DEFAULT 0;
 COMMENT ON COLUMN handstamp.dead_letters.unit IS 'A hash of its ordering unit at a queue broker, -1 if it has none, or null if unknown.';
-COMMENT ON COLUMN handstamp.dead_letters.overtaken IS 'It precedes only later rows with at least this value, and live messages if it is 0.';
+COMMENT ON COLUMN handstamp.dead_letters.overtaken IS '0 until a later message passes it. It precedes only later rows with at least this value.';
 
 -- The failed messages that do not block their message key.
 CREATE INDEX dead_letters_failed ON handstamp.dead_letters (consumer, sha256(coalesce(message_key, '')), overtaken)
@@ -30,7 +30,8 @@ BEGIN
 END $$;
 
 -- Takes shared unit locks without waiting. Returns whether it got them and no failed message precedes these keys.
-CREATE FUNCTION handstamp.enter_units(owner int2, locks int8[], origin text, keys bytea[], units int4[]) RETURNS boolean
+CREATE FUNCTION handstamp.enter_units(owner int2, locks int8[], origin text, keys bytea[], units int4[], level int4)
+RETURNS boolean
 LANGUAGE plpgsql STRICT
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -38,14 +39,18 @@ DECLARE
     unit_lock int8;
 BEGIN
     FOREACH unit_lock IN ARRAY locks LOOP
-        IF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN RETURN false; END IF;
+        IF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN
+            -- The transaction's snapshot is older than that retry, even if a later request gets the lock at once.
+            PERFORM set_config('handstamp.unit_was_busy', 'on', true);
+        END IF;
     END LOOP;
+    IF current_setting('handstamp.unit_was_busy', true) = 'on' THEN RETURN false; END IF;
     -- A few keys are cheaper to look up than the rows that an old snapshot keeps in the index.
     IF cardinality(keys) <= 4 THEN
         FOREACH one_key IN ARRAY keys LOOP
             PERFORM FROM handstamp.dead_letters
             WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
-              AND sha256(coalesce(message_key, '')) = sha256(one_key) AND overtaken = 0 LIMIT 1;
+              AND sha256(coalesce(message_key, '')) = sha256(one_key) AND overtaken <= level LIMIT 1;
             EXIT WHEN FOUND;
         END LOOP;
     ELSE
@@ -53,16 +58,18 @@ BEGIN
         WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL LIMIT 1;
     END IF;
     IF NOT FOUND THEN RETURN true; END IF;
-    RETURN NOT EXISTS (SELECT FROM handstamp.failed_with_keys(owner, keys, 0, 9223372036854775807)
-                       WHERE source = origin AND (message_key IS NOT NULL OR unit IS NULL OR unit = ANY (units)));
+    RETURN NOT EXISTS (SELECT FROM handstamp.failed_with_keys(owner, keys, level, 9223372036854775807)
+                       WHERE source = origin AND (overtaken = 0 OR is_scheduled)
+                         AND (message_key IS NOT NULL OR unit IS NULL OR unit = ANY (units)));
 END $$;
 
--- Takes unit locks, waiting up to this many milliseconds. Returns whether it waited, or null if it gave up.
-CREATE FUNCTION handstamp.lock_units(locks int8[], is_exclusive boolean, patience int4) RETURNS boolean
+-- Takes unit locks, waiting up to this many milliseconds. Returns the position of the lock that it did not get,
+-- -1 if one was busy at first, and otherwise 0.
+CREATE FUNCTION handstamp.lock_units(locks int8[], is_exclusive boolean, patience int4) RETURNS int4
 LANGUAGE plpgsql SET lock_timeout = 0 AS $$
 DECLARE
     unit_lock int8;
-    waited boolean := false;
+    waited boolean := current_setting('handstamp.unit_was_busy', true) = 'on';
     deadline timestamptz := clock_timestamp()
         + least(patience * interval '1 ms', nullif(current_setting('statement_timeout')::interval, '0') / 2);
 BEGIN
@@ -73,9 +80,9 @@ BEGIN
         PERFORM set_config('lock_timeout', greatest(1, date_part('epoch', deadline - clock_timestamp()) * 1000)::int4::text, true);
         IF is_exclusive THEN PERFORM pg_advisory_xact_lock(unit_lock); ELSE PERFORM pg_advisory_xact_lock_shared(unit_lock); END IF;
     END LOOP;
-    RETURN waited;
+    RETURN CASE WHEN waited THEN -1 ELSE 0 END;
 EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
-    RETURN NULL;
+    RETURN array_position(locks, unit_lock);
 END $$;
 
 -- Returns how many of these rows may still run, and have the number of failures and the level that the worker read.

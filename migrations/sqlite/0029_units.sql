@@ -2,7 +2,7 @@
 
 -- A hash of its ordering unit at a queue broker, -1 if it has none, or null if unknown.
 ALTER TABLE handstamp_dead_letters ADD COLUMN unit INTEGER;
--- It precedes only later rows with at least this value, and live messages if it is 0.
+-- 0 until a later message passes it. It precedes only later rows with at least this value.
 ALTER TABLE handstamp_dead_letters ADD COLUMN overtaken INTEGER NOT NULL DEFAULT 0;
 
 -- The failed messages that do not block their message key.

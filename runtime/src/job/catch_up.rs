@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use super::{CrashStore, HeldJob, HeldMessage, JobRequest, JobResult, JobRunner, ParkRequest};
 use crate::context::until_abandoned;
 use handstamp_core::source::async_trait;
-use handstamp_flow::held::{CatchUp, CatchUpStep, RetryResult};
-use handstamp_flow::{Coordination, MAX_CRASHES};
+use handstamp_flow::held::{CatchUp, CatchUpStep, RetryResult, recall_rest};
+use handstamp_flow::{Coordination, MAX_CRASHES, Millis};
 use handstamp_inbox::apply::{Disposition, Job, JobFailure, Task, Tenure};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::store::{Store, queues, retries};
@@ -26,9 +26,20 @@ impl<DB: Store> JobRunner<DB> {
         loop {
             let result = match catch_up.step() {
                 CatchUpStep::Run => return self.attempt(request, self.connections()).await,
-                CatchUpStep::Retry(ids) => self.retry(request, &ids).await?,
+                CatchUpStep::Retry(ids) => match self.retry(request, &ids).await? {
+                    Some(result) => result,
+                    // The claim now finds only the retries that were never overtaken.
+                    None => match self.attempt(request, self.connections()).await {
+                        Err(failed) if !failed.earlier_retries.is_empty() => {
+                            catch_up = CatchUp::new(failed.earlier_retries, batch);
+                            continue;
+                        }
+                        result => return result,
+                    },
+                },
                 CatchUpStep::Overtake(id) => {
                     statement(request, retries::overtake(self.connections(), &[id], rank)).await?;
+                    self.consumer.pass_overtaken_for(recall_rest(Millis(0)).into());
                     RetryResult::Finished(1)
                 }
                 // An external call cannot be rolled back, so the next retry must be the first to overtake.
@@ -61,26 +72,47 @@ impl<DB: Store> JobRunner<DB> {
 
     async fn next_retry_ends(&self, request: JobRequest<'_>, retries: &[i64]) -> Result<bool, JobFailure> {
         let Some(next) = retries.get(1..2) else { return Ok(false) };
-        Ok(self.retry(request, next).await? == RetryResult::Finished(1))
+        Ok(self.retry(request, next).await? == Some(RetryResult::Finished(1)))
     }
 
     /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. An error ends the job.
-    async fn retry(&self, request: JobRequest<'_>, ids: &[i64]) -> Result<RetryResult, JobFailure> {
-        let letters = statement(request, retries::load(self.connections(), ids, request.job.rank(0))).await?;
+    /// Returns `None` if a retry that was overtaken before still fails.
+    async fn retry(&self, request: JobRequest<'_>, ids: &[i64]) -> Result<Option<RetryResult>, JobFailure> {
+        let rank = request.job.rank(0);
+        let letters =
+            statement(request, retries::load(self.connections(), ids, rank.recalling(true))).await?;
         let loaded: Vec<_> =
             letters.into_iter().map(|letter| HeldMessage::new(&self.consumer, letter)).collect();
-        let messages: Vec<_> = loaded.iter().collect();
+        let result = self.run_retries(request, ids, &loaded.iter().collect::<Vec<_>>()).await;
+        let was_overtaken = ids.len() == 1 && loaded.iter().any(|held| !held.letter.rank.precedes(rank));
+        if was_overtaken && !matches!(result, Ok(RetryResult::Finished(_))) {
+            self.consumer.pass_overtaken_for(recall_rest(Millis(0)).into());
+            return Ok(None);
+        }
+        result.map(Some)
+    }
+
+    async fn run_retries(
+        &self,
+        request: JobRequest<'_>,
+        ids: &[i64],
+        messages: &[&HeldMessage],
+    ) -> Result<RetryResult, JobFailure> {
         let Some(&first) = messages.first() else { return Ok(RetryResult::Finished(ids.len())) };
         // If the job is suspected of crashing the process, the retry may be the real cause.
         let mut suspect = None;
         if request.crashes.is_some() {
             let crashes = statement(request, queues::crashes(self.connections(), self.id, ids)).await?[0];
             let marker = suspect.insert(RetryCrashes { runner: self, ids, crashes });
-            if crashes >= MAX_CRASHES {
-                return statement(request, marker.set(0)).await.map(|()| RetryResult::KeepsFailing);
+            if crashes >= MAX_CRASHES
+                && let Task::Park { reason, error, attempts } = Task::park_crashed(crashes)
+            {
+                let park = ParkRequest { reason, error: &error, attempts, retry_after: None };
+                statement(request, self.park(first, park)).await?;
+                return statement(request, marker.set(0)).await.map(|()| RetryResult::Finished(1));
             }
         }
-        let job = HeldJob::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
+        let job = HeldJob::new(&self.consumer, messages, Tenure::Preceding, Coordination::Independent);
         let crashes = suspect.as_ref().map(|suspect| suspect as &dyn CrashStore);
         let result = self.attempt(job.request(crashes, request.cancel), self.connections()).await;
         self.held_job_ended(&job, &result);
@@ -91,10 +123,12 @@ impl<DB: Store> JobRunner<DB> {
             }
             Err(failed) => failed,
         };
+        let rest = Duration::from(recall_rest(job.elapsed().into()));
+        self.consumer.pass_overtaken_for(rest.max(failed.failure.retry_after().unwrap_or_default()));
         let retry_after = self.rest_unit(&job, &failed, request.job.rank(0).id, request.cancel).await;
         match (failed.failure.kind(), failed.failure.reason()) {
             (FailureKind::TransactionEnded, _) => {
-                statement(request, self.park_in_doubt(&messages, &failed.failure)).await?;
+                statement(request, self.park_in_doubt(messages, &failed.failure)).await?;
                 Ok(RetryResult::Finished(ids.len()))
             }
             (FailureKind::Superseded, _) => Ok(RetryResult::Finished(0)),

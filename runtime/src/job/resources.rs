@@ -13,11 +13,11 @@ use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::report::{JobReporter, JobSource, Reporters};
 
 /// Whose connection a job uses.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Slot {
+#[derive(Clone, Copy)]
+pub(crate) enum Slot<'a> {
+    /// The one that its Kafka group or queue has to itself, or else a shared one.
+    Live(&'a Semaphore),
     /// One that live and held messages take in turn.
-    Shared,
-    /// The same, but held messages leave one to each Kafka group and queue.
     Held,
     /// The same, but retries that keep failing get at most half of them, however many consumers have some.
     Failing,
@@ -29,7 +29,7 @@ pub(crate) struct JobResources<DB: Store> {
     /// One cache for all sources, so that held messages can use what an idle source does not.
     pub(crate) connections: Connections<DB>,
     slots: Semaphore,
-    held_slots: Semaphore,
+
     failing_slots: Semaphore,
     held: Mutex<BTreeMap<&'static str, Arc<HeldWork>>>,
 }
@@ -46,30 +46,27 @@ pub(crate) struct HeldWork {
 }
 
 impl<DB: Store> JobResources<DB> {
-    pub(crate) fn new(pool: &Pool<DB>, slots: usize, sources: usize) -> Self {
+    pub(crate) fn new(pool: &Pool<DB>, slots: usize) -> Self {
         Self {
             connections: Connections::keeping(pool),
             slots: Semaphore::new(slots),
-            held_slots: Semaphore::new(slots - sources),
+
             failing_slots: Semaphore::new((slots / 2).max(1)),
             held: Mutex::default(),
         }
     }
 
-    pub(super) async fn acquire(&self, slot: Slot) -> [Option<SemaphorePermit<'_>>; 3] {
-        let mut permits = [None, None, None];
-        let count = match slot {
-            Slot::Reserved => 0,
-            Slot::Shared => 1,
-            Slot::Held => 2,
-            Slot::Failing => 3,
-        };
-        for (permit, limit) in
-            permits.iter_mut().zip([&self.slots, &self.held_slots, &self.failing_slots]).take(count).rev()
-        {
-            *permit = limit.acquire().await.ok();
+    pub(super) async fn acquire<'a>(&'a self, slot: Slot<'a>) -> [Option<SemaphorePermit<'a>>; 2] {
+        match slot {
+            Slot::Live(own) => tokio::select! {
+                biased;
+                own = own.acquire() => [own.ok(), None],
+                shared = self.slots.acquire() => [None, shared.ok()],
+            },
+            Slot::Held => [None, self.slots.acquire().await.ok()],
+            Slot::Failing => [self.failing_slots.acquire().await.ok(), self.slots.acquire().await.ok()],
+            Slot::Reserved => [None, None],
         }
-        permits
     }
 
     pub(super) fn held(&self, consumer: &'static str, reporters: &Reporters) -> Arc<HeldWork> {

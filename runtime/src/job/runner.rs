@@ -70,7 +70,7 @@ impl<DB: Store> JobRunner<DB> {
     }
 
     /// Runs a job once it has a connection and no suspect runs alone, and after the retries that precede it.
-    pub(crate) async fn run(&self, request: JobRequest<'_>, slot: Slot) -> JobResult {
+    pub(crate) async fn run(&self, request: JobRequest<'_>, slot: Slot<'_>) -> JobResult {
         // The executor catches a handler's panic. After any other, the inbox shows whether the job committed.
         AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.unwrap_or_else(|_| {
             Err(JobFailure::elsewhere(Failure::new(
@@ -80,7 +80,7 @@ impl<DB: Store> JobRunner<DB> {
         })
     }
 
-    async fn admit(&self, request: JobRequest<'_>, slot: Slot) -> JobResult {
+    async fn admit(&self, request: JobRequest<'_>, slot: Slot<'_>) -> JobResult {
         // A rescue calls no handler. It must not wait for handlers, or for a suspect that may crash the process.
         if let Task::Store { .. } = request.job.task {
             let result = self.attempt(request, &Connections::of(&self.context.pool)).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sqlx::Pool;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::completion::{Completion, ProgressRow};
 use crate::job::{CrashStore, JobRequest, JobResult, JobRunner, Slot};
@@ -71,6 +71,7 @@ impl LastFailures {
 pub(super) async fn run<DB: Store>(
     group: Arc<str>,
     runner: JobRunner<DB>,
+    own_slot: Arc<Semaphore>,
     job: Job<Arc<Message>>,
     rows: Option<Vec<ProgressRow>>,
     task: apply::Task,
@@ -105,7 +106,7 @@ pub(super) async fn run<DB: Store>(
         crashes: crashes.as_ref().map(|crashes| crashes as &dyn CrashStore),
         cancel: &cancel.subscribe(),
     };
-    runner.run(request, Slot::Shared).await
+    runner.run(request, Slot::Live(&own_slot)).await
 }
 
 /// Counts a record's crashes in its progress row.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use tokio::sync::{Notify, OnceCell, watch};
+use tokio::sync::{Notify, OnceCell, Semaphore, watch};
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
@@ -67,6 +67,7 @@ pub(crate) struct BrokerFeed<DB: Store> {
     /// Set once the first receive may begin.
     may_receive: OnceCell<()>,
     start_gate: StartGate,
+    own_slot: Semaphore,
     hasher: RandomState,
     pub(super) metrics: QueueMetrics,
 }
@@ -97,6 +98,7 @@ impl<DB: Store> BrokerFeed<DB> {
             unrestored: Mutex::default(),
             may_receive: OnceCell::new(),
             start_gate: StartGate::default(),
+            own_slot: Semaphore::new(1),
             hasher: RandomState::new(),
             metrics: QueueMetrics::new(consumer, &name),
         };
@@ -258,9 +260,9 @@ impl<DB: Store> BrokerFeed<DB> {
         let Binding { context, runner, .. } = &self.binding;
         // The hold of a prefetched message runs whether or not it is received.
         let may_wait = self.is_rescuing.load(Ordering::Relaxed) && self.limits().prefetch.is_none();
-        while may_wait && runner.held.has_backlog.load(Ordering::Relaxed) {
-            // This wait is no stall.
-            self.has_received.store(true, Ordering::Relaxed);
+        // The backlog may be of other messages, such as enqueued ones.
+        let deadline = Instant::now() + LONG_POLL;
+        while may_wait && Instant::now() < deadline && runner.held.has_backlog.load(Ordering::Relaxed) {
             tokio::time::sleep(context.intervals.stored_poll).await;
         }
     }
@@ -532,7 +534,10 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         };
         let span = spans::queue(consumer, name, &messages, attempt);
         let mut ended = runner
-            .run(JobRequest { messages: &messages, job: &job, span: &span, crashes, cancel }, Slot::Shared)
+            .run(
+                JobRequest { messages: &messages, job: &job, span: &span, crashes, cancel },
+                Slot::Live(&self.own_slot),
+            )
             .await;
         drop(span);
 

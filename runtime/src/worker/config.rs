@@ -131,7 +131,7 @@ impl<DB: Store> WorkerConfig<DB> {
         }
         let max_running = ((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS);
         // Held messages take one spare connection, and those that no source is using. Lease renewals need the other.
-        let slots = (connections - spare + 1).min(sources.saturating_add(DB::WRITERS));
-        Ok((max_running, JobResources::new(&self.pool, slots, sources)))
+        let slots = (connections - spare - sources + 1).min(DB::WRITERS);
+        Ok((max_running, JobResources::new(&self.pool, slots)))
     }
 }

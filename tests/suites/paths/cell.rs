@@ -162,6 +162,11 @@ impl Cell {
         }
     }
 
+    pub async fn restarted(self) -> Self {
+        self.worker.stop().await;
+        Self { worker: self.fixture.start(self.row.handler).await, ..self }
+    }
+
     pub async fn crash_and_restart(&mut self) {
         self.worker.crash();
         self.fixture.expire_leases().await;

@@ -113,6 +113,10 @@ async fn recover_from_one_failure(mut cell: Cell, row: Row) {
     cell.fixture.until_held(parked, (!row.path.is_direct()).into()).await;
     cell.worker.until_ready(true).await;
     assert_eq!(cell.failed_requests().await, usize::from(row.path.is_direct()));
+    if row.order == Order::Partition && !is_replay {
+        // Live messages pass an overtaken one untried for a while, which a slow machine prolongs and a restart ends.
+        cell = cell.restarted().await;
+    }
 
     cell.fixture.script.set_all(Behaviour::Succeed);
     cell.resend().await;

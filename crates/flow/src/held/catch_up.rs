@@ -26,6 +26,12 @@ impl Rank {
         self.id < later.id && self.level <= later.level
     }
 
+    /// With `recalls`, a message that was never overtaken also follows the retries that were, in case their cause is gone.
+    #[must_use]
+    pub fn recalling(self, recalls: bool) -> Self {
+        if recalls && self.level == 0 { Self { level: i32::MAX, ..self } } else { self }
+    }
+
     /// Returns the level of the retries that this message overtakes.
     #[must_use]
     pub fn overtaken_level(self) -> i32 {
@@ -52,7 +58,7 @@ pub enum RetryResult {
     /// This many of the first retries no longer precede the message.
     Finished(usize),
     Failed,
-    /// It needs no rehearsal, because it keeps crashing the process or a later retry has succeeded.
+    /// It needs no rehearsal, because a later retry has succeeded.
     KeepsFailing,
 }
 

@@ -6,6 +6,6 @@ mod state;
 mod unit;
 
 pub use catch_up::{CatchUp, CatchUpStep, Rank, RetryResult};
-pub use pace::{LeasePace, unit_rest};
+pub use pace::{LeasePace, recall_rest, unit_rest};
 pub use state::{HeldColumns, HeldState};
 pub use unit::{Route, UnitAccess, UnitLocks};

@@ -97,6 +97,12 @@ impl<DB: Store> Consumer<DB> {
         })
     }
 
+    /// Lets messages pass overtaken retries untried for at least this long.
+    pub fn pass_overtaken_for(&self, rest: std::time::Duration) {
+        let mut at = self.0.recall_at();
+        *at = (*at).max(std::time::Instant::now() + rest);
+    }
+
     /// Returns how many held messages may share a transaction.
     pub fn held_batch(&self) -> usize {
         let options = self.options();

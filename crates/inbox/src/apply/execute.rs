@@ -100,7 +100,7 @@ async fn execute_once<DB: Store>(
         units: if matches!(phase, CallPhase::Made { .. }) {
             BatchUnits::default()
         } else {
-            BatchUnits::of(spec, job, messages)
+            BatchUnits::of(spec, job, messages).recalling_overtaken(handler.recalls_overtaken())
         },
     };
     let mut batch: Vec<_> =

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use super::HandlerSpec;
 use super::ingest::IngestGate;
@@ -23,6 +24,8 @@ pub(super) struct HandlerInstance<DB: Store> {
     /// A cache of the daily tables known to exist, for `inbox = by_day`.
     pub(super) days: KnownDays,
     forecast: Mutex<DuplicateForecast>,
+    /// Until when messages pass overtaken retries untried.
+    recall_at: Mutex<Instant>,
     pub(super) ingest: Arc<IngestGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
@@ -43,6 +46,7 @@ impl<DB: Store> HandlerInstance<DB> {
             key_definition: key_definition(&spec.key, spec.format, &spec.options),
             days: KnownDays::default(),
             forecast: Mutex::default(),
+            recall_at: Mutex::new(Instant::now()),
             ingest: Arc::new(IngestGate::new()),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
@@ -50,6 +54,14 @@ impl<DB: Store> HandlerInstance<DB> {
             spec,
             code,
         }
+    }
+
+    pub(super) fn recall_at(&self) -> MutexGuard<'_, Instant> {
+        self.recall_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn recalls_overtaken(&self) -> bool {
+        *self.recall_at() <= Instant::now()
     }
 
     pub(super) fn forecast(&self) -> MutexGuard<'_, DuplicateForecast> {

@@ -27,6 +27,7 @@ struct OrderedMessage<'a> {
     unit: Option<i32>,
     key: Option<&'a [u8]>,
     rank: Rank,
+    slots: u64,
 }
 
 /// The ordering units of a job that calls the handler.
@@ -34,6 +35,8 @@ struct OrderedMessage<'a> {
 pub(super) struct BatchUnits<'a> {
     pub(super) locks: UnitLocks,
     messages: Vec<OrderedMessage<'a>>,
+    /// Whether retries that were overtaken before get another chance to run first.
+    recalls_overtaken: bool,
 }
 
 /// FNV-1a, which every process and version computes alike. Units that collide only wait for each other.
@@ -70,12 +73,37 @@ impl<'a> BatchUnits<'a> {
                 }
             };
             if let Some((source, unit, route)) = place.filter(|(_, unit, _)| *unit != Some(NO_UNIT)) {
+                let source_hash = hash(source.as_bytes());
                 let locked = key.filter(|_| locks_keys).map(hash).or(unit.map(i32::cast_unsigned));
-                units.locks = units.locks.with(hash(source.as_bytes()), locked, route.access());
-                units.messages.push(OrderedMessage { index, source, unit, key, rank: job.rank(index) });
+                units.locks = units.locks.with(source_hash, locked, route.access());
+                let slots = UnitLocks::default().with(source_hash, locked, route.access()).slots;
+                units.messages.push(OrderedMessage {
+                    index,
+                    source,
+                    unit,
+                    key,
+                    rank: job.rank(index),
+                    slots,
+                });
             }
         }
         units
+    }
+
+    pub(super) fn recalling_overtaken(self, recalls_overtaken: bool) -> Self {
+        Self { recalls_overtaken, ..self }
+    }
+
+    pub(super) fn first_with_lock(&self, number: u32) -> usize {
+        self.messages
+            .iter()
+            .find(|message| message.slots >> number & 1 == 1)
+            .map_or(0, |message| message.index)
+    }
+
+    fn level(&self) -> i32 {
+        let levels = self.messages.iter().map(|message| message.rank.recalling(self.recalls_overtaken).level);
+        levels.max().unwrap_or(0)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -95,7 +123,13 @@ impl<'a> BatchUnits<'a> {
         let mut keyless: Vec<_> = keyless.map(|message| message.unit).collect::<Option<_>>()?;
         keyless.dedup();
         let is_simple = self.messages.iter().all(|message| message.source == source);
-        is_simple.then(|| UnitEntry { locks: self.locks, source, keys: self.keys(), keyless })
+        is_simple.then(|| UnitEntry {
+            locks: self.locks,
+            source,
+            keys: self.keys(),
+            level: self.level(),
+            keyless,
+        })
     }
 
     pub(super) async fn lock<DB: Store>(
@@ -103,7 +137,12 @@ impl<'a> BatchUnits<'a> {
         connection: &mut DB::Connection,
         consumer: &str,
     ) -> Result<UnitWait, Failure> {
-        let patience = if self.locks.is_exclusive { EXCLUSIVE_PATIENCE } else { SHARED_PATIENCE };
+        let patience = match self.locks {
+            UnitLocks { is_exclusive: true, .. } => EXCLUSIVE_PATIENCE,
+            UnitLocks { slots, .. } if slots.is_power_of_two() => SHARED_PATIENCE,
+            // The job's other units must not wait.
+            _ => Duration::ZERO,
+        };
         DB::lock_units(connection, consumer, self.locks, patience)
             .timed::<DB>("locking an ordering unit")
             .await
@@ -117,21 +156,22 @@ impl<'a> BatchUnits<'a> {
         consumer: ConsumerId,
         runs: impl Fn(usize) -> bool,
     ) -> Result<Option<(usize, Vec<i64>)>, Failure> {
-        let level = self.messages.iter().map(|message| message.rank.level).max().unwrap_or(0);
+        let level = self.level();
         let id = self.messages.iter().map(|message| message.rank.id).max().unwrap_or(0);
         let failed = retries::with_keys::<DB>(connection, consumer, &self.keys(), Rank { id, level }).await?;
         let mut by_key: HashMap<_, Vec<_>> = HashMap::new();
         for failed in &failed {
             by_key.entry((&*failed.source, failed.key.as_deref())).or_default().push(failed);
         }
-        for &OrderedMessage { index, source, unit, key, rank } in &self.messages {
+        for &OrderedMessage { index, source, unit, key, rank, .. } in &self.messages {
             let Some(failed) = by_key.get_mut(&(source, key)) else { continue };
             failed.retain(|failed| failed.rank.id != rank.id);
             let (mut scheduled, mut ended) = (Vec::new(), Vec::new());
             failed.retain(|failed| {
                 let shares_order =
                     key.is_some() || unit.zip(failed.unit).is_none_or(|(own, other)| own == other);
-                let precedes = shares_order && failed.rank.precedes(rank) && runs(index);
+                let own = rank.recalling(self.recalls_overtaken && failed.is_scheduled);
+                let precedes = shares_order && failed.rank.precedes(own) && runs(index);
                 if precedes {
                     if failed.is_scheduled { &mut scheduled } else { &mut ended }.push(failed.rank.id);
                 }

@@ -224,8 +224,8 @@ async fn enter_units<DB: Store>(
         return Ok(true);
     }
     let step = "acquiring a lease";
-    if DB::lock_units(connection, request.consumer, units, RESERVATION / 2).timed::<DB>(step).await?
-        == UnitWait::TimedOut
+    if let UnitWait::TimedOut(_) =
+        DB::lock_units(connection, request.consumer, units, RESERVATION / 2).timed::<DB>(step).await?
     {
         return Ok(false);
     }

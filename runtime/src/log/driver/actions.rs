@@ -120,7 +120,15 @@ impl<DB: Store> Driver<DB> {
         let rows = job.parts.iter().map(|part| self.rows.get(part.lane, part.epoch).cloned()).collect();
         let completion_sender = self.completion_sender.clone();
         let id = job.id;
-        let running = jobs::run(Arc::clone(&self.group), self.runner(lane), job, rows, task, cancelled);
+        let running = jobs::run(
+            Arc::clone(&self.group),
+            self.runner(lane),
+            Arc::clone(&self.own_slot),
+            job,
+            rows,
+            task,
+            cancelled,
+        );
         tokio::spawn(running.map(move |result| drop(completion_sender.send(Completion::Job(id, result)))));
     }
 

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::rows::ProgressRows;
@@ -58,6 +58,7 @@ pub(super) struct Driver<DB: Store> {
     group: Arc<str>,
     handlers: Arc<Handlers<DB>>,
     context: Arc<WorkerContext<DB>>,
+    own_slot: Arc<Semaphore>,
     broker: Broker,
     inputs: mpsc::Receiver<Input>,
     pauses: Pauses,
@@ -107,6 +108,7 @@ impl<DB: Store> Driver<DB> {
             group,
             handlers,
             context: Arc::clone(context),
+            own_slot: Arc::new(Semaphore::new(1)),
             broker,
             inputs,
             pauses: context.pauses.clone(),

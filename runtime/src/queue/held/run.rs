@@ -48,7 +48,7 @@ impl<DB: Store> HeldFeed<DB> {
             _ => Slot::Held,
         };
         let job = HeldJob::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
-        let result = if slot == Slot::Reserved
+        let result = if !self.shares_slots
             && config.max_running > 1
             && messages.len() > 1
             && !consumer.takes_batches()

@@ -134,7 +134,7 @@ async fn a_batch_skips_parked_messages() {
     let (reason, error, attempts) = (Reason::Failed, "no".to_owned(), 3);
     let park = Task::Park { reason, error, attempts };
     assigned.run_task(&obeys(), &message_at("a", 0), park).await.unwrap();
-    super::overtake_retries(&database).await;
+    super::end_retries(&database).await;
     let done = assigned.run_batch(&obeys(), events(["a", "b"]), 2).await.unwrap();
     assert_eq!(done, [AlreadyParked, Applied]);
     assert_eq!(effects(&database).await, ["b"]);

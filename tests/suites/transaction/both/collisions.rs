@@ -134,7 +134,7 @@ async fn parked_messages_cause_no_collisions() {
     let assigned = Assigned::new(&database.pool, &obeys).await;
     let gave_up = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
     assert_eq!(assigned.run_task(&obeys, &event_at("a", "5", 0), gave_up).await.unwrap(), Parked);
-    super::overtake_retries(&database).await;
+    super::end_retries(&database).await;
     assert_eq!(assigned.run(&obeys, &event_at("a", "6", 1)).await.unwrap(), Applied);
 }
 

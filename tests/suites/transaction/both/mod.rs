@@ -38,7 +38,7 @@ use super::{
     new_database, payloads, processed_times, versions,
 };
 
-/// Lets later messages pass the scheduled retries, as a worker does when those keep failing.
-async fn overtake_retries(database: &crate::database::Database<Store>) {
-    execute(database, "UPDATE {dead_letters} SET overtaken = 1").await;
+/// Ends the scheduled retries, which a worker would run before any later message with their key.
+async fn end_retries(database: &crate::database::Database<Store>) {
+    execute(database, "UPDATE {dead_letters} SET replay_at = NULL").await;
 }

@@ -351,7 +351,7 @@ async fn an_applied_resend_closes_its_dead_letter() {
         assert_eq!(assigned.run_task(&credits, &resent(event, payload, offset), task).await.unwrap(), Parked);
     }
     assert_eq!(close_resent(&database, &credits, assigned.id).await, 0, "none is applied yet");
-    super::overtake_retries(&database).await;
+    super::end_retries(&database).await;
     // One comes with another payload, and one is not published again.
     for (event, payload, offset) in [("a", payload, 4), ("b", r#"{"amount": 6}"#, 5), ("d", payload, 6)] {
         assert_eq!(assigned.run(&credits, &resent(event, payload, offset)).await.unwrap(), Applied);
@@ -374,7 +374,7 @@ async fn a_dead_letter_of_a_long_applied_key_stays_open() {
     let payload = r#"{"amount": 5}"#;
     let task = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
     assigned.run_task(&credits, &resent("a", payload, 0), task).await.unwrap();
-    super::overtake_retries(&database).await;
+    super::end_retries(&database).await;
     assigned.run(&credits, &resent("a", payload, 1)).await.unwrap();
     execute(&database, "UPDATE {inbox} SET at = at - 3660").await;
     assert_eq!(close_resent(&database, &credits, assigned.id).await, 0);

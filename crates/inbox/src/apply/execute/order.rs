@@ -23,7 +23,7 @@ impl<DB: Store> Executor<'_, DB> {
     /// Returns whether it had to wait.
     pub(super) async fn lock_units(&mut self, inbox: &mut Inbox<DB>) -> Result<bool, Failure> {
         match self.context.units.lock::<DB>(inbox.transaction().connection(), self.context.consumer).await? {
-            UnitWait::TimedOut => Err(self.must_wait(0)),
+            UnitWait::TimedOut(number) => Err(self.must_wait(self.context.units.first_with_lock(number))),
             wait => Ok(wait == UnitWait::Waited),
         }
     }

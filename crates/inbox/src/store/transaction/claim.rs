@@ -73,6 +73,8 @@ pub struct UnitEntry<'a> {
     pub keys: Vec<&'a [u8]>,
     /// The units of the messages without a key.
     pub keyless: Vec<i32>,
+    /// The highest level of a retry that can precede the messages.
+    pub level: i32,
 }
 
 /// How a request for unit locks ended.
@@ -80,7 +82,8 @@ pub struct UnitEntry<'a> {
 pub enum UnitWait {
     None,
     Waited,
-    TimedOut,
+    /// It did not get the lock with this number.
+    TimedOut(u32),
 }
 
 /// One message in a `ClaimRequest`.

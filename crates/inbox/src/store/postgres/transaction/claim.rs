@@ -113,6 +113,7 @@ async fn claim_any(
         .bind(request.units.map(|units| units.source))
         .bind(request.units.map(|units| &units.keys))
         .bind(request.units.map(|units| &units.keyless))
+        .bind(request.units.map(|units| units.level))
         .fetch_one(&mut *connection)
         .await?;
     let claimed = Claimed::verify(connection, &row, request.by_day).await?;
@@ -160,7 +161,7 @@ fn statement(table: &str) -> String {
     format!(
         r#"
 WITH consumer AS (
-    SELECT id, handstamp.enter_units(id, $15, $16, $17, $18) AS has_entered
+    SELECT id, handstamp.enter_units(id, $15, $16, $17, $18, $19) AS has_entered
     FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
 ), tracked AS (
     SELECT part, partition, cluster, topic_id, next, passed, ahead,

@@ -135,6 +135,7 @@ fn conditions(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::
             parameters.add(units.source)?,
             parameters.add(&units.keys)?,
             parameters.add(&units.keyless)?,
+            parameters.add(units.level)?,
         ];
         conditions.push(format!("handstamp.enter_units(id, {})", arguments.join(", ")));
     }

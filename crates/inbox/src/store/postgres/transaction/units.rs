@@ -20,15 +20,15 @@ pub(in super::super) async fn lock(
     locks: UnitLocks,
     patience: Duration,
 ) -> sqlx::Result<UnitWait> {
-    let waited: Option<bool> = query_scalar("SELECT handstamp.lock_units($1, $2, $3)")
+    let missed: i32 = query_scalar("SELECT handstamp.lock_units($1, $2, $3)")
         .bind(lock_ids(consumer, locks))
         .bind(locks.is_exclusive)
         .bind(i32::try_from(patience.as_millis()).unwrap_or(i32::MAX))
         .fetch_one(connection)
         .await?;
-    Ok(match waited {
-        Some(false) => UnitWait::None,
-        Some(true) => UnitWait::Waited,
-        None => UnitWait::TimedOut,
+    Ok(match usize::try_from(missed) {
+        Err(_) => UnitWait::Waited,
+        Ok(0) => UnitWait::None,
+        Ok(position) => UnitWait::TimedOut(locks.numbers().nth(position - 1).unwrap_or(0)),
     })
 }
