@@ -4,9 +4,10 @@ use std::time::Instant;
 
 use sqlx::{Pool, Transaction};
 
+use crate::job::JobResult;
 use handstamp_core::message::{Arguments, Message, Provides};
-use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, JobDone, JobFailure, NeedsOf};
-use handstamp_inbox::failure::Failure;
+use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, JobFailure, NeedsOf};
+use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::precompiled;
 use handstamp_inbox::store::{Connections, Store};
@@ -51,9 +52,9 @@ pub async fn apply_with_state<H: Handler<Arguments: Arguments>>(
     state: &impl Provides<NeedsOf<H>>,
     message: &Message,
 ) -> Result<Disposition, Failure> {
-    let started = Instant::now();
+    let call = DirectCall { pool, consumer: H::CONSUMER, message, started: Instant::now() };
     let result = Consumer::of::<H>(state).apply(&Connections::of(pool), message).await;
-    precompiled!(Report<DatabaseOf<H>>).0(pool, H::CONSUMER, message, started, result)
+    call.ended(result)
 }
 
 /// As [`apply`], but inside your own transaction, so that the message and your other writes commit together.
@@ -75,7 +76,7 @@ pub async fn apply_with_state<H: Handler<Arguments: Arguments>>(
 ///
 /// The handler runs in a savepoint. Your transaction's lock timeout and durability apply, and settings that the handler
 /// changes stay until it ends. If the handler has `isolation`, your transaction must be at that level or have run no
-/// query yet. `pool` must be the transaction's pool, and is used only to diagnose a failure.
+/// query yet. `pool` must be the transaction's pool, and is used only to diagnose a failure and to report counts.
 ///
 /// # Errors
 /// As [`apply`]. Retry the whole transaction. Fails with `Configuration` if the handler has `effect = lease(…)`.
@@ -101,18 +102,45 @@ pub async fn apply_in_with_state<H: Handler<Arguments: Arguments>>(
     state: &impl Provides<NeedsOf<H>>,
     message: &Message,
 ) -> Result<(Transaction<'static, DatabaseOf<H>>, Disposition), Failure> {
-    let started = Instant::now();
-    let report = |result| precompiled!(Report<DatabaseOf<H>>).0(pool, H::CONSUMER, message, started, result);
+    let call = DirectCall { pool, consumer: H::CONSUMER, message, started: Instant::now() };
+
     match Consumer::of::<H>(state).apply_in(pool, transaction, message).await {
-        Ok((transaction, done)) => Ok((transaction, report(Ok(done))?)),
+        Ok((transaction, done)) => Ok((transaction, call.ended(Ok(done))?)),
         Err(failed) => {
             let failure = failed.failure.clone();
-            report(Err(failed)).and(Err(failure))
+            call.ended(Err(failed)).and(Err(failure))
         }
     }
 }
 
-type JobResult = Result<JobDone, JobFailure>;
+/// Reports a call, also if its caller stops waiting for it.
+struct DirectCall<'a, DB: Store> {
+    pool: &'a Pool<DB>,
+    consumer: &'static str,
+    message: &'a Message,
+    started: Instant,
+}
+
+impl<DB: Store> DirectCall<'_, DB> {
+    fn report(&self, result: JobResult) -> Result<Disposition, Failure> {
+        precompiled!(Report<DB>).0(self.pool, self.consumer, self.message, self.started, result)
+    }
+
+    fn ended(self, result: JobResult) -> Result<Disposition, Failure> {
+        std::mem::ManuallyDrop::new(self).report(result)
+    }
+}
+
+impl<DB: Store> Drop for DirectCall<'_, DB> {
+    fn drop(&mut self) {
+        if tokio::runtime::Handle::try_current().is_ok() {
+            let failure =
+                Failure::new(FailureKind::CommitUnknown, "the caller dropped the call, as after a timeout");
+            let _reported = self.report(Err(JobFailure::elsewhere(failure)));
+        }
+    }
+}
+
 type ReportCall<DB> =
     fn(&Pool<DB>, &'static str, &Message, Instant, JobResult) -> Result<Disposition, Failure>;
 

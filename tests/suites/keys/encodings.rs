@@ -184,7 +184,17 @@ async fn an_undeclared_format_is_parked_whole_and_names_the_option() {
             ("connect_bare_string", "json_string"),
             ("avro", "avro"),
         ] {
-            assert_eq!(consumer.apply(database.pool(), &message(name, sample(name))).await.unwrap(), Parked);
+            assert_eq!(
+                consumer
+                    .apply(
+                        &handstamp_inbox::store::Connections::of(database.pool()),
+                        &message(name, sample(name))
+                    )
+                    .await
+                    .unwrap()
+                    .dispositions[0],
+                Parked
+            );
             let (error, payload) = last_dead_letter(database.pool()).await;
             assert!(error.contains(&format!("`format = {format}`")), "{error}");
             assert_eq!(payload, sample(name));

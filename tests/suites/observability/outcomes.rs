@@ -321,3 +321,15 @@ async fn the_row_security_warning_names_enqueued_handlers_without_a_hook() {
     let lines = logged("row-security policies read app.region");
     assert!(matches!(&lines[..], [line] if line.contains(r#"consumers="outcomes""#)), "{lines:?}");
 }
+
+#[idempotent(consumer = "outcomes-hung", key = header("event_id"))]
+async fn hung(_: &mut PgConnection) -> Result<(), BoxError> {
+    std::future::pending().await
+}
+
+#[tokio::test]
+async fn a_call_that_its_caller_drops_counts_as_a_failure() {
+    let fixture = MetricsFixture::new().await;
+    tokio::time::timeout(PATIENCE, apply::<hung>(&fixture.pool, &event("1"))).await.unwrap_err();
+    until_total("handstamp_failures_total", &["outcomes-hung"], 1.0).await;
+}

@@ -2,7 +2,7 @@
 
 use crate::Millis;
 
-/// A sample need not count further. A count this high is assumed to be growing.
+/// A sample need not count further. A count this high is assumed to grow while rows arrive and it does not fall.
 pub const MAX_COUNTED: u64 = 10_000;
 /// The growth that matters while nothing is applied.
 const MIN_OBSTRUCTED: u64 = 5;
@@ -35,6 +35,8 @@ pub struct DueWork {
 pub struct BacklogSample {
     /// The stored, enqueued, blocked and retrying messages.
     pub waiting: u64,
+    /// The id of the table's newest row.
+    pub newest: Option<i64>,
     /// Those behind a failed message with their order key.
     pub obstructed: u64,
     /// The blocked ones whose key is free again.
@@ -94,8 +96,10 @@ impl BacklogHealth {
         }
         self.progress_at = self.progress_at.max(ran_at.unwrap_or_default());
         let allowed = if sample.is_leased { self.patience + self.call_timeout } else { self.patience };
-        let is_obstructed = self.obstructed.lasts(now, sample.obstructed, MIN_OBSTRUCTED, self.patience);
-        let is_outpaced = self.draining.lasts(now, sample.draining, MIN_DRAINING, self.patience);
+        let may_grow = sample.newest > previous.newest && sample.waiting >= previous.waiting;
+        let is_obstructed =
+            self.obstructed.lasts(now, sample.obstructed, may_grow, MIN_OBSTRUCTED, self.patience);
+        let is_outpaced = self.draining.lasts(now, sample.draining, may_grow, MIN_DRAINING, self.patience);
         if sample.due.is_some() && self.progress_at + allowed <= now {
             Some(BacklogFault::Stalled)
         } else if is_obstructed && applied_at.is_none_or(|at| at + self.patience <= now) {
@@ -116,9 +120,9 @@ struct Growth {
 }
 
 impl Growth {
-    fn lasts(&mut self, now: Millis, count: u64, minimum: u64, patience: Millis) -> bool {
+    fn lasts(&mut self, now: Millis, count: u64, may_grow: bool, minimum: u64, patience: Millis) -> bool {
         let is_capped = count >= MAX_COUNTED;
-        if count > self.peak || is_capped {
+        if count > self.peak || (is_capped && may_grow) {
             if self.peaks.is_none() {
                 // One burst is no trend.
                 self.base = count;
@@ -185,7 +189,12 @@ mod tests {
 
     #[test]
     fn a_key_must_drain_faster_than_it_fills() {
-        assert_eq!(changes(true, |now, it| it.draining = MAX_COUNTED.min(90 * now)), [(50, Some(Outpaced))]);
+        let filling = |now: u64, it: &mut BacklogSample| {
+            it.draining = MAX_COUNTED.min(90 * now);
+            it.newest = Some(now.cast_signed());
+        };
+        assert_eq!(changes(true, filling), [(50, Some(Outpaced))]);
+        assert_eq!(changes(true, |_, it| it.draining = MAX_COUNTED), [], "nothing arrives");
         assert_eq!(changes(true, |now, it| it.draining = 5_000 - 10 * now), []);
         assert_eq!(changes(true, |now, it| it.draining = 1 + now % 70), []);
     }

@@ -99,8 +99,10 @@ impl DirectReporter {
             &result,
         );
         let mut writer = lock(&self.writer);
+        // On SQLite, a write in the background fails an application's transaction that has only read so far.
+        let may_write = DB::WRITERS > 1 || &*self.jobs.source.name() != "apply" || self.jobs.is_suspect();
         // The task also ends with its runtime.
-        if writer.task.as_ref().is_none_or(JoinHandle::is_finished) {
+        if may_write && writer.task.as_ref().is_none_or(JoinHandle::is_finished) {
             writer.task = Some(tokio::spawn(Arc::clone(self).write_until_idle(pool.clone())));
         }
         result.map(|done| done.dispositions[0]).map_err(|failed| failed.failure)

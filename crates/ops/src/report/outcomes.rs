@@ -81,6 +81,8 @@ pub(super) struct Outcomes {
     call_error: String,
     /// The row of the message that failed last, if it has one.
     letter: Option<i64>,
+    /// When the last call failed, if the cause was outside the handler.
+    interrupted_at: Option<Millis>,
     acks: AckHealth,
     ack_error: String,
     /// When a call for a held message last ended.
@@ -95,6 +97,7 @@ impl Outcomes {
             calls: CallHealth::default(),
             call_error: String::new(),
             letter: None,
+            interrupted_at: None,
             acks: AckHealth::default(),
             ack_error: String::new(),
             held_ran_at: None,
@@ -141,9 +144,11 @@ impl Outcomes {
         }
         let message = failure.key().map_or_else(|| (job.position)(*at), str::to_owned);
         self.message_failed(&message, letter.map(|letter| letter.id), failure);
+        self.interrupted_at = failure.reason().is_none().then(now);
     }
 
     fn message_failed(&mut self, message: &str, letter: Option<i64>, error: &dyn Display) {
+        self.interrupted_at = None;
         if self.calls.failed(now(), BuildHasherDefault::<DefaultHasher>::new().hash_one(message)) {
             self.call_error = error.to_string();
             self.letter = letter;
@@ -188,6 +193,15 @@ impl JobReporter {
             lock(&self.outcomes).calls.succeeded();
         } else if let Some([earliest, latest]) = last_applied(pool, consumer).await? {
             lock(&self.outcomes).calls.applied_between(earliest, latest, now(), patience.into());
+        }
+        // The database has just answered, so a short outage must not outlast itself for lack of calls.
+        let mut outcomes = lock(&self.outcomes);
+        let short = Millis::from(patience / 2);
+        if outcomes
+            .interrupted_at
+            .is_some_and(|at| at + short <= now() && !outcomes.calls.is_failing(at, short))
+        {
+            outcomes.calls.succeeded();
         }
         Ok(())
     }

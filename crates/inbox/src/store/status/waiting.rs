@@ -2,12 +2,12 @@
 
 use sqlx::Pool;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::transaction::{HOUSEKEEPING, acquire};
 use handstamp_flow::health::{BacklogSample, DueWork, MAX_COUNTED};
 
 /// One consumer's waiting messages. Ages are in seconds, by the database's clock.
@@ -29,6 +29,7 @@ impl FromRow for WaitingMessages {
         Ok(Self {
             backlog: BacklogSample {
                 waiting: count("waiting")?,
+                newest: row.get("newest")?,
                 obstructed: count("obstructed")?,
                 draining: count("draining")?,
                 due: due.map(|(first, failures)| DueWork { first, failures }),
@@ -46,9 +47,16 @@ impl FromRow for WaitingMessages {
 /// # Errors
 /// `Environment`.
 pub async fn sample<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<WaitingMessages, Failure> {
+    let timed_out = |_| Failure::new(FailureKind::Environment, "sampling waiting messages timed out");
+    tokio::time::timeout(HOUSEKEEPING, read(pool, consumer)).await.map_err(timed_out)?
+}
+
+async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<WaitingMessages, Failure> {
     let step = "sampling waiting messages";
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
+    // A plain transaction works on a standby, and does not wait for SQLite's writer.
+    let failed = |error| Failure::environment(step, error);
+    let mut transaction = pool.begin().await.map_err(failed)?;
+    let connection = &mut *transaction;
     DB::prepare_search(connection).timed::<DB>(step).await?;
     let sample = sql("
         WITH scheduled AS (
@@ -63,6 +71,11 @@ pub async fn sample<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<
         ), placed AS (
             SELECT *, true AS is_head, true AS is_flowing FROM scheduled WHERE order_key IS NULL
             UNION ALL
+            SELECT *, id = (SELECT id FROM handstamp.dead_letters
+                            WHERE consumer = $1 AND order_key BETWEEN s.order_key AND s.order_key AND closed_at IS NULL
+                            ORDER BY order_key, id LIMIT 1), true
+            FROM scheduled s WHERE order_key > (SELECT order_key FROM ordered ORDER BY order_key DESC LIMIT 1)
+            UNION ALL
             SELECT *, id = first_value(id) OVER by_key,
                    first_value(replay_at IS NOT NULL AND (reason = 'blocked' OR reason = 'stored' AND attempts = 0))
                        OVER by_key
@@ -71,7 +84,7 @@ pub async fn sample<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<
             SELECT *, is_head AND (replay_at <= {now} OR replay_at > {now} AND taken > 0) AS is_due
             FROM placed WHERE replay_at IS NOT NULL OR reason = 'blocked'
         )
-        SELECT count(*) AS waiting,
+        SELECT count(*) AS waiting, (SELECT max(id) FROM handstamp.dead_letters) AS newest,
                count(*) FILTER (WHERE NOT is_head AND NOT is_flowing) AS obstructed,
                count(*) FILTER (WHERE reason = 'blocked' AND is_flowing) AS draining,
                count(*) FILTER (WHERE is_due AND replay_at > {now}) AS leased,
@@ -86,7 +99,7 @@ pub async fn sample<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<
     .fetch_one(connection)
     .timed::<DB>(step)
     .await?;
-    transaction.commit().await.map(|()| sample)
+    transaction.commit().await.map_err(failed).map(|()| sample)
 }
 
 /// Returns whether a row of `dead_letters` exists and is open.
