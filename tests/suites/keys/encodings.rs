@@ -186,10 +186,7 @@ async fn an_undeclared_format_is_parked_whole_and_names_the_option() {
         ] {
             assert_eq!(
                 consumer
-                    .apply(
-                        &handstamp_inbox::store::Connections::of(database.pool()),
-                        &message(name, sample(name))
-                    )
+                    .apply(&Connections::of(database.pool()), &message(name, sample(name)))
                     .await
                     .unwrap()
                     .dispositions[0],

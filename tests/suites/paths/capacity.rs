@@ -4,7 +4,7 @@ use anyhow::ensure;
 use handstamp_tests::eventually;
 
 use crate::fixture::{Broker, Fixture, SOON};
-use crate::handlers::{ONCE_BY_KEY, STORED, UNBATCHED_ONCE_BY_KEY, UNBATCHED_UNORDERED, UNORDERED};
+use crate::handlers::{ONCE_BY_KEY, SEQUENCE, STORED, UNBATCHED_ONCE_BY_KEY, UNBATCHED_UNORDERED, UNORDERED};
 use crate::own_process::tests;
 use crate::script::Behaviour::{self, Defer, Fail, FailSlowly, Hang, Succeed};
 use crate::worker::TestWorker;
@@ -16,6 +16,8 @@ tests! {
     blocked_events_share_transactions: batched();
     a_busy_key_unblocks_under_traffic: under_traffic();
     blocked_keys_drain_concurrently: concurrent_keys();
+    early_events_share_transactions: after_a_gap();
+    a_slow_stored_message_leaves_its_batch: slow_among_fast();
     rescued_messages_run_concurrently: concurrent_rescues();
     failing_jobs_leave_room_for_untried_ones: failing_tenant(Fail);
     slowly_failing_jobs_leave_room_for_untried_ones: failing_tenant(FailSlowly);
@@ -109,4 +111,27 @@ async fn deferred() {
     let _worker = fixture.start(UNORDERED).await;
     fixture.until_applied(&healthy).await;
     assert_eq!(fixture.applied().await.len(), healthy.len());
+}
+
+async fn after_a_gap() {
+    let mut fixture = Fixture::kafka().await;
+    let _worker = fixture.start(SEQUENCE).await;
+    let first = fixture.event(Some("a"), Some("a"), None);
+    fixture.send_keyed(&["a"; BACKLOG], Succeed).await;
+    fixture.until_held("reason = 'early'", BACKLOG).await;
+    fixture.send(&[first]).await;
+    fixture.assert_applied_in_order().await;
+    assert!(fixture.count(TRANSACTIONS).await < BACKLOG);
+}
+
+async fn slow_among_fast() {
+    let mut fixture = Fixture::new(Broker::None).await;
+    fixture.start(STORED).await.stop().await;
+    let mut fast = fixture.send_unrelated(BACKLOG, Succeed).await;
+    fixture.script.set(&fast.remove(BACKLOG / 2), Hang);
+    let _worker = fixture.start(STORED).await;
+    fixture.until_applied(&fast).await;
+    assert_eq!(fixture.held("attempts = 0").await, 1, "the others waited for its timeout");
+    fixture.script.set_all(Succeed);
+    fixture.assert_applied_once().await;
 }

@@ -6,7 +6,7 @@ use handstamp_ops::Intervals;
 use tokio::time::sleep;
 
 use crate::fixture::{Fixture, WATCH};
-use crate::handlers::{Consume, DEFAULT, LEASED, ONCE};
+use crate::handlers::{Consume, DEFAULT, LEASED, ONCE, ONCE_IN_SNAPSHOT};
 use crate::own_process::tests;
 use crate::script::Behaviour::{self, Fail, Hang, Reject, Succeed};
 use crate::worker::{Input, intervals};
@@ -19,6 +19,7 @@ tests! {
     a_keyless_retry_excludes_its_partition: excludes(Fixture::kafka(), ONCE, Fail, [None; 2]);
     a_retry_excludes_other_keys_of_its_partition: excludes(Fixture::kafka(), ONCE, Fail, TWO_KEYS);
     a_retry_excludes_its_unit_of_a_queue: excludes(Fixture::queue(), ONCE, Fail, SAME_KEY);
+    a_retry_excludes_a_snapshot: excludes(Fixture::kafka(), ONCE_IN_SNAPSHOT, Fail, TWO_KEYS);
     a_replay_excludes_its_partition: excludes(Fixture::kafka(), DEFAULT, Reject, TWO_KEYS);
     a_replay_excludes_its_unit_of_a_queue: excludes(Fixture::queue(), DEFAULT, Reject, SAME_KEY);
     a_leased_retry_excludes_its_partition: excludes(Fixture::kafka(), LEASED, Fail, TWO_KEYS);

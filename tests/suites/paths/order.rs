@@ -6,10 +6,10 @@ use handstamp_tests::eventually;
 use tokio::time::sleep;
 
 use crate::fixture::{Fixture, SOON, WATCH};
-use crate::handlers::{BY_KEY, Consume, ONCE, ONCE_BY_KEY, STORED};
+use crate::handlers::{BY_KEY, Consume, LEASED_ONCE, ONCE, ONCE_BY_KEY, STORED};
 use crate::own_process::tests;
 use crate::recorder::Metrics;
-use crate::script::Behaviour::{Fail, Reject, Succeed};
+use crate::script::Behaviour::{Fail, FailSlowly, Reject, Succeed};
 
 const ACCOUNTS: [&str; 3] = ["a", "b", "c"];
 
@@ -18,7 +18,9 @@ tests! {
     retries_keep_their_order_whichever_is_due_first: without_a_further_event();
     retries_precede_their_keys_next_event: with_a_further_event();
     retries_keep_their_place_after_a_switch_to_order_key: switch_to_order_key();
-    a_message_that_keeps_failing_is_overtaken_and_counted: overtaken();
+    a_message_that_keeps_failing_is_overtaken_and_counted: overtaken(ONCE);
+    a_leased_retry_precedes_the_live_event_that_overtakes_another: overtaken(LEASED_ONCE);
+    a_retry_passes_one_that_fails_slowly: behind_a_slow_failure();
     dropping_a_dead_letter_unblocks_its_key: drop_first(BY_KEY);
     dropping_a_stored_dead_letter_unblocks_its_key: drop_first(STORED);
 }
@@ -87,9 +89,9 @@ async fn switch_to_order_key() {
 }
 
 /// Of two retries, only the one that still fails is overtaken.
-async fn overtaken() {
+async fn overtaken(handler: Consume) {
     let mut fixture = Fixture::kafka().await;
-    let worker = fixture.start(ONCE).await;
+    let worker = fixture.start(handler).await;
     let failed = fixture.send_keyed(&["a", "a"], Fail).await;
     fixture.until_held("reason = 'failed'", 2).await;
     fixture.script.set(&failed[1], Succeed);
@@ -120,4 +122,14 @@ async fn drop_first(handler: Consume) {
     fixture.send_keyed(&["a"; 5], Succeed).await;
     fixture.assert_applied_in_order().await;
     worker.until_ready(true).await;
+}
+
+/// No live event arrives, and each failure postpones the partition's other retries.
+async fn behind_a_slow_failure() {
+    let mut fixture = Fixture::kafka().await;
+    let _worker = fixture.start(ONCE).await;
+    let failed = fixture.send_keyed(&["a", "a"], FailSlowly).await;
+    fixture.until_held("reason = 'failed'", 2).await;
+    fixture.script.set(&failed[1], Succeed);
+    fixture.until_applied(&failed[1..]).await;
 }

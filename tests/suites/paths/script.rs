@@ -82,7 +82,7 @@ impl Script {
                 Behaviour::Reject => return Err(reject("a bad event").into()),
                 Behaviour::Fail => return Err("503 Service Unavailable".into()),
                 Behaviour::FailSlowly => {
-                    sleep(Duration::from_millis(100)).await;
+                    sleep(Duration::from_millis(300)).await;
                     return Err("504 Gateway Timeout".into());
                 }
                 Behaviour::Defer => return Err(retry_after(Duration::from_mins(10), "not yet").into()),
