@@ -111,10 +111,7 @@ async fn a_queue_message_at_its_delivery_limit_is_saved_without_the_registry() {
     handler!(credit, key = json("/id"), format = avro(registry = REGISTRY));
     let (database, consumer) = (database().await, Consumer::of::<credit>(&()));
     SERVER.set_status(DOWN);
-    consumer
-        .apply(&handstamp_inbox::store::Connections::of(database.pool()), &message(sample("connect_bare")))
-        .await
-        .unwrap();
+    consumer.apply(&Connections::of(database.pool()), &message(sample("connect_bare"))).await.unwrap();
     let task = Task::Park { reason: Reason::Failed, error: "delivery limit".into(), attempts: 1 };
     let job = Job { task, origin: Origin::Queue("deposits".into()), ..Job::direct() };
     let (connections, never) = (Connections::of(database.pool()), Box::pin(std::future::pending()));
