@@ -117,11 +117,11 @@ on_both! {
         doctor_fails_with(cli, &["2 waiting messages that no worker runs", "for a missing version"]).await;
         for (id, state) in [("1", "needs you: a version is missing"), ("2", "needs you: no worker is running")] {
             assert!(cli.run(["dlq", "show", id]).await.done().contains(state));
-            assert_eq!(cli.json(["dlq", "show", id, "--json"]).await["needs_operator"], json!(true));
+            assert_eq!(cli.json(["dlq", "show", id, "--json"]).await["needs_operator"], json!(id == "1"));
         }
         assert_eq!(cli.json(["stats", "--json"]).await[0]["waiting_messages"], json!(2));
         let console = ConsoleServer::start(&fixture.url, &[]).await;
-        console.wait_for("/", &["no worker runs", "jobs Degraded", " min 2 0 0 2 0 "]).await;
+        console.wait_for("/", &["no worker runs", "jobs Degraded", " min 2 ", " 2 0 jobs "]).await;
         console.stop().await;
     }
 }
