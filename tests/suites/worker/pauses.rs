@@ -148,12 +148,19 @@ async fn dead_letters_that_will_be_retried_pause_nothing() {
     let _worker = start(
         fixture.worker().consume::<children>(fixture.topic.name()).consume_from::<children>(queue.source()),
     );
-    eventually(SOON, async || {
-        let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM handstamp.dead_letters");
-        ensure!(count.fetch_one(fixture.database.pool()).await? == 220);
-        Ok(())
-    })
-    .await;
+    let parked = || {
+        sqlx::query_scalar::<_, i64>("SELECT count(*) FROM handstamp.dead_letters")
+            .fetch_one(fixture.database.pool())
+    };
+    // Each record first retries the oldest, so the wait fails only on time without progress.
+    for count in (20..=220).step_by(20) {
+        eventually(SOON, async || {
+            ensure!(parked().await? >= count);
+            Ok(())
+        })
+        .await;
+    }
+    assert_eq!(parked().await.expect("a count"), 220);
     let mut connection = fixture.database.pool().acquire().await.expect("a connection");
     write_effect(&mut connection, "parent", 1).await.expect("the parent arrives");
     drop(connection);

@@ -35,7 +35,7 @@ impl LetterStates {
 
     pub(crate) fn needs_operator(&self, letter: &DeadLetter) -> bool {
         // Scripts replay or drop what this selects, so it leaves out a message that only lacks a worker.
-letter.needs_operator() || (letter.replay_at.is_none() && self.endless_wait(letter).is_some())
+        letter.needs_operator() || (letter.replay_at.is_none() && self.endless_wait(letter).is_some())
     }
 
     /// Returns a dead letter's state for display.

@@ -6,6 +6,7 @@ mod state;
 mod unit;
 
 pub use catch_up::{CatchUp, CatchUpStep, Rank, RetryResult};
+pub(crate) use pace::local_rest;
 pub use pace::{LeasePace, recall_rest, unit_rest};
 pub use state::{HeldColumns, HeldState};
 pub use unit::{Route, UnitAccess, UnitLocks};

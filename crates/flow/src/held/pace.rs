@@ -6,7 +6,7 @@ use crate::Millis;
 
 /// Failing retries rest for this many times their duration, which leaves other messages three quarters of the time.
 const REST: u64 = 3;
-/// A unit's lock is fair, and a live batch may take as long as this. A shorter failure therefore needs no rest.
+/// A unit's lock is fair, and a live batch may take as long as this. A shorter failure rests only its own process.
 const SLOW_FAILURE: Millis = Millis(250);
 /// How much of one key's work a lease reads ahead. Leasing then costs a few percent of the time.
 const READ_AHEAD: Millis = Millis(250);
@@ -17,6 +17,11 @@ const MAX_TIMED_DELAY: Millis = Millis(10_000);
 #[must_use]
 pub fn unit_rest(took: Millis) -> Option<Millis> {
     (took >= SLOW_FAILURE).then_some(Millis(took.0.saturating_mul(REST)))
+}
+
+/// Returns the rest after any such failure, which one process keeps without a write.
+pub(crate) fn local_rest(took: Millis) -> Millis {
+    Millis(took.min(SLOW_FAILURE).0 * REST)
 }
 
 /// Returns how long live messages pass overtaken retries untried, after one has failed again in `took`. The minimum keeps

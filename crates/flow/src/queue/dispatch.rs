@@ -15,6 +15,7 @@ impl QueueScheduler {
             self.backlog.schedule(ticket, self.now);
         }
         self.backlog.wake(self.now);
+        self.resting.retain(|_, until| *until > self.now);
         self.check_rescue();
         let slots = if self.policy.mode() == BatchMode::Turns { 1 } else { self.config.max_running };
         while self.probe.is_none()
@@ -33,7 +34,9 @@ impl QueueScheduler {
             ready.iter().find(is_free).filter(|_| self.policy.admit(self.now, RetryState::default()));
         // A group is a single slot.
         let yielded = untried.and_then(group).filter(|_| self.retry_slots.yields(self.now));
-        let mut retries = retries.iter().filter(|ticket| yielded.is_none() || group(ticket) != yielded);
+        let mut retries = retries.iter().filter(|ticket| {
+            group(ticket).is_none_or(|group| Some(group) != yielded && !self.resting.contains_key(&group))
+        });
         let retry = retries.find(is_free).filter(|ticket| {
             self.retry_slots.admit(self.now, untried.is_some())
                 && self.policy.admit(self.now, entries[ticket].retry)

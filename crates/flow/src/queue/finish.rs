@@ -1,10 +1,11 @@
 //! Applies a job's outcome to its messages.
 
 use super::scheduler::SourceState;
-use super::{QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
+use super::{Arrival, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
 use crate::handler::retry::RetryState;
 use crate::handler::throttle::Throttle;
 use crate::handler::verdict::{AtParkLimit, CommittedJob, FinishedJob, Verdict};
+use crate::held::local_rest;
 use crate::{JobId, JobReport, Millis, Outcome};
 
 impl QueueScheduler {
@@ -50,6 +51,11 @@ impl QueueScheduler {
             // After a database failure, the probe delays the batch.
             _ if messages > 1 => self.batch_failed(&job, outcome, report),
             verdict => {
+                if let Some(Arrival { group: Some(group), is_failing: true, .. }) =
+                    self.backlog.entries.get(&first).map(|entry| entry.arrival)
+                {
+                    self.resting.insert(group, self.now + local_rest(took.all));
+                }
                 self.message_failed(&job, retry, outcome, report);
                 self.follow(&job, verdict, took.all);
                 if self.source == SourceState::Open {

@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::backlog::Backlog;
 use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
@@ -6,7 +6,7 @@ use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
 use crate::handler::retry_slots::RetrySlots;
 use crate::handler::throttle::Throttle;
-use crate::{JobId, Millis};
+use crate::{JobId, Millis, OrderKey};
 
 /// The state of the connection to the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +86,8 @@ pub struct QueueScheduler {
     pub(super) run_alone: usize,
     pub(super) policy: HandlerPolicy<Ticket>,
     pub(super) retry_slots: RetrySlots,
+    /// Until when each group's retries leave its unit to live messages, after one has failed.
+    pub(super) resting: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.
     pub(super) aged_before: Ticket,
     /// The pace at which messages are rescued to make room, while none applies.
@@ -133,6 +135,7 @@ impl QueueScheduler {
             batcher: Batcher::new(config.batch),
             run_alone: 0,
             policy: HandlerPolicy::new(config.seed, config.unix_time),
+            resting: HashMap::new(),
             retry_slots: RetrySlots::new(config.max_running),
             aged_before: Ticket(0),
             rescue_throttle: Throttle::default(),
@@ -185,6 +188,7 @@ impl QueueScheduler {
             self.rescue_throttle.until(self.now),
             self.retry_slots.next_wakeup(self.now).filter(|_| !self.backlog.retries.is_empty()),
             self.cancel_at,
+            self.resting.values().min().copied(),
             match self.source {
                 SourceState::Open => self.hold_deadline(),
                 SourceState::Draining(at) | SourceState::Closed(at) => Some(at),

@@ -299,8 +299,8 @@ fn a_small_job_waits_while_statements_queue_for_a_cpu() {
 #[test]
 fn a_group_runs_one_job_at_a_time_and_passes_a_message_that_waits() {
     let mut scheduler = deferring();
-    let grouped = Arrival { group: Some(OrderKey(1)), ..Arrival::default() };
-    let jobs = started(scheduler.step(Millis(0), received(0..3, grouped)));
+
+    let jobs = started(scheduler.step(Millis(0), group_of_three(false)));
     assert_eq!(jobs.len(), 1);
     let report = JobReport { in_handler: true, ..JobReport::default() };
     let locked = QueueEvent::Finished { job: jobs[0].id, outcome: Outcome::Environment, report };
@@ -320,4 +320,23 @@ fn a_message_whose_call_was_cancelled_in_a_batch_reruns_alone() {
         jobs = started(scheduler.step(Millis(0), QueueEvent::Finished { job: jobs[0].id, outcome, report }));
         assert_eq!(jobs[0].tickets.len(), next);
     }
+}
+
+fn group_of_three(is_failing: bool) -> QueueEvent {
+    let arrival = Arrival { group: Some(OrderKey(1)), is_failing, ..Arrival::default() };
+    QueueEvent::Received((0..3).map(|n| (Ticket(n), arrival)).collect())
+}
+
+#[test]
+fn failing_retries_leave_their_unit_free_most_of_the_time() {
+    let mut scheduler = deferring();
+    let mut jobs = started(scheduler.step(Millis(0), group_of_three(true)));
+    for outcome in [Outcome::Rejected, Outcome::Done] {
+        jobs = started(scheduler.step(
+            Millis(10),
+            QueueEvent::Finished { job: jobs[0].id, outcome, report: JobReport::default() },
+        ));
+    }
+    assert_eq!((jobs.len(), scheduler.next_wakeup()), (0, Some(Millis(40))));
+    assert_eq!(started(scheduler.step(Millis(40), QueueEvent::Tick)).len(), 1);
 }
