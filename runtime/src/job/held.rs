@@ -45,7 +45,7 @@ impl HeldMessage {
 pub(crate) struct HeldJob<'a> {
     letters: Vec<&'a DeadLetter>,
     messages: Vec<&'a Message>,
-    job: Job,
+    pub(super) job: Job,
     span: Span,
     started: Instant,
 }

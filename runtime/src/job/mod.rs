@@ -5,6 +5,7 @@ mod held;
 mod isolation;
 pub(crate) mod report;
 mod resources;
+mod retry;
 mod runner;
 
 pub(crate) use held::{HeldJob, HeldMessage, ParkRequest};

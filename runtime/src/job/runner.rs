@@ -99,9 +99,12 @@ impl<DB: Store> JobRunner<DB> {
         };
         let job = async {
             match self.attempt(request, self.connections()).await {
-                // A scheduler splits a batch, and so runs the message alone.
-                Err(failed) if request.messages.len() == 1 && !failed.earlier_retries.is_empty() => {
-                    Box::pin(self.catch_up(request, failed.earlier_retries)).await
+                // A batch of held messages may contain those retries, so its scheduler splits it first.
+                Err(failed)
+                    if !failed.earlier_retries.is_empty()
+                        && (request.messages.len() == 1 || request.job.held().is_none()) =>
+                {
+                    Box::pin(self.catch_up(request, failed)).await
                 }
                 result => result,
             }

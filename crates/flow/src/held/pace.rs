@@ -24,13 +24,6 @@ pub(crate) fn local_rest(took: Millis) -> Millis {
     Millis(took.min(SLOW_FAILURE).0 * REST)
 }
 
-/// Returns how long live messages pass overtaken retries untried, after one has failed again in `took`. The minimum keeps
-/// a busy key from retrying a bad message before each of its events.
-#[must_use]
-pub fn recall_rest(took: Millis) -> Millis {
-    Millis(took.0.saturating_mul(REST).max(1_000))
-}
-
 /// The pace of one consumer's leases. A retry is any held message that has been tried before.
 #[derive(Debug)]
 pub struct LeasePace {

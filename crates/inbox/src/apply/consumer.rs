@@ -19,7 +19,9 @@ use crate::store::sequences::Early;
 use crate::store::{Access, Connections, Store};
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Arguments, Message, Provides, Span};
+use handstamp_flow::Millis;
 use handstamp_flow::Versions;
+use handstamp_flow::held::RecallBudget;
 use handstamp_flow::truncation::Hazard;
 
 /// A handler that is ready to run, with its types erased.
@@ -97,10 +99,9 @@ impl<DB: Store> Consumer<DB> {
         })
     }
 
-    /// Lets messages pass overtaken retries untried for at least this long.
-    pub fn pass_overtaken_for(&self, rest: std::time::Duration) {
-        let mut at = self.0.recall_at();
-        *at = (*at).max(std::time::Instant::now() + rest);
+    /// Updates the budget for overtaken retries, given the time on its clock.
+    pub fn update_recalls(&self, update: impl FnOnce(&mut RecallBudget, Millis)) {
+        self.0.with_recalls(update);
     }
 
     /// Returns how many held messages may share a transaction.

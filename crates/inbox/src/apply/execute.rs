@@ -100,7 +100,10 @@ async fn execute_once<DB: Store>(
         units: if matches!(phase, CallPhase::Made { .. }) {
             BatchUnits::default()
         } else {
-            BatchUnits::of(spec, job, messages).recalling_overtaken(handler.recalls_overtaken())
+            BatchUnits::of(spec, job, messages).recalling_overtaken(
+                matches!(job.task, super::Task::Apply)
+                    && handler.with_recalls(|budget, now| budget.allows(now)),
+            )
         },
     };
     let mut batch: Vec<_> =

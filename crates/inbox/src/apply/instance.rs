@@ -14,6 +14,8 @@ use crate::store::days::{BY_DAY, KnownDays};
 use crate::store::footprint::FootprintRecorder;
 use handstamp_core::message::Span;
 use handstamp_flow::DuplicateForecast;
+use handstamp_flow::Millis;
+use handstamp_flow::held::RecallBudget;
 
 /// A handler, and what its earlier jobs have learned.
 pub(super) struct HandlerInstance<DB: Store> {
@@ -24,8 +26,8 @@ pub(super) struct HandlerInstance<DB: Store> {
     /// A cache of the daily tables known to exist, for `inbox = by_day`.
     pub(super) days: KnownDays,
     forecast: Mutex<DuplicateForecast>,
-    /// Until when messages pass overtaken retries untried.
-    recall_at: Mutex<Instant>,
+    recalls: Mutex<RecallBudget>,
+    clock_origin: Instant,
     pub(super) ingest: Arc<IngestGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
@@ -46,7 +48,8 @@ impl<DB: Store> HandlerInstance<DB> {
             key_definition: key_definition(&spec.key, spec.format, &spec.options),
             days: KnownDays::default(),
             forecast: Mutex::default(),
-            recall_at: Mutex::new(Instant::now()),
+            recalls: Mutex::default(),
+            clock_origin: Instant::now(),
             ingest: Arc::new(IngestGate::new()),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
@@ -56,12 +59,11 @@ impl<DB: Store> HandlerInstance<DB> {
         }
     }
 
-    pub(super) fn recall_at(&self) -> MutexGuard<'_, Instant> {
-        self.recall_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn recalls_overtaken(&self) -> bool {
-        *self.recall_at() <= Instant::now()
+    pub(super) fn with_recalls<T>(&self, act: impl FnOnce(&mut RecallBudget, Millis) -> T) -> T {
+        act(
+            &mut self.recalls.lock().unwrap_or_else(PoisonError::into_inner),
+            self.clock_origin.elapsed().into(),
+        )
     }
 
     pub(super) fn forecast(&self) -> MutexGuard<'_, DuplicateForecast> {

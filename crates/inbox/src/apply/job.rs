@@ -74,6 +74,8 @@ pub enum Task {
     Apply,
     /// Run the handler ahead of its key's retries, and roll back. An external call cannot be undone, so it commits.
     Rehearse,
+    /// Run the handler ahead of the retries that were overtaken before.
+    Pass,
     /// Park a message that its source could not unwrap, for this reason, without reading it.
     ParkMalformed(String),
     /// Park the message without calling the handler.

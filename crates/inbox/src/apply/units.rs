@@ -54,7 +54,9 @@ impl<'a> BatchUnits<'a> {
     pub(super) fn of(spec: &HandlerSpec, job: &'a Job, messages: &[&'a Message]) -> Self {
         let mut units = Self::default();
         let order = spec.options.order;
-        if order == Order::None || job.only_stores(spec) || !matches!(job.task, Task::Apply | Task::Rehearse)
+        if order == Order::None
+            || job.only_stores(spec)
+            || !matches!(job.task, Task::Apply | Task::Rehearse | Task::Pass)
         {
             return units;
         }

@@ -51,12 +51,8 @@ pub(crate) async fn with_keys<DB: Store>(
     .fetch_all(connection).timed::<DB>("looking for earlier retries").await
 }
 
-/// Returns those of `ids` that are still scheduled and precede `later`, oldest first.
-pub async fn load<DB: Store>(
-    connections: &Connections<DB>,
-    ids: &[i64],
-    later: Rank,
-) -> Result<Vec<DeadLetter>, Failure> {
+/// Returns those of `ids` that are still scheduled, oldest first.
+pub async fn load<DB: Store>(connections: &Connections<DB>, ids: &[i64]) -> Result<Vec<DeadLetter>, Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
     let mut letters: Vec<DeadLetter> = sql(concat!(letters!(), "WHERE d.id {in $1} ORDER BY d.id"))
@@ -65,7 +61,7 @@ pub async fn load<DB: Store>(
         .fetch_all(transaction.connection())
         .timed::<DB>("reading earlier retries")
         .await?;
-    letters.retain(|letter| letter.replay_at.is_some() && letter.rank.precedes(later));
+    letters.retain(|letter| letter.replay_at.is_some());
     transaction.commit().await.map(|()| letters)
 }
 

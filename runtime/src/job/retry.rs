@@ -1,0 +1,138 @@
+//! Runs scheduled retries ahead of their schedule, inside the job of a later message.
+
+use super::{CrashStore, HeldJob, HeldMessage, JobRequest, JobResult, JobRunner, ParkRequest};
+use crate::context::until_abandoned;
+use handstamp_core::source::async_trait;
+use handstamp_flow::held::{RecallBudget, RetryResult};
+use handstamp_flow::{Coordination, MAX_CRASHES};
+use handstamp_inbox::apply::{JobFailure, Task, Tenure};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
+use handstamp_inbox::store::{Store, queues, retries};
+
+impl<DB: Store> JobRunner<DB> {
+    /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. Also returns whether
+    /// it was a single retry that had been overtaken before. An error ends the job.
+    pub(super) async fn retry(
+        &self,
+        request: JobRequest<'_>,
+        ids: &[i64],
+        task: Task,
+    ) -> Result<(RetryResult, bool), JobFailure> {
+        let rank = request.job.rank(0);
+        let letters = statement(request, retries::load(self.connections(), ids)).await?;
+        let loaded: Vec<_> =
+            letters.into_iter().map(|letter| HeldMessage::new(&self.consumer, letter)).collect();
+        let messages: Vec<_> = loaded.iter().collect();
+        let Some(&first) = messages.first() else { return Ok((RetryResult::Finished(ids.len()), false)) };
+        let was_overtaken = ids.len() == 1 && !first.letter.rank.precedes(rank);
+        // If the job is suspected of crashing the process, the retry may be the real cause.
+        let mut suspect = None;
+        if request.crashes.is_some() {
+            let crashes = statement(request, queues::crashes(self.connections(), self.id, ids)).await?[0];
+            let marker = suspect.insert(RetryCrashes { runner: self, ids, crashes });
+            if crashes >= MAX_CRASHES
+                && let Task::Park { reason, error, attempts } = Task::park_crashed(crashes)
+            {
+                let park = ParkRequest { reason, error: &error, attempts, retry_after: None };
+                statement(request, self.park(first, park)).await?;
+                return statement(request, marker.set(0)).await.map(|()| (RetryResult::Finished(1), false));
+            }
+        }
+        let mut job = HeldJob::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
+        job.job.task = task;
+        let crashes = suspect.as_ref().map(|suspect| suspect as &dyn CrashStore);
+        let result = self.attempt(job.request(crashes, request.cancel), self.connections()).await;
+        self.held_job_ended(&job, &result);
+        if was_overtaken {
+            self.consumer.update_recalls(|budget, now| match &result {
+                Ok(_) => *budget = RecallBudget::default(),
+                Err(failed) => {
+                    budget.failed(now, job.elapsed().into(), failed.failure.retry_after().map(Into::into))
+                }
+            });
+        }
+        match self.record_retry(request, ids, &messages, &job, result).await {
+            // An earlier call that is still open must not stop the unit again.
+            Err(failed)
+                if was_overtaken
+                    && failed.failure.kind() == FailureKind::Cancelled
+                    && !failed.sharing.is_behind_stored =>
+            {
+                Ok((RetryResult::Failed, true))
+            }
+            result => Ok((result?, was_overtaken)),
+        }
+    }
+
+    async fn record_retry(
+        &self,
+        request: JobRequest<'_>,
+        ids: &[i64],
+        messages: &[&HeldMessage],
+        job: &HeldJob<'_>,
+        result: JobResult,
+    ) -> Result<RetryResult, JobFailure> {
+        let failed = match result {
+            Ok(done) => {
+                let left = messages.get(done.dispositions.len()).map_or(i64::MAX, |next| next.letter.id);
+                return Ok(RetryResult::Finished(ids.partition_point(|id| *id < left)));
+            }
+            Err(failed) => failed,
+        };
+        let retry_after = self.rest_unit(job, &failed, request.job.rank(0).id, request.cancel).await;
+        match (failed.failure.kind(), failed.failure.reason()) {
+            (FailureKind::TransactionEnded, _) => {
+                statement(request, self.park_in_doubt(messages, &failed.failure)).await?;
+                Ok(RetryResult::Finished(ids.len()))
+            }
+            (FailureKind::Superseded, _) => Ok(RetryResult::Finished(0)),
+            _ if ids.len() > 1 => Ok(RetryResult::Failed),
+            (_, Some(Reason::Early)) => Ok(RetryResult::Finished(1)),
+            (_, Some(reason)) => {
+                let park = ParkRequest { reason, error: &report(&failed.failure), attempts: 0, retry_after };
+                let will_retry = statement(request, self.park(messages[0], park)).await?;
+                Ok(if will_retry { RetryResult::Failed } else { RetryResult::Finished(1) })
+            }
+            // A retry that keeps hitting a lock, or lacks its schema, must not stop its unit.
+            (FailureKind::Environment, _) if failed.in_handler => Ok(RetryResult::Failed),
+            _ if failed.failure.is_registry_outage() => Ok(RetryResult::Failed),
+            _ if failed.sharing.is_behind_stored => Err(failed),
+            _ => Err(JobFailure::elsewhere(failed.failure)),
+        }
+    }
+}
+
+pub(super) async fn statement<T>(
+    request: JobRequest<'_>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, JobFailure> {
+    until_abandoned(request.cancel, work).await.map_err(JobFailure::elsewhere)
+}
+
+/// Counts a retry's crashes apart from its row, whose count belongs to the worker that leases it.
+struct RetryCrashes<'a, DB: Store> {
+    runner: &'a JobRunner<DB>,
+    ids: &'a [i64],
+    crashes: u32,
+}
+
+impl<DB: Store> RetryCrashes<'_, DB> {
+    async fn set(&self, crashes: u32) -> Result<(), Failure> {
+        queues::set_crashes(self.runner.connections(), self.runner.id, self.ids, crashes).await
+    }
+}
+
+#[async_trait]
+impl<DB: Store> CrashStore for RetryCrashes<'_, DB> {
+    async fn mark(&self) -> Result<(), Failure> {
+        self.set(self.crashes + 1).await
+    }
+
+    async fn unmark(&self, _: &JobResult) -> Result<(), Failure> {
+        self.set(0).await
+    }
+
+    fn is_isolated(&self) -> bool {
+        false
+    }
+}
