@@ -5,7 +5,8 @@ COMMENT ON COLUMN handstamp.dead_letters.overtaken IS '0 until a later message p
 
 -- The failed messages that do not block their message key.
 CREATE INDEX dead_letters_failed ON handstamp.dead_letters (consumer, sha256(coalesce(message_key, '')), overtaken)
-    WHERE reason = 'failed' AND order_key IS NULL AND closed_at IS NULL;
+    WHERE reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+           AND (overtaken = 0 OR replay_at IS NOT NULL);
 -- The scheduled messages that have been tried before.
 CREATE INDEX dead_letters_due ON handstamp.dead_letters (consumer, replay_at, id)
     WHERE replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0);
@@ -26,6 +27,7 @@ BEGIN
     SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
     FROM handstamp.dead_letters d
     WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL AND d.overtaken <= level
+      AND (d.overtaken = 0 OR d.replay_at IS NOT NULL)
       AND (d.id <= last) IS TRUE AND sha256(coalesce(d.message_key, '')) = ANY (ARRAY(SELECT sha256(k) FROM unnest(keys) AS k));
 END $$;
 
@@ -50,17 +52,18 @@ BEGIN
         FOREACH one_key IN ARRAY keys LOOP
             PERFORM FROM handstamp.dead_letters
             WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+           AND (overtaken = 0 OR replay_at IS NOT NULL)
               AND sha256(coalesce(message_key, '')) = sha256(one_key) AND overtaken <= level LIMIT 1;
             EXIT WHEN FOUND;
         END LOOP;
     ELSE
         PERFORM FROM handstamp.dead_letters
-        WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL LIMIT 1;
+        WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+           AND (overtaken = 0 OR replay_at IS NOT NULL) LIMIT 1;
     END IF;
     IF NOT FOUND THEN RETURN true; END IF;
     RETURN NOT EXISTS (SELECT FROM handstamp.failed_with_keys(owner, keys, level, 9223372036854775807)
-                       WHERE source = origin AND (overtaken = 0 OR is_scheduled)
-                         AND (message_key IS NOT NULL OR unit IS NULL OR unit = ANY (units)));
+                       WHERE source = origin AND (message_key IS NOT NULL OR unit IS NULL OR unit = ANY (units)));
 END $$;
 
 -- Takes unit locks, waiting up to this many milliseconds. Returns the position of the lock that it did not get,

@@ -7,7 +7,8 @@ ALTER TABLE handstamp_dead_letters ADD COLUMN overtaken INTEGER NOT NULL DEFAULT
 
 -- The failed messages that do not block their message key.
 CREATE INDEX handstamp_dead_letters_failed ON handstamp_dead_letters (consumer, coalesce(message_key, x''), overtaken)
-    WHERE reason = 'failed' AND order_key IS NULL AND closed_at IS NULL;
+    WHERE reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+           AND (overtaken = 0 OR replay_at IS NOT NULL);
 -- The scheduled messages that have been tried before.
 CREATE INDEX handstamp_dead_letters_due ON handstamp_dead_letters (consumer, replay_at, id)
     WHERE replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0);

@@ -43,7 +43,8 @@ pub(crate) async fn with_keys<DB: Store>(
     .sqlite(
         "SELECT id, coalesce(topic, source), coalesce(partition, unit), message_key, overtaken, replay_at IS NOT NULL
          FROM handstamp.dead_letters INDEXED BY handstamp.dead_letters_failed
-         WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL AND overtaken <= $3 AND id <= $4
+         WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+           AND (overtaken = 0 OR replay_at IS NOT NULL) AND overtaken <= $3 AND id <= $4
            AND coalesce(message_key, x'') IN (SELECT unhex(value) FROM json_each($2))
          ORDER BY id",
     )
