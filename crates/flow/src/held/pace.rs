@@ -39,8 +39,6 @@ pub struct LeasePace {
     next_search: Millis,
     /// When the messages that this process deferred are due.
     deferred: BTreeSet<(Millis, i64)>,
-    /// How many more messages are leased one by one.
-    caution: usize,
     /// How many messages one slot runs in [`READ_AHEAD`].
     read_ahead: usize,
 }
@@ -59,7 +57,6 @@ impl LeasePace {
             next_search: Millis(0),
             deferred: BTreeSet::new(),
             read_ahead: 0,
-            caution: 0,
         }
     }
 
@@ -102,20 +99,11 @@ impl LeasePace {
         self.next_search = Millis(0);
     }
 
-    /// Records that a worker died with a lease. Any message that it read ahead may have crashed it, and only a message
-    /// with a lease of its own is counted as a suspect.
-    pub fn found_abandoned(&mut self, batch: usize) {
-        self.caution = batch;
-    }
-
     /// Returns how many successors to read behind each leased message, and how many in all.
     #[must_use]
     pub fn successors(&self) -> (usize, usize) {
         let wanted = self.read_ahead.saturating_mul(self.slots).min(self.max_messages);
-        (
-            if self.caution > 0 { 0 } else { self.read_ahead },
-            wanted.saturating_sub(self.leased_retries + self.leased_untried),
-        )
+        (self.read_ahead, wanted.saturating_sub(self.leased_retries + self.leased_untried))
     }
 
     pub fn leased(&mut self, is_retry: bool) {
@@ -134,7 +122,7 @@ impl LeasePace {
     pub fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
         let fitting = messages as u64 * READ_AHEAD.0 / took.0.max(1);
         self.read_ahead = usize::try_from(fitting).unwrap_or(usize::MAX).min(self.max_messages);
-        self.caution = self.caution.saturating_sub(messages);
+
         if retries > 0 {
             self.window = (self.window + retries).min(self.max_messages / 2);
             self.is_failing = false;

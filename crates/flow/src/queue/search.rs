@@ -4,7 +4,7 @@
 //! message would be quadratic. One cursor therefore passes each row once. The successor of a finished message is looked
 //! up by its key. A second, slower cursor cycles behind the first for rows that became due later.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use crate::Millis;
 
@@ -14,6 +14,9 @@ const PAGE: usize = 500;
 const ROUND: usize = 16;
 /// The pause after a page of new rows of which none can run, while there is no other work.
 const BLOCKED_DELAY: Millis = Millis(25);
+
+/// The most rows that a worker reads behind a leased one: a scheduler's buffer.
+const MAX_READ_AHEAD: usize = 1_000;
 
 /// A request to examine the first `limit` due rows with ids in `after + 1..=until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +46,8 @@ pub struct HeldSearch {
     round: VecDeque<i64>,
     /// Where the rotation continues. Without it, old rows that fail slowly could take every turn.
     rotation: i64,
+    /// The keys that a worker died with, and how many more of their rows are leased one by one.
+    suspects: HashMap<Vec<u8>, usize>,
 }
 
 impl HeldSearch {
@@ -93,6 +98,14 @@ impl HeldSearch {
         if self.candidates.is_empty() {
             (self.front.due, self.rear.due) = (Millis(0), Millis(0));
         }
+    }
+
+    /// Returns whether to read the successors of a row that was just leased. If a worker died with a row of its key, any
+    /// successor may have crashed it, and only a row with a lease of its own is counted as a suspect.
+    pub fn may_read_ahead(&mut self, key: &[u8], was_abandoned: bool) -> bool {
+        let left = self.suspects.remove(key).unwrap_or(0).max(if was_abandoned { MAX_READ_AHEAD } else { 0 });
+        self.suspects.extend((left > 1).then(|| (key.to_vec(), left - 1)));
+        left == 0
     }
 
     /// Scans for new rows at once.
@@ -216,6 +229,14 @@ mod tests {
             search.take(1)
         });
         assert_eq!(turns.collect::<BTreeSet<_>>().len(), 200);
+    }
+
+    #[test]
+    fn only_its_own_rows_clear_a_key_that_a_worker_died_with() {
+        let mut search = HeldSearch::default();
+        assert!(!search.may_read_ahead(b"a", true));
+        assert!((0..5_000).all(|_| search.may_read_ahead(b"b", false)));
+        assert_eq!((1..5_000).find(|_| search.may_read_ahead(b"a", false)), Some(MAX_READ_AHEAD));
     }
 
     #[test]

@@ -1,20 +1,25 @@
 //! A worker's right to run a held message.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::context::lock;
 use crate::job::HeldMessage;
 use handstamp_flow::held::LeasePace;
 
+/// How many messages that wait for a lock or a schema may stay in the scheduler, which reports them: a tenth of its buffer.
+pub(super) const MAX_WAITING: usize = 100;
+
 /// A feed's pace, and the signal that it has changed.
 pub(super) struct SharedPace {
     pub(super) pace: Mutex<LeasePace>,
     pub(super) changed: Notify,
+    /// See [`MAX_WAITING`].
+    pub(super) waiting: Arc<Semaphore>,
 }
 
 /// A leased row, or a successor that was read with it and inherits its lease.
@@ -27,8 +32,8 @@ pub(crate) struct Lease {
     /// Its place among the rows that were read together, and how many of those may still run.
     position: usize,
     runnable: Arc<AtomicUsize>,
-    /// Whether it takes a place among the leased retries.
-    is_retry: AtomicBool,
+    /// Set once it waits in the scheduler, and so no longer counts as a leased retry.
+    waiting: OnceLock<OwnedSemaphorePermit>,
     shared: Arc<SharedPace>,
 }
 
@@ -45,8 +50,8 @@ impl Lease {
             held.row.successor = successor.replace(held.letter.id);
             lock(&shared.pace).leased(held.letter.was_tried());
         }
-        let lease = |(position, held): (usize, HeldMessage)| Self {
-            is_retry: held.letter.was_tried().into(),
+        let lease = |(position, held)| Self {
+            waiting: OnceLock::new(),
             held,
             retry_after: Mutex::default(),
             until: Mutex::new(until),
@@ -76,13 +81,17 @@ impl Lease {
     }
 
     /// Gives its place to another retry, because it stays with the scheduler for an unknown time.
-    pub(super) fn step_aside(&self) {
-        if self.is_retry.swap(false, Ordering::Relaxed) {
+    /// Returns `false` if too many do.
+    pub(super) fn step_aside(&self) -> bool {
+        if let Ok(permit) = Arc::clone(&self.shared.waiting).try_acquire_owned()
+            && self.waiting.set(permit).is_ok()
+        {
             let mut pace = lock(&self.shared.pace);
-            pace.released(true);
+            pace.released(self.held.letter.was_tried());
             pace.leased(false);
             self.shared.changed.notify_one();
         }
+        self.waiting.get().is_some()
     }
 
     /// Returns whether the next row of its key is still to be leased.
@@ -93,7 +102,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.pace).released(*self.is_retry.get_mut());
+        lock(&self.shared.pace).released(self.held.letter.was_tried() && self.waiting.get().is_none());
         self.shared.changed.notify_one();
     }
 }

@@ -11,11 +11,11 @@ use std::hash::RandomState;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use self::lease::{Lease, SharedPace};
+use self::lease::{Lease, MAX_WAITING, SharedPace};
 use super::feed::{Binding, Feed, Item, Items, JobEnd};
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use crate::job::CrashStore;
@@ -81,7 +81,11 @@ impl<DB: Store> HeldFeed<DB> {
             shares_slots,
             lease: if shares_slots { SHORT_LEASE } else { LEASE },
             search: HeldSearch::new(poll.into()).into(),
-            shared: Arc::new(SharedPace { pace: pace.into(), changed: Notify::new() }),
+            shared: Arc::new(SharedPace {
+                pace: pace.into(),
+                changed: Notify::new(),
+                waiting: Arc::new(Semaphore::new(MAX_WAITING)),
+            }),
             clock_origin: Instant::now(),
             finished: Mutex::default(),
             hasher: RandomState::new(),

@@ -88,9 +88,6 @@ impl<DB: Store> HeldFeed<DB> {
         if retries > 0 {
             self.pace().searched(now, chains.iter().any(|chain| chain[0].was_tried()));
         }
-        if chains.iter().any(|chain| chain[0].crashes > 0) {
-            self.pace().found_abandoned(consumer.held_batch());
-        }
         Ok(chains)
     }
 

@@ -84,8 +84,6 @@ impl<DB: Store> HeldFeed<DB> {
                 *lock(&leases[0].retry_after) = delay;
                 if matches!(end.outcome, Outcome::Failed | Outcome::Rejected) {
                     self.failed(leases[0], &mut end);
-                } else {
-                    leases[0].step_aside();
                 }
             }
         }
@@ -113,6 +111,14 @@ impl<DB: Store> HeldFeed<DB> {
             }
             // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
             _ if is_alone && failed.is_behind_peer() => {
+                until_abandoned(cancel, self.release(leases, self.lease)).await
+            }
+            // Only a failed attempt is deferred, so other waits could fill the buffer.
+            _ if is_alone
+                && failed.failure.reason().is_none()
+                && failed.failure.is_retryable()
+                && !leases[0].step_aside() =>
+            {
                 until_abandoned(cancel, self.release(leases, self.lease)).await
             }
             // It now waits for earlier versions.

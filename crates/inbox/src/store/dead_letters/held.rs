@@ -61,7 +61,7 @@ pub async fn lease<DB: Store>(
             return Ok(Vec::new());
         }
         let heads = DB::lease_held(connection, &ids, seconds(duration)).await?;
-        super::successors::read::<DB>(connection, heads, request).await
+        super::successors::read::<DB>(connection, search, heads, request).await
     };
     let leased = leased.timed::<DB>("leasing held messages").await?;
     transaction.commit().await?;

@@ -6,6 +6,7 @@ use super::held::LeaseRequest;
 use super::{DeadLetter, HeldState, Reason, letters};
 use crate::store::Store;
 use crate::store::sql::{Statement, sql};
+use handstamp_flow::queue::HeldSearch;
 
 /// The most payload that one statement reads ahead: a quarter of what a scheduler buffers.
 const MAX_BYTES: i64 = 8 << 20;
@@ -57,6 +58,7 @@ impl Chain {
 /// Returns each head with the successors that can run right after it.
 pub(super) async fn read<DB: Store>(
     connection: &mut DB::Connection,
+    search: &mut HeldSearch,
     heads: Vec<DeadLetter>,
     request: LeaseRequest<'_>,
 ) -> sqlx::Result<Vec<Vec<DeadLetter>>> {
@@ -64,6 +66,9 @@ pub(super) async fn read<DB: Store>(
     // A message that has failed will probably fail again.
     for (index, head) in heads.iter().enumerate().filter(|(_, head)| !head.was_tried()) {
         let chain = Chain::of(head).filter(|_| head.order_key.is_some() || request.follows_versions);
+        let chain = chain.filter(|(Chain::OrderKey(key) | Chain::Entity(key))| {
+            search.may_read_ahead(key, head.crashes > 0)
+        });
         chains.extend(chain.map(|chain| (chain, index)));
     }
     let each = request.successors.0.min(request.successors.1 / chains.len().max(1));
