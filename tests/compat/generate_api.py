@@ -119,6 +119,7 @@ REWRITES = [
     (r" for \(A\)", " for (A,)"),
     # A function cannot elide these lifetimes, as an impl can.
     (r"impl (core::convert::From)<&str>", r"impl<'a> \1<&'a str>"),
+    (r"::from\(&str\)", "::from(&'a str)"),
     (r"SeaOrmConnection<'_", "SeaOrmConnection<'static"),
     # Members do not inherit a where clause. src/attribute.rs checks SQLite.
     (

@@ -1413,7 +1413,7 @@ fn line_1300(v: handstamp::QueueHealth) { if let handstamp::QueueHealth { warnin
 #[cfg(feature = "nats")] fn line_1407(a0: handstamp::NatsEndpoint, a1: impl core::convert::Into<std::string::String>) -> handstamp::NatsEndpoint { <handstamp::NatsEndpoint>::nkey(a0, a1) }
 #[cfg(feature = "nats")] fn line_1408(a0: handstamp::NatsEndpoint) -> handstamp::NatsEndpoint { <handstamp::NatsEndpoint>::tls_first(a0) }
 #[cfg(feature = "nats")] fn line_1409<'a>(v: handstamp::NatsEndpoint) -> impl core::convert::From<&'a str> { v }
-#[cfg(feature = "nats")] fn line_1410<'a>(a0: &str) -> handstamp::NatsEndpoint { <handstamp::NatsEndpoint as core::convert::From<&'a str>>::from(a0) }
+#[cfg(feature = "nats")] fn line_1410<'a>(a0: &'a str) -> handstamp::NatsEndpoint { <handstamp::NatsEndpoint as core::convert::From<&'a str>>::from(a0) }
 #[cfg(feature = "nats")] fn line_1411(v: handstamp::NatsEndpoint) -> impl core::convert::From<std::string::String> { v }
 #[cfg(feature = "nats")] fn line_1412(a0: std::string::String) -> handstamp::NatsEndpoint { <handstamp::NatsEndpoint as core::convert::From<std::string::String>>::from(a0) }
 #[cfg(feature = "nats")] fn line_1413(v: handstamp::NatsEndpoint) -> impl core::fmt::Debug { v }
