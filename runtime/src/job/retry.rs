@@ -47,7 +47,7 @@ impl<DB: Store> JobRunner<DB> {
             self.consumer.update_recalls(|budget, now| match &result {
                 Ok(_) => *budget = RecallBudget::default(),
                 Err(failed) => {
-                    budget.failed(now, job.elapsed().into(), failed.failure.retry_after().map(Into::into))
+                    budget.failed(now, job.elapsed().into(), failed.failure.retry_after().map(Into::into));
                 }
             });
         }

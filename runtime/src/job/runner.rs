@@ -72,12 +72,12 @@ impl<DB: Store> JobRunner<DB> {
     /// Runs a job once it has a connection and no suspect runs alone, and after the retries that precede it.
     pub(crate) async fn run(&self, request: JobRequest<'_>, slot: Slot<'_>) -> JobResult {
         // The executor catches a handler's panic. After any other, the inbox shows whether the job committed.
-        AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.unwrap_or_else(|_| {
-            Err(JobFailure::elsewhere(Failure::new(
+        AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.map_err(|_| {
+            JobFailure::elsewhere(Failure::new(
                 FailureKind::CommitUnknown,
                 "the job panicked outside its handler",
-            )))
-        })
+            ))
+        })?
     }
 
     async fn admit(&self, request: JobRequest<'_>, slot: Slot<'_>) -> JobResult {

@@ -40,7 +40,7 @@ async fn supervise<DB: Store>(
     server: Option<Server>,
 ) -> Result<(), WorkerError> {
     let health = config.health.clone();
-    let (spawner, mut spawned) = mpsc::unbounded_channel();
+    let (spawner, mut new_drivers) = mpsc::unbounded_channel();
     let mut tasks = Tasks::new(spawner);
     let mut drivers = JoinSet::new();
     let has_server = server.is_some();
@@ -56,7 +56,7 @@ async fn supervise<DB: Store>(
         loop {
             tokio::select! {
                 biased;
-                Some(driver) = spawned.recv() => drop(drivers.spawn(driver)),
+                Some(driver) = new_drivers.recv() => drop(drivers.spawn(driver)),
                 started = &mut startup, if !has_started => match started {
                     Ok(()) => has_started = true,
                     Err(error) => break Err(error),

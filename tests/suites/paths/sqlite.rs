@@ -33,7 +33,7 @@ async fn after_a_bad_migration(has_further_event: bool) {
         sqlx::raw_sql(sql).execute(&pool).await.expect(sql);
     };
     let publish = |state: &str| {
-        queue.publish(&Message::builder().header("event_id", state).key("a").payload(state).build())
+        queue.publish(&Message::builder().header("event_id", state).key("a").payload(state).build());
     };
     let start = || {
         Running::with_intervals(

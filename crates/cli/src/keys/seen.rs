@@ -33,9 +33,9 @@ impl database::Command for Seen {
         let record = retention::record(pool, resolved.consumer.id).await?;
         let pruned_before = record.and_then(|record| record.forgotten_before);
         let ResolvedKey { consumer, name, .. } = &resolved;
-        let states = LetterStates::load(pool).await?;
+        let letter_states = LetterStates::load(pool).await?;
         if self.json {
-            output::json(&document(&resolved, &status, &states, pruned_before))?;
+            output::json(&document(&resolved, &status, &letter_states, pruned_before))?;
         } else {
             if let Some(at) = status.processed_at {
                 output::text(format_args!(
@@ -45,7 +45,7 @@ impl database::Command for Seen {
                 ))?;
             }
             for letter in &status.letters {
-                output::text(describe_letter(letter, &states))?;
+                output::text(describe_letter(letter, &letter_states))?;
             }
         }
         match status.processed_at {
@@ -55,14 +55,14 @@ impl database::Command for Seen {
     }
 }
 
-fn describe_letter(letter: &DeadLetter, states: &LetterStates) -> String {
+fn describe_letter(letter: &DeadLetter, letter_states: &LetterStates) -> String {
     format!(
         "dead letter {} ({}), from {}, parked {}, {}",
         letter.id,
         letter.reason,
         origin(letter),
         utc(letter.parked_at),
-        states.describe(letter)
+        letter_states.describe(letter)
     )
 }
 
@@ -85,7 +85,7 @@ fn describe_missing(
 fn document(
     resolved: &ResolvedKey,
     status: &KeyStatus,
-    states: &LetterStates,
+    letter_states: &LetterStates,
     pruned_before: Option<ProcessedAt>,
 ) -> Value {
     let at = |at: ProcessedAt| utc(at.unix());
@@ -96,6 +96,6 @@ fn document(
         "remembered": status.processed_at.is_some(),
         "since": status.processed_at.map(at),
         "forgotten_before": pruned_before.map(at),
-        "dead_letters": status.letters.iter().map(|letter| dlq::document(letter, states)).collect::<Vec<_>>(),
+        "dead_letters": status.letters.iter().map(|letter| dlq::document(letter, letter_states)).collect::<Vec<_>>(),
     })
 }

@@ -142,7 +142,7 @@ mod tests {
                     applied.extend(ids);
                 }
                 CatchUpStep::Rehearse if is_down => {
-                    catch_up = CatchUp::new(catch_up.remaining().to_vec(), 500)
+                    catch_up = CatchUp::new(catch_up.remaining().to_vec(), 500);
                 }
                 CatchUpStep::Rehearse => catch_up.rehearsed(),
                 CatchUpStep::Overtake(_) => catch_up.retried(RetryResult::Finished(1)),

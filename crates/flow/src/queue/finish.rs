@@ -151,7 +151,7 @@ impl QueueScheduler {
             Verdict::Hold | Verdict::Done { .. } => {}
             Verdict::Park | Verdict::Split => self.backlog.schedule(ticket, self.now),
             Verdict::RetryAt(at) if job.park.is_some() || job.store.is_some() => {
-                self.backlog.schedule(ticket, at)
+                self.backlog.schedule(ticket, at);
             }
             Verdict::RetryAt(at) => {
                 entry.retry_at = at;

@@ -48,7 +48,7 @@ pub(super) async fn execute<DB: Store>(
             Err(failed) if failed.sharing.found_role_change => {}
             // The live jobs that waited behind this one are backing off, so its unit is probably free now.
             Err(failed) if failed.sharing.has_old_snapshot && job.held().is_some() && conflicts == 0 => {
-                conflicts = 1
+                conflicts = 1;
             }
             Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
                 UNOBSERVED.insert(handler.spec.type_id);

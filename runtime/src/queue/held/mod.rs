@@ -159,7 +159,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
                     .collect();
             }
             Settle::Release => {
-                drop(timeout(SHUTDOWN_TIMEOUT, self.release(&valid(items), Duration::ZERO)).await)
+                drop(timeout(SHUTDOWN_TIMEOUT, self.release(&valid(items), Duration::ZERO)).await);
             }
         }
         vec![Settlement::Done; items.len()]
@@ -195,7 +195,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         match replays::retry_later(&self.binding.context.pool, letter, failures, error, delay).await {
             Ok(()) => self.pace().deferred(self.now(), letter, delay.into()),
             Err(error) => {
-                debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires")
+                debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires");
             }
         }
     }

@@ -128,7 +128,9 @@ impl<DB: Store> HeldFeed<DB> {
         if let Err(failure) = written {
             self.binding.reporter.statement_failed(&failure);
         }
-        leases.iter().for_each(|lease| lease.end_chain());
+        for lease in leases {
+            lease.end_chain();
+        }
         self.pace().expect_more();
         Some(outcome)
     }

@@ -219,7 +219,7 @@ impl Worker {
                     );
                 }
                 Action::RetryParked { .. } => {
-                    env.database.letters.values_mut().for_each(|letter| letter.due = env.now)
+                    env.database.letters.values_mut().for_each(|letter| letter.due = env.now);
                 }
                 // A cancellation may come too late.
                 Action::Cancel { .. } => {}

@@ -89,7 +89,7 @@ impl RecoveryWorld {
             }
             match run.end(env)? {
                 Some((outcome, report)) => {
-                    workers[run.request.worker as usize].finished(env, &run.request, outcome, report)
+                    workers[run.request.worker as usize].finished(env, &run.request, outcome, report);
                 }
                 None => runs.push(run),
             }

@@ -31,7 +31,7 @@ pub async fn stale_keys(state: &LedgerState, connection: &mut PgConnection) -> s
 }
 
 fn stale_among(writes: &[Write], state: &LedgerState) -> Vec<String> {
-    let (mut newest, mut stale) = (BTreeMap::new(), BTreeMap::new());
+    let (mut newest, mut overwritten) = (BTreeMap::new(), BTreeMap::new());
     for &(partition, account, offset, event) in writes {
         // After log truncation, the offset belongs to another event and says nothing about order.
         let is_event = |number: &usize| usize::try_from(event) == Ok(*number);
@@ -40,12 +40,12 @@ fn stale_among(writes: &[Write], state: &LedgerState) -> Vec<String> {
         if offset < *newer {
             let text =
                 format!("stale: {partition}@{offset} overwrote {partition}@{newer} in account {account}");
-            stale.insert((partition, account), text);
+            overwritten.insert((partition, account), text);
         } else if !may_overtake(number, state) {
             *newer = offset;
         }
     }
-    stale.into_values().collect()
+    overwritten.into_values().collect()
 }
 
 /// Whether an event could succeed while an earlier one of its key still failed. One that shares the cause cannot, nor
