@@ -1,7 +1,7 @@
 //! What the jobs of one worker share.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 
 use sqlx::Pool;
@@ -41,6 +41,8 @@ pub(crate) struct HeldWork {
     pub(crate) added: Notify,
     /// Whether more are ready than the worker will run soon.
     pub(crate) has_backlog: AtomicBool,
+    /// How many redelivered messages were rescued since the last lease.
+    pub(crate) suspects: AtomicUsize,
     /// When a successful retry may next bring the others forward.
     pub(super) retry_all_at: Mutex<Instant>,
 }
@@ -75,6 +77,7 @@ impl<DB: Store> JobResources<DB> {
                 reporter: reporters.reporter(consumer, JobSource::Database),
                 added: Notify::new(),
                 has_backlog: AtomicBool::default(),
+                suspects: AtomicUsize::default(),
                 retry_all_at: Mutex::new(Instant::now()),
             })
         }))

@@ -522,6 +522,10 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         let (consumer, attempt, started) = (handler.name(), job.attempt, Instant::now());
         let messages: Vec<_> = items.iter().map(|item| &item.message).collect();
         self.is_rescuing.store(job.store.is_some() && attempt == 0, Ordering::Relaxed);
+        if job.store.is_some() {
+            let redelivered = items.iter().filter(|item| item.arrival.redelivered).count();
+            runner.held.suspects.fetch_add(redelivered, Ordering::Relaxed);
+        }
         let job = Job {
             attempt,
             origin: Origin::Queue(QueueOrigin {

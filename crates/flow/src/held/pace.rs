@@ -41,6 +41,8 @@ pub struct LeasePace {
     deferred: BTreeSet<(Millis, i64)>,
     /// How many messages one slot runs in [`READ_AHEAD`].
     read_ahead: usize,
+    /// How many more messages must succeed with a lease of their own.
+    suspects: usize,
 }
 
 impl LeasePace {
@@ -57,6 +59,7 @@ impl LeasePace {
             next_search: Millis(0),
             deferred: BTreeSet::new(),
             read_ahead: 0,
+            suspects: 0,
         }
     }
 
@@ -102,8 +105,16 @@ impl LeasePace {
     /// Returns how many successors to read behind each leased message, and how many in all.
     #[must_use]
     pub fn successors(&self) -> (usize, usize) {
+        if self.suspects > 0 {
+            return (0, 0);
+        }
         let wanted = self.read_ahead.saturating_mul(self.slots).min(self.max_messages);
         (self.read_ahead, wanted.saturating_sub(self.leased_retries + self.leased_untried))
+    }
+
+    /// Records that redelivered messages were rescued. One may have crashed a worker, and only a lease counts crashes.
+    pub fn suspect(&mut self, messages: usize) {
+        self.suspects = (self.suspects + messages).min(self.max_messages);
     }
 
     pub fn leased(&mut self, is_retry: bool) {
@@ -120,6 +131,7 @@ impl LeasePace {
 
     /// Records a committed job of this many messages, some of which were `retries`.
     pub fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
+        self.suspects = self.suspects.saturating_sub(messages);
         let fitting = messages as u64 * READ_AHEAD.0 / took.0.max(1);
         self.read_ahead = usize::try_from(fitting).unwrap_or(usize::MAX).min(self.max_messages);
 
@@ -154,6 +166,16 @@ mod tests {
         assert_eq!(pace.retries(Millis(0), 64), 8);
         (0..8).for_each(|_| pace.leased(true));
         assert_eq!(pace.retries_at(), None);
+    }
+
+    #[test]
+    fn rescued_suspects_are_not_read_ahead() {
+        let mut pace = LeasePace::new(Millis(250), 1, 1_000);
+        pace.suspect(2);
+        pace.succeeded(1, 0, Millis(10));
+        assert_eq!(pace.successors(), (0, 0));
+        pace.succeeded(1, 0, Millis(10));
+        assert_eq!(pace.successors(), (25, 25));
     }
 
     #[test]

@@ -72,6 +72,7 @@ impl<DB: Store> HeldFeed<DB> {
         let now = self.now();
         let retries = self.pace().retries(now, count);
         let almost_due = self.pace().almost_due(now);
+        self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));
         let successors = self.pace().successors();
         let request = LeaseRequest {
             consumer: *id,

@@ -57,8 +57,11 @@ impl<DB: Store> HeldFeed<DB> {
             let limited = limit.subscribe();
             let mut running = pin!(runner.run(job.request(crashes, &limited), slot));
             tokio::select! {
-             result = &mut running => result,
-             _ = timeout(MAX_STORED_BATCH, stopped(cancel.clone())) => { limit.send(); running.await }
+                result = &mut running => result,
+                _ = timeout(MAX_STORED_BATCH, stopped(cancel.clone())) => {
+                    limit.send();
+                    running.await
+                }
             }
         } else {
             runner.run(job.request(crashes, cancel), slot).await
