@@ -57,6 +57,11 @@ impl Database<Postgres> {
         let database = Self::empty().await;
         prepare(&database.pool).await;
         database
+            .pool
+            .execute("ALTER TABLE effect ADD place int8 GENERATED ALWAYS AS IDENTITY")
+            .await
+            .expect("the table exists");
+        database
     }
 
     /// A pool that connects as another role or with other settings.

@@ -72,7 +72,10 @@ async fn execute(database: &Database<Store>, sql: &str) {
 
 /// The events that were applied, in the order of their statements.
 async fn effects(database: &Database<Store>) -> Vec<String> {
-    sqlx::query_scalar("SELECT event FROM effect ORDER BY ctid").fetch_all(&database.pool).await.unwrap()
+    sqlx::query_scalar("SELECT event FROM effect ORDER BY to_jsonb(effect) -> 'place', ctid")
+        .fetch_all(&database.pool)
+        .await
+        .unwrap()
 }
 
 /// How many keys are remembered.
