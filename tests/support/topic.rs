@@ -311,6 +311,8 @@ async fn acknowledged(sent: &mut Vec<DeliveryFuture>, written: &mut Vec<(i32, i6
 fn producer_config(config: &ClientConfig) -> ClientConfig {
     let mut config = config.clone();
     config.set("enable.idempotence", "true").set("queue.buffering.max.messages", "1000000");
+    // A broker that becomes the leader between a new producer's first two batches takes the second, and never the first.
+    config.set("max.in.flight.requests.per.connection", "1");
     config
 }
 
