@@ -30,6 +30,7 @@ macro_rules! page {
         #[doc = "[getting-started#publish-from-an-endpoint]: crate::docs::getting_started#publish-from-an-endpoint"]
         #[doc = "[getting-started#test-it]: crate::docs::getting_started#test-it"]
         #[doc = "[glossary]: crate::docs::glossary"]
+        #[doc = "[jobs]: crate::docs::jobs"]
         #[doc = "[keys]: crate::docs::keys"]
         #[doc = "[limitations]: crate::docs::limitations"]
         #[doc = "[mechanisms]: crate::docs::mechanisms"]
@@ -98,6 +99,7 @@ page!(features, "reference/features.md");
 page!(formats, "reference/formats.md");
 page!(getting_started, "guide/getting-started.md");
 page!(glossary, "reference/glossary.md");
+page!(jobs, "reference/jobs.md");
 page!(keys, "reference/keys.md");
 page!(limitations, "reference/limitations.md");
 page!(mechanisms, "internals/mechanisms.md");
