@@ -9,6 +9,7 @@ macro_rules! page {
         #[doc = "[adopting]: crate::docs::adopting"]
         #[doc = "[architecture]: crate::docs::architecture"]
         #[doc = "[attribute]: crate::idempotent"]
+        #[doc = "[avro]: crate::docs::avro"]
         #[doc = "[batching]: crate::docs::batching"]
         #[doc = "[batching#savepoints]: crate::docs::batching#savepoints"]
         #[doc = "[benchmarks]: crate::docs::benchmarks"]
@@ -17,14 +18,17 @@ macro_rules! page {
         #[doc = "[comparison]: crate::docs::comparison"]
         #[doc = "[console]: crate::docs::console"]
         #[doc = "[debezium]: crate::docs::debezium"]
+        #[doc = "[event-types]: crate::docs::event_types"]
         #[doc = "[expansion]: crate::docs::expansion"]
         #[doc = "[external-calls]: crate::docs::external_calls"]
         #[doc = "[external-calls#publish-to-another-broker]: crate::docs::external_calls#publish-to-another-broker"]
         #[doc = "[failures]: crate::docs::failures"]
         #[doc = "[failures#dead-letters]: crate::docs::failures#dead-letters"]
+        #[doc = "[failures#park-limit]: crate::docs::failures#park-limit"]
         #[doc = "[faq]: crate::docs::faq"]
         #[doc = "[features]: crate::docs::features"]
         #[doc = "[formats]: crate::docs::formats"]
+        #[doc = "[formats#avro]: crate::docs::formats#avro"]
         #[doc = "[getting-started]: crate::docs::getting_started"]
         #[doc = "[getting-started#deploy]: crate::docs::getting_started#deploy"]
         #[doc = "[getting-started#publish-from-an-endpoint]: crate::docs::getting_started#publish-from-an-endpoint"]
@@ -56,11 +60,13 @@ macro_rules! page {
         #[doc = "[retention]: crate::docs::retention"]
         #[doc = "[runbook]: crate::docs::runbook"]
         #[doc = "[scaling]: crate::docs::scaling"]
+        #[doc = "[sea-orm]: crate::docs::sea_orm"]
         #[doc = "[security]: crate::docs::security"]
         #[doc = "[security#partitioner]: crate::docs::security#partitioner"]
         #[doc = "[service-bus]: crate::docs::service_bus"]
         #[doc = "[services]: crate::docs::services"]
         #[doc = "[services#data-layers]: crate::docs::services#data-layers"]
+        #[doc = "[services#wrap-each-handler-call]: crate::docs::services#wrap-each-handler-call"]
         #[doc = "[share-groups]: crate::docs::share_groups"]
         #[doc = "[sources]: crate::docs::sources"]
         #[doc = "[sources#delivery-limits]: crate::docs::sources#delivery-limits"]
@@ -70,6 +76,7 @@ macro_rules! page {
         #[doc = "[sources#what-needs-a-worker]: crate::docs::sources#what-needs-a-worker"]
         #[doc = "[sqs]: crate::docs::sqs"]
         #[doc = "[table_source]: crate::docs::table_source"]
+        #[doc = "[tenants]: crate::docs::tenants"]
         #[doc = "[testing]: crate::docs::testing"]
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[upgrading#change-a-handler]: crate::docs::upgrading#change-a-handler"]
@@ -85,12 +92,15 @@ macro_rules! page {
 
 page!(adopting, "operations/adopting.md");
 page!(architecture, "internals/architecture.md");
+#[cfg(any(not(doctest), feature = "avro"))]
+page!(avro, "guide/avro.md");
 page!(batching, "reference/batching.md");
 page!(benchmarks, "reference/benchmarks.md");
 page!(cli, "operations/cli.md");
 page!(comparison, "guide/comparison.md");
 page!(console, "operations/console.md");
 page!(debezium, "sources/debezium.md");
+page!(event_types, "guide/event-types.md");
 page!(expansion, "internals/expansion.md");
 page!(external_calls, "reference/external-calls.md");
 page!(failures, "reference/failures.md");
@@ -109,9 +119,13 @@ page!(pooler, "operations/pooler.md");
 page!(retention, "operations/retention.md");
 page!(runbook, "operations/runbook.md");
 page!(scaling, "operations/scaling.md");
+#[cfg(any(not(doctest), feature = "sea-orm"))]
+page!(sea_orm, "guide/sea-orm.md");
 page!(security, "operations/security.md");
 page!(services, "reference/services.md");
 page!(sources, "sources/sources.md");
+page!(tenants, "guide/tenants.md");
+#[cfg(any(not(doctest), all(feature = "testing", feature = "sqlite")))]
 page!(testing, "reference/testing.md");
 page!(upgrading, "operations/upgrading.md");
 page!(verification, "reference/verification.md");
