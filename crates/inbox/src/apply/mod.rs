@@ -47,8 +47,8 @@ use handstamp_flow::AbortReason;
 
 /// Returns the result that the handler `H` saved with `store_result` when it applied this message.
 ///
-/// Returns `None` if the handler stored no result, the key has been pruned, or the key was applied with a different
-/// payload. Use it to give a repeated request the same response:
+/// Returns `None` if the handler stored no result, an operator erased it, the key has been pruned, or the key was
+/// applied with a different payload. Use it to give a repeated request the same response:
 ///
 /// ```
 /// use handstamp::{BoxError, Inbox, Json, Message, apply, idempotent, stored_result};

@@ -47,6 +47,7 @@ macro_rules! include_migrations {
             "0027_failures"
             "0028_partitions"
             "0029_units"
+            "0030_erasure"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -3,6 +3,8 @@
 
 pub mod bulk_replay;
 pub(crate) mod close;
+pub mod erasure;
+pub mod expiry;
 pub mod held;
 pub(crate) mod order_keys;
 mod park;
@@ -73,7 +75,7 @@ pub struct DeadLetter {
     pub message_id: Option<String>,
     /// The Kafka message key.
     pub message_key: Option<Bytes>,
-    /// The payload; `None` for a tombstone.
+    /// The payload; `None` for a tombstone, or if it was erased.
     pub payload: Option<Bytes>,
     /// The headers.
     pub headers: Headers,
@@ -83,6 +85,8 @@ pub struct DeadLetter {
     pub parked_at: i64,
     /// When it was closed.
     pub closed_at: Option<i64>,
+    /// When its contents were erased.
+    pub erased_at: Option<i64>,
     /// How it was closed.
     pub outcome: Option<String>,
     /// When its replay is due, in Unix seconds, if one is scheduled.
@@ -187,7 +191,7 @@ macro_rules! letters {
         r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
                   d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
                   {unix d.parked_at} AS parked_at,
-                  {unix d.closed_at} AS closed_at, d.outcome,
+                  {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
                   {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
                   {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
                   coalesce(d.partition, d.unit) AS unit, d.overtaken, d.entity, d.version
@@ -240,6 +244,7 @@ impl FromRow for DeadLetter {
             timestamp: row.get("timestamp_ms")?,
             parked_at: row.get("parked_at")?,
             closed_at,
+            erased_at: row.get("erased_at")?,
             outcome: row.get("outcome")?,
             replay_at,
             retried_for: retried_for.map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0))),

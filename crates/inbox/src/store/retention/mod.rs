@@ -3,6 +3,7 @@
 pub mod days;
 pub mod keys;
 pub(crate) mod layout;
+pub mod result_erasure;
 pub mod results;
 pub mod sweep;
 

@@ -12,7 +12,7 @@ use crate::store::transaction::acquire;
 use handstamp_flow::Fingerprint;
 
 /// The number of results deleted per statement.
-const BATCH: u32 = 10_000;
+pub(super) const BATCH: u32 = 10_000;
 
 /// Writes the result for a claimed key, replacing any left from a pruned claim. Returns `false` if the key is not in the
 /// inbox.
@@ -99,24 +99,33 @@ async fn prune_before<DB: Store>(
     before: ProcessedAt,
 ) -> Result<(), Failure> {
     loop {
-        let deleted = sql("
-            DELETE FROM handstamp.results WHERE ctid = ANY (ARRAY(
-                    SELECT ctid FROM handstamp.results WHERE consumer = $1 AND at < $2 ORDER BY at LIMIT $3))
-                -- Checked again, for a result that was rewritten while this waited for it.
-                AND consumer = $1 AND at < $2")
-        .sqlite(
-            "DELETE FROM handstamp.results WHERE (consumer, event_key) IN (
-             SELECT consumer, event_key FROM handstamp.results WHERE consumer = $1 AND at < $2
-             ORDER BY at LIMIT $3)",
-        )
-        .bind(consumer.0)
-        .bind(before.0)
-        .bind(i64::from(BATCH))
-        .execute(&mut *acquire(pool).await?)
-        .timed::<DB>("pruning stored results")
-        .await?;
+        let deleted = delete_batch::<DB>(&mut *acquire(pool).await?, consumer, before).await?;
         if deleted < u64::from(BATCH) {
             return Ok(());
         }
     }
+}
+
+/// Deletes one batch of the results of keys that were processed before `before`, and returns their number.
+pub(super) async fn delete_batch<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    before: ProcessedAt,
+) -> Result<u64, Failure> {
+    sql("
+        DELETE FROM handstamp.results WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM handstamp.results WHERE consumer = $1 AND at < $2 ORDER BY at LIMIT $3))
+            -- Checked again, for a result that was rewritten while this waited for it.
+            AND consumer = $1 AND at < $2")
+    .sqlite(
+        "DELETE FROM handstamp.results WHERE (consumer, event_key) IN (
+         SELECT consumer, event_key FROM handstamp.results WHERE consumer = $1 AND at < $2
+         ORDER BY at LIMIT $3)",
+    )
+    .bind(consumer.0)
+    .bind(before.0)
+    .bind(i64::from(BATCH))
+    .execute(connection)
+    .timed::<DB>("deleting stored results")
+    .await
 }

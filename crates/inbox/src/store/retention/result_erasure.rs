@@ -1,0 +1,85 @@
+//! Erases stored results. Their keys stay, so a resubmitted message is still a duplicate.
+
+use serde_json::json;
+use sqlx::Pool;
+
+use super::results::{BATCH, delete_batch};
+use super::sweep::ProcessedAt;
+use crate::failure::Failure;
+use crate::store::consumers::{Consumer, ConsumerId};
+use crate::store::sql::{Timed as _, sql};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::{Store, audit};
+
+/// Selects results of one consumer.
+#[derive(Clone, Debug)]
+pub enum ResultSelection {
+    /// The result of the key with this stored form.
+    Key(Vec<u8>),
+    /// The results of keys that were processed before this time.
+    Before(ProcessedAt),
+}
+
+/// Counts the selected results.
+///
+/// # Errors
+/// `Environment`.
+pub async fn count<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    selection: &ResultSelection,
+) -> Result<u64, Failure> {
+    let statement = match selection {
+        ResultSelection::Key(key) => {
+            sql::<DB>("SELECT count(*) FROM handstamp.results WHERE consumer = $1 AND event_key = $2")
+                .bind(consumer.0)
+                .bind(key.as_slice())
+        }
+        ResultSelection::Before(before) => {
+            sql::<DB>("SELECT count(*) FROM handstamp.results WHERE consumer = $1 AND at < $2")
+                .bind(consumer.0)
+                .bind(before.0)
+        }
+    };
+    let found: i64 =
+        statement.fetch_one(&mut *acquire(pool).await?).timed::<DB>("counting stored results").await?;
+    Ok(found.unsigned_abs())
+}
+
+/// Deletes the selected results, and returns their number.
+///
+/// Each batch commits with an audit entry. That omits the key, which it would outlive.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`. Earlier batches stay deleted, and retrying is safe.
+pub async fn erase<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    selection: &ResultSelection,
+) -> Result<u64, Failure> {
+    let mut erased = 0;
+    loop {
+        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+        let connection = transaction.connection();
+        let deleted = match selection {
+            ResultSelection::Key(key) => {
+                sql("DELETE FROM handstamp.results WHERE consumer = $1 AND event_key = $2")
+                    .bind(consumer.id.0)
+                    .bind(key.as_slice())
+                    .execute(connection)
+                    .timed::<DB>("deleting a stored result")
+                    .await?
+            }
+            ResultSelection::Before(before) => delete_batch::<DB>(connection, consumer.id, *before).await?,
+        };
+        if deleted > 0 {
+            let details = json!({ "results": deleted });
+            audit::record::<DB>(connection, "erase-results", Some(&consumer.name), &details).await?;
+        }
+        transaction.commit().await?;
+        erased += deleted;
+        if deleted < u64::from(BATCH) {
+            return Ok(erased);
+        }
+    }
+}
