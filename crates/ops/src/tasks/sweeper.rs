@@ -1,4 +1,4 @@
-//! Prunes expired keys in the background.
+//! Prunes expired keys and erases expired dead letters in the background.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,6 +20,7 @@ use handstamp_core::partition::{EndOffsets, TrackedPartition};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention::{Pass, SweepLease, SweepReport};
 use handstamp_inbox::store::consumers::{ConsumerId, in_shell};
+use handstamp_inbox::store::dead_letters::expiry;
 use handstamp_inbox::store::{Store, audit};
 
 /// How often to check whether a sweep is due. Each check costs one small statement per consumer.
@@ -76,6 +77,12 @@ impl<DB: Store> MaintenanceTask for Sweeper<DB> {
                 self.failures.remove(&scope.id);
                 self.config.health.update(|health| health.swept(scope.name, None));
             }
+        }
+        // Failing the pass would repeat the key sweeps every second.
+        if let Err(failure) = self.erase_expired().await
+            && let Some(repeats) = self.log.should_log("expiry", Instant::now())
+        {
+            warn!(repeats, "failed to check for expired dead letters; retrying: {failure}");
         }
         Ok(self.config.interval.map_or(POLL_INTERVAL, |every| every.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL)))
     }
@@ -158,6 +165,23 @@ impl<DB: Store> Sweeper<DB> {
         };
         if let Some(report) = report {
             self.finished(scope.name, &report, started.elapsed());
+        }
+        Ok(())
+    }
+
+    /// Erases expired dead letters, also of consumers that retain their keys indefinitely.
+    async fn erase_expired(&mut self) -> Result<(), Failure> {
+        let periods = expiry::periods(&self.pool).await?;
+        let mut scopes = self.scopes.borrow().clone();
+        scopes.retain(|scope| periods.contains_key(&scope.id));
+        for ConsumerScope { name: consumer, id, .. } in scopes {
+            match expiry::sweep(&self.pool, id, true).await {
+                Ok(erased) => debug!(consumer, erased, "erased expired dead letters"),
+                Err(failure) => {
+                    let text = format!("failed to erase expired dead letters; retrying: {failure}");
+                    self.warn(consumer, "expiry", &text);
+                }
+            }
         }
         Ok(())
     }
