@@ -44,6 +44,11 @@ impl Details {
         } else {
             self.field("payload", "none (a tombstone)");
         }
+        self.into_text()
+    }
+
+    /// Returns the text.
+    pub(super) fn into_text(mut self) -> String {
         if self.truncated {
             self.lines.push("output truncated; use --full or --json to see everything".to_owned());
         }

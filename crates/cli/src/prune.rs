@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +15,15 @@ use handstamp_core::duration;
 use handstamp_inbox::retention::{self, Horizon, Pass, SweepLease, Window};
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::days::{self, InboxLayout};
+use handstamp_inbox::store::dead_letters::expiry;
 use handstamp_inbox::store::queues::NO_PARTITION;
 use handstamp_inbox::store::{Store, sweep::ProcessedAt};
 use handstamp_kafka::{self as kafka, Kafka};
 
-/// Delete expired keys now, without throttling
+/// Delete expired keys and erase expired dead letters now, without throttling
 ///
 /// Workers prune automatically. With --brokers, end offsets are fetched from Kafka; otherwise the last ones
-/// that a worker recorded are used. Consumers without `retention` are skipped unless named.
+/// that a worker recorded are used. A consumer without `retention` keeps its keys unless it is named.
 #[derive(Debug, Args)]
 pub(super) struct Prune {
     /// Only this consumer
@@ -37,7 +39,7 @@ pub(super) struct Prune {
     /// Drop daily tables without archiving them
     #[arg(long, conflicts_with = "archive_in")]
     no_archive: bool,
-    /// Count expired keys without deleting them
+    /// Count what has expired without changing it
     #[arg(long)]
     dry_run: bool,
     /// Print JSON
@@ -62,11 +64,14 @@ impl database::Command for Prune {
             Some(name) => vec![consumers::get(pool, name).await?],
             None => consumers::list(pool).await?,
         };
+        let periods = expiry::periods(pool).await?;
         let mut windows = Vec::new();
-        for one in selected {
-            match window(pool, &one, older_than, consumer.is_some()).await? {
-                Some(window) => windows.push((one, window)),
-                None if consumer.is_some() => return Err(no_retention(&one.name)),
+        for one in &selected {
+            match window(pool, one, older_than, consumer.is_some()).await? {
+                Some(window) => windows.push((one.clone(), window)),
+                None if consumer.is_some() && !periods.contains_key(&one.id) => {
+                    return Err(no_retention(&one.name));
+                }
                 None => {}
             }
         }
@@ -78,6 +83,16 @@ impl database::Command for Prune {
                 consumer.name
             )));
         }
+        let mut erased = BTreeMap::new();
+        for Consumer { id, name, .. } in selected {
+            let Some(period) = periods.get(&id) else { continue };
+            let letters = if dry_run {
+                expiry::count(pool, id, *period).await?
+            } else {
+                expiry::sweep(pool, id, false).await?
+            };
+            erased.insert(name, letters);
+        }
         let mut pruned = Vec::new();
         for (consumer, window) in windows {
             pruned.push(if dry_run {
@@ -86,17 +101,48 @@ impl database::Command for Prune {
                 prune(pool, consumer, window, kafka.as_ref(), archive_in.as_deref()).await?
             });
         }
-        let verb = if dry_run { "would prune" } else { "pruned" };
         if json {
-            let documents: Vec<_> = pruned.iter().map(|pruned| pruned.document(dry_run)).collect();
-            return output::json(&documents);
+            output::json(&documents(&pruned, erased, dry_run))
+        } else {
+            print(&pruned, &erased, dry_run)
         }
-        let mut table = output::table(["consumer", "retention", "cutoff", verb, "slowest source"]);
-        table.add_rows(pruned.iter().map(Pruned::cells));
-        let empty = "no consumer has a retention period; set `retention` on a handler, or name a consumer and pass \
-             --older-than";
-        output::table_or(&table, empty)
     }
+}
+
+/// Returns one object per consumer. `erased` counts the expired dead letters of those that have a period.
+fn documents(pruned: &[Pruned], mut erased: BTreeMap<String, u64>, dry_run: bool) -> Vec<Value> {
+    let mut documents = Vec::new();
+    for one in pruned {
+        documents.push(one.document(dry_run, erased.remove(&one.consumer).unwrap_or(0)));
+    }
+    documents.extend(erased.into_iter().map(|(consumer, letters)| {
+        json!({
+            "consumer": consumer,
+            "window_seconds": null,
+            "horizon": null,
+            "dry_run": dry_run,
+            "keys": 0,
+            "erased_letters": letters,
+            "held_back_by": null,
+        })
+    }));
+    documents
+}
+
+fn print(pruned: &[Pruned], erased: &BTreeMap<String, u64>, dry_run: bool) -> Result<(), CliError> {
+    for (consumer, letters) in erased {
+        let verb = if dry_run { "would erase" } else { "erased" };
+        output::text(format_args!("{verb} {letters} expired dead letter(s) of `{consumer}`"))?;
+    }
+    if pruned.is_empty() && !erased.is_empty() {
+        return Ok(());
+    }
+    let verb = if dry_run { "would prune" } else { "pruned" };
+    let mut table = output::table(["consumer", "retention", "cutoff", verb, "slowest source"]);
+    table.add_rows(pruned.iter().map(Pruned::cells));
+    let empty = "no consumer has a retention period; set `retention` on a handler, or name a consumer and pass \
+         --older-than";
+    output::table_or(&table, empty)
 }
 
 /// Returns the retention window to apply, or `None` to keep all keys. `older_than` overrides unlimited retention only
@@ -258,7 +304,7 @@ impl Pruned {
         }
     }
 
-    fn document(&self, dry_run: bool) -> Value {
+    fn document(&self, dry_run: bool, erased_letters: u64) -> Value {
         let slowest = self.horizon.slowest();
         json!({
             "consumer": self.consumer,
@@ -266,6 +312,7 @@ impl Pruned {
             "horizon": self.before(),
             "dry_run": dry_run,
             "keys": self.keys,
+            "erased_letters": erased_letters,
             "held_back_by": slowest.map(|slowest| json!({
                 "topic": slowest.topic,
                 "partition": (slowest.partition != NO_PARTITION).then_some(slowest.partition),

@@ -11,6 +11,7 @@ mod days;
 mod dlq;
 mod doctor;
 mod documented_commands;
+mod erasure;
 mod failing_topics;
 mod incidents;
 mod keys;

@@ -1,4 +1,4 @@
-//! Requests that change state: unlock, replay, drop, pause and resume.
+//! Requests that change state: unlock, replay, drop, erase, pause and resume.
 
 use axum::extract::{Form, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -10,8 +10,9 @@ use super::access::Permission;
 use super::context::{ConsoleContext, SharedContext};
 use super::format::count;
 use super::layout::Page;
+use super::letter;
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::dead_letters::Selection;
+use handstamp_inbox::store::dead_letters::{Selection, erasure};
 use handstamp_inbox::store::{Store, bulk_replay, pauses, replays};
 
 #[derive(Deserialize)]
@@ -41,7 +42,7 @@ pub(super) struct ReplayForm {
 pub(super) fn unlock_form(permission: Permission, field: &str, value: &str) -> Markup {
     match permission {
         Permission::ReadOnly => html! {
-            span.muted { "To replay or drop, start the console with " code { "--token" } " or use " code { "handstamp dlq" } "." }
+            span.muted { "To replay, drop or erase, start the console with " code { "--token" } " or use " code { "handstamp dlq" } "." }
         },
         Permission::Locked => html! {
             form method="post" action="/token" {
@@ -74,7 +75,7 @@ pub(super) async fn unlock<DB: Store>(
     ([(header::SET_COOKIE, token.cookie())], Redirect::to(&target)).into_response()
 }
 
-pub(super) async fn replay_or_drop<DB: Store>(
+pub(super) async fn change_letter<DB: Store>(
     State(context): SharedContext<DB>,
     Path((id, action)): Path<(i64, String)>,
     headers: HeaderMap,
@@ -91,7 +92,20 @@ pub(super) async fn replay_or_drop<DB: Store>(
             }
         }
         "drop" => drop(replays::drop_letters(&context.pool, &selection).await?),
-        _ => return Err(Page::error(StatusCode::NOT_FOUND, "The action must be `replay` or `drop`.")),
+        "erase" => {
+            let letter = letter::find(&context.pool, id).await?;
+            if letter.closed_at.is_none() {
+                let message = "An open dead letter cannot be erased. Replay or drop it first.";
+                return Err(Page::error(StatusCode::CONFLICT, message));
+            }
+            erasure::erase(&context.pool, Some(&letter.consumer), &[id]).await?;
+        }
+        _ => {
+            return Err(Page::error(
+                StatusCode::NOT_FOUND,
+                "The action must be `replay`, `drop` or `erase`.",
+            ));
+        }
     }
     Ok(Redirect::to(&format!("/letters/{id}")))
 }

@@ -3,6 +3,7 @@
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use maud::{Markup, html};
+use sqlx::Pool;
 
 use super::access::Permission;
 use super::actions::unlock_form;
@@ -13,7 +14,8 @@ use crate::dlq::{LetterStates, event_key, origin};
 use crate::printable::printable;
 use crate::utc::utc;
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::{Store, dead_letters};
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::dead_letters::{self, DeadLetter};
 
 /// The most bytes shown of one value.
 const MAX_BYTES: usize = 64 * 1024;
@@ -23,19 +25,18 @@ pub(super) async fn show<DB: Store>(
     Path(id): Path<i64>,
     headers: HeaderMap,
 ) -> Result<Page, Page> {
-    let letter = dead_letters::show(&context.pool, id).await.map_err(|failure| match failure.kind() {
-        FailureKind::Configuration => Page::error(StatusCode::NOT_FOUND, &failure.to_string()),
-        _ => failure.into(),
-    })?;
+    let letter = find(&context.pool, id).await?;
     let states = LetterStates::load(&context.pool).await?;
     let permission = context.permission(&headers);
     let title = format!("Dead letter {id} of {}", letter.consumer);
     let body = html! {
         div.heading {
             h1.grow { (title) }
-            @if letter.closed_at.is_none() {
+            @if letter.erased_at.is_none() {
                 (unlock_form(permission, "back", &id.to_string()))
-                @if permission == Permission::Write {
+                @if permission == Permission::Write && letter.closed_at.is_some() {
+                    form method="post" action={ "/letters/" (id) "/erase" } { button.error { "Erase contents permanently" } }
+                } @else if permission == Permission::Write {
                     form method="post" action={ "/letters/" (id) "/replay" } { button.primary { "Replay" } }
                     form method="post" action={ "/letters/" (id) "/drop" } { button.error { "Drop permanently" } }
                 }
@@ -57,7 +58,9 @@ pub(super) async fn show<DB: Store>(
                     }
                 } @else { "none" }
             }
-            dt { "Message key" } dd { (excerpt(letter.message_key.as_deref().unwrap_or(b"none"))) }
+            @if letter.erased_at.is_none() {
+                dt { "Message key" } dd { (excerpt(letter.message_key.as_deref().unwrap_or(b"none"))) }
+            }
             @for (name, value) in &letter.headers {
                 dt { "Header" } dd { (excerpt(name)) ": " (excerpt(value.unwrap_or(b"null"))) }
             }
@@ -70,10 +73,20 @@ pub(super) async fn show<DB: Store>(
                 @if let Ok(json) = serde_json::from_slice::<serde_json::Value>(payload) {
                     details { summary { "Formatted as JSON" } pre { (excerpt(format!("{json:#}").as_bytes())) } }
                 }
+            } @else if let Some(erased_at) = letter.erased_at {
+                "The payload, headers, message key and errors were erased at " (utc(erased_at)) "."
             } @else { "No payload (a tombstone)." }
         }
     };
     Ok(Page::new("/letters", title, body))
+}
+
+/// Looks up a dead letter, or returns an error page.
+pub(super) async fn find<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Page> {
+    dead_letters::show(pool, id).await.map_err(|failure| match failure.kind() {
+        FailureKind::Configuration => Page::error(StatusCode::NOT_FOUND, &failure.to_string()),
+        _ => failure.into(),
+    })
 }
 
 fn excerpt(bytes: &[u8]) -> Markup {

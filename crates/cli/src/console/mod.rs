@@ -47,7 +47,7 @@ pub(super) struct Console {
     /// Address to listen on. Anyone who can connect can read every dead letter
     #[arg(long, default_value = "127.0.0.1:8070", value_name = "HOST:PORT")]
     listen: SocketAddr,
-    /// Token that unlocks replaying and dropping dead letters. Without it the console is read-only
+    /// Token that unlocks replaying, dropping and erasing dead letters. Without it the console is read-only
     #[arg(long, env = "HANDSTAMP_TOKEN", hide_env_values = true)]
     token: Option<String>,
     #[command(flatten)]
@@ -89,7 +89,7 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/letters", get(letters::show::<DB>))
         .route("/letters/replay", post(actions::replay_many::<DB>))
         .route("/letters/{id}", get(letter::show::<DB>))
-        .route("/letters/{id}/{action}", post(actions::replay_or_drop::<DB>))
+        .route("/letters/{id}/{action}", post(actions::change_letter::<DB>))
         .route("/consumers/{action}", post(actions::pause_or_resume::<DB>))
         .route("/outbox", get(outbox::show::<DB>))
         .route("/keys", get(keys::show::<DB>))

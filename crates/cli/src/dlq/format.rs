@@ -48,6 +48,7 @@ pub(crate) fn document(letter: &DeadLetter, states: &LetterStates) -> Value {
         "message_id": letter.message_id,
         "parked_at": utc(letter.parked_at),
         "closed_at": letter.closed_at.map(utc),
+        "erased_at": letter.erased_at.map(utc),
         "outcome": letter.outcome,
         "replay_at": letter.replay_at.map(utc),
         "retry_at": letter.retry_at().map(utc),

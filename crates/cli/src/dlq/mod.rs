@@ -1,5 +1,7 @@
 mod cancel;
 mod discard;
+mod erase;
+mod expire;
 mod format;
 mod list;
 mod replay;
@@ -15,7 +17,7 @@ pub(super) use self::state::LetterStates;
 use super::database::Database;
 use super::error::CliError;
 
-/// Inspect, replay and drop dead letters
+/// Inspect, replay, drop and erase dead letters
 #[derive(Debug, Subcommand)]
 pub(super) enum Dlq {
     List(list::List),
@@ -23,6 +25,8 @@ pub(super) enum Dlq {
     Replay(replay::Replay),
     Cancel(cancel::Cancel),
     Drop(discard::Discard),
+    Erase(erase::Erase),
+    Expire(expire::Expire),
 }
 
 impl Dlq {
@@ -33,6 +37,8 @@ impl Dlq {
             Self::Replay(replay) => database.run(replay).await,
             Self::Cancel(cancel) => database.run(cancel).await,
             Self::Drop(discard) => database.run(discard).await,
+            Self::Erase(erase) => database.run(erase).await,
+            Self::Expire(expire) => database.run(expire).await,
         }
     }
 }

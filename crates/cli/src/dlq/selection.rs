@@ -5,13 +5,13 @@ use crate::error::CliError;
 use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::{Store, consumers, dead_letters};
 
-/// Selects the open dead letters that a command acts on.
+/// Selects the dead letters that a command acts on.
 #[derive(Debug, Args)]
 pub(super) struct SelectionArgs {
     /// Dead letter IDs from `dlq list`, or a consumer's name
     #[arg(value_name = "ID")]
     targets: Vec<String>,
-    /// Select this consumer's open dead letters
+    /// Select this consumer's dead letters
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
     /// Only this reason, such as `failed` or `decode`
@@ -25,6 +25,16 @@ pub(super) struct SelectionArgs {
 impl SelectionArgs {
     /// Validates the arguments and converts them to a selection.
     pub(super) async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<Selection, CliError> {
+        if self.targets.is_empty() && self.consumer.is_none() {
+            return Err(CliError::usage(
+                "specify dead letter IDs or a consumer (as NAME or --consumer NAME); --reason and --topic only narrow the selection",
+            ));
+        }
+        self.resolve_or_all(pool).await
+    }
+
+    /// Like [`Self::resolve`], but selects all consumers if the arguments name neither one nor any ID.
+    pub(super) async fn resolve_or_all<DB: Store>(self, pool: &Pool<DB>) -> Result<Selection, CliError> {
         let Self { targets, mut consumer, reason, topic } = self;
         let mut letters = Vec::new();
         for target in targets {
@@ -37,11 +47,6 @@ impl SelectionArgs {
                 }
                 (Err(_), _) => consumer = Some(target),
             }
-        }
-        if letters.is_empty() && consumer.is_none() {
-            return Err(CliError::usage(
-                "specify dead letter IDs or a consumer (as NAME or --consumer NAME); --reason and --topic only narrow the selection",
-            ));
         }
         if let Some(consumer) = &consumer {
             consumers::get(pool, consumer).await?;

@@ -67,6 +67,10 @@ fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {
     }
     details.field("error", &letter.error);
     details.field("event key", letter.event_key.as_deref().map_or_else(|| "none".to_owned(), event_key));
+    if let Some(erased_at) = letter.erased_at {
+        details.field("erased", utc(erased_at));
+        return details.into_text();
+    }
     details.finish(letter.message_key.as_deref(), &letter.headers, letter.payload.as_deref())
 }
 

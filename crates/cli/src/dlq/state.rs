@@ -44,7 +44,10 @@ impl LetterStates {
             return format!("needs you: {cause}");
         }
         match (letter.closed_at, letter.retry_at()) {
-            (Some(_), _) => letter.outcome.as_deref().unwrap_or("closed").to_owned(),
+            (Some(_), _) => {
+                let erased = if letter.erased_at.is_some() { ", erased" } else { "" };
+                format!("{}{erased}", letter.outcome.as_deref().unwrap_or("closed"))
+            }
             (None, Some(at)) => format!("will be retried at {}", utc(at)),
             (None, None) if letter.replay_at.is_some() => "to be replayed".to_owned(),
             (None, None) if letter.needs_operator() => "needs you".to_owned(),

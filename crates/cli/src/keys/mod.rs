@@ -1,3 +1,4 @@
+mod erase_results;
 mod forget;
 mod seen;
 mod set_version;
@@ -6,6 +7,7 @@ use clap::{Args, ValueEnum};
 use sqlx::Pool;
 use uuid::Uuid;
 
+pub(super) use self::erase_results::EraseResults;
 pub(super) use self::forget::Forget;
 pub(super) use self::seen::Seen;
 pub(super) use self::set_version::SetVersionArgs;
@@ -61,19 +63,24 @@ impl KeyArgs {
     async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<ResolvedKey, CliError> {
         let Self { consumer, key, kind } = self;
         let consumer = consumers::get(pool, &consumer).await?;
-        let (definition, _) = days::split(&consumer.key_definition);
-        let stored = stored(definition, &key, kind).map_err(|error| {
-            CliError::usage(format!(
-                "`{}` is not a valid key for consumer `{}` (key = {}): {error}; use --as to set the key \
-                 type",
-                printable(key.as_bytes()),
-                consumer.name,
-                consumer.key_definition
-            ))
-        })?;
+        let stored = parse(&consumer, &key, kind)?;
         let hex = hex::encode(&stored);
         Ok(ResolvedKey { consumer, stored, name: printable(key.as_bytes()), hex })
     }
+}
+
+/// Converts an argument to the stored form of one of a consumer's keys.
+pub(super) fn parse(consumer: &Consumer, key: &str, kind: Option<KeyEncoding>) -> Result<Vec<u8>, CliError> {
+    let (definition, _) = days::split(&consumer.key_definition);
+    stored(definition, key, kind).map_err(|error| {
+        CliError::usage(format!(
+            "`{}` is not a valid key for consumer `{}` (key = {}): {error}; use --as to set the key \
+             type",
+            printable(key.as_bytes()),
+            consumer.name,
+            consumer.key_definition
+        ))
+    })
 }
 
 /// Converts a key that an operator entered to its stored form.

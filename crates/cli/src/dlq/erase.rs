@@ -1,0 +1,97 @@
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+use sqlx::Pool;
+
+use super::selection::SelectionArgs;
+use crate::error::CliError;
+use crate::keys::{self, KeyEncoding};
+use crate::output::OutputFormat;
+use crate::{database, output};
+use handstamp_core::duration;
+use handstamp_inbox::store::dead_letters::erasure::{self, ErasureFilter, Unerased};
+use handstamp_inbox::store::{Store, consumers};
+
+/// Erase the payload, headers, message key and errors of closed dead letters
+///
+/// Open messages are never erased. With --yes, the command exits with 1 if any match.
+#[derive(Debug, Args)]
+pub(crate) struct Erase {
+    #[command(flatten)]
+    args: SelectionArgs,
+    /// Only this idempotency key, written as for `seen`. Needs a consumer
+    #[arg(long, value_name = "KEY")]
+    event_key: Option<String>,
+    /// Type of --event-key, overriding the consumer's key definition
+    #[arg(long = "as", value_enum, value_name = "KIND", requires = "event_key")]
+    kind: Option<KeyEncoding>,
+    /// Only this message key. Searches all consumers unless one is named
+    #[arg(long, value_name = "KEY")]
+    message_key: Option<String>,
+    /// Read --message-key as hexadecimal
+    #[arg(long, requires = "message_key")]
+    hex: bool,
+    /// Only those closed at least this long ago, such as 30d. Searches all consumers unless one is named
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    older_than: Option<Duration>,
+    /// Apply the change instead of previewing it
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    format: OutputFormat,
+}
+
+impl database::Command for Erase {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let selection = if self.message_key.is_some() || self.older_than.is_some() {
+            self.args.resolve_or_all(pool).await?
+        } else {
+            self.args.resolve(pool).await?
+        };
+        let consumer = selection.consumer.as_deref();
+        let event_key = match (&self.event_key, consumer) {
+            (Some(key), Some(name)) => Some(keys::parse(&consumers::get(pool, name).await?, key, self.kind)?),
+            (Some(_), None) => {
+                return Err(CliError::usage("--event-key needs a consumer; add --consumer NAME"));
+            }
+            (None, _) => None,
+        };
+        let message_key = match self.message_key {
+            Some(key) if self.hex => Some(hex::decode(key).map_err(|_| {
+                CliError::usage("with --hex, --message-key must be an even number of hexadecimal digits")
+            })?),
+            key => key.map(String::into_bytes),
+        };
+        let filter = ErasureFilter { event_key, message_key, closed_for: self.older_than };
+        let Unerased { closed, open } = erasure::find(pool, &selection, &filter).await?;
+        let letters = if self.yes { erasure::erase(pool, consumer, &closed).await? } else { closed };
+        let document = json!({ "erased": self.yes, "letters": letters, "open": open });
+        self.format.print(summary(&letters, self.yes), &document)?;
+        if open.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "{} matching message(s) are open and keep their contents: {}; apply or drop them, then repeat this \
+             command",
+            open.len(),
+            output::ids(&open)
+        );
+        match (self.yes, self.format.json) {
+            (true, _) => Err(CliError::failed(text)),
+            (false, false) => output::text(text),
+            (false, true) => Ok(()),
+        }
+    }
+}
+
+fn summary(letters: &[i64], is_erased: bool) -> String {
+    let (count, ids) = (letters.len(), output::ids(letters));
+    if letters.is_empty() {
+        "no closed dead letters with contents match".to_owned()
+    } else if is_erased {
+        format!("erased {count} dead letter(s): {ids}")
+    } else {
+        format!("would erase {count} dead letter(s): {ids}. This cannot be undone; add --yes to confirm")
+    }
+}
