@@ -19,6 +19,7 @@ macro_rules! page {
         #[doc = "[console]: crate::docs::console"]
         #[doc = "[debezium]: crate::docs::debezium"]
         #[doc = "[event-types]: crate::docs::event_types"]
+        #[doc = "[erasure]: crate::docs::erasure"]
         #[doc = "[expansion]: crate::docs::expansion"]
         #[doc = "[external-calls]: crate::docs::external_calls"]
         #[doc = "[external-calls#publish-to-another-broker]: crate::docs::external_calls#publish-to-another-broker"]
@@ -101,6 +102,7 @@ page!(comparison, "guide/comparison.md");
 page!(console, "operations/console.md");
 page!(debezium, "sources/debezium.md");
 page!(event_types, "guide/event-types.md");
+page!(erasure, "operations/erasure.md");
 page!(expansion, "internals/expansion.md");
 page!(external_calls, "reference/external-calls.md");
 page!(failures, "reference/failures.md");
