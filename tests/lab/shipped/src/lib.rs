@@ -8,7 +8,7 @@ mod work;
 mod worker;
 
 pub use deposit::Deposit;
-pub use relay::relay;
+pub use relay::{relay, relay_application};
 pub use stall::Stall;
 pub use work::{CREDIT, OnCall, RECORD, Work};
-pub use worker::{Handling, ProcessedRecord, Source, run};
+pub use worker::{Handling, ProcessedRecord, Source, run, run_jobs};

@@ -21,3 +21,13 @@ pub async fn relay(
     let worker = Worker::builder(pool).kafka(Kafka::new(brokers)).group(topic).with_graceful_shutdown(stop);
     worker.consume::<publishing>(topic).run().await
 }
+
+/// Relays the events that application code publishes, until SIGTERM.
+///
+/// # Errors
+/// Those of the worker.
+pub async fn relay_application(brokers: &str, pool: PgPool) -> Result<(), WorkerError> {
+    let mut worker = Worker::builder(pool).kafka(Kafka::new(brokers));
+    let _outbox = worker.outbox();
+    worker.run().await
+}

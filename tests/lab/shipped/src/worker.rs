@@ -73,3 +73,11 @@ pub async fn run(
     };
     worker.run().await
 }
+
+/// Applies enqueued deposits with default options, until SIGTERM.
+///
+/// # Errors
+/// Those of the worker.
+pub async fn run_jobs(pool: PgPool, work: Work) -> Result<(), WorkerError> {
+    Worker::builder(pool).state(work).consume_enqueued::<credit>().run().await
+}

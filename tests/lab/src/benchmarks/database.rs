@@ -55,6 +55,15 @@ impl BenchDatabase {
         self.database.options()
     }
 
+    /// Takes a snapshot, which lives as long as the connection.
+    pub async fn hold_snapshot(&self) -> Result<PgConnection> {
+        let mut connection = PgConnection::connect_with(&self.options()).await?;
+        sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM accounts")
+            .execute(&mut connection)
+            .await?;
+        Ok(connection)
+    }
+
     /// Returns how many records the workers have processed.
     pub async fn progress(&mut self) -> Result<u64> {
         self.number("SELECT coalesce(sum(next), 0)::int8 FROM handstamp.progress").await

@@ -17,6 +17,7 @@ mod output;
 pub mod queues;
 mod record;
 mod relay;
+mod snapshot;
 mod statistics;
 mod storage;
 mod stored;
@@ -51,6 +52,8 @@ pub enum Experiment {
     Windows(windows::Arguments),
     /// Measure the outbox relay's throughput.
     Relay(relay::Arguments),
+    /// Measure PostgreSQL's CPU time per message while a snapshot stays open.
+    Snapshot(snapshot::Arguments),
     /// Measure the attribute's compile time.
     Attribute(attribute::Arguments),
     /// One consumer process of an experiment.
@@ -79,6 +82,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Sweep(arguments) => sweep::run(arguments).await,
             Experiment::Windows(arguments) => windows::run(arguments).await,
             Experiment::Relay(arguments) => relay::run(arguments).await,
+            Experiment::Snapshot(arguments) => snapshot::run(arguments).await,
             Experiment::Attribute(arguments) => attribute::run(arguments),
             Experiment::Consume(arguments) => consumers::run(arguments).await.map(|()| Vec::new()),
         }

@@ -46,6 +46,12 @@ impl Meter {
         }
     }
 
+    /// Returns a backend's CPU time, unless it has exited or is not visible from here.
+    pub fn backend_ms(process: i32) -> Option<u64> {
+        let stat = Stat::of(&process.to_string())?;
+        stat.program.starts_with("postgres").then_some(stat.ticks * TICK_MS)
+    }
+
     /// Returns this process's peak memory in KiB.
     pub fn peak_kb() -> u64 {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();

@@ -21,9 +21,9 @@ use shipped::{Handling, OnCall, Source, Stall, Work};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 
-pub use self::loops::Loop;
+pub use self::loops::{Loop, table};
 pub use self::measurements::Measurements;
-use self::meter::Meter;
+pub use self::meter::Meter;
 use self::reporter::Reporter;
 pub use self::reporter::{Done, EVICTED, FINISHED, WORKING};
 
@@ -56,6 +56,12 @@ pub enum Consumer {
     RawEach,
     Raw,
     BulkRaw,
+    /// c for enqueued messages.
+    Jobs,
+    HandwrittenJobs,
+    /// The relay of an application's outbox.
+    Relay,
+    HandwrittenRelay,
 }
 
 /// A consumer process's arguments. The brokers and the database come from the environment.
@@ -157,6 +163,10 @@ pub async fn run(arguments: &Arguments) -> Result<()> {
         Consumer::A1 => auto_commit::run(&task).await,
         Consumer::A2 => auto_commit_batch::run(&task).await,
         Consumer::B => commit_after::run(&task).await,
+        Consumer::Jobs => Ok(shipped::run_jobs(task.pool, task.work).await?),
+        Consumer::HandwrittenJobs => Box::pin(loops::jobs::run(&task)).await,
+        Consumer::Relay => Ok(shipped::relay_application(&task.source.brokers, task.pool).await?),
+        Consumer::HandwrittenRelay => Box::pin(loops::relay::run(&task)).await,
         _ => frozen::run(task).await,
     }
 }

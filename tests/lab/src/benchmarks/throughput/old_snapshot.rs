@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{Connection, PgConnection};
 use tokio::time::{Instant, sleep};
 
 use super::super::consumers::Consumer;
@@ -37,7 +35,7 @@ pub async fn run(minutes: f64, output: &Output) -> Result<Vec<String>> {
     bench_db.require_durability().await?;
     let mut feed = Feed::over(ACCOUNTS).await;
     feed.produce(BACKLOG).await?;
-    let mut snapshot = hold(&bench_db.url()).await?;
+    let mut snapshot = bench_db.hold_snapshot().await?;
     let group = handstamp_tests::unique("group");
     let launch = Launch {
         consumer: Consumer::C,
@@ -56,15 +54,6 @@ pub async fn run(minutes: f64, output: &Output) -> Result<Vec<String>> {
     feed.close().await;
     report(minutes, &history, output)?;
     Ok(failures)
-}
-
-/// Takes a snapshot, which lives as long as the connection.
-async fn hold(url: &str) -> Result<PgConnection> {
-    let mut connection = PgConnection::connect_with(&url.parse::<PgConnectOptions>()?).await?;
-    sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM accounts")
-        .execute(&mut connection)
-        .await?;
-    Ok(connection)
 }
 
 /// Maintains the backlog and samples the committed offsets, for this long after the first commit.

@@ -2,10 +2,13 @@
 //! connection. No loop waits for a batch to fill.
 
 mod claims;
+pub mod jobs;
 mod lane;
 mod message_source;
 mod pipeline;
+pub mod relay;
 mod session;
+pub mod table;
 
 use std::sync::Arc;
 
