@@ -504,6 +504,7 @@ impl Testbed {
             | Handler::Keyed
             | Handler::Defaults
             | Handler::DefaultsKeyed
+            | Handler::SecondService
             | Handler::Charging => None,
         };
         for (partition, end) in (0..).zip(&ends) {

@@ -3,6 +3,7 @@
 mod copies;
 mod database_state;
 mod ordering;
+mod outbox;
 mod parked;
 mod readiness;
 mod service;
@@ -12,6 +13,7 @@ mod watch;
 pub use self::copies::{Copies, DeadLetter};
 pub use self::database_state::DatabaseState;
 pub use self::ordering::{lost_updates, stale_keys};
+pub use self::outbox::Relayed;
 pub use self::parked::LeftParked;
 pub use self::readiness::ReadinessWatch;
 pub use self::service::{audit_jobs, audit_webhooks};

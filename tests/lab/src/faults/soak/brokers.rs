@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Result, bail};
-use handstamp_tests::{KafkaCluster, PrivateKafka, Proxy};
+use futures_util::future::join_all;
+use handstamp_tests::{KafkaCluster, PrivateKafka, Proxy, TestTopic};
 
 use super::theme::Theme;
 
@@ -60,6 +61,18 @@ impl Brokers {
             Self::Single(_) => self.direct(),
             Self::Replicated(cluster) => cluster.for_workers(),
         }
+    }
+
+    /// Creates a topic, replicated on a cluster, and waits until every leader serves requests.
+    pub async fn create_topic(&self, partitions: i32) -> TestTopic {
+        let topic = match self {
+            Self::Single(kafka) => TestTopic::on(kafka.brokers(), partitions).await,
+            Self::Replicated(cluster) => {
+                TestTopic::named(&self.direct(), &cluster.kafka.create_topic(partitions).await)
+            }
+        };
+        join_all((0..partitions).map(|partition| topic.end_offset(partition))).await;
+        topic
     }
 
     /// Returns the broker for the next fault. Those of a cluster take turns.

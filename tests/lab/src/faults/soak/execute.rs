@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
-use handstamp_tests::PrivatePostgres;
+use handstamp_tests::{PrivatePostgres, TestTopic};
 use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::time::Instant;
 
@@ -14,6 +14,8 @@ use super::inject::Injector;
 use super::plan::Plan;
 use super::recovery;
 use super::report::SeedReport;
+use super::second_service::{OUTBOX_PARTITIONS, SecondService};
+use super::snapshot::LongSnapshot;
 use super::traffic::{drain, write};
 use super::webhooks::WebhookSender;
 use crate::faults::oracle::{
@@ -36,13 +38,19 @@ pub async fn run(
     let brokers = Brokers::launch(plan.theme).await?;
     let folder = tempfile::tempdir()?;
     let sockets = plan.has_service().then(|| folder.path().to_owned());
-    let mut testbed = open(postgres, &brokers, plan, sockets.clone(), logs).await?;
+    let outbox = if plan.has_service() { Some(brokers.create_topic(OUTBOX_PARTITIONS).await) } else { None };
+    let mut testbed = open(postgres, &brokers, plan, sockets.clone(), outbox.as_ref(), logs.clone()).await?;
     let (ledger, journal) = (Arc::clone(&testbed.ledger), Arc::clone(&testbed.journal));
     write(&testbed, &plan.backlog, plan.max_backlog_events()).await;
     let mut injector = Injector::start(postgres, &brokers, &testbed, plan).await?;
     let readiness =
         ReadinessWatch::start(oracle_options(&testbed.database), Arc::clone(&ledger), Arc::clone(&journal));
     let webhooks = sockets.map(|sockets| WebhookSender::start(sockets, Arc::clone(&journal)));
+    let snapshot = plan.has_snapshot().then(|| LongSnapshot::start(oracle_options(&testbed.database)));
+    let second_service = match outbox {
+        Some(outbox) => Some(SecondService::start(&testbed, &brokers, outbox, &logs).await?),
+        None => None,
+    };
     for wave in &plan.waves {
         report.faults_hit += injector.run(&testbed, wave).await?;
     }
@@ -82,6 +90,12 @@ pub async fn run(
         report.record_overlapped(lost_updates(&mut connection).await?);
     }
     report.record_stale(stale_keys(&ledger.snapshot(), &mut connection).await?);
+    if let Some(second_service) = second_service {
+        second_service.audit(&testbed, &brokers, report).await?;
+    }
+    if let Some(snapshot) = snapshot {
+        report.record_snapshot(snapshot.release().await);
+    }
     let mut findings = testbed.audit(members, stuck).await?;
     findings.verdict += service;
     report.record(findings, &journal);
@@ -93,9 +107,15 @@ async fn open(
     brokers: &Brokers,
     plan: &Plan,
     sockets: Option<PathBuf>,
+    outbox: Option<&TestTopic>,
     logs: PathBuf,
 ) -> Result<Testbed> {
     let mut setup = Setup { sockets, ..plan.setup() };
+    if let Some(outbox) = outbox {
+        // The second service keeps the default partitioner.
+        setup = setup.property("partitioner", "murmur2_random");
+        setup.next = Some(outbox.name().to_owned());
+    }
     if let Brokers::Replicated(cluster) = brokers {
         let topic = match plan.incident {
             Some(Incident::UncleanElections { .. }) => {

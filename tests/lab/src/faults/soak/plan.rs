@@ -173,9 +173,14 @@ impl Plan {
         }
     }
 
-    /// Whether the workers also run jobs and accept webhooks.
+    /// Whether the workers also run jobs, accept webhooks and publish events, beside a second service.
     pub fn has_service(&self) -> bool {
         self.theme == Theme::Cluster || self.incident.is_some_and(Incident::causes_retries)
+    }
+
+    /// Whether a snapshot stays open from before the first wave until the audit.
+    pub fn has_snapshot(&self) -> bool {
+        !self.seed.is_multiple_of(2)
     }
 
     pub fn faults(&self) -> impl Iterator<Item = FaultKind> {

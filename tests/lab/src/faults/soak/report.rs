@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::plan::Plan;
 use crate::faults::journal::Journal;
-use crate::faults::oracle::LeftParked;
+use crate::faults::oracle::{LeftParked, Relayed};
 use crate::faults::testbed::Findings;
 
 /// How many violations of one kind a report describes.
@@ -32,6 +32,8 @@ pub struct Violations {
     pub left_parked: u64,
     /// Partitions, per consumer, in which records waited or were only parked for over a minute under a ready worker.
     pub false_ready: u64,
+    /// Message keys whose outbox events landed in more than one partition.
+    pub split_keys: u64,
     /// The oracle's remaining checks, such as wrong dead letters and offsets committed early.
     #[serde(rename = "other_violations")]
     pub other: u64,
@@ -48,6 +50,10 @@ pub struct SeedReport<P = Plan> {
     pub events: u64,
     pub jobs: usize,
     pub webhooks: usize,
+    /// Distinct outbox events in Kafka.
+    pub relayed: usize,
+    /// The greatest age that the long snapshot reached.
+    pub snapshot_seconds: u64,
     pub redeliveries: u64,
     pub faults_hit: usize,
     /// Stalls that the surviving workers logged before the faults ended. These are not violations.
@@ -80,6 +86,8 @@ impl<P> SeedReport<P> {
             events: 0,
             jobs: 0,
             webhooks: 0,
+            relayed: 0,
+            snapshot_seconds: 0,
             redeliveries: 0,
             faults_hit: 0,
             stalls_during_faults: 0,
@@ -129,6 +137,19 @@ impl<P> SeedReport<P> {
             .extend((lost > 0).then(|| format!("a trigger swallowed errors and lost {lost} writes")));
     }
 
+    pub fn record_relayed(&mut self, Relayed { events, missing, split_keys }: Relayed) {
+        self.relayed = events;
+        self.violations.lost += u64::try_from(missing).expect("counts fit");
+        self.failures.extend((missing > 0).then(|| format!("{missing} outbox events never reached Kafka")));
+        self.violations.split_keys = u64::try_from(split_keys.len()).expect("counts fit");
+        self.failures.extend(split_keys.into_iter().take(EXAMPLES));
+    }
+
+    pub fn record_snapshot(&mut self, held: Duration) {
+        self.snapshot_seconds = held.as_secs();
+        self.failures.extend(held.is_zero().then(|| "the long snapshot was never taken".to_owned()));
+    }
+
     /// Adds the result of the audit.
     pub fn record(&mut self, findings: Findings, journal: &Journal) {
         let Findings { verdict, watched, unclean, idle_transactions, uncopied, mischarged, events } =
@@ -165,6 +186,7 @@ impl<P> SoakSummary<P> {
                 stuck: sum(|seed| seed.violations.stuck),
                 left_parked: sum(|seed| seed.violations.left_parked),
                 false_ready: sum(|seed| seed.violations.false_ready),
+                split_keys: sum(|seed| seed.violations.split_keys),
                 other: sum(|seed| seed.violations.other),
             },
             events: sum(|seed| seed.events),
@@ -191,12 +213,14 @@ impl fmt::Display for Violations {
             stuck,
             left_parked,
             false_ready,
+            split_keys,
             other,
         } = self;
         write!(
             f,
             "lost {lost}, twice {twice}, out of order {out_of_order}, overlapped {overlapped}, stale {stale}, \
-             unrecovered {unrecovered}, stuck {stuck}, left parked {left_parked}, false ready {false_ready}, other {other}"
+             unrecovered {unrecovered}, stuck {stuck}, left parked {left_parked}, false ready {false_ready}, \
+             split keys {split_keys}, other {other}"
         )
     }
 }

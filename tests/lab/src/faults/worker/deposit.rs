@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, Postgres};
 use tokio::time::sleep;
 
+use super::announcement;
 use super::dependency::Dependency;
 use super::lock_conflict::LockConflict;
 use super::misuse::TransactionMisuse;
@@ -61,6 +62,7 @@ pub async fn deposit(
     let projection = Projection::load(&deposit, &position, inbox).await?;
     deposit.apply(position.partition, position.offset, inbox.attempt(), inbox).await?;
     Service::enqueue(&deposit, inbox).await?;
+    announcement::publish(&deposit, inbox).await?;
     reached(Point::InHandler);
     inject_fault(&deposit, &position, inbox).await?;
     if let Some(projection) = projection {

@@ -1,6 +1,7 @@
 //! The worker process under test: the runtime with failpoints and one or two handlers. It reports each event on standard
 //! output.
 
+mod announcement;
 mod charge;
 mod crash;
 mod dependency;
@@ -12,6 +13,7 @@ mod pass_on;
 mod plain;
 mod projection;
 mod receipt;
+mod second_service;
 mod service;
 mod trigger;
 
@@ -105,6 +107,8 @@ pub enum Handler {
     Defaults,
     /// In order per message key, with otherwise default options.
     DefaultsKeyed,
+    /// Another service's consumer, which runs a relay but publishes nothing.
+    SecondService,
 }
 
 /// Returns a value's name on the command line.
@@ -164,6 +168,7 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
         Handler::Keyed => worker.consume::<deposit::keyed>(topic),
         Handler::Kept => worker.sweep_every(Duration::ZERO).consume::<deposit::kept>(topic),
         Handler::Stored => worker.consume::<deposit::stored>(topic),
+        Handler::SecondService => worker.consume::<second_service::discard>(topic),
         Handler::Charging => {
             let provider = Provider::new(self::pool(&arguments.database)?);
             worker.state(provider).consume::<charge::charge>(topic).state(())
@@ -178,6 +183,9 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
     }
     if let Some(sockets) = &arguments.sockets {
         worker = Service::start(worker, &self::pool(&arguments.database)?, sockets)?;
+    }
+    if let Some(next) = arguments.next.as_deref().filter(|_| arguments.handler != Handler::PassingOn) {
+        announcement::enable(next);
     }
     if arguments.copies {
         worker = worker.copy_dead_letters();
