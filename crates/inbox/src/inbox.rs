@@ -53,6 +53,8 @@ pub struct Inbox<DB: Store> {
     effects: DB::Effects,
     /// The number of events published or enqueued for the current message.
     published: u32,
+    /// Recorded events with their ids. They are written after the recorded statements, whose locks order them.
+    unwritten: Vec<(Record, String)>,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
     pub(crate) was_denied: bool,
     /// The transaction-scoped state that the guard refused.
@@ -110,12 +112,16 @@ impl<DB: Store> Inbox<DB> {
     /// # Errors
     /// Fails if the record is invalid or the database fails.
     pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
-        let (consumer, id) = (self.claimed.ok_or(sqlx::Error::RowNotFound)?, self.next_id());
-        self.switch_role(Role::Worker).await?;
-        let written = outgoing::publish::<DB>(self.transaction.connection(), consumer, record, id).await;
-        let id = self.return_to_handler(written).await?;
+        let id = self.write_event(record, self.next_id()).await?;
         self.published = self.published.saturating_add(1);
         Ok(id)
+    }
+
+    async fn write_event(&mut self, record: Record, id: String) -> sqlx::Result<String> {
+        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
+        self.switch_role(Role::Worker).await?;
+        let written = outgoing::publish::<DB>(self.transaction.connection(), consumer, record, id).await;
+        self.return_to_handler(written).await
     }
 
     /// Enqueues a payload for another consumer's handler if and only if the transaction commits. Returns the new
@@ -190,22 +196,17 @@ impl<DB: Store> Inbox<DB> {
 
     /// Writes a handler's result and events for the current message.
     pub(crate) async fn write_pending(&mut self, output: &PendingOutput) -> Result<(), Failure> {
-        // Box this rare path so that it does not enlarge every message's future.
-        let written = Box::pin(async {
-            if let Some(result) = &output.result {
-                within(DB::STATEMENT_TIMEOUT, self.write_result(result)).await?;
-            }
-            for record in &output.records {
-                within(DB::STATEMENT_TIMEOUT, self.publish(record.clone())).await?;
-            }
-            Ok(())
-        });
-        written.await.map_err(|error| match &error {
-            sqlx::Error::Configuration(_) | sqlx::Error::Encode(_) => Failure::from_handler(error),
-            // The handler's output cannot be stored, for example text that contains NUL.
-            _ if Condition::of(&error) == Some(Condition::InvalidData) => Failure::from_handler(error),
-            _ => Failure::environment("writing the handler's output", error),
-        })
+        if let Some(result) = &output.result {
+            // Box this rare path so that it does not enlarge every message's future.
+            Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_result(result)))
+                .await
+                .map_err(output_failed)?;
+        }
+        for record in &output.records {
+            self.unwritten.push((record.clone(), self.next_id()));
+            self.published = self.published.saturating_add(1);
+        }
+        Ok(())
     }
 
     /// Returns the id of the next event that the handler publishes.
@@ -234,6 +235,7 @@ impl<DB: Store> Inbox<DB> {
             claimed: None,
             effects,
             published: 0,
+            unwritten: Vec::new(),
             was_denied: false,
             left_state: None,
         })
@@ -385,7 +387,14 @@ impl<DB: Store> Inbox<DB> {
     /// Runs the recorded statements. `before` holds them if the handler ran before this transaction began.
     pub(crate) async fn write(&mut self, before: Option<&DB::Effects>) -> Result<(), Failure> {
         let effects = std::mem::take(&mut self.effects);
-        DB::write_effects(self.transaction.connection(), before.unwrap_or(&effects)).await
+        let events = std::mem::take(&mut self.unwritten);
+        DB::write_effects(self.transaction.connection(), before.unwrap_or(&effects)).await?;
+        for (record, id) in events {
+            Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_event(record, id)))
+                .await
+                .map_err(output_failed)?;
+        }
+        Ok(())
     }
 
     /// Classifies the failure of a handler that failed or was cancelled.
@@ -604,6 +613,15 @@ impl<DB: Store> Inbox<DB> {
             .is_err_and(|error| Condition::of(error) == Some(Condition::InsufficientPrivilege));
         let switched = self.switch_role(Role::Handler).await;
         result.and_then(|value| switched.map(|()| value))
+    }
+}
+
+fn output_failed(error: sqlx::Error) -> Failure {
+    match &error {
+        sqlx::Error::Configuration(_) | sqlx::Error::Encode(_) => Failure::from_handler(error),
+        // The handler's output cannot be stored, for example text that contains NUL.
+        _ if Condition::of(&error) == Some(Condition::InvalidData) => Failure::from_handler(error),
+        _ => Failure::environment("writing the handler's output", error),
     }
 }
 
