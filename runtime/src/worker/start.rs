@@ -38,17 +38,20 @@ pub(super) async fn start<DB: Store>(
     let (max_running, jobs) = config.check()?;
     let consumers = WorkerConsumer::all(&config);
     startup::check_database(&config.pool).await?;
-    let batched: Vec<_> = consumers
-        .iter()
-        .map(|consumer| &consumer.handler)
-        .filter(|handler| {
-            handler.options().batch_size() > 1
-                && handler.options().lease.is_none()
-                && !handler.spec().has_hook
-        })
-        .map(|handler| handler.name())
-        .collect();
-    batching::check_row_security(&config.pool, &batched).await;
+    let batched = |has_hook: bool| -> Vec<_> {
+        consumers
+            .iter()
+            .map(|consumer| &consumer.handler)
+            .filter(|handler| {
+                handler.options().batch_size() > 1
+                    && handler.options().lease.is_none()
+                    && handler.spec().has_hook == has_hook
+            })
+            .map(|handler| handler.name())
+            .collect()
+    };
+    batching::check_row_security(&config.pool, &batched(false)).await;
+    batching::check_deferred_triggers(&config.pool, &batched(true)).await;
     names::describe();
     add_outbox(&mut config, tasks);
     let ends = fetch_ends(&config);
