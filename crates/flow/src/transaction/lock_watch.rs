@@ -23,8 +23,10 @@ pub struct LockLimits {
 /// What a probe found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockProbe {
-    /// The probe failed, or did not find the transaction.
+    /// The probe failed, or may not see what the transaction does.
     Failed,
+    /// The server has no such transaction.
+    Ended,
     /// The transaction does not wait for a lock.
     Free,
     /// It has waited for one lock for this long.
@@ -82,7 +84,7 @@ impl LockWatch {
     /// Evaluates a probe that was sent and answered at these times.
     pub fn probed(&mut self, sent: Millis, answered: Millis, probe: LockProbe) -> Option<Interruption> {
         let wait = match probe {
-            LockProbe::Failed => return self.timed_out(answered),
+            LockProbe::Failed | LockProbe::Ended => return self.timed_out(answered),
             LockProbe::Free => None,
             LockProbe::Waiting(wait) => Some(wait),
         };
@@ -112,6 +114,14 @@ impl LockWatch {
         }
         self.wait = wait;
         None
+    }
+
+    /// Returns how long a call may continue after an interruption. If it waits unseen for a row, the server's timeout
+    /// says so within two waits: one in the row's queue, and one for its holder.
+    #[must_use]
+    pub fn grace(&self, interruption: Interruption) -> Option<Millis> {
+        let is_blind = interruption == Interruption::Unobserved && self.limits.patience.is_none();
+        self.limits.timeout.filter(|_| is_blind).map(|timeout| timeout + timeout)
     }
 
     /// Returns why the call cannot be trusted if it ends now.

@@ -33,6 +33,9 @@ use handstamp_flow::{
     Version,
 };
 
+/// A call that ends this soon would have counted under any usual lock timeout, watched or not.
+const QUICK_CALL: Duration = Duration::from_millis(500);
+
 /// Runs a job's messages. Returns `None` if the consumer is not registered.
 pub(super) async fn execute<DB: Store>(
     handler: &HandlerInstance<DB>,
@@ -43,14 +46,31 @@ pub(super) async fn execute<DB: Store>(
     phase: &mut CallPhase<DB>,
 ) -> Result<Option<JobDone>, JobFailure> {
     let mut conflicts = 0;
+    let mut is_unobserved = UNOBSERVED.contains(handler.spec.type_id);
     loop {
-        match Box::pin(execute_once(handler, connections, messages, job, cancel.as_mut(), phase)).await {
+        match Box::pin(execute_once(
+            handler,
+            connections,
+            messages,
+            job,
+            cancel.as_mut(),
+            phase,
+            is_unobserved,
+        ))
+        .await
+        {
             Err(failed) if failed.sharing.found_role_change => {}
             // The live jobs that waited behind this one are backing off, so its unit is probably free now.
             Err(failed) if failed.sharing.has_old_snapshot && job.held().is_some() && conflicts == 0 => {
                 conflicts = 1;
             }
             Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
+                tracing::warn!(
+                    consumer = handler.spec.consumer,
+                    "failed to watch a slow call for lock waits, so only the handler's `timeout` limits them; check \
+                     that the pooler has a spare connection, the pool has one login, and the handler does not block"
+                );
+                is_unobserved = true;
                 UNOBSERVED.insert(handler.spec.type_id);
             }
             // The application's transaction keeps its snapshot, so only the application can retry.
@@ -65,6 +85,9 @@ pub(super) async fn execute<DB: Store>(
             }
             Err(failed) if failed.sharing.mispredicted => handler.forecast().missed(),
             Ok(Some(done)) => {
+                if is_unobserved && done.times.handlers < QUICK_CALL {
+                    UNOBSERVED.remove(handler.spec.type_id);
+                }
                 handler.forecast().committed(done.dispositions.len(), !done.duplicates.is_empty());
                 return Ok(Some(done));
             }
@@ -80,6 +103,7 @@ async fn execute_once<DB: Store>(
     job: &Job,
     cancel: Cancel<'_>,
     phase: &mut CallPhase<DB>,
+    is_unobserved: bool,
 ) -> Result<Option<JobDone>, JobFailure> {
     let HandlerInstance { spec, key_definition, .. } = handler;
     let by_day = spec.options.by_day;
@@ -161,7 +185,7 @@ async fn execute_once<DB: Store>(
         times: Times::default(),
         footprint: None,
         restores_role: CHANGES_ROLE.contains(spec.type_id),
-        monitor: BatchMonitor::new(job, messages.len(), handler),
+        monitor: BatchMonitor::new(job, messages.len(), handler, is_unobserved),
     };
     executor.execute(machine).await
 }
@@ -475,7 +499,7 @@ impl<DB: Store> Executor<'_, DB> {
     ) -> Result<StepResult, Failure> {
         let writes = step == Step::Write || !self.handler.spec.records;
         if writes {
-            self.monitor.enter(inbox, self.handler.spec.type_id).await?;
+            self.monitor.enter(inbox).await?;
         }
         let begun = Instant::now();
         let answer = match step {

@@ -8,8 +8,8 @@ use std::sync::{PoisonError, RwLock};
 /// Handlers that take a database role that has no privileges on the inbox.
 pub(super) static CHANGES_ROLE: HandlerSet = HandlerSet::new();
 
-/// Handlers whose lock waits the worker once failed to watch, as when they block its thread. They run without the
-/// server's lock timeout, or no slow call of theirs could count.
+/// Handlers whose last call the worker failed to watch, as when they block its thread. Until one is quick again, they run
+/// without the server's lock timeout, or each slow call would run twice.
 pub(super) static UNOBSERVED: HandlerSet = HandlerSet::new();
 
 pub(super) struct HandlerSet(RwLock<Vec<TypeId>>);
@@ -21,6 +21,12 @@ impl HandlerSet {
 
     pub(super) fn contains(&self, handler: TypeId) -> bool {
         self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&handler)
+    }
+
+    pub(super) fn remove(&self, handler: TypeId) {
+        if self.contains(handler) {
+            self.0.write().unwrap_or_else(PoisonError::into_inner).retain(|other| *other != handler);
+        }
     }
 
     pub(super) fn insert(&self, handler: TypeId) {

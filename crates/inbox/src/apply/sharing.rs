@@ -1,6 +1,5 @@
 //! The precautions of a transaction that several messages share.
 
-use std::any::TypeId;
 use std::future::pending;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
@@ -9,7 +8,7 @@ use tokio::time::Instant;
 
 use super::call::{Cancel, cancelled};
 use super::instance::HandlerInstance;
-use super::learned::UNOBSERVED;
+
 use super::{Job, SharingReport};
 use crate::failure::{Condition, Failure};
 use crate::store::{GuardFailure, Inbox, Store};
@@ -30,6 +29,8 @@ pub(super) struct BatchMonitor<'a> {
     /// See [`HandlerInstance::uncounted`].
     uncounted: &'a AtomicUsize,
     guard_inspects: bool,
+    /// Whether a single message runs without the server's lock timeout.
+    is_unobserved: bool,
     pub(super) has_entered: bool,
     /// Counts the handler's checked calls. `None` if it may leave state, as one that takes a whole batch may.
     checked_calls: Option<&'a AtomicU32>,
@@ -38,8 +39,14 @@ pub(super) struct BatchMonitor<'a> {
 }
 
 impl<'a> BatchMonitor<'a> {
-    pub(super) fn new<DB: Store>(job: &Job, messages: usize, handler: &'a HandlerInstance<DB>) -> Self {
+    pub(super) fn new<DB: Store>(
+        job: &Job,
+        messages: usize,
+        handler: &'a HandlerInstance<DB>,
+        is_unobserved: bool,
+    ) -> Self {
         Self {
+            is_unobserved,
             report: SharingReport::default(),
             coordination: job.coordination,
             messages,
@@ -56,11 +63,7 @@ impl<'a> BatchMonitor<'a> {
     }
 
     /// Prepares the transaction for its first handler statement. Later calls do nothing.
-    pub(super) async fn enter<DB: Store>(
-        &mut self,
-        inbox: &mut Inbox<DB>,
-        handler: TypeId,
-    ) -> Result<(), Failure> {
+    pub(super) async fn enter<DB: Store>(&mut self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
         if std::mem::replace(&mut self.has_entered, true) {
             return Ok(());
         }
@@ -74,7 +77,7 @@ impl<'a> BatchMonitor<'a> {
             (self.report.saw_fallback, self.guard_inspects) = (start.saw_fallback, start.guard_inspects);
             // Only a scheduler can run postponed messages later.
             self.deadline = self.coordination.and(Instant::now().checked_add(start.budget));
-        } else if UNOBSERVED.contains(handler) {
+        } else if self.is_unobserved {
             inbox.lift_lock_timeout().await?;
         }
         Ok(())

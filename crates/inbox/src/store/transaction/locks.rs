@@ -85,12 +85,20 @@ pub(crate) struct LockWatcher<DB: Store> {
     watched: Watched,
     watch: LockWatch,
     started: Instant,
+    /// Whether the call continues although its result no longer counts.
+    is_in_grace: bool,
 }
 
 impl<DB: Store> LockWatcher<DB> {
     pub(crate) fn new(pool: &Pool<DB>, mark: &DB::Mark) -> Self {
         let watched = DB::watched(mark).unwrap_or_default();
-        Self { pool: pool.clone(), watched, watch: LockWatch::new(watched.limits), started: Instant::now() }
+        Self {
+            pool: pool.clone(),
+            watched,
+            watch: LockWatch::new(watched.limits),
+            started: Instant::now(),
+            is_in_grace: false,
+        }
     }
 
     /// Runs `work`, and replaces its result if it waited too long for a lock. The caller must then roll back.
@@ -108,6 +116,9 @@ impl<DB: Store> LockWatcher<DB> {
             // This includes timeouts, and errors whose cause the handler did not keep.
             Ok(Err(failure)) if failure.kind() == FailureKind::Handler && self.watch.was_waiting() => {
                 Interruption::LockWait
+            }
+            Ok(Err(failure)) if failure.kind() == FailureKind::Handler && self.is_in_grace => {
+                Interruption::Unobserved
             }
             // Until its statement ends, a batch holds the keys of messages that are about to run elsewhere.
             Ok(Err(failure)) if failure.kind() == FailureKind::Cancelled && self.watched.is_batch => {
@@ -139,7 +150,7 @@ impl<DB: Store> LockWatcher<DB> {
     /// Returns whether the server answers that the transaction has ended.
     pub(crate) async fn has_ended(&self) -> bool {
         let probe = self.ask(|connection, id| Box::pin(DB::probe_locks(connection, id))).await;
-        probe == Some(LockProbe::Failed)
+        probe == Some(LockProbe::Ended)
     }
 
     async fn commit_interruption(&mut self) {
@@ -169,6 +180,10 @@ impl<DB: Store> LockWatcher<DB> {
                 .await
                 .unwrap_or(LockProbe::Failed);
             if let Some(interruption) = self.watch.probed(sent, self.now(), probe) {
+                if let Some(grace) = self.watch.grace(interruption) {
+                    self.is_in_grace = true;
+                    sleep(grace.into()).await;
+                }
                 return interruption;
             }
         }

@@ -7,6 +7,9 @@ use crate::store::locks::{LockStore, Watched};
 use crate::store::schema::raw_sql;
 use handstamp_flow::{LockLimits, LockProbe, Millis};
 
+/// Whether the backend belongs to another login. The server then shows its transaction id, but not its waits.
+pub(super) const IS_HIDDEN: &str = "backend_start IS NULL";
+
 impl LockStore for Postgres {
     fn watched(state: &TransactionState) -> Option<Watched> {
         let transaction = state.xid.as_deref()?.parse().ok()?;
@@ -36,8 +39,11 @@ impl LockStore for Postgres {
         let wait = "CASE WHEN wait_event_type = 'Lock' THEN (
             SELECT coalesce(date_part('epoch', max(clock_timestamp() - waitstart)) * 1000, 0)::int8
             FROM pg_catalog.pg_locks WHERE pg_locks.pid = backend.pid AND NOT granted) END";
-        let rows = connection.fetch_all(of_backend(wait, transaction)).await?;
-        let Some(row) = rows.first() else { return Ok(LockProbe::Failed) };
+        let rows = connection.fetch_all(of_backend(&format!("{wait}, {IS_HIDDEN}"), transaction)).await?;
+        let Some(row) = rows.first() else { return Ok(LockProbe::Ended) };
+        if row.try_get(1)? {
+            return Ok(LockProbe::Failed);
+        }
         let wait: Option<i64> = row.try_get(0)?;
         Ok(wait.map_or(LockProbe::Free, |wait| LockProbe::Waiting(Millis(wait.try_into().unwrap_or(0)))))
     }

@@ -193,9 +193,11 @@ impl ClaimStore for Postgres {
         };
         let mut connection = PgConnection::connect_with(&pool.connect_options()).await?;
         let columns = "coalesce(state, '') NOT LIKE 'idle%', wait_event_type IS NOT DISTINCT FROM 'Lock'";
-        let rows = connection.fetch_all(locks::of_backend(columns, xid)).await?;
+        let rows =
+            connection.fetch_all(locks::of_backend(&format!("{columns}, {}", locks::IS_HIDDEN), xid)).await?;
         connection.close().await?;
         Ok(match rows.first() {
+            Some(row) if row.try_get(2)? => Activity::None,
             Some(row) if row.try_get(1)? => Activity::LockWait,
             Some(row) if row.try_get(0)? => Activity::Executing,
             _ => Activity::None,
