@@ -35,6 +35,7 @@ pub use self::handler::ingest::IngestThrottle;
 pub use self::handler::park_limit::{OnFailure, ParkLimiter};
 pub use self::handler::retry::{RetryPolicy, outage_delay, serialization_delay};
 pub use self::handler::retry_schedule::RetrySchedule;
+pub use self::handler::writer_gap::WriterGap;
 use self::ids::SubLaneId;
 pub use self::ids::{Epoch, JobId, LaneId, NextOffset, Offset, OrderKey, TopicPartition};
 pub use self::job::{JobReport, Outcome, Task};

@@ -7,6 +7,7 @@ pub(crate) mod report;
 mod resources;
 mod retry;
 mod runner;
+mod writer;
 
 pub(crate) use held::{HeldJob, HeldMessage, ParkRequest};
 pub(crate) use resources::{JobResources, Slot};

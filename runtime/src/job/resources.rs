@@ -8,6 +8,7 @@ use sqlx::Pool;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use super::writer::SingleWriter;
 use crate::context::lock;
 use handstamp_inbox::store::{Connections, Store};
 use handstamp_ops::report::{JobReporter, JobSource, Reporters};
@@ -29,8 +30,8 @@ pub(crate) struct JobResources<DB: Store> {
     /// One cache for all sources, so that held messages can use what an idle source does not.
     pub(crate) connections: Connections<DB>,
     slots: Semaphore,
-
     failing_slots: Semaphore,
+    pub(super) writer: SingleWriter,
     held: Mutex<BTreeMap<&'static str, Arc<HeldWork>>>,
 }
 
@@ -52,7 +53,7 @@ impl<DB: Store> JobResources<DB> {
         Self {
             connections: Connections::keeping(pool),
             slots: Semaphore::new(slots),
-
+            writer: SingleWriter::new(),
             failing_slots: Semaphore::new((slots / 2).max(1)),
             held: Mutex::default(),
         }

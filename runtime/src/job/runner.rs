@@ -88,9 +88,15 @@ impl<DB: Store> JobRunner<DB> {
             return result;
         }
         let isolated = request.crashes.filter(|crashes| crashes.is_isolated());
-        let admission =
-            async { (self.context.jobs.acquire(slot).await, Permit::acquire(isolated.is_some()).await) };
-        let (_slot, permit) = tokio::select! {
+        let admission = async {
+            let slot = self.context.jobs.acquire(slot).await;
+            let permit = Permit::acquire(isolated.is_some()).await;
+            // An external call holds no lock.
+            let is_only_writer = DB::WRITERS == 1 && self.consumer.options().lease.is_none();
+            let writer = if is_only_writer { Some(self.context.jobs.writer.acquire().await) } else { None };
+            (slot, permit, writer)
+        };
+        let (_slot, permit, _writer) = tokio::select! {
             biased;
             admitted = admission => admitted,
             () = stopped(request.cancel.clone()) => {

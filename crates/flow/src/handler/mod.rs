@@ -14,3 +14,4 @@ pub(crate) mod retry_slots;
 pub(crate) mod sizer;
 pub(crate) mod throttle;
 pub(crate) mod verdict;
+pub(crate) mod writer_gap;
