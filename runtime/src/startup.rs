@@ -12,7 +12,7 @@ use crate::error::WorkerError;
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::failure::{Failure, describe};
 use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
-use handstamp_inbox::store::{Store, days, pending, readers, server};
+use handstamp_inbox::store::{Store, days, id_sequences, pending, readers, server};
 use handstamp_inbox::{migrate, retention};
 use handstamp_ops::tasks::ConsumerScope;
 
@@ -22,7 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn check_database<DB: Store>(pool: &Pool<DB>) -> Result<(), WorkerError> {
     let ready = async {
         let warnings = server::examine(pool).await?;
-        migrate::require_migrated(pool).await.map(|()| warnings)
+        migrate::require_migrated(pool).await?;
+        id_sequences::repair(pool).await.map(|()| warnings)
     };
     match ready.await {
         Ok(warnings) => warnings.iter().for_each(|warning| warn!("{warning}")),

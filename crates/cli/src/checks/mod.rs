@@ -10,6 +10,7 @@ mod postgres;
 pub(crate) mod queues;
 mod replication;
 mod schema;
+pub(crate) mod sequences;
 mod settings;
 mod sqlite;
 

@@ -13,6 +13,7 @@ use crate::checks::{self, Finding, Severity};
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::heartbeats::{self, halted_partitions};
+use handstamp_inbox::store::id_sequences;
 use handstamp_inbox::store::server_info::server_info;
 use handstamp_inbox::store::{Store, consumers, outbox_admin, pauses};
 
@@ -62,6 +63,10 @@ impl database::Command for Doctor {
         }
         if has_tables {
             findings.extend(checks::outbox::evaluate(outbox_admin::backlogs(pool).await, SystemTime::now()));
+            findings.extend(checks::sequences::evaluate(
+                id_sequences::lagging(pool).await,
+                &id_sequences::repair_statement::<DB>(),
+            ));
             findings.extend(checks::halted::evaluate(halted_partitions(pool).await, &self.topic));
             findings.extend(check_consumers(pool, &self.topic).await.unwrap_or_else(|failure| {
                 let remedy = "Check the role's privileges and run `handstamp doctor` again";

@@ -16,6 +16,7 @@ pub async fn record<DB: Store>(
     consumer: Option<&str>,
     details: &Value,
 ) -> Result<(), Failure> {
+    super::id_sequences::repair_on::<DB>(connection).timed::<DB>("writing the audit log").await?;
     sql("
         INSERT INTO handstamp.audit (operator, action, consumer, details) VALUES ($1, $2, $3, $4)")
     .bind(operator())

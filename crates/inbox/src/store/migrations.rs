@@ -48,6 +48,7 @@ macro_rules! include_migrations {
             "0028_partitions"
             "0029_units"
             "0030_erasure"
+            "0031_shared"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -9,6 +9,7 @@ pub mod consumers;
 pub mod dead_letters;
 mod dialect;
 pub mod effects;
+pub mod id_sequences;
 pub mod leases;
 pub(crate) mod migrations;
 pub mod outbox;

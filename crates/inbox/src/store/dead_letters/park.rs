@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::{Reason, replays};
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
+use crate::store::id_sequences;
 use crate::store::progress::TrackedPartition;
 use crate::store::sql::sql;
 use handstamp_core::message::Message;
@@ -91,17 +92,41 @@ pub async fn park<DB: Store>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<Option<i64>> {
-    if let Some(id) = insert::<DB>(connection, letter).await? {
-        return Ok(Some(id));
+    for _ in 0..id_sequences::INSERT_ATTEMPTS {
+        if let Some(id) = insert::<DB>(connection, letter).await? {
+            return Ok(Some(id));
+        }
+        if remove_closed::<DB>(connection, letter).await? {
+            continue;
+        }
+        if !exists::<DB>(connection, letter).await? {
+            id_sequences::repair_on::<DB>(connection).await?;
+            continue;
+        }
+        if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
+            // The existing row has neither if its handler ended the transaction, because that message was to be run again.
+            complete_order::<DB>(connection, letter).await?;
+        }
+        return Ok(None);
     }
-    if remove_closed::<DB>(connection, letter).await? {
-        return insert::<DB>(connection, letter).await;
-    }
-    if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
-        // The existing row has neither if its handler ended the transaction, because that message was to be run again.
-        complete_order::<DB>(connection, letter).await?;
-    }
-    Ok(None)
+    Err(id_sequences::unwritten("dead_letters"))
+}
+
+/// Returns whether the message has a row.
+async fn exists<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: &NewDeadLetter<'_>,
+) -> sqlx::Result<bool> {
+    let find = match letter.position {
+Some((partition, offset)) => sql(r#"
+            SELECT id FROM handstamp.dead_letters
+            WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5 AND "offset" = $6"#)
+.bind(letter.consumer.0).bind(&*partition.cluster).bind(partition.topic_id).bind(&*partition.topic).bind(partition.partition).bind(offset),
+None => sql(r#"
+            SELECT id FROM handstamp.dead_letters
+            WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL"#)
+.bind(letter.consumer.0).bind(letter.source).bind(letter.digest().as_slice()), };
+    Ok(find.fetch_optional::<i64, _>(connection).await?.is_some())
 }
 
 /// Inserts a dead letter unless the message already has one. Returns the id of a new row.

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::Store;
 use super::consumers::ConsumerId;
 use super::dialect::Dialect;
+use super::id_sequences;
 use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use crate::failure::Failure;
@@ -267,10 +268,26 @@ pub(crate) async fn write<DB: Store>(
     destination: &str,
     event: &NewEvent,
 ) -> sqlx::Result<()> {
+    for _ in 0..id_sequences::INSERT_ATTEMPTS {
+        if insert::<DB>(connection, consumer, destination, event).await? {
+            return Ok(());
+        }
+        id_sequences::repair_on::<DB>(connection).await?;
+    }
+    Err(id_sequences::unwritten("the outbox"))
+}
+
+/// Returns `false` if the row's id is taken.
+async fn insert<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    destination: &str,
+    event: &NewEvent,
+) -> sqlx::Result<bool> {
     let insert = match destination {
         KAFKA => sql("
             INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
-            VALUES ($1, $2, $3, $4, $5, $6, $7)")
+            VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING")
         .sqlite(
             "INSERT INTO handstamp.outbox (consumer, event_id, topic, message_key, payload, headers)
              VALUES ($2, $3, $4, $5, $6, $7)",
@@ -279,7 +296,7 @@ pub(crate) async fn write<DB: Store>(
         sink => sql("
             INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload,
                                                headers)
-            VALUES ($1, $2, $3, $4, $5, $6, $7)")
+            VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING")
         .bind(sink),
     };
     insert
@@ -291,7 +308,7 @@ pub(crate) async fn write<DB: Store>(
         .bind(event.headers.as_encoded())
         .execute(connection)
         .await
-        .map(drop)
+        .map(|rows| rows == 1)
 }
 
 /// Derives the id of the `number`th event published for a message. It is the same on every delivery.

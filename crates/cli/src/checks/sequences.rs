@@ -1,0 +1,24 @@
+//! Checks that the sequences of row ids are ahead of their tables.
+
+use super::Finding;
+use handstamp_inbox::failure::Failure;
+
+const CHECK: &str = "sequences";
+
+pub(crate) fn evaluate(lagging: Result<Vec<String>, Failure>, repair: &str) -> Option<Finding> {
+    match lagging {
+        Ok(tables) if tables.is_empty() => None,
+        Ok(tables) => Some(Finding::danger(
+            CHECK,
+            format!("the id sequence is behind its table: {}", tables.join(", ")),
+            "new messages can overtake waiting ones, and workers of earlier releases lose them",
+            format!("Run `{repair}`, or start a worker"),
+        )),
+        Err(failure) => Some(Finding::warning(
+            CHECK,
+            "the sequences could not be checked",
+            failure.to_string(),
+            "Check the role's privileges and run `handstamp doctor` again",
+        )),
+    }
+}

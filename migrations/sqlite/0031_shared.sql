@@ -1,0 +1,1 @@
+INSERT INTO handstamp_migrations (version, name) VALUES (31, 'shared');
