@@ -365,6 +365,7 @@ impl<DB: Store> Executor<'_, DB> {
             limit: self.handler.spec.options.timeout,
             isolation: self.handler.spec.options.isolation,
             signals_fallback,
+            claims: true,
         };
         let (connection, options) = match task {
             flow::Task::Apply => tokio::select! {

@@ -29,12 +29,14 @@ pub struct Begin {
     pub isolation: Option<Isolation>,
     /// The consumer whose other processes should see that this one has fallen back to single messages.
     pub signals_fallback: Option<&'static str>,
+    /// Whether a claim comes before any other use of the transaction.
+    pub claims: bool,
 }
 
 /// Creates the options for a transaction without a handler, from its statement timeout.
 impl From<Duration> for Begin {
     fn from(limit: Duration) -> Self {
-        Self { limit, isolation: Some(Isolation::ReadCommitted), signals_fallback: None }
+        Self { limit, isolation: Some(Isolation::ReadCommitted), signals_fallback: None, claims: false }
     }
 }
 

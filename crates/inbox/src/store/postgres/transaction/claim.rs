@@ -25,6 +25,34 @@ pub(super) const TRANSACTION: &str = "pg_current_xact_id()::text AS xid, current
 /// The column that [`Claimed::verify`] needs as well.
 pub(super) const IS_CITUS: &str = concat!(is_citus!(), " AS is_citus");
 
+/// Whether the transaction began with sequential scans disabled. A plan that was cached while a table was small would
+/// otherwise scan it after it has grown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Scans {
+    #[default]
+    Unchanged,
+    /// A statement after the claim enables them.
+    Off,
+    /// The claim's result enables them.
+    OffForClaim,
+}
+
+impl Scans {
+    /// Returns the extra column of a claim.
+    pub(super) fn restore(self) -> &'static str {
+        if self == Self::OffForClaim { ", set_config('enable_seqscan', 'on', true)" } else { "" }
+    }
+}
+
+/// Returns the clauses that select a progress row. They scan its versions backwards, as `guard_partitions` does, to skip
+/// those that an open snapshot keeps.
+pub(super) fn progress_row(consumer: &str, topic: &str, partition: &str) -> String {
+    format!(
+        "FROM handstamp.progress WHERE consumer = {consumer} AND topic = {topic}
+           AND partition BETWEEN {partition} AND {partition} ORDER BY partition DESC LIMIT 1"
+    )
+}
+
 /// The transaction that claimed, as the server prints it.
 pub(super) struct Claimed {
     pub(super) xid: String,
@@ -75,10 +103,11 @@ pub(super) fn table(request: &ClaimRequest<'_>) -> &'static str {
 pub(super) async fn claim(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
+    scans: Scans,
 ) -> sqlx::Result<(Claimed, Claim)> {
-    let (claimed, mut claim) = match claim_in_order::claim(connection, request).await? {
+    let (claimed, mut claim) = match claim_in_order::claim(connection, request, scans).await? {
         Some(claimed) => claimed,
-        None => Box::pin(claim_any(connection, request)).await?,
+        None => Box::pin(claim_any(connection, request, scans)).await?,
     };
     if let Some(consumer) = claim.consumer {
         claim.ages = recall(connection, consumer, request, &mut claim.found).await?;
@@ -89,12 +118,13 @@ pub(super) async fn claim(
 async fn claim_any(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
+    scans: Scans,
 ) -> sqlx::Result<(Claimed, Claim)> {
     let ClaimRequest { partitions, messages, .. } = *request;
     let places = || messages.iter().map(|message| message.place);
     let tracked = || partitions.iter().map(|tracking| &*tracking.partition);
     let (raw, canonical) = columns(&messages.iter().map(ClaimItem::remembered).collect::<Vec<_>>());
-    let row = assembled(statement(table(request)))
+    let row = assembled(statement(table(request), scans))
         .bind(request.consumer)
         .bind(request.definition)
         .bind(tracked().next().map(|TrackedPartition { topic, .. }| &**topic))
@@ -157,7 +187,9 @@ async fn claim_any(
 /// duplicate, the first fingerprint is stored. Dead letters are looked up only for processed offsets, below `passed` or
 /// in `ahead`. Arrays stand behind subqueries, so that their sizes cannot make PostgreSQL plan
 /// each execution again.
-fn statement(table: &str) -> String {
+fn statement(table: &str, scans: Scans) -> String {
+    let row = progress_row("(SELECT id FROM consumer)", "$3", "wanted");
+    let restore = scans.restore();
     format!(
         r#"
 WITH consumer AS (
@@ -166,8 +198,7 @@ WITH consumer AS (
 ), tracked AS (
     SELECT part, partition, cluster, topic_id, next, passed, ahead,
            NOT ahead + int8multirange(int8range(NULL, next)) @> ($8::text[])[part]::int8multirange AS forgot
-    FROM (SELECT *, array_position($4::int4[], partition) AS part FROM handstamp.progress
-          WHERE consumer = (SELECT id FROM consumer) AND topic = $3 AND partition = ANY ((SELECT $4)::int4[])) AS progress
+    FROM unnest((SELECT $4::int4[])) WITH ORDINALITY AS parts (wanted, part), LATERAL (SELECT * {row}) AS progress
     WHERE cluster = ($5::text[])[part] AND topic_id = ($6::uuid[])[part] AND incarnation = ($7::int4[])[part]
 ), asked AS (
     SELECT key, fingerprint, canonical, number, ahead @> asked.offset AS is_ahead,
@@ -189,7 +220,7 @@ SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer,
        ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
        ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
        ARRAY (SELECT order_key FROM handstamp.blocked
-              WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ((SELECT $14)::bytea[])) AS blocked"#
+              WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ((SELECT $14)::bytea[])) AS blocked{restore}"#
     )
 }
 

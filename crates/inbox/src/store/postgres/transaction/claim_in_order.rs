@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
 
-use super::claim::{Claimed, IS_CITUS, NOW, TRANSACTION, columns, table, uses_snapshot};
+use super::claim::{Claimed, IS_CITUS, NOW, Scans, TRANSACTION, columns, progress_row, table, uses_snapshot};
 use super::sharing::{BatchBaseline, entry_columns, fallback_lock};
 use crate::store::claim::{Claim, ClaimRequest};
 use crate::store::consumers::ConsumerId;
@@ -20,6 +20,7 @@ use handstamp_flow::{ClaimStatus, ClaimedRow, NextOffset};
 pub(super) async fn claim(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
+    scans: Scans,
 ) -> sqlx::Result<Option<(Claimed, Claim)>> {
     let ClaimRequest { partitions, messages, .. } = *request;
     let is_ordered = partitions.iter().all(|tracking| tracking.ahead.relied.is_empty());
@@ -27,8 +28,11 @@ pub(super) async fn claim(
         return Ok(None);
     }
     let mut parameters = Parameters::default();
-    let statement =
-        if let [_] = messages { one(request, &mut parameters) } else { many(request, &mut parameters) }?;
+    let statement = if let [_] = messages {
+        one(request, scans, &mut parameters)
+    } else {
+        many(request, scans, &mut parameters)
+    }?;
     let row = sqlx::query_with(in_schema(statement), parameters.0).fetch_optional(&mut *connection).await?;
     let Some(row) = row else { return Ok(None) };
     let claimed = if let [_] = messages {
@@ -69,23 +73,24 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::
     Ok((claimed, claim))
 }
 
-fn one(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<String> {
+fn one(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
     let (table, conditions, message) =
-        (table(request), conditions(request, parameters)?, request.messages[0]);
+        (table(request), conditions(request, scans, parameters)?, request.messages[0]);
     let (key, fingerprint) = (parameters.add(message.key)?, message.remembered());
     let raw = parameters.add(fingerprint.map(handstamp_flow::Fingerprint::primary))?;
     let canonical = parameters.add(fingerprint.and_then(handstamp_flow::Fingerprint::distinct_canonical))?;
     Ok(format!(
         "INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
          SELECT {NOW}, id, {key}, {raw}, {canonical} FROM handstamp.consumers WHERE {conditions}
-         ON CONFLICT DO NOTHING RETURNING consumer, {TRANSACTION}, {IS_CITUS}"
+         ON CONFLICT DO NOTHING RETURNING consumer, {TRANSACTION}, {IS_CITUS}{}",
+        scans.restore()
     ))
 }
 
 /// Keys are inserted in sorted order, so transactions that claim the same keys cannot deadlock. The aggregates make the
 /// batch's lock timeout start only after the last insert.
-fn many(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<String> {
-    let (table, conditions) = (table(request), conditions(request, parameters)?);
+fn many(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
+    let (table, conditions) = (table(request), conditions(request, scans, parameters)?);
     let keyed = request.messages.iter().filter_map(|message| Some((message.key?, message.remembered())));
     let mut keyed: Vec<_> = keyed.collect();
     // Of an in-batch duplicate, the first fingerprint is stored.
@@ -113,12 +118,12 @@ fn many(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result
              SELECT {NOW}, id, unnest({keys}), unnest({raw}), unnest({canonical}) FROM handstamp.consumers WHERE {conditions}
              {on_conflict} RETURNING consumer, key
          )
-         SELECT min(consumer) AS consumer, {stamped} AS stamped, {TRANSACTION}{entry} FROM stamped HAVING count(*) > 0"
+         SELECT min(consumer) AS consumer, {stamped} AS stamped, {TRANSACTION}{entry}{} FROM stamped HAVING count(*) > 0", scans.restore()
     ))
 }
 
 /// Returns the conditions on the consumer's row.
-fn conditions(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<String> {
+fn conditions(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
     let (name, definition) = (parameters.add(request.consumer)?, parameters.add(request.definition)?);
     let mut conditions = vec![format!("name = {name} AND key_definition = {definition}")];
     conditions.extend(progress(request, parameters)?);
@@ -137,7 +142,18 @@ fn conditions(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::
             parameters.add(&units.keyless)?,
             parameters.add(units.level)?,
         ];
-        conditions.push(format!("handstamp.enter_units(id, {})", arguments.join(", ")));
+        let enter = format!("handstamp.enter_units(id, {})", arguments.join(", "));
+        let [locks, _, keys, ..] = &arguments;
+        // A PL/pgSQL call doubles the cost of claiming one message, so its usual case is repeated here.
+        let is_single =
+            scans == Scans::OffForClaim && units.locks.numbers().count() == 1 && units.keys.len() == 1;
+        conditions.push(if is_single { format!(
+                "CASE WHEN pg_try_advisory_xact_lock_shared({locks}[1]) AND NOT EXISTS (
+                     SELECT FROM handstamp.dead_letters
+                     WHERE consumer = consumers.id AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+                       AND (overtaken = 0 OR replay_at IS NOT NULL)
+                       AND sha256(coalesce(message_key, '')) = sha256({keys}[1]) OFFSET 0)
+                 THEN true ELSE {enter} END") } else { enter });
     }
     Ok(conditions.join(" AND "))
 }
@@ -152,15 +168,13 @@ fn progress(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Re
     }
     let (topic, cluster) = (parameters.add(&*first.topic)?, parameters.add(&*first.cluster)?);
     let topic_id = parameters.add(first.topic_id)?;
-    let rows = format!(
-        "FROM handstamp.progress
-         WHERE consumer = id AND topic = {topic} AND cluster = {cluster} AND topic_id = {topic_id} AND isempty(ahead)"
-    );
+    let is_ordered = format!("cluster = {cluster} AND topic_id = {topic_id} AND isempty(ahead)");
     if let [_] = partitions {
         let (partition, incarnation) = (parameters.add(first.partition)?, parameters.add(first.incarnation)?);
         let (acknowledged, lowest) = (parameters.add(acknowledged)?, parameters.add(lowest[0])?);
         return Ok(Some(format!(
-            "(SELECT incarnation = {incarnation} AND next >= {acknowledged} AND passed <= {lowest} {rows} AND partition = {partition})"
+            "(SELECT {is_ordered} AND incarnation = {incarnation} AND next >= {acknowledged} AND passed <= {lowest} {})",
+            progress_row("id", &topic, &partition)
         )));
     }
     // A partition that was opened under another topic id matches no row.
@@ -172,13 +186,15 @@ fn progress(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Re
     let incarnations =
         parameters.add(partitions.iter().map(|it| it.partition.incarnation).collect::<Vec<_>>())?;
     let acknowledged = parameters.add(partitions.iter().map(|it| it.acknowledged).collect::<Vec<_>>())?;
-    let (lowest, part) = (parameters.add(lowest)?, format!("array_position({numbers}, partition)"));
+    let lowest = parameters.add(lowest)?;
+    let row = progress_row("id", &topic, "wanted");
     // The subquery hides the array's size, which could make PostgreSQL plan each execution again.
     Ok(Some(format!(
         "cardinality({numbers}) = (
-             SELECT count(*) {rows} AND partition = ANY ((SELECT {numbers})::int4[]) AND incarnation = ({incarnations})[{part}]
-               AND next >= ({acknowledged})[{part}] AND passed <= ({lowest})[{part}])"
-    )))
+             SELECT count(*) FROM unnest((SELECT {numbers})) WITH ORDINALITY AS parts (wanted, part)
+             WHERE (SELECT {is_ordered} AND incarnation = ({incarnations})[part] AND next >= ({acknowledged})[part]
+                           AND passed <= ({lowest})[part] {row}))"
+)))
 }
 
 #[derive(Default)]

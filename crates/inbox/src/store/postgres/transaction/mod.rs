@@ -14,7 +14,7 @@ use sqlx::{
 };
 use sqlx_core::transaction::TransactionManager;
 
-use self::claim::Claimed;
+use self::claim::{Claimed, Scans};
 use self::settings::SessionCache;
 use self::sharing::BatchBaseline;
 use crate::store::claim::{
@@ -35,8 +35,7 @@ pub struct TransactionState {
     /// The transaction-scoped state that the guard aborted it for.
     left_state: Option<&'static str>,
     has_no_deferred_triggers: bool,
-    /// Whether sequential scans are disabled for the claim.
-    avoids_scans: bool,
+    scans: Scans,
     /// The role that it began with, if the handler may change it.
     worker_role: Option<String>,
     /// Whether the worker's role has temporarily replaced the handler's.
@@ -83,10 +82,15 @@ impl ClaimStore for Postgres {
         let mut script =
             vec![format!("BEGIN {level}READ WRITE"), session.settings(connection, options.limit).await?];
         // Under SERIALIZABLE, a sequential scan of the small progress table would make all partitions conflict.
-        mark.avoids_scans =
+        let is_serializable =
             options.isolation.map_or(session.is_serializable(), |level| level == Isolation::Serializable);
+        mark.scans = match (options.claims && session.can_restore_scans(), is_serializable) {
+            (true, _) => Scans::OffForClaim,
+            (false, true) => Scans::Off,
+            (false, false) => Scans::Unchanged,
+        };
         mark.has_no_deferred_triggers = session.has_no_deferred_triggers();
-        script.extend(mark.avoids_scans.then(|| "SET LOCAL enable_seqscan = off".to_owned()));
+        script.extend((mark.scans != Scans::Unchanged).then(|| "SET LOCAL enable_seqscan = off".to_owned()));
         script.extend(options.signals_fallback.map(sharing::signal_fallback));
         let begin = AssertSqlSafe(script.join("; ")).into_sql_str();
         // sqlx did not see the COMMIT that followed the last guard, so it already counts one open transaction.
@@ -127,7 +131,7 @@ impl ClaimStore for Postgres {
         request: &ClaimRequest<'_>,
     ) -> sqlx::Result<Claim> {
         let (Claimed { xid, lock_timeout, deadlock_timeout, batch }, claim) =
-            claim::claim(connection, request).await?;
+            claim::claim(connection, request, mark.scans).await?;
         (mark.xid, mark.batch) = (Some(xid), batch);
         if !mark.is_joined {
             mark.lock_timeout = settings::milliseconds(&lock_timeout);
@@ -144,7 +148,7 @@ impl ClaimStore for Postgres {
             lock.bind(claim.consumer.map(|id| id.0)).execute(&mut *savepoint).await?;
             savepoint.rollback().await?;
         }
-        if mark.avoids_scans {
+        if mark.scans == Scans::Off {
             raw_sql("SET LOCAL enable_seqscan TO DEFAULT").execute(&mut *connection).await?;
         }
         // COMMIT waits for a synchronous standby only if the transaction wrote WAL. A duplicate without a progress row

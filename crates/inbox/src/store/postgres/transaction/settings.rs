@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, PgConnection, query_as};
 
+use super::claim::IS_CITUS;
 use handstamp_flow::Millis;
 
 /// A cache of a connection's settings outside any transaction.
@@ -28,6 +29,8 @@ pub struct Settings {
     is_serializable: bool,
     /// Whether the database has a trigger or constraint that can run at COMMIT.
     has_deferred_triggers: bool,
+    /// Whether sequential scans are on, and a claim can turn them on again. On Citus it would do so on another node.
+    can_restore_scans: bool,
 }
 
 /// A timeout in milliseconds. 0 disables it.
@@ -48,6 +51,10 @@ impl SessionCache {
     /// Returns whether the database is known to have no trigger or constraint that can run at COMMIT.
     pub(super) fn has_no_deferred_triggers(&self) -> bool {
         matches!(self, Self::Known(Settings { has_deferred_triggers: false, .. }))
+    }
+
+    pub(super) fn can_restore_scans(&self) -> bool {
+        matches!(self, Self::Known(Settings { can_restore_scans: true, .. }))
     }
 
     /// Returns the statements that follow BEGIN. They only tighten settings: shorter timeouts stay, and
@@ -85,12 +92,21 @@ impl Settings {
             "SELECT current_setting('synchronous_commit') = 'remote_apply', {},
                     CASE WHEN {CAN_CHECK_CLIENT} THEN ({})::int8 END,
                     current_setting('default_transaction_isolation') = 'serializable',
-                    EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable)",
+                    EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable),
+                    current_setting('enable_seqscan') = 'on' AND NOT {IS_CITUS}",
             limits.join(", "),
             in_milliseconds("client_connection_check_interval")
         );
-        let (remote_apply, statement, lock, idle, client_check, is_serializable, has_deferred_triggers) =
-            query_as(AssertSqlSafe(read)).fetch_one(connection).await?;
+        let (
+            remote_apply,
+            statement,
+            lock,
+            idle,
+            client_check,
+            is_serializable,
+            has_deferred_triggers,
+            can_restore_scans,
+        ) = query_as(AssertSqlSafe(read)).fetch_one(connection).await?;
         let synchronous_commit = if remote_apply { "remote_apply" } else { "on" };
         Ok(Self {
             synchronous_commit,
@@ -100,6 +116,7 @@ impl Settings {
             client_check,
             is_serializable,
             has_deferred_triggers,
+            can_restore_scans,
         })
     }
 }
