@@ -120,4 +120,81 @@ BEGIN
     lock_ms := set_config('lock_timeout', '0', true);
 END $$;
 
+-- Returns a table's last id and, from `probe_from` on, the transactions that may still commit a lower one. They are
+-- unknown if one is prepared, or if sessions cache ids.
+CREATE FUNCTION handstamp.id_status(of_table text, probe_from int8, OUT epoch text, OUT last_id int8, OUT writers text)
+LANGUAGE plpgsql AS $$
+DECLARE
+    sequence regclass := 'handstamp.' || of_table || '_id_seq';
+BEGIN
+    epoch := concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), pg_relation_filepath(sequence));
+    last_id := handstamp.last_id(of_table);
+    IF last_id >= probe_from THEN
+        SELECT coalesce(string_agg(virtualtransaction, ' '), '') INTO writers FROM pg_catalog.pg_locks
+        WHERE relation = ('handstamp.' || of_table)::regclass AND mode = 'RowExclusiveLock'
+          AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+        HAVING count(*) = count(pid) AND (SELECT seqcache FROM pg_catalog.pg_sequence WHERE seqrelid = sequence) = 1;
+    END IF;
+END $$;
+
+GRANT EXECUTE ON FUNCTION handstamp.id_status TO PUBLIC;
+
+-- Returns what a worker has to do, so that an idle one needs only this statement. With `recent`, it reads only the rows
+-- after those ids of dead_letters, outbox and sink_outbox. Each ORDER BY selects an index.
+CREATE FUNCTION handstamp.poll(names text[], has_outbox boolean, recent int8[])
+RETURNS TABLE (kind text, subject text, number int8) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET enable_incremental_sort = off
+SET jit = off SET plan_cache_mode = force_generic_plan SET lock_timeout = '1s' AS $$
+DECLARE
+    is_full boolean := cardinality(recent) = 0;
+    shards int2[] := ARRAY(SELECT generate_series(0, 63));
+BEGIN
+    IF is_full THEN
+        recent := '{0,0,0}';
+        RETURN QUERY SELECT facts.kind, t, facts.number
+        FROM unnest('{dead_letters,outbox,sink_outbox}'::text[]) AS t, to_regclass('handstamp.' || t) AS relation,
+             LATERAL (VALUES ('last_id', handstamp.last_id(t)),
+                             ('rows', pg_stat_get_live_tuples(relation) + pg_stat_get_dead_tuples(relation))) AS facts (kind, number);
+    END IF;
+    RETURN QUERY SELECT facts.kind, c.name, 0::int8 FROM handstamp.consumers c, LATERAL (
+        SELECT (SELECT id FROM handstamp.dead_letters
+                WHERE (consumer, id) > (c.id, recent[1]) AND consumer <= c.id AND replay_at IS NOT NULL AND closed_at IS NULL
+                ORDER BY consumer, id LIMIT 1) AS scheduled OFFSET 0
+    ) AS first, LATERAL (
+        SELECT 'paused' WHERE c.paused IS NOT NULL
+        UNION ALL SELECT 'due' WHERE coalesce(
+            (SELECT true FROM handstamp.dead_letters
+             WHERE (consumer, id) >= (c.id, scheduled) AND consumer <= c.id AND replay_at <= now() AND closed_at IS NULL
+             ORDER BY consumer, id LIMIT 1),
+            (SELECT true FROM handstamp.dead_letters
+             WHERE NOT is_full AND consumer = c.id AND replay_at BETWEEN now() - interval '1 min' AND now()
+               AND closed_at IS NULL AND (attempts > 0 OR replays > 0) ORDER BY replay_at DESC LIMIT 1))
+        UNION ALL SELECT 'waiting' WHERE scheduled IS NOT NULL OR is_full AND coalesce(
+            (SELECT true FROM handstamp.dead_letters WHERE consumer = c.id AND order_key IS NOT NULL AND closed_at IS NULL
+             ORDER BY order_key, id LIMIT 1),
+            (SELECT true FROM handstamp.dead_letters WHERE consumer = c.id AND reason = 'early' AND closed_at IS NULL LIMIT 1))
+        UNION ALL (SELECT 'parked' FROM handstamp.dead_letters
+                   WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL
+                   ORDER BY event_key LIMIT 1)
+        UNION ALL (SELECT 'unretried' FROM handstamp.dead_letters
+                   WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason = 'failed' AND event_key IS NOT NULL
+                     AND replay_at IS NULL ORDER BY event_key LIMIT 1)
+    ) AS facts (kind) WHERE c.name = ANY (names);
+    IF NOT has_outbox THEN RETURN; END IF;
+    RETURN QUERY SELECT 'events', 'kafka', 0::int8 FROM handstamp.outbox WHERE shard = ANY (shards) AND id > recent[2]
+                 ORDER BY shard, id LIMIT 1;
+    IF is_full THEN
+        RETURN QUERY WITH RECURSIVE sinks (name) AS (
+            (SELECT destination FROM handstamp.sink_outbox ORDER BY 1 LIMIT 1)
+            UNION ALL SELECT (SELECT destination FROM handstamp.sink_outbox WHERE destination > name ORDER BY 1 LIMIT 1)
+            FROM sinks WHERE name IS NOT NULL
+        ) SELECT 'events', name, 0::int8 FROM sinks WHERE name IS NOT NULL;
+    ELSE
+        RETURN QUERY SELECT DISTINCT 'events', destination, 0::int8
+                     FROM (SELECT destination FROM handstamp.sink_outbox WHERE id > recent[3] ORDER BY id) AS events;
+    END IF;
+END $$;
+
+GRANT EXECUTE ON FUNCTION handstamp.poll TO PUBLIC;
+
 INSERT INTO handstamp.migrations (version, name) VALUES (31, 'shared');

@@ -12,14 +12,17 @@ use crate::job::JobResources;
 use crate::notice::Observers;
 use handstamp_flow::Millis;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::store::{SharedConnection, Store};
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
 use handstamp_ops::report::Reporters;
 use handstamp_ops::tasks::pauses::Pauses;
+use handstamp_ops::tasks::poller::KnownWork;
 
 pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) pool: Pool<DB>,
+    pub(crate) shared: SharedConnection<DB>,
+    pub(crate) known: KnownWork,
     pub(crate) observers: Observers,
     pub(crate) health: Health,
     pub(crate) reporters: Reporters,

@@ -7,10 +7,11 @@ use super::brokers::Brokers;
 use super::database;
 use super::error::CliError;
 use super::output::{self, OutputFormat};
-use handstamp_inbox::store::{Store, outbox};
+use handstamp_inbox::store::{SharedConnection, Store, outbox};
 use handstamp_kafka::check_login;
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::signal::termination_signal;
+use handstamp_ops::tasks::poller::{KnownWork, Poller};
 
 /// Publish outbox events to Kafka until Ctrl-C or SIGTERM
 ///
@@ -38,7 +39,11 @@ impl database::Command for Relay {
             check_login(&kafka).map_err(CliError::failed)?;
             eprintln!("relaying to {}", kafka.summary());
             let (stop, stopping) = watch::channel(false);
-            let mut relay = tokio::spawn(handstamp_ops::tasks::run(relay, stopping));
+            let known = KnownWork::default();
+            let poller =
+                Poller::new(&SharedConnection::new(pool), &known, Vec::new(), true, std::time::Duration::MAX);
+            tokio::spawn(handstamp_ops::tasks::run(poller, stopping.clone()));
+            let mut relay = tokio::spawn(handstamp_ops::tasks::run(relay.woken_by(&known), stopping));
             tokio::select! {
                 signal = termination_signal() => signal.map_err(|error| CliError::failed(error.to_string()))?,
                 ended = &mut relay => return ended.map_err(|panic| CliError::failed(panic.to_string())),

@@ -21,6 +21,7 @@ mod job;
 mod log;
 mod offsets;
 mod order;
+pub mod poll;
 pub mod queue;
 pub mod relay;
 #[cfg(test)]

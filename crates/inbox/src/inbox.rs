@@ -188,13 +188,13 @@ impl<DB: Store> Inbox<DB> {
         refused("cannot store a result with `mode = upsert`, which stores no keys")
     }
 
-    /// Writes the result and events of the last handler call, if the handler takes `Effects`.
+    /// Passes on the output of the last handler call, if the handler takes `Effects`.
     pub(crate) async fn write_output(&mut self) -> Result<(), Failure> {
         let output = DB::take_output(&mut self.effects);
         if output.is_empty() { Ok(()) } else { self.write_pending(&output).await }
     }
 
-    /// Writes a handler's result and events for the current message.
+    /// Writes a handler's result for the current message, and keeps its events for [`Self::write`].
     pub(crate) async fn write_pending(&mut self, output: &PendingOutput) -> Result<(), Failure> {
         if let Some(result) = &output.result {
             // Box this rare path so that it does not enlarge every message's future.
@@ -384,7 +384,8 @@ impl<DB: Store> Inbox<DB> {
         Err(Failure::new(FailureKind::Cancelled, text))
     }
 
-    /// Runs the recorded statements. `before` holds them if the handler ran before this transaction began.
+    /// Runs the recorded statements, then writes the recorded events. `before` holds the statements if
+    /// the handler ran before this transaction began.
     pub(crate) async fn write(&mut self, before: Option<&DB::Effects>) -> Result<(), Failure> {
         let effects = std::mem::take(&mut self.effects);
         let events = std::mem::take(&mut self.unwritten);

@@ -9,10 +9,12 @@ use tracing::{info, warn};
 use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, RelayResult};
 use crate::tasks::MaintenanceTask;
+use crate::tasks::poller::{KnownWork, WorkKind};
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::escape::Escaped;
 use handstamp_core::sink::{NewEvent, RefusalScope, Sent, Sink};
 use handstamp_flow::Millis;
+use handstamp_flow::poll::IdFloors;
 use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
@@ -29,6 +31,8 @@ pub struct OutboxRelay<DB: Store, S> {
     destination: String,
     sender: S,
     scheduler: RelayScheduler,
+    floors: IdFloors,
+    known: KnownWork,
     /// The origin of the scheduler's clock.
     started: Instant,
     acknowledged_at: Instant,
@@ -46,6 +50,13 @@ impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
     async fn pass(&mut self) -> Result<Duration, BoxError> {
         Ok(self.next_round().await.map_err(|error| format!("{}: {error}", self.destination))?)
     }
+
+    async fn wait(&mut self, delay: Duration) {
+        tokio::time::sleep(delay).await;
+        if self.scheduler.is_empty() {
+            self.known.until(WorkKind::Events, Some(&self.destination)).await;
+        }
+    }
 }
 
 impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
@@ -55,6 +66,8 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             destination: destination.to_owned(),
             sender,
             scheduler: RelayScheduler::default(),
+            floors: IdFloors::default(),
+            known: KnownWork::default(),
             started: Instant::now(),
             acknowledged_at: Instant::now(),
             error: None,
@@ -62,6 +75,12 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             refusals: Limiter::default(),
             metrics: OutboxMetrics::new(),
         }
+    }
+
+    /// Leaves an empty outbox to a poller.
+    #[must_use]
+    pub fn woken_by(self, known: &KnownWork) -> Self {
+        Self { known: known.clone(), ..self }
     }
 
     /// Sends events until none are due, or until the broker has acknowledged none for a while.
@@ -82,12 +101,16 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
 
     /// Runs the round that the scheduler chooses, and returns the delay before the next.
     async fn next_round(&mut self) -> Result<Duration, Failure> {
-        let round = self.scheduler.start(self.now());
-        let mut held = match LockedEvents::next(&self.pool, &self.destination, &round).await? {
-            Ok(held) => held,
-            Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
-            Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
-        };
+        let now = self.now();
+        let round = self.scheduler.start(now);
+        let mut held =
+            match LockedEvents::next_above(&self.pool, &self.destination, &round, &mut self.floors, now)
+                .await?
+            {
+                Ok(held) => held,
+                Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
+                Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
+            };
         let waiting = std::mem::take(&mut held.events);
         let events: Vec<_> = waiting.iter().map(|waiting| &waiting.event).collect();
         let results = self.send(&events).await;

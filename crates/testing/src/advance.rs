@@ -8,6 +8,7 @@ use handstamp_inbox::apply::DatabaseOf;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
 use handstamp_inbox::retention::{SweepLease, Window, declare};
+use handstamp_inbox::store::SharedConnection;
 use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::retention::LogEnd;
 use handstamp_inbox::store::sweep;
@@ -65,7 +66,7 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, duration: Duration)
         (terms.group, terms.server) = (queue.group, queue.server.unwrap_or_default());
         let (source, done_until) = (&queue.source, Some(SystemTime::now()));
         queues::report(
-            pool,
+            &SharedConnection::new(pool),
             QueueReport { consumer, source, terms: &terms, done_until, backlog: None, is_active: false },
         )
         .await?;

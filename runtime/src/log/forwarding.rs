@@ -109,8 +109,8 @@ impl<DB: Store> MaintenanceTask for Forwarding<DB> {
         Ok(Duration::ZERO)
     }
 
-    async fn woken(&mut self) {
-        self.parked.notified().await;
+    async fn wait(&mut self, delay: Duration) {
+        let _elapsed = timeout(delay, self.parked.notified()).await;
     }
 }
 

@@ -16,6 +16,7 @@ use handstamp_flow::{
 };
 use handstamp_inbox::apply::{self, JobFailure};
 use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::store::SharedConnection;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::Reason;
 use handstamp_inbox::store::progress::{self, RestartUpdate, Tracking};
@@ -145,7 +146,7 @@ impl<DB: Store> CrashStore for RowCrashes<'_, DB> {
 
 /// Saves progress outside a message's transaction. A save whose epoch has ended has no row and is reported as failed.
 pub(super) async fn save<DB: Store>(
-    pool: Pool<DB>,
+    shared: SharedConnection<DB>,
     saves: Vec<Save>,
     rows: Vec<Option<ProgressRow>>,
     completion_sender: mpsc::UnboundedSender<Completion>,
@@ -166,7 +167,13 @@ pub(super) async fn save<DB: Store>(
         })
         .collect();
     failpoint::reached(Point::InProgressSave);
-    let mut written = match progress::save(&pool, &writes).await {
+    let saving = async {
+        if progress::confirm(&shared, &writes).await? {
+            return Ok(vec![progress::Saved::Written; writes.len()]);
+        }
+        progress::save(shared.pool(), &writes).await
+    };
+    let mut written = match saving.await {
         Ok(rows) => rows.into_iter().map(result).collect(),
         Err(error) => {
             tracing::debug!(%error, "failed to save progress; retrying");

@@ -210,7 +210,7 @@ impl<DB: Store> BrokerFeed<DB> {
     ) -> Result<Duration, Failure> {
         let (Binding { context, id, .. }, terms) = (&self.binding, lock(&self.terms).clone());
         let idle = queues::report(
-            &context.pool,
+            &context.shared,
             QueueReport { done_until, backlog, is_active, ..self.report(&terms) },
         )
         .await

@@ -20,7 +20,7 @@ use crate::notice::{Notice, Observers};
 use crate::queue::{self, HeldFeed, QueueMonitor};
 use crate::startup;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::store::{SharedConnection, Store};
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::report::Reporters;
 use handstamp_ops::tasks::backlog::BacklogMonitor;
@@ -28,6 +28,7 @@ use handstamp_ops::tasks::heartbeat::Heartbeat;
 use handstamp_ops::tasks::outbox_monitor::OutboxMonitor;
 use handstamp_ops::tasks::outcomes::OutcomeMonitor;
 use handstamp_ops::tasks::pauses::{PauseMonitor, Pauses};
+use handstamp_ops::tasks::poller::{KnownWork, Poller};
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
 use handstamp_ops::{batching, names};
 
@@ -53,12 +54,23 @@ pub(super) async fn start<DB: Store>(
     batching::check_row_security(&config.pool, &batched(false)).await;
     batching::check_deferred_triggers(&config.pool, &batched(true)).await;
     names::describe();
-    add_outbox(&mut config, tasks);
+    let shared = SharedConnection::new(&config.pool);
+    let known = KnownWork::default();
+    let has_outbox = add_outbox(&mut config, &known, tasks);
+    let polled = consumers.iter().map(|consumer| consumer.handler.name()).collect();
+    let period = config.intervals.stored_poll.min(config.intervals.replay_poll);
+    tasks.maintain(Poller::new(&shared, &known, polled, has_outbox, period));
+    // A server publishes while startup waits for a broker, so its events must already reach the others.
+    if config.has_server {
+        tasks.start_maintenance();
+    }
     let ends = fetch_ends(&config);
     let WorkerConfig { pool, health, intervals, .. } = config;
     let observers = Observers::new(config.observers);
     let context = Arc::new(WorkerContext {
         pool: pool.clone(),
+        shared,
+        known,
         observers: observers.clone(),
         health: health.clone(),
         reporters: Reporters::new(&health),
@@ -93,23 +105,22 @@ pub(super) async fn start<DB: Store>(
     Ok(())
 }
 
-fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, tasks: &mut Tasks) {
+/// Returns whether the worker has an outbox.
+fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks: &mut Tasks) -> bool {
     let publishes = config.has_outbox || config.consumers.iter().any(|consumer| consumer.publishes());
-    if publishes || !config.sinks.is_empty() {
-        tasks.maintain(OutboxMonitor::new(&config.pool, &config.health, config.intervals.inspect));
+    if !publishes && config.sinks.is_empty() {
+        return false;
     }
-    for (destination, sink) in config.sinks.drain(..) {
-        tasks.maintain(OutboxRelay::new(&config.pool, &destination, sink));
-    }
+    tasks.maintain(OutboxMonitor::new(&config.pool, known, &config.health, config.intervals.inspect));
     #[cfg(feature = "kafka")]
     if let Some(kafka) = config.log.kafka.as_ref().filter(|_| publishes) {
         let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(kafka));
-        tasks.maintain(OutboxRelay::new(&config.pool, handstamp_core::sink::KAFKA, sink));
+        config.sinks.push((handstamp_core::sink::KAFKA.to_owned(), sink));
     }
-    // A server publishes while startup waits for a broker, so its events must already reach the others.
-    if config.has_server {
-        tasks.start_maintenance();
+    for (destination, sink) in config.sinks.drain(..) {
+        tasks.maintain(OutboxRelay::new(&config.pool, &destination, sink).woken_by(known));
     }
+    true
 }
 
 /// Returns how the sweeper fetches end offsets.
@@ -188,7 +199,7 @@ impl<DB: Store> Startup<'_, DB> {
     /// cancelled, it has started nothing.
     async fn start_held(&mut self) -> Result<(), Failure> {
         let Self { context, consumers, scopes, tasks, .. } = self;
-        let WorkerContext { pool, pauses, health, reporters, intervals, .. } = &**context;
+        let WorkerContext { pool, shared, known, pauses, health, reporters, intervals, .. } = &**context;
         for consumer in consumers.iter() {
             if consumer.id(scopes).is_none() {
                 consumer.register_provisionally(pool, scopes).await?;
@@ -196,7 +207,7 @@ impl<DB: Store> Startup<'_, DB> {
         }
         let registered = scopes.borrow().clone();
         // Read the pauses first, so that a restart processes no message of a paused consumer.
-        let mut monitor = PauseMonitor::new(pool, pauses, &registered, health, intervals.replay_poll);
+        let mut monitor = PauseMonitor::new(pool, known, pauses, &registered, health, intervals.replay_poll);
         monitor.refresh().await?;
         tasks.maintain(monitor);
 
@@ -205,7 +216,7 @@ impl<DB: Store> Startup<'_, DB> {
             tasks.drive(|stopping| queue::run(held, stopping));
         }
         let mut heartbeat =
-            Heartbeat::new(pool, scopes.subscribe(), health, reporters.clone(), intervals.inspect);
+            Heartbeat::new(shared, scopes.subscribe(), health, reporters.clone(), intervals.inspect);
         heartbeat.probes_database = !consumers.iter().any(WorkerConsumer::reads_broker);
         tasks.maintain(heartbeat);
         let stores = |name: &str| {
@@ -213,8 +224,8 @@ impl<DB: Store> Startup<'_, DB> {
                 consumer.handler.name() == name && (consumer.workers > 0 || !consumer.queues.is_empty())
             })
         };
-        tasks.maintain(BacklogMonitor::new(pool, &registered, stores, *intervals));
-        tasks.maintain(OutcomeMonitor::new(pool, &registered, health, reporters, pauses, *intervals));
+        tasks.maintain(BacklogMonitor::new(pool, known, &registered, stores, *intervals));
+        tasks.maintain(OutcomeMonitor::new(pool, known, &registered, health, reporters, pauses, *intervals));
         self.runs_held = true;
         Ok(())
     }

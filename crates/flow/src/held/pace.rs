@@ -97,6 +97,12 @@ impl LeasePace {
         self.deferred.range((now, i64::MAX)..(now + Millis(1_000), i64::MAX)).map(|(_, id)| *id).collect()
     }
 
+    /// Returns whether this process knows of a retry that is due, or soon will be.
+    #[must_use]
+    pub fn expects_retry(&self) -> bool {
+        self.next_search == Millis(0) || !self.deferred.is_empty()
+    }
+
     /// Searches at once, because retries may have become due.
     pub fn expect_more(&mut self) {
         self.next_search = Millis(0);

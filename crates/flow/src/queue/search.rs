@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use crate::Millis;
+use crate::poll::{IdFloors, RecentRows};
 
 /// The number of due rows that one scan examines.
 const PAGE: usize = 500;
@@ -48,6 +49,11 @@ pub struct HeldSearch {
     rotation: i64,
     /// The keys that a worker died with, and how many more of their rows are leased one by one.
     suspects: HashMap<Vec<u8>, usize>,
+    recent: RecentRows,
+    /// When the rear cursor may next begin at the first row.
+    cycle_at: Millis,
+    /// Set once a message with an order key has finished.
+    floors: Option<IdFloors>,
 }
 
 impl HeldSearch {
@@ -55,6 +61,26 @@ impl HeldSearch {
     #[must_use]
     pub fn new(poll: Millis) -> Self {
         Self { poll, ..Self::default() }
+    }
+
+    /// Limits the scans that are due to recent rows, unless the others have had their rest.
+    pub fn limit_to(&mut self, now: Millis, recent: RecentRows) {
+        self.recent = recent;
+        if self.rear.after == 0 && self.rear.due <= now {
+            if now < self.cycle_at {
+                self.rear.after = recent.after[0];
+            } else {
+                self.cycle_at = now + recent.rest;
+            }
+        }
+    }
+
+    /// Returns the floors for looking up order keys, if deleted rows make that expensive.
+    pub fn floors(&mut self, has_order_keys: bool) -> Option<&mut IdFloors> {
+        if has_order_keys {
+            self.floors.get_or_insert_default();
+        }
+        self.floors.as_mut().filter(|_| self.recent.rest > Millis(0))
     }
 
     /// Returns the scans that are due.
@@ -79,6 +105,8 @@ impl HeldSearch {
             } else {
                 self.poll
             };
+            // Other workers may have finished all the rows that would have moved the cursor.
+            let last = if is_full { last } else { last.max(self.recent.after[0]) };
             self.front = Cursor { after: last, due: now + delay };
         } else {
             // Do not advance past rows that there is no room for.
@@ -97,6 +125,16 @@ impl HeldSearch {
     pub fn expect_more(&mut self) {
         if self.candidates.is_empty() {
             (self.front.due, self.rear.due) = (Millis(0), Millis(0));
+            self.cycle_at = Millis(0);
+        }
+    }
+
+    /// Like [`Self::expect_more`], when only new rows are likely.
+    pub fn finished_unordered(&mut self) {
+        if self.recent.rest == Millis(0) {
+            self.expect_more();
+        } else if self.candidates.is_empty() {
+            self.expect_new();
         }
     }
 

@@ -6,8 +6,6 @@ use super::round::{OutcomeCounts, Round, RoundResult, SendOutcome};
 use super::size::RoundSize;
 use crate::Millis;
 
-/// How often a relay polls an empty outbox. This bounds a new event's wait while the relay is idle.
-const POLL_INTERVAL: Millis = Millis(200);
 /// The delay after a round that the broker did not answer.
 const RETRY_DELAY: Millis = Millis(1_000);
 /// The pause after fruitless work, as a multiple of its duration.
@@ -66,6 +64,8 @@ impl Default for RelayScheduler {
 }
 
 impl RelayScheduler {
+    /// How often an empty outbox is polled. This bounds a new event's wait while the relay is idle.
+    pub const POLL_INTERVAL: Millis = Millis(200);
     /// The delay before a refused event or topic is retried.
     pub const REFUSAL_DELAY: Millis = Millis(10_000);
 
@@ -97,15 +97,15 @@ impl RelayScheduler {
         let own_topic = round.topics.first().filter(|_| round.is_isolated);
         match (result, own_topic) {
             (RoundResult::Sent(outcomes), _) => return self.sent(round, outcomes, took, now),
-            (RoundResult::Busy, _) => return POLL_INTERVAL,
+            (RoundResult::Busy, _) => return Self::POLL_INTERVAL,
             (RoundResult::Empty, Some(name)) if round.retries => drop(self.isolated.remove(name)),
             (RoundResult::Empty, Some(name)) => {
                 self.isolated.entry(name.clone()).and_modify(|topic| topic.retries = true);
             }
             (RoundResult::Empty, None) if !self.is_idle(now) => {}
-            (RoundResult::Empty, None) if self.isolated.is_empty() => return POLL_INTERVAL,
+            (RoundResult::Empty, None) if self.isolated.is_empty() => return Self::POLL_INTERVAL,
             // Each poll reads past the backlogs of the isolated topics.
-            (RoundResult::Empty, None) => return backoff(took).clamp(POLL_INTERVAL, RETRY_DELAY),
+            (RoundResult::Empty, None) => return backoff(took).clamp(Self::POLL_INTERVAL, RETRY_DELAY),
         }
         Millis(0)
     }
@@ -114,6 +114,12 @@ impl RelayScheduler {
     #[must_use]
     pub fn is_idle(&self, now: Millis) -> bool {
         self.shared_is_empty && self.next_isolated(now).is_none()
+    }
+
+    /// Returns whether only a new event can give the relay work.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.shared_is_empty && self.isolated.is_empty()
     }
 
     /// Returns whether the last round of some topic failed or timed out.

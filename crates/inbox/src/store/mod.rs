@@ -9,11 +9,13 @@ pub mod consumers;
 pub mod dead_letters;
 mod dialect;
 pub mod effects;
+mod floors;
 pub mod id_sequences;
 pub mod leases;
 pub(crate) mod migrations;
 pub mod outbox;
 pub mod outgoing;
+pub mod poll;
 pub mod progress;
 pub mod queues;
 pub mod readers;
@@ -51,3 +53,4 @@ pub use connections::Connections;
 pub use dialect::{Dialect, MaintenanceStore, PostgresOnly, Store};
 #[cfg(feature = "postgres")]
 pub use postgres::effects::{Effect, EffectArguments, Effects};
+pub use transaction::shared::SharedConnection;

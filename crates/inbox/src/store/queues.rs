@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
+use super::SharedConnection;
 use super::consumers::{Consumer, ConsumerId};
 use super::dialect::Dialect;
 use super::progress::TrackedPartition;
@@ -112,8 +113,13 @@ pub(super) async fn read<DB: Store>(
 }
 
 /// Records that a consumer reads a queue. Returns the time since any of its workers last held a message.
-pub async fn report<DB: Store>(pool: &Pool<DB>, report: QueueReport<'_>) -> Result<Duration, Failure> {
-    write::<DB>(&mut *acquire(pool).await?, report).await
+pub async fn report<DB: Store>(
+    shared: &SharedConnection<DB>,
+    report: QueueReport<'_>,
+) -> Result<Duration, Failure> {
+    let mut guard = shared.borrow().await?;
+    let idle = write::<DB>(guard.connection(), report).await;
+    guard.finish(idle)
 }
 
 pub(super) async fn write<DB: Store>(
@@ -126,11 +132,13 @@ pub(super) async fn write<DB: Store>(
     let now = sweep::now::<DB>(connection).await?;
     // A lag is independent of the worker's clock.
     let lag = done_until.map(|time| time.elapsed().unwrap_or_default());
-    sql("DELETE FROM handstamp.crashes WHERE marked_at < now() - interval '30 days'")
-        .sqlite("DELETE FROM handstamp.crashes WHERE marked_at < unixepoch() - 30 * 86400")
-        .execute(connection)
-        .timed::<DB>(step)
-        .await?;
+    if is_active || backlog.is_none() {
+        sql("DELETE FROM handstamp.crashes WHERE marked_at < now() - interval '30 days'")
+            .sqlite("DELETE FROM handstamp.crashes WHERE marked_at < unixepoch() - 30 * 86400")
+            .execute(connection)
+            .timed::<DB>(step)
+            .await?;
+    }
     // An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
     let written: Vec<i32> = sql(r#"
         INSERT INTO handstamp.queues AS q (consumer, source, added_at, seen_at, probed_at, active_at,

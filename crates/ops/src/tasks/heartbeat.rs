@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use sqlx::Pool;
+
 use tokio::time::timeout;
 use tracing::debug;
 use uuid::Uuid;
@@ -16,7 +16,7 @@ use crate::report::{PRUNE_INTERVAL, Reporters};
 use handstamp_core::error::BoxError;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::heartbeats::{self, AssignedPartition, WorkerStatus};
-use handstamp_inbox::store::{Store, audit};
+use handstamp_inbox::store::{SharedConnection, Store, audit};
 
 /// How long a shutdown waits for the last heartbeat.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +25,7 @@ const MAX_ERROR_CHARS: usize = 2_000;
 
 /// Writes a heartbeat for each consumer, and a last one at shutdown.
 pub struct Heartbeat<DB: Store> {
-    pool: Pool<DB>,
+    connection: SharedConnection<DB>,
     worker: Uuid,
     host: String,
     health: Health,
@@ -39,18 +39,17 @@ pub struct Heartbeat<DB: Store> {
 
 impl<DB: Store> Heartbeat<DB> {
     pub fn new(
-        pool: &Pool<DB>,
+        connection: &SharedConnection<DB>,
         scopes: Scopes,
         health: &Health,
         reporters: Reporters,
         period: Duration,
     ) -> Self {
-        let (pool, health, worker, host) = (pool.clone(), health.clone(), Uuid::now_v7(), audit::hostname());
         Self {
-            pool,
-            worker,
-            host,
-            health,
+            connection: connection.clone(),
+            worker: Uuid::now_v7(),
+            host: audit::hostname(),
+            health: health.clone(),
             reporters,
             scopes,
             period,
@@ -61,14 +60,22 @@ impl<DB: Store> Heartbeat<DB> {
 
     async fn write(&mut self, status: impl Fn(&ConsumerScope) -> WorkerStatus) -> Result<(), Failure> {
         let (scopes, prunes) = (self.scopes.borrow().clone(), Instant::now() >= self.prune_at);
+        let rows: Vec<_> = scopes
+            .iter()
+            .map(|scope| {
+                (
+                    scope.id,
+                    self.reporters.totals(scope.name),
+                    WorkerStatus { host: self.host.clone(), ..status(scope) },
+                )
+            })
+            .collect();
+        heartbeats::write_all(&self.connection, self.worker, &rows).await?;
         for scope in &scopes {
-            let status = WorkerStatus { host: self.host.clone(), ..status(scope) };
-            heartbeats::write(&self.pool, scope.id, self.worker, self.reporters.totals(scope.name), &status)
-                .await?;
             heartbeat_written(scope.name);
             if prunes {
                 self.prune_at = Instant::now() + PRUNE_INTERVAL;
-                heartbeats::prune(&self.pool, scope.id).await?;
+                heartbeats::prune(self.connection.pool(), scope.id).await?;
             }
         }
         Ok(())

@@ -5,6 +5,7 @@ pub mod heartbeat;
 pub mod outbox_monitor;
 pub mod outcomes;
 pub mod pauses;
+pub mod poller;
 pub mod sweeper;
 
 use std::sync::Arc;
@@ -45,9 +46,9 @@ pub trait MaintenanceTask: Send {
     /// Does some work, and returns the delay before the next pass: zero if more work is waiting.
     fn pass(&mut self) -> impl Future<Output = Result<Duration, BoxError>> + Send;
 
-    /// Completes when new work should end the delay early.
-    fn woken(&mut self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
+    /// Waits for the next pass. A task can end the delay early for new work, or extend it while there is none.
+    fn wait(&mut self, delay: Duration) -> impl Future<Output = ()> + Send {
+        tokio::time::sleep(delay)
     }
 
     /// Cleans up after the last pass.
@@ -84,8 +85,7 @@ pub async fn run<T: MaintenanceTask>(mut task: T, mut stopping: watch::Receiver<
                 let Some(drain) = T::DRAIN else { break };
                 drain_until.get_or_insert(Instant::now() + drain);
             }
-            () = task.woken() => {}
-            () = tokio::time::sleep(delay) => {}
+            () = task.wait(delay) => {}
         }
     }
     task.finish().await;

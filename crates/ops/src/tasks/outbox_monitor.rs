@@ -6,6 +6,7 @@ use sqlx::Pool;
 use tracing::warn;
 
 use super::MaintenanceTask;
+use super::poller::{KnownWork, WorkKind};
 use crate::health::{Health, Warning};
 use crate::limiter::Limiter;
 use crate::metrics::OutboxMetrics;
@@ -20,6 +21,7 @@ const MAX_COUNT: i64 = 100_000;
 
 pub struct OutboxMonitor<DB: Store> {
     pool: Pool<DB>,
+    known: KnownWork,
     health: Health,
     period: Duration,
     metrics: OutboxMetrics,
@@ -27,9 +29,16 @@ pub struct OutboxMonitor<DB: Store> {
 }
 
 impl<DB: Store> OutboxMonitor<DB> {
-    pub fn new(pool: &Pool<DB>, health: &Health, period: Duration) -> Self {
+    pub fn new(pool: &Pool<DB>, known: &KnownWork, health: &Health, period: Duration) -> Self {
         let (pool, health) = (pool.clone(), health.clone());
-        Self { pool, health, period, metrics: OutboxMetrics::new(), log: Limiter::default() }
+        Self {
+            pool,
+            known: known.clone(),
+            health,
+            period,
+            metrics: OutboxMetrics::new(),
+            log: Limiter::default(),
+        }
     }
 }
 
@@ -37,8 +46,11 @@ impl<DB: Store> MaintenanceTask for OutboxMonitor<DB> {
     const ACTIVITY: &'static str = "counting outbox events";
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        let now = retention::now(&self.pool).await?.unix();
-        let depths = outbox::depths(&self.pool).await?;
+        let (now, depths) = if self.known.has(WorkKind::Events, None) {
+            (retention::now(&self.pool).await?.unix(), outbox::depths(&self.pool).await?)
+        } else {
+            Default::default()
+        };
         let total = |count: fn(&Depth) -> i64| depths.values().map(count).sum::<i64>().min(MAX_COUNT);
         let (pending, refused) = (total(|depth| depth.events), total(|depth| depth.refused));
         self.metrics.set_backlog(pending, depths.values().filter_map(|depth| depth.oldest).min());
@@ -57,6 +69,6 @@ impl<DB: Store> MaintenanceTask for OutboxMonitor<DB> {
         }
         self.health
             .update(|health| health.outbox_counted(pending.unsigned_abs(), refused.unsigned_abs(), delayed));
-        Ok(self.period)
+        Ok(self.period.max(self.known.rest()))
     }
 }

@@ -1,13 +1,14 @@
 //! Checks for each consumer that its calls succeed and that its messages in the database finish.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use metrics::{Gauge, Label};
 use sqlx::Pool;
 use tokio::sync::watch;
 
 use super::pauses::{Paused, Pauses};
+use super::poller::{KnownWork, WorkKind};
 use super::{ConsumerScope, MaintenanceTask};
 use crate::health::{Health, Problem, Warning};
 use crate::report::{DirectCalls, ProblemGauge, Reporters, last_applied, now};
@@ -22,12 +23,14 @@ use handstamp_inbox::store::{Store, waiting};
 /// Publishes the problems of a worker's consumers, and of the webhooks and `apply` calls in its process and database.
 pub struct OutcomeMonitor<DB: Store> {
     pool: Pool<DB>,
+    known: KnownWork,
     health: Health,
     reporters: Reporters,
     direct: Arc<DirectCalls>,
     paused: watch::Receiver<Paused>,
     intervals: Intervals,
     consumers: Vec<ConsumerWatch>,
+    sampled_at: Instant,
 }
 
 struct ConsumerWatch {
@@ -46,6 +49,7 @@ struct ConsumerWatch {
 impl<DB: Store> OutcomeMonitor<DB> {
     pub fn new(
         pool: &Pool<DB>,
+        known: &KnownWork,
         scopes: &[ConsumerScope],
         health: &Health,
         reporters: &Reporters,
@@ -54,10 +58,12 @@ impl<DB: Store> OutcomeMonitor<DB> {
     ) -> Self {
         Self {
             pool: pool.clone(),
+            known: known.clone(),
             health: health.clone(),
             reporters: reporters.clone(),
             direct: DirectCalls::to(pool),
             paused: pauses.subscribe(),
+            sampled_at: Instant::now(),
             intervals,
             consumers: scopes.iter().map(|scope| ConsumerWatch::new(scope, intervals.retrying)).collect(),
         }
@@ -65,6 +71,10 @@ impl<DB: Store> OutcomeMonitor<DB> {
 
     async fn sample(&mut self) -> Result<(), Failure> {
         let reporters = self.reporters.active();
+        let has_rested = self.sampled_at.elapsed() >= self.known.rest();
+        if has_rested {
+            self.sampled_at = Instant::now();
+        }
         for consumer in &mut self.consumers {
             let mut ran_at = None;
             for reporter in reporters.iter().filter(|reporter| reporter.consumer() == consumer.name) {
@@ -72,7 +82,12 @@ impl<DB: Store> OutcomeMonitor<DB> {
                 ran_at = ran_at.max(reporter.held_ran_at());
             }
             let is_paused = self.paused.borrow().contains_key(consumer.name);
-            consumer.sample(&self.pool, ran_at, is_paused).await?;
+            let sample = match (self.known.has(WorkKind::Waiting, Some(consumer.name)), has_rested) {
+                (false, _) => waiting::WaitingMessages::default(),
+                (true, true) => waiting::sample(&self.pool, consumer.id).await?,
+                (true, false) => continue,
+            };
+            consumer.evaluate(&self.pool, sample, ran_at, is_paused).await?;
         }
         Ok(())
     }
@@ -123,13 +138,13 @@ impl ConsumerWatch {
         }
     }
 
-    async fn sample<DB: Store>(
+    async fn evaluate<DB: Store>(
         &mut self,
         pool: &Pool<DB>,
+        sample: waiting::WaitingMessages,
         ran_at: Option<Millis>,
         is_paused: bool,
     ) -> Result<(), Failure> {
-        let sample = waiting::sample(pool, self.id).await?;
         let seconds = |age: Option<i64>| age.and_then(|age| u32::try_from(age).ok()).unwrap_or(0);
         self.waiting.set(u32::try_from(sample.backlog.waiting).unwrap_or(u32::MAX));
         self.age.set(seconds(sample.age));

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
+use super::poller::{KnownWork, WorkKind};
 use super::{ConsumerScope, MaintenanceTask};
 use crate::health::Health;
 use crate::names;
@@ -59,6 +60,7 @@ impl Pauses {
 /// Stores this worker's pauses, reads everyone's, and reports them.
 pub struct PauseMonitor<DB: Store> {
     pool: Pool<DB>,
+    known: KnownWork,
     pauses: Pauses,
     changes: watch::Receiver<Paused>,
     consumers: Vec<(&'static str, ConsumerId, Gauge)>,
@@ -69,6 +71,7 @@ pub struct PauseMonitor<DB: Store> {
 impl<DB: Store> PauseMonitor<DB> {
     pub fn new(
         pool: &Pool<DB>,
+        known: &KnownWork,
         pauses: &Pauses,
         scopes: &[ConsumerScope],
         health: &Health,
@@ -77,6 +80,7 @@ impl<DB: Store> PauseMonitor<DB> {
         let gauge = |name: &'static str| names::CONSUMER_PAUSED.gauge(&[Label::new("consumer", name)]);
         Self {
             pool: pool.clone(),
+            known: known.clone(),
             pauses: pauses.clone(),
             changes: pauses.0.subscribe(),
             consumers: scopes.iter().map(|scope| (scope.name, scope.id, gauge(scope.name))).collect(),
@@ -134,9 +138,19 @@ impl<DB: Store> MaintenanceTask for PauseMonitor<DB> {
         Ok(self.refresh().await.map(|()| self.period)?)
     }
 
-    async fn woken(&mut self) {
+    async fn wait(&mut self, delay: Duration) {
+        let has_pauses = !self.changes.borrow().is_empty();
+        let due = async {
+            tokio::time::sleep(delay).await;
+            if !has_pauses {
+                self.known.until(WorkKind::Paused, None).await;
+            }
+        };
         // This task holds a sender, so the channel never closes.
-        let _changed = self.changes.changed().await;
+        tokio::select! {
+            _ = self.changes.changed() => {}
+            () = due => {}
+        }
     }
 
     async fn finish(&mut self) {

@@ -41,9 +41,13 @@ impl<DB: Store> Driver<DB> {
                 }
             }
             Action::SaveProgress(saves) => {
-                let (pool, completion_sender) = (self.context.pool.clone(), self.completion_sender.clone());
                 let rows = saves.iter().map(|save| self.rows.get(save.lane, save.epoch).cloned()).collect();
-                tokio::spawn(jobs::save(pool, saves, rows, completion_sender));
+                tokio::spawn(jobs::save(
+                    self.context.shared.clone(),
+                    saves,
+                    rows,
+                    self.completion_sender.clone(),
+                ));
             }
             Action::Commit(offsets) => {
                 let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());

@@ -19,6 +19,7 @@ use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::{DIRECT_SOURCE, DeadLetter};
 use handstamp_inbox::store::held::{self, LeaseRequest};
+use handstamp_ops::tasks::poller::WorkKind;
 
 /// The most messages leased in one statement, which bounds the memory of large ones.
 const MAX_LEASED: usize = 64;
@@ -28,13 +29,21 @@ const RETRY_DELAY: Millis = Millis(1_000);
 impl<DB: Store> HeldFeed<DB> {
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
     pub(super) async fn next_items(&self, room: usize, cancel: &watch::Receiver<bool>) -> Vec<Item<Lease>> {
-        let Binding { runner, reporter, .. } = &self.binding;
+        let Binding { context, consumer, runner, reporter, .. } = &self.binding;
         let mut search = self.search.lock().await;
         let mut not_before = Millis(0);
+        let mut found_nothing = false;
         loop {
             let retries_at = self.pace().retries_at();
             let due = if lock(&self.finished).is_empty() { search.due() } else { Millis(0) };
+            let is_idle = found_nothing && due > Millis(0) && !self.pace().expects_retry();
             let due = retries_at.map_or(due, |at| at.min(due)).max(not_before);
+            let may_have_work = async {
+                sleep_until(self.clock_origin + Duration::from(due)).await;
+                if is_idle {
+                    context.known.until(WorkKind::Due, Some(consumer.name())).await;
+                }
+            };
             tokio::select! {
                 biased;
                 () = stopped(cancel.clone()) => return Vec::new(),
@@ -42,12 +51,13 @@ impl<DB: Store> HeldFeed<DB> {
                     search.expect_new();
                     self.pace().expect_more();
                 }
-                () = sleep_until(self.clock_origin + Duration::from(due)) => {}
+                () = may_have_work => {}
                 () = self.shared.changed.notified() => continue,
             }
             let until = Instant::now() + self.lease;
             let leased = self.lease(&mut search, room.min(MAX_LEASED)).await;
             runner.held.has_backlog.store(search.candidates() >= MAX_LEASED, Ordering::Relaxed);
+            found_nothing = leased.is_ok();
             match leased {
                 Ok(chains) if chains.is_empty() => {}
                 Ok(chains) => return chains.into_iter().flat_map(|chain| self.items(chain, until)).collect(),
@@ -63,13 +73,14 @@ impl<DB: Store> HeldFeed<DB> {
         let Binding { context, consumer, id, .. } = &self.binding;
         let finished = std::mem::take(&mut *lock(&self.finished));
         if finished.contains(&None) {
-            search.expect_more();
+            search.finished_unordered();
         }
         if consumer.has_sequence() && !finished.is_empty() {
             search.expect_more();
             self.pace().expect_more();
         }
         let now = self.now();
+        search.limit_to(now, context.known.recent());
         let retries = self.pace().retries(now, count);
         let almost_due = self.pace().almost_due(now);
         self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));

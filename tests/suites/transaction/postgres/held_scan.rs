@@ -44,7 +44,7 @@ async fn a_scan_skips_the_deleted_rows_of_a_key_once() {
     Store::prepare_search(&mut search).await.unwrap();
     let before = index_entries_read(&mut search).await;
     let scan = Scan { after: 0, until: i64::MAX, limit: 500 };
-    let page = Store::scan_due(&mut search, consumer, scan).await.unwrap();
+    let page = Store::scan_due(&mut search, consumer, scan, 0).await.unwrap();
     let read = index_entries_read(&mut search).await - before;
 
     let due = (601..).filter(|id| *id != 602).take(500);

@@ -49,18 +49,22 @@ pub async fn lease<DB: Store>(
     let connection = transaction.connection();
     let leased = async {
         DB::prepare_search(connection).await?;
+        let floor = match search.floors(!finished.is_empty()) {
+            Some(floors) => crate::store::floors::of_held::<DB>(connection, consumer, floors, now).await?,
+            None => 0,
+        };
         if !finished.is_empty() {
-            search.follow(DB::heads(connection, consumer, finished).await?);
+            search.follow(DB::heads(connection, consumer, finished, floor).await?);
         }
         for scan in search.scans(now) {
-            search.scanned(now, scan, &DB::scan_due(connection, consumer, scan).await?);
+            search.scanned(now, scan, &DB::scan_due(connection, consumer, scan, floor).await?);
         }
         let mut ids = if retries == 0 { Vec::new() } else { due_retries::<DB>(connection, request).await? };
         ids.extend(search.take(count));
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let heads = DB::lease_held(connection, &ids, seconds(duration)).await?;
+        let heads = DB::lease_held(connection, &ids, seconds(duration), floor).await?;
         super::successors::read::<DB>(connection, search, heads, request).await
     };
     let leased = leased.timed::<DB>("leasing held messages").await?;

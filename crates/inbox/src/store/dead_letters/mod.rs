@@ -363,6 +363,7 @@ impl<DB: Store> Uncopied<DB> {
     ) -> Result<Self, Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+        DB::prepare_search(transaction.connection()).timed::<DB>("reading the dead letters").await?;
         let letters = sql(concat!(
             letters!(),
             r#"WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'

@@ -293,6 +293,7 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+    DB::prepare_search(connection).timed::<DB>("reading the dead letters").await?;
     // Finds dead letters that were never replayed or only retried automatically, and whose key was claimed in the last
     // hour. Keys are retained for at least a day, so the replay still finds the key. Citus cannot join a distributed
     // inbox with the dead letters, but it can send a materialized result to its nodes.
@@ -325,6 +326,7 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
          ORDER BY d.id LIMIT 1000",
     )
     .bind_list(consumers)
+    .persistent(false)
     .bind_list(CLOSED_BY_RESENDING.map(Reason::as_str).as_slice())
     .fetch_all(connection)
     .timed::<DB>("reading the dead letters")
@@ -369,8 +371,12 @@ pub async fn resume_retries<DB: Store>(
     consumer: ConsumerId,
     window: Duration,
 ) -> Result<i64, Failure> {
-    let mut connection = acquire(pool).await?;
-    DB::resume_retries(&mut connection, consumer, seconds(window)).timed::<DB>("resuming retries").await
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    DB::prepare_search(connection).timed::<DB>("resuming retries").await?;
+    let count =
+        DB::resume_retries(connection, consumer, seconds(window)).timed::<DB>("resuming retries").await?;
+    transaction.commit().await.map(|()| count)
 }
 
 /// Marks a blocked message that has nothing left to wait for as needing an operator. An older `dlq drop` leaves one
@@ -411,6 +417,7 @@ pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
 pub async fn release_units<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
+    DB::prepare_search(connection).timed::<DB>("unblocking a queue").await?;
     let parked: Vec<i64> = sql("
         SELECT id FROM handstamp.dead_letters
         WHERE consumer = $1 AND order_key < $2 AND closed_at IS NULL AND reason <> 'stored'

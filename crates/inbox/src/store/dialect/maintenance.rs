@@ -55,6 +55,7 @@ pub trait MaintenanceStore: Database {
         connection: &mut Self::Connection,
         consumer: ConsumerId,
         order_keys: &[Vec<u8>],
+        floor: i64,
     ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
 
     /// Returns a page of due rows that were never tried, and whether each is the first of its order key.
@@ -62,6 +63,7 @@ pub trait MaintenanceStore: Database {
         connection: &mut Self::Connection,
         consumer: ConsumerId,
         scan: Scan,
+        floor: i64,
     ) -> impl Future<Output = sqlx::Result<Page>> + Send;
 
     /// Leases those of `ids` that are still due and first of their key. Returns them as they were before.
@@ -69,6 +71,7 @@ pub trait MaintenanceStore: Database {
         connection: &mut Self::Connection,
         ids: &[i64],
         seconds: i32,
+        floor: i64,
     ) -> impl Future<Output = sqlx::Result<Vec<DeadLetter>>> + Send;
 
     /// Schedules replays, given as pairs of an ID and a delay in seconds.
@@ -89,6 +92,7 @@ pub trait MaintenanceStore: Database {
         connection: &mut Self::Connection,
         destination: &str,
         round: &Round,
+        floors: &[i64],
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
     /// Returns a round's events in write order, except those blocked by a refused event.
@@ -97,6 +101,7 @@ pub trait MaintenanceStore: Database {
         destination: &str,
         shards: &[i16],
         round: &Round,
+        floors: &[i64],
     ) -> impl Future<Output = sqlx::Result<Vec<WaitingEvent>>> + Send;
 
     /// Deletes events by shard and row id.
@@ -149,12 +154,10 @@ pub trait MaintenanceStore: Database {
     ) -> impl Future<Output = sqlx::Result<Vec<InSequence>>> + Send;
 
     /// Atomically replaces a heartbeat and adds the growth of its totals to the current activity bucket.
-    fn write_heartbeat(
+    fn write_heartbeats(
         connection: &mut Self::Connection,
-        consumer: ConsumerId,
         worker: Uuid,
-        totals: MessageCounts,
-        status: &str,
+        rows: &[(ConsumerId, MessageCounts, String)],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Adds to the current activity bucket.

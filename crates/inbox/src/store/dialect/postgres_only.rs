@@ -167,6 +167,7 @@ pub trait PostgresOnly: Dialect + LockStore + RoleStore + SharingStore {
         _connection: &mut Self::Connection,
         _destination: &str,
         _round: &Round,
+        _floors: &[i64],
     ) -> impl Future<Output = sqlx::Result<Option<Vec<i16>>>> + Send {
         async { Ok(None) }
     }

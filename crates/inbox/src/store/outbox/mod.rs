@@ -1,29 +1,34 @@
 //! The outbox: events that handlers write in the inbox transaction, and that a relay sends after the commit.
 //!
-//! The relay deletes sent events and keeps no cursor, so it cannot miss a transaction that commits late. To preserve the
+//! The relay deletes sent events and skips only ids that no transaction can still commit. To preserve the
 //! order of a topic and key, it locks their shard (Kafka on PostgreSQL) or leases the whole destination. A refused
 //! event blocks later events with its key, except those already in flight.
 
 pub mod admin;
+mod depth;
 mod relay_leases;
-
-use std::collections::BTreeMap;
 
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
 use uuid::Uuid;
 
+pub use self::depth::{Depth, depth, depths};
 use super::Store;
 use super::consumers::ConsumerId;
 use super::dialect::Dialect;
+use super::floors;
 use super::id_sequences;
-use super::sql::{FromRow, Row, Timed as _, sql};
+use super::sql::{FromRow, Row, Syntax, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use crate::failure::Failure;
 use handstamp_core::key::Key;
 use handstamp_core::message::Headers;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
+use handstamp_flow::Millis;
+use handstamp_flow::poll::IdFloors;
 pub use handstamp_flow::relay::Round;
+
+const READING: &str = "reading the outbox";
 
 /// An event that is still to be sent.
 #[derive(Clone, Debug)]
@@ -63,17 +68,6 @@ pub struct RefusedEvent {
     pub retry_in_seconds: i32,
 }
 
-/// The outbox backlog.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Depth {
-    /// The number of events, capped at 100,000.
-    pub events: i64,
-    /// How many of them the broker refused, up to 100,000.
-    pub refused: i64,
-    /// When the oldest was written, in Unix seconds.
-    pub oldest: Option<i64>,
-}
-
 /// A batch of events locked against other relays. If it is dropped, a lease remains until it expires.
 pub struct LockedEvents<DB: Store> {
     lock: BatchLock<DB>,
@@ -106,39 +100,53 @@ impl<DB: Store> LockedEvents<DB> {
         destination: &str,
         round: &Round,
     ) -> Result<Result<Self, NotLocked>, Failure> {
-        // The outbox is usually empty, so check before opening a transaction.
-        let mut connection = acquire(pool).await?;
-        if !DB::has_events(&mut connection, destination, round).timed::<DB>("reading the outbox").await? {
+        Self::next_above(pool, destination, round, &mut IdFloors::default(), Millis(0)).await
+    }
+
+    /// Like [`Self::next`], for a relay that remembers where its events start.
+    ///
+    /// # Errors
+    /// `Environment` or `CommitUnknown`.
+    pub async fn next_above(
+        pool: &Pool<DB>,
+        destination: &str,
+        round: &Round,
+        floors: &mut IdFloors,
+        now: Millis,
+    ) -> Result<Result<Self, NotLocked>, Failure> {
+        // Check before taking the database's only write lock.
+        if DB::WRITERS == 1
+            && !DB::has_events(&mut *acquire(pool).await?, destination, round, &[])
+                .timed::<DB>(READING)
+                .await?
+        {
             return Ok(Err(NotLocked::Empty));
         }
-        drop(connection);
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let (connection, holder) = (transaction.connection(), Uuid::now_v7());
         let shards =
-            DB::hold_shards(connection, destination, round).timed::<DB>("reading the outbox").await?;
-        let is_locked = match &shards {
-            Some(shards) => !shards.is_empty(),
-            None => relay_leases::take::<DB>(connection, destination, holder).await?,
-        };
-        if !is_locked {
-            // Dropping the transaction would close its connection.
-            transaction.rollback().await.map_err(unread)?;
-            return Ok(Err(NotLocked::Busy));
-        }
+            match lock::<DB>(connection, destination, round, holder, floors, now).timed::<DB>(READING).await?
+            {
+                Ok(shards) => shards,
+                // Dropping the transaction would close its connection.
+                Err(cause) => return transaction.rollback().await.map(|()| Err(cause)).map_err(unread),
+            };
         let held = |lock, events| Self { lock, destination: destination.to_owned(), events };
         let lease = BatchLock::Lease { pool: pool.clone(), holder };
         // Read only after locking, because another relay may have just sent the events.
         if DB::WRITERS == 1 {
             // The read may pass a large backlog, and must not hold the database's only write lock meanwhile.
             transaction.commit().await?;
-            let held = held(lease, read::<DB>(&mut *acquire(pool).await?, destination, &[], round).await?);
+            let held =
+                held(lease, read::<DB>(&mut *acquire(pool).await?, destination, &[], round, &[]).await?);
             if held.events.is_empty() {
                 return held.done(&[], &[]).await.map(|()| Err(NotLocked::Empty));
             }
             return Ok(Ok(held));
         }
         let events =
-            read::<DB>(connection, destination, shards.as_deref().unwrap_or_default(), round).await?;
+            read::<DB>(connection, destination, shards.as_deref().unwrap_or_default(), round, floors.get())
+                .await?;
         if events.is_empty() {
             transaction.rollback().await.map_err(unread)?;
             return Ok(Err(NotLocked::Empty));
@@ -163,7 +171,8 @@ impl<DB: Store> LockedEvents<DB> {
         };
         let (connection, destination) = (transaction.connection(), &self.destination);
         if let Some(holder) = holder {
-            relay_leases::release::<DB>(connection, holder).await?;
+            DB::prepare_search(connection).timed::<DB>("recording published events").await?;
+            relay_leases::release::<DB>(connection, destination, holder).await?;
         }
         DB::delete_events(connection, destination, sent).timed::<DB>("recording published events").await?;
         if !refused.is_empty() {
@@ -175,90 +184,45 @@ impl<DB: Store> LockedEvents<DB> {
     }
 }
 
+/// Locks shards and returns them, or leases a destination that has none.
+async fn lock<DB: Store>(
+    connection: &mut DB::Connection,
+    destination: &str,
+    round: &Round,
+    holder: Uuid,
+    floors: &mut IdFloors,
+    now: Millis,
+) -> sqlx::Result<Result<Option<Vec<i16>>, NotLocked>> {
+    if DB::SYNTAX == Syntax::Postgres {
+        DB::prepare_search(connection).await?;
+        if !floors::of_outbox::<DB>(connection, destination, floors, now).await? {
+            return Ok(Err(NotLocked::Empty));
+        }
+        let shards = DB::hold_shards(connection, destination, round, floors.get()).await?;
+        if shards.as_ref().is_some_and(|shards| !shards.is_empty()) {
+            return Ok(Ok(shards));
+        }
+        if !DB::has_events(connection, destination, round, floors.get()).await? {
+            return Ok(Err(NotLocked::Empty));
+        }
+        if shards.is_some() {
+            return Ok(Err(NotLocked::Busy));
+        }
+    }
+    Ok(relay_leases::take::<DB>(connection, destination, holder)
+        .await?
+        .then_some(None)
+        .ok_or(NotLocked::Busy))
+}
+
 async fn read<DB: Store>(
     connection: &mut DB::Connection,
     destination: &str,
     shards: &[i16],
     round: &Round,
+    floors: &[i64],
 ) -> Result<Vec<WaitingEvent>, Failure> {
-    DB::waiting_events(connection, destination, shards, round).timed::<DB>("reading the outbox").await
-}
-
-/// Returns the backlog for Kafka.
-///
-/// # Errors
-/// `Environment`.
-pub async fn depth<DB: Store>(pool: &Pool<DB>) -> Result<Depth, Failure> {
-    let (events, refused, oldest) = sql("
-        SELECT (SELECT count(*) FROM (SELECT FROM handstamp.outbox LIMIT 100000) AS counted),
-               (SELECT count(*) FROM (SELECT FROM handstamp.outbox WHERE retry_at IS NOT NULL LIMIT 100000)
-                AS refused),
-               (SELECT extract(epoch FROM min(first.written_at))::int8
-                FROM handstamp.outbox_shards s,
-                     LATERAL (SELECT written_at FROM handstamp.outbox o WHERE o.shard = s.shard
-                              ORDER BY o.id LIMIT 1) AS first)")
-    .sqlite(
-        "SELECT (SELECT count(*) FROM (SELECT 1 FROM handstamp.outbox LIMIT 100000)),
-                (SELECT count(retry_at) FROM (SELECT retry_at FROM handstamp.outbox
-                                              ORDER BY id LIMIT 100000)),
-                (SELECT written_at FROM handstamp.outbox ORDER BY id LIMIT 1)",
-    )
-    .fetch_one(&mut *acquire(pool).await?)
-    .timed::<DB>("reading the outbox")
-    .await?;
-    Ok(Depth { events, refused, oldest })
-}
-
-/// Returns the backlog of each destination that has events.
-///
-/// # Errors
-/// `Environment`.
-pub async fn depths<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, Depth>, Failure> {
-    let kafka = (KAFKA.to_owned(), depth(pool).await?);
-    // The recursion finds the destinations without scanning their backlogs.
-    let sinks: Vec<SinkDepth> = sql("
-        WITH RECURSIVE sinks (name) AS (
-            SELECT min(destination) FROM handstamp.sink_outbox
-            UNION ALL
-            SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
-            FROM sinks WHERE name IS NOT NULL
-        )
-        SELECT name, count(*), count(retry_at), extract(epoch FROM min(written_at))::int8
-        FROM sinks, LATERAL (SELECT retry_at, written_at FROM handstamp.sink_outbox
-                             WHERE destination = name ORDER BY id LIMIT 100000) AS first
-        GROUP BY name")
-    .sqlite(
-        "WITH RECURSIVE sinks (name) AS (
-             SELECT min(destination) FROM handstamp.sink_outbox
-             UNION ALL
-             SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
-             FROM sinks WHERE name IS NOT NULL
-         )
-         SELECT name, count(*), count(retry_at), min(written_at)
-         FROM sinks CROSS JOIN handstamp.sink_outbox
-         WHERE id IN (SELECT id FROM handstamp.sink_outbox WHERE destination = name
-                      ORDER BY id LIMIT 100000)
-         GROUP BY name",
-    )
-    .fetch_all(&mut *acquire(pool).await?)
-    .timed::<DB>("reading the outbox")
-    .await?;
-    let sinks = sinks.into_iter().map(|sink| (sink.name, sink.depth));
-    Ok(sinks.chain([kafka]).filter(|(_, depth)| depth.events > 0).collect())
-}
-
-struct SinkDepth {
-    name: String,
-    depth: Depth,
-}
-
-impl FromRow for SinkDepth {
-    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
-        Ok(Self {
-            name: row.at(0)?,
-            depth: Depth { events: row.at(1)?, refused: row.at(2)?, oldest: row.at(3)? },
-        })
-    }
+    DB::waiting_events(connection, destination, shards, round, floors).timed::<DB>(READING).await
 }
 
 /// Writes an event.
@@ -325,7 +289,7 @@ pub(crate) fn event_id(consumer: &str, key: &Key, number: u32) -> Uuid {
 }
 
 fn unread(error: sqlx::Error) -> Failure {
-    Failure::environment("reading the outbox", error)
+    Failure::environment(READING, error)
 }
 
 #[cfg(test)]

@@ -6,18 +6,41 @@ use uuid::Uuid;
 
 use crate::failure::Failure;
 use crate::store::Store;
-use crate::store::sql::{Timed as _, sql};
+use crate::store::sql::{Syntax, Timed as _, sql};
 use crate::store::transaction::HOUSEKEEPING;
 
 /// How long a lease lasts. It exceeds the longest send, and bounds the delay after a relay crashes.
 const LEASE_SECONDS: i32 = 15;
+
+/// Selects the row of the destination `$1`. A backward scan skips the old versions that an open snapshot keeps.
+macro_rules! live_row {
+    () => {
+        "FROM handstamp.relay_leases WHERE destination BETWEEN $1 AND $1 ORDER BY destination DESC LIMIT 1"
+    };
+}
 
 /// Takes a destination's lease. Returns `false` if it is held or paused.
 pub(crate) async fn take<DB: Store>(
     connection: &mut DB::Connection,
     destination: &str,
     holder: Uuid,
-) -> Result<bool, Failure> {
+) -> sqlx::Result<bool> {
+    if DB::SYNTAX == Syntax::Postgres {
+        // An update that loses a race changes nothing, and the relay tries again.
+        let taken = sql(concat!(
+            "WITH live AS (SELECT ctid AS address ",
+            live_row!(),
+            "), taken AS (
+                 UPDATE handstamp.relay_leases SET holder = $2, expires_at = {now + $3}
+                 WHERE ctid = (TABLE live) AND expires_at <= now() AND paused_until <= now() RETURNING 1
+             ) SELECT EXISTS (TABLE taken) FROM live"
+        ));
+        if let Some(taken) =
+            taken.bind(destination).bind(holder).bind(LEASE_SECONDS).fetch_optional(connection).await?
+        {
+            return Ok(taken);
+        }
+    }
     let taken = sql("
         INSERT INTO handstamp.relay_leases AS l (destination, holder, expires_at)
         VALUES ($1, $2, {now + $3})
@@ -27,19 +50,39 @@ pub(crate) async fn take<DB: Store>(
     .bind(holder)
     .bind(LEASE_SECONDS)
     .execute(connection)
-    .timed::<DB>("reading the outbox")
     .await?;
     Ok(taken > 0)
 }
 
-pub(crate) async fn release<DB: Store>(connection: &mut DB::Connection, holder: Uuid) -> Result<(), Failure> {
-    sql("UPDATE handstamp.relay_leases SET expires_at = '-infinity' WHERE holder = $1")
-        .sqlite("UPDATE handstamp.relay_leases SET expires_at = 0 WHERE holder = $1")
-        .bind(holder)
-        .execute(connection)
-        .timed::<DB>("recording published events")
-        .await
-        .map(drop)
+pub(crate) async fn release<DB: Store>(
+    connection: &mut DB::Connection,
+    destination: &str,
+    holder: Uuid,
+) -> Result<(), Failure> {
+    // The first statement misses a row that an operator's command has just updated.
+    for text in [
+        concat!(
+            "UPDATE handstamp.relay_leases SET expires_at = '-infinity' WHERE holder = $2 AND ctid = (SELECT ctid ",
+            live_row!(),
+            ")"
+        ),
+        "UPDATE handstamp.relay_leases SET expires_at = '-infinity' WHERE holder = $2 AND destination = $1",
+    ] {
+        let release = sql(text).sqlite(
+            "UPDATE handstamp.relay_leases SET expires_at = 0 WHERE holder = $2 AND destination = $1",
+        );
+        if release
+            .bind(destination)
+            .bind(holder)
+            .execute(connection)
+            .timed::<DB>("recording published events")
+            .await?
+            > 0
+        {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Locks the leases of these events' destinations, and returns whether all are free. Briefly pauses the held ones,

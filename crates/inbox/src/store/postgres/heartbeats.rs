@@ -21,35 +21,46 @@ macro_rules! add_activity {
     };
 }
 
-pub(super) async fn write_heartbeat(
+pub(super) async fn write_heartbeats(
     connection: &mut PgConnection,
-    consumer: ConsumerId,
     worker: Uuid,
-    totals: MessageCounts,
-    status: &str,
+    rows: &[(ConsumerId, MessageCounts, String)],
 ) -> sqlx::Result<()> {
-    // All parts of a statement share one snapshot, so `previous` is the row before the upsert.
-    query(
-        concat!(
-            "WITH heartbeat AS (
-                 INSERT INTO handstamp.heartbeats (consumer, worker, seen_at, applied, duplicates, failed, parked, status)
-                 VALUES ($1, $2, floor(extract(epoch FROM now())), $3, $4, $5, $6, $7)
-                 ON CONFLICT (consumer, worker) DO UPDATE
-                 SET seen_at = excluded.seen_at, applied = $3, duplicates = $4, failed = $5, parked = $6, status = $7
-                 RETURNING seen_at
-             ), bucket AS (",
-            add_activity!(
-                "SELECT $1, heartbeat.seen_at / 10 * 10, $3 - coalesce(previous.applied, 0), $4 - coalesce(previous.duplicates, 0),
-                        $5 - coalesce(previous.failed, 0), $6 - coalesce(previous.parked, 0)
-                 FROM heartbeat LEFT JOIN handstamp.heartbeats previous ON previous.consumer = $1 AND previous.worker = $2
-                 WHERE $3 + $4 + $5 + $6 > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)"
-            ),
-            ") SELECT set_config('synchronous_commit', 'off', true)"
+    let counts =
+        |of: fn(&MessageCounts) -> i64| rows.iter().map(|(_, totals, _)| of(totals)).collect::<Vec<_>>();
+    // All parts of a statement share one snapshot, so `previous` is the row before the upsert. Workers lock the buckets in
+    // one order.
+    let write = concat!(
+        "WITH written AS (
+             INSERT INTO handstamp.heartbeats (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
+             SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7)
+             ON CONFLICT (consumer, worker) DO UPDATE
+             SET seen_at = excluded.seen_at, applied = excluded.applied, duplicates = excluded.duplicates,
+                 failed = excluded.failed, parked = excluded.parked, status = excluded.status
+             RETURNING *
+         ), bucket AS (",
+        add_activity!(
+            "SELECT consumer, w.seen_at / 10 * 10, w.applied - coalesce(previous.applied, 0),
+                    w.duplicates - coalesce(previous.duplicates, 0), w.failed - coalesce(previous.failed, 0),
+                    w.parked - coalesce(previous.parked, 0)
+             FROM written w LEFT JOIN handstamp.heartbeats previous USING (consumer, worker)
+             WHERE w.applied + w.duplicates + w.failed + w.parked
+                   > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)
+             ORDER BY consumer"
         ),
-    )
-    .bind(consumer.0).bind(worker).bind(totals.applied).bind(totals.duplicates).bind(totals.failed).bind(totals.parked).bind(status)
-    .execute(connection).await?;
-    Ok(())
+        ") SELECT set_config('synchronous_commit', 'off', true)"
+    );
+    query(write)
+        .bind(worker)
+        .bind(rows.iter().map(|(consumer, ..)| consumer.0).collect::<Vec<_>>())
+        .bind(counts(|totals| totals.applied))
+        .bind(counts(|totals| totals.duplicates))
+        .bind(counts(|totals| totals.failed))
+        .bind(counts(|totals| totals.parked))
+        .bind(rows.iter().map(|(.., status)| status.as_str()).collect::<Vec<_>>())
+        .execute(connection)
+        .await
+        .map(drop)
 }
 
 pub(super) async fn add_activity(

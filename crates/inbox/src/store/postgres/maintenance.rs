@@ -51,20 +51,27 @@ impl MaintenanceStore for Postgres {
         connection: &mut PgConnection,
         consumer: ConsumerId,
         order_keys: &[Vec<u8>],
+        floor: i64,
     ) -> sqlx::Result<Vec<i64>> {
-        held::heads(connection, consumer, order_keys).await
+        held::heads(connection, consumer, order_keys, floor).await
     }
 
-    async fn scan_due(connection: &mut PgConnection, consumer: ConsumerId, scan: Scan) -> sqlx::Result<Page> {
-        held::scan_due(connection, consumer, scan).await
+    async fn scan_due(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        scan: Scan,
+        floor: i64,
+    ) -> sqlx::Result<Page> {
+        held::scan_due(connection, consumer, scan, floor).await
     }
 
     async fn lease_held(
         connection: &mut PgConnection,
         ids: &[i64],
         seconds: i32,
+        floor: i64,
     ) -> sqlx::Result<Vec<DeadLetter>> {
-        held::lease_held(connection, ids, seconds).await
+        held::lease_held(connection, ids, seconds, floor).await
     }
 
     async fn schedule_replays(connection: &mut PgConnection, schedule: &[(i64, i32)]) -> sqlx::Result<()> {
@@ -83,8 +90,9 @@ impl MaintenanceStore for Postgres {
         connection: &mut PgConnection,
         destination: &str,
         round: &Round,
+        floors: &[i64],
     ) -> sqlx::Result<bool> {
-        outbox::has_events(connection, destination, round).await
+        outbox::has_events(connection, destination, round, floors).await
     }
 
     async fn waiting_events(
@@ -92,8 +100,9 @@ impl MaintenanceStore for Postgres {
         destination: &str,
         shards: &[i16],
         round: &Round,
+        floors: &[i64],
     ) -> sqlx::Result<Vec<WaitingEvent>> {
-        outbox::waiting_events(connection, destination, shards, round).await
+        outbox::waiting_events(connection, destination, shards, round, floors).await
     }
 
     async fn delete_events(
@@ -145,14 +154,12 @@ impl MaintenanceStore for Postgres {
         versions::letters_in_sequence(connection, consumer, reached).await
     }
 
-    async fn write_heartbeat(
+    async fn write_heartbeats(
         connection: &mut PgConnection,
-        consumer: ConsumerId,
         worker: Uuid,
-        totals: MessageCounts,
-        status: &str,
+        rows: &[(ConsumerId, MessageCounts, String)],
     ) -> sqlx::Result<()> {
-        heartbeats::write_heartbeat(connection, consumer, worker, totals, status).await
+        heartbeats::write_heartbeats(connection, worker, rows).await
     }
 
     async fn add_activity(

@@ -119,8 +119,9 @@ impl PostgresOnly for Postgres {
         connection: &mut PgConnection,
         destination: &str,
         round: &Round,
+        floors: &[i64],
     ) -> sqlx::Result<Option<Vec<i16>>> {
-        outbox::hold_shards(connection, destination, round).await
+        outbox::hold_shards(connection, destination, round, floors).await
     }
 
     async fn start_footprint(connection: &mut PgConnection, footprint: &mut Footprint) -> sqlx::Result<()> {

@@ -1,7 +1,10 @@
 //! Each consumer's progress in each partition: the database's own copy of the offsets.
 
+mod confirm;
 pub(crate) mod tracking;
 pub mod truncation;
+
+pub use self::confirm::confirm;
 
 use std::ops::Range;
 use std::sync::Arc;

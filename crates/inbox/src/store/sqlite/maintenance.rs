@@ -51,6 +51,7 @@ impl MaintenanceStore for Sqlite {
         connection: &mut SqliteConnection,
         consumer: ConsumerId,
         order_keys: &[Vec<u8>],
+        _floor: i64,
     ) -> sqlx::Result<Vec<i64>> {
         held::heads(connection, consumer, order_keys).await
     }
@@ -59,6 +60,7 @@ impl MaintenanceStore for Sqlite {
         connection: &mut SqliteConnection,
         consumer: ConsumerId,
         scan: Scan,
+        _floor: i64,
     ) -> sqlx::Result<Page> {
         held::scan_due(connection, consumer, scan).await
     }
@@ -67,6 +69,7 @@ impl MaintenanceStore for Sqlite {
         connection: &mut SqliteConnection,
         ids: &[i64],
         seconds: i32,
+        _floor: i64,
     ) -> sqlx::Result<Vec<DeadLetter>> {
         held::lease_held(connection, ids, seconds).await
     }
@@ -90,6 +93,7 @@ impl MaintenanceStore for Sqlite {
         connection: &mut SqliteConnection,
         destination: &str,
         round: &Round,
+        _floors: &[i64],
     ) -> sqlx::Result<bool> {
         outbox::has_events(connection, destination, round).await
     }
@@ -99,6 +103,7 @@ impl MaintenanceStore for Sqlite {
         destination: &str,
         _: &[i16],
         round: &Round,
+        _floors: &[i64],
     ) -> sqlx::Result<Vec<WaitingEvent>> {
         outbox::waiting_events(connection, destination, round).await
     }
@@ -152,14 +157,15 @@ impl MaintenanceStore for Sqlite {
         versions::letters_in_sequence(connection, consumer, reached).await
     }
 
-    async fn write_heartbeat(
+    async fn write_heartbeats(
         connection: &mut SqliteConnection,
-        consumer: ConsumerId,
         worker: Uuid,
-        totals: MessageCounts,
-        status: &str,
+        rows: &[(ConsumerId, MessageCounts, String)],
     ) -> sqlx::Result<()> {
-        heartbeats::write_heartbeat(connection, consumer, worker, totals, status).await
+        for (consumer, totals, status) in rows {
+            heartbeats::write_heartbeat(connection, *consumer, worker, *totals, status).await?;
+        }
+        Ok(())
     }
 
     async fn add_activity(

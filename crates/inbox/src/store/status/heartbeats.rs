@@ -9,6 +9,7 @@ use sqlx::Pool;
 use uuid::Uuid;
 
 use crate::failure::Failure;
+use crate::store::SharedConnection;
 use crate::store::consumers::{self, ConsumerId};
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
@@ -140,15 +141,26 @@ pub async fn write<DB: Store>(
     totals: MessageCounts,
     status: &WorkerStatus,
 ) -> Result<(), Failure> {
-    let status = serde_json::json!(status).to_string();
-    let connections = Connections::of(pool);
-    let mut connection = connections.acquire().await?;
-    let written = DB::write_heartbeat(&mut connection, consumer, worker, totals, &status)
-        .timed::<DB>("writing a heartbeat")
-        .await;
-    // Unlike a drop, this frees the pool slot of a connection that has gone silent.
-    connections.give_back(connection);
-    written
+    write_all(&SharedConnection::new(pool), worker, &[(consumer, totals, status.clone())]).await
+}
+
+/// Like [`write()`], for several consumers.
+///
+/// # Errors
+/// `Environment`.
+pub async fn write_all<DB: Store>(
+    shared: &SharedConnection<DB>,
+    worker: Uuid,
+    rows: &[(ConsumerId, MessageCounts, WorkerStatus)],
+) -> Result<(), Failure> {
+    let rows: Vec<_> = rows
+        .iter()
+        .map(|(id, totals, status)| (*id, *totals, serde_json::json!(status).to_string()))
+        .collect();
+    let mut guard = shared.borrow().await?;
+    let written =
+        DB::write_heartbeats(guard.connection(), worker, &rows).timed::<DB>("writing a heartbeat").await;
+    guard.finish(written)
 }
 
 /// Adds counts to a consumer's activity, for a process that writes no heartbeats.

@@ -15,7 +15,7 @@ use crate::store::{Begin, Store};
 const MAX_IDLE: Duration = Duration::from_secs(1);
 /// The maximum time a connection is cached outside its pool. The pool applies `max_lifetime` and its hooks only to
 /// returned connections.
-const MAX_CHECKOUT: Duration = Duration::from_secs(10);
+pub(super) const MAX_CHECKOUT: Duration = Duration::from_secs(10);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A pool with an optional cache of recently used connections.

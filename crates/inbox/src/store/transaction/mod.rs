@@ -5,6 +5,7 @@ pub mod footprint;
 pub(crate) mod link;
 pub(crate) mod locks;
 pub mod role;
+pub(crate) mod shared;
 pub(crate) mod sharing;
 
 use std::time::Duration;

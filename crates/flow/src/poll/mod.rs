@@ -1,0 +1,7 @@
+//! Keeps polls cheap while an open snapshot, such as that of `pg_dump`, keeps every deleted row in the indexes.
+
+mod floors;
+mod pace;
+
+pub use self::floors::{IdFloors, IdStatus};
+pub use self::pace::{RecentRows, ScanPace};

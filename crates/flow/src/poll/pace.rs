@@ -1,0 +1,67 @@
+//! Spaces out full scans when they are expensive. The polls between them look only at recent rows.
+
+use crate::Millis;
+
+/// Full scans rest for this many times their duration. A worker has up to four kinds, which then take 4% of a core.
+const REST: u64 = 100;
+/// A scan passes about 5,000 rows a millisecond. A slow one of fewer rows waited for something else, and needs no rest.
+const ROWS_PER_MILLI: u64 = 5_000;
+/// Health reports a stall after 45 seconds, and needs samples before that.
+const MAX_REST: Millis = Millis(20_000);
+/// A shorter rest would save no poll.
+const MIN_REST: Millis = Millis(250);
+
+/// What searches may leave out. The default leaves out nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecentRows {
+    /// The time between full scans.
+    pub rest: Millis,
+    /// The ids after which the held messages, Kafka's events and other sinks' events are recent.
+    pub after: [i64; 3],
+}
+
+/// The pace of one worker's full scans.
+#[derive(Debug, Default)]
+pub struct ScanPace {
+    recent: RecentRows,
+    last_ids: [i64; 3],
+    last_took: Millis,
+    next: Millis,
+}
+
+impl ScanPace {
+    /// Returns the ids after which to poll, or `None` if a full scan is due.
+    #[must_use]
+    pub fn start(&self, now: Millis) -> Option<[i64; 3]> {
+        (now < self.next).then_some(self.recent.after)
+    }
+
+    /// Records a full scan of tables that have `rows` live and dead rows.
+    pub fn scanned(&mut self, now: Millis, took: Millis, rows: u64, last_ids: [i64; 3]) -> RecentRows {
+        let took = took.min(std::mem::replace(&mut self.last_took, took));
+        let rest = Millis(took.0.min(rows / ROWS_PER_MILLI) * REST).min(MAX_REST);
+        // The ids of the scan before leave time for transactions that were open during this one.
+        let after = std::mem::replace(&mut self.last_ids, last_ids);
+        self.recent = if rest < MIN_REST { RecentRows::default() } else { RecentRows { rest, after } };
+        self.next = now + self.recent.rest;
+        self.recent
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeatedly_slow_scans_of_many_rows_rest() {
+        for (first, second, rows, rest) in
+            [(50, 60, 600_000, 5_000), (1, 900, 600_000, 0), (900, 900, 100, 0)]
+        {
+            let mut pace = ScanPace::default();
+            pace.scanned(Millis(0), Millis(first), rows, [1; 3]);
+            assert_eq!(pace.scanned(Millis(0), Millis(second), rows, [2; 3]).rest, Millis(rest));
+            assert_eq!(pace.start(Millis(0)), (rest > 0).then_some([1; 3]));
+            assert_eq!(pace.start(Millis(rest)), None);
+        }
+    }
+}

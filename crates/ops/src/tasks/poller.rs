@@ -1,0 +1,132 @@
+//! Polls for all of a worker's parts at once. A part that has found nothing to do waits for [`KnownWork`].
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+use super::MaintenanceTask;
+use handstamp_core::error::BoxError;
+use handstamp_flow::poll::{RecentRows, ScanPace};
+use handstamp_flow::relay::RelayScheduler;
+pub use handstamp_inbox::store::poll::WorkKind;
+use handstamp_inbox::store::{SharedConnection, Store, id_sequences, poll};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Findings {
+    work: BTreeSet<(WorkKind, String)>,
+    recent: RecentRows,
+}
+
+/// What the last poll found. Without one, any work may exist, so each part polls and reports errors by itself.
+#[derive(Clone, Debug, Default)]
+pub struct KnownWork(watch::Sender<Option<Findings>>);
+
+impl KnownWork {
+    /// Returns whether work may exist for a consumer or destination, or with `None` for any.
+    #[must_use]
+    pub fn has(&self, kind: WorkKind, name: Option<&str>) -> bool {
+        may_have(self.0.borrow().as_ref(), kind, name)
+    }
+
+    /// Completes once [`Self::has`] is true.
+    pub async fn until(&self, kind: WorkKind, name: Option<&str>) {
+        // This holds a sender, so the channel never closes.
+        drop(self.0.subscribe().wait_for(|found| may_have(found.as_ref(), kind, name)).await);
+    }
+
+    #[must_use]
+    pub fn recent(&self) -> RecentRows {
+        self.0.borrow().as_ref().map(|found| found.recent).unwrap_or_default()
+    }
+
+    /// Returns the least time between two scans of a whole table.
+    pub(crate) fn rest(&self) -> Duration {
+        self.recent().rest.into()
+    }
+}
+
+fn may_have(found: Option<&Findings>, kind: WorkKind, name: Option<&str>) -> bool {
+    found.is_none_or(|found| {
+        found.work.iter().any(|work| work.0 == kind && name.is_none_or(|name| name == work.1))
+    })
+}
+
+pub struct Poller<DB: Store> {
+    connection: SharedConnection<DB>,
+    known: KnownWork,
+    consumers: Vec<&'static str>,
+    has_outbox: bool,
+    period: Duration,
+    pace: ScanPace,
+    clock_origin: Instant,
+    /// The result of the last full scan, which stands for the older rows until the next.
+    scanned: Findings,
+    last_ids: [i64; 3],
+}
+
+impl<DB: Store> Poller<DB> {
+    /// Creates a poller that runs at least every `period`.
+    pub fn new(
+        connection: &SharedConnection<DB>,
+        known: &KnownWork,
+        consumers: Vec<&'static str>,
+        has_outbox: bool,
+        period: Duration,
+    ) -> Self {
+        Self {
+            connection: connection.clone(),
+            known: known.clone(),
+            consumers,
+            has_outbox,
+            period: period.min(RelayScheduler::POLL_INTERVAL.into()),
+            pace: ScanPace::default(),
+            clock_origin: Instant::now(),
+            scanned: Findings::default(),
+            last_ids: [0; 3],
+        }
+    }
+
+    async fn poll(&mut self) -> Result<Findings, BoxError> {
+        let started = Instant::now();
+        let recent = self.pace.start(self.clock_origin.elapsed().into());
+        let mut polled = poll::run(&self.connection, &self.consumers, self.has_outbox, recent).await?;
+        if recent.is_none() {
+            let recent = self.pace.scanned(
+                self.clock_origin.elapsed().into(),
+                started.elapsed().into(),
+                polled.rows,
+                polled.last_ids,
+            );
+            self.scanned = Findings { work: polled.work.clone(), recent };
+            // The database has moved under the worker.
+            if polled.last_ids.iter().zip(&self.last_ids).any(|(now, before)| now < before) {
+                id_sequences::repair(self.connection.pool()).await?;
+            }
+            self.last_ids = polled.last_ids;
+        }
+        polled.work.extend(self.scanned.work.iter().cloned());
+        Ok(Findings { work: polled.work, recent: self.scanned.recent })
+    }
+}
+
+impl<DB: Store> MaintenanceTask for Poller<DB> {
+    const ACTIVITY: &'static str = "polling for work";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        let polled = self.poll().await;
+        let found = polled.as_ref().ok();
+        self.known.0.send_if_modified(|known| std::mem::replace(known, found.cloned()).as_ref() != found);
+        polled.map(|_| self.period)
+    }
+
+    async fn finish(&mut self) {
+        self.connection.release().await;
+    }
+}
+
+impl<DB: Store> Drop for Poller<DB> {
+    fn drop(&mut self) {
+        self.known.0.send_replace(None);
+    }
+}
