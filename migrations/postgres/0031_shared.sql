@@ -197,4 +197,7 @@ END $$;
 
 GRANT EXECUTE ON FUNCTION handstamp.poll TO PUBLIC;
 
+ALTER TABLE handstamp.relay_leases ADD COLUMN route text;
+COMMENT ON COLUMN handstamp.relay_leases.route IS 'The cluster and partitioner that every relay of the destination must use.';
+
 INSERT INTO handstamp.migrations (version, name) VALUES (31, 'shared');

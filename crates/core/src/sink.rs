@@ -22,6 +22,12 @@ pub trait Sink: Send {
         events: &[&NewEvent],
         limit: Duration,
     ) -> impl Future<Output = Result<Vec<Sent>, BoxError>> + Send;
+
+    /// Describes the settings that decide where an event ends up. All relays of a destination must agree on them.
+    #[doc(hidden)]
+    fn outbox_route(&mut self) -> impl Future<Output = Result<Option<String>, BoxError>> + Send {
+        async { Ok(None) }
+    }
 }
 
 /// The outcome of sending an event.

@@ -58,6 +58,25 @@ pub fn check_login(kafka: &Kafka) -> Result<(), String> {
     attempt(&client, None, REJECTION_TIMEOUT).map(drop)
 }
 
+/// Returns the cluster id and the partitioner.
+pub(super) fn route(kafka: &Kafka) -> Result<String, String> {
+    let client = lookup_client(kafka, None)?;
+    let id = |timeout| client.client().fetch_cluster_id(timeout);
+    // librdkafka returns no id on a timeout too. Only a response tells the two apart.
+    if id(REJECTION_TIMEOUT).is_none()
+        && let Err(error) = attempt(&client, None, REQUEST_TIMEOUT.saturating_sub(REJECTION_TIMEOUT))?
+    {
+        let cause = client.context().cause().unwrap_or_else(|| error.to_string());
+        return Err(format!("no broker answered at {}: {cause}", kafka.brokers()));
+    }
+    // `_random` concerns only records without a key.
+    Ok(format!(
+        "{}@{}",
+        kafka.partitioner_name().trim_end_matches("_random"),
+        id(REQUEST_TIMEOUT).unwrap_or_default()
+    ))
+}
+
 /// Returns the names of all topics that the client may describe.
 pub fn topic_names(kafka: &Kafka) -> Result<Vec<String>, NotReady> {
     let client = lookup_client(kafka, None).map_err(NotReady::Misconfigured)?;

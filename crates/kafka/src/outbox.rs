@@ -40,6 +40,14 @@ pub struct Sender {
 }
 
 impl Sink for Sender {
+    async fn outbox_route(&mut self) -> Result<Option<String>, BoxError> {
+        let kafka = self.kafka.clone();
+        let (answer, route) = tokio::sync::oneshot::channel();
+        // A runtime's shutdown would wait for a blocking task.
+        std::thread::Builder::new().spawn(move || answer.send(super::metadata::route(&kafka)))?;
+        Ok(Some(route.await??))
+    }
+
     async fn send(&mut self, events: &[&NewEvent], limit: Duration) -> Result<Vec<Sent>, BoxError> {
         let _unanswered = timeout(DESCRIBE_TIMEOUT, self.describe_new_topics(events)).await;
         let started = Instant::now();

@@ -1,11 +1,15 @@
 //! The background task that publishes outbox events.
 
+mod route;
+
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use self::route::RouteCheck;
+use crate::health::Health;
 use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, RelayResult};
 use crate::tasks::MaintenanceTask;
@@ -18,12 +22,16 @@ use handstamp_flow::poll::IdFloors;
 use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
+use handstamp_inbox::store::outbox::route::agree;
 use handstamp_inbox::store::outbox::{LockedEvents, NotLocked, RefusedEvent, WaitingEvent};
 
 /// The timeout for broker acknowledgements. Twice this must fit in a relay's lease.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a drain continues without an acknowledgement. This lets it get past a topic that times out.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How often a relay with another route checks whether an operator has accepted it.
+const CONFLICT_DELAY: Duration = Duration::from_secs(2);
 
 /// Sends one destination's events, and deletes them once the broker acknowledges them.
 pub struct OutboxRelay<DB: Store, S> {
@@ -32,6 +40,7 @@ pub struct OutboxRelay<DB: Store, S> {
     sender: S,
     scheduler: RelayScheduler,
     floors: IdFloors,
+    route: RouteCheck,
     known: KnownWork,
     /// The origin of the scheduler's clock.
     started: Instant,
@@ -52,8 +61,15 @@ impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
     }
 
     async fn wait(&mut self, delay: Duration) {
+        // An idle relay records its route too, so that a conflict shows at startup. A round reports a failure.
+        if self.scheduler.is_empty()
+            && !self.route.is_resolved
+            && self.route.resolve(&mut self.sender).await.is_ok()
+        {
+            return;
+        }
         tokio::time::sleep(delay).await;
-        if self.scheduler.is_empty() {
+        if self.scheduler.is_empty() && self.route.unconfirmed().is_none() {
             self.known.until(WorkKind::Events, Some(&self.destination)).await;
         }
     }
@@ -67,6 +83,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             sender,
             scheduler: RelayScheduler::default(),
             floors: IdFloors::default(),
+            route: RouteCheck::default(),
             known: KnownWork::default(),
             started: Instant::now(),
             acknowledged_at: Instant::now(),
@@ -83,10 +100,19 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         Self { known: known.clone(), ..self }
     }
 
+    #[must_use]
+    pub fn reporting_to(mut self, health: &Health) -> Self {
+        self.route.health = health.clone();
+        self
+    }
+
     /// Sends events until none are due, or until the broker has acknowledged none for a while.
     pub async fn drain(mut self) -> Result<(), String> {
         loop {
             let delay = self.next_round().await.map_err(|failure| failure.to_string())?;
+            if let Some(conflict) = &self.route.conflict {
+                return Err(conflict.to_string());
+            }
             let is_idle = !delay.is_zero() && self.scheduler.is_idle(self.now());
             if is_idle || self.acknowledged_at.elapsed() >= DRAIN_TIMEOUT {
                 return self.error.map_or(Ok(()), Err);
@@ -101,6 +127,12 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
 
     /// Runs the round that the scheduler chooses, and returns the delay before the next.
     async fn next_round(&mut self) -> Result<Duration, Failure> {
+        if let Some(own) = self.route.unconfirmed() {
+            let stored = agree(&self.pool, &self.destination, own).await?;
+            if !self.route.compare(stored) {
+                return Ok(CONFLICT_DELAY);
+            }
+        }
         let now = self.now();
         let round = self.scheduler.start(now);
         let mut held =
@@ -111,9 +143,19 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
             };
+        let resolved = self.route.resolve(&mut self.sender).await;
+        if let Some(own) = &self.route.own {
+            let stored = held.agree_route(own).await?;
+            if !self.route.compare(stored) {
+                return held.done(&[], &[]).await.map(|()| CONFLICT_DELAY);
+            }
+        }
         let waiting = std::mem::take(&mut held.events);
         let events: Vec<_> = waiting.iter().map(|waiting| &waiting.event).collect();
-        let results = self.send(&events).await;
+        let results = match resolved {
+            Ok(()) => self.send(&events).await,
+            Err(error) => events.iter().map(|_| Sent::Unknown(error.clone())).collect(),
+        };
         let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);
         for (waiting, result) in waiting.iter().zip(results) {
             let topic = waiting.event.topic.as_str();

@@ -11,6 +11,8 @@ use handstamp_core::sink::{NewEvent, Sent, Sink};
 
 type Results = Result<Vec<Sent>, BoxError>;
 
+type Route = Result<Option<String>, BoxError>;
+
 pub(super) struct AnySink(Box<dyn DynSink>);
 
 impl AnySink {
@@ -20,6 +22,10 @@ impl AnySink {
 }
 
 impl Sink for AnySink {
+    async fn outbox_route(&mut self) -> Route {
+        self.0.route_boxed().await
+    }
+
     async fn send(&mut self, events: &[&NewEvent], limit: Duration) -> Results {
         let sending = AssertUnwindSafe(async { self.0.send_boxed(events, limit).await });
         sending.catch_unwind().await.unwrap_or_else(|_| Err("the sink panicked".into()))
@@ -27,10 +33,16 @@ impl Sink for AnySink {
 }
 
 trait DynSink: Send {
+    fn route_boxed(&mut self) -> BoxFuture<'_, Route>;
+
     fn send_boxed<'a>(&'a mut self, events: &'a [&'a NewEvent], limit: Duration) -> BoxFuture<'a, Results>;
 }
 
 impl<S: Sink> DynSink for S {
+    fn route_boxed(&mut self) -> BoxFuture<'_, Route> {
+        Box::pin(self.outbox_route())
+    }
+
     fn send_boxed<'a>(&'a mut self, events: &'a [&'a NewEvent], limit: Duration) -> BoxFuture<'a, Results> {
         Box::pin(self.send(events, limit))
     }

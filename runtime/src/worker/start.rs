@@ -118,7 +118,9 @@ fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks
         config.sinks.push((handstamp_core::sink::KAFKA.to_owned(), sink));
     }
     for (destination, sink) in config.sinks.drain(..) {
-        tasks.maintain(OutboxRelay::new(&config.pool, &destination, sink).woken_by(known));
+        tasks.maintain(
+            OutboxRelay::new(&config.pool, &destination, sink).woken_by(known).reporting_to(&config.health),
+        );
     }
     true
 }

@@ -1,6 +1,7 @@
 mod discard;
 mod format;
 mod list;
+mod reroute;
 mod retry;
 mod selection;
 mod show;
@@ -17,6 +18,7 @@ pub(super) enum Outbox {
     Show(show::ShowEvent),
     Retry(retry::RetryEvents),
     Drop(discard::DropEvents),
+    Reroute(reroute::Reroute),
 }
 
 impl Outbox {
@@ -26,6 +28,7 @@ impl Outbox {
             Self::Show(show) => database.run(show).await,
             Self::Retry(retry) => database.run(retry).await,
             Self::Drop(discard) => database.run(discard).await,
+            Self::Reroute(reroute) => database.run(reroute).await,
         }
     }
 }

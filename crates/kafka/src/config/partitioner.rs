@@ -32,8 +32,12 @@ impl Kafka {
         self.property("partitioner", partitioner.property())
     }
 
+    pub(crate) fn partitioner_name(&self) -> &str {
+        self.get("partitioner").unwrap_or(Partitioner::default().property())
+    }
+
     pub(super) fn describe_partitioner(&self) -> String {
-        let name = self.get("partitioner").unwrap_or(Partitioner::default().property());
+        let name = self.partitioner_name();
         let not = if name.starts_with("murmur2") { "" } else { "not " };
         format!("partitioner {name} ({not}Java-compatible)")
     }

@@ -235,6 +235,13 @@ pub enum Problem {
         /// The most recent error.
         error: String,
     },
+    /// The relay sends nothing, because the outbox's other relays use another Kafka cluster or partitioner.
+    OutboxRoute {
+        /// Their partitioner and cluster id.
+        stored: String,
+        /// This relay's.
+        own: String,
+    },
     /// For 45 seconds, every message from one source has failed or been parked, and at least five different ones have.
     Failing {
         /// The consumer.
@@ -381,6 +388,12 @@ impl fmt::Display for Problem {
             Self::Starting => {
                 f.write_str("the worker is starting: connecting to the database and the brokers")
             }
+            Self::OutboxRoute { stored, own } => write!(
+                f,
+                "the outbox's partitioner and cluster are {stored}, so this relay with {own} sends nothing; use the \
+                 same settings, give this service its own HANDSTAMP_SCHEMA, or run `handstamp outbox reroute {}`",
+                handstamp_inbox::store::consumers::in_shell(own)
+            ),
             Self::AwaitingBroker { error } => write!(f, "the worker is waiting to start: {error}"),
             Self::Stopping { error: None } => {
                 f.write_str("the worker is stopping: waiting for running handlers")

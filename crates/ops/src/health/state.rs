@@ -37,6 +37,7 @@ pub struct State {
     /// What the outcomes of calls, acknowledgements and held messages show.
     outcome_problems: Vec<Problem>,
     outcome_warnings: Vec<Warning>,
+    pub(crate) route_conflict: Option<Problem>,
     /// When a message last waited for a schema registry, and why.
     pub(crate) registry_failure: Option<(Instant, String)>,
 }
@@ -304,6 +305,7 @@ impl State {
             Phase::Stopping(error) => problems.push(Problem::Stopping { error: error.clone() }),
             Phase::Ended(error) => problems.push(Problem::Ended { error: error.clone() }),
         }
+        problems.extend(self.route_conflict.clone().filter(|_| self.is_live()));
         if let Some(Outage { since, error }) = &self.outage {
             let elapsed = now.saturating_duration_since(*since);
             if elapsed >= OUTAGE_THRESHOLD {

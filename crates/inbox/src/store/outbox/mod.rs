@@ -7,6 +7,7 @@
 pub mod admin;
 mod depth;
 mod relay_leases;
+pub mod route;
 
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
@@ -156,6 +157,19 @@ impl<DB: Store> LockedEvents<DB> {
         }
         transaction.commit().await?;
         Ok(Ok(held(lease, events)))
+    }
+
+    /// Like [`route::agree`], while the events are locked.
+    ///
+    /// # Errors
+    /// `Environment` or `CommitUnknown`.
+    pub async fn agree_route(&mut self, own: &str) -> Result<String, Failure> {
+        match &mut self.lock {
+            BatchLock::Shards(transaction) => {
+                route::agree_on::<DB>(transaction.connection(), &self.destination, own).await
+            }
+            BatchLock::Lease { pool, .. } => route::agree(pool, &self.destination, own).await,
+        }
     }
 
     /// Deletes the sent events and schedules retries for the refused ones.
