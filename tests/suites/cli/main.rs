@@ -31,6 +31,7 @@ mod role;
 mod runner;
 mod schemas;
 mod sequences;
+mod shared_database;
 mod sinks;
 mod stats;
 mod truncation;

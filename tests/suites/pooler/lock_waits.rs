@@ -43,3 +43,28 @@ async fn an_abandoned_batch_releases_its_keys_although_its_statement_cannot_be_c
     worker.until_done(50).await;
     assert_eq!(fixture.effects().await, events);
 }
+
+#[idempotent(consumer = "queued", key = header("event_id"))]
+async fn queued(conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("UPDATE total SET events = events + 1").execute(conn).await.map(drop)
+}
+
+#[tokio::test]
+async fn calls_that_fill_the_pooler_behind_one_row_end_with_the_lock_timeout() {
+    let fixture = PoolerFixture::behind("1.24", &["pool_mode = transaction", "default_pool_size = 4"]).await;
+    fixture.migrate().await;
+    let mut holder = fixture.database.connect_directly().await;
+    sqlx::raw_sql("CREATE TABLE total AS SELECT 0 AS events").execute(&mut holder).await.unwrap();
+    let pool = fixture.pool();
+    let call =
+        async |id: &str| apply::<queued>(&pool, &Message::builder().header("event_id", id).build()).await;
+    call("first").await.unwrap();
+    sqlx::raw_sql("BEGIN; SELECT FROM total FOR UPDATE").execute(&mut holder).await.unwrap();
+    let results: [_; 6] =
+        tokio::join!(call("a"), call("b"), call("c"), call("d"), call("e"), call("f")).into();
+    for failure in results.map(Result::unwrap_err) {
+        let text = failure.to_string();
+        assert!(text.contains("lock") || text.contains("opening a transaction"), "{text}");
+        assert_eq!(failure.kind(), FailureKind::Environment);
+    }
+}

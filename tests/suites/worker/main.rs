@@ -19,6 +19,7 @@ mod fixture;
 mod gate;
 mod groups;
 mod handlers;
+mod idle;
 mod installation;
 mod isolation;
 mod log_escaping;

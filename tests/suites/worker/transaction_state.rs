@@ -129,3 +129,28 @@ async fn a_narrow_role_set_without_local_does_not_stay_on_the_connection() {
     .await;
     assert_eq!(run(&fixture).await, ["pg_read_all_settings", "none"].repeat(50));
 }
+
+#[tokio::test]
+async fn a_batched_hook_beside_a_deferred_trigger_is_reported() {
+    async fn hook(
+        _: &handstamp::Message,
+        mut next: handstamp::Next<'_, sqlx::Postgres>,
+    ) -> Result<(), handstamp::Failure> {
+        next.run().await
+    }
+
+    #[idempotent(consumer = "hooked", key = header("event_id"), around = hook)]
+    async fn hooked(_conn: &mut PgConnection) -> sqlx::Result<()> {
+        Ok(())
+    }
+
+    let logs = Logs::capture();
+    let setup = "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+                 CREATE CONSTRAINT TRIGGER note AFTER INSERT ON effects INITIALLY DEFERRED
+                 FOR EACH ROW EXECUTE FUNCTION note()";
+    let fixture = fixture_with(setup, |_| Vec::new()).await;
+    let running = Running::start(fixture.worker().consume::<hooked>(fixture.topic.name()));
+    logs.wait_for("the database has deferred triggers").await;
+    assert!(logs.with("deferred triggers")[0].contains("hooked"));
+    running.stop().await.unwrap();
+}

@@ -172,3 +172,64 @@ async fn a_trigger_cannot_swallow_a_deadlock() {
 async fn a_deferred_trigger_cannot_swallow_a_deadlock() {
     a_deadlock_loses_no_write("CONSTRAINT TRIGGER add AFTER INSERT ON effect INITIALLY DEFERRED").await;
 }
+
+/// Returns a pool with one connection, whose probes connect under another login.
+async fn rotated_pool(database: &mut Database<Store>) -> sqlx::PgPool {
+    let old = database.pool_of_role(&[("lock_timeout", "1s")]).await.connect_options();
+    let new = database.pool_of_role(&[]).await.connect_options();
+    execute(
+        database,
+        &format!(
+            "ALTER ROLE {0} NOSUPERUSER; GRANT pg_read_all_data, pg_write_all_data TO {0}",
+            new.get_username()
+        ),
+    )
+    .await;
+    let pool =
+        sqlx::postgres::PgPoolOptions::new().max_connections(1).connect_with((*old).clone()).await.unwrap();
+    pool.set_connect_options((*new).clone());
+    pool
+}
+
+#[tokio::test]
+async fn a_probe_under_another_login_does_not_vouch_for_a_call() {
+    #[idempotent(consumer = "rotated", key = header("event_id"))]
+    async fn rotated(event: EventId, conn: &mut Connection) -> sqlx::Result<()> {
+        plain(event, conn).await
+    }
+
+    let mut database = with_trigger("TRIGGER add AFTER INSERT ON effect").await;
+    let pool = rotated_pool(&mut database).await;
+    let holder = holding(&database, LOCK).await;
+    let release = async {
+        blocked(&database).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        holder.close().await.unwrap();
+    };
+    let event = message("evt-1");
+    let (_first, ()) = tokio::join!(apply::<rotated>(&pool, &event), release);
+    apply::<rotated>(&pool, &event).await.unwrap();
+    assert_eq!((effects(&database).await.len(), total(&database).await), (1, 1));
+}
+
+#[tokio::test]
+async fn the_lock_timeout_stays_while_probes_cannot_connect() {
+    #[idempotent(consumer = "unwatched", key = header("event_id"))]
+    async fn unwatched(EventId(seconds): EventId, conn: &mut Connection) -> sqlx::Result<()> {
+        sqlx::query("SELECT pg_sleep($1::float8)").bind(seconds).execute(&mut *conn).await?;
+        adds(conn).await
+    }
+
+    let mut database = with_total().await;
+    let options = (*database.pool_of_role(&[("lock_timeout", "2s")]).await.connect_options()).clone();
+    let pool =
+        sqlx::postgres::PgPoolOptions::new().max_connections(1).connect_with(options.clone()).await.unwrap();
+    pool.set_connect_options(options.database("missing"));
+    // A slow call applies, and a quick one restores the timeout.
+    for seconds in ["2.1", "0", "0.0", "0.00"] {
+        apply::<unwatched>(&pool, &message(seconds)).await.unwrap();
+    }
+    let _holder = holding(&database, LOCK).await;
+    let failure = apply::<unwatched>(&pool, &message("1")).await.unwrap_err();
+    assert!(failure.to_string().contains("lock timeout"), "{failure}");
+}

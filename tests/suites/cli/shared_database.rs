@@ -1,0 +1,140 @@
+//! A database that moves to a new server, or that other services and the application use too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use handstamp::{
+    BoxError, Disposition, Kafka, Message, Outbox, Partitioner, Record, Worker, apply, idempotent, reject,
+};
+use handstamp_tests::{Running, TestTopic, kafka_brokers};
+use sqlx::{PgConnection, Postgres, Sqlite, SqliteConnection};
+
+use crate::both_databases::{Fixture, on_both, until};
+
+#[idempotent(consumer = "rejects", key = header("event_id"))]
+async fn rejects(_conn: &mut PgConnection) -> Result<(), BoxError> {
+    Err(reject("no").into())
+}
+
+#[tokio::test]
+async fn a_move_that_misses_the_sequences_loses_nothing() {
+    let fixture = Fixture::<Postgres>::new().await;
+    let (pool, outbox) = (&fixture.pool, Outbox::without_relay());
+    let restart = async || {
+        for table in ["dead_letters", "outbox", "sink_outbox", "audit"] {
+            fixture.execute(&format!("ALTER SEQUENCE handstamp.{table}_id_seq RESTART")).await;
+        }
+    };
+    for (round, command) in ["pause", "resume", "pause", "resume"].into_iter().enumerate() {
+        restart().await;
+        let event = Message::builder().header("event_id", round.to_string()).build();
+        assert_eq!(apply::<rejects>(pool, &event).await.unwrap(), Disposition::Parked);
+        restart().await;
+        outbox.enqueue(&mut *pool.acquire().await.unwrap(), "rejects", &round).await.unwrap();
+        for destination in ["kafka", "billing"] {
+            restart().await;
+            outbox
+                .publish(&mut *pool.acquire().await.unwrap(), Record::to("events").key("a").via(destination))
+                .await
+                .unwrap();
+        }
+        restart().await;
+        fixture.cli.run(["consumers", command, "rejects"]).await.done();
+    }
+    let counts =
+        "SELECT (SELECT count(*) FROM handstamp.dead_letters), (SELECT count(*) FROM handstamp.outbox),
+                         (SELECT count(*) FROM handstamp.sink_outbox)";
+    assert_eq!(sqlx::query_as::<_, (i64, i64, i64)>(counts).fetch_one(pool).await.unwrap(), (8, 4, 4));
+
+    let is_reported =
+        async || fixture.cli.run(["doctor"]).await.stdout.contains("SELECT handstamp.repair_sequences()");
+    restart().await;
+    assert!(is_reported().await);
+    let worker = Running::start(Worker::builder(pool.clone()).consume_enqueued::<rejects>());
+    until("a starting worker repairs them", async || !is_reported().await).await;
+    until("the worker runs", async || {
+        sqlx::query("TABLE handstamp.heartbeats").fetch_optional(pool).await.unwrap().is_some()
+    })
+    .await;
+    restart().await;
+    until("a running worker repairs them", async || !is_reported().await).await;
+    worker.stop().await.unwrap();
+}
+
+on_both! {
+    #[tokio::test]
+    async fn a_relay_with_another_partitioner_sends_nothing_until_it_is_accepted() {
+        let fixture = Fixture::<Db>::new().await;
+        let topic = TestTopic::create(6).await;
+        let service = |partitioner| {
+            let kafka = Kafka::new(kafka_brokers()).partitioner(partitioner);
+            let mut worker = Worker::builder(fixture.pool.clone()).kafka(kafka);
+            worker.outbox();
+            (worker.health(), Running::start(worker))
+        };
+        let publish = async |events| {
+            for event in 0..events {
+                let record = Record::to(topic.name()).key((event % 20).to_string());
+                Outbox::without_relay().publish(&mut *fixture.pool.acquire().await.unwrap(), record).await.unwrap();
+            }
+        };
+        let sent = async |count| until("all are sent", async || topic.read_all().await.len() >= count).await;
+        let conflict = |health: &handstamp::Health| {
+            health.report().problems.iter().map(ToString::to_string).find(|text| text.contains("reroute"))
+        };
+        let (_, first) = service(Partitioner::Java);
+        publish(20).await;
+        sent(20).await;
+        let (health, second) = service(Partitioner::Crc32);
+        until("the idle second service reports it", async || conflict(&health).is_some()).await;
+        publish(580).await;
+        sent(600).await;
+        let mut places = BTreeSet::new();
+        for partition in 0..6 {
+            places.extend(topic.read(partition).await.into_iter().map(|record| (record.key, partition)));
+        }
+        assert_eq!(places.len(), 20);
+
+        first.stop().await.unwrap();
+        publish(1).await;
+        let refused = fixture.cli.run(["relay", "--once", "--brokers", &kafka_brokers()]).await;
+        fixture.cli.paste(refused.refused(), "handstamp outbox reroute", "").await.done();
+        sent(601).await;
+        assert_eq!(conflict(&health), None);
+
+        fixture.cli.run(["outbox", "reroute", "consistent@another-cluster"]).await.done();
+        publish(1).await;
+        until("a running relay stops", async || conflict(&health).is_some()).await;
+        second.stop().await.unwrap();
+        assert_eq!(topic.read_all().await.len(), 601);
+    }
+}
+
+#[idempotent(consumer = "slow", key = header("event_id"))]
+async fn slow(_conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_backlog_on_sqlite_lets_the_application_write() {
+    let fixture = Fixture::<Sqlite>::new().await;
+    let topic = TestTopic::create(3).await;
+    topic
+        .produce_all(
+            (0..12_000).map(|event| handstamp_tests::Record::new("").header("event_id", event.to_string())),
+        )
+        .await;
+    fixture.execute("CREATE TABLE orders (id int)").await;
+    let worker = Worker::builder(fixture.pool.clone()).kafka(Kafka::new(kafka_brokers()));
+    let mut worker = Running::start(worker.group(topic.name()).consume::<slow>(topic.name()));
+    worker.until_done(100).await;
+    for _ in 0..15 {
+        fixture.execute("INSERT INTO orders VALUES (1)").await;
+        tokio::time::sleep(Duration::from_millis(150)).await;
+    }
+    worker.stop().await.unwrap();
+    let applied: i64 =
+        sqlx::query_scalar("SELECT count(*) FROM handstamp_inbox").fetch_one(&fixture.pool).await.unwrap();
+    assert!(applied < 12_000, "the writes waited for the whole backlog");
+}

@@ -1,0 +1,257 @@
+//! What polls and claims read depends neither on a table's earlier size nor on an open snapshot.
+
+use std::future::pending;
+use std::time::Duration;
+
+use handstamp::{Outbox, Record};
+use handstamp_flow::Millis;
+use handstamp_flow::poll::{IdFloors, RecentRows};
+use handstamp_flow::queue::HeldSearch;
+use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::store::held::{self, LeaseRequest};
+use handstamp_inbox::store::outbox::{self, LockedEvents, Round};
+use handstamp_inbox::store::{
+    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, waiting,
+};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Executor as _, PgConnection, PgPool};
+
+use super::both::handlers::Credits;
+use super::faults::holding;
+use super::{Store, execute, new_database};
+use crate::database::{Database, direct};
+use crate::messages::{Assigned, message_at, run_alone};
+
+const ROWS: i64 = 30_000;
+const DESTINATIONS: [&str; 2] = ["kafka", "billing"];
+
+/// Analysed empty tables, and one connection that keeps the first plan of each statement.
+struct Fixture {
+    database: Database<Store>,
+    pool: PgPool,
+    assigned: Assigned<Store>,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let database = new_database().await;
+        for table in ["outbox", "sink_outbox", "dead_letters", "progress", "inbox"] {
+            execute(&database, &format!("ALTER TABLE {{{table}}} SET (autovacuum_enabled = off)")).await;
+        }
+        let options = direct().database(database.name()).options([("plan_cache_mode", "force_generic_plan")]);
+        let pool = PgPoolOptions::new().max_connections(1).connect_lazy_with(options);
+        let assigned = Assigned::new(&pool, &Consumer::of::<Credits>(&())).await;
+        execute(
+            &database,
+            "VACUUM ANALYZE {outbox}, {sink_outbox}, {dead_letters}, {progress}, {inbox}, {blocked}",
+        )
+        .await;
+        Self { database, pool, assigned }
+    }
+
+    async fn execute(&self, sql: String) {
+        sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&self.pool).await.unwrap();
+    }
+
+    async fn fill(&self, rows: i64) {
+        self.execute(format!(
+            "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, headers)
+             SELECT n % 64, 0, n, 'events', int4send(n % 640), '' FROM generate_series(1, {rows}) AS n;
+             INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, headers)
+             SELECT 'billing', 0, n, 'events', int4send(n % 640), '' FROM generate_series(1, {rows}) AS n;
+             INSERT INTO handstamp.dead_letters
+                 (consumer, reason, error, attempts, source, payload_digest, headers, order_key, replay_at)
+             SELECT {}, 'stored', '', 0, 'queue', sha256(uuid_send(gen_random_uuid())), '', sha256(''), now()
+             FROM generate_series(1, {rows})",
+            self.assigned.id.0
+        ))
+        .await;
+    }
+
+    async fn snapshot(&self) -> PgConnection {
+        holding(&self.database, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1").await
+    }
+
+    /// Returns the rows and index entries that `work` reads, plus the pages of `progress`, whose dead rows count as neither.
+    async fn reads(&self, work: impl Future) -> i64 {
+        let total = async || -> i64 {
+            self.pool.execute("SELECT pg_stat_force_next_flush()").await.unwrap();
+            let count = "SELECT sum(pg_stat_get_tuples_returned(oid)
+                                   + CASE relname WHEN 'progress' THEN pg_stat_get_blocks_fetched(oid) ELSE 0 END)::int8
+                         FROM pg_class WHERE relnamespace = 'handstamp'::regnamespace";
+            sqlx::query_scalar(count).fetch_one(&self.pool).await.unwrap()
+        };
+        let before = total().await;
+        work.await;
+        total().await - before
+    }
+
+    /// Sends all events, and returns their ids.
+    async fn relay(&self, destination: &str, floors: &mut IdFloors) -> Vec<String> {
+        let mut ids = Vec::new();
+        while let Ok(held) =
+            LockedEvents::next_above(&self.pool, destination, &Round::default(), floors, Millis(0))
+                .await
+                .unwrap()
+        {
+            let sent: Vec<_> = held.events.iter().map(|event| (event.shard, event.id)).collect();
+            ids.extend(held.events.iter().map(|event| event.event.event_id.clone()));
+            held.done(&sent, &[]).await.unwrap();
+        }
+        ids
+    }
+
+    async fn lease(&self, search: &mut HeldSearch, finished: &[Vec<u8>]) -> usize {
+        let request = LeaseRequest {
+            consumer: self.assigned.id,
+            count: 10,
+            retries: 10,
+            almost_due: &[],
+            successors: (10, 10),
+            follows_versions: false,
+            duration: Duration::ZERO,
+            finished,
+            now: Millis(0),
+        };
+        held::lease(&self.pool, search, request).await.unwrap().concat().len()
+    }
+
+    async fn poll(&self, recent: Option<[i64; 3]>) -> poll::Polled {
+        poll::run(
+            &SharedConnection::new(&self.pool),
+            &[<Credits as handstamp::Handler>::CONSUMER],
+            true,
+            recent,
+        )
+        .await
+        .unwrap()
+    }
+
+    async fn claim(&self, offsets: std::ops::Range<i64>) {
+        let connections = Connections::keeping(&self.pool);
+        for offset in offsets {
+            let job = Job {
+                coordination: None,
+                attempt: 1,
+                origin: Origin::Log(vec![self.assigned.tracking(offset + 1)]),
+                task: Task::Apply,
+            };
+            run_alone(
+                &Consumer::of::<Credits>(&()),
+                &connections,
+                &message_at(&offset.to_string(), offset),
+                &job,
+                pending(),
+            )
+            .await
+            .unwrap();
+        }
+        connections.release();
+    }
+}
+
+#[tokio::test]
+async fn plans_for_empty_tables_suit_a_burst() {
+    let fixture = Fixture::new().await;
+    let (pool, id) = (&fixture.pool, fixture.assigned.id);
+    for (offset, rows) in [(0, 0), (5, 2), (10, ROWS)] {
+        fixture.fill(rows).await;
+        let relay = async |destination| {
+            assert_eq!(
+                i64::try_from(fixture.relay(destination, &mut IdFloors::default()).await.len()),
+                Ok(rows)
+            )
+        };
+        let reads = [
+            ("poll", 100, fixture.reads(fixture.poll(None)).await),
+            ("claim", 100, fixture.reads(fixture.claim(offset..offset + 5)).await),
+            ("lease", 1_000, fixture.reads(fixture.lease(&mut HeldSearch::default(), &[vec![0]])).await),
+            ("sequences", 100, fixture.reads(async { id_sequences::repair(pool).await.unwrap() }).await),
+            (
+                "applied",
+                100,
+                fixture.reads(async { replays::request_applied(pool, &[id]).await.unwrap() }).await,
+            ),
+            ("units", 100, fixture.reads(async { replays::release_units(pool, id).await.unwrap() }).await),
+            ("stranded", 100, fixture.reads(async { replays::stop_stranded(pool, id).await.unwrap() }).await),
+            (
+                "retries",
+                100,
+                fixture
+                    .reads(async { replays::resume_retries(pool, id, Duration::ZERO).await.unwrap() })
+                    .await,
+            ),
+            ("stored", 2 * ROWS, fixture.reads(async { inbox_stats::stored(pool, id).await.unwrap() }).await),
+            ("sample", 3 * ROWS, fixture.reads(async { waiting::sample(pool, id).await.unwrap() }).await),
+            ("depths", 3 * ROWS, fixture.reads(async { outbox::depths(pool).await.unwrap() }).await),
+            ("kafka", 5 * ROWS, fixture.reads(relay("kafka")).await),
+            ("sink", 5 * ROWS, fixture.reads(relay("billing")).await),
+        ];
+        assert!(reads.iter().all(|(_, limit, read)| read <= limit), "{rows} rows: {reads:?}");
+    }
+}
+
+#[tokio::test]
+async fn polls_skip_the_rows_that_a_snapshot_keeps() {
+    let fixture = Fixture::new().await;
+    let _snapshot = fixture.snapshot().await;
+    fixture.fill(ROWS).await;
+    fixture.execute("DELETE FROM handstamp.dead_letters".to_owned()).await;
+    let mut floors = DESTINATIONS.map(|_| IdFloors::default());
+    for (destination, floors) in DESTINATIONS.into_iter().zip(&mut floors) {
+        fixture.relay(destination, floors).await;
+    }
+    let recent = RecentRows { rest: Millis(5_000), after: fixture.poll(None).await.last_ids };
+    let mut search = HeldSearch::default();
+    search.limit_to(Millis(0), recent);
+    assert_eq!(fixture.lease(&mut search, &[vec![0]]).await, 0);
+
+    fixture.fill(3).await;
+    let polls = async {
+        assert_eq!(fixture.poll(Some(recent.after)).await.work.len(), 4);
+        search.limit_to(Millis(0), recent);
+        assert_eq!(fixture.lease(&mut search, &[]).await, 3);
+        for (destination, floors) in DESTINATIONS.into_iter().zip(&mut floors) {
+            assert_eq!(fixture.relay(destination, floors).await.len(), 3);
+        }
+    };
+    let read = fixture.reads(polls).await;
+    assert!(read < 500, "{read}");
+}
+
+#[tokio::test]
+async fn claims_skip_the_progress_that_a_snapshot_keeps() {
+    let fixture = Fixture::new().await;
+    fixture.claim(0..5).await;
+    let _snapshot = fixture.snapshot().await;
+    let age = "DO $$ DECLARE address tid := ctid FROM handstamp.progress; BEGIN FOR n IN 1..12000 LOOP
+                   UPDATE handstamp.progress SET next = next WHERE ctid = address RETURNING ctid INTO address;
+               END LOOP; END $$";
+    fixture.execute(age.to_owned()).await;
+    let read = fixture.reads(fixture.claim(5..105)).await;
+    assert!(read < 100 * 60, "{read}");
+    assert_eq!(fixture.assigned.progress().await.next, 105);
+}
+
+#[tokio::test]
+async fn an_event_that_commits_late_is_sent_before_its_successor() {
+    let fixture = Fixture::new().await;
+    for destination in DESTINATIONS {
+        let publish = async |connection: &mut PgConnection| {
+            Outbox::without_relay()
+                .publish(connection, Record::to("events").key("a").via(destination))
+                .await
+                .unwrap()
+        };
+        let mut late = holding(&fixture.database, "").await;
+        let first = publish(&mut late).await;
+        let mut floors = IdFloors::default();
+        for _ in 0..3 {
+            fixture.fill(1_000).await;
+            fixture.relay(destination, &mut floors).await;
+        }
+        late.execute("COMMIT").await.unwrap();
+        let second = publish(&mut late).await;
+        assert_eq!(fixture.relay(destination, &mut floors).await, [first, second]);
+    }
+}
