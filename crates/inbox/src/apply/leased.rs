@@ -307,9 +307,11 @@ impl<DB: Store> Leased<'_, DB> {
         work: impl Future<Output = Result<T, Failure>>,
         cancel: Cancel<'_>,
     ) -> Result<T, Failure> {
+        let is_valid = self.since.elapsed() < self.duration;
         tokio::select! {
             biased;
-            done = limited(&self.handler.spec, work, cancel) => done,
+            // Nothing renews the lease between a check and its call.
+            done = limited(&self.handler.spec, work, cancel), if is_valid => done,
             () = lost(self.pool, self.lease, self.duration, &mut self.since) => Err(Failure::new(
                 FailureKind::Cancelled,
                 "the lease expired before it could be renewed, so another process may be making the external call",
