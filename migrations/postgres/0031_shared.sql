@@ -35,8 +35,10 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     lagging record;
 BEGIN
+    IF NOT EXISTS (SELECT FROM handstamp.lagging_sequences()) THEN RETURN; END IF;
+    PERFORM pg_advisory_xact_lock(hashtextextended('handstamp.repair_sequences', 0));
     FOR lagging IN SELECT * FROM handstamp.lagging_sequences() LOOP
-        -- Inserts and other repairs continue meanwhile. The margin keeps this from setting a sequence back.
+        -- Inserts continue meanwhile. The margin keeps this from setting a sequence back.
         PERFORM setval('handstamp.' || lagging.of_table || '_id_seq',
                        greatest(lagging.highest, handstamp.last_id(lagging.of_table)) + 100000);
         RETURN NEXT lagging.of_table;

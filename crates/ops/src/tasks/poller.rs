@@ -83,7 +83,7 @@ impl<DB: Store> Poller<DB> {
             pace: ScanPace::default(),
             clock_origin: Instant::now(),
             scanned: Findings::default(),
-            last_ids: [0; 3],
+            last_ids: [i64::MAX; 3],
         }
     }
 
@@ -99,7 +99,7 @@ impl<DB: Store> Poller<DB> {
                 polled.last_ids,
             );
             self.scanned = Findings { work: polled.work.clone(), recent };
-            // The database has moved under the worker.
+            // This is the first poll, or the database has moved since the last.
             if polled.last_ids.iter().zip(&self.last_ids).any(|(now, before)| now < before) {
                 id_sequences::repair(self.connection.pool()).await?;
             }

@@ -99,7 +99,7 @@ pub async fn park<DB: Store>(
         if remove_closed::<DB>(connection, letter).await? {
             continue;
         }
-        if !exists::<DB>(connection, letter).await? {
+        if !is_open::<DB>(connection, letter).await? {
             id_sequences::repair_on::<DB>(connection).await?;
             continue;
         }
@@ -112,21 +112,21 @@ pub async fn park<DB: Store>(
     Err(id_sequences::unwritten("dead_letters"))
 }
 
-/// Returns whether the message has a row.
-async fn exists<DB: Store>(
+/// Returns whether the message has an open row.
+async fn is_open<DB: Store>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<bool> {
     let find = match letter.position {
 Some((partition, offset)) => sql(r#"
-            SELECT id FROM handstamp.dead_letters
+            SELECT closed_at IS NULL FROM handstamp.dead_letters
             WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5 AND "offset" = $6"#)
 .bind(letter.consumer.0).bind(&*partition.cluster).bind(partition.topic_id).bind(&*partition.topic).bind(partition.partition).bind(offset),
 None => sql(r#"
-            SELECT id FROM handstamp.dead_letters
+            SELECT closed_at IS NULL FROM handstamp.dead_letters
             WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL"#)
 .bind(letter.consumer.0).bind(letter.source).bind(letter.digest().as_slice()), };
-    Ok(find.fetch_optional::<i64, _>(connection).await?.is_some())
+    Ok(find.persistent(false).fetch_optional(connection).await? == Some(true))
 }
 
 /// Inserts a dead letter unless the message already has one. Returns the id of a new row.
@@ -198,7 +198,7 @@ async fn remove_closed<DB: Store>(
         .bind(letter.source)
         .bind(letter.digest().as_slice()),
     };
-    Ok(delete.execute(connection).await? == 1)
+    Ok(delete.persistent(false).execute(connection).await? == 1)
 }
 
 /// Sets the order key, entity and version of the message's open dead letter, where they are missing. A stored message
@@ -239,5 +239,5 @@ async fn complete_order<DB: Store>(
         .bind(entity)
         .bind(version),
     };
-    update.execute(connection).await.map(drop)
+    update.persistent(false).execute(connection).await.map(drop)
 }
