@@ -141,6 +141,12 @@ END $$;
 
 GRANT EXECUTE ON FUNCTION handstamp.id_status TO PUBLIC;
 
+-- With these, no poll passes scheduled retries or dead letters. Ordering by the expression selects its index.
+CREATE INDEX dead_letters_untried ON handstamp.dead_letters (consumer, (id + 0))
+    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND attempts = 0 AND replays = 0;
+CREATE INDEX dead_letters_unretried ON handstamp.dead_letters (consumer, parked_at)
+    WHERE replay_at IS NULL AND closed_at IS NULL AND reason = 'failed';
+
 -- Returns what a worker has to do, so that an idle one needs only this statement. With `recent`, it reads only the rows
 -- after those ids of dead_letters, outbox and sink_outbox. Each ORDER BY selects an index.
 CREATE FUNCTION handstamp.poll(names text[], has_outbox boolean, recent int8[])
@@ -156,7 +162,7 @@ BEGIN
         RETURN QUERY SELECT facts.kind, t, facts.number
         FROM unnest('{dead_letters,outbox,sink_outbox}'::text[]) AS t, to_regclass('handstamp.' || t) AS relation,
              LATERAL (VALUES ('last_id', handstamp.last_id(t)),
-                             ('rows', pg_stat_get_live_tuples(relation) + pg_stat_get_dead_tuples(relation))) AS facts (kind, number);
+                             ('rows',  pg_stat_get_dead_tuples(relation))) AS facts (kind, number);
     END IF;
     RETURN QUERY SELECT facts.kind, c.name, 0::int8 FROM handstamp.consumers c, LATERAL (
         SELECT (SELECT id FROM handstamp.dead_letters
@@ -166,11 +172,12 @@ BEGIN
         SELECT 'paused' WHERE c.paused IS NOT NULL
         UNION ALL SELECT 'due' WHERE coalesce(
             (SELECT true FROM handstamp.dead_letters
-             WHERE (consumer, id) >= (c.id, scheduled) AND consumer <= c.id AND replay_at <= now() AND closed_at IS NULL
-             ORDER BY consumer, id LIMIT 1),
+             WHERE consumer = c.id AND id + 0 >= scheduled AND replay_at <= now() AND closed_at IS NULL
+               AND attempts = 0 AND replays = 0 ORDER BY id + 0 LIMIT 1),
             (SELECT true FROM handstamp.dead_letters
-             WHERE NOT is_full AND consumer = c.id AND replay_at BETWEEN now() - interval '1 min' AND now()
-               AND closed_at IS NULL AND (attempts > 0 OR replays > 0) ORDER BY replay_at DESC LIMIT 1))
+             WHERE consumer = c.id AND closed_at IS NULL AND (attempts > 0 OR replays > 0)
+               AND replay_at BETWEEN CASE WHEN is_full THEN '-infinity' ELSE now() - interval '1 min' END AND now()
+             ORDER BY replay_at DESC LIMIT 1))
         UNION ALL SELECT 'waiting' WHERE scheduled IS NOT NULL OR is_full AND coalesce(
             (SELECT true FROM handstamp.dead_letters WHERE consumer = c.id AND order_key IS NOT NULL AND closed_at IS NULL
              ORDER BY order_key, id LIMIT 1),
@@ -179,8 +186,8 @@ BEGIN
                    WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL
                    ORDER BY event_key LIMIT 1)
         UNION ALL (SELECT 'unretried' FROM handstamp.dead_letters
-                   WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason = 'failed' AND event_key IS NOT NULL
-                     AND replay_at IS NULL ORDER BY event_key LIMIT 1)
+                   WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason = 'failed' AND replay_at IS NULL
+                   ORDER BY parked_at LIMIT 1)
     ) AS facts (kind) WHERE c.name = ANY (names);
     IF NOT has_outbox THEN RETURN; END IF;
     RETURN QUERY SELECT 'events', 'kafka', 0::int8 FROM handstamp.outbox WHERE shard = ANY (shards) AND id > recent[2]

@@ -16,6 +16,8 @@ const MIN_REST: Millis = Millis(250);
 pub struct RecentRows {
     /// The time between full scans.
     pub rest: Millis,
+    /// When the last one ended.
+    pub scanned_at: Millis,
     /// The ids after which the held messages, Kafka's events and other sinks' events are recent.
     pub after: [i64; 3],
 }
@@ -36,13 +38,14 @@ impl ScanPace {
         (now < self.next).then_some(self.recent.after)
     }
 
-    /// Records a full scan of tables that have `rows` live and dead rows.
+    /// Records a full scan of tables that have `rows` dead rows.
     pub fn scanned(&mut self, now: Millis, took: Millis, rows: u64, last_ids: [i64; 3]) -> RecentRows {
         let took = took.min(std::mem::replace(&mut self.last_took, took));
         let rest = Millis(took.0.min(rows / ROWS_PER_MILLI) * REST).min(MAX_REST);
         // The ids of the scan before leave time for transactions that were open during this one.
         let after = std::mem::replace(&mut self.last_ids, last_ids);
-        self.recent = if rest < MIN_REST { RecentRows::default() } else { RecentRows { rest, after } };
+        self.recent =
+            if rest < MIN_REST { RecentRows::default() } else { RecentRows { rest, scanned_at: now, after } };
         self.next = now + self.recent.rest;
         self.recent
     }

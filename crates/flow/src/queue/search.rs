@@ -50,8 +50,8 @@ pub struct HeldSearch {
     /// The keys that a worker died with, and how many more of their rows are leased one by one.
     suspects: HashMap<Vec<u8>, usize>,
     recent: RecentRows,
-    /// When the rear cursor may next begin at the first row.
-    cycle_at: Millis,
+    /// Whether the rear cursor has begun at the first row since the poller's last full scan.
+    has_cycled: bool,
     /// Set once a message with an order key has finished.
     floors: Option<IdFloors>,
 }
@@ -65,13 +65,10 @@ impl HeldSearch {
 
     /// Limits the scans that are due to recent rows, unless the others have had their rest.
     pub fn limit_to(&mut self, now: Millis, recent: RecentRows) {
+        self.has_cycled &= self.recent == recent;
         self.recent = recent;
-        if self.rear.after == 0 && self.rear.due <= now {
-            if now < self.cycle_at {
-                self.rear.after = recent.after[0];
-            } else {
-                self.cycle_at = now + recent.rest;
-            }
+        if self.rear.after == 0 && self.rear.due <= now && std::mem::replace(&mut self.has_cycled, true) {
+            self.rear.after = recent.after[0];
         }
     }
 
@@ -125,7 +122,7 @@ impl HeldSearch {
     pub fn expect_more(&mut self) {
         if self.candidates.is_empty() {
             (self.front.due, self.rear.due) = (Millis(0), Millis(0));
-            self.cycle_at = Millis(0);
+            self.has_cycled = false;
         }
     }
 

@@ -16,7 +16,7 @@ pub enum WorkKind {
     Waiting,
     /// Open dead letters with an event key.
     Parked,
-    /// Such dead letters that failed and have no retry.
+    /// Dead letters that failed and have no retry.
     Unretried,
     /// Outbox events.
     Events,
@@ -29,7 +29,7 @@ pub struct Polled {
     pub work: BTreeSet<(WorkKind, String)>,
     /// The last id of each polled table.
     pub last_ids: [i64; 3],
-    /// Their live and dead rows, by the server's statistics.
+    /// Their dead rows, by the server's statistics.
     pub rows: u64,
 }
 

@@ -201,7 +201,8 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
     for (destination, floors) in DESTINATIONS.into_iter().zip(&mut floors) {
         fixture.relay(destination, floors).await;
     }
-    let recent = RecentRows { rest: Millis(5_000), after: fixture.poll(None).await.last_ids };
+    let recent =
+        RecentRows { rest: Millis(5_000), scanned_at: Millis(1), after: fixture.poll(None).await.last_ids };
     let mut search = HeldSearch::default();
     search.limit_to(Millis(0), recent);
     assert_eq!(fixture.lease(&mut search, &[vec![0]]).await, 0);
@@ -254,4 +255,22 @@ async fn an_event_that_commits_late_is_sent_before_its_successor() {
         let second = publish(&mut late).await;
         assert_eq!(fixture.relay(destination, &mut floors).await, [first, second]);
     }
+}
+
+#[tokio::test]
+async fn a_poll_passes_no_dead_letters_or_future_retries() {
+    let fixture = Fixture::new().await;
+    fixture.poll(None).await;
+    fixture
+        .execute(format!(
+            "INSERT INTO handstamp.dead_letters
+             (consumer, reason, error, attempts, source, payload_digest, event_key, headers, replay_at)
+         SELECT {}, reason, '', 1, reason, sha256(int4send(n)), int4send(n), '', due
+         FROM generate_series(1, 5000) AS n,
+              (VALUES ('rejected', NULL), ('failed', now() + interval '1 hour')) AS kinds (reason, due)",
+            fixture.assigned.id.0
+        ))
+        .await;
+    let read = fixture.reads(fixture.poll(None)).await;
+    assert!(read < 100, "{read}");
 }

@@ -49,9 +49,9 @@ pub(super) async fn scan_due(
         "SELECT d.id, CASE WHEN d.order_key IS NOT NULL AND d.id > min(d.id) OVER (PARTITION BY d.order_key)
                            THEN false ELSE ", is_head!("$5"), " END
          FROM (SELECT id, consumer, order_key FROM handstamp.dead_letters
-               WHERE consumer = $1 AND id > $2 AND id <= $3 AND replay_at <= now() AND closed_at IS NULL
+               WHERE consumer = $1 AND id + 0 > $2 AND id + 0 <= $3 AND replay_at <= now() AND closed_at IS NULL
                  AND attempts = 0 AND replays = 0
-               ORDER BY id LIMIT $4) AS d
+               ORDER BY id + 0 LIMIT $4) AS d
          ORDER BY d.id"
     ));
     let limit = i64::try_from(scan.limit).unwrap_or(i64::MAX);

@@ -35,7 +35,7 @@ pub(super) async fn resume_retries(
                         AND replay_error IS DISTINCT FROM $3 AS is_dropped
              FROM handstamp.dead_letters
              WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
-               AND event_key IS NOT NULL -- Selects the index without stored messages.
+               ORDER BY parked_at -- Selects the index.
          ), resumed AS (
              UPDATE handstamp.dead_letters SET replay_at = now()
              WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
