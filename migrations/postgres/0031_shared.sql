@@ -206,7 +206,10 @@ END $$;
 
 GRANT EXECUTE ON FUNCTION handstamp.poll TO PUBLIC;
 
-ALTER TABLE handstamp.relay_leases ADD COLUMN route text;
+ALTER TABLE handstamp.relay_leases ADD COLUMN route text, ADD COLUMN is_claimed boolean NOT NULL DEFAULT false,
+    ADD COLUMN other_route text, ADD COLUMN other_until timestamptz;
 COMMENT ON COLUMN handstamp.relay_leases.route IS 'The cluster and partitioner that every relay of the destination must use.';
+COMMENT ON COLUMN handstamp.relay_leases.is_claimed IS 'Whether an operator or a worker that publishes chose the route.';
+COMMENT ON COLUMN handstamp.relay_leases.other_route IS 'The route of a relay that disagrees, until other_until.';
 
 INSERT INTO handstamp.migrations (version, name) VALUES (31, 'shared');

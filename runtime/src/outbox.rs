@@ -1,16 +1,19 @@
 //! Publishing from application code.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use serde::Serialize;
 use uuid::Uuid;
 
-use handstamp_core::record::Record;
+use handstamp_core::record::{KAFKA, Record};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outgoing::{self, APPLICATION, AsConnection};
 
 /// Publishes events and enqueues work inside the application's own transactions.
 ///
 /// Get it from [`WorkerBuilder::outbox`](crate::WorkerBuilder::outbox), which also makes that worker send the events. It
-/// is free to clone.
+/// is cheap to clone.
 ///
 /// ```no_run
 /// use handstamp::{BoxError, Outbox, Record};
@@ -25,14 +28,25 @@ use handstamp_inbox::store::outgoing::{self, APPLICATION, AsConnection};
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Outbox {}
+pub struct Outbox {
+    /// Tells the worker's relay that its service publishes to Kafka.
+    has_published: Option<Arc<AtomicBool>>,
+}
 
 impl Outbox {
     /// Creates an outbox for a test, or for a process without a worker. Its events wait until `handstamp relay` or a
     /// publishing worker in another process sends them.
     #[must_use]
     pub const fn without_relay() -> Self {
-        Self {}
+        Self { has_published: None }
+    }
+
+    pub(crate) fn of_worker() -> Self {
+        Self { has_published: Some(Arc::default()) }
+    }
+
+    pub(crate) fn has_published(&self) -> bool {
+        self.has_published.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 
     /// Publishes an event if and only if `transaction` commits. Returns the event's id, by default a version 7 UUID.
@@ -52,6 +66,9 @@ impl Outbox {
         record: Record,
     ) -> sqlx::Result<String> {
         let id = Uuid::now_v7().to_string();
+        if let Some(flag) = self.has_published.as_ref().filter(|_| record.destination() == KAFKA) {
+            flag.store(true, Ordering::Relaxed);
+        }
         outgoing::publish::<C::Database>(transaction.as_connection(), APPLICATION, record, id).await
     }
 

@@ -120,6 +120,9 @@ impl<DB: Store> Inbox<DB> {
     async fn write_event(&mut self, record: Record, id: String) -> sqlx::Result<String> {
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
+        if record.destination() == outbox::KAFKA {
+            outbox::route::record_publisher(self.consumer);
+        }
         let written = outgoing::publish::<DB>(self.transaction.connection(), consumer, record, id).await;
         self.return_to_handler(written).await
     }

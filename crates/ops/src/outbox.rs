@@ -100,8 +100,10 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         Self { known: known.clone(), ..self }
     }
 
+    /// Makes this a worker's relay, which claims the outbox's route once that worker `has_published`.
     #[must_use]
-    pub fn reporting_to(mut self, health: &Health) -> Self {
+    pub fn of_worker(mut self, health: &Health, has_published: impl Fn() -> bool + Send + 'static) -> Self {
+        self.route.has_published = Some(Box::new(has_published));
         self.route.health = health.clone();
         self
     }
@@ -128,8 +130,8 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     /// Runs the round that the scheduler chooses, and returns the delay before the next.
     async fn next_round(&mut self) -> Result<Duration, Failure> {
         if let Some(own) = self.route.unconfirmed() {
-            let stored = agree(&self.pool, &self.destination, own).await?;
-            if !self.route.compare(stored) {
+            let other = agree(&self.pool, &self.destination, own).await?;
+            if !self.route.compare(other) {
                 return Ok(CONFLICT_DELAY);
             }
         }
@@ -144,9 +146,9 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
             };
         let resolved = self.route.resolve(&mut self.sender).await;
-        if let Some(own) = &self.route.own {
-            let stored = held.agree_route(own).await?;
-            if !self.route.compare(stored) {
+        if let Some(own) = self.route.own() {
+            let other = held.agree_route(own).await?;
+            if !self.route.compare(other) {
                 return held.done(&[], &[]).await.map(|()| CONFLICT_DELAY);
             }
         }

@@ -64,7 +64,7 @@ impl Worker {
                 queues: Vec::new(),
                 sinks: Vec::new(),
                 enqueued: Vec::new(),
-                has_outbox: false,
+                outbox: None,
                 has_server: false,
                 max_connections: None,
                 intervals: Intervals::default(),
@@ -149,8 +149,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// Returns an [`Outbox`] for application code, and makes this worker send its events: to Kafka if it has
     /// `.kafka(…)`, and to its sinks. Such a worker needs no handler.
     pub fn outbox(&mut self) -> Outbox {
-        self.config.has_outbox = true;
-        Outbox::without_relay()
+        self.config.outbox.get_or_insert_with(Outbox::of_worker).clone()
     }
 
     /// Makes the worker plan with this many of the pool's connections, and leave the rest to the application.

@@ -9,6 +9,7 @@ use super::sink::AnySink;
 use crate::error::WorkerError;
 use crate::job::JobResources;
 use crate::notice::Observer;
+use crate::outbox::Outbox;
 use crate::queue::AnySource;
 use handstamp_core::sink::{KAFKA, check_destination};
 use handstamp_inbox::apply::Consumer;
@@ -31,7 +32,7 @@ pub(super) struct WorkerConfig<DB: Store> {
     /// The consumers added with `consume_enqueued`.
     pub(super) enqueued: Vec<&'static str>,
     /// Whether application code publishes through this worker.
-    pub(super) has_outbox: bool,
+    pub(super) outbox: Option<Outbox>,
     /// Whether a server runs with the worker, and probably shares its pool.
     pub(super) has_server: bool,
     pub(super) max_connections: Option<u32>,
@@ -59,7 +60,7 @@ impl<DB: Store> WorkerConfig<DB> {
     /// connections that they share.
     pub(super) fn check(&self) -> Result<(usize, JobResources<DB>), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
-        if self.consumers.is_empty() && !self.has_outbox {
+        if self.consumers.is_empty() && self.outbox.is_none() {
             return refuse(
                 "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`".to_owned(),
             );

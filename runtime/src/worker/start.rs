@@ -17,9 +17,11 @@ use super::tasks::Tasks;
 use crate::context::WorkerContext;
 use crate::error::WorkerError;
 use crate::notice::{Notice, Observers};
+use crate::outbox::Outbox;
 use crate::queue::{self, HeldFeed, QueueMonitor};
 use crate::startup;
 use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::outbox::route;
 use handstamp_inbox::store::{SharedConnection, Store};
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::report::Reporters;
@@ -107,7 +109,7 @@ pub(super) async fn start<DB: Store>(
 
 /// Returns whether the worker has an outbox.
 fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks: &mut Tasks) -> bool {
-    let publishes = config.has_outbox || config.consumers.iter().any(|consumer| consumer.publishes());
+    let publishes = config.outbox.is_some() || config.consumers.iter().any(|consumer| consumer.publishes());
     if !publishes && config.sinks.is_empty() {
         return false;
     }
@@ -117,9 +119,16 @@ fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks
         let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(kafka));
         config.sinks.push((handstamp_core::sink::KAFKA.to_owned(), sink));
     }
+    let outbox = config.outbox.clone();
+    let names: Vec<_> = config.consumers.iter().map(|consumer| consumer.name()).collect();
+    let has_published = move || {
+        outbox.as_ref().is_some_and(Outbox::has_published) || names.iter().copied().any(route::has_published)
+    };
     for (destination, sink) in config.sinks.drain(..) {
         tasks.maintain(
-            OutboxRelay::new(&config.pool, &destination, sink).woken_by(known).reporting_to(&config.health),
+            OutboxRelay::new(&config.pool, &destination, sink)
+                .woken_by(known)
+                .of_worker(&config.health, has_published.clone()),
         );
     }
     true

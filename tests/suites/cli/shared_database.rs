@@ -69,25 +69,25 @@ on_both! {
         let service = |partitioner| {
             let kafka = Kafka::new(kafka_brokers()).partitioner(partitioner);
             let mut worker = Worker::builder(fixture.pool.clone()).kafka(kafka);
-            worker.outbox();
-            (worker.health(), Running::start(worker))
+            (worker.outbox(), worker.health(), Running::start(worker))
         };
-        let publish = async |events| {
+        let publish = async |outbox: &Outbox, events| {
             for event in 0..events {
                 let record = Record::to(topic.name()).key((event % 20).to_string());
-                Outbox::without_relay().publish(&mut *fixture.pool.acquire().await.unwrap(), record).await.unwrap();
+                outbox.publish(&mut *fixture.pool.acquire().await.unwrap(), record).await.unwrap();
             }
         };
         let sent = async |count| until("all are sent", async || topic.read_all().await.len() >= count).await;
         let conflict = |health: &handstamp::Health| {
             health.report().problems.iter().map(ToString::to_string).find(|text| text.contains("reroute"))
         };
-        let (_, first) = service(Partitioner::Java);
-        publish(20).await;
-        sent(20).await;
-        let (health, second) = service(Partitioner::Crc32);
-        until("the idle second service reports it", async || conflict(&health).is_some()).await;
-        publish(580).await;
+        // The service that publishes nothing is even the first to start.
+        let (_, health, silent) = service(Partitioner::Crc32);
+        let routes = if fixture.url.starts_with("sqlite") { "SELECT 1 FROM handstamp_relay_leases" } else { "TABLE handstamp.relay_leases" };
+        until("it has a route", async || sqlx::query(routes).fetch_optional(&fixture.pool).await.unwrap().is_some()).await;
+        let (outbox, publisher_health, publisher) = service(Partitioner::Java);
+        until("an idle service reports it", async || conflict(&publisher_health).is_some()).await;
+        publish(&outbox, 600).await;
         sent(600).await;
         let mut places = BTreeSet::new();
         for partition in 0..6 {
@@ -95,17 +95,18 @@ on_both! {
         }
         assert_eq!(places.len(), 20);
 
-        first.stop().await.unwrap();
-        publish(1).await;
+        assert_eq!(conflict(&publisher_health), None);
+        publisher.stop().await.unwrap();
+        publish(&outbox, 1).await;
         let refused = fixture.cli.run(["relay", "--once", "--brokers", &kafka_brokers()]).await;
         fixture.cli.paste(refused.refused(), "handstamp outbox reroute", "").await.done();
         sent(601).await;
         assert_eq!(conflict(&health), None);
 
         fixture.cli.run(["outbox", "reroute", "consistent@another-cluster"]).await.done();
-        publish(1).await;
+        publish(&outbox, 1).await;
         until("a running relay stops", async || conflict(&health).is_some()).await;
-        second.stop().await.unwrap();
+        silent.stop().await.unwrap();
         assert_eq!(topic.read_all().await.len(), 601);
     }
 }

@@ -5,8 +5,10 @@
 //! on, so isolation cannot reorder them. The state is in memory, and a new relay rebuilds it from its first failures.
 
 mod round;
+mod route;
 mod scheduler;
 mod size;
 
 pub use self::round::{Round, RoundResult, SendOutcome};
+pub use self::route::{RouteDecision, StoredRoute};
 pub use self::scheduler::RelayScheduler;

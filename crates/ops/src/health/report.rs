@@ -238,7 +238,7 @@ pub enum Problem {
     /// The relay sends nothing, because the outbox's other relays use another Kafka cluster or partitioner.
     OutboxRoute {
         /// Their partitioner and cluster id.
-        stored: String,
+        other: String,
         /// This relay's.
         own: String,
     },
@@ -388,9 +388,9 @@ impl fmt::Display for Problem {
             Self::Starting => {
                 f.write_str("the worker is starting: connecting to the database and the brokers")
             }
-            Self::OutboxRoute { stored, own } => write!(
+            Self::OutboxRoute { other, own } => write!(
                 f,
-                "the outbox's partitioner and cluster are {stored}, so this relay with {own} sends nothing; use the \
+                "other relays use the partitioner and cluster {other}, so this one with {own} sends nothing; use the \
                  same settings, give this service its own HANDSTAMP_SCHEMA, or run `handstamp outbox reroute {}`",
                 handstamp_inbox::store::consumers::in_shell(own)
             ),

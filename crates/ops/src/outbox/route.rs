@@ -6,13 +6,16 @@ use crate::health::{Health, Problem};
 use handstamp_core::error::report;
 use handstamp_core::escape::Escaped;
 use handstamp_core::sink::Sink;
+use handstamp_inbox::store::outbox::route::OwnRoute;
 
 #[derive(Default)]
 pub(super) struct RouteCheck {
     pub(super) health: Health,
     /// Whether the sink has answered. It may have no route.
     pub(super) is_resolved: bool,
-    pub(super) own: Option<String>,
+    own: Option<String>,
+    /// Returns whether the relay's worker has written events.
+    pub(super) has_published: Option<Box<dyn Fn() -> bool + Send>>,
     /// Whether the last comparison found the routes equal.
     is_agreed: bool,
     pub(super) conflict: Option<Problem>,
@@ -29,14 +32,20 @@ impl RouteCheck {
     }
 
     /// Returns the relay's route, if it needs a comparison before any events are locked.
-    pub(super) fn unconfirmed(&self) -> Option<&str> {
-        self.own.as_deref().filter(|_| !self.is_agreed)
+    pub(super) fn unconfirmed(&self) -> Option<OwnRoute<'_>> {
+        self.own().filter(|_| !self.is_agreed)
+    }
+
+    pub(super) fn own(&self) -> Option<OwnRoute<'_>> {
+        Some(OwnRoute {
+            route: self.own.as_deref()?,
+            has_published: self.has_published.as_ref().is_some_and(|check| check()),
+        })
     }
 
     /// Returns whether the relay may send.
-    pub(super) fn compare(&mut self, stored: String) -> bool {
-        let conflict =
-            self.own.clone().filter(|own| *own != stored).map(|own| Problem::OutboxRoute { stored, own });
+    pub(super) fn compare(&mut self, other: Option<String>) -> bool {
+        let conflict = self.own.clone().zip(other).map(|(own, other)| Problem::OutboxRoute { other, own });
         self.is_agreed = conflict.is_none();
         if conflict != self.conflict {
             if let Some(conflict) = &conflict {

@@ -163,7 +163,7 @@ impl<DB: Store> LockedEvents<DB> {
     ///
     /// # Errors
     /// `Environment` or `CommitUnknown`.
-    pub async fn agree_route(&mut self, own: &str) -> Result<String, Failure> {
+    pub async fn agree_route(&mut self, own: route::OwnRoute<'_>) -> Result<Option<String>, Failure> {
         match &mut self.lock {
             BatchLock::Shards(transaction) => {
                 route::agree_on::<DB>(transaction.connection(), &self.destination, own).await
