@@ -134,13 +134,13 @@ async fn a_narrow_role_set_without_local_does_not_stay_on_the_connection() {
 async fn a_batched_hook_beside_a_deferred_trigger_is_reported() {
     async fn hook(
         _: &handstamp::Message,
-        mut next: handstamp::Next<'_, sqlx::Postgres>,
+        mut next: handstamp::Next<'_, Postgres>,
     ) -> Result<(), handstamp::Failure> {
         next.run().await
     }
 
     #[idempotent(consumer = "hooked", key = header("event_id"), around = hook)]
-    async fn hooked(_conn: &mut PgConnection) -> sqlx::Result<()> {
+    async fn hooked(_conn: &mut sqlx::PgConnection) -> sqlx::Result<()> {
         Ok(())
     }
 
