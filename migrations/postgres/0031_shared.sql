@@ -157,13 +157,11 @@ DECLARE
     is_full boolean := cardinality(recent) = 0;
     shards int2[] := ARRAY(SELECT generate_series(0, 63));
 BEGIN
-    IF is_full THEN
-        recent := '{0,0,0}';
-        RETURN QUERY SELECT facts.kind, t, facts.number
-        FROM unnest('{dead_letters,outbox,sink_outbox}'::text[]) AS t, to_regclass('handstamp.' || t) AS relation,
-             LATERAL (VALUES ('last_id', handstamp.last_id(t)),
-                             ('rows',  pg_stat_get_dead_tuples(relation))) AS facts (kind, number);
-    END IF;
+    IF is_full THEN recent := '{0,0,0}'; END IF;
+    RETURN QUERY SELECT facts.kind, t, facts.number
+    FROM unnest('{dead_letters,outbox,sink_outbox}'::text[]) AS t,
+         LATERAL (VALUES ('last_id', handstamp.last_id(t)),
+                         ('rows', pg_stat_get_dead_tuples(to_regclass('handstamp.' || t)))) AS facts (kind, number);
     RETURN QUERY SELECT facts.kind, c.name, 0::int8 FROM handstamp.consumers c, LATERAL (
         SELECT (SELECT id FROM handstamp.dead_letters
                 WHERE (consumer, id) > (c.id, recent[1]) AND consumer <= c.id AND replay_at IS NOT NULL AND closed_at IS NULL

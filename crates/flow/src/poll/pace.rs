@@ -11,6 +11,9 @@ const MAX_REST: Millis = Millis(20_000);
 /// A shorter rest would save no poll.
 const MIN_REST: Millis = Millis(250);
 
+/// How many ids a transaction may fall behind while it is open, and still be seen before the next full scan.
+const RECENT_IDS: i64 = 1_000;
+
 /// What searches may leave out. The default leaves out nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecentRows {
@@ -26,7 +29,6 @@ pub struct RecentRows {
 #[derive(Debug, Default)]
 pub struct ScanPace {
     recent: RecentRows,
-    last_ids: [i64; 3],
     last_took: Millis,
     next: Millis,
 }
@@ -39,14 +41,22 @@ impl ScanPace {
     }
 
     /// Records a full scan of tables that have `rows` dead rows.
-    pub fn scanned(&mut self, now: Millis, took: Millis, rows: u64, last_ids: [i64; 3]) -> RecentRows {
+    pub fn scanned(&mut self, now: Millis, took: Millis, rows: u64) {
         let took = took.min(std::mem::replace(&mut self.last_took, took));
         let rest = Millis(took.0.min(rows / ROWS_PER_MILLI) * REST).min(MAX_REST);
-        // The ids of the scan before leave time for transactions that were open during this one.
-        let after = std::mem::replace(&mut self.last_ids, last_ids);
-        self.recent =
-            if rest < MIN_REST { RecentRows::default() } else { RecentRows { rest, scanned_at: now, after } };
+        self.recent = if rest < MIN_REST {
+            RecentRows::default()
+        } else {
+            RecentRows { rest, scanned_at: now, ..self.recent }
+        };
         self.next = now + self.recent.rest;
+    }
+
+    /// Records the last ids that any poll saw.
+    pub fn polled(&mut self, last_ids: [i64; 3]) -> RecentRows {
+        if self.recent.rest > Millis(0) {
+            self.recent.after = last_ids.map(|id| (id - RECENT_IDS).max(0));
+        }
         self.recent
     }
 }
@@ -61,8 +71,9 @@ mod tests {
             [(50, 60, 600_000, 5_000), (1, 900, 600_000, 0), (900, 900, 100, 0)]
         {
             let mut pace = ScanPace::default();
-            pace.scanned(Millis(0), Millis(first), rows, [1; 3]);
-            assert_eq!(pace.scanned(Millis(0), Millis(second), rows, [2; 3]).rest, Millis(rest));
+            pace.scanned(Millis(0), Millis(first), rows);
+            pace.scanned(Millis(0), Millis(second), rows);
+            assert_eq!(pace.polled([1_001; 3]).rest, Millis(rest));
             assert_eq!(pace.start(Millis(0)), (rest > 0).then_some([1; 3]));
             assert_eq!(pace.start(Millis(rest)), None);
         }

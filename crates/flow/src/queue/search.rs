@@ -65,7 +65,7 @@ impl HeldSearch {
 
     /// Limits the scans that are due to recent rows, unless the others have had their rest.
     pub fn limit_to(&mut self, now: Millis, recent: RecentRows) {
-        self.has_cycled &= self.recent == recent;
+        self.has_cycled &= self.recent.scanned_at == recent.scanned_at;
         self.recent = recent;
         if self.rear.after == 0 && self.rear.due <= now && std::mem::replace(&mut self.has_cycled, true) {
             self.rear.after = recent.after[0];
@@ -102,8 +102,8 @@ impl HeldSearch {
             } else {
                 self.poll
             };
-            // Other workers may have finished all the rows that would have moved the cursor.
-            let last = if is_full { last } else { last.max(self.recent.after[0]) };
+            // A new search may see only deleted rows, which do not move the cursor.
+            let last = if last == 0 { self.recent.after[0] } else { last };
             self.front = Cursor { after: last, due: now + delay };
         } else {
             // Do not advance past rows that there is no room for.

@@ -22,7 +22,7 @@ pub enum WorkKind {
     Events,
 }
 
-/// The result of a poll. Only a full scan on PostgreSQL has the numbers.
+/// The result of a poll. Only PostgreSQL has the numbers.
 #[derive(Debug, Default)]
 pub struct Polled {
     /// Each kind of work, with its consumer or destination.

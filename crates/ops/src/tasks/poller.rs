@@ -60,8 +60,8 @@ pub struct Poller<DB: Store> {
     period: Duration,
     pace: ScanPace,
     clock_origin: Instant,
-    /// The result of the last full scan, which stands for the older rows until the next.
-    scanned: Findings,
+    /// What polls have found since the last full scan began. It stands for the older rows until the next.
+    work: BTreeSet<(WorkKind, String)>,
     last_ids: [i64; 3],
 }
 
@@ -82,7 +82,7 @@ impl<DB: Store> Poller<DB> {
             period: period.min(RelayScheduler::POLL_INTERVAL.into()),
             pace: ScanPace::default(),
             clock_origin: Instant::now(),
-            scanned: Findings::default(),
+            work: BTreeSet::new(),
             last_ids: [i64::MAX; 3],
         }
     }
@@ -90,23 +90,18 @@ impl<DB: Store> Poller<DB> {
     async fn poll(&mut self) -> Result<Findings, BoxError> {
         let started = Instant::now();
         let recent = self.pace.start(self.clock_origin.elapsed().into());
-        let mut polled = poll::run(&self.connection, &self.consumers, self.has_outbox, recent).await?;
+        let polled = poll::run(&self.connection, &self.consumers, self.has_outbox, recent).await?;
         if recent.is_none() {
-            let recent = self.pace.scanned(
-                self.clock_origin.elapsed().into(),
-                started.elapsed().into(),
-                polled.rows,
-                polled.last_ids,
-            );
-            self.scanned = Findings { work: polled.work.clone(), recent };
-            // This is the first poll, or the database has moved since the last.
-            if polled.last_ids.iter().zip(&self.last_ids).any(|(now, before)| now < before) {
-                id_sequences::repair(self.connection.pool()).await?;
-            }
-            self.last_ids = polled.last_ids;
+            self.pace.scanned(self.clock_origin.elapsed().into(), started.elapsed().into(), polled.rows);
+            self.work.clear();
         }
-        polled.work.extend(self.scanned.work.iter().cloned());
-        Ok(Findings { work: polled.work, recent: self.scanned.recent })
+        // This is the first poll, or the database has moved since the last.
+        if polled.last_ids.iter().zip(&self.last_ids).any(|(now, before)| now < before) {
+            id_sequences::repair(self.connection.pool()).await?;
+        }
+        self.last_ids = polled.last_ids;
+        self.work.extend(polled.work);
+        Ok(Findings { work: self.work.clone(), recent: self.pace.polled(polled.last_ids) })
     }
 }
 
