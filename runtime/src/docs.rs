@@ -17,6 +17,7 @@ macro_rules! page {
         #[doc = "[cli#dead-letters]: crate::docs::cli#dead-letters"]
         #[doc = "[comparison]: crate::docs::comparison"]
         #[doc = "[console]: crate::docs::console"]
+        #[doc = "[database]: crate::docs::database"]
         #[doc = "[debezium]: crate::docs::debezium"]
         #[doc = "[event-types]: crate::docs::event_types"]
         #[doc = "[erasure]: crate::docs::erasure"]
@@ -100,6 +101,7 @@ page!(benchmarks, "reference/benchmarks.md");
 page!(cli, "operations/cli.md");
 page!(comparison, "guide/comparison.md");
 page!(console, "operations/console.md");
+page!(database, "operations/database.md");
 page!(debezium, "sources/debezium.md");
 page!(event_types, "guide/event-types.md");
 page!(erasure, "operations/erasure.md");
