@@ -130,6 +130,20 @@ pub async fn take<DB: Store>(
     let effect = effect(request.idempotency_key);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
+    if let Some(letter) = request.letter {
+        // An operator's drop either precedes this lock, or sees the call.
+        let is_open = sql("SELECT closed_at IS NULL FROM handstamp.dead_letters WHERE id = $1 {FOR SHARE}");
+        if is_open
+            .persistent(false)
+            .bind(letter)
+            .fetch_optional(connection)
+            .timed::<DB>("acquiring a lease")
+            .await?
+            != Some(true)
+        {
+            return transaction.commit().await.map(|()| None);
+        }
+    }
     // Lock the name and key definition, because the idempotency key depends on both.
     let consumer: Option<i16> = sql("
         SELECT id FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 {FOR SHARE}")

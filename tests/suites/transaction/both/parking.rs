@@ -1,7 +1,7 @@
 use handstamp::{Disposition, FailureKind, Message, MessageBuilder, Position, apply};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::Connections;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Uncopied};
+use handstamp_inbox::store::{Connections, leases, replays};
 
 use super::handlers::{
     Commits, CommitsAndBegins, CommitsAndDawdles, CommitsAndFails, CommitsAndLosesAnother, CommitsAndWaits,
@@ -246,4 +246,46 @@ async fn keyless_messages_with_one_payload_each_get_a_dead_letter() {
         assert_eq!(apply::<Credits>(&database.pool, &message).await.unwrap(), Disposition::Parked);
     }
     assert_eq!(dead_letters::list(&database.pool, None, false, 9).await.unwrap().len(), 3);
+}
+
+async fn park(database: &Database<Store>, reason: Reason, payload: &'static str) -> Option<i64> {
+    let consumer = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
+    let letter = dead_letters::NewDeadLetter {
+        consumer,
+        reason,
+        error: "",
+        attempts: 1,
+        message: &Message::builder().payload(payload).build(),
+        key: None,
+        order_key: None,
+        sequence: None,
+        position: None,
+        source: "queue",
+        unit: 0,
+        retry_in: None,
+    };
+    let mut transaction = database.pool.begin().await.unwrap();
+    let id = dead_letters::park::<Store>(&mut transaction, &letter).await.unwrap();
+    transaction.commit().await.unwrap();
+    id
+}
+
+#[tokio::test]
+async fn a_dropped_dead_letter_gets_no_lease() {
+    let database = new_database().await;
+    let letter = park(&database, Reason::Failed, "a").await;
+    let consumer = Consumer::of::<Credits>(&());
+    let request = leases::CallLeaseRequest {
+        consumer: consumer.name(),
+        key_definition: consumer.registration(None, &[]).key_definition,
+        key: b"a",
+        idempotency_key: "a",
+        duration: std::time::Duration::ZERO,
+        on_unknown: handstamp_flow::OnUnknown::Retry,
+        letter,
+        units: handstamp_flow::held::UnitLocks::default(),
+    };
+    assert!(leases::take(&database.pool, &request).await.unwrap().is_some());
+    replays::drop_letters(&database.pool, &replays::Selection::default()).await.unwrap();
+    assert!(leases::take(&database.pool, &request).await.unwrap().is_none());
 }

@@ -449,20 +449,21 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let selected = open_ids::<DB>(connection, selection).await?;
-    let called = leases::first_in_progress::<DB>(connection, &selected).await?;
-    if let Some(letter) = called {
-        let text = format!(
-            "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
-             lease expires"
-        );
-        return Err(Failure::new(FailureKind::Configuration, text));
-    }
     let mut dropped = Vec::new();
     for id in selected {
         if super::close::one::<DB>(connection, id, DROPPED).await? {
             versions::skip_dropped::<DB>(connection, id).await?;
             dropped.push(id);
         }
+    }
+    // The rows are locked now, so no further call can begin.
+    let called = leases::first_in_progress::<DB>(connection, &dropped).await?;
+    if let Some(letter) = called {
+        let text = format!(
+            "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
+             lease expires"
+        );
+        return Err(Failure::new(FailureKind::Configuration, text));
     }
     leases::drop_calls::<DB>(connection, &dropped).await?;
     record::<DB>(connection, "dlq drop", selection, &dropped).await?;
