@@ -279,16 +279,17 @@ impl<DB: Store> Leased<'_, DB> {
         }
         let mut effects = DB::Effects::default();
         DB::set_call(&mut effects, self.call.clone());
-        let mut answered = false;
+        let mut is_running = false;
         let handler = async {
+            is_running = true;
             let result = code.call(arguments()?, Target::Recording(&mut effects)).await;
-            answered = true;
+            is_running = false;
             result
         };
         let Err(failure) = self.held(handler, cancel).await else { return Ok(effects) };
         // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
         // outcome is unknown.
-        let may_have_acted = !answered || failure.may_have_acted();
+        let may_have_acted = is_running || failure.may_have_acted();
         if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is
             // still processing.
@@ -323,10 +324,11 @@ impl<DB: Store> Leased<'_, DB> {
 /// Renews a lease, and returns once it is lost. If the database is unreachable, the lease remains valid for `duration`
 /// after the last renewal, `since`.
 async fn lost<DB: Store>(pool: &Pool<DB>, lease: Lease, duration: Duration, since: &mut Instant) {
+    let mut requested_at = *since;
     while since.elapsed() < duration {
         let over = *since + duration;
-        sleep_until(over.min(Instant::now() + duration / 3)).await;
-        let requested_at = Instant::now();
+        sleep_until(over.min(requested_at + duration / 3)).await;
+        requested_at = Instant::now();
         match timeout_at(over, leases::renew(pool, lease, duration)).await {
             Ok(Ok(true)) => *since = requested_at,
             Ok(Ok(false)) => return,
