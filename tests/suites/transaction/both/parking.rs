@@ -289,3 +289,20 @@ async fn a_dropped_dead_letter_gets_no_lease() {
     replays::drop_letters(&database.pool, &replays::Selection::default()).await.unwrap();
     assert!(leases::take(&database.pool, &request).await.unwrap().is_none());
 }
+
+#[tokio::test]
+async fn an_upsert_that_undoes_another_waits_in_its_own_row() {
+    let database = new_database().await;
+    for payload in ["a", "b", "a"] {
+        assert!(park(&database, Reason::Blocked, payload).await.is_some());
+    }
+}
+
+#[tokio::test]
+async fn an_ended_transaction_replaces_an_earlier_reason() {
+    let database = new_database().await;
+    for reason in [Reason::Failed, Reason::TransactionEnded, Reason::Failed] {
+        park(&database, reason, "a").await;
+    }
+    assert!(matches!(&letters(&database).await[..], [only] if only.has_reason(Reason::TransactionEnded)));
+}

@@ -54,11 +54,13 @@ impl NewDeadLetter<'_> {
         self.retry_in.is_some() && self.reason != Reason::Stored
     }
 
-    /// Returns the [`digest`] of the message, or a unique one if it is stored without a key. With `mode = upsert`, an
+    /// Returns the [`digest`] of the message, or a unique one if it waits without a key. With `mode = upsert`, an
     /// equal message may undo one in between.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
-        if self.reason == Reason::Stored && self.key.is_none() {
+        let waits =
+            self.reason == Reason::Stored || (self.reason == Reason::Blocked && self.message.id().is_none());
+        if waits && self.key.is_none() {
             return Sha256::digest(Uuid::now_v7()).into();
         }
         digest(self.message, self.key)
@@ -99,9 +101,15 @@ pub async fn park<DB: Store>(
         if remove_closed::<DB>(connection, letter).await? {
             continue;
         }
-        if !is_open::<DB>(connection, letter).await? {
+        let Some(id) = open_id::<DB>(connection, letter).await? else {
             id_sequences::repair_on::<DB>(connection).await?;
             continue;
+        };
+        if letter.reason == Reason::TransactionEnded {
+            // With its earlier reason, the row would close as soon as a worker saw the committed key.
+            sql("
+                UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL
+                WHERE id = $1").persistent(false).bind(id).bind(letter.reason.as_str()).bind(letter.error).execute(connection).await?;
         }
         if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
             // The existing row has neither if its handler ended the transaction, because that message was to be run again.
@@ -112,21 +120,21 @@ pub async fn park<DB: Store>(
     Err(id_sequences::unwritten("dead_letters"))
 }
 
-/// Returns whether the message has an open row.
-async fn is_open<DB: Store>(
+/// Returns the id of the message's row, if that is open.
+async fn open_id<DB: Store>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
-) -> sqlx::Result<bool> {
+) -> sqlx::Result<Option<i64>> {
     let find = match letter.position {
 Some((partition, offset)) => sql(r#"
-            SELECT closed_at IS NULL FROM handstamp.dead_letters
+            SELECT CASE WHEN closed_at IS NULL THEN id END FROM handstamp.dead_letters
             WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5 AND "offset" = $6"#)
 .bind(letter.consumer.0).bind(&*partition.cluster).bind(partition.topic_id).bind(&*partition.topic).bind(partition.partition).bind(offset),
 None => sql(r#"
-            SELECT closed_at IS NULL FROM handstamp.dead_letters
+            SELECT CASE WHEN closed_at IS NULL THEN id END FROM handstamp.dead_letters
             WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL"#)
 .bind(letter.consumer.0).bind(letter.source).bind(letter.digest().as_slice()), };
-    Ok(find.persistent(false).fetch_optional(connection).await? == Some(true))
+    Ok(find.persistent(false).fetch_optional(connection).await?.flatten())
 }
 
 /// Inserts a dead letter unless the message already has one. Returns the id of a new row.
