@@ -78,7 +78,8 @@ pub async fn erase<DB: Store>(
         }
         transaction.commit().await?;
         erased += deleted;
-        if deleted < u64::from(BATCH) {
+        // A concurrent sweep can shorten a batch.
+        if deleted < u64::from(BATCH) && count(pool, consumer.id, selection).await? == 0 {
             return Ok(erased);
         }
     }
