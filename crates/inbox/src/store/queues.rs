@@ -211,16 +211,16 @@ pub async fn starts<DB: Store>(
         Starts::Decrement => Some(-1),
         Starts::Clear => None,
     };
-    let count: Option<i32> = sql("
+    let count: Vec<i32> = sql("
         UPDATE handstamp.queues SET starts = {greatest starts + $3, 0} WHERE consumer = $1 AND source = $2
         RETURNING starts")
     .bind(consumer.0)
     .bind(source)
     .bind(added)
-    .fetch_optional(&mut *acquire(pool).await?)
+    .fetch_all(&mut *acquire(pool).await?)
     .timed::<DB>("counting a queue's starts")
     .await?;
-    Ok(count.unwrap_or(0).unsigned_abs())
+    Ok(count.first().map_or(0, |count| count.unsigned_abs()))
 }
 
 /// Removes a queue that a consumer no longer reads, so that it stops holding back the retention cutoff.
