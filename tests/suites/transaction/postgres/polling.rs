@@ -232,6 +232,15 @@ async fn claims_skip_the_progress_that_a_snapshot_keeps() {
     let read = fixture.reads(fixture.claim(5..105)).await;
     assert!(read < 100 * 60, "{read}");
     assert_eq!(fixture.assigned.progress().await.next, 105);
+
+    // With these statistics, the planner expects a bitmap scan to be cheaper.
+    let analyse = "INSERT INTO handstamp.progress (consumer, topic, partition, cluster, topic_id, next)
+                   SELECT consumer, topic, partition + n, cluster, topic_id, 0
+                   FROM handstamp.progress, generate_series(1, 5) AS n;
+                   ANALYZE handstamp.progress";
+    fixture.execute(analyse.to_owned()).await;
+    let read = fixture.reads(fixture.claim(105..205)).await;
+    assert!(read < 100 * 60, "{read}");
 }
 
 #[tokio::test]

@@ -22,7 +22,11 @@ async fn as_tenant(_: &Message, mut next: Next<'_, Store>) -> Result<(), BoxErro
 
 #[idempotent(consumer = "tenant", key = header("event_id"), around = as_tenant)]
 async fn publishes(EventId(id): EventId, inbox: &mut Inbox<Store>) -> Result<(), BoxError> {
-    let scans: String = sqlx::query_scalar("SHOW enable_seqscan").fetch_one(&mut **inbox).await?;
+    let scans: String = sqlx::query_scalar(
+        "SELECT least(current_setting('enable_seqscan'), current_setting('enable_bitmapscan'))",
+    )
+    .fetch_one(&mut **inbox)
+    .await?;
     assert_eq!(scans, "on");
     inbox.publish(Record::to("events")).await?;
     match id.split(' ').next() {

@@ -92,7 +92,7 @@ impl<DB: Store> SharedGuard<'_, DB> {
         let is_spare = pool.num_idle() > 0 || pool.size() < pool.options().get_max_connections();
         match self.slot {
             Some(mut slot) if result.is_ok() && is_spare && !pool.is_closed() => {
-                *slot = Some(self.connection)
+                *slot = Some(self.connection);
             }
             _ => self.home.give_back(self.connection),
         }

@@ -25,8 +25,8 @@ pub(super) const TRANSACTION: &str = "pg_current_xact_id()::text AS xid, current
 /// The column that [`Claimed::verify`] needs as well.
 pub(super) const IS_CITUS: &str = concat!(is_citus!(), " AS is_citus");
 
-/// Whether the transaction began with sequential scans disabled. A plan that was cached while a table was small would
-/// otherwise scan it after it has grown.
+/// Whether the transaction began with sequential and bitmap scans disabled. A plan that was cached while a table was
+/// small would scan it after it has grown, and a bitmap scan reads every version of a progress row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Scans {
     #[default]
@@ -40,7 +40,11 @@ pub(super) enum Scans {
 impl Scans {
     /// Returns the extra column of a claim.
     pub(super) fn restore(self) -> &'static str {
-        if self == Self::OffForClaim { ", set_config('enable_seqscan', 'on', true)" } else { "" }
+        if self == Self::OffForClaim {
+            ", set_config('enable_seqscan', 'on', true), set_config('enable_bitmapscan', 'on', true)"
+        } else {
+            ""
+        }
     }
 }
 

@@ -90,7 +90,10 @@ impl ClaimStore for Postgres {
             (false, false) => Scans::Unchanged,
         };
         mark.has_no_deferred_triggers = session.has_no_deferred_triggers();
-        script.extend((mark.scans != Scans::Unchanged).then(|| "SET LOCAL enable_seqscan = off".to_owned()));
+        script.extend(
+            (mark.scans != Scans::Unchanged)
+                .then(|| "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off".to_owned()),
+        );
         script.extend(options.signals_fallback.map(sharing::signal_fallback));
         let begin = AssertSqlSafe(script.join("; ")).into_sql_str();
         // sqlx did not see the COMMIT that followed the last guard, so it already counts one open transaction.
@@ -149,7 +152,9 @@ impl ClaimStore for Postgres {
             savepoint.rollback().await?;
         }
         if mark.scans == Scans::Off {
-            raw_sql("SET LOCAL enable_seqscan TO DEFAULT").execute(&mut *connection).await?;
+            raw_sql("SET LOCAL enable_seqscan TO DEFAULT; SET LOCAL enable_bitmapscan TO DEFAULT")
+                .execute(&mut *connection)
+                .await?;
         }
         // COMMIT waits for a synchronous standby only if the transaction wrote WAL. A duplicate without a progress row
         // writes none, and would be acknowledged before the original is replicated. Taking a row lock writes WAL.

@@ -93,7 +93,8 @@ impl Settings {
                     CASE WHEN {CAN_CHECK_CLIENT} THEN ({})::int8 END,
                     current_setting('default_transaction_isolation') = 'serializable',
                     EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable),
-                    current_setting('enable_seqscan') = 'on' AND NOT {IS_CITUS}",
+                    current_setting('enable_seqscan') = 'on' AND current_setting('enable_bitmapscan') = 'on'
+                        AND NOT {IS_CITUS}",
             limits.join(", "),
             in_milliseconds("client_connection_check_interval")
         );
