@@ -12,7 +12,8 @@ use sqlx::{PgConnection, Postgres, Sqlite, SqliteConnection};
 use crate::both_databases::{Fixture, on_both, until};
 
 #[idempotent(consumer = "rejects", key = header("event_id"))]
-async fn rejects(_conn: &mut PgConnection) -> Result<(), BoxError> {
+async fn rejects(conn: &mut PgConnection) -> Result<(), BoxError> {
+    sqlx::Connection::ping(conn).await?;
     Err(reject("no").into())
 }
 

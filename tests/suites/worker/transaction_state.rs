@@ -140,8 +140,8 @@ async fn a_batched_hook_beside_a_deferred_trigger_is_reported() {
     }
 
     #[idempotent(consumer = "hooked", key = header("event_id"), around = hook)]
-    async fn hooked(_conn: &mut sqlx::PgConnection) -> sqlx::Result<()> {
-        Ok(())
+    async fn hooked(conn: &mut sqlx::PgConnection) -> sqlx::Result<()> {
+        sqlx::Connection::ping(conn).await
     }
 
     let logs = Logs::capture();

@@ -286,7 +286,7 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         units: handstamp_flow::held::UnitLocks::default(),
     };
     assert!(leases::take(&database.pool, &request).await.unwrap().is_some());
-    replays::drop_letters(&database.pool, &replays::Selection::default()).await.unwrap();
+    replays::drop_letters(&database.pool, &dead_letters::Selection::default()).await.unwrap();
     assert!(leases::take(&database.pool, &request).await.unwrap().is_none());
 }
 
