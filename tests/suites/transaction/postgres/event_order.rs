@@ -18,6 +18,7 @@ fn recorded(fx: &mut Effects) -> sqlx::Result<()> {
 
 #[idempotent(consumer = "leased", key = header("event_id"), effect = lease("30 seconds"), on_unknown = retry)]
 async fn leased(fx: &mut Effects) -> sqlx::Result<()> {
+    tokio::task::yield_now().await;
     recorded(fx)
 }
 

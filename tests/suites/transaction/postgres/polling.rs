@@ -160,7 +160,7 @@ async fn plans_for_empty_tables_suit_a_burst() {
             assert_eq!(
                 i64::try_from(fixture.relay(destination, &mut IdFloors::default()).await.len()),
                 Ok(rows)
-            )
+            );
         };
         let reads = [
             ("poll", 100, fixture.reads(fixture.poll(None)).await),
