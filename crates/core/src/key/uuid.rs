@@ -4,10 +4,11 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use super::{Key, KeyError, Value};
 use crate::excerpt::Excerpt;
 
-/// Reads a UUID from 16 bytes. Requires the variant bits of RFC 9562, which no ASCII text of 16 characters has.
+/// Reads a UUID from 16 bytes. Without the variant bits of RFC 9562, which a ULID lacks, they must not be printable text.
 pub(super) fn from_bytes(bytes: &[u8]) -> Option<Key> {
     let uuid = Uuid::from_slice(bytes).ok()?;
-    (uuid.get_variant() == Variant::RFC4122).then_some(Key(Value::Uuid(uuid)))
+    let is_text = str::from_utf8(bytes).is_ok_and(|text| !text.trim().contains(char::is_control));
+    Key::uuid(uuid).ok().filter(|_| uuid.get_variant() == Variant::RFC4122 || !is_text)
 }
 
 /// Reads a text key as a UUID.
@@ -121,7 +122,16 @@ mod tests {
     }
 
     #[test]
-    fn bytes_without_the_variant_bits_are_not_a_uuid() {
+    fn a_binary_id_needs_no_variant_bits() {
+        for text in ["01563e3ab5d3d6764c61efb99302bd5b", "000102030405060708090a0b0c0d0e0f"] {
+            let message = Message::builder().header("event_id", hex::decode(text).unwrap()).build();
+            assert_eq!(SOURCE.read(&message).unwrap(), read(text).unwrap());
+        }
+    }
+
+    #[test]
+    fn a_binary_placeholder_is_not_a_uuid() {
+        assert!(SOURCE.read(&Message::builder().header("event_id", [0; 16]).build()).is_err());
         let source = KeySource::Uuid(&KeySource::MessageKey);
         let error = source.read(&Message::builder().key([0xff; 16]).build()).unwrap_err();
         assert!(error.to_string().ends_with("is not text"), "{error}");
