@@ -1,6 +1,8 @@
 //! Message filters: the `when = …` option.
 
+mod ambiguity;
 mod cloudevents;
+mod nested;
 
 use std::fmt;
 
@@ -8,17 +10,13 @@ use crate::excerpt::Excerpt;
 use crate::format::Format;
 use crate::key::{JsonLookup, KeyError, KeySource, resolve_pointer};
 use crate::message::Message;
-use crate::wrapper;
-
-/// How many nested wrappers are recognised, such as `EventBridge` inside SNS.
-const MAX_WRAPPERS: u8 = 3;
 
 /// Selects the messages that a handler receives. `#[idempotent]` generates it from `when = …`.
 ///
 /// A missing or null header or JSON member never compares equal, and a tombstone has no members. The message is parked
 /// if the result is ambiguous: the header or a member on the path is repeated, or the payload is not JSON or is wrapped
 /// in a string or an envelope that `format` does not declare. On a queue, a message is also parked instead of skipped if
-/// its value is inside a common wrapper, or if its payload has a shape that the pointer cannot apply to.
+/// the expected value is inside a wrapper, or if its payload has a shape that the pointer cannot apply to.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Filter {
@@ -137,32 +135,6 @@ impl Filter {
         }
     }
 
-    /// Returns why the filter may have rejected a message without understanding it.
-    ///
-    /// It understood a message if it found any of its values there. A queue deletes what is rejected.
-    #[doc(hidden)]
-    pub fn ambiguity(&self, message: &Message) -> Option<String> {
-        let mut comparisons = Vec::new();
-        self.comparisons(&mut comparisons);
-        let is_found = |source: &KeySource| match source {
-            KeySource::Json(pointer) => matches!(resolve_pointer(pointer, message), Ok(JsonLookup::Value(_))),
-            _ => source.with_header(message, |_| ()) != Ok(None),
-        };
-        if comparisons.iter().any(is_found) {
-            return None;
-        }
-        comparisons.iter().find_map(|source| {
-            let reason = match source {
-                KeySource::Json(pointer) => shape_mismatch(pointer, message)?,
-                KeySource::Header(name) | KeySource::HttpHeader(name) => {
-                    wrapper::has_sns_attribute(message, name).then(|| "missing".to_owned())?
-                }
-                _ => return None,
-            };
-            Some(format!("{source}: {reason}"))
-        })
-    }
-
     fn comparisons(&self, into: &mut Vec<KeySource>) {
         match self {
             Self::Header(name, _) => into.push(KeySource::Header(name)),
@@ -206,27 +178,6 @@ fn is_wrapped(pointer: &str, message: &Message) -> bool {
     let format = message.json_bytes().ok().and_then(Format::detect);
     let unwrapped = format.and_then(|format| format.decode_offline(message));
     unwrapped.is_some_and(|message| !matches!(resolve_pointer(pointer, &message), Ok(JsonLookup::Missing(_))))
-}
-
-/// Returns why a pointer that finds nothing may not suit this payload.
-fn shape_mismatch(pointer: &str, message: &Message) -> Option<String> {
-    let Ok(JsonLookup::Missing(missing)) = resolve_pointer(pointer, message) else { return None };
-    let payload = message.json_bytes().ok()?.trim_ascii_start();
-    let is_index = pointer.split('/').nth(1).is_some_and(|token| token.parse::<usize>().is_ok());
-    if !(payload.starts_with(b"{") || (is_index && payload.starts_with(b"["))) {
-        return Some(missing.to_string());
-    }
-    let member = wrapped_in(pointer, message, MAX_WRAPPERS)?;
-    Some(format!("{missing}, but it is in the wrapper's member `{member}`"))
-}
-
-/// Returns the member that holds a pointer's value, inside at most `depth` wrappers.
-fn wrapped_in(pointer: &str, message: &Message, depth: u8) -> Option<&'static str> {
-    let has_value = |(_, content): &(_, Message)| {
-        matches!(resolve_pointer(pointer, content), Ok(JsonLookup::Value(_)))
-            || (depth > 1 && wrapped_in(pointer, content, depth - 1).is_some())
-    };
-    wrapper::contents(message).into_iter().find(has_value).map(|(member, _)| member)
 }
 
 /// Compares two values, ignoring quotes, surrounding white space, letter case and a fraction of `.0`.
@@ -375,29 +326,6 @@ mod tests {
     }
 
     #[test]
-    fn a_wrapper_or_another_shape_is_ambiguous() {
-        let paid = Filter::Json("/type", JsonScalar::Text("paid"));
-        let sns = r#"{"Type":"Notification","TopicArn":"t","Message":"{\"type\":\"paid\"}","MessageAttributes":{"type":{}}}"#;
-        for payload in [
-            sns,
-            r#"{"detail":{"type":"x"}}"#,
-            r#"{"payload":{"after":{"type":"x"}}}"#,
-            r#"[{"type":"paid"}]"#,
-            "7",
-            "null",
-        ] {
-            assert!(paid.ambiguity(&json(payload)).is_some(), "{payload}");
-        }
-        for payload in
-            ["{}", r#"{"type":"x","data":{"type":"paid"}}"#, r#"{"data":{}}"#, r#"{"user":{"type":"x"}}"#]
-        {
-            assert_eq!(paid.ambiguity(&json(payload)), None, "{payload}");
-        }
-        assert!(DEPOSIT.ambiguity(&json(sns)).is_some());
-        assert_eq!(Filter::Header("kind", "x").ambiguity(&json(sns)), None);
-    }
-
-    #[test]
     fn a_tombstone_has_no_members() {
         let tombstone = Message::builder().header("type", "refund").build();
         let live = Filter::Json("/live", JsonScalar::Bool(true));
@@ -413,7 +341,7 @@ mod tests {
             payload in prop::collection::vec(any::<u8>(), 0..64), header in prop::collection::vec(any::<u8>(), 0..8),
         ) {
             let message = Message::builder().header("type", header).payload(payload).build();
-            let _ = DEPOSIT.matches(&message);
+            let _ = (DEPOSIT.matches(&message), DEPOSIT.ambiguity(&message));
             let _ = Filter::Json("/a/b", JsonScalar::Text("x")).matches(&message);
         }
     }

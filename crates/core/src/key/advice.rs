@@ -3,7 +3,10 @@
 use super::field::Literal;
 use super::{Field, JsonLookup, KeySource, resolve_pointer};
 use crate::message::Message;
-use crate::wrapper;
+
+/// The members in which common wrappers keep their event. Debezium's `after` is absent because it holds the id of a row,
+/// which every change to that row repeats.
+const WRAPPERS: [&str; 7] = ["Message", "detail", "data", "payload", "message", "body", "event"];
 
 const FINDS: &str = "finds a value, which suits only if it identifies the event and not its entity";
 
@@ -70,9 +73,7 @@ fn wrapped_value(pointer: &str, message: &Message) -> Option<String> {
     if finds(&format!("/0{pointer}")) {
         return Some("the payload looks like an array of events; send one event per message".to_owned());
     }
-    // A change event's `after` holds the id of a row, which every change to that row repeats.
-    let members = wrapper::CONTENTS.into_iter().filter(|member| *member != "after");
-    let found = members.map(|member| format!("/{member}{pointer}")).find(finds)?;
+    let found = WRAPPERS.into_iter().map(|member| format!("/{member}{pointer}")).find(finds)?;
     Some(format!("`json({})` {FINDS}", Literal(&found)))
 }
 

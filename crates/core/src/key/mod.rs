@@ -37,6 +37,7 @@ pub use event_time::{EventTime, event_time, uuid_timestamp};
 pub(crate) use field::Field;
 pub use fingerprint::fingerprint;
 pub(crate) use json::{Lookup as JsonLookup, resolve as resolve_pointer};
+pub(crate) use pointer::descend;
 pub use shape::KeyShape;
 pub use source::{KeyFunction, KeySource};
 pub use stored::Kind;

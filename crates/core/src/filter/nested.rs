@@ -1,0 +1,80 @@
+//! Searches the documents inside a payload, whatever their members are called.
+
+use std::collections::BTreeMap;
+
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
+use serde_json::value::RawValue;
+
+use crate::format::frame;
+
+/// Each level is parsed again, so this bounds both the stack and the time.
+const MAX_DEPTH: u8 = 32;
+
+/// Prefixes that are too long for an id or a signature to have by chance.
+const UNREADABLE: [(&[u8], &str); 4] = [
+    (b"<?xml", "XML"),
+    (b"\x1f\x8b\x08", "gzip"),
+    (b"\x28\xb5\x2f\xfd", "Zstandard"),
+    (b"\x04\x22\x4d\x18", "LZ4"),
+];
+
+/// A document inside a payload.
+#[derive(Clone, Copy)]
+pub(super) enum Nested<'a> {
+    /// An object or an array.
+    Json(&'a str),
+    /// A document that cannot be searched, with the name of its kind.
+    Unreadable(&'static str),
+}
+
+type Check<'a> = &'a dyn Fn(Nested<'_>) -> Option<&'static str>;
+
+/// Returns the path of the first document for which `check` has a result, with that result.
+///
+/// Strings are opened if they hold a document, as text or in Base64.
+pub(super) fn find(bytes: &[u8], check: Check<'_>) -> Option<(String, &'static str)> {
+    in_document(bytes, check, MAX_DEPTH)
+}
+
+fn in_document(bytes: &[u8], check: Check<'_>, depth: u8) -> Option<(String, &'static str)> {
+    let bytes = frame::json(bytes).trim_ascii_start();
+    let here = |nested| check(nested).map(|result| (String::new(), result));
+    if let Some((_, kind)) = UNREADABLE.into_iter().find(|(prefix, _)| bytes.starts_with(prefix)) {
+        return here(Nested::Unreadable(kind));
+    }
+    let json = str::from_utf8(bytes).ok().filter(|json| json.starts_with(['{', '[', '"']))?;
+    let Some(depth) = depth.checked_sub(1) else { return here(Nested::Unreadable("deeply nested JSON")) };
+    if json.starts_with('"') {
+        let text: String = serde_json::from_str(json).ok()?;
+        return in_document(text.as_bytes(), check, depth)
+            .or_else(|| in_document(&decode_base64(&text)?, check, depth));
+    }
+    here(Nested::Json(json)).or_else(|| {
+        children(json).find_map(|(name, child)| {
+            let (path, result) = in_document(child.as_bytes(), check, depth)?;
+            Some((format!("/{name}{path}"), result))
+        })
+    })
+}
+
+/// Returns an object's members or an array's elements, with their names or indexes.
+pub(super) fn children(json: &str) -> impl Iterator<Item = (String, &str)> {
+    let (members, elements): (BTreeMap<String, &RawValue>, Vec<&RawValue>) = match json.as_bytes() {
+        [b'{', ..] => (serde_json::from_str(json).unwrap_or_default(), Vec::new()),
+        [b'[', ..] => (BTreeMap::new(), serde_json::from_str(json).unwrap_or_default()),
+        _ => (BTreeMap::new(), Vec::new()),
+    };
+    let elements = elements.into_iter().enumerate().map(|(index, value)| (index.to_string(), value));
+    members.into_iter().chain(elements).map(|(name, value)| (name, value.get()))
+}
+
+/// Accepts both alphabets, with or without padding and line breaks.
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    let digits = text.bytes().filter_map(|byte| match byte {
+        b'=' | b'\r' | b'\n' => None,
+        b'-' => Some(b'+'),
+        b'_' => Some(b'/'),
+        _ => Some(byte),
+    });
+    BASE64_STANDARD_NO_PAD.decode(digits.collect::<Vec<u8>>()).ok()
+}
