@@ -9,7 +9,7 @@ pub(super) fn read(path: &Path, kafka: &mut Kafka) -> Result<(), KafkaConfigErro
     let text = std::fs::read_to_string(path).map_err(|error| {
         KafkaConfigError::Invalid(format!("cannot read properties file {}: {error}", path.display()))
     })?;
-    for (number, line) in (1..).zip(text.lines().map(trim)) {
+    for (number, line) in (1..).zip(text.lines().flat_map(|line| line.split('\r')).map(trim)) {
         if line.is_empty() || ["#", "kcat.", "kafkacat."].iter().any(|prefix| line.starts_with(prefix)) {
             continue;
         }
@@ -61,6 +61,17 @@ mod tests {
         let kafka = parse(text).unwrap();
         assert_eq!(kafka.brokers(), "127.0.0.1:1");
         assert_eq!((kafka.get("sasl.password"), kafka.get("kcat.x")), (Some(" a=b#c\\ "), None));
+    }
+
+    #[test]
+    fn every_kind_of_line_end_counts_once() {
+        for end in ["\n", "\r\n", "\r"] {
+            let text = ["# test", "bootstrap.servers=127.0.0.1:1", "", "client.id=a", ""].join(end);
+            let kafka = parse(&text).unwrap();
+            assert_eq!(kafka.brokers(), "127.0.0.1:1");
+            assert_eq!(kafka.get("client.id"), Some("a"));
+            assert!(parse(text + "wrong").unwrap_err().contains("line 5 of"));
+        }
     }
 
     #[test]
