@@ -5,8 +5,10 @@ use sqlx::{Pool, Postgres, Sqlite};
 use super::database::{self, Database};
 use super::error::CliError;
 use super::output::{self, OutputFormat};
+use super::printable::printable;
+use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::store::{Store, server};
 
 /// Create or upgrade the tables, or print the SQL to do so
 #[derive(Debug, Args)]
@@ -56,6 +58,15 @@ impl database::Command for Tables {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let was_current = require_migrated(pool).await.is_ok();
         migrate(pool).await?;
+        // Only a warning, because an operator may migrate before upgrading the server.
+        if let Err(failure) = server::examine(pool).await
+            && failure.kind() == FailureKind::Configuration
+        {
+            eprintln!(
+                "handstamp: warning: workers will not start: {}",
+                printable(failure.to_string().as_bytes())
+            );
+        }
         let sentence =
             if was_current { "the inbox tables are already up to date" } else { "migrated the inbox tables" };
         self.0.print(sentence, &json!({ "changed": !was_current }))

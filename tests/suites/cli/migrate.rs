@@ -12,6 +12,19 @@ async fn the_second_migration_changes_nothing() {
 }
 
 #[tokio::test]
+async fn a_database_that_workers_refuse_is_migrated_with_a_warning() {
+    let database = TestDatabase::new().await;
+    let name = handstamp_tests::unique("ascii");
+    let create = format!("CREATE DATABASE {name} ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0");
+    execute(database.pool(), create).await;
+    let url = sqlx::ConnectOptions::to_url_lossy(&database.options().database(&name));
+    let run = CliRunner::on(url.as_str()).run(["migrate"]).await;
+    execute(database.pool(), format!("DROP DATABASE {name} WITH (FORCE)")).await;
+    assert!(run.code == 0 && run.stdout.contains("migrated the"), "{run:?}");
+    assert!(run.stderr.contains("workers will not start") && run.stderr.contains("SQL_ASCII"), "{run:?}");
+}
+
+#[tokio::test]
 async fn c20_a_missing_create_privilege_is_named_with_the_role() {
     let database = TestDatabase::new().await;
     let role = Role::create(&database).await;
