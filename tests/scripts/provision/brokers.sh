@@ -12,11 +12,11 @@ is_broker() { [[ " ${BROKERS[*]} " == *" $1 "* ]]; }
 
 broker_version() {
     case $1 in
-        rabbitmq) echo 4.2.5 ;;
-        redis) echo 8.8.0 ;;
+        rabbitmq) echo "${SERVICES_RABBITMQ:-4.2.5}" ;;
+        redis) echo "${SERVICES_REDIS:-8.8.0}" ;;
         elasticmq) echo 1.7.1 ;;
         moto) echo 5.2.7 ;;
-        nats) echo 2.15.3 ;;
+        nats) echo "${SERVICES_NATS:-2.15.3}" ;;
         pubsub) cat "$ROOT"/tests/scripts/provision/pubsub/* | sha256sum | cut -c 1-12 ;;
         servicebus) sha256sum <<<"${SERVICE_BUS_NPM[*]} $SERVICE_BUS_SDK" | cut -c 1-12 ;;
     esac
@@ -69,13 +69,17 @@ CONF
     RUNNING_UNDER_SYSTEMD=true "$1/lib/rabbitmq/sbin/rabbitmq-server"
 }
 
+redis_program() { if [[ $(broker_version redis) == valkey-* ]]; then echo valkey-server; else echo redis-server; fi; }
+
 redis_install() {
+    local version
+    version=$(broker_version redis)
     broker_needs redis micromamba
-    micromamba create --quiet --yes --prefix "$1" --channel conda-forge "redis-server=$(broker_version redis)"
+    micromamba create --quiet --yes --prefix "$1" --channel conda-forge "$(redis_program)=${version#valkey-}"
 }
 
 redis_serve() {
-    "$1/bin/redis-server" --bind 127.0.0.1 --port "$2" --appendonly yes --save '' --tls-port "$(($2 + 1))" \
+    "$1/bin/$(redis_program)" --bind 127.0.0.1 --port "$2" --appendonly yes --save '' --tls-port "$(($2 + 1))" \
         --tls-cert-file "$TLS_DIR/admin.pem" --tls-key-file "$TLS_DIR/admin.key" --tls-ca-cert-file "$TLS_DIR/ca.pem"
 }
 

@@ -1,7 +1,7 @@
 # One node of Apache Kafka from Maven's jars, controller included. Sourced by tests/services.
 # shellcheck shell=bash
 
-KAFKA_VERSION=4.3.1
+KAFKA_VERSION=${SERVICES_KAFKA:-4.3.1}
 KAFKA_JARS=$CACHE/kafka-$KAFKA_VERSION
 KAFKA_FILES=$ROOT/tests/scripts/provision/kafka
 KAFKA_DIR=$STATE/kafka
