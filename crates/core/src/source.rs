@@ -136,6 +136,9 @@ pub struct Terms {
     /// Whether the broker sends messages before `receive` asks for them. The worker then receives them all, and limits
     /// them with [`Source::set_prefetch`].
     pub prefetches: bool,
+    /// Whether releasing messages and closing counts no delivery. A worker without a database then returns them despite
+    /// the delivery limit.
+    pub closes_for_free: bool,
     /// Set if the broker keeps no order, to the remedy, such as `use a FIFO queue`.
     pub unordered: Option<String>,
     /// Settings that can lose or reorder messages, each with its remedy. The log and `handstamp doctor` show them.

@@ -70,6 +70,7 @@ impl Connection {
         terms.prefetches = true;
         terms.unordered = link.is_some().then(|| "use a queue or subscription with sessions".to_owned());
         let (has_sessions, has_assumed_terms) = (link.is_none(), settings.is_err());
+        terms.closes_for_free = has_sessions;
         if demand.prunes
             && !has_sessions
             && let Ok(settings) = &settings

@@ -352,12 +352,13 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     fn limits(&self) -> HoldLimits {
-        let Terms { hold, max_hold, delivery_limit, prefetches, .. } = *lock(&self.terms);
+        let Terms { hold, max_hold, delivery_limit, prefetches, closes_for_free, .. } = *lock(&self.terms);
         HoldLimits {
             hold: hold.map(Into::into),
             max_hold: max_hold.map(Into::into),
             deliveries: delivery_limit,
             prefetch: prefetches.then(|| self.prefetch.load(Ordering::Relaxed)),
+            closes_for_free,
         }
     }
 

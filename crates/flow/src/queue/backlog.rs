@@ -10,6 +10,8 @@ use crate::{Millis, OrderKey};
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) arrival: Arrival,
+    /// How often the broker has delivered it, if that is known. This includes redeliveries while it is held.
+    pub(super) deliveries: Option<u32>,
     pub(super) received: Millis,
     /// When its deadline was last set.
     pub(super) extended: Millis,
@@ -84,6 +86,7 @@ impl Backlog {
             ticket,
             Entry {
                 arrival,
+                deliveries: arrival.deliveries.or((!arrival.redelivered).then_some(1)),
                 received: now,
                 extended: now,
                 retry: RetryState::after(arrival.failures),

@@ -10,8 +10,6 @@ const MAX_PROBE_DELAY: Millis = Millis(2_000);
 const IDLE_DELAY: Millis = Millis(10);
 /// After this many failed acknowledgements in a row, the scheduler reconnects so that the broker redelivers.
 const MAX_ACK_FAILURES: u32 = 5;
-/// How long a worker without a database keeps messages that it can return for free. Another worker may have one.
-const RELEASE_AFTER: Millis = Millis(10_000);
 
 impl QueueScheduler {
     pub(super) fn opened(&mut self, limits: Option<HoldLimits>) {
@@ -33,7 +31,9 @@ impl QueueScheduler {
         self.receive = Request::NotBefore(if arrivals.is_empty() { self.now + IDLE_DELAY } else { self.now });
         self.streaks.source = 0;
         for (ticket, arrival) in arrivals {
-            if !self.backlog.entries.contains_key(&ticket) && !self.committed.contains_key(&ticket) {
+            if let Some(entry) = self.backlog.entries.get_mut(&ticket) {
+                entry.deliveries = arrival.deliveries;
+            } else if !self.committed.contains_key(&ticket) {
                 self.backlog.push(self.now, ticket, arrival);
                 if arrival.redelivered && self.run_alone > 0 {
                     self.run_alone -= 1;
@@ -98,13 +98,7 @@ impl QueueScheduler {
         }
         self.database_failed();
         let since = *self.outage_since.get_or_insert(self.now);
-        // An outage costs one delivery however long it lasts, because the source stays closed.
-        let closes = match self.limits.deliveries {
-            // The client would keep prefetching, and use up deliveries of messages that no deadline here covers.
-            Some(_) => self.backlog.entries.is_empty(),
-            None => since + RELEASE_AFTER <= self.now,
-        };
-        if closes {
+        if self.should_hand_over(since) {
             self.drain();
         }
     }

@@ -9,6 +9,7 @@ mod connection;
 mod crowding;
 mod dispatch;
 mod finish;
+mod handover;
 mod prefetch;
 mod protocol;
 mod rescue;

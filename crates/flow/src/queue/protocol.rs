@@ -63,6 +63,8 @@ pub struct HoldLimits {
     pub deliveries: Option<u32>,
     /// How many unacknowledged messages the broker sends without being asked. `None` if it sends only on request.
     pub prefetch: Option<usize>,
+    /// Whether closing the source returns its messages without counting a delivery.
+    pub closes_for_free: bool,
 }
 
 /// Returns how often a message crashed the process, if its stored count shows that it must be parked.

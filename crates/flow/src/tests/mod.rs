@@ -8,6 +8,7 @@ mod collisions;
 mod contention;
 mod crashes;
 mod drains;
+mod handovers;
 mod offsets;
 mod outages;
 mod pauses;

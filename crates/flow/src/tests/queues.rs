@@ -81,7 +81,7 @@ fn unordered_messages_fill_every_batch() {
 /// Returns whether an idle scheduler closes its source after a failed probe.
 fn closes_in_an_outage(deliveries: Option<u32>) -> bool {
     let mut scheduler =
-        scheduler(HoldLimits { hold: None, max_hold: Some(Millis(60_000)), deliveries, prefetch: None });
+        scheduler(HoldLimits { max_hold: Some(Millis(60_000)), deliveries, ..HoldLimits::default() });
     let events = [QueueEvent::Tick, QueueEvent::Probed(false), QueueEvent::Received(Vec::new())];
     let mut actions =
         (0..).zip(events).flat_map(|(step, event)| scheduler.step(Millis(step * 31_000), event));

@@ -76,7 +76,7 @@ impl Scenario {
             hold: (!is_broker || random.chance(600)).then_some(Millis(30_000)),
             max_hold: (is_broker && random.chance(700)).then_some(Millis(MAX_HOLD)),
             deliveries: (is_broker && random.chance(700)).then(|| random.pick(&[4, 5, 10, SAFE_LIMIT])),
-            prefetch: None,
+            ..HoldLimits::default()
         };
         let quiet_from = match faults {
             RestartLoop => 2 * MAX_HOLD,
