@@ -82,7 +82,7 @@ impl Connection {
         }
 
         let mut ledger = CreditLedger::default();
-        ledger.prefetch = demand.prefetch;
+        (ledger.prefetch, ledger.max_bytes) = (demand.prefetch, demand.max_bytes);
         let reader = Arc::new(Reader {
             client,
             ledger: watch::Sender::new(ledger),

@@ -1,9 +1,12 @@
 //! Divides the worker's prefetch among a connection's links.
 //!
 //! Credit is never revoked while a link is read: the client fails the link if a message that was already in flight
-//! then exceeds it.
+//! then exceeds it. So it is granted in steps that fit the byte budget even if the next messages are large.
 
 use std::collections::HashMap;
+
+/// The least that one credit reserves of the byte budget: the largest message of the Standard tier.
+const MIN_RESERVED_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LinkId(u64);
@@ -21,6 +24,9 @@ pub(crate) enum Phase {
 pub(crate) struct CreditLedger {
     pub phase: Phase,
     pub prefetch: usize,
+    pub max_bytes: usize,
+    /// The size of the largest recent message. It shrinks with each smaller one.
+    recent_bytes: usize,
     links: HashMap<LinkId, LinkUsage>,
     last_id: u64,
 }
@@ -31,6 +37,7 @@ struct LinkUsage {
     credit: usize,
     /// How many messages are in the buffer or with the worker.
     held: usize,
+    held_bytes: usize,
 }
 
 impl CreditLedger {
@@ -64,16 +71,28 @@ impl CreditLedger {
         self.links.values().map(|usage| usage.held).sum()
     }
 
-    pub fn record_arrival(&mut self, link: LinkId) {
+    pub fn record_arrival(&mut self, link: LinkId, bytes: usize) {
+        self.recent_bytes = bytes.max(self.recent_bytes - self.recent_bytes / 64);
         if let Some(usage) = self.links.get_mut(&link) {
             (usage.credit, usage.held) = (usage.credit.saturating_sub(1), usage.held + 1);
+            usage.held_bytes += bytes;
         }
     }
 
-    pub fn record_settlement(&mut self, link: LinkId) {
+    pub fn record_settlement(&mut self, link: LinkId, bytes: usize) {
         if let Some(usage) = self.links.get_mut(&link) {
             usage.held = usage.held.saturating_sub(1);
+            usage.held_bytes = usage.held_bytes.saturating_sub(bytes);
         }
+    }
+
+    /// Returns the most credit that the byte budget allows a link, which gets one of this many `parts`.
+    fn max_credit(&self, link: LinkId, parts: usize) -> usize {
+        let held_bytes: usize = self.links.values().map(|usage| usage.held_bytes).sum();
+        let fitting = self.max_bytes.saturating_sub(held_bytes) / self.recent_bytes.max(MIN_RESERVED_BYTES);
+        let others = self.links.values().map(|usage| usage.credit).sum::<usize>() - self.credit_of(link);
+        // The credit of idle links must not stop a busy one from filling a batch.
+        (fitting / parts).min(fitting.saturating_sub(others)).max(usize::from(fitting > 0))
     }
 
     /// Raises a link's credit if that is worth a frame, and returns its new total.
@@ -82,14 +101,16 @@ impl CreditLedger {
             return None;
         }
         // A blocked session must leave room for the sessions that are not accepted yet.
-        let share = if is_session { self.prefetch / self.links.len().max(2) } else { self.prefetch };
+        let parts = if is_session { self.links.len().max(2) } else { 1 };
+        let (share, max_credit) = (self.prefetch / parts, self.max_credit(link, parts));
         let reserved: usize = self.links.values().map(|usage| usage.credit + usage.held).sum();
-        let free = self.prefetch.saturating_sub(reserved);
+        let free =
+            self.prefetch.saturating_sub(reserved).min(max_credit.saturating_sub(self.credit_of(link)));
         let usage = self.links.get_mut(&link)?;
         let own = usage.credit + usage.held;
         // Every link may have one message, because idle links can hold all the credit.
         let extra = share.saturating_sub(own).min(free).max(usize::from(own == 0));
-        if extra == 0 || (usage.credit > 0 && extra < share / 4) {
+        if extra == 0 || (usage.credit > 0 && extra < share.min(max_credit) / 4) {
             return None;
         }
         usage.credit += extra;

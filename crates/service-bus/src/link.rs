@@ -180,9 +180,10 @@ impl Link {
                 }
             };
             (idle_at, self.received) = (None, self.received + 1);
-            reader
-                .buffer
-                .push(converted.map_receipt(|partition| ServiceBusReceipt::new(handle, info, partition)));
+            let size = converted.message.size();
+            reader.buffer.push(
+                converted.map_receipt(|partition| ServiceBusReceipt::new(handle, info, partition, size)),
+            );
         }
     }
 

@@ -70,19 +70,25 @@ impl MessageLock {
 #[derive(Debug)]
 pub struct ServiceBusReceipt {
     pub(crate) lock: Arc<MessageLock>,
+    bytes: usize,
     is_counted: AtomicBool,
 }
 
 impl ServiceBusReceipt {
-    pub(crate) fn new(link: &Arc<LinkHandle>, info: DeliveryInfo, partition: Partition) -> Self {
+    pub(crate) fn new(
+        link: &Arc<LinkHandle>,
+        info: DeliveryInfo,
+        partition: Partition,
+        bytes: usize,
+    ) -> Self {
         link.unsettled().insert(info.delivery_id(), info.clone());
         link.ledger.send_if_modified(|ledger| {
-            ledger.record_arrival(link.id);
-            // An arrival frees no credit, so no other link needs to wake.
+            ledger.record_arrival(link.id, bytes);
+            // A link without credit waits for a settlement, so none needs to wake.
             false
         });
         let lock = MessageLock { link: Arc::clone(link), partition, info, has_ended: AtomicBool::new(false) };
-        Self { lock: Arc::new(lock), is_counted: AtomicBool::new(true) }
+        Self { lock: Arc::new(lock), bytes, is_counted: AtomicBool::new(true) }
     }
 
     /// Asks to complete the message on its link. Returns `None` if that is impossible: a link allows one attempt.
@@ -104,7 +110,7 @@ impl ServiceBusReceipt {
     pub(crate) fn free_credit(&self) {
         if self.is_counted.swap(false, Ordering::Relaxed) {
             let link = &self.lock.link;
-            link.ledger.send_modify(|ledger| ledger.record_settlement(link.id));
+            link.ledger.send_modify(|ledger| ledger.record_settlement(link.id, self.bytes));
         }
     }
 }

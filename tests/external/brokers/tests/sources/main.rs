@@ -13,5 +13,6 @@ mod pubsub;
 mod rabbitmq;
 mod redis;
 mod service_bus;
+mod service_bus_limits;
 mod sinks;
 mod sqs;

@@ -3,6 +3,7 @@
 pub mod fixture;
 pub mod program;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -32,8 +33,8 @@ const LARGE_BYTES: usize = 500_000;
 #[derive(Debug, Args)]
 #[command(mut_arg("charts", |argument| argument.hide(true)))]
 pub struct Arguments {
-    /// The brokers to measure.
-    #[arg(long, value_delimiter = ',', default_value = "rabbitmq,redis", value_parser = ["rabbitmq", "redis", "nats", "share-groups"])]
+    /// The brokers to measure. On Service Bus, only memory is measured.
+    #[arg(long, value_delimiter = ',', default_value = "rabbitmq,redis", value_parser = ["rabbitmq", "redis", "nats", "share-groups", "service-bus"])]
     source: Vec<String>,
     /// The backlog, which is published once per broker.
     #[arg(long, default_value_t = 1_000_000)]
@@ -49,29 +50,13 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
-    let Arguments { messages, seconds, rounds, .. } = *arguments;
     services::require_for(&arguments.source)?;
     let program = program::for_benchmarks()?;
     for source in &arguments.source {
-        let mut queue = QueueFixture::create(&program, source, rounds * VARIANTS.len() as u64).await?;
-        let line = Progress::default().line(source, messages);
-        for chunk in 0..messages.div_ceil(PUBLISH_CHUNK) {
-            line.inc(queue.publish(PUBLISH_CHUNK.min(messages - chunk * PUBLISH_CHUNK)).await?.len() as u64);
+        // The fake's throughput says nothing about Azure's.
+        if source != "service-bus" {
+            compare(arguments, &program, source).await?;
         }
-        let mut samples = Vec::new();
-        for round in 1..=rounds {
-            for variant in VARIANTS {
-                let title = format!("{source}, {variant}, round {round}");
-                line.set_message(title.clone());
-                samples
-                    .push(measure(&mut queue, variant, Duration::from_secs(seconds)).await.context(title)?);
-            }
-        }
-        line.finish_and_clear();
-        let report =
-            Comparison { experiment: "queues", source, variants: &VARIANTS, targets: &TARGETS, samples };
-        arguments.output.print(&[report.json()], &report)?;
-        queue.delete().await?;
         let peak_mb = measure_large(QueueFixture::create(&program, source, 1).await?).await?;
         let json = serde_json::json!({ "experiment": "queues_large_messages", "source": source, "peak_mb": peak_mb });
         arguments.output.print(
@@ -80,6 +65,27 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         )?;
     }
     Ok(Vec::new())
+}
+
+async fn compare(arguments: &Arguments, program: &Path, source: &str) -> Result<()> {
+    let Arguments { messages, seconds, rounds, .. } = *arguments;
+    let mut queue = QueueFixture::create(program, source, rounds * VARIANTS.len() as u64).await?;
+    let line = Progress::default().line(source, messages);
+    for chunk in 0..messages.div_ceil(PUBLISH_CHUNK) {
+        line.inc(queue.publish(PUBLISH_CHUNK.min(messages - chunk * PUBLISH_CHUNK)).await?.len() as u64);
+    }
+    let mut samples = Vec::new();
+    for round in 1..=rounds {
+        for variant in VARIANTS {
+            let title = format!("{source}, {variant}, round {round}");
+            line.set_message(title.clone());
+            samples.push(measure(&mut queue, variant, Duration::from_secs(seconds)).await.context(title)?);
+        }
+    }
+    line.finish_and_clear();
+    let report = Comparison { experiment: "queues", source, variants: &VARIANTS, targets: &TARGETS, samples };
+    arguments.output.print(&[report.json()], &report)?;
+    queue.delete().await
 }
 
 /// Returns the peak memory on large messages. Small ones come first, so that the prefetch has grown when they arrive.

@@ -21,7 +21,7 @@ pub fn for_benchmarks() -> Result<PathBuf> {
         profile,
         "--workspace",
         "--features=handstamp-brokers/rabbitmq,handstamp-brokers/redis,handstamp-brokers/nats",
-        "--features=handstamp-brokers/share-groups",
+        "--features=handstamp-brokers/share-groups,handstamp-brokers/service-bus",
     ])
 }
 
