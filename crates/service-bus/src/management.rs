@@ -12,6 +12,9 @@ use crate::receipt::LinkHandle;
 
 const LOCK_LOST: i32 = 410;
 const NO_MESSAGES: i32 = 204;
+const MESSAGE_NOT_FOUND: &str = "com.microsoft:message-not-found";
+/// The statuses of an invalid argument and an exceeded quota. How many locks Azure accepts in one request is unknown.
+const MAYBE_TOO_MANY: [i32; 2] = [400, 403];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LockOperation {
@@ -19,13 +22,15 @@ pub(crate) enum LockOperation {
     Complete,
 }
 
-/// Renews or completes messages of one link and partition. Returns false if any of their locks is lost.
+/// Renews or completes messages of one link and partition. Returns false if any of their locks is lost, or if
+/// a request for fewer may succeed.
 pub(crate) async fn update_locks(
     client: &Client,
     operation: LockOperation,
     link: &LinkHandle,
     tokens: Vec<Uuid>,
 ) -> Result<bool, SourceError> {
+    let has_several = tokens.len() > 1;
     let mut fields = vec![("lock-tokens", Value::Array(tokens.into_iter().map(Value::Uuid).collect()))];
     let operation = match operation {
         LockOperation::Renew => "com.microsoft:renew-lock",
@@ -34,7 +39,8 @@ pub(crate) async fn update_locks(
             "com.microsoft:update-disposition"
         }
     };
-    has_lock(request(client, operation, Some(link), fields).await?)
+    let response = request(client, operation, Some(link), fields).await?;
+    if has_several && MAYBE_TOO_MANY.contains(&response.status) { Ok(false) } else { has_lock(response) }
 }
 
 /// Returns false if the lock is lost.
@@ -66,7 +72,12 @@ pub(crate) async fn peek(client: &Client) -> Result<Option<AmqpMessage>, SourceE
 
 async fn request_peek(client: &Client) -> Result<Response, SourceError> {
     let fields = vec![("from-sequence-number", Value::Long(0)), ("message-count", Value::Int(1))];
-    request(client, "com.microsoft:peek-message", None, fields).await
+    let mut response = request(client, "com.microsoft:peek-message", None, fields).await?;
+    // Microsoft's .NET SDK also takes this 404 for an empty entity, not a missing one.
+    if response.condition == MESSAGE_NOT_FOUND {
+        response.status = NO_MESSAGES;
+    }
+    Ok(response)
 }
 
 async fn request(

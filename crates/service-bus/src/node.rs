@@ -41,6 +41,8 @@ struct Waiters(sync::Mutex<Option<HashMap<String, oneshot::Sender<Response>>>>);
 pub(crate) struct Response {
     /// An HTTP status code.
     pub status: i32,
+    /// The AMQP error condition, or empty.
+    pub condition: String,
     description: String,
     body: Value,
 }
@@ -152,7 +154,12 @@ impl NodeLinks {
             self.sender.lock().await.send_batchable(request).await.map_err(SourceError::unavailable)?;
         if let Outcome::Rejected(Rejected { error }) = outcome.await.map_err(SourceError::unavailable)? {
             // The links still work, so this is no reason to replace them.
-            return Ok(Response { status: 0, description: format!("{error:?}"), body: Value::Null });
+            return Ok(Response {
+                status: 0,
+                condition: String::new(),
+                description: format!("{error:?}"),
+                body: Value::Null,
+            });
         }
         response.await.map_err(|_| SourceError::unavailable("Service Bus detached a link before it answered"))
     }
@@ -173,11 +180,16 @@ impl Response {
             Some(SimpleValue::String(description)) => description,
             _ => String::new(),
         };
+        let condition = match property(["errorCondition", "error-condition"]) {
+            Some(SimpleValue::Symbol(condition)) => condition.as_str().to_owned(),
+            Some(SimpleValue::String(condition)) => condition,
+            _ => String::new(),
+        };
         let body = match message.body {
             Body::Value(AmqpValue(body)) => body,
             _ => Value::Null,
         };
-        Self { status, description, body }
+        Self { status, condition, description, body }
     }
 
     /// Returns the body of a successful response.

@@ -92,6 +92,7 @@ function parseSettings(xml) {
     requiresSession: elements.RequiresSession === 'true',
     partitions: elements.EnablePartitioning === 'true' ? 16 : 1,
     isThrottled: elements.UserMetadata === 'throttled',
+    isStrict: elements.UserMetadata === 'strict',
   };
 }
 

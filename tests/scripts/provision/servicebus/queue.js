@@ -20,6 +20,7 @@ const { withProperty } = require('./wire');
  * @property {boolean} requiresSession
  * @property {number} partitions
  * @property {boolean} isThrottled
+ * @property {boolean} isStrict Whether it renews one lock per request and answers an empty peek with 404, as Azure might.
  */
 
 /** The top 16 bits of a sequence number are its partition. */

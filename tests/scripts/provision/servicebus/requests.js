@@ -25,6 +25,7 @@ const LOCK_LOST = { status: 410, condition: 'com.microsoft:message-lock-lost' };
 /** @type {Record<string, (queue: Queue, request: Request, connection: Connection) => Result>} */
 const OPERATIONS = {
   'com.microsoft:renew-lock'(queue, request) {
+    if (queue.settings.isStrict && request['lock-tokens'].length > 1) return { status: 400 };
     // Service Bus is known to refuse this for settlement, so the fake assumes the same for renewal.
     if (new Set(request['lock-tokens'].flatMap((token) => queue.lockedBy(token)?.partition ?? [])).size > 1) return { status: 400 };
     const locks = request['lock-tokens'].flatMap((token) => queue.lockedBy(token)?.lock ?? []);
@@ -56,6 +57,7 @@ const OPERATIONS = {
       if (messages.length >= request['message-count']) break;
       if (entry.sequenceNumber >= first) messages.push({ message: encodeEntry(entry) });
     }
+    if (queue.settings.isStrict && messages.length === 0) return { status: 404, condition: 'com.microsoft:message-not-found' };
     return messages.length > 0 ? { status: 200, body: { messages } } : { status: 204 };
   },
 };

@@ -8,7 +8,7 @@ use handstamp::{Message, Source};
 use handstamp_brokers::Queue;
 use handstamp_brokers::service_bus::{ServiceBusQueue, Settings};
 
-use crate::calls::{WAIT, demand, numbered, settle, take};
+use crate::calls::{WAIT, demand, numbered, opened, settle, take};
 
 const LONG: Duration = Duration::from_mins(5);
 
@@ -34,4 +34,28 @@ async fn large_messages_after_small_ones_stay_within_the_byte_budget() -> Result
         queue.delete().await?;
     }
     Ok(())
+}
+
+async fn strict_queue() -> Result<ServiceBusQueue> {
+    let other = "<UserMetadata>strict</UserMetadata>";
+    ServiceBusQueue::with_settings(Settings { lock: LONG, other, ..Settings::default() }).await
+}
+
+#[tokio::test]
+async fn on_the_fake_locks_are_renewed_singly_if_a_batch_is_refused() -> Result<()> {
+    let queue = strict_queue().await?;
+    queue.publish(&numbered(0..5)).await?;
+    let source = opened(&queue).await?;
+    let held = take(&source, 5).await?;
+    assert_eq!(settle(&source, &held, Settle::Extend(LONG)).await, "Done");
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn on_the_fake_message_not_found_is_an_empty_peek() -> Result<()> {
+    let queue = strict_queue().await?;
+    let source = opened(&queue).await?;
+    assert_eq!(source.backlog().await?.messages, Some(0));
+    assert!(source.done_until().await?.is_some());
+    queue.delete().await
 }
