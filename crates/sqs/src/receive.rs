@@ -15,6 +15,9 @@ use crate::delivery::{Format, SqsReceipt};
 const FILL_TIME: Duration = Duration::from_millis(100);
 /// SQS gives messages to an abandoned long poll, so a shutdown has to wait for it.
 const MAX_WAIT: Duration = Duration::from_secs(3);
+const MIN_WAIT: Duration = Duration::from_secs(1);
+/// A dead worker's poll uses up a delivery of each message whose hold ends during it, so polls are much shorter.
+const POLLS_PER_HOLD: u32 = 10;
 
 pub(crate) type Received = Result<Vec<Delivery<SqsReceipt>>, SourceError>;
 
@@ -29,7 +32,7 @@ pub(crate) struct Receive {
 impl Receive {
     pub async fn run(self, room: usize, wait: Duration) -> Received {
         // A short poll samples only some servers, and would spin on an idle queue.
-        let wait = wait.clamp(Duration::from_secs(1), MAX_WAIT);
+        let wait = wait.min(self.hold / POLLS_PER_HOLD).clamp(MIN_WAIT, MAX_WAIT);
         let mut received = self.receive_batch(room, wait, wait + CALL_TIMEOUT).await?;
         let (started, mut requested) = (Instant::now(), MAX_BATCH);
         // Fill the rest with parallel requests. A FIFO queue gives each group to only one of them.
@@ -68,6 +71,14 @@ impl Receive {
         let messages = call(url, limit, request.send()).await?.messages.unwrap_or_default();
         Ok(messages.into_iter().map(|message| self.format.delivery(message)).collect())
     }
+}
+
+/// Returns a warning for a queue with a delivery limit, if even the shortest poll is too long for this hold.
+pub(crate) fn short_hold_warning(hold: Duration) -> Option<String> {
+    let least = MIN_WAIT * POLLS_PER_HOLD;
+    (hold < least).then(|| {
+        format!("with a `hold` of {hold:?}, a crash loop can move healthy messages to the dead-letter queue; set at least {least:?}")
+    })
 }
 
 pub(crate) fn seconds(duration: Duration) -> i32 {

@@ -21,7 +21,7 @@ use crate::client::{
 };
 use crate::delivery::{Format, SqsReceipt};
 use crate::queue::{QueueState, waiting};
-use crate::receive::{Receive, Received, seconds};
+use crate::receive::{Receive, Received, seconds, short_hold_warning};
 
 /// SQS refuses to hide a message for longer than this after its receive.
 const MAX_VISIBILITY: Duration = Duration::from_hours(12);
@@ -181,6 +181,7 @@ impl Source for Sqs {
         terms.delivery_limit = state.delivery_limit;
         terms.window = state.window;
         terms.warnings = state.warnings;
+        terms.warnings.extend(state.delivery_limit.and_then(|_| short_hold_warning(self.hold)));
         url.clone_into(&mut terms.server);
         terms.unordered = (!self.format.is_fifo).then(|| "use a FIFO queue".into());
         Ok(terms)

@@ -16,3 +16,4 @@ mod service_bus;
 mod service_bus_limits;
 mod sinks;
 mod sqs;
+mod sqs_options;
