@@ -91,8 +91,10 @@ impl CreditLedger {
         let held_bytes: usize = self.links.values().map(|usage| usage.held_bytes).sum();
         let fitting = self.max_bytes.saturating_sub(held_bytes) / self.recent_bytes.max(MIN_RESERVED_BYTES);
         let others = self.links.values().map(|usage| usage.credit).sum::<usize>() - self.credit_of(link);
-        // The credit of idle links must not stop a busy one from filling a batch.
-        (fitting / parts).min(fitting.saturating_sub(others)).max(usize::from(fitting > 0))
+        // The credit of idle links must not stop a busy one from filling a batch. After a huge message, a small one
+        // that waits for a retry must not stop the queue.
+        let has_room = fitting > 0 || held_bytes < self.max_bytes / 2;
+        (fitting / parts).min(fitting.saturating_sub(others)).max(usize::from(has_room))
     }
 
     /// Raises a link's credit if that is worth a frame, and returns its new total.
