@@ -29,6 +29,8 @@ const TARGETS: [Target; 3] = [
 const PUBLISH_CHUNK: u64 = 20_000;
 const LARGE_MESSAGES: u64 = 600;
 const LARGE_BYTES: usize = 500_000;
+/// Fits the Standard tier, which the fake imitates.
+const LARGE_SERVICE_BUS_BYTES: usize = 240_000;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("charts", |argument| argument.hide(true)))]
@@ -57,12 +59,12 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         if source != "service-bus" {
             compare(arguments, &program, source).await?;
         }
-        let peak_mb = measure_large(QueueFixture::create(&program, source, 1).await?).await?;
+        let bytes = if source == "service-bus" { LARGE_SERVICE_BUS_BYTES } else { LARGE_BYTES };
+        let peak_mb = measure_large(QueueFixture::create(&program, source, 1).await?, bytes).await?;
         let json = serde_json::json!({ "experiment": "queues_large_messages", "source": source, "peak_mb": peak_mb });
-        arguments.output.print(
-            &[json],
-            &format!("{source}: {peak_mb:.0} MB at most with messages of {LARGE_BYTES} bytes\n"),
-        )?;
+        arguments
+            .output
+            .print(&[json], &format!("{source}: {peak_mb:.0} MB at most with messages of {bytes} bytes\n"))?;
     }
     Ok(Vec::new())
 }
@@ -89,10 +91,10 @@ async fn compare(arguments: &Arguments, program: &Path, source: &str) -> Result<
 }
 
 /// Returns the peak memory on large messages. Small ones come first, so that the prefetch has grown when they arrive.
-async fn measure_large(mut queue: QueueFixture) -> Result<f64> {
+async fn measure_large(mut queue: QueueFixture, bytes: usize) -> Result<f64> {
     queue.publish(PUBLISH_CHUNK).await?;
     for _ in 0..LARGE_MESSAGES / 20 {
-        queue.publish_padded(20, LARGE_BYTES).await?;
+        queue.publish_padded(20, bytes).await?;
     }
     let (mut bench_db, started) = (BenchDatabase::open().await?, Instant::now());
     let member = ChildProcess::spawn(queue.consumer("default", &bench_db.url()));
