@@ -19,9 +19,7 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Creates a client with the SDK's default configuration. A queue's URL overrides the region.
 pub(crate) async fn from_environment(queue: &str) -> Result<Client, SourceError> {
     let region = queue.strip_prefix("https://sqs.").and_then(|rest| rest.split_once(".amazonaws."));
-    let https =
-        aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
-    let mut loader = aws_config::defaults(BehaviorVersion::latest()).http_client(https);
+    let mut loader = config_loader();
     if let Some((region, _)) = region {
         loader = loader.region(Region::new(region.to_owned()));
     }
@@ -30,6 +28,12 @@ pub(crate) async fn from_environment(queue: &str) -> Result<Client, SourceError>
         return Err(SourceError::Misconfigured("no AWS region is configured; set AWS_REGION".into()));
     }
     Ok(Client::new(&config))
+}
+
+pub(crate) fn config_loader() -> aws_config::ConfigLoader {
+    let https =
+        aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
+    aws_config::defaults(BehaviorVersion::latest()).http_client(https)
 }
 
 /// Returns the URL of a queue, given its URL or its name.

@@ -17,7 +17,8 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinHandle;
 
 use crate::client::{
-    CALL_TIMEOUT, MAX_BATCH, MAX_PARALLEL, call, from_environment, is_fifo, queue_name, queue_url,
+    CALL_TIMEOUT, MAX_BATCH, MAX_PARALLEL, call, config_loader, from_environment, is_fifo, queue_name,
+    queue_url,
 };
 use crate::delivery::{Format, SqsReceipt};
 use crate::queue::{QueueState, waiting};
@@ -62,7 +63,13 @@ impl Sqs {
         }
     }
 
-    /// Uses this client instead of one configured from the environment.
+    /// Returns the AWS SDK's default loader with an HTTPS client, which the re-exported `aws_config` lacks.
+    #[must_use = "call `load` to get the configuration"]
+    pub fn config_loader() -> aws_config::ConfigLoader {
+        config_loader()
+    }
+
+    /// Uses this client instead of one configured from the environment. Build it with [`Self::config_loader`].
     #[must_use]
     pub fn client(mut self, client: Client) -> Self {
         self.client = client.into();
