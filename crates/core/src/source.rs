@@ -171,6 +171,9 @@ pub struct Delivery<R> {
     /// Whether the message may have been delivered before. The worker tracks such messages in the database, to find one
     /// that crashes the process. Set it if the broker does not say.
     pub redelivered: bool,
+    /// Whether the message may have been acknowledged before, because the source went back in a log. If it has an id
+    /// and a dead letter, open or closed, the worker only acknowledges it. The lookup reads all of the queue's dead letters.
+    pub reread: bool,
     /// How many deliveries count towards the broker's limit, including this one. The worker moves a message to the
     /// database once half of the limit is spent. Without a count, it moves every redelivered message.
     pub deliveries: Option<u32>,
@@ -191,6 +194,7 @@ impl<R> Delivery<R> {
             receipt,
             order: None,
             redelivered: false,
+            reread: false,
             deliveries: None,
             delivery_limit: None,
             identity: None,
@@ -200,13 +204,23 @@ impl<R> Delivery<R> {
 
     /// Converts the receipt, for a source that wraps another.
     pub fn map_receipt<T>(self, convert: impl FnOnce(R) -> T) -> Delivery<T> {
-        let Self { message, receipt, order, redelivered, deliveries, delivery_limit, identity, malformed } =
-            self;
+        let Self {
+            message,
+            receipt,
+            order,
+            redelivered,
+            reread,
+            deliveries,
+            delivery_limit,
+            identity,
+            malformed,
+        } = self;
         Delivery {
             message,
             receipt: convert(receipt),
             order,
             redelivered,
+            reread,
             deliveries,
             delivery_limit,
             identity,

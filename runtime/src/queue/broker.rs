@@ -396,7 +396,8 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             };
             self.may_receive.get_or_try_init(prepare).await?;
             self.wait_for_rescued().await;
-            with_request_timeout(self.source.receive(room, wait)).await
+            let deliveries = with_request_timeout(self.source.receive(room, wait)).await?;
+            Ok::<_, SourceError>(self.skip_parked(deliveries).await)
         };
         let received = tokio::select! {
             biased;

@@ -7,6 +7,7 @@ mod feed;
 mod held;
 mod job;
 mod monitor;
+mod reread;
 mod start_gate;
 mod terms;
 

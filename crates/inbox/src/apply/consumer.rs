@@ -157,6 +157,12 @@ impl<DB: Store> Consumer<DB> {
         DecodedMessage::of(self.spec(), message, &Job::direct()).stored
     }
 
+    /// Returns the same without decoding the handler's arguments, which may be what crashed a process.
+    pub fn stored_key_alone(&self, message: &Message) -> Option<Vec<u8>> {
+        let message = &format::decode_offline(self.spec().format, message)?;
+        Some(super::call::caught(|| self.spec().key.read(message)).ok()?.stored())
+    }
+
     /// Returns a message's key, escaped for the log.
     pub fn logged_key(&self, message: &Message) -> Option<String> {
         let message = &format::decode_offline(self.spec().format, message)?;

@@ -11,6 +11,7 @@ mod park;
 pub mod pending;
 mod replay_plan;
 pub mod replays;
+pub mod rereads;
 pub mod retries;
 pub mod sequences;
 mod successors;
