@@ -81,6 +81,12 @@ impl Reader {
         let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
         match start::initialize(&client, &mut snapshot, &audit, demand).await {
             Ok(()) => {}
+            Err(error @ krafka::KrafkaError::Timeout { .. }) => {
+                return Err(SourceError::unavailable(format!(
+                    "{error}; with fewer than three brokers, lower their \
+                     `share.coordinator.state.topic.replication.factor` and `share.coordinator.state.topic.min.isr`"
+                )));
+            }
             Err(error) if code(&error) != Some(ErrorCode::NonEmptyGroup) => return Err(classify(error)),
             Err(_) if snapshot.has_group => {
                 return Err(SourceError::unavailable(
@@ -210,6 +216,7 @@ impl Reader {
                 let mut delivery = self.delivery(&record, Holder::Session(Arc::downgrade(&session)));
                 delivery.deliveries = record.delivery_count.and_then(|count| count.try_into().ok());
                 delivery.redelivered = delivery.deliveries != Some(1);
+                delivery.reread = lock(&self.audit).may_repeat(record.partition, record.offset);
                 delivery.identity = delivery.message.id().map(str::to_owned);
                 deliveries.push(delivery);
             }
@@ -266,6 +273,7 @@ impl Reader {
             let mut delivery = self.delivery(record, Holder::Audit(Arc::downgrade(&self.audit)));
             // Rereads have no limit, so the worker need not store the record.
             (delivery.redelivered, delivery.deliveries) = (true, Some(1));
+            delivery.reread = true;
             deliveries.push(delivery);
         }
         deliveries

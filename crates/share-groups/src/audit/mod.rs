@@ -94,6 +94,11 @@ impl Audit {
         self.partitions.get(&partition).map(|audit| audit.verified.offset)
     }
 
+    /// Returns whether the record may have been acknowledged before the group was recreated or rewound.
+    pub fn may_repeat(&self, partition: i32, offset: i64) -> bool {
+        self.partitions.get(&partition).is_some_and(|audit| offset < audit.recreated_at.max(audit.position()))
+    }
+
     pub fn leader_epoch(&self, partition: i32) -> Option<i32> {
         self.partitions.get(&partition).map(|audit| audit.leader_epoch)
     }

@@ -27,6 +27,8 @@ pub(super) struct PartitionAudit {
     pub leader_epoch: i32,
     /// The group may skip any record before this offset, so each is reread once the group has passed it.
     pub forced_to: i64,
+    /// The end of the log when this worker found the group recreated.
+    pub recreated_at: i64,
     pub standstill: Option<Standstill>,
     /// If the group may deliver nothing more, the records before this offset are read directly.
     pub direct_to: Option<i64>,
@@ -48,6 +50,7 @@ impl PartitionAudit {
             verified,
             leader_epoch,
             forced_to,
+            recreated_at: 0,
             standstill: None,
             direct_to: None,
             passed: 0,
@@ -91,6 +94,9 @@ impl PartitionAudit {
         if epoch < self.newest().epoch {
             self.pending.clear();
             (self.verified.epoch, self.completed) = (0, 0);
+            // An operator may have started it after unprocessed records.
+            self.forced_to = self.forced_to.max(offsets.completed());
+            self.recreated_at = offsets.log_end;
         }
         // The group may or may not have completed what retention deleted since the last snapshot.
         let overtaken = (self.stable_end > 0).then(|| self.completed.max(self.position()));

@@ -85,6 +85,16 @@ fn the_worker_after_a_crash_loop_rereads_from_the_bookmark() {
 }
 
 #[test]
+fn the_records_that_a_recreated_group_skips_are_reread() {
+    for (start, suspects) in [(0, vec![]), (50, vec![(0, 0..50)])] {
+        let mut scene = Scene::new(Some(&Scene::with_backlog().audit.bookmark()));
+        scene.observe(0, 1, start..50);
+        assert_eq!(scene.audit.suspects(), suspects);
+        assert!(scene.audit.may_repeat(0, 49) && !scene.audit.may_repeat(0, 50));
+    }
+}
+
+#[test]
 fn crashes_that_the_coordinator_notices_late_still_count() {
     let mut scene = Scene::with_backlog();
     scene.observe(10, 10, 50..50);
