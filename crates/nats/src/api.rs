@@ -121,12 +121,26 @@ pub(crate) struct ConsumerInfo {
 }
 
 impl ConsumerInfo {
+    /// Returns the stream sequence at which the consumer started. It is an estimate if the settings do not say.
+    pub fn start(&self) -> u64 {
+        if self.config.starts_at_sequence() {
+            return self.config.opt_start_seq.max(1);
+        }
+        self.delivered.stream_seq.saturating_sub(self.delivered.consumer_seq) + 1
+    }
+
     /// Returns the stream sequence up to which the consumer needs no message.
     pub fn floor(&self) -> u64 {
         // A replicated consumer's own floor is 0 until its first acknowledgement, wherever it started.
         let skipped = if self.delivered.consumer_seq == 0 { self.delivered.stream_seq } else { 0 };
         self.ack_floor.stream_seq.max(self.config.opt_start_seq.saturating_sub(1)).max(skipped)
     }
+}
+
+/// All of a consumer's settings, including those that [`ConsumerConfig`] omits.
+#[derive(Deserialize)]
+pub(crate) struct RawConsumerInfo {
+    pub config: serde_json::Map<String, serde_json::Value>,
 }
 
 #[derive(Default, Deserialize, PartialEq)]

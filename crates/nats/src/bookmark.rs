@@ -1,66 +1,55 @@
-//! Where a durable consumer starts.
+//! The position that the database stores: `FLOOR STREAM_CREATED TIME SCOPE`. Older releases know the first three words.
 
-use handstamp_core::source::{Demand, SourceError};
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
-use crate::api::{ApiError, ConsumerInfo, MessageResponse, StreamInfo};
-use crate::connection::Connection;
+use crate::api::{ConsumerInfo, StreamInfo};
+use crate::filter::Filter;
 
-/// Returns `floor created time`, from which [`first_sequence`] resumes.
-pub(crate) fn bookmark(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<String> {
-    let is_known = consumer.floor() > 0 || consumer.config.starts_at_sequence();
-    is_known.then(|| format!("{} {} {}", consumer.floor(), stream.created, consumer.ts))
+pub(crate) struct Bookmark {
+    /// Every message of the scope's filter up to this sequence is processed.
+    pub floor: u64,
+    pub stream_created: String,
+    /// The server's time.
+    pub time: String,
+    pub scope: Option<Scope>,
 }
 
-/// Returns where a new consumer starts, or `None` for the stream's first message.
-pub(crate) async fn first_sequence(
-    connection: &Connection,
-    name: &str,
-    stream: &StreamInfo,
-    demand: &Demand,
-) -> Result<Option<u64>, SourceError> {
-    let state = &stream.state;
-    if demand.starts_at_latest {
-        return Ok(Some(state.last_seq + 1));
-    }
-    // A work queue has deleted what was acknowledged.
-    let bookmark = demand.bookmark.as_deref().filter(|_| stream.config.retention != "workqueue");
-    let Some((floor, created, time)) = bookmark.and_then(parse) else { return Ok(None) };
-    if created == stream.created {
-        // A stream that was restored from an older backup gives processed sequences to new messages.
-        let later = first_stored_since(connection, name, time).await?;
-        return Ok(Some(later.unwrap_or(u64::MAX).min(floor.min(state.last_seq) + 1)));
-    }
-    // A recreated stream has only later messages.
-    if floor > 0 && state.messages > 0 && precedes(&state.first_ts, time) {
-        return Err(SourceError::Misconfigured(format!(
-            "the stream was restored without its durable consumer, which had processed the messages up to sequence \
-             {floor} at {time}; create it with the `opt_start_seq` of the first unprocessed message"
-        )));
-    }
-    Ok(None)
+/// The durable consumer for which a bookmark vouches.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Scope {
+    pub durable: String,
+    pub filter: Filter,
+    /// All its settings, as the server reports them.
+    pub config: Map<String, Value>,
+    /// The last sequence that `start_at = latest` skipped.
+    pub skipped_to: u64,
+    /// The last sequence that may have been acknowledged before it was reset or recreated.
+    pub reread_to: u64,
+    /// How many deliveries it has made.
+    pub deliveries: u64,
+    /// The stream sequence that they have reached.
+    pub delivered_to: u64,
 }
 
-async fn first_stored_since(
-    connection: &Connection,
-    stream: &str,
-    time: &str,
-) -> Result<Option<u64>, SourceError> {
-    let request = json!({ "start_time": time, "next_by_subj": ">", "no_hdr": true });
-    match connection.call::<MessageResponse>(&format!("STREAM.MSG.GET.{stream}"), Some(request)).await? {
-        // A server that does not know `start_time` returns its first message.
-        Ok(MessageResponse { message }) => Ok((!precedes(&message.time, time)).then_some(message.seq)),
-        Err(error) if error.err_code == ApiError::MESSAGE_NOT_FOUND => Ok(None),
-        Err(error) => Err(error.classify()),
+impl Bookmark {
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut words = text.splitn(4, ' ');
+        Some(Self {
+            floor: words.next()?.parse().ok()?,
+            stream_created: words.next()?.to_owned(),
+            time: words.next()?.to_owned(),
+            scope: words.next().and_then(|scope| serde_json::from_str(scope).ok()),
+        })
     }
 }
 
-/// Compares the server's UTC times, which sort as text without their `Z`.
-fn precedes(time: &str, other: &str) -> bool {
-    time.trim_end_matches('Z') < other.trim_end_matches('Z')
-}
-
-fn parse(bookmark: &str) -> Option<(u64, &str, &str)> {
-    let mut parts = bookmark.split(' ');
-    Some((parts.next()?.parse().ok()?, parts.next()?, parts.next()?))
+/// Returns the consumer's bookmark, unless its floor is unknown.
+pub(crate) fn bookmark(stream: &StreamInfo, consumer: &ConsumerInfo, mut scope: Scope) -> Option<String> {
+    let floor = consumer.floor();
+    scope.deliveries = consumer.delivered.consumer_seq;
+    scope.delivered_to =
+        consumer.delivered.stream_seq.max(floor).max(stream.state.first_seq.saturating_sub(1));
+    let is_known = floor > 0 || consumer.config.starts_at_sequence() || stream.state.last_seq == 0;
+    is_known.then(|| format!("{floor} {} {} {}", stream.created, consumer.ts, json!(scope)))
 }

@@ -1,16 +1,17 @@
 //! A durable consumer on the server.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use handstamp_core::source::{Demand, SourceError};
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use crate::api::{ApiError, ConsumerInfo, StreamInfo};
-use crate::bookmark::first_sequence;
+use crate::api::{ApiError, ConsumerInfo, RawConsumerInfo, StreamInfo};
+use crate::bookmark::{Bookmark, Scope, bookmark};
 use crate::connection::Connection;
+use crate::position::Position;
 use crate::settings;
 
 const PRIORITY_GROUP: &str = "handstamp";
@@ -37,6 +38,13 @@ pub(crate) struct Consumer {
     is_edited: AtomicBool,
     /// Whether opening created it for a handler that had read the stream before.
     pub is_recreated: bool,
+    /// Whether it has gained subjects since the bookmark, and passed their earlier messages.
+    pub is_widened: bool,
+    /// The first sequence that no worker had received when it was opened.
+    pub first_unread: u64,
+    /// The current [`Scope::reread_to`].
+    pub reread_to: AtomicU64,
+    scope: Scope,
 }
 
 impl Consumer {
@@ -47,11 +55,13 @@ impl Consumer {
         demand: &Demand,
     ) -> Result<Self, SourceError> {
         let stream = stream_info(&connection, &spec).await?;
-        let existing = consumer_info(&connection, &spec).await?;
+        let existing = consumer_info::<ConsumerInfo>(&connection, &spec).await?;
         let is_recreated = existing.is_none() && demand.bookmark.is_some();
+        let bookmark = demand.bookmark.as_deref().and_then(Bookmark::parse);
+        let position = Position { connection: &connection, spec: &spec, stream: &stream, demand, bookmark };
         let opened = match existing {
             Some(info) => info,
-            None => create(&connection, &spec, &stream, demand).await?,
+            None => create(&position).await?,
         };
         settings::check(&opened.config, &spec.subjects, demand.ordered).map_err(|reason| {
             SourceError::Misconfigured(format!("JetStream consumer `{}` {reason}", spec.name))
@@ -59,8 +69,33 @@ impl Consumer {
         if demand.ordered && opened.config.is_pinned() {
             require_reset(&connection)?;
         }
+        position.check(&opened).await?;
+        let raw = consumer_info::<RawConsumerInfo>(&connection, &spec).await?;
+        let raw = raw.ok_or_else(|| SourceError::unavailable("the JetStream consumer was just deleted"))?;
+        let scope = position.scope(&opened, raw.config);
+        let (is_widened, first_unread) = (position.is_widened(&opened), position.first_unread(&opened));
+        let reread_to = AtomicU64::new(scope.reread_to);
         let (is_deleted, is_edited) = Default::default();
-        Ok(Self { connection, spec, stream, opened, is_deleted, is_edited, is_recreated })
+        Ok(Self {
+            connection,
+            spec,
+            stream,
+            opened,
+            is_deleted,
+            is_edited,
+            is_recreated,
+            is_widened,
+            first_unread,
+            reread_to,
+            scope,
+        })
+    }
+
+    /// Returns `None` after an edit, because the scope then describes other settings.
+    pub fn bookmark(&self, info: &ConsumerInfo) -> Option<String> {
+        self.check_unedited().ok()?;
+        let scope = Scope { reread_to: self.reread_to.load(Ordering::Relaxed), ..self.scope.clone() };
+        bookmark(&self.stream, info, scope)
     }
 
     /// Returns whether receipts are still valid, as far as earlier requests have shown.
@@ -87,7 +122,7 @@ impl Consumer {
     /// Returns the consumer's state. Fails if it was deleted, even if it has been recreated.
     pub async fn info(&self) -> Result<ConsumerInfo, SourceError> {
         self.check_current()?;
-        let info = consumer_info(&self.connection, &self.spec).await?;
+        let info = consumer_info::<ConsumerInfo>(&self.connection, &self.spec).await?;
         let info = info.filter(|info| info.created == self.opened.created).ok_or_else(|| self.deleted())?;
         self.is_edited.fetch_or(info.config != self.opened.config, Ordering::Relaxed);
         Ok(info)
@@ -147,10 +182,10 @@ async fn stream_info(connection: &Connection, spec: &ConsumerSpec) -> Result<Str
 }
 
 /// Returns `None` if the consumer or its stream does not exist.
-async fn consumer_info(
+async fn consumer_info<T: DeserializeOwned>(
     connection: &Connection,
     spec: &ConsumerSpec,
-) -> Result<Option<ConsumerInfo>, SourceError> {
+) -> Result<Option<T>, SourceError> {
     match connection.call(&spec.operation("INFO"), None).await? {
         Ok(info) => Ok(Some(info)),
         Err(ApiError { err_code: ApiError::CONSUMER_NOT_FOUND | ApiError::STREAM_NOT_FOUND, .. }) => Ok(None),
@@ -158,34 +193,44 @@ async fn consumer_info(
     }
 }
 
-async fn create(
-    connection: &Connection,
-    spec: &ConsumerSpec,
-    stream: &StreamInfo,
-    demand: &Demand,
-) -> Result<ConsumerInfo, SourceError> {
+/// Returns the settings of a missing consumer, except for its start. A deleted one gets those that it had.
+fn new_config(position: &Position<'_>) -> Result<Value, SourceError> {
+    let spec = position.spec;
+    if let Some(scope) = position.remembered() {
+        let mut config = scope.config.clone();
+        config.retain(|name, _| {
+            !name.starts_with("opt_start_") && (name != "filter_subject" || spec.subjects.is_empty())
+        });
+        return Ok(Value::Object(config));
+    }
     let hold = u64::try_from(spec.hold.as_nanos()).unwrap_or(u64::MAX);
     let mut config = json!({
         "durable_name": spec.name,
-        "deliver_policy": "all",
         "ack_policy": "explicit",
         "ack_wait": hold,
         "max_deliver": -1,
         // Each worker limits what it holds.
         "max_ack_pending": -1,
     });
-    if !spec.subjects.is_empty() {
-        config["filter_subjects"] = json!(spec.subjects);
-    }
-    if let Some(sequence) = first_sequence(connection, &spec.stream, stream, demand).await? {
-        config["deliver_policy"] = json!("by_start_sequence");
-        config["opt_start_seq"] = json!(sequence);
-    }
-    if demand.ordered {
-        require_reset(connection)?;
+    if position.demand.ordered {
+        require_reset(position.connection)?;
         config["priority_policy"] = json!("pinned_client");
         config["priority_groups"] = json!([PRIORITY_GROUP]);
         config["priority_timeout"] = json!(hold);
+    }
+    Ok(config)
+}
+
+async fn create(position: &Position<'_>) -> Result<ConsumerInfo, SourceError> {
+    let (connection, spec) = (position.connection, position.spec);
+    let mut config = new_config(position)?;
+    if !spec.subjects.is_empty() {
+        config["filter_subjects"] = json!(spec.subjects);
+    }
+    config["deliver_policy"] = json!("all");
+    if let Some(sequence) = position.first_sequence().await? {
+        config["deliver_policy"] = json!("by_start_sequence");
+        config["opt_start_seq"] = json!(sequence);
     }
     let request = json!({ "stream_name": spec.stream, "config": config, "action": "create" });
     match connection.call(&spec.operation("CREATE"), Some(request)).await? {

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::Subject;
@@ -39,6 +40,8 @@ pub(crate) struct Reader {
     inbox: String,
     socket: PullSocket,
     is_ordered: bool,
+    /// The ordering unit of every message. Without a pin, it keeps only the order of arrival.
+    unit: Option<&'static str>,
     max_bytes: usize,
     /// The byte limit of a pull. It grows until the largest message fits.
     pull_bytes: usize,
@@ -70,16 +73,11 @@ impl Reader {
         let inbox = subscribe(consumer, &mut socket).await?;
         let Consumer { stream, opened, .. } = consumer;
         let detects_loss = settings::delivers_every_sequence(&stream.config, &opened.config);
-        let next = match opened.delivered.consumer_seq {
-            // The server has already moved a new consumer past what the stream lacks.
-            0 if consumer.is_recreated && opened.config.opt_start_seq > 0 => opened.config.opt_start_seq,
-            0 => stream.state.first_seq,
-            _ => opened.delivered.stream_seq + 1,
-        };
         Ok(Self {
             inbox,
             socket,
             is_ordered: demand.ordered && opened.config.is_pinned(),
+            unit: demand.ordered.then_some("stream"),
             max_bytes: demand.max_bytes,
             pull_bytes: demand.max_bytes.clamp(1, PULL_BYTES),
             pull: None,
@@ -88,7 +86,7 @@ impl Reader {
             newest: None,
             delivered_before_reset: 0,
             detects_loss,
-            lost: if detects_loss { stream.state.first_seq.saturating_sub(next) } else { 0 },
+            lost: if detects_loss { stream.state.first_seq.saturating_sub(consumer.first_unread) } else { 0 },
             ready: VecDeque::new(),
         })
     }
@@ -210,7 +208,8 @@ impl Reader {
         }
         let mut delivery = message.into_delivery(&consumer.spec.stream);
         delivery.redelivered = !is_new;
-        delivery.order = self.is_ordered.then(|| "stream".into());
+        delivery.reread = sequence <= consumer.reread_to.load(Ordering::Relaxed);
+        delivery.order = self.unit.map(Into::into);
         self.ready.push_back(delivery);
         Ok(())
     }
@@ -228,6 +227,7 @@ impl Reader {
         self.pull = None;
         self.delivered_before_reset =
             self.delivered_before_reset.max(info.delivered.stream_seq).max(message.stream_sequence);
+        consumer.reread_to.fetch_max(self.delivered_before_reset, Ordering::Relaxed);
         consumer.reset(&info).await?;
         self.next_delivery = 1;
         Ok(true)

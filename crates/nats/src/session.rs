@@ -8,7 +8,6 @@ use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceE
 use serde_json::json;
 use tokio::sync::Mutex;
 
-use crate::bookmark::bookmark;
 use crate::connection::lock;
 use crate::consumer::Consumer;
 use crate::reader::{Pin, Reader};
@@ -105,7 +104,7 @@ impl Session {
         let info = self.consumer.info().await?;
         let mut backlog = Backlog::default();
         backlog.messages = Some(info.num_pending);
-        backlog.bookmark = bookmark(&self.consumer.stream, &info);
+        backlog.bookmark = self.consumer.bookmark(&info);
         Ok(backlog)
     }
 

@@ -119,6 +119,10 @@ impl Source for NatsStream {
                 "the durable consumer was deleted, and an interest stream then drops its backlog; resend it";
             terms.warnings.push(text.into());
         }
+        if consumer.is_widened {
+            let text = "the durable consumer has gained subjects, and skips their earlier messages; resend those that matter";
+            terms.warnings.push(text.into());
+        }
         terms.group = Some(consumer.spec.name.clone());
         terms.server.clone_from(&consumer.connection.server);
         let session = Session::new(consumer, demand).await?;
