@@ -6,6 +6,8 @@ local operation, group, consumer, epoch, hold = unpack(ARGV, 1, 5)
 local FIRST_ARGUMENT = 6
 local START = '0-0'
 local BEYOND_ALL = '18446744073709551615-0'
+-- A consumer that never reads. Redis gives a group no identity, but a recreated one has no consumers.
+local MARKER = 'handstamp'
 local ABANDONED_AFTER_MS = 3600 * 1000
 -- Bounds how long one read blocks the server.
 local MAX_CLAIMS = 1000
@@ -75,18 +77,42 @@ local function is_alive(name)
   end
 end
 
+-- Puts a missing or recreated group at `start`, and begins a new epoch.
+local function restart(info, start, has_bookmark)
+  local position, passed = unpack(redis.call('HMGET', state, 'position', 'passed'))
+  redis.call('DEL', state, lease)
+  if not info then
+    redis.call('XGROUP', 'CREATE', stream, group, start, 'MKSTREAM')
+  elseif start ~= info['last-delivered-id'] then
+    redis.call('XGROUP', 'SETID', stream, group, start)
+  end
+  if not has_bookmark then return end
+  local log = to_map(redis.call('XINFO', 'STREAM', stream))
+  redis.call('HSET', state, 'reread', log['last-generated-id'])
+  -- If more entries are gone than the former group had passed, the first read reports the difference.
+  if position and start == START and log['entries-added'] - log.length > tonumber(passed) then
+    redis.call('HSET', state, 'epoch', consumer, 'position', START, 'passed', passed)
+  end
+end
+
 local operations = {}
 
 -- Returns the epoch, which changes when the group is recreated, or nil if the stream is missing.
 function operations.open()
   local start, creates_stream, predecessor, resume, anchor, anchor_fingerprint = unpack(ARGV, FIRST_ARGUMENT)
   if creates_stream == '0' and redis.call('EXISTS', stream) == 0 then return nil end
-  if not group_info() then
+  local info = group_info()
+  local known, marked, position = unpack(redis.call('HMGET', state, 'epoch', 'marked', 'position'))
+  local bookmark = anchor and fingerprint(anchor) == anchor_fingerprint and resume
+  if not info then
     -- If the group has existed before, every entry may be new.
-    if redis.call('DEL', state, lease) > 0 then start = START end
-    if anchor and fingerprint(anchor) == anchor_fingerprint then start = resume end
-    redis.call('XGROUP', 'CREATE', stream, group, start, 'MKSTREAM')
+    restart(info, bookmark or known and START or start, anchor)
+  elseif info.consumers == 0 and (marked or not known) then
+    local current = info['last-delivered-id']
+    restart(info, bookmark or anchor and marked and current ~= position and START or current, anchor)
   end
+  redis.call('XGROUP', 'CREATECONSUMER', stream, group, MARKER)
+  redis.call('HSET', state, 'marked', 1)
   if redis.call('HSETNX', state, 'epoch', consumer) == 1 then count_lost(group_info()['last-delivered-id'], 0) end
   if predecessor ~= '' then release(predecessor) end
   for _, list in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
@@ -195,9 +221,15 @@ function operations.backlog()
   return { unread, anchor, pending and 1 or 0, fingerprint(anchor) or '' }
 end
 
+-- Returns the last id that a former group may have acknowledged.
+function operations.reread() return redis.call('HGET', state, 'reread') or START end
+
 function operations.close() release(consumer) end
 
-if operation ~= 'open' and (redis.call('HGET', state, 'epoch') ~= epoch or not group_info()) then
-  return redis.error_reply('NOGROUP the stream or its consumer group was deleted')
+if operation ~= 'open' then
+  local info = group_info()
+  if not info or info.consumers == 0 or redis.call('HGET', state, 'epoch') ~= epoch then
+    return redis.error_reply('NOGROUP the stream or its consumer group was deleted')
+  end
 end
 return operations[operation]()

@@ -34,6 +34,8 @@ pub(crate) struct Session {
     keys: [String; 3],
     script_hash: String,
     epoch: String,
+    /// The last id that a former group may have acknowledged.
+    reread_to: String,
     hold: Duration,
     demand: Demand,
     reader: Mutex<Reader>,
@@ -77,6 +79,7 @@ impl Session {
             blocking: client.get_multiplexed_async_connection_with_config(&config).await?,
             names,
             epoch: String::new(),
+            reread_to: String::new(),
             hold,
             demand: demand.clone(),
             reader: Mutex::default(),
@@ -96,7 +99,12 @@ impl Session {
                 self.names.stream
             ))
         })?;
+        self.reread_to = self.run("reread", None::<&str>).await.map_err(classify)?;
         Ok(())
+    }
+
+    pub fn is_reread(&self, id: &str) -> bool {
+        parse_id(id) <= parse_id(&self.reread_to)
     }
 
     pub async fn run<T: FromRedisValue>(

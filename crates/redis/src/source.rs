@@ -170,6 +170,7 @@ impl Source for RedisStream {
         let deliveries = session.receive(room, wait).await?.into_iter().map(|(entry, redelivered)| {
             let mut delivery = self.fields.delivery(entry);
             delivery.redelivered = redelivered;
+            delivery.reread = session.is_reread(&delivery.receipt);
             delivery.map_receipt(|id| RedisReceipt { session: Arc::downgrade(&session), id })
         });
         Ok(deliveries.collect())
