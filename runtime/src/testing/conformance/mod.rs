@@ -15,11 +15,13 @@
 
 mod cases;
 mod handlers;
+mod operators;
 mod rules;
 mod scene;
 mod tap;
 
 pub use cases::*;
+pub use operators::*;
 #[doc(hidden)]
 pub use rules::check as __check;
 
@@ -45,6 +47,16 @@ pub trait TestQueue: Send + Sync {
     /// Returns sources that cannot work: one for a missing queue, and one with the wrong password `secret` if the
     /// broker checks passwords.
     async fn misconfigured(&self, secret: &str) -> Vec<Self::Source>;
+
+    /// Removes every waiting message, and returns `true`. The default skips the test that needs this.
+    async fn purge(&self) -> bool {
+        false
+    }
+
+    /// Deletes the consumer group but no message, and returns `true`. The default skips the tests that need this.
+    async fn delete_group(&self) -> bool {
+        false
+    }
 
     /// Returns extreme payloads that the broker accepts.
     fn payloads(&self) -> Vec<Vec<u8>> {
@@ -113,6 +125,11 @@ macro_rules! __conformance_tests {
             a_backlog_holds_back_retention
             a_recreated_queue_starts_afresh
             misconfiguration_is_named
+            a_queue_recreated_between_workers_starts_afresh
+            scaling_up_and_down_loses_nothing
+            reading_continues_after_a_purge
+            a_deleted_group_resumes_after_pruning
+            a_reread_applies_no_dead_letter
         );
     };
     ($queue:expr; $($case:ident)*) => {$(

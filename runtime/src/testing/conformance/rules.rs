@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt as _;
 
 /// Each case, its rule, and the likely mistake.
-const RULES: [(&str, &str, &str); 19] = [
+const RULES: [(&str, &str, &str); 24] = [
     (
         "messages_arrive_unchanged",
         "Payloads and headers arrive as they were published.",
@@ -101,6 +101,31 @@ const RULES: [(&str, &str, &str); 19] = [
         "misconfiguration_is_named",
         "A missing queue or a wrong password fails `open` without revealing a secret.",
         "Return `SourceError::Misconfigured`, and keep the URL out of errors and `name`.",
+    ),
+    (
+        "a_queue_recreated_between_workers_starts_afresh",
+        "A bookmark vouches for no message of a recreated queue.",
+        "Put the queue's identity into `Backlog::bookmark`, and compare it in `open`.",
+    ),
+    (
+        "scaling_up_and_down_loses_nothing",
+        "Workers can join and leave while messages arrive.",
+        "Give up locks, leases and prefetched messages in `close`.",
+    ),
+    (
+        "reading_continues_after_a_purge",
+        "Messages that are published after a purge are delivered.",
+        "Return `SourceError::Lost` once, and keep receiving.",
+    ),
+    (
+        "a_deleted_group_resumes_after_pruning",
+        "A deleted group resumes at its bookmark.",
+        "Report `Backlog::bookmark`, and create a missing group at `Demand::bookmark`.",
+    ),
+    (
+        "a_reread_applies_no_dead_letter",
+        "A message that the source reads again is marked, and keeps its id and timestamp.",
+        "Set `Delivery::reread` on what a former group may have acknowledged.",
     ),
 ];
 
