@@ -177,23 +177,29 @@ pub use handstamp_ops::health::{
     Health, HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
 };
 #[cfg(feature = "pubsub")]
-#[doc(inline)]
-pub use handstamp_pubsub::PubSub;
-#[cfg(feature = "pubsub")]
 #[doc(no_inline)]
 pub use handstamp_pubsub::google_cloud_auth;
+#[cfg(feature = "pubsub")]
+#[doc(inline)]
+pub use handstamp_pubsub::{PubSub, PubSubSink};
 #[cfg(feature = "rabbitmq")]
 #[doc(inline)]
 pub use handstamp_rabbitmq::{RabbitMq, RabbitMqSink};
 #[cfg(feature = "redis")]
 #[doc(inline)]
-pub use handstamp_redis::RedisStream;
+pub use handstamp_redis::{RedisSink, RedisStream};
 #[cfg(feature = "service-bus")]
 #[doc(inline)]
-pub use handstamp_service_bus::ServiceBus;
+pub use handstamp_service_bus::{ServiceBus, ServiceBusSink};
 #[cfg(feature = "share-groups")]
 #[doc(inline)]
 pub use handstamp_share_groups::ShareGroup;
+#[cfg(feature = "sns")]
+#[doc(inline)]
+pub use handstamp_sqs::SnsSink;
+#[cfg(feature = "sns")]
+#[doc(no_inline)]
+pub use handstamp_sqs::aws_sdk_sns;
 #[cfg(feature = "sqs")]
 #[doc(inline)]
 pub use handstamp_sqs::{Sqs, SqsSink};

@@ -8,6 +8,8 @@
     reason = "most items are public only to sibling crates"
 )]
 
+#[cfg(feature = "batches")]
+pub mod batches;
 pub mod duration;
 pub mod error;
 pub mod escape;

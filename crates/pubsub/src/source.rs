@@ -6,14 +6,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
-use google_cloud_auth::credentials::{self, Credentials};
+use google_cloud_auth::credentials::Credentials;
 use google_cloud_pubsub::client::{Subscriber, SubscriptionAdmin};
-use handstamp_core::error::report;
 use handstamp_core::source::{
     Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
 };
 use tokio::sync::Mutex;
 
+use crate::endpoint::{Endpoint, build_error};
 use crate::pull::{MAX_HOLD, Pull};
 use crate::subscription;
 
@@ -27,8 +27,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(30);
 /// A pull subscription on Google Cloud Pub/Sub.
 pub struct PubSub {
     subscription: String,
-    endpoint: Option<String>,
-    credentials: Option<Credentials>,
+    endpoint: Endpoint,
     hold: Duration,
     session: Mutex<Option<Arc<Session>>>,
 }
@@ -54,8 +53,7 @@ impl PubSub {
     pub fn new(subscription: impl Into<String>) -> Self {
         Self {
             subscription: subscription.into(),
-            endpoint: None,
-            credentials: None,
+            endpoint: Endpoint::default(),
             hold: Duration::from_mins(1),
             session: Mutex::default(),
         }
@@ -64,21 +62,21 @@ impl PubSub {
     /// Sets the service's URL, such as a regional endpoint.
     #[must_use]
     pub fn endpoint(mut self, url: impl Into<String>) -> Self {
-        self.endpoint = Some(url.into());
+        self.endpoint.url = Some(url.into());
         self
     }
 
     /// Uses these credentials instead of the default ones.
     #[must_use]
     pub fn credentials(mut self, credentials: Credentials) -> Self {
-        self.credentials = Some(credentials);
+        self.endpoint.credentials = Some(credentials);
         self
     }
 
     /// Connects to the emulator at `host:port`, without TLS or credentials.
     #[must_use]
     pub fn emulator(self, address: &str) -> Self {
-        self.endpoint(format!("http://{address}")).credentials(credentials::anonymous::Builder::new().build())
+        Self { endpoint: Endpoint::emulator(address), ..self }
     }
 
     /// Sets the acknowledgement deadline, from 10 s to 10 min. The default is 60 s, whatever the subscription's is.
@@ -91,17 +89,7 @@ impl PubSub {
     async fn connect(
         &self,
     ) -> Result<(Subscriber, SubscriptionAdmin), google_cloud_gax::client_builder::Error> {
-        #[allow(
-            deprecated,
-            reason = "ring builds much faster than aws-lc, which an application can install first"
-        )]
-        let _already_chosen = rustls::crypto::ring::default_provider().install_default();
-        // Unlike Google's other clients, this one ignores the variable.
-        let emulator = std::env::var("PUBSUB_EMULATOR_HOST")
-            .ok()
-            .filter(|address| !address.is_empty() && self.endpoint.is_none());
-        let emulator = emulator.map(|address| Self::new(&self.subscription).emulator(&address));
-        let Self { endpoint, credentials, .. } = emulator.as_ref().unwrap_or(self);
+        let Endpoint { url: endpoint, credentials } = &self.endpoint.prepare();
         let (mut subscriber, mut admin) = (Subscriber::builder(), SubscriptionAdmin::builder());
         if let Some(endpoint) = endpoint {
             (subscriber, admin) = (subscriber.with_endpoint(endpoint), admin.with_endpoint(endpoint));
@@ -116,12 +104,7 @@ impl PubSub {
     }
 
     async fn clients(&self) -> Result<(Subscriber, SubscriptionAdmin), SourceError> {
-        self.connect().await.map_err(|error| {
-            SourceError::Misconfigured(format!(
-                "cannot create the Pub/Sub client: {}; check the endpoint and GOOGLE_APPLICATION_CREDENTIALS",
-                report(&error)
-            ))
-        })
+        self.connect().await.map_err(|error| build_error(&error))
     }
 
     async fn session(&self) -> Result<Arc<Session>, SourceError> {

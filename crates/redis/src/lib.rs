@@ -1,4 +1,4 @@
-//! The Redis Streams source.
+//! The Redis Streams source and sink.
 //!
 //! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
 #![cfg(feature = "client")]
@@ -6,6 +6,8 @@
 mod entry;
 mod reply;
 mod session;
+mod sink;
 mod source;
 
+pub use sink::RedisSink;
 pub use source::RedisStream;

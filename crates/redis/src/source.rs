@@ -108,20 +108,20 @@ impl RedisStream {
         self
     }
 
-    fn client(&self) -> Result<Client, SourceError> {
+    pub(crate) fn client(url: &str, tls: &TlsCertificates) -> Result<Client, SourceError> {
         #[allow(
             deprecated,
             reason = "ring builds much faster than aws-lc, which an application can install first"
         )]
         let _already_chosen = rustls::crypto::ring::default_provider().install_default();
         // The parser's error may quote part of the password.
-        let address = self.url.as_str().into_connection_info().map_err(|_| {
+        let address = url.into_connection_info().map_err(|_| {
             SourceError::Misconfigured("invalid Redis URL; write redis[s]://user:password@host:port/database and percent-encode each part".into())
         })?;
-        if self.tls.root_cert.is_none() && self.tls.client_tls.is_none() {
+        if tls.root_cert.is_none() && tls.client_tls.is_none() {
             return Client::open(address).map_err(classify);
         }
-        Client::build_with_tls(address, self.tls.clone()).map_err(|error| {
+        Client::build_with_tls(address, tls.clone()).map_err(|error| {
             SourceError::Misconfigured(format!(
                 "Redis certificates need PEM format and a rediss:// URL: {error}"
             ))
@@ -146,7 +146,7 @@ impl Source for RedisStream {
         let consumer = format!("handstamp-{}", Uuid::now_v7());
         let group = self.group.as_ref().or(demand.group.as_ref()).unwrap_or(&demand.consumer).clone();
         let names = Names { stream: self.stream.clone(), group: group.clone(), consumer: consumer.clone() };
-        let client = self.client()?;
+        let client = Self::client(&self.url, &self.tls)?;
         let mut session = Session::connect(&client, names, self.hold, demand).await.map_err(classify)?;
         let mut latest = self.consumer.lock().await;
         session.join(self.creates_stream, &latest).await?;

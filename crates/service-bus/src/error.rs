@@ -5,13 +5,13 @@ use fe2o3_amqp::types::definitions::{AmqpError, Error, ErrorCondition};
 use handstamp_core::source::SourceError;
 
 pub(crate) const TIMEOUT: &str = "com.microsoft:timeout";
-const ENTITY_DISABLED: &str = "com.microsoft:entity-disabled";
+pub(crate) const ENTITY_DISABLED: &str = "com.microsoft:entity-disabled";
 
 pub(crate) const CHECK_CREDENTIALS: &str =
     "check the credentials, and grant the Listen right or the role Azure Service Bus Data Receiver";
 pub(crate) const CHECK_ENTITY: &str = "check the name of the queue or subscription, or create it";
 
-fn is(error: &Error, condition: &str) -> bool {
+pub(crate) fn is(error: &Error, condition: &str) -> bool {
     matches!(&error.condition, ErrorCondition::Custom(symbol) if symbol.as_str() == condition)
 }
 

@@ -1,4 +1,4 @@
-//! The Azure Service Bus source.
+//! The Azure Service Bus source and sink.
 //!
 //! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
 #![cfg(feature = "client")]
@@ -19,8 +19,11 @@ mod namespace;
 mod node;
 mod reader;
 mod receipt;
+mod sender;
 mod settings;
 mod settlement;
+mod sink;
 mod source;
 
+pub use sink::ServiceBusSink;
 pub use source::ServiceBus;

@@ -35,7 +35,8 @@ pub struct ServiceBus {
     connection: Mutex<Option<Arc<Connection>>>,
 }
 
-enum Login {
+#[derive(Clone)]
+pub(crate) enum Login {
     ConnectionString(String),
     Token { host: String, provider: TokenProvider },
 }
@@ -63,7 +64,7 @@ impl ServiceBus {
         Self::with_login(Login::Token { host: namespace.into(), provider }, entity.into())
     }
 
-    fn with_login(login: Login, entity: String) -> Self {
+    pub(crate) fn with_login(login: Login, entity: String) -> Self {
         Self {
             login,
             entity,
@@ -140,7 +141,7 @@ impl ServiceBus {
     }
 
     /// Returns the path if it is valid. An invalid one may be a connection string in the wrong argument.
-    fn valid_path(&self) -> Option<String> {
+    pub(crate) fn valid_path(&self) -> Option<String> {
         let is_valid = |name: &str| {
             !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-~/$".contains(c))
         };

@@ -18,6 +18,10 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a client with the SDK's default configuration. A queue's URL overrides the region.
 pub(crate) async fn from_environment(queue: &str) -> Result<Client, SourceError> {
+    Ok(Client::new(&Box::pin(load_config(queue)).await?))
+}
+
+pub(crate) async fn load_config(queue: &str) -> Result<aws_config::SdkConfig, SourceError> {
     let region = queue.strip_prefix("https://sqs.").and_then(|rest| rest.split_once(".amazonaws."));
     let mut loader = config_loader();
     if let Some((region, _)) = region {
@@ -27,7 +31,7 @@ pub(crate) async fn from_environment(queue: &str) -> Result<Client, SourceError>
     if config.region().is_none() {
         return Err(SourceError::Misconfigured("no AWS region is configured; set AWS_REGION".into()));
     }
-    Ok(Client::new(&config))
+    Ok(config)
 }
 
 pub(crate) fn config_loader() -> aws_config::ConfigLoader {
