@@ -41,6 +41,17 @@ pub fn client(endpoint: &str) -> Client {
     Client::from_conf(config.build())
 }
 
+/// Returns a client for moto, with dummy credentials.
+pub fn sns_client() -> Result<handstamp::aws_sdk_sns::Client> {
+    let config = handstamp::aws_sdk_sns::Config::builder()
+        .behavior_version(BehaviorVersion::latest())
+        .http_client(aws_smithy_http_client::Builder::new().build_http())
+        .endpoint_url(variable("MOTO_URL")?)
+        .region(Region::new("us-east-1"))
+        .credentials_provider(Credentials::new("test", "canary", None, None, "test"));
+    Ok(handstamp::aws_sdk_sns::Client::from_conf(config.build()))
+}
+
 pub struct SqsQueue {
     pub client: Client,
     pub url: String,
@@ -66,10 +77,28 @@ impl SqsQueue {
 
     /// Creates a standard queue that subscribes to a new SNS topic on moto.
     pub async fn behind_sns() -> Result<Self> {
-        let queue = Self::standard(Emulator::Moto).await?;
+        Self::subscribed(false).await
+    }
+
+    /// Creates a FIFO queue that subscribes to a new FIFO topic on moto. Publish to it with a sink.
+    pub async fn behind_fifo_sns() -> Result<Self> {
+        Self::subscribed(true).await
+    }
+
+    /// Returns the ARN of the SNS topic.
+    pub fn topic(&self) -> Result<&str> {
+        self.topic.as_deref().context("the queue has no topic")
+    }
+
+    async fn subscribed(is_fifo: bool) -> Result<Self> {
+        let queue = Self::create(Emulator::Moto, is_fifo).await?;
         let arn = queue.arn().await?;
         let topic = arn.replace(":sqs:", ":sns:");
-        sns(&[("Action", "CreateTopic"), ("Name", &queue.name)]).await?;
+        let mut form = vec![("Action", "CreateTopic"), ("Name", queue.name.as_str())];
+        if is_fifo {
+            form.extend([("Attributes.entry.1.key", "FifoTopic"), ("Attributes.entry.1.value", "true")]);
+        }
+        sns(&form).await?;
         sns(&[("Action", "Subscribe"), ("TopicArn", &topic), ("Protocol", "sqs"), ("Endpoint", &arn)])
             .await?;
         Ok(Self { topic: Some(topic), ..queue })

@@ -16,6 +16,7 @@ mod redis;
 mod redis_operators;
 mod service_bus;
 mod service_bus_limits;
+mod sink_batches;
 mod sinks;
 mod sqs;
 mod sqs_options;
