@@ -110,7 +110,9 @@ fn key_time(key: &Key) -> Option<i64> {
 /// Reads the 48-bit timestamp of a version 7 UUID: <https://www.rfc-editor.org/rfc/rfc9562#name-uuid-version-7>
 fn uuid_time(uuid: Uuid) -> Option<i64> {
     let (first, _) = uuid.as_u64_pair();
-    (uuid.get_version_num() == 7).then_some((first >> 16).cast_signed())
+    // In any other variant, the version bits are data.
+    (uuid.get_variant() == ::uuid::Variant::RFC4122 && uuid.get_version_num() == 7)
+        .then_some((first >> 16).cast_signed())
 }
 
 #[cfg(test)]
@@ -144,6 +146,10 @@ mod tests {
         let composite = KeySource::Composite(&[KeySource::Uuid(&ID), KeySource::MessageKey]);
         assert_eq!(time(None, &composite, event(V7).key("evt-1")), EventTime::InCompositeKey);
         assert_eq!(time(None, &ID, event("6ba7b810-9dad-41d1-80b4-00c04fd430c8")), EventTime::Absent);
+        assert_eq!(
+            time(None, &KeySource::Uuid(&ID), event(&V7.replace("-8000-", "-4000-"))),
+            EventTime::Absent
+        );
         assert_eq!(time(None, &ID, event("evt-1")), EventTime::Absent);
     }
 
