@@ -172,6 +172,10 @@ mod tests {
             (nservicebus(SNS), "`/Body/Message`"),
             (nservicebus("<?xml version=\"1.0\"?><Paid/>"), "XML in `/Body`"),
             (nservicebus(b"\x1f\x8b\x08\0"), "gzip in `/Body`"),
+            (nservicebus("<Paid/>"), "XML in `/Body`"),
+            (nservicebus(b"\x0a\x04paid\x10\x05"), "binary data in `/Body`"),
+            (nservicebus(b"\x0a\x10order-1234567890"), "binary data in `/Body`"),
+            (nservicebus((130..=255).collect::<Vec<u8>>()), "binary data in `/Body`"),
             (format!("{}1{}", r#"{"a":"#.repeat(100), "}".repeat(100)), "deeply nested"),
             (r#"[{"type":"paid"}]"#.to_owned(), "an array"),
             ("7".to_owned(), "a number"),
@@ -187,6 +191,8 @@ mod tests {
     fn other_events_are_filtered() {
         for payload in [
             "{}",
+            r#"{"node_id":"MDQ6VXNlcjE=","user":"x7Kp2mQv9RtYb3Lw8ZcN5dHf1JsA"}"#,
+            format!(r#"{{"sha512":"{}"}}"#, "9f".repeat(64)).as_str(),
             r#"{"type":"x","data":{"type":"paid"}}"#,
             r#"{"status":"paid","user":{"type":"x"}}"#,
             r#"{"signature":"a6e4EJ2tEdGAtADAT9QwyA==","html":"<p>paid</p>","note":"{"}"#,

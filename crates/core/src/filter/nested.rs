@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine as _};
 use serde_json::value::RawValue;
 
 use crate::format::frame;
@@ -17,6 +17,13 @@ const UNREADABLE: [(&[u8], &str); 4] = [
     (b"\x28\xb5\x2f\xfd", "Zstandard"),
     (b"\x04\x22\x4d\x18", "LZ4"),
 ];
+
+/// The sizes of UUIDs, digests and signatures, which ordinary events carry in Base64.
+const ID_BYTES: [usize; 8] = [16, 20, 32, 48, 64, 256, 384, 512];
+/// Up to this size, Base64 without padding may be a word or an alphanumeric id.
+const MAX_WORD_BYTES: usize = 64;
+/// Random bytes rarely have this many printable ones in a row, but a serialized event's strings do.
+const MIN_TEXT_RUN: usize = 16;
 
 /// A document inside a payload.
 #[derive(Clone, Copy)]
@@ -47,7 +54,8 @@ fn in_document(bytes: &[u8], check: Check<'_>, depth: u8) -> Option<(String, &'s
     if json.starts_with('"') {
         let text: String = serde_json::from_str(json).ok()?;
         return in_document(text.as_bytes(), check, depth)
-            .or_else(|| in_document(&decode_base64(&text)?, check, depth));
+            .or_else(|| in_document(&decode_base64(&text)?, check, depth))
+            .or_else(|| here(Nested::Unreadable(opaque_body(&text)?)));
     }
     here(Nested::Json(json)).or_else(|| {
         children(json).find_map(|(name, child)| {
@@ -66,6 +74,22 @@ pub(super) fn children(json: &str) -> impl Iterator<Item = (String, &str)> {
     };
     let elements = elements.into_iter().enumerate().map(|(index, value)| (index.to_string(), value));
     members.into_iter().chain(elements).map(|(name, value)| (name, value.get()))
+}
+
+/// Returns the kind of content, if `text` is Base64 of a body that has no known prefix.
+fn opaque_body(text: &str) -> Option<&'static str> {
+    let bytes = BASE64_STANDARD.decode(text).ok()?;
+    let is_binary = |letter: char| letter.is_control() && !letter.is_whitespace();
+    if let Ok(content) = str::from_utf8(frame::json(&bytes))
+        && !content.contains(is_binary)
+    {
+        return (content.starts_with('<') && content.trim_end().ends_with('>')).then_some("XML");
+    }
+    // Hexadecimal text is valid Base64 too.
+    let has_both_cases = text.contains(char::is_uppercase) && text.contains(char::is_lowercase);
+    let is_encoded = text.ends_with('=') || (has_both_cases && bytes.len() > MAX_WORD_BYTES);
+    let has_text = bytes.split(|byte| !matches!(byte, b' '..=b'~')).any(|run| run.len() >= MIN_TEXT_RUN);
+    (has_text || (is_encoded && !ID_BYTES.contains(&bytes.len()))).then_some("binary data")
 }
 
 /// Accepts both alphabets, with or without padding and line breaks.
