@@ -172,7 +172,7 @@ pub struct Delivery<R> {
     /// that crashes the process. Set it if the broker does not say.
     pub redelivered: bool,
     /// Whether the message may have been acknowledged before, because the source went back in a log. If it has an id
-    /// and a dead letter, open or closed, the worker only acknowledges it. The lookup reads all of the queue's dead letters.
+    /// and a dead letter, open or dropped, the worker only acknowledges it. This costs a query per receive.
     pub reread: bool,
     /// How many deliveries count towards the broker's limit, including this one. The worker moves a message to the
     /// database once half of the limit is spent. Without a count, it moves every redelivered message.

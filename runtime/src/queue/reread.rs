@@ -8,9 +8,10 @@ use tokio::time::{sleep, timeout};
 use super::broker::BrokerFeed;
 use super::erased::AnyReceipt;
 use super::feed::Binding;
+use handstamp_core::message::Message;
 use handstamp_core::source::{Delivery, Settle};
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::dead_letters::rereads;
+use handstamp_inbox::store::dead_letters::rereads::{self, Reread};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Short, because the other deliveries are not extended meanwhile.
@@ -23,8 +24,13 @@ impl<DB: Store> BrokerFeed<DB> {
         deliveries: Vec<Delivery<AnyReceipt>>,
     ) -> Vec<Delivery<AnyReceipt>> {
         let Binding { context, consumer, id, name, reporter, .. } = &self.binding;
-        let messages: Vec<_> =
-            deliveries.iter().filter(|delivery| delivery.reread).map(|delivery| &delivery.message).collect();
+        let read_key = |message: &Message| consumer.stored_key_alone(message);
+        let mut messages = Vec::new();
+        for Delivery { message, .. } in deliveries.iter().filter(|delivery| delivery.reread) {
+            // Nothing counts a crash here, so a function that crashes would do so indefinitely.
+            let key = if consumer.spec().key.has_function() { None } else { read_key(message) };
+            messages.push(Reread::new(message, key.as_deref()));
+        }
         if messages.is_empty() {
             return deliveries;
         }
@@ -36,12 +42,20 @@ impl<DB: Store> BrokerFeed<DB> {
             }
             sleep(RETRY_DELAY).await;
         };
-        let (parked, others): (Vec<_>, Vec<_>) = deliveries.into_iter().partition(|delivery| {
-            let message = &delivery.message;
-            delivery.reread
-                && letters.iter().any(|letter| letter.matches(message, || consumer.stored_key_alone(message)))
-        });
+        let has_letter: Vec<bool> = messages
+            .iter()
+            .map(|reread| letters.iter().any(|letter| letter.matches(reread, &read_key)))
+            .collect();
+        let mut has_letter = has_letter.into_iter();
+        let (parked, others): (Vec<_>, Vec<_>) =
+            deliveries.into_iter().partition(|delivery| delivery.reread && has_letter.next() == Some(true));
         if !parked.is_empty() {
+            tracing::info!(
+                consumer = consumer.name(),
+                source = &**name,
+                messages = parked.len(),
+                "skipped reread messages that have a dead letter"
+            );
             self.has_received.store(true, Ordering::Relaxed);
             let receipts: Vec<_> = parked.iter().map(|delivery| &delivery.receipt).collect();
             // If this fails, they are redelivered and skipped again.

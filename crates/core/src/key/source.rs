@@ -143,6 +143,16 @@ impl KeySource {
         }
     }
 
+    /// Returns whether reading the key runs the application's code.
+    #[doc(hidden)]
+    pub fn has_function(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::has_function),
+            Self::Uuid(inner) | Self::Unquoted(inner) => inner.has_function(),
+            _ => matches!(self, Self::With(_)),
+        }
+    }
+
     /// Returns whether the key is read from the decoded message key.
     #[doc(hidden)]
     pub fn decodes_message_key(&self) -> bool {

@@ -157,10 +157,11 @@ impl<DB: Store> Consumer<DB> {
         DecodedMessage::of(self.spec(), message, &Job::direct()).stored
     }
 
-    /// Returns the same without decoding the handler's arguments, which may be what crashed a process.
+    /// Returns the same without decoding the handler's arguments, which may be what crashed a process. An unreadable key
+    /// is empty.
     pub fn stored_key_alone(&self, message: &Message) -> Option<Vec<u8>> {
         let message = &format::decode_offline(self.spec().format, message)?;
-        Some(super::call::caught(|| self.spec().key.read(message)).ok()?.stored())
+        Some(caught(|| self.spec().key.read(message)).map_or_else(|_| Vec::new(), |key| key.stored()))
     }
 
     /// Returns a message's key, escaped for the log.

@@ -13,6 +13,9 @@ use crate::store::progress::TrackedPartition;
 use crate::store::sql::sql;
 use handstamp_core::message::Message;
 
+/// How much of a stored digest always comes from its message.
+pub(super) const PREFIX_BYTES: usize = 16;
+
 /// A message to insert into the `dead_letters` table.
 #[derive(Clone, Copy, Debug)]
 pub struct NewDeadLetter<'a> {
@@ -60,10 +63,12 @@ impl NewDeadLetter<'_> {
     pub fn digest(&self) -> [u8; 32] {
         let waits =
             self.reason == Reason::Stored || (self.reason == Reason::Blocked && self.message.id().is_none());
+        let mut digest = digest(self.message, self.key);
         if waits && self.key.is_none() {
-            return Sha256::digest(Uuid::now_v7()).into();
+            // A reread finds the row by the first half.
+            digest[PREFIX_BYTES..].copy_from_slice(Uuid::now_v7().as_bytes());
         }
-        digest(self.message, self.key)
+        digest
     }
 }
 

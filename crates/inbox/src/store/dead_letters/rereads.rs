@@ -2,7 +2,7 @@
 
 use sqlx::Pool;
 
-use super::digest;
+use super::park::{PREFIX_BYTES, digest};
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
@@ -10,6 +10,30 @@ use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::transaction::acquire;
 use handstamp_core::message::Message;
+
+/// Reads the stored form of a key. It is empty if the message has none, and `None` if its schema is not cached.
+pub type ReadKey<'a> = &'a (dyn Fn(&Message) -> Option<Vec<u8>> + Sync);
+
+/// A message that a source reads again.
+#[derive(Debug)]
+pub struct Reread<'a> {
+    message: &'a Message,
+    /// The digests that its dead letter can have.
+    without_key: [u8; 32],
+    with_key: Option<[u8; 32]>,
+}
+
+impl<'a> Reread<'a> {
+    /// Without `key`, the lookup reads all of the queue's dead letters and misses copies.
+    #[must_use]
+    pub fn new(message: &'a Message, key: Option<&[u8]>) -> Self {
+        Self {
+            message,
+            without_key: digest(message, None),
+            with_key: key.map(|key| digest(message, Some(key))),
+        }
+    }
+}
 
 /// The columns of a dead letter that identify its message.
 #[derive(Debug)]
@@ -19,8 +43,8 @@ pub struct ParkedIdentity {
     timestamp: Option<i64>,
     key: Option<Vec<u8>>,
     digest: Vec<u8>,
-    /// Read only if there is no key, because the digest can then be random.
-    payload: Option<Vec<u8>>,
+    /// In Unix seconds.
+    dropped_at: Option<i64>,
 }
 
 impl FromRow for ParkedIdentity {
@@ -30,30 +54,47 @@ impl FromRow for ParkedIdentity {
             timestamp: row.get("timestamp_ms")?,
             key: row.get("event_key")?,
             digest: row.get("payload_digest")?,
-            payload: row.get("payload")?,
+            dropped_at: row.get("dropped_at")?,
         })
     }
 }
 
 impl ParkedIdentity {
-    /// Returns whether this is `message`, and neither a resent copy nor another message that reuses its id.
+    /// Returns whether this dead letter stands for the message. Copies share one, unless they were sent after its drop.
     ///
-    /// Reading a key can crash the process, so `read_key` runs only for a payload whose key was read before.
+    /// `read_key` runs only for a payload whose key was read before.
     #[must_use]
-    pub fn matches(&self, message: &Message, read_key: impl FnOnce() -> Option<Vec<u8>>) -> bool {
-        let has_other_id = self.id.is_some() && self.id.as_deref() != message.id().map(str::as_bytes);
-        if has_other_id || self.timestamp != message.timestamp() {
-            return false;
+    pub fn matches(&self, reread: &Reread<'_>, read_key: ReadKey<'_>) -> bool {
+        let Reread { message, without_key, with_key } = *reread;
+        if self.digest.starts_with(&without_key[..PREFIX_BYTES]) {
+            return true;
         }
-        let has_digest = self.digest == digest(message, self.key.as_deref());
-        match &self.key {
-            Some(key) => has_digest && read_key().map_or(self.id.is_some(), |read| read == *key),
-            None => has_digest || (self.id.is_some() && self.payload.as_deref() == message.payload()),
-        }
+        let is_original = self.timestamp == message.timestamp()
+            && (self.id.is_none() || self.id.as_deref() == message.id().map(str::as_bytes));
+        let Some(with_key) = with_key else {
+            return is_original
+                && self.digest == digest(message, self.key.as_deref())
+                && (self.id.is_some() || read_key(message) == self.key);
+        };
+        let precedes = |dropped_at: i64| message.timestamp().is_some_and(|sent| sent / 1000 < dropped_at);
+        self.digest == with_key && (is_original || self.dropped_at.is_none_or(precedes))
     }
 }
 
-/// Returns the dead letters, open or closed, that may belong to these messages of a queue.
+/// Selects a queue's open and dropped dead letters. Other rows must not count: with `mode = upsert`, skipping a message
+/// that is stored or applied would let its reread predecessor win. `IS TRUE` keeps the planner from other indexes.
+macro_rules! identities {
+    ($tables:literal) => {
+        concat!(
+            "SELECT message_id, timestamp_ms, event_key, payload_digest, {unix closed_at} AS dropped_at FROM ",
+            $tables,
+            r#" WHERE consumer = $1 AND source = $2 AND "offset" IS NULL
+                AND (outcome = 'dropped' OR (closed_at IS NULL AND reason <> 'stored')) IS TRUE AND "#
+        )
+    };
+}
+
+/// Returns the dead letters that may belong to these messages of a queue.
 ///
 /// # Errors
 /// `Environment`.
@@ -61,35 +102,45 @@ pub async fn candidates<DB: Store>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     source: &str,
-    messages: &[&Message],
+    rereads: &[Reread<'_>],
 ) -> Result<Vec<ParkedIdentity>, Failure> {
-    // PostgreSQL refuses NUL in text.
-    let ids: Vec<String> = messages
-        .iter()
-        .filter_map(|message| message.id().filter(|id| !id.contains('\0')).map(str::to_owned))
-        .collect();
-    let times: Vec<i64> = messages.iter().map(|message| message.timestamp().unwrap_or(-1)).collect();
-    sql(r#"
-        SELECT message_id, timestamp_ms, event_key, payload_digest,
-               CASE WHEN event_key IS NULL THEN payload END AS payload
-        FROM handstamp.dead_letters
-        WHERE consumer = $1 AND source = $2 AND "offset" IS NULL AND coalesce(timestamp_ms, -1) {in $3}
-          AND (erased_at IS NOT NULL
-               OR message_id IN (SELECT convert_to(value, 'UTF8') FROM unnest($4::text[]) AS value))"#)
-    .sqlite(
-        r#"SELECT message_id, timestamp_ms, event_key, payload_digest,
-                  CASE WHEN event_key IS NULL THEN payload END AS payload
-           FROM handstamp.dead_letters
-           WHERE consumer = $1 AND source = $2 AND "offset" IS NULL
-             AND coalesce(timestamp_ms, -1) IN (SELECT value FROM json_each($3))
-             AND (erased_at IS NOT NULL OR message_id IN (SELECT CAST(value AS BLOB) FROM json_each($4)))"#,
-    )
+    let (mut prefixes, mut times) = (Vec::<String>::new(), Vec::<i64>::new());
+    for reread in rereads {
+        prefixes.push(hex::encode(&reread.without_key[..PREFIX_BYTES]));
+        match reread.with_key {
+            Some(with_key) => prefixes.push(hex::encode(&with_key[..PREFIX_BYTES])),
+            None => times.push(reread.message.timestamp().unwrap_or(-1)),
+        }
+    }
+    // `OFFSET 0` and `CROSS JOIN` force one index lookup per prefix.
+    let mut letters: Vec<ParkedIdentity> = sql(concat!(
+        "SELECT found.* FROM unnest($3::text[]) AS value, LATERAL (",
+        identities!("handstamp.dead_letters"),
+        "payload_digest BETWEEN decode(value, 'hex') AND decode(value || $4, 'hex') OFFSET 0) AS found"
+    ))
+    .sqlite(concat!(
+        identities!("json_each($3) CROSS JOIN handstamp.dead_letters"),
+        "payload_digest BETWEEN unhex(value) AND unhex(value || $4)"
+    ))
     .persistent(false)
     .bind(consumer.0)
     .bind(source)
-    .bind_list(times)
-    .bind_list(ids)
+    .bind_list(prefixes)
+    .bind("ff".repeat(32 - PREFIX_BYTES))
     .fetch_all(&mut *acquire(pool).await?)
     .timed::<DB>("reading the dead letters")
-    .await
+    .await?;
+    if !times.is_empty() {
+        let by_time: Vec<ParkedIdentity> =
+            sql(concat!(identities!("handstamp.dead_letters"), "coalesce(timestamp_ms, -1) {in $3}"))
+                .persistent(false)
+                .bind(consumer.0)
+                .bind(source)
+                .bind_list(times)
+                .fetch_all(&mut *acquire(pool).await?)
+                .timed::<DB>("reading the dead letters")
+                .await?;
+        letters.extend(by_time);
+    }
+    Ok(letters)
 }
