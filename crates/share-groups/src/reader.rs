@@ -81,7 +81,10 @@ impl Reader {
         let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
         match start::initialize(&client, &mut snapshot, &audit, demand).await {
             Ok(()) => {}
-            Err(error @ krafka::KrafkaError::Timeout { .. }) => {
+            Err(error)
+                if matches!(error, krafka::KrafkaError::Timeout { .. })
+                    || code(&error) == Some(ErrorCode::RequestTimedOut) =>
+            {
                 return Err(SourceError::unavailable(format!(
                     "{error}; with fewer than three brokers, lower their \
                      `share.coordinator.state.topic.replication.factor` and `share.coordinator.state.topic.min.isr`"

@@ -96,7 +96,9 @@ impl Audit {
 
     /// Returns whether the record may have been acknowledged before the group was recreated or rewound.
     pub fn may_repeat(&self, partition: i32, offset: i64) -> bool {
-        self.partitions.get(&partition).is_some_and(|audit| offset < audit.recreated_at.max(audit.position()))
+        self.partitions
+            .get(&partition)
+            .is_some_and(|audit| offset < audit.joined_at.unwrap_or(i64::MAX).max(audit.position()))
     }
 
     pub fn leader_epoch(&self, partition: i32) -> Option<i32> {

@@ -27,8 +27,9 @@ pub(super) struct PartitionAudit {
     pub leader_epoch: i32,
     /// The group may skip any record before this offset, so each is reread once the group has passed it.
     pub forced_to: i64,
-    /// The end of the log when this worker found the group recreated.
-    pub recreated_at: i64,
+    /// The end of the log when this worker joined, or found the group recreated. Only a group without members can be
+    /// deleted or rewound, and the first worker to return overwrites the bookmark that shows it.
+    pub joined_at: Option<i64>,
     pub standstill: Option<Standstill>,
     /// If the group may deliver nothing more, the records before this offset are read directly.
     pub direct_to: Option<i64>,
@@ -50,7 +51,7 @@ impl PartitionAudit {
             verified,
             leader_epoch,
             forced_to,
-            recreated_at: 0,
+            joined_at: None,
             standstill: None,
             direct_to: None,
             passed: 0,
@@ -96,8 +97,9 @@ impl PartitionAudit {
             (self.verified.epoch, self.completed) = (0, 0);
             // An operator may have started it after unprocessed records.
             self.forced_to = self.forced_to.max(offsets.completed());
-            self.recreated_at = offsets.log_end;
+            self.joined_at = None;
         }
+        self.joined_at.get_or_insert(offsets.log_end);
         // The group may or may not have completed what retention deleted since the last snapshot.
         let overtaken = (self.stable_end > 0).then(|| self.completed.max(self.position()));
         (self.leader_epoch, self.stable_end) =

@@ -91,6 +91,9 @@ fn the_records_that_a_recreated_group_skips_are_reread() {
         scene.observe(0, 1, start..50);
         assert_eq!(scene.audit.suspects(), suspects);
         assert!(scene.audit.may_repeat(0, 49) && !scene.audit.may_repeat(0, 50));
+        let mut second = Scene::new(Some(&scene.audit.bookmark()));
+        second.observe(0, 2, start..50);
+        assert!(second.audit.may_repeat(0, 49) && !second.audit.may_repeat(0, 50));
     }
 }
 
