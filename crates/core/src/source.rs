@@ -139,6 +139,9 @@ pub struct Terms {
     /// Whether releasing messages and closing counts no delivery. A worker without a database then returns them despite
     /// the delivery limit.
     pub closes_for_free: bool,
+    /// Whether groups can read different parts of the source, so that each needs its own bookmark, which must be one
+    /// line. [`Demand::bookmark`] then has a line per group, latest first: the bookmark, a tab and the group.
+    pub bookmark_per_group: bool,
     /// Set if the broker keeps no order, to the remedy, such as `use a FIFO queue`.
     pub unordered: Option<String>,
     /// Settings that can lose or reorder messages, each with its remedy. The log and `handstamp doctor` show them.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::api::{ConsumerInfo, StreamInfo};
+use crate::consumer::ConsumerSpec;
 use crate::filter::Filter;
 
 pub(crate) struct Bookmark {
@@ -33,8 +34,25 @@ pub(crate) struct Scope {
 }
 
 impl Bookmark {
-    pub fn parse(text: &str) -> Option<Self> {
-        let mut words = text.splitn(4, ' ');
+    /// Returns the latest bookmark for any of a consumer's subjects, or else the latest of all. Its own is out of date if
+    /// another durable consumer has read those subjects since.
+    pub fn select(lines: &str, spec: &ConsumerSpec) -> Option<Self> {
+        let all: Vec<_> = lines.lines().filter_map(Self::parse).collect();
+        let own = all
+            .iter()
+            .filter_map(|bookmark| bookmark.scope.as_ref())
+            .find(|scope| scope.durable == spec.name);
+        let filter = own
+            .filter(|_| spec.subjects.is_empty())
+            .map_or_else(|| Filter::of(&spec.subjects), |scope| scope.filter.clone());
+        let index = all.iter().position(|bookmark| {
+            bookmark.scope.as_ref().is_some_and(|scope| !scope.filter.intersection(&filter).0.is_empty())
+        });
+        all.into_iter().nth(index.unwrap_or(0))
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let mut words = line.split('\t').next()?.splitn(4, ' ');
         Some(Self {
             floor: words.next()?.parse().ok()?,
             stream_created: words.next()?.to_owned(),

@@ -57,7 +57,7 @@ impl Consumer {
         let stream = stream_info(&connection, &spec).await?;
         let existing = consumer_info::<ConsumerInfo>(&connection, &spec).await?;
         let is_recreated = existing.is_none() && demand.bookmark.is_some();
-        let bookmark = demand.bookmark.as_deref().and_then(Bookmark::parse);
+        let bookmark = demand.bookmark.as_deref().and_then(|lines| Bookmark::select(lines, &spec));
         let position = Position { connection: &connection, spec: &spec, stream: &stream, demand, bookmark };
         let opened = match existing {
             Some(info) => info,

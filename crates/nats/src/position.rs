@@ -155,7 +155,8 @@ impl Position<'_> {
     }
 
     fn is_renamed(&self) -> bool {
-        self.demand.group.as_ref().is_some_and(|group| *group != self.spec.name)
+        self.remembered().is_none()
+            && self.demand.group.as_ref().is_some_and(|group| *group != self.spec.name)
     }
 
     /// Returns whether the consumer replaces the one that wrote the bookmark.

@@ -124,6 +124,7 @@ impl Source for NatsStream {
             terms.warnings.push(text.into());
         }
         terms.group = Some(consumer.spec.name.clone());
+        terms.bookmark_per_group = true;
         terms.server.clone_from(&consumer.connection.server);
         let session = Session::new(consumer, demand).await?;
         *lock(&self.session) = Some(Arc::new(session));

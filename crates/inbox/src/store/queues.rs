@@ -25,6 +25,9 @@ pub const NO_PARTITION: i32 = -1;
 /// The seconds without a report after which a queue counts as unread. Workers report twice a minute.
 pub const UNREAD_AFTER: i64 = 300;
 
+/// Bounds the bookmarks that renamed groups leave behind.
+const MAX_BOOKMARKS: usize = 64;
+
 /// A queue that a consumer reads or has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Queue {
@@ -139,6 +142,16 @@ pub(super) async fn write<DB: Store>(
             .timed::<DB>(step)
             .await?;
     }
+    let mut bookmark = backlog.and_then(|backlog| backlog.bookmark.clone());
+    // If another worker replaces this meanwhile, its bookmarks stay until the next report.
+    let mut merged_with: Option<String> = None;
+    if terms.bookmark_per_group
+        && let (Some(own), Some(group)) = (&mut bookmark, &terms.group)
+    {
+        let known = read::<DB>(connection, consumer).await?;
+        merged_with = known.into_iter().find(|queue| queue.source == source).and_then(|queue| queue.bookmark);
+        *own = merge_bookmarks(own, group, merged_with.as_deref().unwrap_or_default());
+    }
     // An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
     let written: Vec<i32> = sql(r#"
         INSERT INTO handstamp.queues AS q (consumer, source, added_at, seen_at, probed_at, active_at,
@@ -148,7 +161,7 @@ pub(super) async fn write<DB: Store>(
         ON CONFLICT (consumer, source) DO UPDATE
         SET seen_at = $3, probed_at = $3, caught_up_at = coalesce($4, q.caught_up_at), window_seconds = $5,
             warnings = $6, server = $7, "group" = $8, backlog = CASE WHEN $11 THEN $9 ELSE q.backlog END,
-            bookmark = coalesce($10, q.bookmark),
+            bookmark = CASE WHEN q.bookmark <> $13 THEN q.bookmark ELSE coalesce($10, q.bookmark) END,
             active_at = CASE WHEN $12 THEN $3 WHEN q.seen_at = q.probed_at THEN q.active_at ELSE q.seen_at END
         RETURNING active_at"#)
     .bind(consumer.0)
@@ -160,15 +173,24 @@ pub(super) async fn write<DB: Store>(
     .bind(&terms.server)
     .bind(&terms.group)
     .bind(backlog.and_then(|backlog| i64::try_from(backlog.messages?).ok()))
-    .bind(backlog.and_then(|backlog| backlog.bookmark.as_deref()))
+    .bind(bookmark.as_deref())
     .bind(backlog.is_some())
     .bind(is_active)
+    .bind(merged_with.as_deref())
     // SQLite commits only after the last row is read.
     .fetch_all(connection)
     .timed::<DB>(step)
     .await?;
     let active_at = written.first().ok_or_else(|| Failure::environment(step, sqlx::Error::RowNotFound))?;
     Ok(Duration::from_secs(now.0.saturating_sub(*active_at).try_into().unwrap_or(0)))
+}
+
+/// Puts a group's bookmark before those of the other groups. An older release reads only the start of the text.
+fn merge_bookmarks(own: &str, group: &str, stored: &str) -> String {
+    let own = format!("{own}\t{group}");
+    let others =
+        stored.lines().filter(|line| line.rsplit_once('\t').is_some_and(|(_, other)| other != group));
+    std::iter::once(own.as_str()).chain(others).take(MAX_BOOKMARKS).collect::<Vec<_>>().join("\n")
 }
 
 /// Records how many messages a worker is about to prefetch. The number never falls, because a worker may hold more.
@@ -342,4 +364,15 @@ pub async fn set_crashes<DB: Store>(
     };
     statement.execute(transaction.connection()).timed::<DB>("counting crashes").await?;
     transaction.commit().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::merge_bookmarks;
+
+    #[test]
+    fn a_group_replaces_only_its_own_bookmark() {
+        assert_eq!(merge_bookmarks("1", "eu", "of an older release"), "1\teu");
+        assert_eq!(merge_bookmarks("3", "eu", "2\tus\n1\teu"), "3\teu\n2\tus");
+    }
 }

@@ -23,6 +23,8 @@ async fn process(queue: &NatsQueue) -> Result<Demand> {
     let (source, mut resumed) = (opened(queue).await?, demand());
     settle(&source, &take(&source, 1).await?, Settle::Ack).await;
     (resumed.bookmark, resumed.group) = (source.backlog().await?.bookmark, Some(DURABLE.into()));
+    // Creating a pinned consumer would need NATS 2.14.
+    resumed.ordered = false;
     source.close().await;
     Ok(resumed)
 }
@@ -100,7 +102,7 @@ async fn a_recreated_consumer_resumes_rereads_or_halts() -> Result<()> {
 #[tokio::test]
 async fn a_purge_or_an_expiry_between_workers_is_reported() -> Result<()> {
     for verb in ["PURGE", "UPDATE"] {
-        let queue = NatsQueue::ordered().await?;
+        let queue = NatsQueue::unordered().await?;
         let (resumed, name) = (process(&queue).await?, queue.name());
         queue.publish(&numbered(2..5)).await?;
         let expiring = json!({ "name": name, "subjects": [queue.subject(">")], "max_age": 100_000_000 });
@@ -122,5 +124,23 @@ async fn an_unpinned_consumer_is_one_ordering_unit() -> Result<()> {
     queue.publish(&numbered(0..2)).await?;
     let taken = take(&opened(&queue).await?, 2).await?;
     assert!(taken[0].order.is_some() && taken[0].order == taken[1].order);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn each_durable_resumes_at_its_own_bookmark() -> Result<()> {
+    let (queue, mut resumed) = filtered().await?;
+    let other = queue.source()?.durable("us").subject(queue.subject("us"));
+    other.open(&resumed).await?;
+    settle(&other, &take(&other, 1).await?, Settle::Ack).await;
+    let both = other.backlog().await?.bookmark.zip(resumed.bookmark.take());
+    resumed.bookmark = both.map(|(us, eu)| format!("{us}\tus\n{eu}\t{DURABLE}"));
+    (resumed.group, resumed.prunes) = (Some("us".into()), true);
+    queue.call_consumer("DELETE", None).await?;
+    queue.publish_to("us", &numbered(2..3)).await?;
+    queue.publish_to("eu", &numbered(3..4)).await?;
+    let source = queue.source()?;
+    source.open(&resumed).await?;
+    assert_eq!(numbers(&take(&source, 1).await?), [3]);
     queue.delete().await
 }
