@@ -20,7 +20,8 @@ use crate::source::{Login, ServiceBus};
 
 const MAX_SESSION_ID_BYTES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 32 << 10;
-const MAX_HEADER_BYTES: usize = 64 << 10;
+/// The limit of 64 KiB includes the system properties.
+const MAX_HEADER_BYTES: usize = 63 << 10;
 
 /// Publishes outbox events to queues and topics on Azure Service Bus.
 ///
@@ -101,7 +102,7 @@ impl BatchSender for Entities {
         let sizes = || headers.iter().map(|(name, value)| name.len() + value.len());
         if sizes().any(|size| size > MAX_PROPERTY_BYTES) || sizes().sum::<usize>() > MAX_HEADER_BYTES {
             return Err(
-                "Service Bus allows 32 KiB per header and 64 KiB in total; move data to the payload".into()
+                "Service Bus allows 32 KiB per header and 63 KiB in total; move data to the payload".into()
             );
         }
         let headers = headers.into_iter().map(|(name, value)| (name.to_owned(), SimpleValue::from(value)));
