@@ -33,6 +33,6 @@ def long_poll(backend: Any, queue: str, count: int, wait: int, *arguments: Any) 
 
 
 BACKEND.receive_message = long_poll
-for name in ("send_message", "delete_message_batch", "change_message_visibility_batch"):
+for name in ("send_message", "delete_message_batch", "change_message_visibility_batch", "purge_queue"):
     setattr(BACKEND, name, locked(getattr(BACKEND, name)))
 importlib.import_module("moto.server").main()

@@ -13,6 +13,7 @@
 //! source broke.
 #![allow(clippy::missing_panics_doc, reason = "a test fails by panicking")]
 
+mod actions;
 mod cases;
 mod handlers;
 mod operators;
@@ -20,6 +21,7 @@ mod rules;
 mod scene;
 mod tap;
 
+pub use actions::{CanDeleteGroup, CanExpire, CanFilter, CanPurge};
 pub use cases::*;
 pub use operators::*;
 #[doc(hidden)]
@@ -47,16 +49,6 @@ pub trait TestQueue: Send + Sync {
     /// Returns sources that cannot work: one for a missing queue, and one with the wrong password `secret` if the
     /// broker checks passwords.
     async fn misconfigured(&self, secret: &str) -> Vec<Self::Source>;
-
-    /// Removes every waiting message, and returns `true`. The default skips the test that needs this.
-    async fn purge(&self) -> bool {
-        false
-    }
-
-    /// Deletes the consumer group but no message, and returns `true`. The default skips the tests that need this.
-    async fn delete_group(&self) -> bool {
-        false
-    }
 
     /// Returns extreme payloads that the broker accepts.
     fn payloads(&self) -> Vec<Vec<u8>> {
@@ -101,6 +93,8 @@ impl TestQueue for MemoryQueue {
 }
 
 /// Defines one `#[tokio::test]` per case. The argument creates a [`TestQueue`], and may use `.await`.
+///
+/// `tests!(queue; case case …)` defines only the named cases, such as those that need [`CanPurge`].
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_tests {
@@ -127,9 +121,6 @@ macro_rules! __conformance_tests {
             misconfiguration_is_named
             a_queue_recreated_between_workers_starts_afresh
             scaling_up_and_down_loses_nothing
-            reading_continues_after_a_purge
-            a_deleted_group_resumes_after_pruning
-            a_reread_applies_no_dead_letter
         );
     };
     ($queue:expr; $($case:ident)*) => {$(

@@ -1,8 +1,10 @@
 //! The tests in which an operator changes the broker or the deployment.
 
-use super::TestQueue;
+use std::time::Duration;
+
 use super::scene::{Process, Scene, event, events, until};
 use super::tap::Fault;
+use super::{CanDeleteGroup, CanExpire, CanFilter, CanPurge, TestQueue};
 use handstamp_inbox::store::dead_letters::{Selection, erasure};
 use handstamp_inbox::store::replays;
 
@@ -46,10 +48,7 @@ pub async fn scaling_up_and_down_loses_nothing(queue: &impl TestQueue) {
 }
 
 /// A purge costs only the waiting messages, whether or not a worker runs.
-pub async fn reading_continues_after_a_purge(queue: &impl TestQueue) {
-    if !queue.purge().await {
-        return;
-    }
+pub async fn reading_continues_after_a_purge(queue: &impl CanPurge) {
     let sent = events(0..15, 2);
     let scene = Scene::new(queue, &sent[..5]).await;
     finish(started(&scene).await, 5).await;
@@ -64,10 +63,7 @@ pub async fn reading_continues_after_a_purge(queue: &impl TestQueue) {
 }
 
 /// Deleting the group repeats no event whose key is pruned, whether or not a worker runs.
-pub async fn a_deleted_group_resumes_after_pruning(queue: &impl TestQueue) {
-    if !queue.delete_group().await {
-        return;
-    }
+pub async fn a_deleted_group_resumes_after_pruning(queue: &impl CanDeleteGroup) {
     let sent = events(0..15, 2);
     let scene = Scene::new(queue, &sent[..5]).await;
     finish(started(&scene).await, 5).await;
@@ -82,17 +78,17 @@ pub async fn a_deleted_group_resumes_after_pruning(queue: &impl TestQueue) {
     scene.verify(worker, &sent, &[]).await;
 }
 
-/// A reread skips open, dropped and erased dead letters, but not a copy that the producer has resent.
-pub async fn a_reread_applies_no_dead_letter(queue: &impl TestQueue) {
-    if !queue.delete_group().await {
-        return;
-    }
+/// A reread skips open, dropped and erased dead letters and their copies, but not a copy that is sent after the drop.
+pub async fn a_reread_applies_no_dead_letter(queue: &impl CanDeleteGroup) {
     let scene = Scene::new(queue, &[]).await;
     let sent = ["bad-erased", "bad-dropped", "bad-resent", "bad-open"].map(|id| event(id, "unit"));
     let worker = started(&scene).await;
     scene.execute("CREATE TABLE early AS SELECT bookmark FROM handstamp_queues".into()).await;
     queue.publish(&sent).await;
-    finish(worker, sent.len()).await;
+    queue.publish(&sent).await;
+    finish(worker, 2 * sent.len()).await;
+    // The time of a drop is stored in whole seconds.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     for letter in scene.dead_letters().await {
         if letter.payload.as_deref() != sent[3].payload() {
             let selection = Selection { letters: vec![letter.id], ..Selection::default() };
@@ -108,4 +104,43 @@ pub async fn a_reread_applies_no_dead_letter(queue: &impl TestQueue) {
     let worker = scene.start(Fault::None);
     worker.controls.lock().is_fixed = true;
     scene.verify(worker, &sent[2..3], &["rejected"]).await;
+}
+
+/// Messages that expire while no worker runs block no later one.
+pub async fn reading_continues_after_an_expiry(queue: &impl CanExpire) {
+    let sent = events(0..10, 2);
+    let scene = Scene::new(queue, &sent[..5]).await;
+    finish(started(&scene).await, 5).await;
+    queue.publish_expired(&events(100..105, 2)).await;
+    scene.execute("DELETE FROM handstamp_inbox".into()).await;
+    queue.publish(&sent[5..]).await;
+    scene.verify(scene.start(Fault::None), &sent, &[]).await;
+}
+
+/// The operator's filter stays in force and repeats nothing, whether or not a worker runs.
+pub async fn a_changed_filter_is_kept(queue: &impl CanFilter) {
+    let sent = events(0..15, 2);
+    let scene = Scene::new(queue, &sent[..5]).await;
+    finish(started(&scene).await, 5).await;
+    scene.execute("DELETE FROM handstamp_inbox".into()).await;
+    queue.publish_excluded("first", event("first", "unit")).await;
+    queue.publish(&sent[5..10]).await;
+    let worker = scene.start(Fault::None);
+    scene.until_applied(10).await;
+    queue.publish_excluded("second", event("second", "unit")).await;
+    queue.publish(&sent[10..]).await;
+    scene.verify(worker, &sent, &[]).await;
+}
+
+/// A worker whose database fails returns its ordering units, and another worker applies them. `tests!` must name this
+/// case, because a source that prefetches under a delivery limit may keep its messages.
+pub async fn a_worker_without_a_database_hands_over(queue: &impl TestQueue) {
+    let (failing, working) = (Scene::new(queue, &[]).await, Scene::new(queue, &[]).await);
+    let (first, sent) = (started(&failing).await, events(0..6, 1));
+    failing.set_failing(&["inbox", "queues", "dead_letters"], true).await;
+    queue.publish(&sent).await;
+    until("the first worker holds a message", async || !first.controls.lock().received.is_empty()).await;
+    working.verify(working.start(Fault::None), &sent, &[]).await;
+    assert!(!queue.is_ordered() || working.effects().await.is_sorted(), "the events were reordered");
+    first.kill().await;
 }

@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt as _;
 
 /// Each case, its rule, and the likely mistake.
-const RULES: [(&str, &str, &str); 24] = [
+const RULES: [(&str, &str, &str); 27] = [
     (
         "messages_arrive_unchanged",
         "Payloads and headers arrive as they were published.",
@@ -126,6 +126,21 @@ const RULES: [(&str, &str, &str); 24] = [
         "a_reread_applies_no_dead_letter",
         "A message that the source reads again is marked, and keeps its id and timestamp.",
         "Set `Delivery::reread` on what a former group may have acknowledged.",
+    ),
+    (
+        "reading_continues_after_an_expiry",
+        "Expired messages block no later one.",
+        "Return `SourceError::Lost` once, and keep receiving.",
+    ),
+    (
+        "a_changed_filter_is_kept",
+        "The source keeps the operator's filter, and its position.",
+        "Do not update or recreate an existing group in `open`.",
+    ),
+    (
+        "a_worker_without_a_database_hands_over",
+        "Another worker receives what a closed source held.",
+        "Set `Delivery::deliveries` or `Terms::closes_for_free`, and give up locks in `close`.",
     ),
 ];
 

@@ -40,6 +40,21 @@ impl PubSubQueue {
         Ok(queue)
     }
 
+    /// Seeks to the future, which acknowledges every message.
+    pub async fn purge(&self) -> Result<()> {
+        request(Method::POST, &format!("v1/{}:seek", self.name), &json!({ "time": "2200-01-01T00:00:00Z" }))
+            .await
+            .map(drop)
+    }
+
+    /// Replaces the subscription, because its filter cannot be edited.
+    pub async fn recreate_with_filter(&self, filter: &str) -> Result<()> {
+        let mut settings = self.settings.clone();
+        settings["filter"] = json!(filter);
+        self.delete().await?;
+        request(Method::PUT, &format!("v1/{}", self.name), &settings).await.map(drop)
+    }
+
     pub async fn declare(&self) -> Result<()> {
         request(Method::PUT, &format!("v1/{}", self.name), &self.settings).await.map(drop)
     }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use handstamp::Message;
 use krafka::admin::{
-    ConfigOp, ConfigResource, CreateTopicsOptions, DeleteTopicsOptions, DescribeConfigsOptions,
-    DescribeShareGroupOffsetsOptions, DescribeTopicsOptions, IncrementalAlterConfigsOptions,
-    ListOffsetsOptions, NewTopic, OffsetSpec, TopicPartition,
+    ConfigOp, ConfigResource, CreateTopicsOptions, DeleteConsumerGroupsOptions, DeleteRecordsOptions,
+    DeleteTopicsOptions, DescribeConfigsOptions, DescribeShareGroupOffsetsOptions, DescribeTopicsOptions,
+    IncrementalAlterConfigsOptions, ListOffsetsOptions, NewTopic, OffsetSpec, TopicPartition,
 };
 use krafka::auth::AuthConfig;
 use krafka::{Kafka, Record};
@@ -161,9 +161,60 @@ impl ShareTopic {
         Ok(deleted.into_values().collect::<Result<(), _>>()?)
     }
 
+    pub async fn purge(&self) -> Result<()> {
+        let ends = self.ends().await?;
+        let deleted = self.cluster.admin().delete_records(ends, DeleteRecordsOptions::default()).await?;
+        for result in deleted.into_values() {
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Lowers the retention until the broker has deleted every record.
+    pub async fn expire(&self) -> Result<()> {
+        let admin = self.cluster.admin();
+        for (retention, heartbeat) in [("1", "251"), ("604800000", "250")] {
+            let changes =
+                vec![(ConfigResource::topic(&self.name), vec![ConfigOp::set("retention.ms", retention)])];
+            let options = IncrementalAlterConfigsOptions::default();
+            admin
+                .incremental_alter_configs(changes, options)
+                .await?
+                .into_values()
+                .collect::<Result<(), _>>()?;
+            // A broker applies changes in order, so it has the topic's once it reports this one.
+            self.configure("share.heartbeat.interval.ms", heartbeat).await?;
+            for end in self.ends().await? {
+                while !self.offsets(OffsetSpec::Earliest).await?.contains(&end) {
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the share group once its last member has left.
+    pub async fn delete_group(&self) -> Result<()> {
+        let (admin, mut outcome) = (self.cluster.admin(), Ok(()));
+        for _ in 0..MAX_ATTEMPTS {
+            let options = DeleteConsumerGroupsOptions::default();
+            let deleted = admin.delete_consumer_groups(vec![self.name.clone()], options).await?;
+            outcome = deleted.into_values().collect::<Result<(), _>>();
+            if outcome.is_ok() {
+                break;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        Ok(outcome?)
+    }
+
     async fn ends(&self) -> Result<Vec<(TopicPartition, i64)>> {
+        self.offsets(OffsetSpec::Latest).await
+    }
+
+    async fn offsets(&self, spec: OffsetSpec) -> Result<Vec<(TopicPartition, i64)>> {
         let specs: Vec<_> = (0..self.partitions)
-            .map(|partition| (TopicPartition::new(&self.name, partition), OffsetSpec::Latest))
+            .map(|partition| (TopicPartition::new(&self.name, partition), spec))
             .collect();
         let listed = self.cluster.admin().list_offsets(specs, ListOffsetsOptions::default()).await?;
         listed.into_iter().map(|(key, end)| Ok((key, end?.offset))).collect()

@@ -34,7 +34,7 @@ func rest[In, Out proto.Message](field protoreflect.Name, call func(context.Cont
 				return
 			}
 		}
-		name := strings.TrimSuffix(strings.TrimPrefix(r.URL.Path, "/v1/"), ":publish")
+		name, _, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/v1/"), ":")
 		request.Set(request.Descriptor().Fields().ByName(field), protoreflect.ValueOfString(name))
 		response, err := call(r.Context(), request.Interface().(In))
 		if err != nil {
@@ -62,6 +62,7 @@ func main() {
 	http.Handle("POST "+topic, rest("topic", service.Publish))
 	http.Handle("PUT "+subscription, rest("name", service.CreateSubscription))
 	http.Handle("GET "+subscription, rest("subscription", service.GetSubscription))
+	http.Handle("POST "+subscription, rest("subscription", service.Seek))
 	http.Handle("DELETE "+subscription, rest("subscription", service.DeleteSubscription))
 	// Pub/Sub has no call that counts a backlog.
 	http.HandleFunc("GET /unacknowledged/{topic...}", func(w http.ResponseWriter, r *http.Request) {

@@ -136,3 +136,12 @@ async fn a_broker_restart_during_a_retry_blocks_nothing() -> Result<()> {
     assert!(drain(&source, 150..1_000).await?.contains(&999));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_broker_with_the_default_replication_factor_names_the_setting() -> Result<()> {
+    let setting = "share.coordinator.state.topic.replication.factor";
+    let broker = Server::start(&[], vec![("KAFKA_PROPERTIES", format!("{setting}=3"))])?;
+    let error = open(&topic_on(&broker).await?, None).await.unwrap_err().to_string();
+    assert!(error.contains(setting), "{error}");
+    Ok(())
+}

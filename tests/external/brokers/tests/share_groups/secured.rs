@@ -14,7 +14,7 @@ use handstamp_brokers::share_groups::{LOCK, ShareTopic};
 use krafka::auth::{AuthConfig, TlsConfig};
 use tokio::time::sleep;
 
-use crate::calls::{demand, numbered, numbers, refuses, settle, take};
+use crate::calls::{demand, eventually, numbered, numbers, refuses, settle, take};
 use crate::server::Server;
 use crate::{LIMIT, WAIT};
 
@@ -127,5 +127,23 @@ async fn a_lock_outlasts_the_tokens_of_its_connection() -> Result<()> {
     }
     assert_eq!(settle(&source, &held, Settle::Ack).await, "Done");
     assert_eq!(source.backlog().await?.messages, Some(0));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reading_resumes_when_a_revoked_permission_returns() -> Result<()> {
+    let secured = Secured::start().await?;
+    secured.server.run(&["acl", GRANTS])?;
+    let source = secured.source(secured.kafka(&[])?);
+    source.open(&demand()).await?;
+    secured.server.run(&["acl", "revoke app READ GROUP test-*"])?;
+    eventually(async || Ok(source.receive(1, WAIT).await.is_err() || source.backlog().await.is_err()))
+        .await?;
+    source.close().await;
+    secured.topic.publish(&numbered(0..1)).await?;
+    refuses(secured.source(secured.kafka(&[])?), &demand(), "on the group").await?;
+    secured.server.run(&["acl", GRANTS])?;
+    eventually(async || Ok(source.open(&demand()).await.is_ok())).await?;
+    assert_eq!(numbers(&take(&source, 1).await?), [0]);
     Ok(())
 }

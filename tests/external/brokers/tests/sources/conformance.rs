@@ -14,7 +14,7 @@ use handstamp_brokers::sqs::Emulator::{ElasticMq, Moto};
 use handstamp_brokers::sqs::SqsQueue;
 use handstamp_brokers::{self as brokers, Queue, variable};
 
-struct Tested<Q: Queue>(Q);
+pub struct Tested<Q: Queue>(pub Q);
 
 impl<Q: Queue> Drop for Tested<Q> {
     fn drop(&mut self) {
@@ -81,12 +81,6 @@ test_queue! {
         let url = variable("RABBITMQ_URL")?.replace(":guest", &format!(":{secret}"));
         Ok(vec![brokers::rabbitmq::source("missing")?, RabbitMq::new(url, queue.name())])
     };
-
-    async fn purge(&self) -> bool {
-        let options = brokers::rabbitmq::lapin::options::QueuePurgeOptions::default();
-        self.0.channel.queue_purge(self.0.name().into(), options).await.expect("a purge");
-        true
-    }
 }
 
 test_queue! {
@@ -94,16 +88,6 @@ test_queue! {
         let url = variable("REDIS_URL")?.replace("//", &format!("//app:{secret}@"));
         Ok(vec![brokers::redis::source("missing")?, RedisStream::new(url, queue.name())])
     };
-
-    async fn purge(&self) -> bool {
-        self.0.run::<()>(("XTRIM", self.0.name(), "MAXLEN", 0)).await.expect("a purge");
-        true
-    }
-
-    async fn delete_group(&self) -> bool {
-        self.0.run::<()>(("XGROUP", "DESTROY", self.0.name(), brokers::redis::GROUP)).await.expect("a deletion");
-        true
-    }
 }
 
 test_queue! {
@@ -157,17 +141,6 @@ test_queue! {
         let url = variable("NATS_URL")?.replace("//", &format!("//app:{secret}@"));
         Ok(vec![brokers::nats::source("missing")?, NatsStream::new(url, queue.name())])
     };
-
-    async fn purge(&self) -> bool {
-        let operation = format!("STREAM.PURGE.{}", self.0.name());
-        brokers::nats::call(&self.0.client, &operation, None).await.expect("a purge");
-        true
-    }
-
-    async fn delete_group(&self) -> bool {
-        self.0.call_consumer("DELETE", None).await.expect("a deletion");
-        true
-    }
 
     fn payloads(&self) -> Vec<Vec<u8>> {
         // Headers count towards the server's limit of 1 MiB.

@@ -21,6 +21,13 @@ impl Node {
         Ok(node)
     }
 
+    /// Restarts the server with another value of its variable.
+    pub fn restart_with(&mut self, value: &str) -> Result<()> {
+        self.run("stop")?;
+        value.clone_into(&mut self.setting.1);
+        self.run("up").map(drop)
+    }
+
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port)
     }
