@@ -7,8 +7,8 @@ use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::dialect::Dialect;
-use crate::store::sql::{FromRow, Row, Timed as _, sql};
-use crate::store::transaction::acquire;
+use crate::store::sql::{FromRow, Row, Syntax, Timed as _, sql};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
 use handstamp_core::message::Message;
 
 /// Reads the stored form of a key. It is empty if the message has none, and `None` if its schema is not cached.
@@ -104,6 +104,23 @@ pub async fn candidates<DB: Store>(
     source: &str,
     rereads: &[Reread<'_>],
 ) -> Result<Vec<ParkedIdentity>, Failure> {
+    // SQLite's transaction would wait for a running handler.
+    if DB::SYNTAX == Syntax::Sqlite {
+        return select::<DB>(&mut *acquire(pool).await?, consumer, source, rereads).await;
+    }
+    // A pooler allows unprepared statements only in a transaction.
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let letters = select::<DB>(transaction.connection(), consumer, source, rereads).await?;
+    transaction.commit().await?;
+    Ok(letters)
+}
+
+async fn select<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    source: &str,
+    rereads: &[Reread<'_>],
+) -> Result<Vec<ParkedIdentity>, Failure> {
     let (mut prefixes, mut times) = (Vec::<String>::new(), Vec::<i64>::new());
     for reread in rereads {
         prefixes.push(hex::encode(&reread.without_key[..PREFIX_BYTES]));
@@ -127,7 +144,7 @@ pub async fn candidates<DB: Store>(
     .bind(source)
     .bind_list(prefixes)
     .bind("ff".repeat(32 - PREFIX_BYTES))
-    .fetch_all(&mut *acquire(pool).await?)
+    .fetch_all(connection)
     .timed::<DB>("reading the dead letters")
     .await?;
     if !times.is_empty() {
@@ -137,7 +154,7 @@ pub async fn candidates<DB: Store>(
                 .bind(consumer.0)
                 .bind(source)
                 .bind_list(times)
-                .fetch_all(&mut *acquire(pool).await?)
+                .fetch_all(connection)
                 .timed::<DB>("reading the dead letters")
                 .await?;
         letters.extend(by_time);
