@@ -49,6 +49,7 @@ macro_rules! include_migrations {
             "0029_units"
             "0030_erasure"
             "0031_shared"
+            "0032_timers"
         )
     };
     ($folder:literal: $($stem:literal)*) => {
