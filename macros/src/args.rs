@@ -13,7 +13,7 @@ use crate::spelling::{nearest, suggest};
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 32] = [
+const OPTIONS: [&str; 33] = [
     "consumer",
     "key",
     "format",
@@ -30,6 +30,7 @@ const OPTIONS: [&str; 32] = [
     "on_unknown",
     "check",
     "around",
+    "forward",
     "mode",
     "workers",
     "batch",

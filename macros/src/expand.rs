@@ -11,7 +11,7 @@ use crate::function::Function;
 use crate::handler::{Argument, CallKind, Handler};
 use crate::model::Model;
 use crate::setting::Setting;
-use crate::types::{TypeRole, type_role, with_static_lifetime};
+use crate::types::{TypeRole, mentions, type_role, with_static_lifetime};
 
 /// Emits the function unchanged, followed by its handler implementation or by compile errors.
 pub fn idempotent(attribute: TokenStream, item: &TokenStream) -> TokenStream {
@@ -109,8 +109,9 @@ fn implementation(model: &Model) -> TokenStream {
         || quote!(const OPTIONS: #root::handler::Options = #root::handler::Options::new() #(#settings)*;),
     );
     let (takes, arguments) = (takes(model), arguments(model));
+    let job_argument = job_argument(model);
     let call = if type_role(&handler.access) == Some(TypeRole::Adapter) {
-        adapted_call(root, handler)
+        adapted_call(root, handler, model.key.is_request())
     } else {
         call(handler)
     };
@@ -119,12 +120,13 @@ fn implementation(model: &Model) -> TokenStream {
         _ => None,
     });
     let around = model.settings.iter().find_map(|setting| match setting {
-        Setting::Around(path) => Some(around(root, path)),
+        Setting::Around(path) => Some(around(root, handler, path)),
         _ => None,
     });
     let impl_token = impl_keyword(name);
     quote! {
         #takes
+        #job_argument
         // The generated call must not warn if the handler is deprecated.
         #[allow(deprecated)]
         #allowed
@@ -189,10 +191,28 @@ fn index_type(index: usize) -> TokenStream {
 /// not duplicated.
 fn arguments(Model { root, handler, .. }: &Model) -> TokenStream {
     let last = handler.extractors().count();
-    (0..last)
+    let own = (0..last)
         .rev()
         .map(index_type)
-        .fold(quote!(()), |rest, index| quote!((<Self as #root::__private::Takes<#index>>::Argument, #rest)))
+        .fold(quote!(()), |rest, index| quote!((<Self as #root::__private::Takes<#index>>::Argument, #rest)));
+    match &handler.hook_state {
+        Some(state) => quote!((#state, #own)),
+        None => own,
+    }
+}
+
+/// Names the argument that gives a job's payload its type.
+fn job_argument(Model { root, handler, .. }: &Model) -> TokenStream {
+    let name = &handler.name;
+    let index = handler.extractors().position(|(ty, _)| mentions(ty, "Json")).map(index_type);
+    let argument =
+        index.map_or_else(|| quote!(()), |index| quote!(<Self as #root::__private::Takes<#index>>::Argument));
+    quote! {
+        #[automatically_derived]
+        impl #root::__private::JobArgument for #name {
+            type Argument = #argument;
+        }
+    }
 }
 
 /// Generates `Handler::call` and its types, spanned so that a non-`Send` future is reported at the function's `async`. The trait
@@ -216,22 +236,29 @@ fn call(handler: &Handler) -> TokenStream {
 }
 
 /// As [`call`], for a handler whose connection argument is opened before the call and closed after it.
-fn adapted_call(root: &Path, handler: &Handler) -> TokenStream {
+fn adapted_call(root: &Path, handler: &Handler, is_request: bool) -> TokenStream {
     let (pattern, access, invocation) = call_parts(handler, &handler.name);
     let (CallKind::Async(span) | CallKind::Sync(span)) = handler.call_kind;
     let (borrowed, named) = (&handler.access, with_static_lifetime(&handler.access));
     let (private, adapter) = (quote!(#root::__private), format_ident!("__adapter"));
+    let (value, convert) =
+        if is_request { (quote!(#root::Reply), quote!(replied)) } else { (quote!(()), quote!(boxed)) };
+    let convert = respan(convert, span);
     let call = quote_spanned! {span=>
         async fn call(#pattern: Self::Arguments, #access: &mut Self::Access) -> Self::Output {
             let mut #adapter = <#borrowed as #private::Adapter<'_>>::open(#access).await?;
             let #access = &mut #adapter;
-            #private::boxed(#invocation.await)?;
-            #private::boxed(#private::Adapter::close(#adapter).await)
+            match #private::#convert(#invocation.await) {
+                ::core::result::Result::Ok(__value) => {
+                    #private::boxed(#private::Adapter::close(#adapter).await).and(::core::result::Result::Ok(__value))
+                }
+                __failed => __failed,
+            }
         }
     };
     quote! {
         type Access = <#named as #private::Adapter<'static>>::Access;
-        type Output = ::core::result::Result<(), #root::BoxError>;
+        type Output = ::core::result::Result<#value, #root::BoxError>;
         #call
     }
 }
@@ -250,9 +277,16 @@ fn check(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
 }
 
 /// Generates `Handler::AROUND`, spanned so that a wrong signature is reported at the hook's path.
-fn around(root: &Path, path: &Path) -> TokenStream {
-    let hook =
-        respan(quote!(|__message, __next| #root::__private::hooked(#path(__message, __next))), path.span());
+fn around(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
+    let hook = if handler.hook_state.is_some() {
+        quote!(|__message, __next| {
+            let __state = #root::__private::hook_state::<Self, _, _>(&__next);
+            #root::__private::hooked(#path(__message, __next, __state))
+        })
+    } else {
+        quote!(|__message, __next| #root::__private::hooked(#path(__message, __next)))
+    };
+    let hook = respan(hook, path.span());
     quote! {
         const AROUND: ::core::option::Option<#root::__private::Hook<<Self::Access as #root::Access>::Database>> =
             ::core::option::Option::Some(#hook);
@@ -264,6 +298,7 @@ fn call_parts(handler: &Handler, function: &impl ToTokens) -> (TokenStream, Iden
     let bindings: Vec<Ident> =
         (0..handler.extractors().count()).map(|index| format_ident!("__a{index}")).collect();
     let pattern = bindings.iter().rev().fold(quote!(()), |rest, binding| quote!((#binding, #rest)));
+    let pattern = if handler.hook_state.is_some() { quote!((_, #pattern)) } else { pattern };
     // Share one identifier between the binding and its use, so that their hygiene matches.
     let access = format_ident!("__access");
     let mut remaining = bindings.iter();

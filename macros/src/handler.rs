@@ -23,6 +23,8 @@ pub struct Handler {
     /// The `T` of the one `&mut T`.
     pub access: Type,
     pub output: Type,
+    /// The state of its `around` hook, which is listed before its own arguments.
+    pub hook_state: Option<Type>,
     /// The `#[allow(…)]` attributes for generated code that repeats the function's types.
     pub allowed: TokenStream,
 }
@@ -62,6 +64,7 @@ impl Handler {
             arguments,
             access: access?,
             output: output?,
+            hook_state: None,
             allowed: function.lint_exemptions(),
         })
     }
@@ -230,6 +233,11 @@ fn check_misused_connection(ty: &Type, errors: &mut Errors) {
         }
         Some(TypeRole::Pool) => {
             format!("queries on a pool would run outside the inbox transaction; take {CONNECTION}")
+        }
+        Some(TypeRole::SeaOrm) => {
+            "a SeaORM handler takes `db: &SeaOrmConnection<'_, Postgres>` (or `Sqlite`), which implements \
+             `ConnectionTrait` on the inbox transaction"
+                .into()
         }
         Some(TypeRole::Effects) => "`Effects` must be a mutable reference; write `&mut Effects`".into(),
         None => return,

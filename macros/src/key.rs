@@ -13,7 +13,7 @@ use crate::args::string;
 use crate::errors::message_closure;
 use crate::ignored::{self, ignored};
 use crate::pointer;
-use crate::recipe::{RECIPES, Recipe};
+use crate::recipe::{RECIPES, REQUEST, Recipe};
 use crate::spelling::suggest;
 
 const FORMS: [&str; 12] = [
@@ -315,6 +315,10 @@ impl Key {
     /// Returns whether the key is one header or one JSON field.
     pub fn is_single_field(&self) -> bool {
         matches!(self.definition(), Self::Header(_) | Self::HttpHeader(_) | Self::Json(_))
+    }
+
+    pub fn is_request(&self) -> bool {
+        self.contains(|key| matches!(key, Self::FromRecipe(recipe, _) if recipe.name == REQUEST))
     }
 
     pub fn reads_json(&self) -> bool {

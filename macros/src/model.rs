@@ -67,7 +67,10 @@ impl Model {
                 filter: options.when.value,
                 event_time: options.event_time.value,
                 version: options.newer.value.or(options.sequence.value),
-                handler: handler?,
+                handler: Handler {
+                    hook_state: options.around.value.and_then(|(_, state)| state),
+                    ..handler?
+                },
             })
         };
         errors.finish(model())
@@ -123,7 +126,10 @@ fn settings(options: &Options) -> Vec<Setting> {
         options.effect.value.map(Setting::LeaseMs),
         options.on_unknown.value.map(Setting::OnUnknown),
         options.check.value.clone().map(Setting::Check),
-        options.around.value.clone().map(Setting::Around),
+        options.around.value.clone().map(|(path, _)| Setting::Around(path)),
+        options.forward.value.clone().map(Setting::Forward),
+        options.workers.value.filter(|_| !matches!(mode, Some(Setting::Stored(_)))).map(Setting::Workers),
+        options.key.value.as_ref().is_some_and(Key::is_request).then_some(Setting::Request),
         mode,
         retention.map(Setting::RetentionMs),
         ignores_collisions.then_some(Setting::OnCollision(Keyword::Off)),

@@ -60,7 +60,9 @@ pub struct Options {
     pub effect: Parsed<u64>,
     pub on_unknown: Parsed<Keyword>,
     pub check: Parsed<Path>,
-    pub around: Parsed<Path>,
+    /// The hook, and the state that it takes.
+    pub around: Parsed<(Path, Option<syn::Type>)>,
+    pub forward: Parsed<Vec<LitStr>>,
     pub redelivered_by: Parsed<Vec<Source>>,
     pub retention: Parsed<Retention>,
 }
@@ -118,7 +120,8 @@ impl Options {
             effect: args.read("effect", lease, settings),
             on_unknown: keyword("on_unknown", &[Retry, Park], settings),
             check: args.read("check", |input| function(input, "check", "was_charged"), settings),
-            around: args.read("around", |input| function(input, "around", "as_tenant"), settings),
+            around: args.read("around", around, settings),
+            forward: args.read("forward", forward, settings),
             redelivered_by: args.read("redelivered_by", window::sources, settings),
             retention: args.read("retention", window::retention, settings),
         };
@@ -276,6 +279,41 @@ fn function(input: ParseStream, option: &str, example: &str) -> Result<Path> {
             format!("`{option}` must be the unquoted path of a function, such as `{option} = {example}`");
         Error::new_spanned(tokens, message)
     })
+}
+
+fn around(input: ParseStream) -> Result<(Path, Option<syn::Type>)> {
+    let ahead = input.fork();
+    if Path::parse_mod_style(&ahead).is_err() || !ahead.peek(syn::token::Paren) {
+        return Ok((function(input, "around", "as_tenant")?, None));
+    }
+    let (path, content) = (Path::parse_mod_style(input)?, input.parse::<proc_macro2::Group>()?);
+    let state = parse2(content.stream()).ok().filter(|state| crate::types::is_named(state, "State"));
+    let message = "a hook takes no arguments here, or one state, as in `around = as_tenant(State<Tenants>)`";
+    Ok((path, Some(state.ok_or_else(|| Error::new(content.span(), message))?)))
+}
+
+fn forward(input: ParseStream) -> Result<Vec<LitStr>> {
+    if !input.peek(syn::token::Bracket) {
+        return Err(input.error("`forward` must be a list of header names, such as `forward = [\"tenant\"]`"));
+    }
+    let content;
+    syn::bracketed!(content in input);
+    let mut names: Vec<LitStr> = Vec::new();
+    for name in content.parse_terminated(|input| string(input, "a header name"), syn::Token![,])? {
+        let text = name.value();
+        let message = if text == "event_id" {
+            "each event and job has its own `event_id`; remove it"
+        } else if text.is_empty() || text.contains('\0') {
+            "a header name cannot be empty or contain a NUL byte"
+        } else if names.iter().any(|other| other.value() == text) {
+            "this header is listed twice"
+        } else {
+            names.push(name);
+            continue;
+        };
+        return Err(Error::new(name.span(), message));
+    }
+    Ok(names)
 }
 
 fn timeout(input: ParseStream) -> Result<u64> {

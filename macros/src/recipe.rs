@@ -9,6 +9,9 @@ pub struct Recipe {
     pub payload_varies: bool,
 }
 
+/// The key of a request. No HTTP header can be named `:caller`, so no client can choose its scope.
+pub const REQUEST: &str = "idempotency_key";
+
 /// The known recipes. Sources, as of 2026:
 ///
 /// - Stripe, <https://docs.stripe.com/webhooks>, "Handle duplicate events": an event that is sent again keeps
@@ -19,7 +22,8 @@ pub struct Recipe {
 ///   all but the first.
 /// - GitHub, <https://docs.github.com/webhooks/using-webhooks/best-practices-for-using-webhooks>:
 ///   `X-GitHub-Delivery` is a GUID for each event, and a redelivery keeps it.
-pub static RECIPES: [Recipe; 4] = [
+pub static RECIPES: [Recipe; 5] = [
+    Recipe { name: REQUEST, key: r#"(header(":caller"), header("idempotency-key"))"#, payload_varies: false },
     Recipe { name: "stripe", key: r#"json("/id")"#, payload_varies: true },
     Recipe {
         name: "stripe_object",

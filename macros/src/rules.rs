@@ -21,7 +21,7 @@ pub fn check(options: &Options, invalid: ValueErrors, errors: &mut Errors) {
     check_redelivery_window(options, errors);
     check_parking_disabled(options, errors);
     check_sequence(options, errors);
-    check_workers(options, errors);
+    check_request(options, errors);
     check_stored_mode(options, errors);
     check_upsert_mode(options, errors);
     check_expiry(options, errors);
@@ -126,11 +126,39 @@ fn check_sequence(options: &Options, errors: &mut Errors) {
     }
 }
 
-fn check_workers(options: &Options, errors: &mut Errors) {
-    if !matches!(options.mode.value, Some(Mode::Stored)) {
-        let message = "`workers` requires `mode = stored`; add that or remove `workers`. Otherwise, the partitions \
-                       and the pool size set the concurrency";
-        options.workers.reject(message, errors);
+/// Rejects the options that retry, park, order or skip messages. A request is answered at once, and its client retries.
+fn check_request(options: &Options, errors: &mut Errors) {
+    if !options.key.value.as_ref().is_some_and(Key::is_request) {
+        return;
+    }
+    options
+        .effect
+        .reject("a request cannot make an external call; submit a `Job` to a handler with `effect`", errors);
+    for site in [
+        &options.format.site,
+        &options.when.site,
+        &options.event_time.site,
+        &options.newer.site,
+        &options.sequence.site,
+        &options.workers.site,
+        &options.mode.site,
+        &options.order.site,
+        &options.attempts.site,
+        &options.retry_for.site,
+        &options.batch.site,
+        &options.on_failure.site,
+        &options.park_limit.site,
+        &options.start_at.site,
+        &options.on_tombstone.site,
+        &options.on_out_of_range.site,
+        &options.on_collision.site,
+        &options.on_late.site,
+        &options.on_stuck.site,
+    ] {
+        site.reject(
+            format!("`{}` does not apply to requests (`key = idempotency_key`); remove it", site.name),
+            errors,
+        );
     }
 }
 

@@ -38,6 +38,12 @@ pub enum Setting {
     Check(Path),
     /// The hook that wraps each handler call.
     Around(Path),
+    /// The headers that follow-up work inherits.
+    Forward(Vec<LitStr>),
+    /// The number of jobs to run concurrently.
+    Workers(u16),
+    /// Implied by `key = idempotency_key`.
+    Request,
     /// The number of stored messages to process concurrently.
     Stored(u16),
     /// The user's explanation of why the handler is safe to repeat.
@@ -69,6 +75,9 @@ impl Setting {
             Self::OnUnknown(keyword) => quote!(.on_unknown(#root::handler::OnUnknown::#keyword)),
             Self::Check(_) => quote!(.on_unknown(#root::handler::OnUnknown::Check)),
             Self::Around(_) => TokenStream::new(),
+            Self::Forward(names) => quote!(.forward(&[#(#names),*])),
+            Self::Workers(workers) => quote!(.job_workers(#workers)),
+            Self::Request => quote!(.request()),
             Self::Stored(workers) => quote!(.stored(#workers)),
             Self::Upsert(_) => quote!(.upsert()),
         }
@@ -109,6 +118,9 @@ impl fmt::Display for Setting {
             Self::Around(path) => {
                 write!(f, "around = {}", path.to_token_stream().to_string().replace(' ', ""))
             }
+            Self::Forward(names) => write!(f, "forward = {}", ignored::list_to_source(names)),
+            Self::Workers(workers) => write!(f, "workers = {workers}"),
+            Self::Request => write!(f, "key = idempotency_key"),
             Self::Stored(workers) => write!(f, "mode = stored, workers = {workers}"),
             Self::Upsert(reason) => write!(f, "mode = upsert({:?})", reason.value()),
             Self::RetentionMs(milliseconds) => {

@@ -13,6 +13,8 @@ pub enum TypeRole {
     Pool,
     /// A type that borrows the inbox transaction for one call: an sqlx transaction, or the connection for SeaORM.
     Adapter,
+    /// One of SeaORM's own connections, which cannot wrap the inbox transaction.
+    SeaOrm,
     /// The buffer in which a handler records its writes.
     Effects,
 }
@@ -31,11 +33,12 @@ pub fn type_role(ty: &Type) -> Option<TypeRole> {
     let path = match strip_groups(ty) {
         Type::Reference(reference) => return type_role(&reference.elem),
         Type::Path(path) => path,
-        _ => return None,
+        other => return mentions(other, "ConnectionTrait").then_some(TypeRole::SeaOrm),
     };
     match path.path.segments.last()?.ident.to_string().as_str() {
         "PgConnection" | "SqliteConnection" | "Inbox" => Some(TypeRole::Connection),
         "PgPool" | "SqlitePool" | "Pool" => Some(TypeRole::Pool),
+        "DatabaseConnection" | "DatabaseTransaction" | "DbConn" => Some(TypeRole::SeaOrm),
         "Effects" => Some(TypeRole::Effects),
         "PgTransaction" | "SqliteTransaction" | "Transaction" | "SeaOrmConnection" => Some(TypeRole::Adapter),
         _ => None,
@@ -44,7 +47,16 @@ pub fn type_role(ty: &Type) -> Option<TypeRole> {
 
 /// Returns whether a handler may take this type by shared reference, as SeaORM's methods do.
 pub fn is_shared_adapter(ty: &Type) -> bool {
-    matches!(strip_groups(ty), Type::Path(path) if path.path.segments.last().is_some_and(|last| last.ident == "SeaOrmConnection"))
+    is_named(ty, "SeaOrmConnection")
+}
+
+pub fn is_named(ty: &Type, name: &str) -> bool {
+    matches!(strip_groups(ty), Type::Path(path) if path.path.segments.last().is_some_and(|last| last.ident == name))
+}
+
+/// Returns whether a name occurs anywhere in a type.
+pub fn mentions(ty: &Type, name: &str) -> bool {
+    flatten(ty.to_token_stream()).iter().any(|token| is_token(token, name))
 }
 
 /// Replaces `'_` with `'static`, so that an associated type can name an adapter.

@@ -99,6 +99,7 @@ mod log;
 mod notice;
 mod outbox;
 mod queue;
+mod request;
 mod startup;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -137,13 +138,19 @@ pub use handstamp_core::source::{self, Source};
 #[cfg(feature = "http")]
 #[doc(inline)]
 pub use handstamp_http::{
-    InvalidSecret, Signature, Verifier, VerifyError, Webhook, webhook, webhook_with_state,
+    Endpoint, InvalidSecret, Signature, Verifier, VerifyError, Webhook, endpoint, endpoint_with_state,
+    webhook, webhook_with_state,
 };
 #[doc(inline)]
 pub use handstamp_inbox::apply::{Disposition, Next, stored_result};
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
-    BoxError, Failure, FailureKind, MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after,
+    BoxError, Failure, FailureKind, MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone,
+    reject, retry_after,
+};
+#[doc(inline)]
+pub use handstamp_inbox::follow_up::{
+    AsConnection, AsTransaction, Job, JobHandler, Timer, TimerAction, TimerName,
 };
 #[doc(inline)]
 pub use handstamp_inbox::handler::{self, Handler};
@@ -153,11 +160,11 @@ pub use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
 #[doc(inline)]
 pub use handstamp_inbox::orm::SeaOrmConnection;
 #[doc(inline)]
+pub use handstamp_inbox::request::{Caller, PathParams, Reply, Request, RequestHandler, Scope};
+#[doc(inline)]
 pub use handstamp_inbox::store::effects::Call;
 #[doc(inline)]
 pub use handstamp_inbox::store::leases::confirm_call;
-#[doc(inline)]
-pub use handstamp_inbox::store::outgoing::AsConnection;
 #[doc(inline)]
 pub use handstamp_inbox::store::{Access, Inbox, Store};
 #[cfg(feature = "postgres")]
@@ -208,6 +215,7 @@ pub use handstamp_sqs::{Sqs, SqsSink};
 pub use handstamp_sqs::{aws_config, aws_sdk_sqs};
 pub use notice::Notice;
 pub use outbox::Outbox;
+pub use request::{respond, respond_with_state};
 #[doc(hidden)]
 pub use worker::Serves;
 #[cfg(feature = "kafka")]
@@ -231,8 +239,9 @@ pub mod __private {
 
     #[cfg(feature = "kafka")]
     pub use crate::worker::List;
-    pub use handstamp_inbox::apply::Hook;
-    pub use handstamp_inbox::handler::adapter::{Adapter, boxed};
+    pub use handstamp_inbox::apply::{Hook, hook_state};
+    pub use handstamp_inbox::follow_up::JobArgument;
+    pub use handstamp_inbox::handler::adapter::{Adapter, boxed, replied};
     pub use handstamp_inbox::handler::generated::{
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
     };

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
-use uuid::Uuid;
 
-use handstamp_core::record::{KAFKA, Record};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outgoing::{self, APPLICATION, AsConnection};
+use handstamp_core::record::Record;
+use handstamp_inbox::follow_up::{self, AsTransaction, FollowUp, Job, Timer, TimerName};
+use handstamp_inbox::store::outgoing::APPLICATION;
 
-/// Publishes events and enqueues work inside the application's own transactions.
+/// Publishes events, enqueues jobs and sets timers inside the application's own transactions.
 ///
 /// Get it from [`WorkerBuilder::outbox`](crate::WorkerBuilder::outbox), which also makes that worker send the events. It
 /// is cheap to clone.
@@ -60,40 +59,64 @@ impl Outbox {
     ///
     /// # Errors
     /// Fails if the record is invalid or the database fails.
-    pub async fn publish<C: AsConnection>(
+    pub async fn publish<C: AsTransaction>(
         &self,
         transaction: &mut C,
         record: Record,
     ) -> sqlx::Result<String> {
-        let id = Uuid::now_v7().to_string();
-        if let Some(flag) = self.has_published.as_ref().filter(|_| record.destination() == KAFKA) {
-            flag.store(true, Ordering::Relaxed);
-        }
-        outgoing::publish::<C::Database>(transaction.as_connection(), APPLICATION, record, id).await
+        self.add(transaction, record.into()).await
     }
 
-    /// Enqueues a payload for a consumer's handler if and only if `transaction` commits, as
-    /// [`Inbox::enqueue`](crate::Inbox::enqueue) does. Returns the message's id, a version 7 UUID. Enqueued messages have no
-    /// guaranteed order.
+    /// Enqueues a job if and only if `transaction` commits. Returns its id, a version 7 UUID. Jobs have no guaranteed order.
     ///
     /// # Errors
-    /// Fails if no worker has registered the consumer, the payload cannot be serialized as JSON, or the database fails.
-    pub async fn enqueue<C: AsConnection>(
+    /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
+    pub async fn submit<C: AsTransaction>(&self, transaction: &mut C, job: Job) -> sqlx::Result<String> {
+        self.add(transaction, job.into()).await
+    }
+
+    /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub async fn enqueue<C: AsTransaction>(
         &self,
         transaction: &mut C,
         consumer: &str,
         payload: &impl Serialize,
     ) -> sqlx::Result<String> {
-        enqueue::<C::Database>(transaction.as_connection(), consumer, outgoing::to_json(payload)?).await
+        self.submit(transaction, Job::untyped(consumer, payload)).await
     }
-}
 
-async fn enqueue<DB: Store>(
-    connection: &mut DB::Connection,
-    consumer: &str,
-    payload: Vec<u8>,
-) -> sqlx::Result<String> {
-    let id = Uuid::now_v7().to_string();
-    DB::reserve(connection).await?;
-    outgoing::enqueue::<DB>(connection, consumer, payload, &id).await.map(|()| id)
+    /// Sets a timer if and only if `transaction` commits. Returns the id of its job or event, by default a version 7 UUID
+    /// with the due time.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit) or [`publish`](Self::publish), and if the timer's name or time is invalid.
+    pub async fn schedule<C: AsTransaction>(
+        &self,
+        transaction: &mut C,
+        timer: Timer,
+    ) -> sqlx::Result<String> {
+        self.add(transaction, timer.into()).await
+    }
+
+    /// Cancels a timer if and only if `transaction` commits, as [`Inbox::cancel_timer`](crate::Inbox::cancel_timer) does.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or the database fails.
+    pub async fn cancel_timer<C: AsTransaction>(
+        &self,
+        transaction: &mut C,
+        timer: TimerName,
+    ) -> sqlx::Result<bool> {
+        follow_up::cancel(&mut *transaction.session(), &timer).await
+    }
+
+    async fn add(&self, transaction: &mut impl AsTransaction, follow_up: FollowUp) -> sqlx::Result<String> {
+        if let Some(flag) = self.has_published.as_ref().filter(|_| follow_up.is_for_kafka()) {
+            flag.store(true, Ordering::Relaxed);
+        }
+        follow_up.write(&mut *transaction.session(), APPLICATION, None).await
+    }
 }

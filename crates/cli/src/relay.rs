@@ -7,11 +7,12 @@ use super::brokers::Brokers;
 use super::database;
 use super::error::CliError;
 use super::output::{self, OutputFormat};
-use handstamp_inbox::store::{SharedConnection, Store, outbox};
+use handstamp_inbox::store::{SharedConnection, Store, outbox, timers};
 use handstamp_kafka::check_login;
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::signal::termination_signal;
 use handstamp_ops::tasks::poller::{KnownWork, Poller};
+use handstamp_ops::tasks::timers::TimerTask;
 
 /// Publish outbox events to Kafka until Ctrl-C or SIGTERM
 ///
@@ -34,6 +35,7 @@ impl database::Command for Relay {
         let kafka = self.brokers.required()?;
         let relay = OutboxRelay::new(pool, outbox::KAFKA, handstamp_kafka::Sender::new(&kafka));
         if self.once {
+            while !timers::fire(pool, 0).await?.is_empty() {}
             relay.drain().await.map_err(CliError::failed)?;
         } else {
             check_login(&kafka).map_err(CliError::failed)?;
@@ -43,6 +45,7 @@ impl database::Command for Relay {
             let poller =
                 Poller::new(&SharedConnection::new(pool), &known, Vec::new(), true, std::time::Duration::MAX);
             tokio::spawn(handstamp_ops::tasks::run(poller, stopping.clone()));
+            tokio::spawn(handstamp_ops::tasks::run(TimerTask::new(pool, &known), stopping.clone()));
             let mut relay = tokio::spawn(handstamp_ops::tasks::run(relay.woken_by(&known), stopping));
             tokio::select! {
                 signal = termination_signal() => signal.map_err(|error| CliError::failed(error.to_string()))?,

@@ -207,6 +207,23 @@ impl Record {
             name => format!("the name of header {name:?} contains a NUL byte"),
         })
     }
+
+    /// Returns the topic.
+    #[doc(hidden)]
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Adds the headers whose names it does not have yet.
+    #[doc(hidden)]
+    pub fn inherit(&mut self, headers: &[(&str, Vec<u8>)]) {
+        let own = self.headers.len();
+        for (name, value) in headers {
+            if self.headers[..own].iter().all(|(given, _)| given != name) {
+                self.headers.push(((*name).to_owned(), value.clone()));
+            }
+        }
+    }
 }
 
 /// A validated event, ready to publish.

@@ -1,223 +1,150 @@
-//! Handles one request: reads the body, verifies it, applies its events and responds.
+//! The axum handler for requests with an `Idempotency-Key`.
 
-use std::collections::BTreeMap;
-use std::error::Error;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::fmt;
+use std::sync::Arc;
 
-use axum::body::{Bytes, to_bytes};
-use axum::extract::Request;
+use axum::body::{Body, to_bytes};
+use axum::extract::rejection::RawPathParamsRejection;
+use axum::extract::{FromRequestParts as _, RawPathParams};
 use axum::http::StatusCode;
-use axum::http::header::RETRY_AFTER;
-use axum::response::{IntoResponse, Response};
+use axum::http::request::Parts;
+use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
-use http_body_util::LengthLimitError;
-use tracing::{Instrument as _, error, warn};
+use sqlx::Pool;
 
-use crate::events::Events;
-use crate::headers::{HeaderPolicy, MessageHeaders};
-use crate::target::Target;
-use crate::{Signature, Verifier as _, VerifyError};
-use handstamp_core::escape::Escaped;
-use handstamp_core::message::Message;
-use handstamp_inbox::apply::Disposition;
-use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_ops::limiter::Limiter;
-use handstamp_ops::metrics::{Verification, WebhookMetrics};
-use handstamp_ops::spans;
+use crate::receiver::{BODY_LIMIT, is_too_large};
+use handstamp_core::message::Provides;
+use handstamp_inbox::apply::{DatabaseOf, NeedsOf};
+use handstamp_inbox::request::{Reply, Request, RequestHandler, Scope};
+use handstamp_ops::request::{Responder, count};
 
-/// The default body size limit, which matches axum's.
-const BODY_LIMIT: usize = 2 << 20;
-const RETRY_AFTER_SECONDS: &str = "30";
+type ReadScope = dyn Fn(&Parts) -> Option<Scope> + Send + Sync;
 
+/// A handler for `axum::routing::post`, created by [`endpoint`].
 #[derive(Clone)]
-pub(crate) struct Endpoint {
+#[must_use]
+pub struct Endpoint {
     consumer: &'static str,
-    target: Arc<dyn Target>,
-    pub(crate) signature: Signature,
-    pub(crate) headers: HeaderPolicy,
-    pub(crate) body_limit: usize,
-    metrics: Arc<WebhookMetrics>,
-    limiter: Arc<Mutex<Limiter>>,
+    scope: Arc<ReadScope>,
+    respond: Arc<dyn Fn(Request) -> BoxFuture<'static, Reply> + Send + Sync>,
+    body_limit: usize,
+}
+
+/// Creates an axum handler that runs `H` once for a caller's `Idempotency-Key`, and repeats its reply to every retry.
+///
+/// `scope` names the caller, usually from an extension that your authentication layer has set. With `None`, the response
+/// is 401.
+///
+/// ```no_run
+/// use axum::{Router, routing::post};
+/// use handstamp::{BoxError, Caller, Json, Reply, Scope, endpoint, idempotent};
+/// # use sqlx::{PgConnection, PgPool};
+/// # #[derive(Clone)] struct Customer(String);
+///
+/// #[idempotent(consumer = "orders", key = idempotency_key, retention = "7 days")]
+/// async fn order(Caller(customer): Caller, Json(cents): Json<i64>, conn: &mut PgConnection) -> Result<Reply, BoxError> {
+///     let insert = "INSERT INTO orders (customer, cents) VALUES ($1, $2) RETURNING id";
+///     let id: i64 = sqlx::query_scalar(insert).bind(customer).bind(cents).fetch_one(conn).await?;
+///     Ok(Reply::new(201).json(&id)?)
+/// }
+///
+/// # fn routes(pool: PgPool) -> Router {
+/// let orders = endpoint::<order>(&pool, |request| Some(Scope::new(&request.extensions.get::<Customer>()?.0)));
+/// Router::new().route("/orders", post(orders))
+/// # }
+/// ```
+///
+/// The manual's page `handstamp::docs::requests` lists the statuses and limits.
+pub fn endpoint<H: RequestHandler>(
+    pool: &Pool<DatabaseOf<H>>,
+    scope: impl Fn(&Parts) -> Option<Scope> + Send + Sync + 'static,
+) -> Endpoint
+where
+    (): Provides<NeedsOf<H>>,
+{
+    endpoint_with_state::<H>(pool, &(), scope)
+}
+
+/// Like [`endpoint`], for handlers that take [`State`](handstamp_core::message::State).
+pub fn endpoint_with_state<H: RequestHandler>(
+    pool: &Pool<DatabaseOf<H>>,
+    state: &impl Provides<NeedsOf<H>>,
+    scope: impl Fn(&Parts) -> Option<Scope> + Send + Sync + 'static,
+) -> Endpoint {
+    let responder = Responder::new::<H>(pool, state);
+    Endpoint {
+        consumer: H::CONSUMER,
+        scope: Arc::new(scope),
+        respond: Arc::new(move |request| Box::pin(Arc::clone(&responder).respond(request))),
+        body_limit: BODY_LIMIT,
+    }
 }
 
 impl Endpoint {
-    pub(crate) fn new(target: Arc<dyn Target>, signature: Signature) -> Self {
-        let consumer = target.spec().consumer;
-        match signature.invalid_secret() {
-            Some(error) if signature.keys().next().is_none() => {
-                error!(consumer, "every webhook request will get a 401: {error}");
+    /// Sets the maximum body size in bytes. The default is 2 MiB.
+    pub fn body_limit(self, bytes: usize) -> Self {
+        Self { body_limit: bytes, ..self }
+    }
+
+    async fn read(&self, mut head: Parts, body: Body) -> Result<Request, Reply> {
+        let invalid = |detail| Reply::problem(400, "The request is invalid", detail);
+        let scope = (self.scope)(&head)
+            .ok_or_else(|| Reply::problem(401, "The caller is unknown", "authenticate the request"))?;
+        let mut request = Request::new(
+            scope,
+            head.method.as_str(),
+            head.uri.path_and_query().map_or("", |path| path.as_str()),
+        );
+        match RawPathParams::from_request_parts(&mut head, &()).await {
+            Ok(params) => {
+                request = params.iter().fold(request, |request, (name, value)| request.param(name, value));
             }
-            Some(error) => warn!(consumer, "using the other secrets only: {error}"),
-            None => {}
+            Err(RawPathParamsRejection::MissingPathParams(_)) => {}
+            Err(_) => return Err(invalid("the path is not UTF-8")),
         }
-        Self {
-            consumer,
-            headers: HeaderPolicy::new(target.named_headers(), &signature),
-            target,
-            signature,
-            body_limit: BODY_LIMIT,
-            metrics: Arc::new(WebhookMetrics::new(consumer)),
-            limiter: Arc::default(),
-        }
+        let body = to_bytes(body, self.body_limit).await.map_err(|error| {
+            if is_too_large(&error) {
+                Reply::problem(
+                    413,
+                    "The body is too large",
+                    &format!("the limit is {} bytes", self.body_limit),
+                )
+            } else {
+                invalid("failed to read the body")
+            }
+        })?;
+        Ok(head.headers.iter().fold(request, |request, (name, value)| request.header(name, value)).body(body))
     }
+}
 
-    pub(crate) fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
-        Box::pin(self.receive(request))
-    }
+impl<S> axum::handler::Handler<(), S> for Endpoint {
+    type Future = BoxFuture<'static, Response>;
 
-    async fn receive(self: Arc<Self>, request: Request) -> Response {
-        let (head, body) = request.into_parts();
-        let body = match to_bytes(body, self.body_limit).await {
-            Ok(body) => body,
-            Err(error) => return self.upload_failed(&error),
-        };
-        if let Err(error) = self.signature.verify(&head, &body).await {
-            return self.verification_failed(&error);
-        }
-        self.metrics.verified(Verification::Valid);
-        let events =
-            match Events::read(&*self.target, self.headers.select(head.headers), &body, self.body_limit) {
-                Ok(events) => events,
-                Err(error) => {
-                    warn!(
-                        consumer = self.consumer,
-                        "rejected an unreadable webhook request: {}",
-                        Escaped(&error)
-                    );
-                    return self.refuse(StatusCode::BAD_REQUEST, error);
+    fn call(self, request: axum::extract::Request, _: S) -> Self::Future {
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let reply = match self.read(head, body).await {
+                Ok(request) => (self.respond)(request).await,
+                Err(refusal) => {
+                    count(self.consumer, "invalid");
+                    refusal
                 }
             };
-        // A disconnect drops this future, so spawn a task to let the transactions finish.
-        let endpoint = Arc::clone(&self);
-        let task = async move {
-            match events {
-                Events::One(message) => endpoint.record(endpoint.apply(&message).await).map(str::to_owned),
-                Events::Many(headers, payloads) => endpoint.apply_each(&headers, &payloads).await,
-            }
-        };
-        let panicked = |panic| self.record(Err(Failure::new(FailureKind::Handler, panic))).map(str::to_owned);
-        match tokio::spawn(task.in_current_span()).await.unwrap_or_else(panicked) {
-            Ok(summary) => summary.into_response(),
-            Err(FailureKind::Environment | FailureKind::CommitUnknown | FailureKind::Cancelled) => {
-                unavailable()
-            }
-            Err(_) => {
-                (StatusCode::INTERNAL_SERVER_ERROR, "processing failed; retry the request").into_response()
-            }
-        }
-    }
-
-    async fn apply(&self, message: &Message) -> Result<Disposition, Failure> {
-        let span = spans::apply(self.consumer, &self.consumer.into(), &[message], 1);
-        self.target.apply(message).instrument(span).await
-    }
-
-    /// Applies each element of an array in its own transaction. Returns the number of events per disposition.
-    async fn apply_each(&self, headers: &MessageHeaders, payloads: &[Bytes]) -> Result<String, FailureKind> {
-        let (mut outcome, mut early) = (ArrayOutcome::default(), Vec::new());
-        for payload in payloads {
-            let message = headers.message(payload);
-            match self.apply(&message).await {
-                Err(failure)
-                    if failure.kind() == FailureKind::Cancelled && self.target.spec().versions.is_some() =>
-                {
-                    early.push((self.target.version(&message), payload));
-                }
-                result => outcome.add(self.record(result))?,
-            }
-        }
-        // Their predecessors in the `sequence` may have come later in the array.
-        early.sort_by_key(|(version, _)| *version);
-        for (_, payload) in early {
-            outcome.add(self.record(self.apply(&headers.message(payload)).await))?;
-        }
-        outcome.finish()
-    }
-
-    /// Counts an event's result and logs a failure. Returns only what the sender may learn.
-    fn record(&self, result: Result<Disposition, Failure>) -> Result<&'static str, FailureKind> {
-        let result = result.map(Disposition::as_str).map_err(|failure| {
-            let error = Escaped(&failure);
-            warn!(
-                consumer = self.consumer,
-                key = failure.key(),
-                "failed to apply a webhook event; the sender must retry: {error}"
-            );
-            failure.kind()
-        });
-        self.metrics.ended(result.unwrap_or("failed"));
-        result
-    }
-
-    fn upload_failed(&self, error: &(dyn Error + 'static)) -> Response {
-        let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
-        if causes.any(<dyn Error>::is::<LengthLimitError>) {
-            let advice = format!("the body is too large; `body_limit` is {} bytes", self.body_limit);
-            self.log_unauthenticated("size", &advice);
-            return self.refuse(StatusCode::PAYLOAD_TOO_LARGE, advice);
-        }
-        self.log_unauthenticated("upload", &format!("failed to read the body: {error}"));
-        self.refuse(StatusCode::BAD_REQUEST, "failed to read the body; retry the request".to_owned())
-    }
-
-    fn verification_failed(&self, error: &VerifyError) -> Response {
-        let reason = error.to_string();
-        self.metrics.verified(error.result);
-        self.log_unauthenticated(error.result.as_str(), &reason);
-        if error.result == Verification::Unavailable {
-            self.metrics.ended("failed");
-            return unavailable();
-        }
-        // A custom verifier's error may quote a secret.
-        let text = if self.signature.scheme().is_some() { reason } else { "verification failed".to_owned() };
-        self.refuse(StatusCode::UNAUTHORIZED, text)
-    }
-
-    /// Logs at a limited rate, because anyone can send such a request.
-    fn log_unauthenticated(&self, kind: &str, reason: &str) {
-        let repeats =
-            self.limiter.lock().unwrap_or_else(PoisonError::into_inner).should_log(kind, Instant::now());
-        if let Some(repeats) = repeats {
-            warn!(consumer = self.consumer, repeats, "rejected a webhook request: {}", Escaped(reason));
-        }
-    }
-
-    fn refuse(&self, status: StatusCode, text: String) -> Response {
-        self.metrics.ended("refused");
-        (status, text).into_response()
+            let response = reply
+                .headers
+                .into_iter()
+                .fold(Response::builder().status(reply.status), |response, (name, value)| {
+                    response.header(name, value)
+                });
+            response
+                .body(reply.body.into())
+                .unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+        })
     }
 }
 
-fn unavailable() -> Response {
-    let text = "temporarily unavailable; retry the request";
-    (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, RETRY_AFTER_SECONDS)], text).into_response()
-}
-
-/// The combined results of an array's elements.
-#[derive(Default)]
-struct ArrayOutcome {
-    counts: BTreeMap<&'static str, usize>,
-    first_failure: Option<FailureKind>,
-}
-
-impl ArrayOutcome {
-    /// Fails if the remaining elements should not be attempted.
-    fn add(&mut self, result: Result<&'static str, FailureKind>) -> Result<(), FailureKind> {
-        use FailureKind::{Cancelled, Decode, Handler, Key, Rejected};
-        match result {
-            Ok(disposition) => *self.counts.entry(disposition).or_default() += 1,
-            // Senders stop retrying eventually, so an element that keeps failing must not block the others.
-            Err(kind @ (Handler | Key | Decode | Rejected | Cancelled)) => {
-                self.first_failure.get_or_insert(kind);
-            }
-            Err(kind) => return Err(kind),
-        }
-        Ok(())
-    }
-
-    fn finish(self) -> Result<String, FailureKind> {
-        let counts: Vec<_> = self.counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
-        self.first_failure.map_or_else(|| Ok(counts.join(", ")), Err)
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint").field("consumer", &self.consumer).finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Verifies webhook requests and applies them as messages.
+//! Routes for axum: verified webhooks, and requests with an `Idempotency-Key`.
 //!
 //! This crate is part of `handstamp` and exempt from semver. Depend on `handstamp` instead.
 #![deny(missing_docs)]
@@ -7,12 +7,14 @@ pub mod body;
 mod endpoint;
 mod events;
 mod headers;
+mod receiver;
 mod scheme;
 mod signature;
 mod target;
 mod verifier;
 mod webhook;
 
+pub use endpoint::{Endpoint, endpoint, endpoint_with_state};
 pub use scheme::InvalidSecret;
 pub use signature::Signature;
 pub use verifier::{Verifier, VerifyError};

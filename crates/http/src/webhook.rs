@@ -10,7 +10,7 @@ use axum::response::Response;
 use sqlx::Pool;
 
 use crate::Signature;
-use crate::endpoint::Endpoint;
+use crate::receiver::WebhookReceiver;
 use crate::target::{BoundTarget, HasArguments};
 use handstamp_core::message::{Arguments, Provides};
 use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
@@ -18,7 +18,7 @@ use handstamp_inbox::handler::Handler;
 
 /// A handler for `axum::routing::post`, created by [`webhook`].
 pub struct Webhook<H: Handler<Arguments: Arguments>> {
-    endpoint: Arc<Endpoint>,
+    receiver: Arc<WebhookReceiver>,
     handler: PhantomData<fn() -> H>,
 }
 
@@ -69,16 +69,18 @@ pub fn webhook_with_state<H: Handler<Arguments: Arguments>>(
     signature: Signature,
 ) -> Webhook<H> {
     let has_arguments: HasArguments = |message, key| H::Arguments::read(message, key).is_ok();
-    let endpoint =
-        Endpoint::new(Arc::new(BoundTarget::new(Consumer::of::<H>(state), pool, has_arguments)), signature);
-    Webhook { endpoint: Arc::new(endpoint), handler: PhantomData }
+    let receiver = WebhookReceiver::new(
+        Arc::new(BoundTarget::new(Consumer::of::<H>(state), pool, has_arguments)),
+        signature,
+    );
+    Webhook { receiver: Arc::new(receiver), handler: PhantomData }
 }
 
 impl<H: Handler<Arguments: Arguments>> Webhook<H> {
     /// Sets the maximum body size in bytes. The default is 2 MiB; GitHub sends up to 25 MB.
     #[must_use]
     pub fn body_limit(mut self, bytes: usize) -> Self {
-        Arc::make_mut(&mut self.endpoint).body_limit = bytes;
+        Arc::make_mut(&mut self.receiver).body_limit = bytes;
         self
     }
 
@@ -86,7 +88,7 @@ impl<H: Handler<Arguments: Arguments>> Webhook<H> {
     /// letter.
     #[must_use]
     pub fn omit_header(mut self, name: impl Into<String>) -> Self {
-        Arc::make_mut(&mut self.endpoint).headers.omitted.push(name.into());
+        Arc::make_mut(&mut self.receiver).headers.omitted.push(name.into());
         self
     }
 }
@@ -95,13 +97,13 @@ impl<H: Handler<Arguments: Arguments>, S> axum::handler::Handler<(), S> for Webh
     type Future = Pin<Box<dyn Future<Output = Response> + Send>>;
 
     fn call(self, request: Request, _: S) -> Self::Future {
-        self.endpoint.call(request)
+        self.receiver.call(request)
     }
 }
 
 impl<H: Handler<Arguments: Arguments>> Clone for Webhook<H> {
     fn clone(&self) -> Self {
-        Self { endpoint: Arc::clone(&self.endpoint), handler: PhantomData }
+        Self { receiver: Arc::clone(&self.receiver), handler: PhantomData }
     }
 }
 
@@ -109,7 +111,7 @@ impl<H: Handler<Arguments: Arguments>> fmt::Debug for Webhook<H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Webhook")
             .field("consumer", &H::CONSUMER)
-            .field("signature", &self.endpoint.signature)
+            .field("signature", &self.receiver.signature)
             .finish_non_exhaustive()
     }
 }

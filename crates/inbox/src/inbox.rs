@@ -1,5 +1,7 @@
 //! The open transaction that a handler receives.
 
+mod output;
+
 use std::ops::{Deref, DerefMut};
 use std::pin::pin;
 use std::time::Duration;
@@ -7,11 +9,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, describe};
+use crate::follow_up::RecordedStep;
 use crate::store::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
 use crate::store::consumers::ConsumerId;
 #[cfg(feature = "postgres")]
 use crate::store::effects::Call;
-use crate::store::effects::PendingOutput;
 use crate::store::leases::{self, Lease};
 use crate::store::link::InboxConnection;
 use crate::store::role::Role;
@@ -19,10 +21,10 @@ use crate::store::sql::Timed as _;
 use crate::store::tracking::Tracking;
 use crate::store::transaction::{Transaction, within};
 use crate::store::versions::{self, Reached};
-use crate::store::{Connections, Store, outbox, outgoing, results, retention};
+use crate::store::{Connections, Store, retention};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
-use handstamp_core::record::Record;
+
 use handstamp_core::version::other_kind;
 use handstamp_flow::{ClaimedRow, Interruption, Versions};
 
@@ -54,7 +56,11 @@ pub struct Inbox<DB: Store> {
     /// The number of events published or enqueued for the current message.
     published: u32,
     /// Recorded events with their ids. They are written after the recorded statements, whose locks order them.
-    unwritten: Vec<(Record, String)>,
+    unwritten: Vec<(RecordedStep, Option<uuid::Uuid>)>,
+    /// The current message's headers that `forward` names.
+    forwarded: Vec<(&'static str, Vec<u8>)>,
+    /// Whether the key is a client's. Once it has expired it starts a new request, whose jobs must not look like duplicates.
+    pub(crate) has_reusable_key: bool,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
     pub(crate) was_denied: bool,
     /// The transaction-scoped state that the guard refused.
@@ -81,145 +87,6 @@ impl<DB: Store> Inbox<DB> {
         self.key.as_ref().map(|key| format!("{}:{key}", self.consumer))
     }
 
-    /// Publishes an event if and only if the transaction commits. Returns the event's id.
-    ///
-    /// The event is written to the outbox in this transaction. After the commit, it is sent to Kafka by a worker whose
-    /// handlers take an `Inbox` or `Effects`, or by `handstamp relay`. All of these need write access to the topics.
-    /// [`Record::via`] selects another broker.
-    /// Delivery is at least once. Events with the same topic and key are sent in the order they were written, except
-    /// that an event whose transaction commits late is sent later.
-    ///
-    /// The id is derived from the consumer, the message's key and the number of events already published for the
-    /// message, so it is the same on every delivery. A batch handler gets a new version 7 UUID each time instead.
-    ///
-    /// A derived id is a version 8 UUID and contains no timestamp. If a downstream consumer uses daily tables or
-    /// detects late events by the time in the key, set a version 7 id with `Record::event_id`.
-    ///
-    /// ```no_run
-    /// use handstamp::{BoxError, Inbox, Json, Record, idempotent};
-    /// use sqlx::Postgres;
-    /// # #[derive(serde::Deserialize)] struct Order { id: i64 }
-    ///
-    /// #[idempotent(consumer = "orders", key = header("event_id"))]
-    /// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
-    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut **inbox).await?;
-    ///     let invoice = serde_json::json!({ "order": order.id });
-    ///     inbox.publish(Record::to("invoices").key(order.id.to_string()).json(&invoice)?).await?;
-    ///     Ok(())
-    /// }
-    /// ```
-    ///
-    /// # Errors
-    /// Fails if the record is invalid or the database fails.
-    pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
-        let id = self.write_event(record, self.next_id()).await?;
-        self.published = self.published.saturating_add(1);
-        Ok(id)
-    }
-
-    async fn write_event(&mut self, record: Record, id: String) -> sqlx::Result<String> {
-        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
-        self.switch_role(Role::Worker).await?;
-        if record.destination() == outbox::KAFKA {
-            outbox::route::record_publisher(self.consumer);
-        }
-        let written = outgoing::publish::<DB>(self.transaction.connection(), consumer, record, id).await;
-        self.return_to_handler(written).await
-    }
-
-    /// Enqueues a payload for another consumer's handler if and only if the transaction commits. Returns the new
-    /// message's id.
-    ///
-    /// Use this for work that must not run in this transaction and must not be lost after it. The payload is stored as
-    /// JSON. The id goes in the `event_id` header and is derived as in `publish`. A worker that runs the other consumer
-    /// (`WorkerBuilder::consume_enqueued`) applies the message through that consumer's inbox, with its own retries and
-    /// dead letters.
-    ///
-    /// ```no_run
-    /// use handstamp::{BoxError, Effects, Inbox, Json, idempotent};
-    /// use sqlx::Postgres;
-    /// # #[derive(serde::Deserialize, serde::Serialize)] struct Order { id: i64, cents: i64 }
-    /// # async fn charge_card(_: i64, _: &str) -> Result<(), BoxError> { Ok(()) }
-    ///
-    /// #[idempotent(consumer = "orders", key = header("event_id"))]
-    /// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
-    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut **inbox).await?;
-    ///     inbox.enqueue("charges", &order).await?;
-    ///     Ok(())
-    /// }
-    ///
-    /// #[idempotent(consumer = "charges", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry)]
-    /// async fn charge(Json(order): Json<Order>, fx: &mut Effects) -> Result<(), BoxError> {
-    ///     charge_card(order.cents, &fx.call().idempotency_key).await
-    /// }
-    /// ```
-    ///
-    /// # Errors
-    /// Fails if no worker has registered the consumer, the payload cannot be serialized as JSON, or the database fails.
-    pub async fn enqueue(&mut self, consumer: &str, payload: &impl serde::Serialize) -> sqlx::Result<String> {
-        let (payload, id) = (outgoing::to_json(payload)?, self.next_id());
-        self.switch_role(Role::Worker).await?;
-        let written = outgoing::enqueue::<DB>(self.transaction.connection(), consumer, payload, &id).await;
-        self.return_to_handler(written).await?;
-        self.published = self.published.saturating_add(1);
-        Ok(id)
-    }
-
-    /// Stores a result for callers that resubmit this message. Read it with `stored_result`.
-    ///
-    /// The result commits with the message, is kept for the `retention` period, and costs one extra statement.
-    ///
-    /// # Errors
-    /// Fails in a batch handler, with `mode = upsert`, if `result` cannot be serialized as JSON, or if the database
-    /// fails.
-    pub async fn store_result(&mut self, result: &impl serde::Serialize) -> sqlx::Result<()> {
-        let result = serde_json::to_string(result).map_err(|error| sqlx::Error::Encode(error.into()))?;
-        self.write_result(&result).await
-    }
-
-    async fn write_result(&mut self, result: &str) -> sqlx::Result<()> {
-        let refused = |text: &str| Err(sqlx::Error::Configuration(text.into()));
-        let Some(key) = self.key.as_ref().map(Key::stored) else {
-            return refused("cannot store a result from a handler that takes a batch of messages");
-        };
-        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
-        self.switch_role(Role::Worker).await?;
-        let written = results::write::<DB>(self.transaction.connection(), consumer, &key, result).await;
-        if self.return_to_handler(written).await? {
-            return Ok(());
-        }
-        refused("cannot store a result with `mode = upsert`, which stores no keys")
-    }
-
-    /// Passes on the output of the last handler call, if the handler takes `Effects`.
-    pub(crate) async fn write_output(&mut self) -> Result<(), Failure> {
-        let output = DB::take_output(&mut self.effects);
-        if output.is_empty() { Ok(()) } else { self.write_pending(&output).await }
-    }
-
-    /// Writes a handler's result for the current message, and keeps its events for [`Self::write`].
-    pub(crate) async fn write_pending(&mut self, output: &PendingOutput) -> Result<(), Failure> {
-        if let Some(result) = &output.result {
-            // Box this rare path so that it does not enlarge every message's future.
-            Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_result(result)))
-                .await
-                .map_err(output_failed)?;
-        }
-        for record in &output.records {
-            self.unwritten.push((record.clone(), self.next_id()));
-            self.published = self.published.saturating_add(1);
-        }
-        Ok(())
-    }
-
-    /// Returns the id of the next event that the handler publishes.
-    fn next_id(&self) -> String {
-        match &self.key {
-            Some(key) => outbox::event_id(self.consumer, key, self.published).to_string(),
-            None => uuid::Uuid::now_v7().to_string(),
-        }
-    }
-
     pub(crate) async fn begin(
         connection: InboxConnection<DB>,
         home: &Connections<DB>,
@@ -239,6 +106,8 @@ impl<DB: Store> Inbox<DB> {
             effects,
             published: 0,
             unwritten: Vec::new(),
+            forwarded: Vec::new(),
+            has_reusable_key: false,
             was_denied: false,
             left_state: None,
         })
@@ -393,10 +262,8 @@ impl<DB: Store> Inbox<DB> {
         let effects = std::mem::take(&mut self.effects);
         let events = std::mem::take(&mut self.unwritten);
         DB::write_effects(self.transaction.connection(), before.unwrap_or(&effects)).await?;
-        for (record, id) in events {
-            Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_event(record, id)))
-                .await
-                .map_err(output_failed)?;
+        for (step, id) in events {
+            Box::pin(self.write_step(step, id)).await?;
         }
         Ok(())
     }
@@ -617,15 +484,6 @@ impl<DB: Store> Inbox<DB> {
             .is_err_and(|error| Condition::of(error) == Some(Condition::InsufficientPrivilege));
         let switched = self.switch_role(Role::Handler).await;
         result.and_then(|value| switched.map(|()| value))
-    }
-}
-
-fn output_failed(error: sqlx::Error) -> Failure {
-    match &error {
-        sqlx::Error::Configuration(_) | sqlx::Error::Encode(_) => Failure::from_handler(error),
-        // The handler's output cannot be stored, for example text that contains NUL.
-        _ if Condition::of(&error) == Some(Condition::InvalidData) => Failure::from_handler(error),
-        _ => Failure::environment("writing the handler's output", error),
     }
 }
 

@@ -14,11 +14,13 @@
 
 pub mod apply;
 pub mod failure;
+pub mod follow_up;
 pub mod handler;
 mod inbox;
 pub mod migrate;
 #[cfg(feature = "sea-orm")]
 pub mod orm;
 pub mod precompiled;
+pub mod request;
 pub mod retention;
 pub mod store;

@@ -22,8 +22,10 @@ use sqlx::{AssertSqlSafe, Database, Executor, IntoArguments};
 use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{Mutex, MutexGuard};
 
+use crate::follow_up::{Job, Timer, TimerName};
 use crate::handler::adapter::Adapter;
 use crate::store::{Inbox, Store};
+use handstamp_core::record::Record;
 
 /// The inbox transaction as a SeaORM connection.
 ///
@@ -53,7 +55,39 @@ pub struct SeaOrmConnection<'c, DB: Store> {
 }
 
 impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
-    /// Borrows the [`Inbox`], to publish or enqueue. SeaORM's statements wait until the guard is dropped.
+    /// Publishes an event, as [`Inbox::publish`] does.
+    ///
+    /// # Errors
+    /// As that method, and while a nested transaction is open.
+    pub async fn publish(&self, record: Record) -> Result<String, DbErr> {
+        self.lock().await?.publish(record).await.map_err(exec_error)
+    }
+
+    /// Enqueues a job, as [`Inbox::submit`] does.
+    ///
+    /// # Errors
+    /// As that method, and while a nested transaction is open.
+    pub async fn submit(&self, job: Job) -> Result<String, DbErr> {
+        self.lock().await?.submit(job).await.map_err(exec_error)
+    }
+
+    /// Sets a timer, as [`Inbox::schedule`] does.
+    ///
+    /// # Errors
+    /// As that method, and while a nested transaction is open.
+    pub async fn schedule(&self, timer: Timer) -> Result<String, DbErr> {
+        self.lock().await?.schedule(timer).await.map_err(exec_error)
+    }
+
+    /// Cancels a timer, as [`Inbox::cancel_timer`] does.
+    ///
+    /// # Errors
+    /// As that method, and while a nested transaction is open.
+    pub async fn cancel_timer(&self, timer: TimerName) -> Result<bool, DbErr> {
+        self.lock().await?.cancel_timer(timer).await.map_err(exec_error)
+    }
+
+    /// Borrows the [`Inbox`]. Every other method waits until the guard is dropped, so do not keep it in a variable.
     pub async fn inbox(&self) -> MutexGuard<'_, &'c mut Inbox<DB>> {
         self.inbox.lock().await
     }

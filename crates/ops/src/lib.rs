@@ -20,6 +20,7 @@ pub mod metrics;
 pub mod names;
 pub mod outbox;
 pub mod report;
+pub mod request;
 pub mod signal;
 pub mod spans;
 pub mod tasks;

@@ -339,6 +339,9 @@ pub const ALL: &[Metric] = &[
     PUBLISHED,
     OUTBOX_EVENTS,
     OUTBOX_OLDEST,
+    TIMERS_FIRED,
+    TIMERS_OVERDUE,
+    REQUESTS,
     WEBHOOKS,
     WEBHOOK_VERIFICATIONS,
     STORED_MESSAGES,
@@ -374,6 +377,24 @@ pub(super) const OUTBOX_OLDEST: Metric = define_gauge(
     "Unix time when the oldest unsent outbox event was written, or 0 if there is none.",
 );
 
+pub(super) const TIMERS_FIRED: Metric = define_counter(
+    "handstamp_timers_fired_total",
+    &[],
+    "Timers that this process turned into jobs or outbox events.",
+);
+pub(super) const TIMERS_OVERDUE: Metric = define_gauge(
+    "handstamp_timers_overdue_seconds",
+    &[],
+    Unit::Seconds,
+    "How long the oldest unfired timer has been due, or 0 if none is.",
+);
+
+pub(super) const REQUESTS: Metric = define_counter(
+    "handstamp_requests_total",
+    &["consumer", "result"],
+    "Requests to `endpoint` or `respond`, by result: `applied`, `repeated`, `in_progress`, `mismatch`, `erased`, \
+     `invalid`, `rejected`, `unavailable` or `failed`.",
+);
 pub(super) const WEBHOOKS: Metric = define_counter(
     "handstamp_webhooks_total",
     &["consumer", "result"],

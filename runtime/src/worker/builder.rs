@@ -19,6 +19,7 @@ use handstamp_core::sink::Sink;
 use handstamp_core::source::Source;
 use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
 use handstamp_inbox::handler::Handler;
+use handstamp_inbox::request::RequestHandler;
 use handstamp_inbox::store::Store;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
@@ -64,6 +65,7 @@ impl Worker {
                 queues: Vec::new(),
                 sinks: Vec::new(),
                 enqueued: Vec::new(),
+                pruned: Vec::new(),
                 outbox: None,
                 has_server: false,
                 max_connections: None,
@@ -134,6 +136,18 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     {
         self.add::<H>();
         self.config.enqueued.push(H::CONSUMER);
+        self
+    }
+
+    /// Prunes the keys and stored replies of the request handler `H` after its `retention`.
+    pub fn prune<H>(mut self) -> Self
+    where
+        H: RequestHandler,
+        DB: Serves<DatabaseOf<H>>,
+        S: Provides<NeedsOf<H>>,
+    {
+        self.add::<H>();
+        self.config.pruned.push(H::CONSUMER);
         self
     }
 

@@ -31,6 +31,8 @@ pub(super) struct WorkerConfig<DB: Store> {
     pub(super) sinks: Vec<(String, AnySink)>,
     /// The consumers added with `consume_enqueued`.
     pub(super) enqueued: Vec<&'static str>,
+    /// The consumers added with `prune`.
+    pub(super) pruned: Vec<&'static str>,
     /// Whether application code publishes through this worker.
     pub(super) outbox: Option<Outbox>,
     /// Whether a server runs with the worker, and probably shares its pool.
@@ -88,6 +90,17 @@ impl<DB: Store> WorkerConfig<DB> {
         let sources = sources + self.log.check()?;
         for (index, consumer) in self.consumers.iter().enumerate() {
             let name = consumer.name();
+            let options = consumer.options();
+            if options.job_workers.is_some() && !self.enqueued.contains(&name) {
+                return refuse(format!(
+                    "consumer `{name}` sets `workers`, which applies only to `consume_enqueued` or with `mode = stored`"
+                ));
+            }
+            if options.is_request && !self.pruned.contains(&name) {
+                return refuse(format!(
+                    "consumer `{name}` answers requests: pass it to `endpoint`, and add it to the worker with `prune`"
+                ));
+            }
             if let Some(Err(error)) = consumer.spec().format.map(|format| format.check()) {
                 return refuse(format!("consumer `{name}`: {error}"));
             }

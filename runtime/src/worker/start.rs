@@ -32,6 +32,7 @@ use handstamp_ops::tasks::outcomes::OutcomeMonitor;
 use handstamp_ops::tasks::pauses::{PauseMonitor, Pauses};
 use handstamp_ops::tasks::poller::{KnownWork, Poller};
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
+use handstamp_ops::tasks::timers::TimerTask;
 use handstamp_ops::{batching, names};
 
 pub(super) async fn start<DB: Store>(
@@ -62,6 +63,7 @@ pub(super) async fn start<DB: Store>(
     let polled = consumers.iter().map(|consumer| consumer.handler.name()).collect();
     let period = config.intervals.stored_poll.min(config.intervals.replay_poll);
     tasks.maintain(Poller::new(&shared, &known, polled, has_outbox, period));
+    tasks.maintain(TimerTask::new(&config.pool, &known));
     // A server publishes while startup waits for a broker, so its events must already reach the others.
     if config.has_server {
         tasks.start_maintenance();

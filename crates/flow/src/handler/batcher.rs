@@ -91,7 +91,7 @@ impl<M: Copy + Ord> Batcher<M> {
             Outcome::Environment => self.aborted(batch.len()),
             _ if is_failure && !self.is_rerun(batch) => self.sizer.handler_failed(),
             Outcome::Cancelled if report.culprit.is_some() => {}
-            _ if is_failure || report.is_behind_stored => {}
+            _ if is_failure || report.is_behind_stored || report.is_postponed => {}
             _ => return,
         }
         match report.culprit.filter(|index| *index < batch.len() && !report.conflict) {

@@ -109,7 +109,9 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if is_committed {
             return self.committed(now, options, job);
         }
-        if job.messages > 1 && (is_failure || report.conflict || report.is_behind_stored) {
+        if job.messages > 1
+            && (is_failure || report.conflict || report.is_behind_stored || report.is_postponed)
+        {
             return Verdict::Split;
         }
         let may_be_outage =

@@ -36,7 +36,7 @@ pub(crate) struct RetryState {
     interruptions: u32,
     /// How often the database failed in its handler.
     outages: u32,
-    /// Whether it has had to wait for held messages.
+    /// Whether it was postponed, or has had to wait for held messages.
     was_behind: bool,
     /// Whether its next job parks it.
     pub(crate) park: bool,
@@ -82,7 +82,10 @@ impl RetryState {
                 return RetryDecision::Park;
             }
         }
-        self.was_behind |= report.is_behind_stored;
+        self.was_behind |= report.is_behind_stored || report.is_postponed;
+        if let Some(delay) = report.retry_after.filter(|_| report.is_postponed) {
+            return RetryDecision::After(delay);
+        }
         let cause = match outcome {
             _ if report.is_behind_stored => RetryCause::BehindHeld,
             Outcome::Unknown | Outcome::Cancelled => RetryCause::Unknown,

@@ -2,6 +2,8 @@
 
 mod floors;
 mod pace;
+mod timers;
 
 pub use self::floors::{IdFloors, IdStatus};
 pub use self::pace::{RecentRows, ScanPace};
+pub use timers::TimerCursor;

@@ -75,8 +75,10 @@ impl<DB: Store> Consumer<DB> {
         match options.lease {
             // Each external call has its own lease, so calls cannot be batched.
             Some(_) if options.workers.is_none() => options.batch(1),
-            // A hook sees one message.
-            None if spec.span == Span::Many && spec.has_hook => options.batch(1),
+            // A hook and `forward` see one message.
+            None if spec.span == Span::Many && (spec.has_hook || !options.forward.is_empty()) => {
+                options.batch(1)
+            }
             None if spec.span == Span::Many || spec.records => options.or_batch(BULK),
             _ => options,
         }
@@ -235,7 +237,13 @@ impl<DB: Store> Consumer<DB> {
         let running = pin!(self.execute(connections, messages, job, cancel));
         let stores_batch =
             self.spec().options.workers.is_some() && job.origin.is_broker() && messages.len() > 1;
-        let ended = if stores_batch { self.0.ingest.run(running).await } else { running.await };
+        let mut ended = if stores_batch { self.0.ingest.run(running).await } else { running.await };
+        // A dead letter keeps to its schedule, or its key's live messages would wait for it indefinitely.
+        if let (Err(failed), Some(held)) = (&mut ended, job.held())
+            && held.rows.get(failed.at).is_some_and(|row| row.has_failed)
+        {
+            failed.failure.count_postponement();
+        }
         if let (Err(JobFailure { failure, .. }), Some(guard), Some(letter), [message]) =
             (&ended, self.spec().versions, job.letter(), messages)
             && failure.reason() == Some(Reason::Early)

@@ -387,6 +387,12 @@ impl<DB: Store> Executor<'_, DB> {
         machine: &mut TransactionMachine,
         inbox: &mut Inbox<DB>,
     ) -> Result<Option<ConsumerId>, Failure> {
+        if self.handler.spec.options.is_request
+            && let Some(key) = &self.batch[0].stored
+        {
+            inbox.has_reusable_key = true;
+            crate::request::lock::<DB>(inbox, self.context.consumer, key).await?;
+        }
         let units = &self.context.units;
         // A live job with the same key would hold the unit and wait for the claim.
         let waited = units.locks.is_exclusive && self.lock_units(inbox).await?;
@@ -530,6 +536,7 @@ impl<DB: Store> Executor<'_, DB> {
                 let key = self.batch.get(index).and_then(|decoded| decoded.key.clone());
                 let Some(key) = key else { return self.failed(out_of_order()) };
                 inbox.select_message(key);
+                inbox.forward(self.handler.spec.options.forward, self.batch[index].message);
                 let finished = match inbox.finish_call(*lease).await {
                     Ok(()) => inbox.write_pending(output).await,
                     Err(failure) => Err(failure),
@@ -575,6 +582,7 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     async fn call_handler(&mut self, arguments: Input, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+        inbox.forward(self.handler.spec.options.forward, self.batch[self.at].message);
         let work = Work { handler: self.handler, step: HandlerStep::Call(arguments) };
         work.run(Some(self.batch[self.at].message), inbox, self.cancel.as_mut()).await
     }
@@ -702,8 +710,8 @@ impl<DB: Store> Executor<'_, DB> {
 
     /// Parks every handled message after a handler ended the transaction. Their effects may or may not be committed.
     async fn park_in_doubt(&mut self, machine: &TransactionMachine, consumer: ConsumerId) {
-        if self.context.job.letter().is_some() {
-            // A replayed message is already a dead letter.
+        if self.context.job.letter().is_some() || self.handler.spec.options.is_request {
+            // A replayed message is already a dead letter, and no operator may replay a request.
             return;
         }
         let failure = self.failure.take().unwrap_or_else(out_of_order);

@@ -42,6 +42,7 @@ pub struct HeldRow {
     /// The row that this worker runs after it.
     pub successor: Option<i64>,
     replays: i32,
+    pub(super) has_failed: bool,
 }
 
 impl HeldRow {
@@ -65,6 +66,7 @@ impl HeldRow {
             }),
             successor: None,
             replays: letter.replays,
+            has_failed: letter.has_failed(),
         }
     }
 }
@@ -72,7 +74,15 @@ impl HeldRow {
 impl HeldOrigin {
     pub(super) fn unchecked(id: i64) -> Self {
         let rank = Rank { id, level: 0 };
-        let row = HeldRow { rank, source: "".into(), unit: None, route: None, successor: None, replays: 0 };
+        let row = HeldRow {
+            rank,
+            source: "".into(),
+            unit: None,
+            route: None,
+            successor: None,
+            replays: 0,
+            has_failed: false,
+        };
         Self { rows: vec![row], tenure: Tenure::Unchecked }
     }
 

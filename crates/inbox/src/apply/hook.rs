@@ -1,14 +1,17 @@
 //! Runs a handler's `around` hook.
 
+use std::any::Any;
 use std::fmt;
 
 use futures_util::future::BoxFuture;
 
 use super::call::Work;
+use super::{DatabaseOf, NeedsOf};
 use crate::failure::{Failure, FailureKind};
+use crate::handler::Handler;
 use crate::store::{Inbox, Store};
 use handstamp_core::key::Key;
-use handstamp_core::message::Message;
+use handstamp_core::message::{Argument as _, Arguments, Message, State};
 
 /// A function given as `around = path`.
 pub type Hook<DB> = for<'a> fn(&'a Message, Next<'a, DB>) -> BoxFuture<'a, Result<(), Failure>>;
@@ -35,11 +38,15 @@ pub type Hook<DB> = for<'a> fn(&'a Message, Next<'a, DB>) -> BoxFuture<'a, Resul
 /// }
 /// ```
 ///
+/// With `around = as_tenant(State<Tenants>)`, the hook takes that state as a third argument.
+///
 /// The hook runs wherever the handler does, and not for duplicates. Its errors count as the handler's, and `timeout`
 /// covers both. It cannot hide or replace the handler's error, and fails if it returns `Ok` without running the handler.
 pub struct Next<'a, DB: Store> {
     inbox: &'a mut Inbox<DB>,
     work: Option<Work<'a, DB>>,
+    /// The state that the handler and its hook take.
+    needs: &'a (dyn Any + Send + Sync),
     outcome: &'a mut Option<Result<(), Failure>>,
 }
 
@@ -85,6 +92,21 @@ impl<DB: Store> fmt::Debug for Next<'_, DB> {
     }
 }
 
+/// Returns the state of a hook, which the attribute lists as the handler's first argument.
+///
+/// # Panics
+/// Panics if `next` belongs to another handler.
+#[doc(hidden)]
+pub fn hook_state<H, T, Rest>(next: &Next<'_, DatabaseOf<H>>) -> State<T>
+where
+    H: Handler<Arguments = (State<T>, Rest)>,
+    T: Clone + Send + Sync + 'static,
+    Rest: Arguments + 'static,
+{
+    let needs = next.needs.downcast_ref::<NeedsOf<H>>();
+    needs.and_then(|(state, _)| State::of_one((), state)).expect("a hook wraps its own handler")
+}
+
 pub(super) async fn run<DB: Store>(
     hook: Hook<DB>,
     message: &Message,
@@ -92,7 +114,11 @@ pub(super) async fn run<DB: Store>(
     inbox: &mut Inbox<DB>,
 ) -> Result<(), Failure> {
     let mut outcome = None;
-    let hooked = hook(message, Next { inbox, work: Some(work), outcome: &mut outcome }).await;
+    let hooked = hook(
+        message,
+        Next { inbox, needs: work.handler.code.needs(), work: Some(work), outcome: &mut outcome },
+    )
+    .await;
     match outcome {
         Some(called) => called.and(hooked),
         None => hooked.and_then(|()| Err(unfinished())),

@@ -314,13 +314,15 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
             (Outcome::of(&done.dispositions), report)
         }
         &Err(JobFailure { ref failure, at, in_handler, culprit, .. }) => {
+            let is_postponed = failure.postponed_for().is_some();
             let retry_after = failure.retry_after().map(Millis::from);
             (
                 AbortReason::from(failure.kind()).into(),
                 JobReport {
                     retry_after,
                     in_handler,
-                    culprit: sharing.is_behind_stored.then_some(at).or(culprit),
+                    culprit: (sharing.is_behind_stored || is_postponed).then_some(at).or(culprit),
+                    is_postponed,
                     is_behind_stored: sharing.is_behind_stored,
                     is_data_error: failure.describes_data(),
                     ..report

@@ -28,7 +28,7 @@ use sqlx::Pool;
 
 pub use consumer::Consumer;
 pub use held::{HeldOrigin, HeldRow, Tenure};
-pub use hook::{Hook, Next};
+pub use hook::{Hook, Next, hook_state};
 pub use instance::key_definition;
 pub use job::{
     Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times,
@@ -48,31 +48,8 @@ use handstamp_flow::AbortReason;
 /// Returns the result that the handler `H` saved with `store_result` when it applied this message.
 ///
 /// Returns `None` if the handler stored no result, an operator erased it, the key has been pruned, or the key was
-/// applied with a different payload. Use it to give a repeated request the same response:
-///
-/// ```
-/// use handstamp::{BoxError, Inbox, Json, Message, apply, idempotent, stored_result};
-/// use sqlx::{Sqlite, SqlitePool};
-/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
-///
-/// #[idempotent(consumer = "orders", key = header("idempotency-key"))]
-/// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Sqlite>) -> Result<(), BoxError> {
-///     let receipt = format!("{} cents", order.cents);
-///     inbox.store_result(&receipt).await?;
-///     Ok(())
-/// }
-///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), BoxError> {
-/// let pool = SqlitePool::connect("sqlite::memory:").await?;
-/// handstamp::migrate(&pool).await?;
-/// let request = Message::builder().header("idempotency-key", "7").payload(r#"{"cents": 1250}"#).build();
-/// for _ in 0..2 {
-///     apply::<order>(&pool, &request).await?;
-///     let receipt: Option<String> = stored_result::<order, _>(&pool, &request).await?;
-///     assert_eq!(receipt.as_deref(), Some("1250 cents"));
-/// }
-/// # Ok(()) }
-/// ```
+/// applied with a different payload. For an HTTP API, use `endpoint` or `respond` instead: `apply` parks a refused
+/// message, which an operator could replay, and does not separate callers.
 ///
 /// # Errors
 /// Fails with `Key` if the message has no usable key, `Decode` if the result does not deserialize to `T`,

@@ -9,7 +9,7 @@ use super::{HandlerSpec, Job, Origin, Task, Tenure, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
 use crate::store::dead_letters::{NO_UNIT, Reason};
-use handstamp_core::key::{EventTime, Key, event_time, fingerprint_without, uuid_timestamp};
+use handstamp_core::key::{EventTime, Key, event_time, uuid_timestamp};
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
 use handstamp_core::wrapper::sns_advice;
@@ -137,8 +137,8 @@ impl<'a> DecodedMessage<'a> {
         let keyed = if spec.options.upsert {
             Self { key: Some(key.clone()), ..nothing }
         } else {
-            let fingerprint = (spec.options.on_collision != OnCollision::Off)
-                .then(|| fingerprint_without(spec.options.volatile, &spec.key, message));
+            let fingerprint =
+                (spec.options.on_collision != OnCollision::Off).then(|| spec.fingerprint(message));
             let event_time = checked_time(spec, message, &key, job);
             Self { stored: Some(key.stored()), key: Some(key.clone()), fingerprint, event_time, ..nothing }
         };

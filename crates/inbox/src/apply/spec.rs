@@ -7,10 +7,12 @@ use futures_util::future::BoxFuture;
 use super::Hook;
 use crate::failure::{BoxError, Failure, FailureKind};
 use crate::handler::{Filter, Format, Handler, KeySource, Options, Outcome, VersionGuard};
+use crate::request::{self, Reply};
 use crate::store::PostgresOnly;
 use crate::store::{Access, Inbox, Store};
-use handstamp_core::key::Key;
+use handstamp_core::key::{Key, fingerprint_without};
 use handstamp_core::message::{Arguments, Message, Span};
+use handstamp_flow::Fingerprint;
 
 pub type DatabaseOf<H> = <<H as Handler>::Access as Access>::Database;
 pub type NeedsOf<H> = <<H as Handler>::Arguments as Arguments>::Needs;
@@ -41,6 +43,11 @@ pub struct HandlerSpec {
 }
 
 impl HandlerSpec {
+    pub(crate) fn fingerprint(&self, message: &Message) -> Fingerprint {
+        let payload = fingerprint_without(self.options.volatile, &self.key, message);
+        if self.options.is_request { request::fingerprint(payload, message) } else { payload }
+    }
+
     pub(super) fn of<H: Handler<Arguments: Arguments>>() -> Self {
         Self {
             consumer: H::CONSUMER,
@@ -81,7 +88,13 @@ pub(super) enum Target<'a, DB: Store> {
 
 /// A handler's code, with its types erased.
 pub(super) trait Invoke<DB: Store>: Send + Sync {
-    fn call<'a>(&'a self, input: Input, target: Target<'a, DB>) -> BoxFuture<'a, Result<(), Failure>>;
+    fn call<'a>(
+        &'a self,
+        input: Input,
+        target: Target<'a, DB>,
+    ) -> BoxFuture<'a, Result<Option<Reply>, Failure>>;
+
+    fn needs(&self) -> &(dyn Any + Send + Sync);
 
     fn hook(&self) -> Option<Hook<DB>>;
 
@@ -113,15 +126,19 @@ impl<H: Handler<Arguments: Arguments>> Invoke<DatabaseOf<H>> for Bound<H> {
         &'a self,
         input: Input,
         target: Target<'a, DatabaseOf<H>>,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<Option<Reply>, Failure>> {
         Box::pin(async move {
             let access = match target {
                 Target::Transaction(inbox) => Some(H::Access::of(inbox)),
                 Target::Recording(effects) => H::Access::recording(effects),
             };
             let (arguments, access) = self.arguments(input).zip(access).ok_or_else(mismatch)?;
-            H::call(arguments, access).await.into_result()
+            H::call(arguments, access).await.into_reply()
         })
+    }
+
+    fn needs(&self) -> &(dyn Any + Send + Sync) {
+        &self.0
     }
 
     fn hook(&self) -> Option<Hook<DatabaseOf<H>>> {

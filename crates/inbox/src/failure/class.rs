@@ -49,6 +49,9 @@ impl Class {
             return Some(match marker.instruction {
                 Instruction::Reject => Self::REJECTED,
                 Instruction::RetryAfter(delay) => Self { retry_after: Some(delay), ..Self::HANDLER },
+                Instruction::Postpone(delay) => {
+                    Self { retry_after: Some(delay), ..Self::new(FailureKind::Cancelled) }
+                }
                 Instruction::MayHaveActed => Self { may_have_acted: true, ..Self::HANDLER },
             });
         }

@@ -21,6 +21,7 @@ pub(super) struct Marker {
 pub(super) enum Instruction {
     Reject,
     RetryAfter(Duration),
+    Postpone(Duration),
     MayHaveActed,
 }
 
@@ -39,7 +40,7 @@ pub fn reject(error: impl Into<BoxError>) -> Rejection {
 }
 
 /// The maximum delay for [`retry_after`].
-const MAX_DELAY: Duration = Duration::from_hours(24);
+pub(super) const MAX_DELAY: Duration = Duration::from_hours(24);
 
 /// Creates an error that retries the message after `delay`, capped at one day, instead of the usual backoff.
 ///
@@ -59,6 +60,31 @@ pub fn retry_after(delay: Duration, error: impl Into<BoxError>) -> RetryAfter {
         marker: Marker { instruction: Instruction::RetryAfter(delay.min(MAX_DELAY)), source: error.into() },
     }
 }
+
+/// Creates an error that rolls the handler back and calls it again after `delay`, without using an attempt or logging a
+/// failure. The delay is at least a second.
+///
+/// A job waits as a timer. Any other message waits in its place for at most a day at a time, and so do those ordered after
+/// it. For a dead letter, this acts as [`retry_after`].
+///
+/// ```
+/// # use std::time::Duration;
+/// # fn check(is_pending: bool) -> Result<(), handstamp::BoxError> {
+/// if is_pending {
+///     return Err(handstamp::postpone(Duration::from_secs(600)).into());
+/// }
+/// # Ok(()) }
+/// # assert!(check(true).is_err());
+/// ```
+pub fn postpone(delay: Duration) -> Postponed {
+    let instruction = Instruction::Postpone(delay.max(Duration::from_secs(1)));
+    Postponed(Marker { instruction, source: "the handler postponed the message".into() })
+}
+
+/// The error returned by [`postpone`].
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Postponed(#[source] Marker);
 
 /// The error returned by [`retry_after`].
 #[derive(Debug)]

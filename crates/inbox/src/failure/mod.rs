@@ -20,7 +20,9 @@ pub(crate) use class::sqlstate;
 pub(crate) use class::{Class, outcome_is_open};
 pub(crate) use condition::Condition;
 pub use handstamp_core::error::{BoxError, storable};
-pub use marker::{MayHaveActed, Rejection, RetryAfter, may_have_acted, reject, retry_after};
+pub use marker::{
+    MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone, reject, retry_after,
+};
 pub use reason::Reason;
 pub use text::{describe, report};
 
@@ -64,7 +66,7 @@ pub enum FailureKind {
     WentBack,
     /// The stored progress was reset, or belongs to an earlier topic of the same name.
     Superseded,
-    /// The job was cancelled, or the message must wait for earlier versions in a `sequence`, for another process's
+    /// The job was cancelled or postponed, or the message must wait for earlier versions in a `sequence`, for another process's
     /// external call, or for a schema registry. Nothing was committed. Resubmit the message later.
     Cancelled,
     /// The configuration is invalid. The error text says what to change.
@@ -177,10 +179,28 @@ impl Failure {
         self.may_have_acted
     }
 
-    /// Returns the delay that the handler requested with [`retry_after`].
+    /// Returns the delay that the handler requested with [`retry_after`] or [`postpone`], up to a day.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
-        self.retry_after
+        self.retry_after.map(|delay| delay.min(marker::MAX_DELAY))
+    }
+
+    /// Returns the whole delay of a [`postpone`].
+    #[doc(hidden)]
+    pub fn postponed_for(&self) -> Option<Duration> {
+        self.retry_after.filter(|_| self.kind == FailureKind::Cancelled)
+    }
+
+    /// Turns a [`postpone`] into a [`retry_after`].
+    pub(crate) fn count_postponement(&mut self) {
+        if self.postponed_for().is_some() {
+            self.kind = FailureKind::Handler;
+        }
+    }
+
+    /// Returns the first error of this type among its causes.
+    pub(crate) fn find<E: Error + 'static>(&self) -> Option<&E> {
+        text::chain(&*self.error).find_map(<dyn Error>::downcast_ref)
     }
 
     /// Returns the underlying error. After a handler has failed, that is the error it returned.

@@ -13,6 +13,7 @@ pub(crate) use self::options::BULK;
 pub use self::options::{OnCollision, OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
 use crate::apply::Hook;
 use crate::failure::{BoxError, Failure};
+use crate::request::Reply;
 use crate::store::Access;
 pub use crate::store::Isolation;
 pub use handstamp_core::filter::{Filter, FilterFunction, JsonScalar};
@@ -83,11 +84,30 @@ pub trait Outcome: Send {
     /// # Errors
     /// Returns the handler's error.
     fn into_result(self) -> Result<(), Failure>;
+
+    #[doc(hidden)]
+    fn into_reply(self) -> Result<Option<Reply>, Failure>
+    where
+        Self: Sized,
+    {
+        self.into_result().map(|()| None)
+    }
 }
 
 #[diagnostic::do_not_recommend]
 impl<E: Into<BoxError> + Send + 'static> Outcome for Result<(), E> {
     fn into_result(self) -> Result<(), Failure> {
         self.map_err(Failure::from_handler)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Into<BoxError> + Send + 'static> Outcome for Result<Reply, E> {
+    fn into_result(self) -> Result<(), Failure> {
+        self.into_reply().map(drop)
+    }
+
+    fn into_reply(self) -> Result<Option<Reply>, Failure> {
+        self.map(Some).map_err(Failure::from_handler)
     }
 }

@@ -54,6 +54,13 @@ pub struct Options {
     pub(crate) on_unknown: OnUnknown,
     #[doc(hidden)]
     pub workers: Option<u16>,
+    /// `workers` without `mode = stored`.
+    #[doc(hidden)]
+    pub job_workers: Option<u16>,
+    pub(crate) forward: &'static [&'static str],
+    /// Whether the key is `idempotency_key`.
+    #[doc(hidden)]
+    pub is_request: bool,
     #[doc(hidden)]
     pub upsert: bool,
     /// `None` for the database's default.
@@ -164,6 +171,9 @@ impl Options {
             lease: None,
             on_unknown: OnUnknown::Park,
             workers: None,
+            job_workers: None,
+            forward: &[],
+            is_request: false,
             upsert: false,
             isolation: None,
         }
@@ -234,10 +244,10 @@ impl Options {
         Self { batch: self.batch.or(Some(messages)), ..self }
     }
 
-    /// Returns how many stored messages are processed concurrently, or 0 without `mode = stored`.
+    /// Returns how many stored messages are processed concurrently, or 0 without `mode = stored` or `workers`.
     #[doc(hidden)]
     pub fn stored_workers<DB: crate::store::Store>(&self) -> usize {
-        self.workers.map_or(0, |workers| usize::from(workers).min(DB::WRITERS))
+        self.workers.or(self.job_workers).map_or(0, |workers| usize::from(workers).min(DB::WRITERS))
     }
 
     /// Returns the maximum number of messages per transaction.
@@ -334,6 +344,27 @@ impl Options {
     pub const fn stored(mut self, workers: u16) -> Self {
         self.workers = Some(workers);
         self
+    }
+
+    /// Runs up to `workers` enqueued jobs concurrently.
+    #[must_use]
+    pub const fn job_workers(mut self, workers: u16) -> Self {
+        self.job_workers = Some(workers);
+        self
+    }
+
+    /// Sets the headers that the handler's events, jobs and timers inherit from its message.
+    #[must_use]
+    pub const fn forward(mut self, headers: &'static [&'static str]) -> Self {
+        self.forward = headers;
+        self
+    }
+
+    /// Declares that the handler answers requests. Their caller gets every failure, so nothing is parked.
+    #[must_use]
+    pub const fn request(mut self) -> Self {
+        self.is_request = true;
+        self.on_failure(OnFailure::Block).on_collision(OnCollision::Skip).on_late(OnLate::Apply).batch(1)
     }
 
     /// Disables key storage. The handler may be called again for an event that it already applied.

@@ -1,5 +1,6 @@
 use std::fmt::Debug;
 
+use crate::follow_up::RecordedStep;
 use handstamp_core::record::Record;
 
 /// Information about the current message, for a handler that takes `&mut Effects`.
@@ -23,15 +24,6 @@ pub struct PendingOutput {
     pub result: Option<String>,
     /// Events to publish.
     pub records: Vec<Record>,
-}
-
-impl PendingOutput {
-    /// Returns whether there is nothing to write.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        if !self.records.is_empty() {
-            return false;
-        }
-        self.result.is_none()
-    }
+    /// Jobs and timers.
+    pub steps: Vec<RecordedStep>,
 }

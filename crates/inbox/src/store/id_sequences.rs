@@ -3,7 +3,7 @@
 use sqlx::Pool;
 
 use super::Store;
-use super::sql::{Syntax, Timed as _, sql};
+use super::sql::{Session, SqlxSession, Syntax, Timed as _, sql};
 use super::transaction::acquire;
 use crate::failure::Failure;
 
@@ -35,9 +35,12 @@ pub async fn repair<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
 }
 
 pub(super) async fn repair_on<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<()> {
-    if DB::SYNTAX == Syntax::Postgres {
-        let tables: Vec<String> = sql(REPAIR).fetch_all(connection).await?;
-        for table in tables {
+    repair_in(&mut SqlxSession::<DB>(connection)).await
+}
+
+pub(super) async fn repair_in(session: &mut dyn Session) -> sqlx::Result<()> {
+    if session.syntax() == Syntax::Postgres {
+        for table in session.fetch(REPAIR, &[]).await? {
             tracing::warn!(
                 table,
                 "advanced a sequence that was behind its table, as after a move by logical replication"

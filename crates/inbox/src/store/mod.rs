@@ -22,6 +22,7 @@ pub mod readers;
 pub mod retention;
 pub(crate) mod sql;
 mod status;
+pub mod timers;
 pub mod transaction;
 
 #[cfg(feature = "postgres")]

@@ -1,98 +1,113 @@
-//! Writes events and enqueued messages in a transaction, for handlers and for application code.
-
-use serde::Serialize;
+//! Inserts events and jobs. Each function starts with a write, because SQLite may refuse one after a read.
 
 use super::consumers::{self, ConsumerId};
-use super::dead_letters::{self, NewDeadLetter, Reason};
-use super::{Store, outbox};
+use super::dead_letters::{DIRECT_SOURCE, NO_UNIT, digest};
+use super::id_sequences;
+use super::sql::{Session, Syntax, Value};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
-use handstamp_core::record::{EVENT_ID, Record};
+use handstamp_core::record::{EVENT_ID, KAFKA, NewEvent};
 
 /// The publisher of events that no handler wrote.
 pub const APPLICATION: ConsumerId = ConsumerId(0);
 
-/// A connection or transaction that the application owns.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` is not an sqlx transaction or connection",
-    label = "pass `&mut transaction`, from `pool.begin()`",
-    note = "a pool would write outside your transaction; a handler that takes `Inbox` has its own `publish` and `enqueue`"
-)]
-pub trait AsConnection: Send {
-    /// Its database.
-    type Database: Store;
-
-    /// Returns the connection.
-    fn as_connection(&mut self) -> &mut <Self::Database as sqlx::Database>::Connection;
-}
-
-impl<DB: Store> AsConnection for sqlx::Transaction<'_, DB> {
-    type Database = DB;
-
-    fn as_connection(&mut self) -> &mut DB::Connection {
-        self
-    }
-}
-
-#[cfg(feature = "postgres")]
-impl AsConnection for sqlx::PgConnection {
-    type Database = sqlx::Postgres;
-
-    fn as_connection(&mut self) -> &mut Self {
-        self
-    }
-}
-
-#[cfg(feature = "sqlite")]
-impl AsConnection for sqlx::SqliteConnection {
-    type Database = sqlx::Sqlite;
-
-    fn as_connection(&mut self) -> &mut Self {
-        self
-    }
-}
-
-/// Writes an event to the outbox, and returns its id. `id` applies unless the record has one.
-pub async fn publish<DB: Store>(
-    connection: &mut DB::Connection,
+/// Writes an event to the outbox.
+pub(crate) async fn publish(
+    session: &mut dyn Session,
     publisher: ConsumerId,
-    record: Record,
-    id: String,
-) -> sqlx::Result<String> {
-    let destination = record.destination().to_owned();
-    let event = record.into_event(|| id).map_err(|error| sqlx::Error::Encode(error.into()))?;
-    outbox::write::<DB>(connection, publisher, &destination, &event).await?;
-    Ok(event.event_id)
-}
-
-pub fn to_json(payload: &impl Serialize) -> sqlx::Result<Vec<u8>> {
-    serde_json::to_vec(payload).map_err(|error| sqlx::Error::Encode(error.into()))
-}
-
-/// Stores a message for a consumer's workers.
-pub async fn enqueue<DB: Store>(
-    connection: &mut DB::Connection,
-    consumer: &str,
-    payload: Vec<u8>,
-    id: &str,
+    destination: &str,
+    event: &NewEvent,
 ) -> sqlx::Result<()> {
-    let key = Key::text(id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
-    let callee = consumers::named(consumers::all::<DB>(connection).await?, consumer)
-        .map_err(|failure| sqlx::Error::Configuration(failure.into()))?;
-    let message = Message::builder().header(EVENT_ID, id).payload(payload).build();
-    let letter = NewDeadLetter {
-        consumer: callee.id,
-        reason: Reason::Stored,
-        error: "",
-        attempts: 0,
-        message: &message,
-        key: Some(&key),
-        order_key: None,
-        sequence: None,
-        position: None,
-        source: dead_letters::DIRECT_SOURCE,
-        unit: dead_letters::NO_UNIT,
-        retry_in: None,
+    let (insert, place) = match (destination, session.syntax()) {
+        (KAFKA, Syntax::Postgres) => (
+            "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
+             VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING RETURNING ''",
+            Value::Integer(event.shard().into())),
+        (KAFKA, Syntax::Sqlite) => (
+            "INSERT INTO handstamp.outbox (consumer, event_id, topic, message_key, payload, headers)
+             VALUES ($2, $3, $4, $5, $6, $7) RETURNING ''",
+            Value::Integer(0)),
+        (sink, _) => (
+            "INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
+             VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING RETURNING ''",
+            sink.into()),
     };
-    dead_letters::park::<DB>(connection, &letter).await.map(drop)
+    let values = [
+        place,
+        Value::Integer(publisher.0.into()),
+        event.event_id.as_str().into(),
+        event.topic.as_str().into(),
+        Value::Bytes(event.key.as_deref()),
+        Value::Bytes(event.payload.as_deref()),
+        event.headers.as_encoded().into(),
+    ];
+    for _ in 0..id_sequences::INSERT_ATTEMPTS {
+        if session.has_rows(insert, &values).await? {
+            return Ok(());
+        }
+        id_sequences::repair_in(session).await?;
+    }
+    Err(id_sequences::unwritten("the outbox"))
+}
+
+/// Stores a job for a consumer's workers, unless it already waits. `attempts` counts its earlier failures.
+pub(crate) async fn enqueue(
+    session: &mut dyn Session,
+    consumer: &str,
+    job: &NewEvent,
+    attempts: i32,
+) -> sqlx::Result<()> {
+    const INSERT: &str = "
+        INSERT INTO handstamp.dead_letters
+            (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at)
+        SELECT id, $2, $3, $4, $5, $6, $7, $8, 'stored', '', {now} FROM handstamp.consumers WHERE name = $1
+        ON CONFLICT DO NOTHING RETURNING ''";
+    const REMOVE_CLOSED: &str = r#"
+        DELETE FROM handstamp.dead_letters
+        WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
+          AND "offset" IS NULL AND closed_at IS NOT NULL RETURNING ''"#;
+    const FIND_OPEN: &str = r#"
+        SELECT '' FROM handstamp.dead_letters
+        WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
+          AND "offset" IS NULL AND closed_at IS NULL"#;
+
+    let key = Key::text(&job.event_id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
+    let message = Message::builder()
+        .header(EVENT_ID, &job.event_id)
+        .payload(job.payload.as_deref().unwrap_or_default())
+        .build();
+    let headers = [message.headers().as_encoded(), job.headers.as_encoded()].concat();
+    let digest = digest(&message, Some(&key));
+    let values = [
+        consumer.into(),
+        DIRECT_SOURCE.into(),
+        digest[..].into(),
+        key[..].into(),
+        Value::Bytes(message.payload()),
+        headers[..].into(),
+        Value::Integer(attempts.into()),
+        Value::Integer(NO_UNIT.into()),
+    ];
+    for _ in 0..id_sequences::INSERT_ATTEMPTS {
+        if session.has_rows(INSERT, &values).await? {
+            return Ok(());
+        }
+        require_consumer(session, consumer).await?;
+        if session.has_rows(REMOVE_CLOSED, &values[..3]).await? {
+            continue;
+        }
+        if session.has_rows(FIND_OPEN, &values[..3]).await? {
+            return Ok(());
+        }
+        id_sequences::repair_in(session).await?;
+    }
+    Err(id_sequences::unwritten("dead_letters"))
+}
+
+pub(super) async fn require_consumer(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
+    let names = session.fetch("SELECT name FROM handstamp.consumers ORDER BY name", &[]).await?;
+    if names.iter().any(|name| name == consumer) {
+        return Ok(());
+    }
+    Err(sqlx::Error::Configuration(consumers::unknown(consumer, &names).into()))
 }

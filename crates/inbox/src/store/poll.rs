@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::sql::{Timed as _, sql};
 use super::{SharedConnection, Store};
 use crate::failure::Failure;
+use handstamp_flow::poll::TimerCursor;
 
 /// What a poll can find for a consumer or a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +21,8 @@ pub enum WorkKind {
     Unretried,
     /// Outbox events.
     Events,
+    /// Timers whose time has come.
+    Timers,
 }
 
 /// The result of a poll. Only PostgreSQL has the numbers.
@@ -42,7 +45,7 @@ pub async fn run<DB: Store>(
 ) -> Result<Polled, Failure> {
     let mut guard = shared.keep().await?;
     // SQLite has no round trips to save, so its monitors always run.
-    let facts = sql("SELECT * FROM handstamp.poll($1, $2, $3)").sqlite(
+    let facts = sql("SELECT * FROM handstamp.poll($1, $2, $3) UNION ALL SELECT * FROM handstamp.poll_timers($4)").sqlite(
             "WITH c AS (SELECT * FROM handstamp.consumers WHERE name {in $1}),
              open AS NOT MATERIALIZED (SELECT * FROM handstamp.dead_letters WHERE closed_at IS NULL),
              sinks (name) AS (
@@ -53,9 +56,10 @@ pub async fn run<DB: Store>(
              UNION ALL SELECT 'due', name, 0 FROM c
              WHERE EXISTS (SELECT 1 FROM open WHERE consumer = c.id AND replay_at <= {now})
              UNION ALL SELECT value, name, 0 FROM c, json_each(json_array('waiting', 'parked', 'unretried'))
+             UNION ALL SELECT 'timers', '', 0 WHERE EXISTS (SELECT 1 FROM handstamp.timers WHERE due_ms <= {unix_ms})
              UNION ALL SELECT 'events', 'kafka', 0 WHERE $2 AND EXISTS (SELECT 1 FROM handstamp.outbox)
              UNION ALL SELECT 'events', name, 0 FROM sinks WHERE $2 AND name IS NOT NULL")
-.bind_list(consumers).bind(has_outbox).bind_list(recent.map(Vec::from).unwrap_or_default())
+.bind_list(consumers).bind(has_outbox).bind_list(recent.map(Vec::from).unwrap_or_default()).bind(recent.map(|_| TimerCursor::RECENT_MS))
 .fetch_all::<(String, String, i64), _>(guard.connection()).timed::<DB>("polling for work").await;
     let mut polled = Polled::default();
     for (kind, subject, number) in guard.finish(facts)? {
@@ -79,6 +83,7 @@ impl WorkKind {
             "parked" => Self::Parked,
             "unretried" => Self::Unretried,
             "events" => Self::Events,
+            "timers" => Self::Timers,
             _ => return None,
         })
     }

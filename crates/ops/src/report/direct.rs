@@ -1,4 +1,4 @@
-//! Reports webhooks and `apply` calls, which need no worker.
+//! Reports webhooks, requests and `apply` calls, which need no worker.
 //!
 //! Their callers pass only a pool, so the reporters are kept per process and database, where a worker finds them too.
 
@@ -63,7 +63,7 @@ struct Writer {
 }
 
 impl DirectReporter {
-    /// Returns the reporter of a consumer's calls through `source`, which is `webhook` or `apply`.
+    /// Returns the reporter of a consumer's calls through `source`, which is `webhook`, `request` or `apply`.
     pub fn of<DB: Store>(pool: &Pool<DB>, consumer: &'static str, source: &'static str) -> Arc<Self> {
         let create = || {
             names::describe();

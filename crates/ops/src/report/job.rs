@@ -131,7 +131,10 @@ impl JobReporter {
             self.left_state(state);
             return false;
         }
-        if sharing.is_behind_stored || (self.source.is_database() && only_waits(failed)) {
+        if sharing.is_behind_stored
+            || failure.postponed_for().is_some()
+            || (self.source.is_database() && only_waits(failed))
+        {
             return false;
         }
         let position = (job.position)(*at);

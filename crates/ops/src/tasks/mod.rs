@@ -7,6 +7,7 @@ pub mod outcomes;
 pub mod pauses;
 pub mod poller;
 pub mod sweeper;
+pub mod timers;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

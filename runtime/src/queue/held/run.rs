@@ -14,7 +14,7 @@ use crate::queue::feed::{Binding, Items, JobEnd};
 use handstamp_flow::{Coordination, JobReport, Outcome};
 use handstamp_inbox::apply::{JobFailure, Tenure};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::store::{Store, timers};
 
 /// How long a batch of stored messages may run. One of them may take hours, and then reruns alone so that other workers
 /// can take the rest. A batch without such a message commits in half of this.
@@ -111,6 +111,17 @@ impl<DB: Store> HeldFeed<DB> {
                     outcome = Outcome::TransactionEnded;
                 }
                 until_abandoned(cancel, self.binding.runner.park_in_doubt(&messages, &failed.failure)).await
+            }
+            _ if is_alone && let Some(delay) = failed.failure.postponed_for() => {
+                let letter = &leases[0].held.letter;
+                if letter.is_job() {
+                    until_abandoned(cancel, timers::postpone(&self.binding.context.pool, letter, delay)).await
+                } else {
+                    // The row's delay and SQLite's clock are both rounded down to seconds.
+                    let delay =
+                        failed.failure.retry_after().unwrap_or_default() + Duration::from_millis(1_999);
+                    until_abandoned(cancel, self.release(leases, delay)).await
+                }
             }
             // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
             _ if is_alone && failed.is_behind_peer() => {

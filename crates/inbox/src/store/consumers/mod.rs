@@ -230,11 +230,15 @@ pub async fn find<DB: Store>(connection: &mut DB::Connection, name: &str) -> Res
 
 pub(super) fn named(consumers: Vec<Consumer>, name: &str) -> Result<Consumer, Failure> {
     let names: Vec<_> = consumers.iter().map(|consumer| consumer.name.clone()).collect();
-    consumers.into_iter().find(|consumer| consumer.name == name).ok_or_else(|| {
-        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        let text = format!("there is no consumer `{name}`; registered consumers: {known}");
-        Failure::new(FailureKind::Configuration, text)
-    })
+    consumers.into_iter().find(|consumer| consumer.name == name).ok_or_else(|| unknown(name, &names))
+}
+
+pub(super) fn unknown(name: &str, names: &[String]) -> Failure {
+    let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    Failure::new(
+        FailureKind::Configuration,
+        format!("there is no consumer `{name}`; registered consumers: {known}"),
+    )
 }
 
 /// Looks up a consumer by name.

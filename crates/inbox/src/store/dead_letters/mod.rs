@@ -120,6 +120,15 @@ impl DeadLetter {
         self.reason == reason.as_str()
     }
 
+    /// Returns whether it was enqueued, and has not been parked.
+    #[must_use]
+    pub fn is_job(&self) -> bool {
+        self.has_reason(Reason::Stored)
+            && self.source.as_deref() == Some(DIRECT_SOURCE)
+            && self.order_key.is_none()
+            && self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
+    }
+
     /// Returns whether it was parked for a failure of its own, and not merely to wait.
     #[must_use]
     pub fn has_failed(&self) -> bool {

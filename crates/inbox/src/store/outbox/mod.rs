@@ -15,11 +15,11 @@ use uuid::Uuid;
 
 pub use self::depth::{Depth, depth, depths};
 use super::Store;
-use super::consumers::ConsumerId;
+
 use super::dialect::Dialect;
 use super::floors;
-use super::id_sequences;
-use super::sql::{FromRow, Row, Syntax, Timed as _, sql};
+
+use super::sql::{FromRow, Row, Syntax, Timed as _};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use crate::failure::Failure;
 use handstamp_core::key::Key;
@@ -237,56 +237,6 @@ async fn read<DB: Store>(
     floors: &[i64],
 ) -> Result<Vec<WaitingEvent>, Failure> {
     DB::waiting_events(connection, destination, shards, round, floors).timed::<DB>(READING).await
-}
-
-/// Writes an event.
-pub(crate) async fn write<DB: Store>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-    destination: &str,
-    event: &NewEvent,
-) -> sqlx::Result<()> {
-    for _ in 0..id_sequences::INSERT_ATTEMPTS {
-        if insert::<DB>(connection, consumer, destination, event).await? {
-            return Ok(());
-        }
-        id_sequences::repair_on::<DB>(connection).await?;
-    }
-    Err(id_sequences::unwritten("the outbox"))
-}
-
-/// Returns `false` if the row's id is taken.
-async fn insert<DB: Store>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-    destination: &str,
-    event: &NewEvent,
-) -> sqlx::Result<bool> {
-    let insert = match destination {
-        KAFKA => sql("
-            INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
-            VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING")
-        .sqlite(
-            "INSERT INTO handstamp.outbox (consumer, event_id, topic, message_key, payload, headers)
-             VALUES ($2, $3, $4, $5, $6, $7)",
-        )
-        .bind(event.shard()),
-        sink => sql("
-            INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload,
-                                               headers)
-            VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING")
-        .bind(sink),
-    };
-    insert
-        .bind(consumer.0)
-        .bind(&event.event_id)
-        .bind(&event.topic)
-        .bind(&event.key)
-        .bind(&event.payload)
-        .bind(event.headers.as_encoded())
-        .execute(connection)
-        .await
-        .map(|rows| rows == 1)
 }
 
 /// Derives the id of the `number`th event published for a message. It is the same on every delivery.

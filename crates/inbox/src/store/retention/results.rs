@@ -6,7 +6,7 @@ use sqlx::Pool;
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
-use crate::store::sql::{Timed as _, sql};
+use crate::store::sql::{Syntax, Timed as _, sql};
 use crate::store::sweep::ProcessedAt;
 use crate::store::transaction::acquire;
 use handstamp_flow::Fingerprint;
@@ -39,6 +39,18 @@ pub(crate) async fn write<DB: Store>(
     .execute(connection)
     .await?;
     Ok(written == 1)
+}
+
+/// Takes the right to produce a key's result until the transaction ends, unless another has it.
+pub(crate) async fn try_lock<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: &str,
+    key: &[u8],
+) -> Result<bool, Failure> {
+    if DB::SYNTAX == Syntax::Sqlite {
+        return Ok(true);
+    }
+    sql("SELECT pg_try_advisory_xact_lock(hashtextextended('handstamp.results ' || $1 || sha256($2)::text, 0))").bind(consumer).bind(key).fetch_one(connection).timed::<DB>("locking a request").await
 }
 
 /// Returns the stored JSON result for a key.

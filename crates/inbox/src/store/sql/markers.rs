@@ -6,6 +6,7 @@
 //! | `{now + N}` | That time plus `N` seconds. |
 //! | `{unix T}` | A timestamp, or the difference of two, in seconds. |
 //! | `{unix_now}` | The time in whole Unix seconds. |
+//! | `{unix_ms}` | The statement's time in whole Unix milliseconds. |
 //! | `{clock}` | The current time, as the columns of external calls store it. |
 //! | `{clock + N}` | That time plus `N` milliseconds. |
 //! | `x {in $N}` | Whether `x` is in a list. |
@@ -50,6 +51,9 @@ fn expand(marker: &str, syntax: Syntax) -> Option<String> {
         ("now", Some(n)) => (format!("now() + make_interval(secs => {n})"), format!("unixepoch() + {n}")),
         ("unix", _) => (format!("extract(epoch FROM {argument})::int8"), argument.into()),
         ("unix_now", _) => ("floor(extract(epoch FROM now()))::int8".into(), "unixepoch()".into()),
+        ("unix_ms", _) => {
+            ("floor(extract(epoch FROM statement_timestamp()) * 1000)::int8".into(), SQLITE_CLOCK.into())
+        }
         ("clock", None) if argument.is_empty() => ("clock_timestamp()".into(), SQLITE_CLOCK.into()),
         ("clock", Some(n)) => {
             (format!("clock_timestamp() + {n} * interval '1 ms'"), format!("{SQLITE_CLOCK} + {n}"))

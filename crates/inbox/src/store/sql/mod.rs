@@ -6,12 +6,14 @@
 
 mod markers;
 mod row;
+mod session;
 mod statement;
 mod timeout;
 mod types;
 
 pub use markers::Syntax;
 pub use row::{FromRow, Row};
+pub use session::{Session, SqlxSession, Value};
 pub use statement::{Rendered, Statement, sql};
 pub use timeout::{Timed, within};
 pub use types::{Column, List, Parameter};

@@ -105,7 +105,7 @@ impl<DB: Dialect> Statement<DB> {
 }
 
 /// Renders a text once per process.
-fn cached(text: &'static str, syntax: Syntax, qualify: fn(&str) -> String) -> Arc<str> {
+pub(super) fn cached(text: &'static str, syntax: Syntax, qualify: fn(&str) -> String) -> Arc<str> {
     type Texts = HashMap<(Syntax, &'static str), Arc<str>>;
     static RENDERED: LazyLock<RwLock<Texts>> = LazyLock::new(RwLock::default);
 

@@ -49,10 +49,6 @@ impl ClaimStore for Sqlite {
     }
 
     /// Takes the write lock. A deferred transaction waits for that only if it has not read yet.
-    async fn reserve(connection: &mut SqliteConnection) -> sqlx::Result<()> {
-        sqlx::query("DELETE FROM handstamp_consumers WHERE FALSE").execute(connection).await.map(drop)
-    }
-
     /// Uses BEGIN IMMEDIATE. A deferred transaction fails on its first write if another has written since it started
     /// reading, regardless of the busy timeout.
     async fn begin(
@@ -66,7 +62,8 @@ impl ClaimStore for Sqlite {
     }
 
     async fn join(connection: &mut SqliteConnection, mark: &mut Savepoint, _: Begin) -> sqlx::Result<()> {
-        Self::reserve(connection).await?;
+        // Take the write lock before reading, or a concurrent write would fail the transaction.
+        sqlx::query("DELETE FROM handstamp_consumers WHERE FALSE").execute(&mut *connection).await?;
         let savepoints = AssertSqlSafe(format!("SAVEPOINT handstamp; SAVEPOINT {}", mark.0));
         connection.execute(savepoints).await.map(drop)
     }

@@ -254,11 +254,6 @@ pub trait ClaimStore: Database {
     /// Returns the table names for display.
     fn tables() -> Tables;
 
-    /// Lets an application's transaction write after it reads, however busy the database is.
-    fn reserve(_connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
-
     /// Opens a transaction.
     fn begin(
         connection: &mut Self::Connection,

@@ -13,6 +13,7 @@ use arguments::Recorded;
 use block::Block;
 
 use crate::failure::{Failure, FailureKind, UnexpectedRows};
+use crate::follow_up::{Job, RecordedStep, Timer, TimerName};
 use crate::store::effects::{Call, PendingOutput};
 use crate::store::{Access, Inbox};
 use handstamp_core::record::Record;
@@ -116,6 +117,21 @@ impl Effects {
     /// ```
     pub fn publish(&mut self, record: Record) {
         self.output.records.push(record);
+    }
+
+    /// Records a job, as for [`Inbox::submit`].
+    pub fn submit(&mut self, job: Job) {
+        self.output.steps.push(RecordedStep::write(job));
+    }
+
+    /// Records a timer, as for [`Inbox::schedule`].
+    pub fn schedule(&mut self, timer: Timer) {
+        self.output.steps.push(RecordedStep::write(timer));
+    }
+
+    /// Records the cancellation of a timer, as for [`Inbox::cancel_timer`].
+    pub fn cancel_timer(&mut self, timer: TimerName) {
+        self.output.steps.push(RecordedStep::Cancel(timer));
     }
 
     /// Returns the events to publish, in order.

@@ -1,0 +1,107 @@
+use serde::Serialize;
+
+use super::{FollowUp, Recipient};
+use crate::handler::Handler;
+use handstamp_core::message::{Arguments, Json};
+use handstamp_core::record::Record;
+
+/// A message for a handler, which a worker runs after your transaction commits. It needs no broker.
+///
+/// ```
+/// use handstamp::{Inbox, Job, Json, idempotent};
+/// use sqlx::{PgConnection, Postgres};
+/// # #[derive(serde::Deserialize, serde::Serialize)] struct Order { id: i64 }
+///
+/// #[idempotent(consumer = "orders", key = header("event_id"))]
+/// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
+///     inbox.submit(Job::new::<invoice>(&order).header("locale", "de")).await.map(drop)
+/// }
+///
+/// #[idempotent(consumer = "invoices", key = header("event_id"), workers = 4)]
+/// async fn invoice(Json(order): Json<Order>, conn: &mut PgConnection) -> sqlx::Result<()> {
+///     sqlx::query("INSERT INTO invoices (id) VALUES ($1)").bind(order.id).execute(conn).await.map(drop)
+/// }
+/// ```
+///
+/// The message has an `event_id` header and, with the feature `opentelemetry`, the trace context.
+#[derive(Clone, Debug)]
+#[must_use = "a job does nothing until it is passed to `submit` or a `Timer`"]
+pub struct Job(FollowUp);
+
+impl Job {
+    /// Creates a job for the handler `H`. The payload is the `T` of its `Json<T>`, or `()` if it reads none. If the payload
+    /// cannot be serialized, submitting the job fails.
+    pub fn new<H: JobHandler<Payload: Serialize>>(payload: &H::Payload) -> Self {
+        const {
+            assert!(
+                H::IS_TYPED,
+                "this handler reads its payload through another type than `Json<T>`; use `Job::untyped`"
+            );
+        }
+        Self::untyped(H::CONSUMER, payload)
+    }
+
+    /// Creates a job for a consumer whose handler this program cannot name. Nothing checks the payload's type.
+    pub fn untyped(consumer: &str, payload: &impl Serialize) -> Self {
+        let record = Record::to("")
+            .json(payload)
+            .map_err(|error| format!("failed to serialize a job for `{consumer}`: {error}"));
+        Self(FollowUp { recipient: Recipient::Consumer(consumer.to_owned()), record, due: None, name: None })
+    }
+
+    /// Adds a header. The name `event_id` is reserved.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.0.record = self.0.record.map(|record| record.header(name, value));
+        self
+    }
+}
+
+#[doc(hidden)]
+impl From<Job> for FollowUp {
+    fn from(job: Job) -> Self {
+        job.0
+    }
+}
+
+/// A handler that a [`Job`] can name. `#[idempotent]` provides this.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a handler that a job can name",
+    label = "expected an `#[idempotent]` function that takes `handstamp::Json<T>`, or no payload",
+    note = "`Job::untyped` takes a consumer's name and any payload"
+)]
+pub trait JobHandler: Handler {
+    /// The `T` of its `Json<T>`, or `()`.
+    type Payload;
+    #[doc(hidden)]
+    const IS_TYPED: bool;
+}
+
+/// Names a handler's `Json<T>` or `Vec<Json<T>>` argument, or `()`.
+#[doc(hidden)]
+pub trait JobArgument {
+    type Argument;
+}
+
+#[diagnostic::do_not_recommend]
+impl<H: Handler<Arguments: Arguments> + JobArgument<Argument: JsonArgument>> JobHandler for H {
+    type Payload = <H::Argument as JsonArgument>::Value;
+    const IS_TYPED: bool = H::Argument::IS_PRESENT || !H::Arguments::NEEDS_PAYLOAD;
+}
+
+pub trait JsonArgument {
+    type Value;
+    const IS_PRESENT: bool = true;
+}
+
+impl<T> JsonArgument for Json<T> {
+    type Value = T;
+}
+
+impl<T> JsonArgument for Vec<Json<T>> {
+    type Value = T;
+}
+
+impl JsonArgument for () {
+    type Value = ();
+    const IS_PRESENT: bool = false;
+}

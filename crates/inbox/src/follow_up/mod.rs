@@ -1,0 +1,109 @@
+//! What a transaction leaves to be done after its commit: events, jobs and timers.
+
+mod job;
+mod timer;
+mod transaction;
+
+use uuid::Uuid;
+
+pub use job::{Job, JobArgument, JobHandler};
+pub(crate) use timer::DueTime;
+pub use timer::{Timer, TimerAction, TimerName};
+pub use transaction::{AsConnection, AsTransaction};
+
+use crate::store::consumers::ConsumerId;
+use crate::store::sql::Session;
+use crate::store::{outgoing, timers};
+use handstamp_core::record::{KAFKA, PublishError, Record};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    Consumer(String),
+    Topic { destination: String, topic: String },
+}
+
+/// A job or an event, for now or for later.
+#[derive(Clone, Debug)]
+pub struct FollowUp {
+    recipient: Recipient,
+    /// Its contents, or the error of serializing them.
+    record: Result<Record, String>,
+    due: Option<DueTime>,
+    name: Option<String>,
+}
+
+impl From<Record> for FollowUp {
+    fn from(record: Record) -> Self {
+        let recipient = Recipient::Topic {
+            destination: record.destination().to_owned(),
+            topic: record.topic().to_owned(),
+        };
+        Self { recipient, record: Ok(record), due: None, name: None }
+    }
+}
+
+impl FollowUp {
+    pub fn is_for_kafka(&self) -> bool {
+        matches!(&self.recipient, Recipient::Topic { destination, .. } if destination == KAFKA)
+    }
+
+    /// Adds the headers whose names it does not have yet.
+    pub(crate) fn inherit(mut self, headers: &[(&str, Vec<u8>)]) -> Self {
+        if let Ok(record) = &mut self.record {
+            record.inherit(headers);
+        }
+        self
+    }
+
+    /// Writes it, and returns its event id: the record's own, `derived_id`, or a version 7 UUID.
+    pub async fn write(
+        self,
+        session: &mut dyn Session,
+        publisher: ConsumerId,
+        derived_id: Option<Uuid>,
+    ) -> sqlx::Result<String> {
+        let Self { recipient, record, due, name } = self;
+        let id =
+            || derived_id.unwrap_or_else(|| due.map_or_else(Uuid::now_v7, DueTime::event_id)).to_string();
+        let event = record.map_err(invalid)?.into_event(id).map_err(|error| match (&recipient, error) {
+            (Recipient::Consumer(consumer), PublishError::Invalid { reason, .. }) => {
+                invalid(format!("a job for `{consumer}` is invalid: {reason}"))
+            }
+            (_, error) => sqlx::Error::Encode(error.into()),
+        })?;
+        match (due, &recipient) {
+            (Some(due), _) => {
+                name.as_deref().map(timer::check_name).transpose()?;
+                timers::set(session, publisher, &recipient, &event, due.checked()?, name.as_deref()).await
+            }
+            (None, Recipient::Consumer(consumer)) => outgoing::enqueue(session, consumer, &event, 0).await,
+            (None, Recipient::Topic { destination, .. }) => {
+                outgoing::publish(session, publisher, destination, &event).await
+            }
+        }
+        .map(|()| event.event_id)
+    }
+}
+
+/// Cancels a timer, and returns whether it was still waiting.
+pub async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Result<bool> {
+    timer::check_name(&timer.name)?;
+    timers::cancel(session, timer).await
+}
+
+/// A step that a handler recorded through `Effects`.
+#[derive(Clone, Debug)]
+pub enum RecordedStep {
+    Write(Box<FollowUp>),
+    Cancel(TimerName),
+}
+
+impl RecordedStep {
+    pub(crate) fn write(follow_up: impl Into<FollowUp>) -> Self {
+        Self::Write(Box::new(follow_up.into()))
+    }
+}
+
+fn invalid(text: String) -> sqlx::Error {
+    sqlx::Error::Encode(text.into())
+}

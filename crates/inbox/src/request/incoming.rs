@@ -1,0 +1,142 @@
+//! Converts a request to a message. The names of its own headers start with a colon, which HTTP does not allow.
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+
+use handstamp_core::message::Message;
+use handstamp_flow::Fingerprint;
+
+pub(super) const CALLER: &str = ":caller";
+pub(super) const PARAM_PREFIX: &str = ":param:";
+/// A hash of all that a retry must repeat, except for the body.
+const IDENTITY: &str = ":identity";
+const KEY: &str = "idempotency-key";
+/// The client's other headers are dropped, so that none can pose as one that the [`Scope`] vouches for.
+const KEPT_HEADERS: [&str; 3] = ["content-type", "traceparent", "tracestate"];
+const MAX_KEY_BYTES: usize = 255;
+const MAX_CALLER_BYTES: usize = 1_024;
+
+/// Who sent a request, according to the application's authentication. Each caller has its own keys and replies.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Scope {
+    caller: String,
+    headers: Vec<(String, Vec<u8>)>,
+}
+
+impl Scope {
+    /// Creates the scope of a caller's id, which has 1 to 1,024 bytes. It is stored and logged, so do not use a credential.
+    pub fn new(caller: impl Into<String>) -> Self {
+        Self { caller: caller.into(), headers: Vec::new() }
+    }
+
+    /// Adds a header, such as the tenant, for the handler, its hook and `forward`. A retry must have the same value.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.headers.push((name.into(), value.into()));
+        self
+    }
+}
+
+/// An HTTP request from any framework, for `respond`.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Request {
+    scope: Scope,
+    method: String,
+    path_and_query: String,
+    params: Vec<(String, Vec<u8>)>,
+    keys: Vec<Vec<u8>>,
+    headers: Vec<(&'static str, Vec<u8>)>,
+    body: Bytes,
+}
+
+impl Request {
+    /// Creates a request without headers or a body.
+    pub fn new(scope: Scope, method: impl Into<String>, path_and_query: impl Into<String>) -> Self {
+        Self {
+            scope,
+            method: method.into(),
+            path_and_query: path_and_query.into(),
+            params: Vec::new(),
+            keys: Vec::new(),
+            headers: Vec::new(),
+            body: Bytes::new(),
+        }
+    }
+
+    /// Adds one of the client's headers. Only `Idempotency-Key`, `Content-Type` and the W3C trace context are kept.
+    pub fn header(mut self, name: impl AsRef<str>, value: impl AsRef<[u8]>) -> Self {
+        let (name, value) = (name.as_ref(), value.as_ref());
+        if name.eq_ignore_ascii_case(KEY) {
+            self.keys.push(value.to_vec());
+        } else if let Some(kept) = KEPT_HEADERS.into_iter().find(|kept| name.eq_ignore_ascii_case(kept)) {
+            self.headers.push((kept, value.to_vec()));
+        }
+        self
+    }
+
+    /// Adds a decoded path parameter, for [`PathParams`](super::PathParams).
+    pub fn param(mut self, name: &str, value: &str) -> Self {
+        self.params.push((format!("{PARAM_PREFIX}{name}"), value.into()));
+        self
+    }
+
+    /// Sets the body.
+    pub fn body(mut self, body: impl Into<Bytes>) -> Self {
+        self.body = body.into();
+        self
+    }
+
+    /// Fails with the text for the client.
+    #[doc(hidden)]
+    pub fn into_message(self) -> Result<Message, String> {
+        let Scope { caller, headers: mut own } = self.scope;
+        if !(1..=MAX_CALLER_BYTES).contains(&caller.len()) {
+            return Err(format!("the caller's id must have 1 to {MAX_CALLER_BYTES} bytes"));
+        }
+        let [key] = &self.keys[..] else { return Err("send exactly one Idempotency-Key header".to_owned()) };
+        let key = parse_key(key).ok_or_else(|| {
+            format!("the Idempotency-Key must have 1 to {MAX_KEY_BYTES} printable ASCII characters")
+        })?;
+        own.extend(self.params);
+        // A framework may list parameters in any order.
+        own.sort_by(|one, other| one.0.cmp(&other.0));
+        let message = Message::builder().header(":method", self.method).header(":path", self.path_and_query);
+        let message = own.iter().fold(message, |message, (name, value)| message.header(name, value));
+        let identity = Sha256::digest(message.clone().build().headers().as_encoded());
+        let message = self.headers.iter().fold(message, |message, (name, value)| message.header(name, value));
+        Ok(message
+            .header(IDENTITY, identity)
+            .header(CALLER, caller)
+            .header(KEY, key)
+            .payload(self.body)
+            .build())
+    }
+}
+
+/// Reads the draft's quoted string (RFC 8941, section 3.3.3), or the bare text that most clients send.
+fn parse_key(value: &[u8]) -> Option<Vec<u8>> {
+    let key = match value.trim_ascii() {
+        [b'"', quoted @ .., b'"'] => {
+            let (mut key, mut bytes) = (Vec::new(), quoted.iter().copied());
+            while let Some(byte) = bytes.next() {
+                key.push(match byte {
+                    b'\\' => bytes.next().filter(|escaped| matches!(escaped, b'"' | b'\\'))?,
+                    b'"' => return None,
+                    other => other,
+                });
+            }
+            key
+        }
+        bare => bare.to_vec(),
+    };
+    ((1..=MAX_KEY_BYTES).contains(&key.len()) && key.iter().all(|byte| (b' '..=b'~').contains(byte)))
+        .then_some(key)
+}
+
+/// Extends the body's fingerprint to the method, the path, the query and the scope's headers.
+pub(crate) fn fingerprint(body: Fingerprint, message: &Message) -> Fingerprint {
+    let identity = message.headers().get_all(IDENTITY).find_map(|hash| hash?.first_chunk().copied());
+    let mix = |hash| hash ^ identity.map_or(0, i64::from_be_bytes);
+    Fingerprint { raw: mix(body.raw), canonical: mix(body.canonical), stable: body.stable.map(mix) }
+}

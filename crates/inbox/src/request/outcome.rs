@@ -1,0 +1,80 @@
+use super::Reply;
+use super::exclusion::InProgress;
+use super::reply::Refusal;
+use crate::failure::{Failure, FailureKind};
+
+/// How a request ended, unless the server failed.
+#[derive(Debug)]
+pub enum RequestOutcome {
+    Applied(Reply),
+    Repeated(Reply),
+    InProgress,
+    /// Its key was used for another request.
+    Mismatch,
+    /// It was applied, but its reply is gone.
+    Erased,
+    Invalid(String),
+    /// The handler refused it, and nothing was stored.
+    Rejected(Reply),
+}
+
+impl RequestOutcome {
+    /// Returns the failure if it is the server's.
+    pub(super) fn of_failure(failure: Failure) -> Result<Self, Failure> {
+        match (failure.kind(), failure.find::<Refusal>()) {
+            (FailureKind::Key | FailureKind::Decode, _) => Ok(Self::Invalid(failure.to_string())),
+            (FailureKind::Rejected, Some(Refusal(reply))) => {
+                reply.check().map(|()| Self::Rejected(reply.clone()))
+            }
+            (FailureKind::Rejected, None) => Ok(Self::Rejected(Reply::problem(
+                422,
+                "The request was rejected",
+                &failure.get_ref().to_string(),
+            ))),
+            _ if failure.find::<InProgress>().is_some() => Ok(Self::InProgress),
+            _ => Err(failure),
+        }
+    }
+
+    /// Returns its name in metrics, and its reply.
+    pub fn into_reply(outcome: Result<Self, Failure>) -> (&'static str, Reply) {
+        const RETRY: &str = "retry the request with the same key";
+        match outcome {
+            Ok(Self::Applied(reply)) => ("applied", reply),
+            Ok(Self::Repeated(reply)) => ("repeated", reply.header("idempotent-replayed", "true")),
+            Ok(Self::Rejected(reply)) => ("rejected", reply),
+            Ok(Self::Invalid(detail)) => ("invalid", Reply::problem(400, "The request is invalid", &detail)),
+            Ok(Self::InProgress) => (
+                "in_progress",
+                Reply::problem(409, "A request with this key is in progress", RETRY)
+                    .header("retry-after", "1"),
+            ),
+            Ok(Self::Mismatch) => (
+                "mismatch",
+                Reply::problem(422, "The key belongs to another request", "use a new Idempotency-Key"),
+            ),
+            Ok(Self::Erased) => (
+                "erased",
+                Reply::problem(410, "The response is no longer stored", "the request was already applied"),
+            ),
+            Err(failure) => {
+                let is_temporary = matches!(
+                    failure.kind(),
+                    FailureKind::Environment | FailureKind::CommitUnknown | FailureKind::Cancelled
+                );
+                match failure
+                    .retry_after()
+                    .map(|delay| delay.as_millis().div_ceil(1_000))
+                    .or(is_temporary.then_some(1))
+                {
+                    Some(seconds) => (
+                        "unavailable",
+                        Reply::problem(503, "The service is unavailable", RETRY)
+                            .header("retry-after", seconds.to_string()),
+                    ),
+                    None => ("failed", Reply::problem(500, "The request failed", RETRY)),
+                }
+            }
+        }
+    }
+}

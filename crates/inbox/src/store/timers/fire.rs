@@ -1,0 +1,108 @@
+//! Moves due timers to the jobs or the outbox.
+
+use sqlx::Pool;
+
+use crate::failure::Failure;
+use crate::store::consumers::ConsumerId;
+use crate::store::sql::{FromRow, Row, SqlxSession, Timed as _, sql};
+use crate::store::transaction::{HOUSEKEEPING, Transaction};
+use crate::store::{Dialect, Store, outgoing};
+use handstamp_core::message::Headers;
+use handstamp_core::record::NewEvent;
+
+/// The limits of one transaction. A handler that cancels one of its timers waits for it.
+const MAX_TIMERS: i64 = 200;
+const MAX_BYTES: i64 = 4 << 20;
+const STEP: &str = "firing timers";
+
+/// The database's time, and the due time of the first timer that has reached it, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct DueTimers {
+    pub now: i64,
+    pub oldest: Option<i64>,
+}
+
+/// Finds the first timer that became due at `from` or later. It only reads, and also sees a locked timer.
+pub async fn oldest_due<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<DueTimers, Failure> {
+    let read = async {
+        let mut transaction = pool.begin().await?;
+        DB::prepare_search(&mut transaction).await?;
+        let (now, oldest) = sql("
+            SELECT {unix_ms}, (SELECT due_ms FROM handstamp.timers WHERE due_ms BETWEEN $1 AND {unix_ms}
+                               ORDER BY due_ms LIMIT 1)")
+        .bind(from)
+        .fetch_one(&mut *transaction)
+        .await?;
+        transaction.commit().await.map(|()| DueTimers { now, oldest })
+    };
+    read.timed_by(HOUSEKEEPING, "reading timers").await
+}
+
+/// Fires a batch of the timers that became due at `from` or later, oldest first. Returns their due times.
+pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let timers = take::<DB>(transaction.connection(), from).timed::<DB>(STEP).await?;
+    let session = &mut SqlxSession::<DB>(transaction.connection());
+    for TimerRow { consumer, destination, publisher, attempts, event, .. } in &timers {
+        match consumer {
+            Some(consumer) => {
+                outgoing::enqueue(session, consumer, event, *attempts).timed::<DB>(STEP).await?;
+            }
+            None => outgoing::publish(session, *publisher, destination, event).timed::<DB>(STEP).await?,
+        }
+    }
+    transaction.commit().await?;
+    Ok(timers.iter().map(|timer| timer.order.0).collect())
+}
+
+async fn take<DB: Store>(connection: &mut DB::Connection, from: i64) -> sqlx::Result<Vec<TimerRow>> {
+    DB::prepare_search(connection).await?;
+    // A timer whose consumer was deleted by hand stays, and is reported as overdue.
+    let due: Vec<(String, i64)> = sql("
+        SELECT id, coalesce(length(payload), 0)::int8 + length(headers) FROM handstamp.timers
+        WHERE due_ms BETWEEN $1 AND {unix_ms} AND (consumer = 0 OR consumer IN (SELECT id FROM handstamp.consumers))
+        ORDER BY due_ms, id LIMIT $2 {FOR UPDATE SKIP LOCKED}").bind(from).bind(MAX_TIMERS).fetch_all(connection).await?;
+    let (mut ids, mut bytes) = (Vec::new(), 0);
+    for (id, size) in due {
+        if bytes < MAX_BYTES {
+            ids.push(id);
+        }
+        bytes += size;
+    }
+    let mut timers: Vec<TimerRow> = sql("
+        DELETE FROM handstamp.timers WHERE id {in $1}
+        RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers,
+                  (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient").bind_list(ids).fetch_all(connection).await?;
+    timers.sort_by(|one, other| one.order.cmp(&other.order));
+    Ok(timers)
+}
+
+struct TimerRow {
+    /// Its due time and id.
+    order: (i64, String),
+    /// `None` for an event.
+    consumer: Option<String>,
+    destination: String,
+    publisher: ConsumerId,
+    attempts: i32,
+    event: NewEvent,
+}
+
+impl FromRow for TimerRow {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            order: (row.get("due_ms")?, row.get("id")?),
+            consumer: row.get("recipient")?,
+            destination: row.get("destination")?,
+            publisher: ConsumerId(row.get("publisher")?),
+            attempts: row.get("attempts")?,
+            event: NewEvent {
+                event_id: row.get("event_id")?,
+                topic: row.get("topic")?,
+                key: row.get("message_key")?,
+                payload: row.get("payload")?,
+                headers: Headers::from_encoded(row.get::<Vec<u8>>("headers")?.into()),
+            },
+        })
+    }
+}

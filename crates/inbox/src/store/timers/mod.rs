@@ -1,0 +1,10 @@
+//! Jobs and events that wait for their time.
+//!
+//! A timer fires by moving to the jobs or the outbox in one transaction. Retries and order apply from then on.
+
+mod fire;
+mod write;
+
+pub use fire::{DueTimers, fire, oldest_due};
+pub use write::postpone;
+pub(crate) use write::{cancel, set};

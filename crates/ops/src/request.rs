@@ -1,0 +1,73 @@
+//! Answers requests and reports them. Only the server's failures count against health, so no client can make it unready.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use metrics::Label;
+use sqlx::Pool;
+use tracing::{Instrument as _, warn};
+
+use crate::report::DirectReporter;
+use crate::{names, spans};
+use handstamp_core::escape::Escaped;
+use handstamp_core::message::{Message, Provides};
+use handstamp_inbox::apply::{Consumer, JobFailure, NeedsOf};
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::request::{self, Reply, Request, RequestHandler, RequestOutcome};
+use handstamp_inbox::store::{Access, Store};
+
+pub struct Responder<DB: Store> {
+    consumer: Consumer<DB>,
+    pool: Pool<DB>,
+    reporter: Arc<DirectReporter>,
+}
+
+impl<DB: Store> Responder<DB> {
+    pub fn new<H: RequestHandler<Access: Access<Database = DB>>>(
+        pool: &Pool<DB>,
+        state: &impl Provides<NeedsOf<H>>,
+    ) -> Arc<Self> {
+        let () = H::CHECK_KEY;
+        Arc::new(Self {
+            consumer: Consumer::of::<H>(state),
+            pool: pool.clone(),
+            reporter: DirectReporter::of(pool, H::CONSUMER, "request"),
+        })
+    }
+
+    pub async fn respond(self: Arc<Self>, request: Request) -> Reply {
+        let consumer = self.consumer.name();
+        let message = match request.into_message() {
+            Ok(message) => message,
+            Err(detail) => return finish(consumer, Ok(RequestOutcome::Invalid(detail))),
+        };
+        let span = spans::apply(consumer, &consumer.into(), &[&message], 1);
+        // A disconnect drops this future. The task finishes, so that the client's retry finds a reply.
+        let task = tokio::spawn(async move { finish(consumer, self.run(&message).await) }.instrument(span));
+        task.await
+            .unwrap_or_else(|panic| finish(consumer, Err(Failure::new(FailureKind::CommitUnknown, panic))))
+    }
+
+    async fn run(&self, message: &Message) -> Result<RequestOutcome, Failure> {
+        let started = Instant::now();
+        let report = |result| drop(self.reporter.call_ended(&self.pool, message, started, result));
+        let outcome = request::run(&self.consumer, &self.pool, message, |done| report(Ok(done))).await;
+        outcome.inspect_err(|failure| report(Err(JobFailure::elsewhere(failure.clone()))))
+    }
+}
+
+fn finish(consumer: &'static str, outcome: Result<RequestOutcome, Failure>) -> Reply {
+    if let Err(failure) = &outcome
+        && failure.postponed_for().is_none()
+    {
+        warn!(consumer, key = failure.key(), "a request failed; the client must retry: {}", Escaped(failure));
+    }
+    let (result, reply) = RequestOutcome::into_reply(outcome);
+    count(consumer, result);
+    reply
+}
+
+/// Counts a request under a value of the label `result`.
+pub fn count(consumer: &'static str, result: &'static str) {
+    names::REQUESTS.counter(&[Label::new("consumer", consumer), Label::new("result", result)]).increment(1);
+}

@@ -1,0 +1,71 @@
+//! Fires the database's due timers, whichever worker handles or sends them afterwards.
+
+use std::time::{Duration, Instant};
+
+use metrics::{Counter, Gauge};
+use sqlx::Pool;
+
+use super::MaintenanceTask;
+use super::poller::{KnownWork, WorkKind};
+use crate::names;
+use handstamp_core::error::BoxError;
+use handstamp_flow::poll::TimerCursor;
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::timers::{self, DueTimers};
+
+/// Lets the next timers gather. It is also SQLite's longest sleep between a waiting writer's attempts.
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub struct TimerTask<DB: Store> {
+    pool: Pool<DB>,
+    known: KnownWork,
+    cursor: TimerCursor,
+    clock_origin: Instant,
+    /// Whether the last full scan found no due timer.
+    is_idle: bool,
+    fired: Counter,
+    overdue: Gauge,
+}
+
+impl<DB: Store> TimerTask<DB> {
+    pub fn new(pool: &Pool<DB>, known: &KnownWork) -> Self {
+        Self {
+            pool: pool.clone(),
+            known: known.clone(),
+            cursor: TimerCursor::default(),
+            clock_origin: Instant::now(),
+            is_idle: false,
+            fired: names::TIMERS_FIRED.counter(&[]),
+            overdue: names::TIMERS_OVERDUE.gauge(&[]),
+        }
+    }
+}
+
+impl<DB: Store> MaintenanceTask for TimerTask<DB> {
+    const ACTIVITY: &'static str = "firing timers";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        let from = self.cursor.start(self.clock_origin.elapsed().into(), self.known.recent().rest);
+        let DueTimers { now, oldest } = timers::oldest_due(&self.pool, from).await?;
+        if from == 0 {
+            self.is_idle = oldest.is_none();
+            self.overdue.set(Duration::from_millis(now.abs_diff(oldest.unwrap_or(now))));
+        }
+        let fired = match oldest {
+            Some(oldest) => timers::fire(&self.pool, oldest).await?,
+            None => Vec::new(),
+        };
+        self.fired.increment(fired.len() as u64);
+        let reached = fired.last().copied().unwrap_or(now);
+        self.cursor.reached(reached);
+        let is_behind = reached < now && Duration::from_millis(now.abs_diff(reached)) > PAUSE;
+        Ok(if is_behind && DB::WRITERS > 1 { Duration::ZERO } else { PAUSE })
+    }
+
+    async fn wait(&mut self, delay: Duration) {
+        tokio::time::sleep(delay).await;
+        if self.is_idle {
+            self.known.until(WorkKind::Timers, None).await;
+        }
+    }
+}
