@@ -17,15 +17,6 @@ impl KeySource {
         self.alternative(message).map(|advice| format!("; {advice}")).unwrap_or_default()
     }
 
-    /// A key function may panic, so it is not called a second time.
-    fn has_function(&self) -> bool {
-        match self {
-            Self::Composite(parts) => parts.iter().any(Self::has_function),
-            Self::Uuid(inner) | Self::Unquoted(inner) => inner.has_function(),
-            _ => matches!(self, Self::With(_)),
-        }
-    }
-
     fn alternative(&self, message: &Message) -> Option<String> {
         let near = match self {
             Self::Composite(parts) => {

@@ -29,7 +29,7 @@ macro_rules! action {
             async fn $method(&self $(, $name: $kind)*) {
                 let $queue = &self.0;
                 let action = Box::pin(async move {
-                    $body
+                    let () = $body;
                     anyhow::Ok(())
                 });
                 timeout(600 * WAIT, action).await.expect("the action ends").expect("the broker accepts the action");
