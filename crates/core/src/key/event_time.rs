@@ -99,20 +99,20 @@ pub fn uuid_timestamp(key: &Key) -> Option<i64> {
 }
 
 fn key_time(key: &Key) -> Option<i64> {
-    match &key.0 {
-        Value::Uuid(uuid) => uuid_time(*uuid),
-        Value::Text(text) => uuid_time(Uuid::try_parse(text).ok()?),
-        Value::Composite(parts) => parts.iter().find_map(key_time),
-        Value::Bytes(_) | Value::ContentHash(_) => None,
-    }
+    let uuid = match &key.0 {
+        Value::Uuid(uuid) => *uuid,
+        Value::Text(text) => Uuid::try_parse(text).ok()?,
+        Value::Composite(parts) => return parts.iter().find_map(key_time),
+        Value::Bytes(_) | Value::ContentHash(_) => return None,
+    };
+    // In any other variant, the version bits are data.
+    uuid_time(uuid).filter(|_| uuid.get_variant() == ::uuid::Variant::RFC4122)
 }
 
 /// Reads the 48-bit timestamp of a version 7 UUID: <https://www.rfc-editor.org/rfc/rfc9562#name-uuid-version-7>
 fn uuid_time(uuid: Uuid) -> Option<i64> {
     let (first, _) = uuid.as_u64_pair();
-    // In any other variant, the version bits are data.
-    (uuid.get_variant() == ::uuid::Variant::RFC4122 && uuid.get_version_num() == 7)
-        .then_some((first >> 16).cast_signed())
+    (uuid.get_version_num() == 7).then_some((first >> 16).cast_signed())
 }
 
 #[cfg(test)]
