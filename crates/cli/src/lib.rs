@@ -25,6 +25,7 @@ mod publish;
 mod queues;
 mod relay;
 mod stats;
+mod timers;
 mod utc;
 mod window;
 
@@ -35,7 +36,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use self::database::Database;
 use self::error::CliError;
 
-/// Inspect and manage handstamp consumers, offsets, dead letters and the outbox
+/// Inspect and manage handstamp consumers, offsets, dead letters, jobs, timers and the outbox
 #[derive(Debug, Parser)]
 #[command(name = "handstamp", version, disable_help_subcommand = true)]
 struct Arguments {
@@ -57,6 +58,8 @@ enum Command {
     Dlq(dlq::Dlq),
     #[command(subcommand)]
     Outbox(outbox::Outbox),
+    #[command(subcommand)]
+    Timers(timers::Timers),
     Prune(prune::Prune),
     Relay(relay::Relay),
     Doctor(doctor::Doctor),
@@ -82,6 +85,7 @@ impl Arguments {
             Command::Progress(progress) => progress.run(database::required(database)?).await,
             Command::Dlq(dlq) => dlq.run(database::required(database)?).await,
             Command::Outbox(outbox) => outbox.run(database::required(database)?).await,
+            Command::Timers(timers) => timers.run(database::required(database)?).await,
             Command::Prune(prune) => database::required(database)?.run(prune).await,
             Command::Relay(relay) => database::required(database)?.run(relay).await,
             Command::Doctor(doctor) => database::required(database)?.run(doctor).await,

@@ -73,10 +73,15 @@ pub(super) fn table_or(table: &Table, empty: impl Display) -> Result<(), CliErro
     if table.is_empty() { text(empty) } else { text(table.trim_fmt()) }
 }
 
+/// Says that a list has more than `limit` rows.
+pub(super) fn more_rows(limit: u32) -> Result<(), CliError> {
+    text(format_args!("… and more; use --limit {} to see more rows", limit.saturating_mul(2)))
+}
+
 /// Joins IDs with commas, truncating a long list.
-pub(super) fn ids(ids: &[i64]) -> String {
+pub(super) fn ids(ids: &[impl Display]) -> String {
     const SHOWN: usize = 20;
-    let shown: Vec<_> = ids.iter().take(SHOWN).map(i64::to_string).collect();
+    let shown: Vec<_> = ids.iter().take(SHOWN).map(ToString::to_string).collect();
     let more = if ids.len() > SHOWN { ", …" } else { "" };
     format!("{}{more}", shown.join(", "))
 }

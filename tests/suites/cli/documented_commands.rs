@@ -18,7 +18,7 @@ const TEXTS: [&str; 8] = [
 ];
 
 /// Commands of which there are several kinds.
-const GROUPS: [&str; 4] = ["consumers", "dlq", "outbox", "progress"];
+const GROUPS: [&str; 6] = ["consumers", "dlq", "jobs", "outbox", "progress", "timers"];
 
 #[tokio::test]
 async fn every_documented_command_parses() {

@@ -73,10 +73,7 @@ impl database::Command for List {
         }
         output::table_or(&table, if self.all { "no dead letters" } else { "no open dead letters" })?;
         if more {
-            output::text(format_args!(
-                "… and more; use --limit {} to see more rows",
-                self.limit.saturating_mul(2)
-            ))?;
+            output::more_rows(self.limit)?;
         }
         Ok(())
     }

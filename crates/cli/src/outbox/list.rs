@@ -64,10 +64,7 @@ impl database::Command for ListEvents {
         let empty = if filter == OutboxFilter::default() { "the outbox is empty" } else { "no events match" };
         output::table_or(&table, empty)?;
         if more {
-            output::text(format_args!(
-                "… and more; use --limit {} to see more rows",
-                limit.saturating_mul(2)
-            ))?;
+            output::more_rows(limit)?;
         }
         Ok(())
     }

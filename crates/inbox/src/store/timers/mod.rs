@@ -2,6 +2,7 @@
 //!
 //! A timer fires by moving to the jobs or the outbox in one transaction. Retries and order apply from then on.
 
+pub mod admin;
 mod fire;
 mod write;
 

@@ -1,0 +1,176 @@
+//! The `timers` commands.
+
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::{Value, json};
+use sqlx::Pool;
+
+use crate::amounts::count;
+use crate::database::{self, Database};
+use crate::error::CliError;
+use crate::output::{self, OutputFormat};
+use crate::printable::one_line;
+use crate::utc::utc;
+use handstamp_core::duration;
+use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
+use handstamp_inbox::store::{Store, consumers};
+
+const CELL_WIDTH: usize = 80;
+
+/// List and cancel jobs and events that wait for their time
+#[derive(Debug, Subcommand)]
+pub(super) enum Timers {
+    List(ListTimers),
+    Cancel(CancelTimers),
+}
+
+impl Timers {
+    pub(super) async fn run(self, database: Database) -> Result<(), CliError> {
+        match self {
+            Self::List(list) => database.run(list).await,
+            Self::Cancel(cancel) => database.run(cancel).await,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+struct TimerSelection {
+    /// Timer IDs, from `timers list`
+    #[arg(value_name = "ID")]
+    ids: Vec<String>,
+    /// Only timers with exactly this name
+    #[arg(long)]
+    name: Option<String>,
+    /// Only jobs for this consumer
+    #[arg(long, value_name = "NAME", conflicts_with = "topic")]
+    consumer: Option<String>,
+    /// Only events for this topic
+    #[arg(long)]
+    topic: Option<String>,
+    /// Only timers that have been due for a minute
+    #[arg(long)]
+    overdue: bool,
+}
+
+impl TimerSelection {
+    async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<TimerFilter, CliError> {
+        let Self { ids, name, consumer, topic, overdue } = self;
+        if let Some(consumer) = &consumer {
+            consumers::get(pool, consumer).await?;
+        }
+        if !ids.is_empty() {
+            let by_id = TimerFilter { ids: ids.clone(), ..TimerFilter::default() };
+            let found = admin::list(pool, &by_id, u32::MAX).await?;
+            if let Some(id) = ids.iter().find(|id| found.iter().all(|timer| timer.id != **id)) {
+                return Err(CliError::failed(format!(
+                    "no timer has the ID `{id}`; it may have fired, or been replaced or cancelled. You can also select \
+                     by --name or --consumer"
+                )));
+            }
+        }
+        Ok(TimerFilter { ids, name, consumer, topic, overdue_only: overdue })
+    }
+}
+
+/// List waiting timers, earliest first
+#[derive(Debug, Args)]
+pub(super) struct ListTimers {
+    #[command(flatten)]
+    selection: TimerSelection,
+    /// Maximum number of rows
+    #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl database::Command for ListTimers {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let filter = self.selection.resolve(pool).await?;
+        let mut timers = admin::list(pool, &filter, self.limit.saturating_add(1)).await?;
+        let more = timers.len() > self.limit as usize;
+        timers.truncate(self.limit as usize);
+        if self.json {
+            return output::json(&timers.iter().map(document).collect::<Vec<_>>());
+        }
+        let mut table = output::table(["id", "name", "sends", "due", "state"]);
+        for timer in &timers {
+            table.add_row([timer.id.clone(), name(timer), target(timer), due_at(timer), state(timer)]);
+        }
+        output::table_or(
+            &table,
+            if filter == TimerFilter::default() { "no timers" } else { "no timers match" },
+        )?;
+        if more { output::more_rows(self.limit) } else { Ok(()) }
+    }
+}
+
+/// Delete timers, so that their jobs never run and their events are never published
+///
+/// This cannot be undone. Cancelling the timer of a recurring job ends the series.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("timers").args(["ids", "name", "consumer", "topic", "overdue"]).required(true).multiple(true)))]
+pub(super) struct CancelTimers {
+    #[command(flatten)]
+    selection: TimerSelection,
+    /// Apply the change instead of previewing it
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    format: OutputFormat,
+}
+
+impl database::Command for CancelTimers {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let filter = self.selection.resolve(pool).await?;
+        let done = admin::cancel(pool, &filter, !self.yes).await?;
+        let timers = format!("{}: {}", count(done.count, "timer"), output::ids(&done.ids));
+        let text = match done.count {
+            0 => "no timers to cancel".to_owned(),
+            _ if self.yes => format!("cancelled {timers}"),
+            _ => format!("would cancel {timers}. This cannot be undone; add --yes to confirm"),
+        };
+        self.format.print(text, &json!({ "cancelled": self.yes, "count": done.count, "timers": done.ids }))
+    }
+}
+
+pub(super) fn name(timer: &TimerEntry) -> String {
+    one_line(timer.name.as_deref().unwrap_or("-"), CELL_WIDTH)
+}
+
+pub(super) fn target(timer: &TimerEntry) -> String {
+    match &timer.route {
+        Some((destination, topic)) => format!("event to {} via {destination}", one_line(topic, CELL_WIDTH)),
+        None => format!("job for {}", timer.consumer.as_deref().unwrap_or("a deleted consumer")),
+    }
+}
+
+pub(super) fn due_at(timer: &TimerEntry) -> String {
+    utc(timer.due_ms.div_euclid(1000))
+}
+
+pub(super) fn state(timer: &TimerEntry) -> String {
+    let time = duration::approximate(timer.remaining_ms.abs() / 1000);
+    match timer.remaining_ms {
+        1.. => format!("fires in {time}"),
+        _ if timer.is_overdue() => format!("overdue by {time}"),
+        _ => "due".to_owned(),
+    }
+}
+
+fn document(timer: &TimerEntry) -> Value {
+    let (destination, topic) = timer.route.clone().unzip();
+    let kind = if topic.is_some() { "event" } else { "job" };
+    json!({
+        "id": timer.id,
+        "name": timer.name,
+        "kind": kind,
+        "consumer": timer.consumer,
+        "destination": destination,
+        "topic": topic,
+        "event_id": timer.event_id,
+        "payload_bytes": timer.payload_bytes,
+        "due_at": due_at(timer),
+        "overdue": timer.is_overdue(),
+    })
+}
