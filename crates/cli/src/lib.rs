@@ -14,6 +14,7 @@ mod details;
 mod dlq;
 mod doctor;
 mod error;
+mod jobs;
 mod keys;
 mod migrate;
 mod outbox;
@@ -59,6 +60,8 @@ enum Command {
     #[command(subcommand)]
     Outbox(outbox::Outbox),
     #[command(subcommand)]
+    Jobs(jobs::Jobs),
+    #[command(subcommand)]
     Timers(timers::Timers),
     Prune(prune::Prune),
     Relay(relay::Relay),
@@ -85,6 +88,7 @@ impl Arguments {
             Command::Progress(progress) => progress.run(database::required(database)?).await,
             Command::Dlq(dlq) => dlq.run(database::required(database)?).await,
             Command::Outbox(outbox) => outbox.run(database::required(database)?).await,
+            Command::Jobs(jobs) => jobs.run(database::required(database)?).await,
             Command::Timers(timers) => timers.run(database::required(database)?).await,
             Command::Prune(prune) => database::required(database)?.run(prune).await,
             Command::Relay(relay) => database::required(database)?.run(relay).await,

@@ -26,6 +26,18 @@ pub(super) fn one_line(text: &str, limit: usize) -> String {
     }
 }
 
+/// Shortens an error for a table. It cuts out the middle, because a chain of errors ends with its cause.
+pub(super) fn short_error(error: &str) -> String {
+    const HEAD: usize = 30;
+    const TAIL: usize = 70;
+    let mut chars: Vec<_> = one_line(error, usize::MAX).chars().collect();
+    if chars.len() > HEAD + TAIL {
+        let end = chars.len() - TAIL;
+        chars.splice(HEAD..end, ['…']);
+    }
+    chars.into_iter().collect()
+}
+
 /// Converts bytes to JSON losslessly: `{"text": …}` for UTF-8, and `{"hex": …}` otherwise.
 pub(super) fn lossless(bytes: &[u8]) -> serde_json::Value {
     match str::from_utf8(bytes) {
@@ -60,6 +72,13 @@ mod tests {
     fn an_error_of_many_lines_fits_into_a_table() {
         assert_eq!(one_line("a\n  b\tc", 10), "a b c");
         assert_eq!(one_line("ééééé", 3), "ééé…");
+    }
+
+    #[test]
+    fn a_long_error_keeps_its_cause() {
+        let short = short_error(&format!("charging {}: connection refused", "é".repeat(200)));
+        assert!(short.starts_with("charging") && short.ends_with("connection refused"), "{short}");
+        assert_eq!(short.chars().count(), 101);
     }
 
     #[test]

@@ -17,6 +17,9 @@ pub(crate) fn origin(letter: &DeadLetter) -> String {
     if let (Some(topic), Some(partition), Some(offset)) = (&letter.topic, letter.partition, letter.offset) {
         return format!("{topic}[{partition}]@{offset}");
     }
+    if letter.is_job() {
+        return "job queue".to_owned();
+    }
     let parts = [&letter.source, &letter.message_id].into_iter().flatten();
     parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
 }

@@ -4,14 +4,11 @@ use sqlx::Pool;
 use super::LetterStates;
 use super::format::{document, origin};
 use crate::error::CliError;
-use crate::printable::one_line;
+use crate::printable::short_error;
 use crate::utc::utc;
 use crate::{database, output};
 use handstamp_inbox::store::dead_letters::{self, Selection};
 use handstamp_inbox::store::{Store, consumers};
-
-/// The maximum number of characters of an error in a table.
-const ERROR_WIDTH: usize = 60;
 
 /// List dead letters, newest first
 #[derive(Debug, Args)]
@@ -68,7 +65,7 @@ impl database::Command for List {
                 letter.attempts.to_string(),
                 utc(letter.parked_at),
                 states.describe(letter),
-                one_line(&letter.error, ERROR_WIDTH),
+                short_error(&letter.error),
             ]);
         }
         output::table_or(&table, if self.all { "no dead letters" } else { "no open dead letters" })?;

@@ -12,7 +12,8 @@ mod state;
 use clap::Subcommand;
 
 pub(super) use self::format::{document, event_key, origin};
-pub(super) use self::state::LetterStates;
+pub(super) use self::show::job_page;
+pub(super) use self::state::{LetterStates, job_state};
 
 use super::database::Database;
 use super::error::CliError;

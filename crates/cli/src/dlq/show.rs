@@ -32,10 +32,26 @@ impl database::Command for Show {
         let states = LetterStates::load(pool).await?;
         if self.json {
             output::json(&full_document(&letter, &states))
+        } else if letter.is_job() {
+            output::text(job_page(&letter, &states, self.full))
         } else {
             output::text(page(&letter, &states, self.full))
         }
     }
+}
+
+pub(crate) fn job_page(job: &DeadLetter, states: &LetterStates, full: bool) -> String {
+    let title = format!("job {} of `{}`, {}", job.id, job.consumer, states.describe(job));
+    let mut details = Details::new(title, full);
+    details.field("enqueued", utc(job.parked_at));
+    details.field("attempts", job.attempts.to_string());
+    if !job.error.is_empty() {
+        details.field("last error", &job.error);
+    }
+    if let Some(closed_at) = job.closed_at {
+        details.field("cancelled", utc(closed_at));
+    }
+    details.finish(job.message_key.as_deref(), &job.headers, job.payload.as_deref())
 }
 
 fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {

@@ -8,8 +8,20 @@ use sqlx::Pool;
 use crate::utc::utc;
 use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::failure::{Failure, Reason};
-use handstamp_inbox::store::dead_letters::DeadLetter;
+use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState};
 use handstamp_inbox::store::{Store, consumers, heartbeats};
+
+/// Returns a job's state in one word, which is also its value in JSON.
+pub(crate) fn job_state(job: &DeadLetter) -> &'static str {
+    match job.state {
+        // A job that finishes is deleted.
+        HeldState::Closed => "cancelled",
+        HeldState::Leased => "running",
+        _ if job.needs_operator() => "stopped",
+        _ if job.was_tried() => "retrying",
+        _ => "waiting",
+    }
+}
 
 pub(crate) struct LetterStates {
     now: i64,
@@ -42,6 +54,13 @@ impl LetterStates {
     pub(crate) fn describe(&self, letter: &DeadLetter) -> String {
         if let Some(cause) = self.endless_wait(letter) {
             return format!("needs you: {cause}");
+        }
+        if letter.is_job() {
+            let state = job_state(letter);
+            return match letter.replay_at.filter(|_| letter.state == HeldState::Queued && !letter.is_due) {
+                Some(at) => format!("{state}, runs at {}", utc(at)),
+                None => state.to_owned(),
+            };
         }
         match (letter.closed_at, letter.retry_at()) {
             (Some(_), _) => {

@@ -6,6 +6,7 @@ pub(crate) mod close;
 pub mod erasure;
 pub mod expiry;
 pub mod held;
+pub mod jobs;
 pub(crate) mod order_keys;
 mod park;
 pub mod pending;

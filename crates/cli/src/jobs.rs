@@ -1,0 +1,175 @@
+//! The `jobs` commands.
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use sqlx::Pool;
+
+use crate::amounts::count;
+use crate::database::{self, Database};
+use crate::dlq::{LetterStates, event_key, job_page, job_state};
+use crate::error::CliError;
+use crate::output::{self, OutputFormat};
+use crate::printable::{lossless, lossless_headers, short_error};
+use crate::utc::utc;
+use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState, jobs};
+use handstamp_inbox::store::{Store, consumers};
+
+/// How many jobs `cancel` reads at a time.
+const PAGE_SIZE: u32 = 500;
+
+/// Inspect and cancel jobs that are waiting, running or retrying
+///
+/// A job that is rejected or uses up its attempts moves to `dlq`. A delayed or postponed job is in `timers`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Jobs {
+    List(ListJobs),
+    Show(ShowJob),
+    Cancel(CancelJobs),
+}
+
+impl Jobs {
+    pub(super) async fn run(self, database: Database) -> Result<(), CliError> {
+        match self {
+            Self::List(list) => database.run(list).await,
+            Self::Show(show) => database.run(show).await,
+            Self::Cancel(cancel) => database.run(cancel).await,
+        }
+    }
+}
+
+/// List unfinished jobs, oldest first
+#[derive(Debug, Args)]
+pub(super) struct ListJobs {
+    /// Only this consumer
+    consumer: Option<String>,
+    /// Maximum number of rows
+    #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl database::Command for ListJobs {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        if let Some(consumer) = &self.consumer {
+            consumers::get(pool, consumer).await?;
+        }
+        let mut found = jobs::list(pool, self.consumer.as_deref(), 0, self.limit.saturating_add(1)).await?;
+        let more = found.len() > self.limit as usize;
+        found.truncate(self.limit as usize);
+        if self.json {
+            return output::json(&found.iter().map(document).collect::<Vec<_>>());
+        }
+        let states = LetterStates::load(pool).await?;
+        let mut table = output::table(["id", "consumer", "enqueued", "attempts", "state", "last error"]);
+        for job in &found {
+            table.add_row([
+                job.id.to_string(),
+                job.consumer.clone(),
+                utc(job.parked_at),
+                job.attempts.to_string(),
+                states.describe(job),
+                short_error(&job.error),
+            ]);
+        }
+        output::table_or(&table, "no unfinished jobs; `handstamp dlq list` shows those that failed")?;
+        if more { output::more_rows(self.limit) } else { Ok(()) }
+    }
+}
+
+/// Show a job's state, last error, headers and payload
+#[derive(Debug, Args)]
+pub(super) struct ShowJob {
+    /// Job ID, from `jobs list`
+    id: i64,
+    /// Do not truncate long values
+    #[arg(long)]
+    full: bool,
+    /// Print complete values as JSON, with binary data in hexadecimal
+    #[arg(long)]
+    json: bool,
+}
+
+impl database::Command for ShowJob {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let job = jobs::show(pool, self.id).await?;
+        if !self.json {
+            return output::text(job_page(&job, &LetterStates::load(pool).await?, self.full));
+        }
+        let mut document = document(&job);
+        document["headers"] = lossless_headers(&job.headers);
+        document["payload"] = json!(job.payload.as_deref().map(lossless));
+        output::json(&document)
+    }
+}
+
+/// Cancel jobs permanently
+///
+/// A running handler is not interrupted, but its transaction rolls back.
+#[derive(Debug, Args)]
+pub(super) struct CancelJobs {
+    /// Job IDs, from `jobs list`
+    #[arg(value_name = "ID", required_unless_present = "consumer", conflicts_with = "consumer")]
+    ids: Vec<i64>,
+    /// Select all unfinished jobs of this consumer
+    #[arg(long, value_name = "NAME")]
+    consumer: Option<String>,
+    /// Apply the change instead of previewing it
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    format: OutputFormat,
+}
+
+impl CancelJobs {
+    async fn resolve<DB: Store>(&self, pool: &Pool<DB>) -> Result<Vec<i64>, CliError> {
+        let mut ids = Vec::new();
+        let Some(consumer) = self.consumer.as_deref() else {
+            for id in &self.ids {
+                if jobs::show(pool, *id).await?.closed_at.is_none() && !ids.contains(id) {
+                    ids.push(*id);
+                }
+            }
+            return Ok(ids);
+        };
+        consumers::get(pool, consumer).await?;
+        loop {
+            let page = jobs::list(pool, Some(consumer), ids.last().copied().unwrap_or(0), PAGE_SIZE).await?;
+            ids.extend(page.iter().map(|job| job.id));
+            if page.len() < PAGE_SIZE as usize {
+                return Ok(ids);
+            }
+        }
+    }
+}
+
+impl database::Command for CancelJobs {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let mut ids = self.resolve(pool).await?;
+        if self.yes {
+            ids = jobs::cancel(pool, ids).await?;
+        }
+        let selected = format!("{}: {}", count(ids.len(), "job"), output::ids(&ids));
+        let text = match ids.len() {
+            0 => "no jobs to cancel".to_owned(),
+            _ if self.yes => format!("cancelled {selected}"),
+            _ => format!("would cancel {selected}. This cannot be undone; add --yes to confirm"),
+        };
+        self.format.print(text, &json!({ "cancelled": self.yes, "jobs": ids }))
+    }
+}
+
+fn document(job: &DeadLetter) -> Value {
+    json!({
+        "id": job.id,
+        "consumer": job.consumer,
+        "event_id": job.event_key.as_deref().map(event_key),
+        "state": job_state(job),
+        "attempts": job.attempts,
+        "error": (!job.error.is_empty()).then_some(&job.error),
+        "enqueued_at": utc(job.parked_at),
+        "due_at": job.replay_at.filter(|_| job.state == HeldState::Queued).map(utc),
+        "cancelled_at": job.closed_at.map(utc),
+    })
+}

@@ -1,0 +1,63 @@
+//! Lists and cancels jobs for operators. See [`DeadLetter::is_job`].
+
+use sqlx::Pool;
+
+use super::{DIRECT_SOURCE, DeadLetter, Reason, Selection, letters, replays};
+use crate::failure::{Failure, FailureKind};
+use crate::store::Store;
+use crate::store::sql::{Timed as _, sql};
+use crate::store::transaction::acquire;
+
+/// Returns the oldest unfinished jobs with ids above `after`.
+pub async fn list<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: Option<&str>,
+    mut after: i64,
+    limit: u32,
+) -> Result<Vec<DeadLetter>, Failure> {
+    let mut jobs = Vec::new();
+    // Only the decoded headers tell a job from another stored message.
+    while jobs.len() < limit as usize {
+        let page: Vec<DeadLetter> = sql(concat!(
+            letters!(),
+            "WHERE d.reason = 'stored' AND d.source = $1 AND d.order_key IS NULL AND d.closed_at IS NULL
+               AND ($2::text IS NULL OR c.name = $2) AND d.id > $3
+             ORDER BY d.id LIMIT $4"
+        ))
+        .bind(DIRECT_SOURCE)
+        .bind(consumer)
+        .bind(after)
+        .bind(i64::from(limit))
+        .fetch_all(&mut *acquire(pool).await?)
+        .timed::<DB>("reading jobs")
+        .await?;
+        let Some(last) = page.last() else { break };
+        after = last.id;
+        jobs.extend(page.into_iter().filter(DeadLetter::is_job));
+    }
+    jobs.truncate(limit as usize);
+    Ok(jobs)
+}
+
+/// Looks up an unfinished or cancelled job. Fails with `Configuration` if there is none.
+pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
+    let text = match super::show(pool, id).await {
+        Ok(row) if row.is_job() => return Ok(row),
+        Ok(_) => format!("{id} is a dead letter or stored message; see `handstamp dlq show {id}`"),
+        Err(failure) if failure.kind() == FailureKind::Configuration => {
+            format!("there is no job {id}; it may have finished, or been postponed to a timer")
+        }
+        Err(failure) => return Err(failure),
+    };
+    Err(Failure::new(FailureKind::Configuration, text))
+}
+
+/// Drops those of these jobs that have neither finished nor been parked, and returns their ids.
+pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<Vec<i64>, Failure> {
+    // A selection without ids matches every row.
+    if ids.is_empty() {
+        return Ok(ids);
+    }
+    let reason = Some(Reason::Stored.as_str().to_owned());
+    replays::drop_letters(pool, &Selection { letters: ids, reason, ..Selection::default() }).await
+}
