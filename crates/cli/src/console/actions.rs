@@ -1,4 +1,4 @@
-//! Requests that change state: unlock, replay, drop, erase, pause and resume.
+//! Requests that change state: unlock, replay, drop, erase, cancel, pause and resume.
 
 use axum::extract::{Form, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -12,19 +12,30 @@ use super::format::count;
 use super::layout::Page;
 use super::letter;
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::dead_letters::{Selection, erasure};
+use handstamp_inbox::store::dead_letters::{Selection, erasure, jobs};
+use handstamp_inbox::store::timers::admin::{self, TimerFilter};
 use handstamp_inbox::store::{Store, bulk_replay, pauses, replays};
 
 #[derive(Deserialize)]
 pub(super) struct UnlockForm {
     token: String,
-    /// The dead letter to return to.
+    /// The dead letter or job to return to.
     back: Option<i64>,
     /// Otherwise, the query string of the list to return to.
     #[serde(default)]
     search: String,
     /// If set, return to the overview instead.
     overview: Option<String>,
+    /// If set, return to the timers with this query string instead.
+    timers: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct TimerForm {
+    id: String,
+    /// The query string of the list to return to.
+    #[serde(default)]
+    search: String,
 }
 
 #[derive(Deserialize)]
@@ -42,7 +53,7 @@ pub(super) struct ReplayForm {
 pub(super) fn unlock_form(permission: Permission, field: &str, value: &str) -> Markup {
     match permission {
         Permission::ReadOnly => html! {
-            span.muted { "To replay, drop or erase, start the console with " code { "--token" } " or use " code { "handstamp dlq" } "." }
+            span.muted { "To make changes, start the console with " code { "--token" } " or use the CLI." }
         },
         Permission::Locked => html! {
             form method="post" action="/token" {
@@ -63,16 +74,44 @@ pub(super) async fn unlock<DB: Store>(
         return Page::error(StatusCode::FORBIDDEN, "The token does not match the console's `--token`.")
             .into_response();
     };
-    // Encoded again, because it goes into a header.
-    let search = form_urlencoded::Serializer::new(String::new())
-        .extend_pairs(form_urlencoded::parse(form.search.as_bytes()))
-        .finish();
-    let target = match form.back {
+    let target = match (form.back, &form.timers) {
         _ if form.overview.is_some() => "/".to_owned(),
-        Some(id) => format!("/letters/{id}"),
-        None => format!("/letters?{search}"),
+        (Some(id), _) => format!("/letters/{id}"),
+        (None, Some(search)) => list_url("/timers", search),
+        (None, None) => list_url("/letters", &form.search),
     };
     ([(header::SET_COOKIE, token.cookie())], Redirect::to(&target)).into_response()
+}
+
+/// Encodes the query string again, because it goes into a header.
+fn list_url(path: &str, search: &str) -> String {
+    let pairs = form_urlencoded::parse(search.as_bytes());
+    format!("{path}?{}", form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish())
+}
+
+pub(super) async fn cancel_timer<DB: Store>(
+    State(context): SharedContext<DB>,
+    headers: HeaderMap,
+    Form(form): Form<TimerForm>,
+) -> Result<Redirect, Page> {
+    authorize(&context, &headers)?;
+    let filter = TimerFilter { ids: vec![form.id], ..TimerFilter::default() };
+    if admin::cancel(&context.pool, &filter, false).await?.count == 0 {
+        let message = "This timer has already fired, or was replaced or cancelled.";
+        return Err(Page::error(StatusCode::CONFLICT, message));
+    }
+    Ok(Redirect::to(&list_url("/timers", &form.search)))
+}
+
+pub(super) async fn cancel_job<DB: Store>(
+    State(context): SharedContext<DB>,
+    Path(id): Path<i64>,
+    headers: HeaderMap,
+) -> Result<Redirect, Page> {
+    authorize(&context, &headers)?;
+    let job = jobs::show(&context.pool, id).await?;
+    jobs::cancel(&context.pool, vec![job.id]).await?;
+    Ok(Redirect::to(&format!("/jobs/{id}")))
 }
 
 pub(super) async fn change_letter<DB: Store>(

@@ -40,7 +40,7 @@ pub(super) fn render(
                     (count(stats.counts.keys, "key")) ", retained "
                     @if let Some(window) = stats.window() { "for " (duration::exact(window.span())) } @else { "indefinitely" }
                     @if let Some(oldest) = stats.oldest() { ", oldest " (duration::approximate(now - oldest.unix())) }
-                    @if stats.counts.stored > 0 { " · " (count(stats.counts.stored, "stored message")) " waiting" }
+                    @if stats.counts.stored > 0 { " · " (count(stats.counts.stored, "message")) " enqueued or stored" }
                 }
                 @if permission == Permission::Write {
                     @let (action, label) = if snapshot.paused.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };

@@ -8,8 +8,14 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use super::format::prose;
 use handstamp_inbox::failure::{Failure, FailureKind};
 
-const NAVIGATION: [(&str, &str); 4] =
-    [("/", "Overview"), ("/letters", "Dead letters"), ("/outbox", "Outbox"), ("/keys", "Key lookup")];
+const NAVIGATION: [(&str, &str); 6] = [
+    ("/", "Overview"),
+    ("/letters", "Dead letters"),
+    ("/jobs", "Jobs"),
+    ("/timers", "Timers"),
+    ("/outbox", "Outbox"),
+    ("/keys", "Key lookup"),
+];
 
 /// The response of a request handler. The router's middleware completes it with [`render`].
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! The page of one dead letter.
+//! The page of one dead letter or job.
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -13,9 +13,9 @@ use super::layout::Page;
 use crate::dlq::{LetterStates, event_key, origin};
 use crate::printable::printable;
 use crate::utc::utc;
-use handstamp_inbox::failure::FailureKind;
+use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::dead_letters::{self, DeadLetter};
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, jobs};
 
 /// The most bytes shown of one value.
 const MAX_BYTES: usize = 64 * 1024;
@@ -27,8 +27,23 @@ pub(super) async fn show<DB: Store>(
 ) -> Result<Page, Page> {
     let letter = find(&context.pool, id).await?;
     let states = LetterStates::load(&context.pool).await?;
-    let permission = context.permission(&headers);
-    let title = format!("Dead letter {id} of {}", letter.consumer);
+    Ok(page(&letter, &states, context.permission(&headers)))
+}
+
+pub(super) async fn show_job<DB: Store>(
+    State(context): SharedContext<DB>,
+    Path(id): Path<i64>,
+    headers: HeaderMap,
+) -> Result<Page, Page> {
+    let job = jobs::show(&context.pool, id).await.map_err(lookup_error)?;
+    let states = LetterStates::load(&context.pool).await?;
+    Ok(page(&job, &states, context.permission(&headers)))
+}
+
+fn page(letter: &DeadLetter, states: &LetterStates, permission: Permission) -> Page {
+    let (id, is_job) = (letter.id, letter.is_job());
+    let (section, noun) = if is_job { ("/jobs", "Job") } else { ("/letters", "Dead letter") };
+    let title = format!("{noun} {id} of {}", letter.consumer);
     let body = html! {
         div.heading {
             h1.grow { (title) }
@@ -36,6 +51,8 @@ pub(super) async fn show<DB: Store>(
                 (unlock_form(permission, "back", &id.to_string()))
                 @if permission == Permission::Write && letter.closed_at.is_some() {
                     form method="post" action={ "/letters/" (id) "/erase" } { button.error { "Erase contents permanently" } }
+                } @else if permission == Permission::Write && is_job {
+                    form method="post" action={ "/jobs/" (id) "/cancel" } { button.error { "Cancel permanently" } }
                 } @else if permission == Permission::Write {
                     form method="post" action={ "/letters/" (id) "/replay" } { button.primary { "Replay" } }
                     form method="post" action={ "/letters/" (id) "/drop" } { button.error { "Drop permanently" } }
@@ -43,12 +60,14 @@ pub(super) async fn show<DB: Store>(
             }
         }
         dl.card {
-            dt { "State" } dd { (states.describe(&letter)) }
-            dt { "Source" } dd { (origin(&letter)) }
-            dt { "Reason" } dd { (letter.reason) }
-            dt { "Parked" } dd { (utc(letter.parked_at)) }
+            dt { "State" } dd { (states.describe(letter)) }
+            @if !is_job {
+                dt { "Source" } dd { (origin(letter)) }
+                dt { "Reason" } dd { (letter.reason) }
+            }
+            dt { @if is_job { "Enqueued" } @else { "Parked" } } dd { (utc(letter.parked_at)) }
             dt { "Attempts" } dd { (letter.attempts) }
-            dt { "Error" } dd { (excerpt(letter.error.as_bytes())) }
+            @if !letter.error.is_empty() { dt { "Error" } dd { (excerpt(letter.error.as_bytes())) } }
             @if let Some(error) = &letter.replay_error { dt { "Last replay" } dd { (excerpt(error.as_bytes())) } }
             dt { "Event key" }
             dd {
@@ -58,7 +77,7 @@ pub(super) async fn show<DB: Store>(
                     }
                 } @else { "none" }
             }
-            @if letter.erased_at.is_none() {
+            @if letter.erased_at.is_none() && !is_job {
                 dt { "Message key" } dd { (excerpt(letter.message_key.as_deref().unwrap_or(b"none"))) }
             }
             @for (name, value) in &letter.headers {
@@ -78,15 +97,19 @@ pub(super) async fn show<DB: Store>(
             } @else { "No payload (a tombstone)." }
         }
     };
-    Ok(Page::new("/letters", title, body))
+    Page::new(section, title, body)
 }
 
 /// Looks up a dead letter, or returns an error page.
 pub(super) async fn find<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Page> {
-    dead_letters::show(pool, id).await.map_err(|failure| match failure.kind() {
+    dead_letters::show(pool, id).await.map_err(lookup_error)
+}
+
+fn lookup_error(failure: Failure) -> Page {
+    match failure.kind() {
         FailureKind::Configuration => Page::error(StatusCode::NOT_FOUND, &failure.to_string()),
         _ => failure.into(),
-    })
+    }
 }
 
 fn excerpt(bytes: &[u8]) -> Markup {

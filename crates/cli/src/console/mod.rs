@@ -8,6 +8,7 @@ mod consumer_card;
 mod context;
 mod format;
 mod grouping;
+mod jobs;
 mod keys;
 mod lag;
 mod lag_age;
@@ -18,6 +19,7 @@ mod letters;
 mod outbox;
 mod overview;
 mod snapshot;
+mod timers;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -41,13 +43,13 @@ use super::{database, output};
 use handstamp_inbox::store::Store;
 use handstamp_ops::signal::termination_signal;
 
-/// Serve a web console with consumer status, lag, dead letters and the outbox
+/// Serve a web console with consumer status, lag, dead letters, jobs, timers and the outbox
 #[derive(Debug, Args)]
 pub(super) struct Console {
-    /// Address to listen on. Anyone who can connect can read every dead letter
+    /// Address to listen on. Anyone who can connect can read every dead letter and job
     #[arg(long, default_value = "127.0.0.1:8070", value_name = "HOST:PORT")]
     listen: SocketAddr,
-    /// Token that unlocks replaying, dropping and erasing dead letters. Without it the console is read-only
+    /// Token that unlocks changes, such as replaying dead letters and cancelling timers. Without it the console is read-only
     #[arg(long, env = "HANDSTAMP_TOKEN", hide_env_values = true)]
     token: Option<String>,
     #[command(flatten)]
@@ -91,6 +93,11 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/letters/{id}", get(letter::show::<DB>))
         .route("/letters/{id}/{action}", post(actions::change_letter::<DB>))
         .route("/consumers/{action}", post(actions::pause_or_resume::<DB>))
+        .route("/jobs", get(jobs::list::<DB>))
+        .route("/jobs/{id}", get(letter::show_job::<DB>))
+        .route("/jobs/{id}/cancel", post(actions::cancel_job::<DB>))
+        .route("/timers", get(timers::show::<DB>))
+        .route("/timers/cancel", post(actions::cancel_timer::<DB>))
         .route("/outbox", get(outbox::show::<DB>))
         .route("/keys", get(keys::show::<DB>))
         .route("/token", post(actions::unlock::<DB>))

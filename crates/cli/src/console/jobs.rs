@@ -1,0 +1,59 @@
+//! The list of unfinished jobs.
+
+use axum::extract::{Query, State};
+use maud::html;
+use serde::Deserialize;
+
+use super::context::SharedContext;
+use super::format::{count, now, url};
+use super::layout::Page;
+use super::letters::consumer_select;
+use crate::dlq::LetterStates;
+use crate::printable::short_error;
+use handstamp_core::duration;
+use handstamp_inbox::store::dead_letters::jobs;
+use handstamp_inbox::store::{Store, consumers};
+
+const MAX_JOBS: u16 = 200;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct JobQuery {
+    consumer: String,
+}
+
+pub(super) async fn list<DB: Store>(
+    State(context): SharedContext<DB>,
+    Query(query): Query<JobQuery>,
+) -> Result<Page, Page> {
+    let selected = query.consumer.as_str();
+    let consumers = consumers::list(&context.pool).await?;
+    let found =
+        jobs::list(&context.pool, (!selected.is_empty()).then_some(selected), 0, MAX_JOBS.into()).await?;
+    let states = LetterStates::load(&context.pool).await?;
+    let body = html! {
+        h1 { "Jobs" }
+        form.card { (consumer_select(&consumers, selected)) button { "Filter" } }
+        div.heading {
+            h2 { @if found.len() == usize::from(MAX_JOBS) { "The oldest " } (count(found.len(), "unfinished job")) }
+            span.muted.end {
+                "Delayed jobs are " a href=(url("/timers", &[("consumer", selected)])) { "timers" }
+                ", and failed ones are " a href=(url("/letters", &[("consumer", selected)])) { "dead letters" } "."
+            }
+        }
+        @if !found.is_empty() {
+            div.card.scroll { table.stacked {
+                thead { tr { @for name in ["ID", "Consumer", "State", "Age", "Attempts", "Last error"] { th { (name) } } } }
+                tbody { @for job in &found { tr {
+                    td data-label="ID" { a href={ "/jobs/" (job.id) } { (job.id) } }
+                    td data-label="Consumer" { (job.consumer) }
+                    td data-label="State" { (states.describe(job)) }
+                    td data-label="Age" { (duration::approximate(now() - job.parked_at)) }
+                    td data-label="Attempts" { (job.attempts) }
+                    td.wrap data-label="Last error" { (short_error(&job.error)) }
+                } } }
+            } }
+        }
+    };
+    Ok(Page::new("/jobs", "Jobs", body))
+}
