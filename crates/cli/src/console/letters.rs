@@ -142,15 +142,15 @@ fn replay_form<'a>(label: &str, letters: impl Iterator<Item = &'a DeadLetter>) -
 
 fn table(letters: &[&DeadLetter], states: &LetterStates) -> Markup {
     html! {
-        div.scroll { table.letters {
+        div.scroll { table.stacked.letters {
             thead { tr { @for name in ["ID", "Event key", "Message key", "Source", "Parked", "State"] { th { (name) } } } }
             tbody { @for letter in letters { tr {
-                td { a href={ "/letters/" (letter.id) } { (letter.id) } }
-                td { (short_event_key(letter.event_key.as_deref())) }
-                td { (short_key(letter.message_key.as_deref())) }
-                td { (origin(letter)) }
-                td { (utc(letter.parked_at)) }
-                td { (states.describe(letter)) }
+                td data-label="ID" { a href={ "/letters/" (letter.id) } { (letter.id) } }
+                td data-label="Event key" { (short_event_key(letter.event_key.as_deref())) }
+                td data-label="Message key" { (short_key(letter.message_key.as_deref())) }
+                td data-label="Source" { (origin(letter)) }
+                td data-label="Parked" { (utc(letter.parked_at)) }
+                td data-label="State" { (states.describe(letter)) }
             } } }
         } }
     }

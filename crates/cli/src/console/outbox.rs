@@ -52,16 +52,16 @@ pub(super) async fn show<DB: Store>(
             }
         }
         @if !events.is_empty() {
-            div.card.scroll { table {
+            div.card.scroll { table.stacked {
                 thead { tr { @for name in ["ID", "Consumer", "Via", "Topic", "Key", "Age", "State"] { th { (name) } } } }
                 tbody { @for event in &events { tr {
-                    td { (event.id) }
-                    td { (event.consumer) }
-                    td { (event.destination) }
-                    td { (one_line(&event.topic, TEXT_WIDTH)) }
-                    td { (short_key(event.key.as_deref())) }
-                    td { (duration::approximate(now() - event.written_at)) }
-                    td.wrap {
+                    td data-label="ID" { (event.id) }
+                    td data-label="Consumer" { (event.consumer) }
+                    td data-label="Via" { (event.destination) }
+                    td data-label="Topic" { (one_line(&event.topic, TEXT_WIDTH)) }
+                    td data-label="Key" { (short_key(event.key.as_deref())) }
+                    td data-label="Age" { (duration::approximate(now() - event.written_at)) }
+                    td.wrap data-label="State" {
                         span.error[event.retry_at.is_some()] { (event.state()) }
                         @if let Some(error) = &event.error { ": " (prose(&one_line(error, TEXT_WIDTH))) }
                         @else if let Some(id) = event.blocked_by { " by event " (id) }

@@ -72,9 +72,9 @@ pub(super) async fn show<DB: Store>(
 }
 
 fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
-    let cell = |value: Option<i64>| html! { td.number { @if let Some(value) = value { (number(value)) } @else { "–" } } };
+    let cell = |label: &str, value: Option<i64>| html! { td.number data-label=(label) { @if let Some(value) = value { (number(value)) } @else { "–" } } };
     html! {
-        div.card.scroll { table {
+        div.card.scroll { table.stacked {
             thead { tr {
                 th { "Consumer" } th { "State" } th.number { "Lag age" } th.number { "Lag" }
                 th.number { "Applied, " (range.label) } th.number { "Duplicates, " (range.label) }
@@ -83,13 +83,13 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
             tbody { @for snapshot in snapshots { tr {
                 @let name = &snapshot.consumer.name;
                 td { a href={ "#consumer-" (snapshot.consumer.id.0) } { (name) } }
-                td { (snapshot.state) " " span.muted { (snapshot.reason) } }
-                td.number { @if let Some(age) = snapshot.lag.age.max(snapshot.stats.waiting.age) { (duration::approximate(age)) } @else { "–" } }
-                (cell(snapshot.stats.total_lag(snapshot.lag.total())))
-                (cell(snapshot.totals().map(|totals| totals.applied)))
-                (cell(snapshot.totals().map(|totals| totals.duplicates)))
-                @for (path, total) in [("/letters", snapshot.dead_letters()), ("/outbox", snapshot.unpublished())] {
-                    td.number {
+                td data-label="State" { (snapshot.state) " " span.muted { (snapshot.reason) } }
+                td.number data-label="Lag age" { @if let Some(age) = snapshot.lag.age.max(snapshot.stats.waiting.age) { (duration::approximate(age)) } @else { "–" } }
+                (cell("Lag", snapshot.stats.total_lag(snapshot.lag.total())))
+                (cell("Applied", snapshot.totals().map(|totals| totals.applied)))
+                (cell("Duplicates", snapshot.totals().map(|totals| totals.duplicates)))
+                @for (label, path, total) in [("Dead letters", "/letters", snapshot.dead_letters()), ("Outbox", "/outbox", snapshot.unpublished())] {
+                    td.number data-label=(label) {
                         @if total == 0 { "0" } @else { a href=(url(path, &[("consumer", name)])) { (number(total)) } }
                     }
                 }
