@@ -432,7 +432,7 @@ pub(super) const CIRCUIT_OPEN: Metric = define_gauge(
     "handstamp_circuit_open",
     &["consumer"],
     Unit::Count,
-    "1 while the handler is paused because most of its messages fail, otherwise 0.",
+    "1 while the handler's circuit breaker is open because most of its messages fail, otherwise 0.",
 );
 
 pub(super) const UNREACHABLE: Metric = define_gauge(

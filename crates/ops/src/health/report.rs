@@ -176,7 +176,7 @@ pub enum Problem {
         /// The next offset to process.
         offset: i64,
     },
-    /// Most of a handler's messages fail, so the worker has paused it and probes until it recovers.
+    /// Most of a handler's messages fail, so the worker has opened its circuit breaker and probes until it recovers.
     CircuitOpen {
         /// The consumer.
         consumer: &'static str,

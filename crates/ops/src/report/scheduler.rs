@@ -43,9 +43,13 @@ impl JobReporter {
         }
         let source = &*self.source.name();
         if is_open {
-            error!(consumer, source, "most messages fail: pausing the handler and probing until it recovers");
+            error!(
+                consumer,
+                source,
+                "most messages fail: opening the circuit breaker and probing until the handler recovers"
+            );
         } else {
-            info!(consumer, source, "the handler is no longer paused");
+            info!(consumer, source, "the handler recovered: closing its circuit breaker");
         }
         let gauge = &reported.gauges.circuit_open;
         self.consumer.health.update(|health| gauge.set(u8::from(health.circuit(consumer, is_open))));
