@@ -459,6 +459,28 @@ tests:
                 record, an unreachable broker or a destination that no worker relays.
               runbook: docs/operations/runbook.md#handstampoutboxwaits
 
+  - name: timers are slightly late, overdue and on time again
+    interval: 1m
+    input_series:
+      - series: 'handstamp_timers_overdue_seconds'
+        values: '59x4 60+60x4 0x4'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: HandstampTimersOverdue
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: HandstampTimersOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "A timer is overdue by 2m 0s"
+              description: >-
+                Scheduled jobs and events are late. Run `handstamp timers list --overdue` and check the worker's log.
+              runbook: docs/operations/runbook.md#handstamptimersoverdue
+      - eval_time: 10m
+        alertname: HandstampTimersOverdue
+        exp_alerts: []
+
   - name: stored messages are not processed
     interval: 1m
     input_series:

@@ -270,6 +270,17 @@ groups:
             Add processes, or raise `workers` and the pool size. If no messages complete, check the worker's log.
           runbook: docs/operations/runbook.md#handstampstoredmessageswait
 
+      - alert: HandstampTimersOverdue
+        expr: max(handstamp_timers_overdue_seconds) >= 60
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A timer is overdue by {{ $value | humanizeDuration }}"
+          description: >-
+            Scheduled jobs and events are late. Run `handstamp timers list --overdue` and check the worker's log.
+          runbook: docs/operations/runbook.md#handstamptimersoverdue
+
       - alert: HandstampCallsAbandoned
         expr: max by (consumer) (handstamp_abandoned_calls) > 0
         for: 15m

@@ -9,6 +9,7 @@ use super::error::CliError;
 use super::output::{self, OutputFormat};
 use handstamp_inbox::store::{SharedConnection, Store, outbox, timers};
 use handstamp_kafka::check_login;
+use handstamp_ops::health::Health;
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::signal::termination_signal;
 use handstamp_ops::tasks::poller::{KnownWork, Poller};
@@ -45,7 +46,10 @@ impl database::Command for Relay {
             let poller =
                 Poller::new(&SharedConnection::new(pool), &known, Vec::new(), true, std::time::Duration::MAX);
             tokio::spawn(handstamp_ops::tasks::run(poller, stopping.clone()));
-            tokio::spawn(handstamp_ops::tasks::run(TimerTask::new(pool, &known), stopping.clone()));
+            tokio::spawn(handstamp_ops::tasks::run(
+                TimerTask::new(pool, &known, &Health::default()),
+                stopping.clone(),
+            ));
             let mut relay = tokio::spawn(handstamp_ops::tasks::run(relay.woken_by(&known), stopping));
             tokio::select! {
                 signal = termination_signal() => signal.map_err(|error| CliError::failed(error.to_string()))?,

@@ -63,7 +63,7 @@ pub(super) async fn start<DB: Store>(
     let polled = consumers.iter().map(|consumer| consumer.handler.name()).collect();
     let period = config.intervals.stored_poll.min(config.intervals.replay_poll);
     tasks.maintain(Poller::new(&shared, &known, polled, has_outbox, period));
-    tasks.maintain(TimerTask::new(&config.pool, &known));
+    tasks.maintain(TimerTask::new(&config.pool, &known, &config.health));
     // A server publishes while startup waits for a broker, so its events must already reach the others.
     if config.has_server {
         tasks.start_maintenance();

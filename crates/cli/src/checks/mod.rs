@@ -13,6 +13,7 @@ mod schema;
 pub(crate) mod sequences;
 mod settings;
 mod sqlite;
+pub(crate) mod timers;
 
 pub(crate) use finding::{Finding, Severity};
 

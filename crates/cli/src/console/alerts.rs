@@ -60,10 +60,12 @@ impl Render for Alert {
 pub(super) fn collect(
     snapshots: &[ConsumerSnapshot],
     application: &[Backlog],
+    timers: checks::Finding,
     lag_error: Option<&str>,
     now: i64,
 ) -> Vec<Alert> {
     let mut alerts: Vec<_> = application.iter().filter_map(|backlog| outbox(backlog, now)).collect();
+    alerts.extend(from_finding(timers));
     if let Some(error) = lag_error {
         let advice = format!("{error}. Check the connection with `handstamp doctor`.");
         alerts.push(Alert::warning("Lag is unavailable".to_owned(), prose(&advice)));
@@ -163,11 +165,13 @@ fn worker_reports(snapshot: &ConsumerSnapshot) -> Vec<Alert> {
 /// Returns the alerts that `doctor` has as findings.
 fn findings(snapshot: &ConsumerSnapshot, now: i64) -> impl Iterator<Item = Alert> {
     let outcomes = checks::outcomes::evaluate(&snapshot.stats, &snapshot.heartbeats);
-    checks::queues::evaluate(&snapshot.stats, &[], now).into_iter().chain(outcomes).filter_map(|finding| {
-        let advice = prose(&format!("Impact: {}. {}.", finding.meaning, finding.remedy?));
-        let alert = if finding.severity == checks::Severity::Danger { Alert::error } else { Alert::warning };
-        Some(alert(one_line(&finding.subject.replace('`', ""), TEXT_WIDTH), advice))
-    })
+    checks::queues::evaluate(&snapshot.stats, &[], now).into_iter().chain(outcomes).filter_map(from_finding)
+}
+
+fn from_finding(finding: checks::Finding) -> Option<Alert> {
+    let advice = prose(&format!("Impact: {}. {}.", finding.meaning, finding.remedy?));
+    let alert = if finding.severity == checks::Severity::Danger { Alert::error } else { Alert::warning };
+    Some(alert(one_line(&finding.subject.replace('`', ""), TEXT_WIDTH), advice))
 }
 
 fn outbox(backlog: &Backlog, now: i64) -> Option<Alert> {

@@ -13,9 +13,10 @@ use super::format::{count, now, number, url};
 use super::layout::Page;
 use super::snapshot::{self, ConsumerSnapshot};
 use super::{alerts, consumer_card};
+use crate::checks;
 use crate::utc::utc;
 use handstamp_core::duration;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::store::{Store, timers};
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -35,7 +36,8 @@ pub(super) async fn show<DB: Store>(
         Ok(loaded) => loaded,
         Err(failure) => return Page::from(failure).with_refresh(refresh),
     };
-    let alerts = alerts::collect(&snapshots, &outbox, context.lag().error.as_deref(), now);
+    let overdue = checks::timers::evaluate(timers::oldest_due(&context.pool, 0).await);
+    let alerts = alerts::collect(&snapshots, &outbox, overdue, context.lag().error.as_deref(), now);
     let headline = match alerts.len() {
         0 if snapshots.is_empty() => "No consumers yet".to_owned(),
         0 => "No problems found".to_owned(),

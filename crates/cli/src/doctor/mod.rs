@@ -15,7 +15,7 @@ use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::heartbeats::{self, halted_partitions};
 use handstamp_inbox::store::id_sequences;
 use handstamp_inbox::store::server_info::server_info;
-use handstamp_inbox::store::{Store, consumers, outbox_admin, pauses};
+use handstamp_inbox::store::{Store, consumers, outbox_admin, pauses, timers};
 
 /// Check the database, and Kafka with --brokers, for unsafe settings and current incidents
 ///
@@ -63,6 +63,7 @@ impl database::Command for Doctor {
         }
         if has_tables {
             findings.extend(checks::outbox::evaluate(outbox_admin::backlogs(pool).await, SystemTime::now()));
+            findings.push(checks::timers::evaluate(timers::oldest_due(pool, 0).await));
             findings.extend(checks::sequences::evaluate(
                 id_sequences::lagging(pool).await,
                 &id_sequences::repair_statement::<DB>(),

@@ -350,6 +350,11 @@ pub enum Warning {
         /// The consumer.
         consumer: &'static str,
     },
+    /// A timer has been due for a minute and has not fired.
+    TimersOverdue {
+        /// How long the oldest has been due.
+        seconds: u64,
+    },
 }
 
 /// The health of one assigned partition.
@@ -478,6 +483,9 @@ impl fmt::Display for Warning {
                     f,
                     "consumer {consumer} waits for a missing version; see `handstamp dlq list {consumer} --reason early`"
                 )
+            }
+            Self::TimersOverdue { seconds } => {
+                write!(f, "a timer is overdue by {seconds} s; see `handstamp timers list --overdue`")
             }
             Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {

@@ -37,6 +37,7 @@ pub struct State {
     /// What the outcomes of calls, acknowledgements and held messages show.
     outcome_problems: Vec<Problem>,
     outcome_warnings: Vec<Warning>,
+    pub(crate) overdue_timers: Option<Warning>,
     pub(crate) route_conflict: Option<Problem>,
     /// When a message last waited for a schema registry, and why.
     pub(crate) registry_failure: Option<(Instant, String)>,
@@ -354,6 +355,7 @@ impl State {
         let warnings = warnings
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
         let warnings = warnings.chain(self.outbox_delays.iter().chain(&self.outcome_warnings).cloned());
+        let warnings = warnings.chain(self.overdue_timers.clone());
         let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING_PERIOD);
         let warnings =
             warnings.chain(registry.map(|(_, error)| Warning::SchemaRegistry { error: error.clone() }));

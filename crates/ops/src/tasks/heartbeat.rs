@@ -143,7 +143,7 @@ impl ConsumerScope {
             }
         }
         // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself,
-        // and find gaps in the table too.
+        // and find gaps and overdue timers in the tables too.
         let warnings = report.warnings.iter().filter(|warning| {
             !matches!(
                 warning,
@@ -151,6 +151,7 @@ impl ConsumerScope {
                     | Warning::OutboxDelayed { .. }
                     | Warning::Failing { .. }
                     | Warning::SequenceGap { .. }
+                    | Warning::TimersOverdue { .. }
             )
         });
         status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(truncate));

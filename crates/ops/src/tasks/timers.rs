@@ -4,13 +4,17 @@ use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge};
 use sqlx::Pool;
+use tracing::warn;
 
 use super::MaintenanceTask;
 use super::poller::{KnownWork, WorkKind};
+use crate::health::{Health, Warning};
+use crate::limiter::Limiter;
 use crate::names;
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::TimerCursor;
 use handstamp_inbox::store::Store;
+use handstamp_inbox::store::timers::admin::OVERDUE_MS;
 use handstamp_inbox::store::timers::{self, DueTimers};
 
 /// Lets the next timers gather. It is also SQLite's longest sleep between a waiting writer's attempts.
@@ -25,10 +29,12 @@ pub struct TimerTask<DB: Store> {
     is_idle: bool,
     fired: Counter,
     overdue: Gauge,
+    health: Health,
+    log: Limiter,
 }
 
 impl<DB: Store> TimerTask<DB> {
-    pub fn new(pool: &Pool<DB>, known: &KnownWork) -> Self {
+    pub fn new(pool: &Pool<DB>, known: &KnownWork, health: &Health) -> Self {
         Self {
             pool: pool.clone(),
             known: known.clone(),
@@ -37,7 +43,19 @@ impl<DB: Store> TimerTask<DB> {
             is_idle: false,
             fired: names::TIMERS_FIRED.counter(&[]),
             overdue: names::TIMERS_OVERDUE.gauge(&[]),
+            health: health.clone(),
+            log: Limiter::default(),
         }
+    }
+
+    fn report_delay(&mut self, delay_ms: u64) {
+        self.overdue.set(Duration::from_millis(delay_ms));
+        let is_overdue = delay_ms >= OVERDUE_MS.unsigned_abs();
+        let warning = Warning::TimersOverdue { seconds: delay_ms / 1000 };
+        if is_overdue && self.log.should_log("overdue", Instant::now()).is_some() {
+            warn!("{warning}");
+        }
+        self.health.update(|health| health.overdue_timers = is_overdue.then_some(warning));
     }
 }
 
@@ -49,7 +67,7 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
         let DueTimers { now, oldest } = timers::oldest_due(&self.pool, from).await?;
         if from == 0 {
             self.is_idle = oldest.is_none();
-            self.overdue.set(Duration::from_millis(now.abs_diff(oldest.unwrap_or(now))));
+            self.report_delay(now.abs_diff(oldest.unwrap_or(now)));
         }
         let fired = match oldest {
             Some(oldest) => timers::fire(&self.pool, oldest).await?,

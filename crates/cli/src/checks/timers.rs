@@ -1,0 +1,27 @@
+//! Checks that timers fire on time.
+
+use super::Finding;
+use handstamp_core::duration;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::timers::DueTimers;
+use handstamp_inbox::store::timers::admin::OVERDUE_MS;
+
+const CHECK: &str = "timers";
+
+pub(crate) fn evaluate(due: Result<DueTimers, Failure>) -> Finding {
+    match due.map(|DueTimers { now, oldest }| now - oldest.unwrap_or(now)) {
+        Ok(delay_ms) if delay_ms < OVERDUE_MS => Finding::ok(CHECK, "timers", "none is overdue"),
+        Ok(delay_ms) => Finding::warning(
+            CHECK,
+            format!("a timer is overdue by {}", duration::approximate(delay_ms / 1000)),
+            "scheduled jobs and events are late",
+            "Find it with `handstamp timers list --overdue`. Check that a worker of this release is running, and read its log",
+        ),
+        Err(failure) => Finding::warning(
+            CHECK,
+            "the timers could not be checked",
+            failure.to_string(),
+            "Check the role's privileges and run `handstamp doctor` again",
+        ),
+    }
+}
