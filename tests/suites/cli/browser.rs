@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use handstamp::{Job, Outbox, Record, Timer};
 use handstamp_tests::{ChildProcess, Signal, eventually};
 use serde_json::{Value, json};
+use sqlx::PgPool;
 use tokio::process::Command;
 
 use crate::console::populated;
 use crate::console_server::{ConsoleServer, request};
+use crate::role::execute;
+use crate::runner::CONSUMER;
 
 /// A phone's width in CSS pixels.
 const PHONE: u32 = 360;
@@ -80,13 +84,23 @@ impl Browser {
         self.run("return getComputedStyle(document.body).backgroundColor").await
     }
 
-    /// Saves a screenshot if `SCREENSHOTS` names a folder.
+    async fn resize(&self, width: u32) {
+        let size = json!({ "width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": true });
+        self.post("goog/cdp/execute", json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": size }))
+            .await;
+    }
+
+    /// Saves screenshots for a phone and a desktop if `SCREENSHOTS` names a folder.
     async fn screenshot(&self, name: &str) {
         let Some(folder) = std::env::var_os("SCREENSHOTS") else { return };
-        let picture = self.command(&format!("GET {}/screenshot", self.session), &json!({})).await;
-        let picture = BASE64_STANDARD.decode(picture.as_str().expect("base64")).expect("base64");
-        let file = std::path::Path::new(&folder).join(format!("{name}.png"));
-        std::fs::write(file, picture).expect("the folder can be written to");
+        for width in [390, 1280] {
+            self.resize(width).await;
+            let picture = self.command(&format!("GET {}/screenshot", self.session), &json!({})).await;
+            let picture = BASE64_STANDARD.decode(picture.as_str().expect("base64")).expect("base64");
+            let file = std::path::Path::new(&folder).join(format!("{name}-{width}.png"));
+            std::fs::write(file, picture).expect("the folder can be written to");
+        }
+        self.resize(PHONE).await;
     }
 
     async fn close(mut self) {
@@ -101,10 +115,34 @@ fn port(printed: &str) -> Option<u16> {
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
+/// Adds a waiting, a running and a retrying job with the ids 5 to 7, and two timers, of which one is overdue.
+async fn add_jobs_and_timers(pool: &PgPool) -> sqlx::Result<()> {
+    let (outbox, mut transaction) = (Outbox::without_relay(), pool.begin().await?);
+    for order in 0..3 {
+        outbox.enqueue(&mut transaction, CONSUMER, &json!({ "order": order })).await?;
+    }
+    for timer in [
+        Timer::after(Duration::from_mins(30), Job::untyped(CONSUMER, &17)).name("expire-order-17"),
+        Timer::after(Duration::from_mins(1), Record::to("reminders").key("a")),
+    ] {
+        outbox.schedule(&mut transaction, timer).await?;
+    }
+    transaction.commit().await?;
+    for statement in [
+        "UPDATE handstamp.timers SET due_ms = due_ms - 300000",
+        "UPDATE handstamp.dead_letters SET taken = 7 - id, replay_at = now() + interval '5 min' WHERE id > 5",
+        "UPDATE handstamp.dead_letters SET attempts = 2, error = 'charging the card: connection refused' WHERE id = 7",
+    ] {
+        execute(pool, statement).await;
+    }
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs chromedriver: tests/scripts/browser"]
 async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes() {
     let database = populated().await;
+    add_jobs_and_timers(database.pool()).await.unwrap();
     let (page, browser) =
         (ConsoleServer::start(&database.url(), &["--token", "sesame"]).await, Browser::start().await);
     let root = format!("http://{}", page.address);
@@ -112,12 +150,17 @@ async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes(
         ("overview", "/"),
         ("letters", "/letters"),
         ("letter", "/letters/1"),
+        ("jobs", "/jobs"),
+        ("job", "/jobs/7"),
+        ("timers", "/timers"),
         ("outbox", "/outbox"),
         ("keys", "/keys?key=b"),
     ] {
         browser.open(&format!("{root}{path}")).await;
         let width = browser.run("return document.documentElement.scrollWidth").await;
         assert_eq!(width, PHONE, "{path} is wider than a phone");
+        let clipped = "return [...document.querySelectorAll('.stacked td')].some(it => it.getBoundingClientRect().right > innerWidth)";
+        assert_eq!(browser.run(clipped).await, false, "{path} has cells outside the screen");
         let unnamed = browser
             .run("return [...document.querySelectorAll('input:not([type=hidden]), select')].filter(it => !it.labels.length).length")
             .await;
@@ -159,6 +202,9 @@ async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes(
         })
         .await;
     }
+
+    browser.open(&format!("{root}/timers")).await;
+    browser.screenshot("timers-unlocked").await;
 
     let complaints = browser.post("se/log", json!({ "type": "browser" })).await;
     // Chromium's suggestions are not errors.

@@ -14,6 +14,7 @@ mod documented_commands;
 mod erasure;
 mod failing_topics;
 mod incidents;
+mod jobs_and_timers;
 mod keys;
 mod migrate;
 mod outbox;

@@ -1,0 +1,106 @@
+//! Jobs and timers in the CLI and the console. No worker runs, so they stay where they are.
+
+use std::time::Duration;
+
+use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Timer, apply, idempotent, reject};
+use serde_json::json;
+
+use crate::both_databases::{Fixture, on_both};
+use crate::console_server::ConsoleServer;
+
+on_both! {
+    #[idempotent(consumer = "charges", key = header("event_id"))]
+    async fn charge(_: &mut Inbox<Db>) -> Result<(), BoxError> {
+        tokio::task::yield_now().await;
+        Err(reject("declined").into())
+    }
+
+    /// Creates dead letter 1, jobs 2 to 4, and the timers `expire` and `remind`.
+    async fn populated() -> anyhow::Result<Fixture<Db>> {
+        let fixture = Fixture::<Db>::new().await;
+        apply::<charge>(&fixture.pool, &Message::builder().header("event_id", "a").build()).await?;
+        let (outbox, mut transaction) = (Outbox::without_relay(), fixture.pool.begin().await?);
+        for cents in [10, 20, 30] {
+            outbox.enqueue(&mut transaction, "charges", &cents).await?;
+        }
+        for timer in [
+            Timer::after(Duration::from_hours(2), Record::to("reminders").key("a")).name("remind"),
+            Timer::after(Duration::from_hours(1), Job::untyped("charges", &40)).name("expire"),
+        ] {
+            outbox.schedule(&mut transaction, timer).await?;
+        }
+        transaction.commit().await?;
+        Ok(fixture)
+    }
+
+    #[tokio::test]
+    async fn timers_are_selected_previewed_and_cancelled_in_audited_batches() {
+        let fixture = populated().await.unwrap();
+        let cli = &fixture.cli;
+        let all = cli.json(["timers", "list", "--json"]).await;
+        assert_eq!([&all[0]["consumer"], &all[1]["topic"]], ["charges", "reminders"]);
+        let id = all[0]["id"].as_str().unwrap();
+        for (selector, index) in [(id, 0), ("--consumer=charges", 0), ("--name=remind", 1), ("--topic=reminders", 1)] {
+            assert_eq!(cli.json(["timers", "list", selector, "--json"]).await, json!([all[index]]));
+        }
+        assert_eq!(cli.run(["timers", "cancel", "--yes"]).await.code, 2);
+        assert!(cli.run(["timers", "cancel", id, "gone", "--yes"]).await.refused().contains("`gone`"));
+
+        fixture.execute("
+            WITH RECURSIVE copies (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM copies WHERE n < 1500)
+            INSERT INTO handstamp.timers (id, due_ms, consumer, publisher, destination, topic, event_id, headers)
+            SELECT 'copy-' || n, 1, consumer, 0, '', '', 'e', headers FROM copies, handstamp.timers WHERE name = 'expire'").await;
+        assert!(cli.run(["timers", "cancel", "--overdue"]).await.done().contains("would cancel 1,500 timers"));
+        assert_eq!(cli.json(["timers", "cancel", "--overdue", "--yes", "--json"]).await["count"], 1500);
+        assert_eq!(cli.json(["timers", "list", "--json"]).await, all);
+        let audit = if fixture.url.starts_with("sqlite") { "SELECT action FROM handstamp_audit" } else { "SELECT action FROM handstamp.audit" };
+        let actions: Vec<String> = sqlx::query_scalar(audit).fetch_all(&fixture.pool).await.unwrap();
+        assert_eq!(actions, ["timers cancel"; 2]);
+    }
+
+    #[tokio::test]
+    async fn jobs_have_their_own_states_and_cancelling_spares_dead_letters() {
+        let fixture = populated().await.unwrap();
+        let cli = &fixture.cli;
+        let later = if fixture.url.starts_with("sqlite") { "4102444800" } else { "'2100-01-01'" };
+        fixture.execute(&format!("
+            UPDATE handstamp.dead_letters SET taken = 1, replay_at = {later} WHERE id = 3;
+            UPDATE handstamp.dead_letters SET attempts = 1, error = 'timeout' WHERE id = 4")).await;
+        let jobs = cli.json(["jobs", "list", "--json"]).await;
+        assert_eq!([0, 1, 2].map(|index| &jobs[index]["state"]), ["waiting", "running", "retrying"]);
+        assert!(cli.run(["dlq", "show", "2"]).await.done().starts_with("job 2 of `charges`"));
+        assert!(cli.run(["jobs", "cancel", "1", "--yes"]).await.refused().contains("dead letter"));
+        assert!(cli.run(["jobs", "cancel", "2"]).await.done().contains("would cancel 1 job"));
+        for (selector, ids) in [("2", json!([2])), ("2", json!([])), ("--consumer=charges", json!([3, 4]))] {
+            assert_eq!(cli.json(["jobs", "cancel", selector, "--yes", "--json"]).await["jobs"], ids);
+        }
+        let job = cli.json(["jobs", "show", "2", "--json"]).await;
+        assert_eq!([&job["state"], &job["payload"]["text"]], ["cancelled", "10"]);
+        assert_eq!(cli.json(["dlq", "list", "--json"]).await[0]["id"], 1);
+    }
+
+    #[tokio::test]
+    async fn the_console_reports_an_overdue_timer_and_cancels_with_the_token() {
+        let fixture = populated().await.unwrap();
+        fixture.execute("UPDATE handstamp.timers SET id = 'late', name = '<b>', due_ms = 1 WHERE name = 'expire'").await;
+        assert!(fixture.cli.run(["doctor"]).await.stdout.contains("a timer is overdue"));
+        let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
+        console.wait_for("/", &["a timer is overdue"]).await;
+        console.wait_for("/timers", &["2 timers", "&lt;b&gt; job for charges", "overdue by", "fires in"]).await;
+        let cookie = console.unlock("sesame").await;
+        for (path, headers, status) in [
+            ("/jobs/2", "", 403),
+            ("/jobs/2", cookie.as_str(), 303),
+            ("/timers", "", 403),
+            ("/timers", cookie.as_str(), 303),
+            ("/timers", cookie.as_str(), 409),
+        ] {
+            let response = console.send(&format!("POST {path}/cancel"), headers, "id=late").await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
+        }
+        console.wait_for("/jobs", &["2 unfinished jobs"]).await;
+        console.wait_for("/jobs/2", &["Job 2 of charges", "cancelled"]).await;
+        assert!(!fixture.cli.run(["doctor"]).await.stdout.contains("a timer is overdue"));
+        console.stop().await;
+    }
+}
