@@ -7,6 +7,7 @@ mod no_broker;
 mod once;
 mod outcomes;
 mod queues;
+mod requests_and_timers;
 mod rules;
 mod service;
 mod spans;

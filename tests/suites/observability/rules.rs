@@ -74,6 +74,7 @@ async fn rules_and_dashboard_query_emitted_series() {
     run_once(crate::metric_values::stored).await;
     run_once(crate::metric_values::webhooks).await;
     run_once(crate::queues::sources).await;
+    run_once(crate::requests_and_timers::requests).await;
     let scrape = Scrape::now();
     for (file, selectors) in files() {
         // Their tests have consumers and groups of their own.
