@@ -16,6 +16,6 @@ mod webhook;
 
 pub use endpoint::{Endpoint, endpoint, endpoint_with_state};
 pub use scheme::InvalidSecret;
-pub use signature::Signature;
+pub use signature::{Signature, sign_webhook};
 pub use verifier::{Verifier, VerifyError};
 pub use webhook::{Webhook, webhook, webhook_with_state};

@@ -3,6 +3,7 @@
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use sha2::{Digest as _, Sha256};
 
 use crate::VerifyError;
 use handstamp_ops::metrics::Verification;
@@ -11,6 +12,7 @@ const STRIPE: &str = "Stripe-Signature";
 const SHOPIFY: &str = "X-Shopify-Hmac-Sha256";
 const GITHUB: &str = "X-Hub-Signature-256";
 const WEBHOOK_SIGNATURE: &str = "webhook-signature";
+const WEBHOOK_TIMESTAMP: &str = "webhook-timestamp";
 const SVIX_SIGNATURE: &str = "svix-signature";
 pub(crate) const WEBHOOK_ID: &str = "webhook-id";
 pub(crate) const SVIX_ID: &str = "svix-id";
@@ -78,6 +80,25 @@ impl Scheme {
         if keys.iter().any(Vec::is_empty) { Err(InvalidSecret::Empty) } else { Ok(keys) }
     }
 
+    /// Returns the headers that a sender adds at `now`, in Unix seconds. `mac` signs a prefix followed by the body.
+    pub(crate) fn sign(
+        self,
+        body: &[u8],
+        now: u64,
+        mac: impl Fn(&str) -> Vec<u8>,
+    ) -> Vec<(&'static str, String)> {
+        match self {
+            Self::Stripe => vec![(STRIPE, format!("t={now},v1={}", hex::encode(mac(&format!("{now}.")))))],
+            Self::Shopify => vec![(SHOPIFY, STANDARD.encode(mac("")))],
+            Self::GitHub => vec![(GITHUB, format!("sha256={}", hex::encode(mac(""))))],
+            Self::StandardWebhooks => {
+                let id = format!("msg_{}", hex::encode(Sha256::digest(body)));
+                let signature = format!("v1,{}", STANDARD.encode(mac(&format!("{id}.{now}."))));
+                vec![(WEBHOOK_ID, id), (WEBHOOK_TIMESTAMP, now.to_string()), (WEBHOOK_SIGNATURE, signature)]
+            }
+        }
+    }
+
     pub(crate) fn parse(self, headers: &HeaderMap) -> Result<SignatureHeaders, VerifyError> {
         let signature = match self {
             Self::Stripe => return stripe(text(headers, STRIPE)?).ok_or_else(|| malformed(STRIPE)),
@@ -110,7 +131,7 @@ fn standard_webhooks(headers: &HeaderMap) -> Result<SignatureHeaders, VerifyErro
     let (id_header, timestamp_header, signature_header) = if headers.contains_key(SVIX_SIGNATURE) {
         (SVIX_ID, "svix-timestamp", SVIX_SIGNATURE)
     } else {
-        (WEBHOOK_ID, "webhook-timestamp", WEBHOOK_SIGNATURE)
+        (WEBHOOK_ID, WEBHOOK_TIMESTAMP, WEBHOOK_SIGNATURE)
     };
     let list = text(headers, signature_header)?;
     let (id, timestamp) = (text(headers, id_header)?, text(headers, timestamp_header)?);

@@ -3,8 +3,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use axum::http::HeaderMap;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
@@ -137,6 +137,29 @@ impl Signature {
     }
 }
 
+/// Returns the headers with which a sender would sign `body` now, using the first usable secret.
+///
+/// Standard Webhooks also signs a `webhook-id`. It is derived from the body, so the same body is a redelivery. Add the
+/// unsigned delivery id of GitHub or Shopify yourself.
+///
+/// # Panics
+/// Panics if the signature has a custom verifier, or no usable secret.
+#[must_use]
+pub fn sign_webhook(signature: &Signature, body: impl AsRef<[u8]>) -> HeaderMap {
+    let scheme = signature.scheme().expect("`sign_webhook` cannot sign for a custom verifier");
+    let key = signature.keys().next().expect("`sign_webhook` needs a usable secret");
+    let mac = Hmac::<Sha256>::new_from_slice(&key).expect("HMAC takes a key of any length");
+    let (body, now) = (body.as_ref(), UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+    let sign =
+        |prefix: &str| mac.clone().chain_update(prefix).chain_update(body).finalize().into_bytes().to_vec();
+    let mut headers = HeaderMap::new();
+    for (name, value) in scheme.sign(body, now, sign) {
+        let name = HeaderName::try_from(name).expect("a scheme's header names are valid");
+        headers.insert(name, HeaderValue::try_from(value).expect("a signature is ASCII"));
+    }
+    headers
+}
+
 /// Lets a custom verifier delegate to a built-in scheme, for example after it looks up a tenant's secret.
 impl Verifier for Signature {
     async fn verify(&self, request: &Parts, body: &[u8]) -> Result<(), VerifyError> {
@@ -166,8 +189,6 @@ impl fmt::Debug for Signature {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::HeaderName;
-
     use super::Verification::{Expired, Invalid, Missing, Valid};
     use super::*;
 
@@ -241,6 +262,29 @@ mod tests {
     fn an_empty_secret_verifies_nothing() {
         let with_empty_key = "sha256=2bbcfa9524f3218c7a34b30e6936f8b1a4516cb097f1a85a1c7d98b5977ec769";
         assert_eq!(result(&Signature::github("s").or("").or("\n"), with_empty_key, BODY, 0), Invalid);
+    }
+
+    #[test]
+    fn every_scheme_accepts_a_signed_body_and_no_other() {
+        let standard = Signature::standard_webhooks("whsec_c2VjcmV0");
+        let id = |body: &str| sign_webhook(&standard, body)["webhook-id"].clone();
+        let first = id("a");
+        assert_eq!(id("a"), first);
+        assert_ne!(id("b"), first);
+        for signature in
+            [Signature::stripe("s"), Signature::shopify("s\n"), Signature::github("").or("s"), standard]
+        {
+            let (scheme, headers) = (signature.scheme().unwrap(), sign_webhook(&signature, BODY));
+            signature.verify_hmac(scheme, &headers, BODY, SystemTime::now()).unwrap();
+            let altered = signature.verify_hmac(scheme, &headers, b"other", SystemTime::now());
+            assert_eq!(altered.unwrap_err().result, Invalid, "{signature:?}");
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "cannot sign for a custom verifier")]
+    fn a_custom_verifier_cannot_sign() {
+        drop(sign_webhook(&Signature::custom(Signature::github("s")), BODY));
     }
 
     #[test]
