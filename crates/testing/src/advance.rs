@@ -13,12 +13,14 @@ use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::retention::LogEnd;
 use handstamp_inbox::store::sweep;
 use handstamp_inbox::store::transaction::{HOUSEKEEPING, Transaction};
-use handstamp_inbox::store::{Store, consumers, progress, queues};
+use handstamp_inbox::store::{Store, consumers, progress, queues, timers};
 
 /// Simulates the passage of time for a handler's consumer.
 ///
 /// Ages its keys by `duration`, then prunes those older than its `retention`, as a fully caught-up worker would. Returns
 /// the number of keys pruned.
+///
+/// It also acts as [`advance_timers`] on the timers of its jobs, and of the events that it scheduled.
 ///
 /// ```
 /// # {
@@ -51,6 +53,8 @@ use handstamp_inbox::store::{Store, consumers, progress, queues};
 /// `CommitUnknown` if the database fails.
 pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, duration: Duration) -> Result<u64, Failure> {
     let consumer = age(pool, H::CONSUMER, duration).await?;
+    timers::backdate(pool, Some(consumer), duration).await?;
+    fire_due(pool).await?;
     let Some(window) = H::OPTIONS.retention.map(Window::new).transpose()? else { return Ok(0) };
     declare(pool, consumer, Some(window)).await?;
     let lease = SweepLease::take(pool, consumer, &Arc::from("handstamp::testing::advance"), true).await?;
@@ -83,6 +87,27 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, duration: Duration)
         }
     };
     Ok(report.map_or(0, |report| report.deleted))
+}
+
+/// Brings every timer forward by `duration`, fires those that are then due, and returns their number.
+///
+/// A fired timer is a waiting job or an event in the outbox, which `run_pending` processes. The clocks do not change.
+///
+/// # Errors
+/// Fails if the database does.
+pub async fn advance_timers<DB: Store>(pool: &Pool<DB>, duration: Duration) -> Result<usize, Failure> {
+    timers::backdate(pool, None, duration).await?;
+    fire_due(pool).await
+}
+
+pub(crate) async fn fire_due<DB: Store>(pool: &Pool<DB>) -> Result<usize, Failure> {
+    let mut total = 0;
+    loop {
+        match timers::fire(pool, 0).await?.len() {
+            0 => return Ok(total),
+            fired => total += fired,
+        }
+    }
 }
 
 async fn age<DB: Store>(

@@ -68,6 +68,11 @@ pub async fn register<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<(), Fail
 /// # Errors
 /// Fails if the database does.
 pub async fn published<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Published>, Failure> {
+    Ok(outbox_rows(pool).await?.into_iter().map(|(_, event)| event).collect())
+}
+
+/// Returns the unsent events with the ids of their rows.
+pub(crate) async fn outbox_rows<DB: Store>(pool: &Pool<DB>) -> Result<Vec<(i64, Published)>, Failure> {
     let mut entries = outbox_admin::list(pool, &OutboxFilter::default(), u32::MAX).await?;
     entries.sort_by_key(|entry| entry.id);
     let mut events = Vec::new();
@@ -83,11 +88,9 @@ pub async fn published<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Published>, Fai
         if let Some(payload) = payload {
             message = message.payload(payload);
         }
-        events.push(Published {
-            destination: entry.destination,
-            topic: entry.topic,
-            message: message.build(),
-        });
+        let event =
+            Published { destination: entry.destination, topic: entry.topic, message: message.build() };
+        events.push((entry.id, event));
     }
     Ok(events)
 }

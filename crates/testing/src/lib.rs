@@ -6,9 +6,11 @@
 mod advance;
 mod inspect;
 mod memory;
+mod pending;
 mod torture;
 
-pub use advance::advance;
+pub use advance::{advance, advance_timers};
 pub use inspect::{Parked, Published, enqueued, json_message, parked, published, register};
 pub use memory::{MemoryQueue, MemorySource};
+pub use pending::{Subscriber, run_until_idle};
 pub use torture::{Fault, Look, TortureError, Trial, torture, torture_with_state};

@@ -1,7 +1,8 @@
 //! Tools for testing handlers.
 //!
 //! Run any handler with [`apply`](crate::apply()) on a [`json_message`], then read what it left with [`published`],
-//! [`enqueued`] and [`parked`]. [`register`] prepares the database.
+//! [`enqueued`] and [`parked`]. [`register`] prepares the database. [`run_pending`] runs the jobs and events that follow,
+//! and [`advance_timers`] fires timers.
 //!
 //! [`torture`] cancels a handler at its await points and rolls it back after it has returned. It also delivers the
 //! messages twice concurrently, again afterwards, and in reverse order. Your closure reads the state to compare before
@@ -43,10 +44,14 @@
 #[cfg(feature = "sqlite")]
 pub mod conformance;
 
+pub use crate::worker::run_pending;
+#[cfg(feature = "http")]
+#[doc(inline)]
+pub use handstamp_http::sign_webhook;
 #[cfg(feature = "kafka")]
 pub use handstamp_kafka::MockBroker;
 #[doc(inline)]
 pub use handstamp_testing::{
-    Fault, Look, MemoryQueue, MemorySource, Parked, Published, TortureError, Trial, advance, enqueued,
-    json_message, parked, published, register, torture, torture_with_state,
+    Fault, Look, MemoryQueue, MemorySource, Parked, Published, TortureError, Trial, advance, advance_timers,
+    enqueued, json_message, parked, published, register, torture, torture_with_state,
 };

@@ -6,6 +6,8 @@ mod config;
 mod consumer;
 #[cfg(feature = "kafka")]
 mod kafka;
+#[cfg(feature = "testing")]
+mod pending;
 mod run;
 mod server;
 mod shutdown;
@@ -16,4 +18,6 @@ mod tasks;
 pub use builder::{Serves, Worker, WorkerBuilder};
 #[cfg(feature = "kafka")]
 pub use kafka::{ConsumerList, List, Listed};
+#[cfg(feature = "testing")]
+pub use pending::run_pending;
 pub use server::Shutdown;

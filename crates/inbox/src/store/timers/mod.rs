@@ -3,9 +3,11 @@
 //! A timer fires by moving to the jobs or the outbox in one transaction. Retries and order apply from then on.
 
 pub mod admin;
+mod backdate;
 mod fire;
 mod write;
 
+pub use backdate::backdate;
 pub use fire::{DueTimers, fire, oldest_due};
 pub use write::postpone;
 pub(crate) use write::{cancel, set};

@@ -1,0 +1,32 @@
+//! Brings timers forward, for tests.
+
+use std::time::Duration;
+
+use sqlx::Pool;
+
+use crate::failure::Failure;
+use crate::follow_up::DueTime;
+use crate::store::Store;
+use crate::store::consumers::ConsumerId;
+use crate::store::sql::{Timed as _, sql};
+use crate::store::transaction::{HOUSEKEEPING, Transaction};
+
+/// Makes timers due earlier: all of them, or a consumer's jobs and the events that it scheduled.
+pub async fn backdate<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: Option<ConsumerId>,
+    duration: Duration,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    sql("
+        UPDATE handstamp.timers SET due_ms = {greatest due_ms - $1, 0}
+        WHERE $2 OR consumer = $3 OR (consumer = 0 AND publisher = $3)")
+    // Rounded as a timer's delay is, so that an equal duration always reaches it.
+    .bind(DueTime::after(duration).delay_ms)
+    .bind(consumer.is_none())
+    .bind(consumer.map_or(0, |consumer| consumer.0))
+    .execute(transaction.connection())
+    .timed_by(HOUSEKEEPING, "backdating timers")
+    .await?;
+    transaction.commit().await
+}

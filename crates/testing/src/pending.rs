@@ -1,0 +1,130 @@
+//! Runs follow-up work in the caller's task, one message at a time.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use sqlx::Pool;
+
+use crate::advance::fire_due;
+use crate::inspect::outbox_rows;
+use handstamp_core::record::KAFKA;
+use handstamp_inbox::apply::{Consumer, Job, JobFailure, Origin};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
+use handstamp_inbox::handler::OnFailure;
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
+use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
+use handstamp_inbox::store::{Connections, Store, consumers, replays, timers};
+use handstamp_inbox::{migrate, retention};
+
+/// Ends a chain in which each message causes the next, within seconds.
+const MAX_ROUNDS: usize = 200;
+/// Ends a chain that branches, whose rounds grow exponentially.
+const MAX_MESSAGES: usize = 10_000;
+
+/// A worker's handler.
+pub struct Subscriber<DB: Store> {
+    /// The handler, bound to its state.
+    pub consumer: Arc<Consumer<DB>>,
+    /// The Kafka topics that it names.
+    pub topics: Vec<Arc<str>>,
+}
+
+/// Implements `handstamp::testing::run_pending`.
+///
+/// # Errors
+/// As that function.
+pub async fn run_until_idle<DB: Store>(
+    pool: &Pool<DB>,
+    subscribers: &[Subscriber<DB>],
+) -> Result<usize, Failure> {
+    migrate::migrate(pool).await?;
+    for Subscriber { consumer, .. } in subscribers {
+        let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
+        retention::declare_option(pool, id, consumer.options().retention).await?;
+    }
+    let mut run = PendingRun { pool, subscribers, rounds: 0, messages: 0 };
+    loop {
+        let before = run.messages;
+        fire_due(pool).await?;
+        run.run_jobs().await?;
+        run.deliver_events().await?;
+        if run.messages == before {
+            return Ok(run.messages);
+        }
+        run.rounds += 1;
+    }
+}
+
+struct PendingRun<'a, DB: Store> {
+    pool: &'a Pool<DB>,
+    subscribers: &'a [Subscriber<DB>],
+    rounds: usize,
+    messages: usize,
+}
+
+impl<DB: Store> PendingRun<'_, DB> {
+    async fn run_jobs(&mut self) -> Result<(), Failure> {
+        let stored = Selection { reason: Some(Reason::Stored.as_str().to_owned()), ..Selection::default() };
+        let letters = dead_letters::select(self.pool, &stored, u32::MAX).await?;
+        for letter in letters.iter().rev().filter(|letter| letter.is_job()) {
+            let owner =
+                self.subscribers.iter().find(|subscriber| subscriber.consumer.name() == letter.consumer);
+            if let Some(Subscriber { consumer, .. }) = owner {
+                self.count(consumer.name())?;
+                run_job(self.pool, consumer, letter).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn deliver_events(&mut self) -> Result<(), Failure> {
+        for (id, event) in outbox_rows(self.pool).await? {
+            let before = self.messages;
+            for Subscriber { consumer, topics } in self.subscribers {
+                if event.destination == KAFKA && topics.iter().any(|topic| **topic == *event.topic) {
+                    self.count(consumer.name())?;
+                    consumer
+                        .apply(&Connections::of(self.pool), &event.message)
+                        .await
+                        .map_err(|failed| failed.failure)?;
+                }
+            }
+            if self.messages > before {
+                outbox_admin::change(self.pool, OutboxChange::Drop, &[id]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, consumer: &str) -> Result<(), Failure> {
+        if self.rounds == MAX_ROUNDS || self.messages == MAX_MESSAGES {
+            let text = format!(
+                "`run_pending` stopped after {} messages in {} rounds, and `{consumer}` still has work; look for \
+                 handlers that cause each other's jobs or events endlessly, and give a recurring timer a delay",
+                self.messages, self.rounds
+            );
+            return Err(Failure::new(FailureKind::Configuration, text));
+        }
+        self.messages += 1;
+        Ok(())
+    }
+}
+
+async fn run_job<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer<DB>,
+    letter: &DeadLetter,
+) -> Result<(), Failure> {
+    let attempt = letter.attempts.unsigned_abs() + 1;
+    let job = Job { attempt, origin: Origin::replay(letter.id), ..Job::direct() };
+    let result = consumer.run(&Connections::of(pool), &[&letter.message()], &job, Box::pin(pending())).await;
+    let Err(JobFailure { failure, .. }) = result else { return Ok(()) };
+    if let Some(delay) = failure.postponed_for() {
+        timers::postpone(pool, letter, delay).await
+    } else if failure.kind() == FailureKind::Rejected && consumer.options().on_failure == OnFailure::Park {
+        let reason = failure.reason().unwrap_or(Reason::Rejected);
+        replays::mark_dead(pool, letter.id, reason, &report(&failure), attempt, None, false).await
+    } else {
+        Err(failure)
+    }
+}
