@@ -59,6 +59,7 @@ macro_rules! page {
         #[doc = "[pubsub]: crate::docs::pubsub"]
         #[doc = "[rabbitmq]: crate::docs::rabbitmq"]
         #[doc = "[redis]: crate::docs::redis"]
+        #[doc = "[requests]: crate::docs::requests"]
         #[doc = "[retention]: crate::docs::retention"]
         #[doc = "[runbook]: crate::docs::runbook"]
         #[doc = "[scaling]: crate::docs::scaling"]
@@ -80,6 +81,7 @@ macro_rules! page {
         #[doc = "[table_source]: crate::docs::table_source"]
         #[doc = "[tenants]: crate::docs::tenants"]
         #[doc = "[testing]: crate::docs::testing"]
+        #[doc = "[timers]: crate::docs::timers"]
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[upgrading#change-a-handler]: crate::docs::upgrading#change-a-handler"]
         #[doc = "[verification]: crate::docs::verification"]
@@ -120,6 +122,8 @@ page!(mechanisms, "internals/mechanisms.md");
 page!(metrics, "operations/metrics.md");
 page!(operations, "operations/operations.md");
 page!(pooler, "operations/pooler.md");
+#[cfg(any(not(doctest), feature = "http"))]
+page!(requests, "reference/requests.md");
 page!(retention, "operations/retention.md");
 page!(runbook, "operations/runbook.md");
 page!(scaling, "operations/scaling.md");
@@ -131,6 +135,7 @@ page!(sources, "sources/sources.md");
 page!(tenants, "guide/tenants.md");
 #[cfg(any(not(doctest), all(feature = "testing", feature = "sqlite")))]
 page!(testing, "reference/testing.md");
+page!(timers, "reference/timers.md");
 page!(upgrading, "operations/upgrading.md");
 page!(verification, "reference/verification.md");
 page!(versions, "reference/versions.md");

@@ -69,6 +69,8 @@
 //! | Create the tables | [`migrate()`], [`migration_sql`] |
 //! | Identify and decode events | [`docs::keys`], [`docs::formats`] |
 //! | Publish events | [`Inbox::publish`] in a handler, [`Outbox`] in your own transactions |
+//! | Take a retried POST | [`docs::requests`] |
+//! | Run work after a commit, or at a time | [`docs::jobs`], [`docs::timers`] |
 //! | Run beside an API | [`WorkerBuilder::run_with`], [`Health::is_serving`] |
 //! | Increase throughput | [`docs::batching`], [`docs::scaling`] |
 //! | Test a handler | [`docs::testing`] |
