@@ -4,7 +4,7 @@
 #
 # Grafana is at http://127.0.0.1:3000, Prometheus at http://127.0.0.1:9090. To place an order:
 #
-#   curl http://127.0.0.1:8080/orders --json '{"id": "o-1", "sku": "tea", "quantity": 2}'
+#   curl http://127.0.0.1:8080/orders -H 'X-Customer: ada' -H 'Idempotency-Key: k-1' --json '{"sku": "tea", "quantity": 2}'
 name: orders
 
 services:

@@ -9,13 +9,11 @@ pub enum Error {
     Database(#[from] sqlx::Error),
     #[error("failed to encode an event")]
     Encode(#[from] serde_json::Error),
-    #[error("invalid order: {0}")]
-    Invalid(&'static str),
+    #[error("the customer is unknown")]
+    Unauthenticated,
     #[error("there is no order {0}")]
     UnknownOrder(String),
-    #[error("another order has the id {0}")]
-    Conflict(String),
-    /// Parks a message without retrying it.
+    /// Parks a message without retrying it, or refuses a request.
     #[error(transparent)]
     Rejected(#[from] handstamp::Rejection),
 }
@@ -23,9 +21,8 @@ pub enum Error {
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let status = match self {
-            Self::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Unauthenticated => StatusCode::UNAUTHORIZED,
             Self::UnknownOrder(_) => StatusCode::NOT_FOUND,
-            Self::Conflict(_) => StatusCode::CONFLICT,
             Self::Database(_) | Self::Encode(_) | Self::Rejected(_) => {
                 tracing::error!(error = &self as &dyn std::error::Error, "a request failed");
                 StatusCode::INTERNAL_SERVER_ERROR

@@ -16,6 +16,11 @@ pub enum OrderEvent {
     Paid {
         order_id: String,
     },
+    Cancelled {
+        order_id: String,
+        sku: String,
+        quantity: i32,
+    },
     /// A type that a newer producer added. Without this variant, such events would be parked.
     #[serde(other)]
     Unknown,

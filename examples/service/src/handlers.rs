@@ -1,16 +1,69 @@
-//! The message handlers. Each applies an event once.
+//! The handlers. Each applies a request, a job or an event once.
 
-use handstamp::{Inbox, Json, State, idempotent, reject};
-use serde_json::Value;
+use std::time::Duration;
+
+use handstamp::{
+    BoxError, Caller, Effects, Inbox, Job, Json, Reply, State, Timer, TimerName, idempotent, may_have_acted,
+    reject,
+};
+use serde_json::{Value, json};
 use sqlx::{PgTransaction, Postgres};
 
 use crate::error::Error;
 use crate::events::OrderEvent;
-use crate::repository;
+use crate::provider::Provider;
+use crate::repository::{self, NewOrder};
+
+pub const TIME_TO_PAY: Duration = Duration::from_mins(30);
 
 /// Where orders are shipped from.
 #[derive(Clone)]
 pub struct Warehouse(pub String);
+
+#[idempotent(consumer = "orders", key = idempotency_key, retention = "7d")]
+pub async fn place_order(
+    Caller(customer): Caller,
+    Json(order): Json<NewOrder>,
+    inbox: &mut Inbox<Postgres>,
+) -> Result<Reply, Error> {
+    if order.quantity <= 0 {
+        return Err(reject("the quantity must be positive").into());
+    }
+    if !(1..=100).contains(&order.sku.len()) || order.sku.contains('\0') {
+        return Err(reject("the SKU must have 1 to 100 bytes, and no NUL").into());
+    }
+    let id = repository::insert_order(&mut **inbox, &customer, &order).await?;
+    let event = OrderEvent::Placed { order_id: id.clone(), sku: order.sku, quantity: order.quantity };
+    inbox.publish(event.record(&id)?).await?;
+    inbox.submit(Job::new::<charge>(&id)).await?;
+    inbox.schedule(Timer::after(TIME_TO_PAY, Job::new::<expire_order>(&id)).name(&id)).await?;
+    Ok(Reply::new(201).json(&json!({ "id": id }))?)
+}
+
+/// Starts the charge. The provider reports its success to `record_payment`.
+#[idempotent(
+    consumer = "charges", key = header("event_id"), retention = "14d",
+    effect = lease("5 seconds"), on_unknown = retry, workers = 2
+)]
+pub async fn charge(
+    Json(id): Json<String>,
+    State(provider): State<Provider>,
+    fx: &mut Effects,
+) -> Result<(), BoxError> {
+    let charge_id = provider.charge(&id, &fx.call().idempotency_key).await.map_err(may_have_acted)?;
+    fx.execute("UPDATE orders SET charge_id = $1 WHERE id = $2", (charge_id, id));
+    Ok(())
+}
+
+#[idempotent(consumer = "expiries", key = header("event_id"), retention = "14d")]
+pub async fn expire_order(Json(id): Json<String>, inbox: &mut Inbox<Postgres>) -> Result<(), Error> {
+    // A payment can arrive after the timer has fired.
+    if let Some(order) = repository::cancel_unpaid(&mut **inbox, &id).await? {
+        let event = OrderEvent::Cancelled { order_id: order.id, sku: order.sku, quantity: order.quantity };
+        inbox.publish(event.record(&id)?).await?;
+    }
+    Ok(())
+}
 
 /// With `order = key`, an order's later events wait while an earlier one is parked.
 #[idempotent(consumer = "fulfilment", key = header("event_id"), order = key, retention = "14d")]
@@ -22,6 +75,7 @@ pub async fn fulfil(
     match event {
         OrderEvent::Placed { sku, quantity, .. } => repository::reserve_stock(tx, &sku, quantity).await?,
         OrderEvent::Paid { order_id } => repository::insert_shipment(tx, &order_id, &warehouse).await?,
+        OrderEvent::Cancelled { sku, quantity, .. } => repository::reserve_stock(tx, &sku, -quantity).await?,
         OrderEvent::Unknown => {}
     }
     Ok(())
@@ -39,8 +93,9 @@ pub async fn record_payment(Json(event): Json<Value>, inbox: &mut Inbox<Postgres
     let order_id = order_id.ok_or_else(|| reject("the payment has no `order_id` in its metadata"))?;
     if !repository::mark_paid(&mut **inbox, order_id).await? {
         // An operator must refund or assign this payment.
-        return Err(reject(format!("order {order_id} is unknown or already paid")).into());
+        return Err(reject(format!("order {order_id} is unknown, cancelled or already paid")).into());
     }
+    inbox.cancel_timer(TimerName::job::<expire_order>(order_id)).await?;
     inbox.publish(OrderEvent::Paid { order_id: order_id.to_owned() }.record(order_id)?).await?;
     Ok(())
 }

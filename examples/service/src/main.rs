@@ -1,12 +1,13 @@
 //! An order service in one process: an HTTP API, a payment webhook and a Kafka consumer.
 //!
-//! `POST /orders` writes an order and its event in one transaction. The webhook marks the order as paid, and publishes
-//! that too. The consumer reserves stock and creates shipments, once per event.
+//! `POST /orders` commits an order with its event, a job that charges for it, and a timer that cancels it. The webhook
+//! marks the order as paid. The consumer reserves stock and creates shipments, once per event.
 
 mod api;
 mod error;
 mod events;
 mod handlers;
+mod provider;
 mod repository;
 #[cfg(test)]
 mod tests;
@@ -15,14 +16,15 @@ use std::env;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use handstamp::{BoxError, Kafka, Partitioner, Signature, Worker};
+use handstamp::{BoxError, Kafka, Partitioner, Signature, Worker, WorkerBuilder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use sqlx::postgres::PgPoolOptions;
+use sqlx::{PgPool, Postgres};
 use tokio::net::TcpListener;
 use tracing_subscriber::EnvFilter;
 
-use crate::api::Api;
-use crate::handlers::{Warehouse, fulfil, record_payment};
+use crate::handlers::{Warehouse, charge, expire_order, fulfil, place_order, record_payment};
+use crate::provider::Provider;
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -34,23 +36,30 @@ async fn main() -> Result<(), BoxError> {
     let signature = Signature::stripe(required("STRIPE_WEBHOOK_SECRET")?).validate()?;
 
     // The worker plans with half of these connections.
-    let pool = PgPoolOptions::new().max_connections(16).connect(&required("DATABASE_URL")?).await?;
+    let pool = PgPoolOptions::new().max_connections(20).connect(&required("DATABASE_URL")?).await?;
     handstamp::migrate(&pool).await?;
     sqlx::migrate!().run(&pool).await?;
 
     // TLS and SASL settings come from the environment too.
-    let mut worker = Worker::builder(pool.clone())
-        .kafka(Kafka::from_env()?.partitioner(Partitioner::Java))
-        .state(Warehouse(setting("WAREHOUSE", "main".to_owned())?))
-        .consume::<fulfil>(events::TOPIC)
-        // The webhook calls this handler. The worker replays its dead letters and prunes its keys.
-        .consume_enqueued::<record_payment>();
-    let routes =
-        api::routes(Api { pool, outbox: worker.outbox() }, signature).merge(worker.health().routes());
+    let kafka = Kafka::from_env()?.partitioner(Partitioner::Java);
+    let worker = build_worker(&pool, Warehouse(setting("WAREHOUSE", "main".to_owned())?)).kafka(kafka);
+    let routes = api::routes(pool, signature).merge(worker.health().routes());
 
     let listener = TcpListener::bind((address, setting("HTTP_PORT", 8080)?)).await?;
     // SIGTERM stops both.
     Ok(worker.run_with(|shutdown| axum::serve(listener, routes).with_graceful_shutdown(shutdown)).await?)
+}
+
+fn build_worker(pool: &PgPool, warehouse: Warehouse) -> WorkerBuilder<Postgres, Provider> {
+    Worker::builder(pool.clone())
+        .prune::<place_order>()
+        // The webhook calls this handler. The worker replays its dead letters and prunes its keys.
+        .consume_enqueued::<record_payment>()
+        .consume_enqueued::<expire_order>()
+        .state(warehouse)
+        .consume::<fulfil>(events::TOPIC)
+        .state(Provider(pool.clone()))
+        .consume_enqueued::<charge>()
 }
 
 fn required(variable: &str) -> Result<String, BoxError> {

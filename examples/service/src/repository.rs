@@ -3,34 +3,42 @@
 use serde::{Deserialize, Serialize};
 use sqlx::{PgExecutor, PgTransaction};
 
-#[derive(Clone, Debug, Serialize, Deserialize, sqlx::FromRow)]
+#[derive(Deserialize)]
+pub struct NewOrder {
+    pub sku: String,
+    pub quantity: i32,
+}
+
+#[derive(Serialize, sqlx::FromRow)]
 pub struct Order {
-    /// The client chooses it, so that it can safely repeat a request.
     pub id: String,
     pub sku: String,
     pub quantity: i32,
-    #[serde(skip_deserializing)]
     pub paid: bool,
+    pub cancelled: bool,
 }
 
-pub async fn find_order(db: impl PgExecutor<'_>, id: &str) -> sqlx::Result<Option<Order>> {
-    sqlx::query_as("SELECT id, sku, quantity, paid FROM orders WHERE id = $1")
-        .bind(id)
-        .fetch_optional(db)
-        .await
+pub async fn find_order(db: impl PgExecutor<'_>, customer: &str, id: &str) -> sqlx::Result<Option<Order>> {
+    let select = sqlx::query_as("SELECT * FROM orders WHERE customer = $1 AND id = $2");
+    select.bind(customer).bind(id).fetch_optional(db).await
 }
 
-/// Returns `false` if an order has this id.
-pub async fn insert_order(tx: &mut PgTransaction<'_>, order: &Order) -> sqlx::Result<bool> {
-    let insert =
-        sqlx::query("INSERT INTO orders (id, sku, quantity) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING");
-    let inserted = insert.bind(&order.id).bind(&order.sku).bind(order.quantity).execute(&mut **tx).await?;
-    Ok(inserted.rows_affected() == 1)
+/// Returns the order's id.
+pub async fn insert_order(db: impl PgExecutor<'_>, customer: &str, order: &NewOrder) -> sqlx::Result<String> {
+    let insert = "INSERT INTO orders (customer, sku, quantity) VALUES ($1, $2, $3) RETURNING id";
+    sqlx::query_scalar(insert).bind(customer).bind(&order.sku).bind(order.quantity).fetch_one(db).await
 }
 
-/// Returns `false` if the order is missing or already paid.
+/// Returns `None` if the order is missing, paid or cancelled.
+pub async fn cancel_unpaid(db: impl PgExecutor<'_>, id: &str) -> sqlx::Result<Option<Order>> {
+    let update =
+        "UPDATE orders SET cancelled = true WHERE id = $1 AND NOT paid AND NOT cancelled RETURNING *";
+    sqlx::query_as(update).bind(id).fetch_optional(db).await
+}
+
+/// Returns `false` if the order is missing, paid or cancelled.
 pub async fn mark_paid(db: impl PgExecutor<'_>, id: &str) -> sqlx::Result<bool> {
-    let update = sqlx::query("UPDATE orders SET paid = true WHERE id = $1 AND NOT paid");
+    let update = sqlx::query("UPDATE orders SET paid = true WHERE id = $1 AND NOT paid AND NOT cancelled");
     Ok(update.bind(id).execute(db).await?.rows_affected() == 1)
 }
 

@@ -1,23 +1,36 @@
 //! These tests need PostgreSQL at `DATABASE_URL`, and no Kafka.
 
-use axum::Json;
-use axum::extract::State;
-use axum::http::StatusCode;
-use handstamp::testing::{json_message, parked, published, torture_with_state};
-use handstamp::{BoxError, Disposition, Message, Outbox, apply, apply_with_state};
-use serde_json::json;
+use handstamp::testing::{
+    advance, advance_timers, json_message, parked, published, run_pending, torture_with_state,
+};
+use handstamp::{
+    BoxError, Disposition, Failure, Message, Reply, Request, Scope, apply, apply_with_state, respond,
+};
+use serde_json::{Value, json};
 use sqlx::PgPool;
 
-use crate::api::{Api, place_order};
-use crate::error::Error;
-use crate::events::OrderEvent;
-use crate::handlers::{Warehouse, fulfil, record_payment};
-use crate::repository::Order;
+use crate::build_worker;
+use crate::handlers::{TIME_TO_PAY, Warehouse, expire_order, fulfil, place_order, record_payment};
 
-async fn place(pool: &PgPool, id: &str, quantity: i32) -> Result<StatusCode, Error> {
-    handstamp::migrate(pool).await.expect("the inbox tables");
-    let api = Api { pool: pool.clone(), outbox: Outbox::without_relay() };
-    place_order(State(api), Json(Order { id: id.into(), sku: "tea".into(), quantity, paid: false })).await
+async fn run_worker(pool: &PgPool) -> Result<usize, Failure> {
+    run_pending(&build_worker(pool, Warehouse("north".into()))).await
+}
+
+async fn post(pool: &PgPool, key: &str, quantity: i32) -> Reply {
+    let request = Request::new(Scope::new("ada"), "POST", "/orders").header("Idempotency-Key", key);
+    let body = json!({ "sku": "tea", "quantity": quantity }).to_string();
+    respond::<place_order>(pool, request.body(body)).await
+}
+
+/// Registers the handlers, places an order and returns its id.
+async fn place(pool: &PgPool, key: &str, quantity: i32) -> Result<String, BoxError> {
+    run_worker(pool).await?;
+    let reply: Value = serde_json::from_slice(&post(pool, key, quantity).await.body)?;
+    Ok(reply["id"].as_str().ok_or_else(|| reply.to_string())?.to_owned())
+}
+
+async fn number(pool: &PgPool, sql: &'static str) -> sqlx::Result<i64> {
+    sqlx::query_scalar(sql).fetch_one(pool).await
 }
 
 fn payment(id: &str, order_id: &str) -> Message {
@@ -26,21 +39,41 @@ fn payment(id: &str, order_id: &str) -> Message {
 }
 
 #[sqlx::test]
-async fn a_repeated_request_publishes_one_event(pool: PgPool) -> Result<(), BoxError> {
-    assert_eq!(place(&pool, "a", 2).await?, StatusCode::CREATED);
-    assert_eq!(place(&pool, "a", 2).await?, StatusCode::OK);
-    assert!(matches!(place(&pool, "a", 3).await, Err(Error::Conflict(_))));
-    let events = published(&pool).await?;
-    assert_eq!(events.len(), 1);
-    let placed = OrderEvent::Placed { order_id: "a".into(), sku: "tea".into(), quantity: 2 };
-    assert_eq!(events[0].message.json::<OrderEvent>()?, placed);
+async fn a_repeated_request_is_charged_once(pool: PgPool) -> Result<(), BoxError> {
+    let id = place(&pool, "a", 2).await?;
+    assert_eq!(place(&pool, "a", 2).await?, id);
+    assert_eq!(post(&pool, "a", 3).await.status, 422);
+    assert_eq!(post(&pool, "b", 0).await.status, 422);
+    run_worker(&pool).await?;
+    assert_eq!(number(&pool, "SELECT count(*) FROM provider_charges").await?, 1);
+    assert_eq!(number(&pool, "SELECT reserved FROM stock").await?, 2);
+    Ok(())
+}
+
+#[sqlx::test]
+async fn an_unpaid_order_releases_its_stock(pool: PgPool) -> Result<(), BoxError> {
+    let id = place(&pool, "a", 2).await?;
+    advance::<expire_order>(&pool, TIME_TO_PAY).await?;
+    run_worker(&pool).await?;
+    assert_eq!(number(&pool, "SELECT reserved FROM stock").await?, 0);
+    assert_eq!(apply::<record_payment>(&pool, &payment("evt_1", &id)).await?, Disposition::Parked);
+    Ok(())
+}
+
+#[sqlx::test]
+async fn a_payment_that_overtakes_the_fired_timer_keeps_its_order(pool: PgPool) -> Result<(), BoxError> {
+    let id = place(&pool, "a", 2).await?;
+    assert_eq!(advance_timers(&pool, TIME_TO_PAY).await?, 1);
+    apply::<record_payment>(&pool, &payment("evt_1", &id)).await?;
+    run_worker(&pool).await?;
+    assert_eq!(number(&pool, "SELECT count(*) FROM orders WHERE paid AND NOT cancelled").await?, 1);
     Ok(())
 }
 
 #[sqlx::test]
 async fn a_paid_order_is_reserved_and_shipped_once(pool: PgPool) -> Result<(), BoxError> {
-    place(&pool, "a", 2).await?;
-    apply::<record_payment>(&pool, &payment("evt_1", "a")).await?;
+    let id = place(&pool, "a", 2).await?;
+    apply::<record_payment>(&pool, &payment("evt_1", &id)).await?;
     let events: Vec<_> = published(&pool).await?.into_iter().map(|event| event.message).collect();
     let totals = async || {
         let totals = "SELECT (SELECT sum(reserved)::int8 FROM stock), (SELECT count(*) FROM shipments)";
@@ -66,6 +99,6 @@ async fn a_new_event_type_is_ignored(pool: PgPool) -> Result<(), BoxError> {
 async fn a_payment_without_an_order_is_parked(pool: PgPool) -> Result<(), BoxError> {
     handstamp::migrate(&pool).await?;
     apply::<record_payment>(&pool, &payment("evt_1", "missing")).await?;
-    assert_eq!(parked(&pool).await?[0].error, "order missing is unknown or already paid");
+    assert_eq!(parked(&pool).await?[0].error, "order missing is unknown, cancelled or already paid");
     Ok(())
 }

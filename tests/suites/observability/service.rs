@@ -2,19 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::join_all;
+use handstamp::Signature;
+use handstamp::testing::sign_webhook;
 use handstamp_tests::{ChildProcess, PrivateKafka, Signal, TestDatabase, TestTopic, binary, eventually};
-use hmac::{Hmac, KeyInit as _, Mac as _};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
-use tokio::time::sleep;
 
 const SOON: Duration = Duration::from_mins(2);
 /// What `kubernetes.yaml` leaves the process after SIGTERM.
@@ -24,6 +23,10 @@ const SECRET: &str = "whsec_example";
 struct Service {
     kafka: PrivateKafka,
     database: TestDatabase,
+    instances: [Instance; 2],
+}
+
+struct Instance {
     settings: tempfile::NamedTempFile,
     http: u16,
     metrics: u16,
@@ -33,48 +36,80 @@ impl Service {
     async fn new() -> Self {
         let (kafka, database) = (PrivateKafka::launch().await, TestDatabase::new().await);
         TestTopic::named(kafka.brokers(), "orders").make(3).await;
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-        let [http, metrics] = listeners.map(|listener| listener.local_addr().expect("an address").port());
-        Self { kafka, database, settings: tempfile::NamedTempFile::new().expect("a file"), http, metrics }
+        let listeners = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+        let ports = listeners.map(|listener| listener.local_addr().expect("an address").port());
+        let instances = [0, 2].map(|at| Instance {
+            settings: tempfile::NamedTempFile::new().expect("a file"),
+            http: ports[at],
+            metrics: ports[at + 1],
+        });
+        Self { kafka, database, instances }
     }
 
-    async fn start(&self) -> ChildProcess {
+    async fn start(&self, instance: usize) -> ChildProcess {
+        let Instance { settings, http, metrics } = &self.instances[instance];
         let mut command = Command::new(binary("orders"));
         command.env("DATABASE_URL", self.database.url()).env("KAFKA_BROKERS", self.kafka.brokers());
         command.env("BIND_ADDRESS", "127.0.0.1").env("STRIPE_WEBHOOK_SECRET", SECRET);
-        command.env("HTTP_PORT", self.http.to_string()).env("METRICS_PORT", self.metrics.to_string());
+        command.env("HTTP_PORT", http.to_string()).env("METRICS_PORT", metrics.to_string());
         // A static member replaces its killed predecessor at once.
-        std::fs::write(self.settings.path(), "group.instance.id=orders-0").expect("a file");
-        command.env("HANDSTAMP_KAFKA_CONFIG", self.settings.path());
+        std::fs::write(settings.path(), format!("group.instance.id=orders-{instance}")).expect("a file");
+        command.env("HANDSTAMP_KAFKA_CONFIG", settings.path());
         let process = ChildProcess::spawn(command);
         eventually(SOON, async || {
-            ensure!(self.status("GET /servingz", "", "").await == Some(200), "{}", process.output());
+            ensure!(self.status(instance, "GET /servingz").await == Some(200), "{}", process.output());
             Ok(())
         })
         .await;
         process
     }
 
-    async fn status(&self, line: &str, headers: &str, body: &str) -> Option<u16> {
-        request(self.http, line, headers, body).await.ok()?.split(' ').nth(1)?.parse().ok()
+    async fn status(&self, instance: usize, line: &str) -> Option<u16> {
+        request(self.instances[instance].http, line, "", "").await.ok()?.split(' ').nth(1)?.parse().ok()
     }
 
-    /// Each order has its own SKU, so `stock` shows how often its event was applied.
-    async fn place(&self, id: &str) -> bool {
-        self.status("POST /orders", "", &json!({ "id": id, "sku": id, "quantity": 1 }).to_string()).await
-            == Some(201)
+    /// Retries a request on alternating instances until it succeeds. Returns the response without its varying headers.
+    async fn retry(&self, mut instance: usize, line: &str, headers: &str, body: &str) -> Vec<String> {
+        let response = eventually(SOON, async || {
+            instance = 1 - instance;
+            let response = request(self.instances[instance].http, line, headers, body).await?;
+            assert!(
+                !response.starts_with("HTTP/1.1 4") || response.starts_with("HTTP/1.1 409"),
+                "{response}"
+            );
+            ensure!(response.starts_with("HTTP/1.1 2"), "{response}");
+            Ok(response)
+        })
+        .await;
+        let varies = |line: &str| line.starts_with("date:") || line.starts_with("idempotent-replayed:");
+        response.lines().filter(|line| !varies(line)).map(str::to_owned).collect()
     }
 
-    async fn pay(&self, id: &str) -> bool {
+    /// Sends concurrent copies of an order, and returns its id. The key is also the SKU, so `stock` shows how often its
+    /// events were applied.
+    async fn place(&self, key: &str) -> String {
+        let headers = format!("x-customer: ada\r\nidempotency-key: {key}\r\n");
+        let body = json!({ "sku": key, "quantity": 1 }).to_string();
+        let responses =
+            join_all([0, 1, 0].map(|instance| self.retry(instance, "POST /orders", &headers, &body))).await;
+        assert!(responses.iter().all(|response| *response == responses[0]), "{responses:?}");
+        let reply: Value = serde_json::from_str(responses[0].last().expect("a body")).expect("JSON");
+        reply["id"].as_str().expect("an id").to_owned()
+    }
+
+    async fn pay(&self, id: &str) {
         let data = json!({ "object": { "metadata": { "order_id": id } } });
         let body = json!({ "id": format!("evt_{id}"), "type": "payment_intent.succeeded", "data": data })
             .to_string();
-        let time = UNIX_EPOCH.elapsed().expect("a clock").as_secs();
-        let mut mac = Hmac::<sha2::Sha256>::new_from_slice(SECRET.as_bytes()).expect("a key");
-        mac.update(format!("{time}.{body}").as_bytes());
-        let signature =
-            format!("stripe-signature: t={time},v1={}\r\n", hex::encode(mac.finalize().into_bytes()));
-        self.status("POST /webhooks/stripe", &signature, &body).await == Some(200)
+        let signed = sign_webhook(&Signature::stripe(SECRET), &body);
+        let headers = format!("stripe-signature: {}\r\n", signed["stripe-signature"].to_str().expect("text"));
+        join_all([0, 1].map(|instance| self.retry(instance, "POST /webhooks/stripe", &headers, &body))).await;
+    }
+
+    /// Makes an order's timer due. With a short deadline instead, a slow machine would pay late.
+    async fn reach_deadline(&self, id: &str) {
+        let update = "UPDATE handstamp.timers SET due_ms = extract(epoch FROM now()) * 1000 WHERE name = $1";
+        sqlx::query(update).bind(id).execute(self.database.pool()).await.expect("an update");
     }
 
     async fn column(&self, sql: &'static str) -> BTreeSet<String> {
@@ -82,9 +117,13 @@ impl Service {
     }
 
     async fn until_applied_once(&self) {
-        let wrong = "SELECT id FROM orders o WHERE (SELECT reserved FROM stock WHERE sku = o.sku) IS DISTINCT FROM 1
+        let wrong = "SELECT id FROM orders o
+                     WHERE (SELECT reserved FROM stock WHERE sku = o.sku) IS DISTINCT FROM (NOT cancelled)::int4
+                         OR NOT (paid OR cancelled)
+                         OR ARRAY(SELECT id FROM provider_charges WHERE order_id = o.id) <> ARRAY[charge_id]
                          OR (SELECT count(*) FROM shipments WHERE order_id = o.id) <> paid::int4
-                     UNION SELECT sku FROM stock WHERE sku NOT IN (SELECT id FROM orders)
+                     UNION SELECT sku FROM stock WHERE sku NOT IN (SELECT sku FROM orders)
+                     UNION SELECT id FROM handstamp.timers
                      UNION SELECT event_id FROM handstamp.outbox UNION SELECT error FROM handstamp.dead_letters";
         eventually(SOON, async || {
             let wrong = self.column(wrong).await;
@@ -113,74 +152,77 @@ async fn terminate(mut process: ChildProcess) {
 #[tokio::test]
 async fn every_accepted_order_is_applied_once_through_kills_under_load() {
     let (service, is_done) = (Service::new().await, AtomicBool::new(false));
-    let (accepted, paid) = (Mutex::new(BTreeSet::new()), Mutex::new(BTreeSet::new()));
-    let client = async |client| {
-        for id in
-            (0..).map(|number| format!("{client}-{number}")).take_while(|_| !is_done.load(Ordering::Relaxed))
-        {
-            if !service.place(&id).await {
-                sleep(Duration::from_millis(20)).await;
-                continue;
+    let mut processes = join_all([0, 1].map(|instance| service.start(instance))).await;
+    let client = async |client: u32| {
+        let mut orders = Vec::new();
+        while !is_done.load(Ordering::Relaxed) {
+            let id = service.place(&format!("{client}-{}", orders.len())).await;
+            let is_paid = !orders.len().is_multiple_of(3);
+            if is_paid {
+                service.pay(&id).await;
             }
-            accepted.lock().expect("no panic").insert(id.clone());
-            if service.pay(&id).await | service.pay(&id).await {
-                paid.lock().expect("no panic").insert(id);
-            }
+            service.reach_deadline(&id).await;
+            orders.push((id, is_paid));
+            // Keeps the backlog of charges short.
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
+        orders
     };
     let faults = async {
-        for round in 0..5 {
-            let mut process = service.start().await;
+        for instance in [0, 1, 0, 1] {
             let shipped = async || service.column("SELECT order_id FROM shipments").await.len();
             let before = shipped().await;
             eventually(SOON, async || {
-                ensure!(shipped().await >= before + 40, "{}", process.output());
+                ensure!(shipped().await >= before + 10, "{}", processes[instance].output());
                 Ok(())
             })
             .await;
-            if round < 4 {
-                process.kill().await;
-            } else {
-                // This request never ends.
-                let mut slow = TcpStream::connect(("127.0.0.1", service.http)).await.expect("a connection");
-                slow.write_all(b"POST /orders HTTP/1.1\r\n").await.expect("half a request");
-                terminate(process).await;
-            }
+            processes[instance].kill().await;
+            processes[instance] = service.start(instance).await;
         }
         is_done.store(true, Ordering::Relaxed);
     };
-    tokio::join!(join_all((0..4).map(client)), faults);
+    let (orders, ()) = tokio::join!(join_all((0..4).map(client)), faults);
+    // A killed worker keeps its jobs for 30 seconds. Wait only as long as the lease of a charge's call.
+    let shorten_leases = "UPDATE handstamp.dead_letters SET replay_at = now() + interval '5 seconds'
+                          WHERE id IN (SELECT id FROM handstamp.dead_letters WHERE taken > 0 FOR UPDATE SKIP LOCKED)";
+    sqlx::query(shorten_leases).execute(service.database.pool()).await.expect("an update");
 
-    let process = service.start().await;
     service.until_applied_once().await;
-    assert!(
-        service.column("SELECT id FROM orders").await.is_superset(&accepted.into_inner().expect("no panic"))
+    let ids = |paid: bool| -> BTreeSet<String> {
+        orders.iter().flatten().filter(|(_, is_paid)| *is_paid == paid).map(|(id, _)| id.clone()).collect()
+    };
+    assert_eq!(service.column("SELECT id FROM orders WHERE paid").await, ids(true));
+    assert_eq!(service.column("SELECT id FROM orders WHERE cancelled").await, ids(false));
+    assert_eq!(
+        service.column("SELECT sku FROM orders GROUP BY sku HAVING count(*) > 1").await,
+        BTreeSet::new()
     );
-    assert!(
-        service
-            .column("SELECT order_id FROM shipments")
-            .await
-            .is_superset(&paid.into_inner().expect("no panic"))
-    );
-    let metrics = request(service.metrics, "GET /metrics", "", "").await.expect("the metrics");
+    let first = &service.instances[0];
+    let metrics = request(first.metrics, "GET /metrics", "", "").await.expect("the metrics");
     assert!(metrics.contains("handstamp_"), "{metrics}");
-    for port in [service.http, service.metrics] {
+    for port in [first.http, first.metrics] {
         // Linux refuses this if the service listens on all addresses.
         TcpListener::bind(("127.0.0.2", port)).expect("the service listens on BIND_ADDRESS only");
     }
-    terminate(process).await;
+    join_all(processes.into_iter().map(terminate)).await;
 }
 
 #[tokio::test]
 async fn orders_are_accepted_while_kafka_is_down() {
-    let service = Service::new().await;
+    let mut service = Service::new().await;
+    // Only the first instance runs, so every retry must go to it.
+    service.instances[1].http = service.instances[0].http;
     service.kafka.stop().await;
-    terminate(service.start().await).await;
-    let process = service.start().await;
-    assert!(service.place("early").await);
-    assert_eq!(service.status("GET /readyz", "", "").await, Some(503));
+    terminate(service.start(0).await).await;
+    let process = service.start(0).await;
+    service.pay(&service.place("early").await).await;
+    assert_eq!(service.status(0, "GET /readyz").await, Some(503));
     service.kafka.start().await;
     service.until_applied_once().await;
-    assert_eq!(service.status("GET /readyz", "", "").await, Some(200));
+    // This request never ends, and must not prevent the shutdown.
+    let mut slow = TcpStream::connect(("127.0.0.1", service.instances[0].http)).await.expect("a connection");
+    slow.write_all(b"POST /orders HTTP/1.1\r\n").await.expect("half a request");
+    assert_eq!(service.status(0, "GET /readyz").await, Some(200));
     terminate(process).await;
 }
