@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::rejection::RawPathParamsRejection;
-use axum::extract::{FromRequestParts as _, RawPathParams};
+use axum::extract::{FromRequestParts as _, OriginalUri, RawPathParams};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
@@ -90,11 +90,10 @@ impl Endpoint {
         let invalid = |detail| Reply::problem(400, "The request is invalid", detail);
         let scope = (self.scope)(&head)
             .ok_or_else(|| Reply::problem(401, "The caller is unknown", "authenticate the request"))?;
-        let mut request = Request::new(
-            scope,
-            head.method.as_str(),
-            head.uri.path_and_query().map_or("", |path| path.as_str()),
-        );
+        // A nested router strips its prefix from `head.uri`.
+        let uri = head.extensions.get().map_or(&head.uri, |OriginalUri(uri)| uri);
+        let mut request =
+            Request::new(scope, head.method.as_str(), uri.path_and_query().map_or("", |path| path.as_str()));
         match RawPathParams::from_request_parts(&mut head, &()).await {
             Ok(params) => {
                 request = params.iter().fold(request, |request, (name, value)| request.param(name, value));
