@@ -221,8 +221,9 @@ impl SubLane {
         }
     }
 
-    pub(crate) fn wait_until(&mut self, failed_at: Option<Millis>, at: Millis) {
-        self.retrying_since = self.retrying_since.or(failed_at);
+    pub(crate) fn wait_until(&mut self, now: Millis, report: JobReport, at: Millis) {
+        let failed_at = (!report.is_behind_stored).then_some(now);
+        self.retrying_since = self.retrying_since.or(failed_at).filter(|_| !report.is_postponed);
         self.state = State::Waiting(at);
     }
 

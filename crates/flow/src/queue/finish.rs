@@ -125,7 +125,9 @@ impl QueueScheduler {
             entry.crashes = entry.crashes.map(|_| job.crashes_after(outcome, report));
         }
         // Stored predecessors report their own failures.
-        if !report.is_behind_stored && !report.is_postponed {
+        if report.is_postponed {
+            entry.retrying_since = None;
+        } else if !report.is_behind_stored {
             entry.retrying_since.get_or_insert(self.now);
         }
         if retry.is_retry() {

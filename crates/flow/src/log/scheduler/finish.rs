@@ -152,10 +152,7 @@ impl<R: Clone> LogScheduler<R> {
         } else if at == Some(self.now) {
             self.schedule(sub_lane);
         } else {
-            state.wait_until(
-                (!report.is_behind_stored && !report.is_postponed).then_some(self.now),
-                at.unwrap_or(Millis(u64::MAX)),
-            );
+            state.wait_until(self.now, report, at.unwrap_or(Millis(u64::MAX)));
             self.waiting.extend(at.map(|at| (at, sub_lane)));
             if let Some(replacement) = partition.set_aside(sub_lane) {
                 self.schedule(replacement);
