@@ -261,12 +261,14 @@ impl<DB: Store> Executor<'_, DB> {
                 Step::End(Err(_)) => {
                     let key = self.batch.get(self.at).and_then(|decoded| decoded.key.as_ref());
                     let failure = self.failure.take().unwrap_or_else(out_of_order).with_key(key);
+                    let is_postponed =
+                        failure.postponed_for().is_some() && self.handler.spec.span != Span::Many;
                     return Err(JobFailure {
                         at: self.at,
                         sharing: self.monitor.failed(&failure),
                         failure,
                         in_handler: self.in_handler,
-                        culprit: machine.culprit(),
+                        culprit: is_postponed.then_some(self.at).or(machine.culprit()),
                         earlier_retries: self.earlier_retries,
                     });
                 }

@@ -321,7 +321,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
                 JobReport {
                     retry_after,
                     in_handler,
-                    culprit: (sharing.is_behind_stored || is_postponed).then_some(at).or(culprit),
+                    culprit: sharing.is_behind_stored.then_some(at).or(culprit),
                     is_postponed,
                     is_behind_stored: sharing.is_behind_stored,
                     is_data_error: failure.describes_data(),
