@@ -61,6 +61,8 @@ pub struct Inbox<DB: Store> {
     forwarded: Vec<(&'static str, Vec<u8>)>,
     /// Whether the key is a client's. Once it has expired it starts a new request, whose jobs must not look like duplicates.
     pub(crate) has_reusable_key: bool,
+    /// The reply that the last call stored.
+    pub(crate) reply: Option<crate::request::Reply>,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
     pub(crate) was_denied: bool,
     /// The transaction-scoped state that the guard refused.
@@ -108,6 +110,7 @@ impl<DB: Store> Inbox<DB> {
             unwritten: Vec::new(),
             forwarded: Vec::new(),
             has_reusable_key: false,
+            reply: None,
             was_denied: false,
             left_state: None,
         })

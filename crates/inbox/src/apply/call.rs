@@ -9,7 +9,7 @@ use super::instance::HandlerInstance;
 use super::spec::{Input, Target};
 use super::{HandlerSpec, hook};
 use crate::failure::{BoxError, Failure, FailureKind, report};
-use crate::request::Reply;
+
 use crate::store::{Inbox, Store};
 use handstamp_core::message::Message;
 
@@ -64,7 +64,7 @@ impl<DB: Store> Work<'_, DB> {
             HandlerStep::Call(input) => {
                 let reply = self.handler.code.call(input, Target::Transaction(inbox)).await?;
                 is_intact(inbox)?;
-                inbox.write_output(reply.map(Reply::encode).transpose()?).await?;
+                inbox.write_output(reply).await?;
                 // Recorded statements must run under the settings that the hook made for their message.
                 if self.handler.spec.has_hook { Box::pin(inbox.write(None)).await } else { Ok(()) }
             }

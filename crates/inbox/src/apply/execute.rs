@@ -183,6 +183,7 @@ async fn execute_once<DB: Store>(
         crowded: None,
         ages: Vec::new(),
         times: Times::default(),
+        reply: None,
         footprint: None,
         restores_role: CHANGES_ROLE.contains(spec.type_id),
         monitor: BatchMonitor::new(job, messages.len(), handler, is_unobserved),
@@ -238,6 +239,7 @@ struct Executor<'a, DB: Store> {
     /// The age of each message's key, if it was already in the inbox.
     ages: Vec<Option<Duration>>,
     times: Times,
+    reply: Option<crate::request::Reply>,
     footprint: Option<Footprint>,
     /// Whether the inbox's statements switch back to the worker's role.
     restores_role: bool,
@@ -279,7 +281,7 @@ impl<DB: Store> Executor<'_, DB> {
 
     /// Builds the result of a successful job.
     fn into_done(self, machine: &TransactionMachine) -> JobDone {
-        let Self { handler, batch, parked, crowded, ages, times, monitor, .. } = self;
+        let Self { handler, batch, parked, crowded, ages, times, monitor, reply, .. } = self;
         let dispositions: Vec<_> = machine.dispositions().collect();
         // Postponed messages have no disposition. The job that processes them counts them.
         let processed = &batch[..dispositions.len()];
@@ -303,6 +305,7 @@ impl<DB: Store> Executor<'_, DB> {
             quoted: keys.filter(|key| key.is_quoted()).count(),
             unusable: unusable.collect(),
             times,
+            reply,
             sharing: monitor.report,
             keys: batch.into_iter().map(|decoded| decoded.key).collect(),
         }
@@ -344,6 +347,7 @@ impl<DB: Store> Executor<'_, DB> {
                 Step::Guard => self.guard(machine, consumer, &mut inbox).await,
                 Step::Commit => {
                     let begun = Instant::now();
+                    self.reply = inbox.reply.take();
                     let committed = inbox.commit().await;
                     self.times.commit += begun.elapsed();
                     return machine.advance(self.answer(committed));

@@ -165,6 +165,8 @@ pub struct JobDone {
     pub unusable: Vec<UnusableValue>,
     /// The time spent in each phase.
     pub times: Times,
+    /// What a request's handler returned.
+    pub reply: Option<crate::request::Reply>,
     /// What it learned about sharing transactions and locks.
     pub sharing: SharingReport,
 }

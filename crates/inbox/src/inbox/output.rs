@@ -5,6 +5,7 @@ use uuid::Uuid;
 use super::Inbox;
 use crate::failure::{Condition, Failure};
 use crate::follow_up::{self, FollowUp, Job, RecordedStep, Timer, TimerName};
+use crate::request::Reply;
 use crate::store::effects::PendingOutput;
 use crate::store::role::Role;
 use crate::store::sql::{SqlxSession, within};
@@ -140,10 +141,11 @@ impl<DB: Store> Inbox<DB> {
         refused("cannot store a result with `mode = upsert`, which stores no keys")
     }
 
-    /// Passes on the last call's encoded reply, and what it recorded if the handler takes `Effects`.
-    pub(crate) async fn write_output(&mut self, reply: Option<String>) -> Result<(), Failure> {
+    /// Passes on the last call's reply, and what it recorded if the handler takes `Effects`.
+    pub(crate) async fn write_output(&mut self, reply: Option<Reply>) -> Result<(), Failure> {
         let mut output = DB::take_output(&mut self.effects);
-        output.result = reply.or(output.result);
+        output.result = reply.clone().map(Reply::encode).transpose()?.or(output.result);
+        self.reply = reply;
         self.write_pending(&output).await
     }
 

@@ -65,19 +65,16 @@ pub async fn run<DB: Store>(
     let Some(running) = RunningRequest::start(pool, consumer.name(), &stored_key) else {
         return Ok(RequestOutcome::InProgress);
     };
-    let done = match consumer.apply(&Connections::of(pool), message).await {
+    let mut done = match consumer.apply(&Connections::of(pool), message).await {
         Ok(done) => done,
         Err(JobFailure { failure, .. }) => return RequestOutcome::of_failure(failure),
     };
     drop(running);
-    let disposition = done.dispositions[0];
-    if disposition == Disposition::Collision {
-        return Ok(RequestOutcome::Mismatch);
-    }
+    let outcome = match done.reply.take() {
+        Some(reply) => RequestOutcome::Applied(reply),
+        None if done.dispositions == [Disposition::Collision] => return Ok(RequestOutcome::Mismatch),
+        None => stored_reply().await?.map_or(RequestOutcome::Erased, RequestOutcome::Repeated),
+    };
     committed(done);
-    Ok(match stored_reply().await? {
-        Some(reply) if disposition == Disposition::Applied => RequestOutcome::Applied(reply),
-        Some(reply) => RequestOutcome::Repeated(reply),
-        None => RequestOutcome::Erased,
-    })
+    Ok(outcome)
 }
