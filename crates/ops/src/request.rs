@@ -1,4 +1,4 @@
-//! Answers requests and reports them. Only the server's failures count against health, so no client can make it unready.
+//! Answers requests and reports them. Only the server's failures count against health.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -39,7 +39,7 @@ impl<DB: Store> Responder<DB> {
         let consumer = self.consumer.name();
         let message = match request.into_message() {
             Ok(message) => message,
-            Err(detail) => return finish(consumer, Ok(RequestOutcome::Invalid(detail))),
+            Err(failure) => return finish(consumer, RequestOutcome::of_failure(failure)),
         };
         let span = spans::apply(consumer, &consumer.into(), &[&message], 1);
         // A disconnect drops this future. The task finishes, so that the client's retry finds a reply.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
+use crate::failure::{Failure, FailureKind};
 use handstamp_core::message::Message;
 use handstamp_flow::Fingerprint;
 
@@ -87,16 +88,24 @@ impl Request {
         self
     }
 
-    /// Fails with the text for the client.
+    /// Fails with `Key` if the client is at fault.
     #[doc(hidden)]
-    pub fn into_message(self) -> Result<Message, String> {
+    pub fn into_message(self) -> Result<Message, Failure> {
         let Scope { caller, headers: mut own } = self.scope;
         if !(1..=MAX_CALLER_BYTES).contains(&caller.len()) {
-            return Err(format!("the caller's id must have 1 to {MAX_CALLER_BYTES} bytes"));
+            return Err(Failure::new(
+                FailureKind::Configuration,
+                format!("the caller's id must have 1 to {MAX_CALLER_BYTES} bytes"),
+            ));
         }
-        let [key] = &self.keys[..] else { return Err("send exactly one Idempotency-Key header".to_owned()) };
+        let [key] = &self.keys[..] else {
+            return Err(Failure::new(FailureKind::Key, "send exactly one Idempotency-Key header"));
+        };
         let key = parse_key(key).ok_or_else(|| {
-            format!("the Idempotency-Key must have 1 to {MAX_KEY_BYTES} printable ASCII characters")
+            Failure::new(
+                FailureKind::Key,
+                format!("the Idempotency-Key must have 1 to {MAX_KEY_BYTES} printable ASCII characters"),
+            )
         })?;
         own.extend(self.params);
         // A framework may list parameters in any order.

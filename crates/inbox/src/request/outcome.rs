@@ -20,7 +20,7 @@ pub enum RequestOutcome {
 
 impl RequestOutcome {
     /// Returns the failure if it is the server's.
-    pub(super) fn of_failure(failure: Failure) -> Result<Self, Failure> {
+    pub fn of_failure(failure: Failure) -> Result<Self, Failure> {
         match (failure.kind(), failure.find::<Refusal>()) {
             (FailureKind::Key | FailureKind::Decode, _) => Ok(Self::Invalid(failure.to_string())),
             (FailureKind::Rejected, Some(Refusal(reply))) => {
