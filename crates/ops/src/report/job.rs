@@ -149,7 +149,10 @@ impl JobReporter {
         self.count([Err(kind)]);
         lock(&self.outcomes).failed(job, failed, self.source.is_direct());
         // The executor has parked it outside the job's transaction.
-        if kind == FailureKind::TransactionEnded && job.letters.is_empty() {
+        if kind == FailureKind::TransactionEnded
+            && job.letters.is_empty()
+            && !matches!(self.source, JobSource::Direct("request"))
+        {
             self.metrics.parked(Reason::TransactionEnded);
         }
         // The caller gets the error, and logs it.
