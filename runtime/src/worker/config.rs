@@ -93,7 +93,7 @@ impl<DB: Store> WorkerConfig<DB> {
             let options = consumer.options();
             if options.job_workers.is_some() && !self.enqueued.contains(&name) {
                 return refuse(format!(
-                    "consumer `{name}` sets `workers`, which applies only to `consume_enqueued` or with `mode = stored`"
+                    "consumer `{name}` reads a broker, where `workers` needs `mode = stored`; add that or remove `workers`"
                 ));
             }
             if options.is_request && !self.pruned.contains(&name) {

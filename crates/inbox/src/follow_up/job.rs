@@ -34,6 +34,10 @@ impl Job {
     pub fn new<H: JobHandler<Payload: Serialize>>(payload: &H::Payload) -> Self {
         const {
             assert!(
+                !H::OPTIONS.is_request,
+                "a handler with `key = idempotency_key` answers requests, and runs no jobs"
+            );
+            assert!(
                 H::IS_TYPED,
                 "this handler reads its payload through another type than `Json<T>`; use `Job::untyped`"
             );

@@ -6,7 +6,8 @@ use super::{Inbox, Store};
     message = "`{Self}` is not a connection that an idempotent handler can write through",
     label = "expected `PgConnection`, `SqliteConnection`, `Inbox<…>` or, in a plain `fn`, `Effects`",
     note = "writes must commit with the message's key, so a handler takes the connection that holds \
-            its inbox transaction; a pool would use another connection"
+            its inbox transaction; a pool would use another connection",
+    note = "with SeaORM, take `&SeaOrmConnection<'_, DB>`"
 )]
 pub trait Access: Send {
     /// The database it writes to.

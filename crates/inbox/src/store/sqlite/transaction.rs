@@ -48,7 +48,6 @@ impl ClaimStore for Sqlite {
         Tables { inbox: inbox.into(), by_day: inbox.into(), dead_letters: "handstamp_dead_letters".into() }
     }
 
-    /// Takes the write lock. A deferred transaction waits for that only if it has not read yet.
     /// Uses BEGIN IMMEDIATE. A deferred transaction fails on its first write if another has written since it started
     /// reading, regardless of the busy timeout.
     async fn begin(
