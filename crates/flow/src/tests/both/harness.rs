@@ -28,7 +28,7 @@ pub(super) enum Call {
     /// Fails after ten seconds.
     TimesOut,
     /// Fails, and asks for a delay of ten minutes.
-    Postpones,
+    RetriesLater,
     /// Must wait for held messages.
     IsBehind,
 }
@@ -242,7 +242,7 @@ impl Run {
             }
             Call::Fails => (2, Outcome::Failed, report),
             Call::TimesOut => (10_000, Outcome::Failed, report),
-            Call::Postpones => {
+            Call::RetriesLater => {
                 (2, Outcome::Failed, JobReport { retry_after: Some(Millis(600_000)), ..report })
             }
             Call::IsBehind => (2, Outcome::Cancelled, JobReport { is_behind_stored: true, ..report }),

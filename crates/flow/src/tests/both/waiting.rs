@@ -24,8 +24,8 @@ fn assert_good_messages_apply(workload: Workload, delay: u64) {
 }
 
 #[test]
-fn postponed_messages_do_not_stop_the_others() {
-    let call = |_, message| if message % 5 == 0 { Call::Postpones } else { Call::Works };
+fn delayed_retries_do_not_stop_the_others() {
+    let call = |_, message| if message % 5 == 0 { Call::RetriesLater } else { Call::Works };
     assert_good_messages_apply(Workload { call, ..WORKLOAD }, 1_000);
 }
 
@@ -52,7 +52,7 @@ fn a_blocked_unit_that_fills_the_buffer_makes_room() {
     let workload = Workload {
         messages: 2_501,
         unit: |message| u64::from(message % 500 == 0) * 16,
-        call: |_, message| if message % 500 == 0 { Call::Works } else { Call::Postpones },
+        call: |_, message| if message % 500 == 0 { Call::Works } else { Call::RetriesLater },
         ..WORKLOAD
     };
     for (source, order) in paths().filter(|(_, order)| *order != Order::None) {
@@ -66,7 +66,7 @@ fn a_queue_with_one_unit_is_not_moved_to_the_database() {
         order: Order::Partition,
         messages: 2_000,
         unit: |_| 0,
-        call: |_, _| Call::Postpones,
+        call: |_, _| Call::RetriesLater,
         ..WORKLOAD
     };
     for source in [Source::Pulled, Source::Pushed] {
