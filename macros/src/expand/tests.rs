@@ -30,6 +30,10 @@ fn expands_to_a_type_with_the_functions_name() {
             impl ::handstamp::__private::Takes<()> for credit {
                 type Argument = Json<Deposit>;
             }
+            #[automatically_derived]
+            impl ::handstamp::__private::JobArgument for credit {
+                type Argument = <Self as ::handstamp::__private::Takes<()>>::Argument;
+            }
             #[allow(deprecated)]
             #[automatically_derived]
             impl ::handstamp::Handler for credit {
@@ -70,6 +74,7 @@ fn the_expansion_page_is_current() {
          retries are ordinary runtime code.\n\n\
          - A braced struct is not in the value namespace, so the type and the function can share a name.\n\
          - Each argument has its own `Takes` impl, so an invalid extractor is reported at its type.\n\
+         - `JobArgument` names the `Json<T>` argument, so that `Job::new` can check a payload's type.\n\
          - `fn call` has the span of `async`, so a future that is not `Send` is reported there.\n"
     );
     expect_file!["../../../docs/internals/expansion.md"].assert_eq(&page);
@@ -103,6 +108,10 @@ fn an_effects_handler_is_called_synchronously() {
             #[automatically_derived]
             impl ::handstamp::__private::Takes<()> for credit {
                 type Argument = Json<Deposit>;
+            }
+            #[automatically_derived]
+            impl ::handstamp::__private::JobArgument for credit {
+                type Argument = <Self as ::handstamp::__private::Takes<()>>::Argument;
             }
             #[allow(deprecated)]
             #[automatically_derived]
@@ -160,6 +169,10 @@ fn options_cfgs_and_raw_identifiers_are_expanded() {
             #[automatically_derived]
             impl ::handstamp::__private::Takes<((),)> for r#type {
                 type Argument = Headers;
+            }
+            #[automatically_derived]
+            impl ::handstamp::__private::JobArgument for r#type {
+                type Argument = ();
             }
             #[allow(deprecated)]
             #[automatically_derived]
