@@ -1,9 +1,0 @@
-use handstamp::idempotent;
-use sqlx::PgConnection;
-
-#[idempotent(consumer = "a", key = header("id"), workers = 4)]
-async fn credit(_: &mut PgConnection) -> sqlx::Result<()> {
-    Ok(())
-}
-
-fn main() {}

@@ -1,0 +1,5 @@
+use handstamp::Timer;
+
+fn main() {
+    let _ = Timer::after(std::time::Duration::ZERO, "charge");
+}
