@@ -33,6 +33,7 @@ mod patterns;
 mod pauses;
 mod permanent_failures;
 mod poison;
+mod postponing;
 mod publishing;
 mod refusals;
 mod removed_options;

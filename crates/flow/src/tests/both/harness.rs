@@ -29,6 +29,8 @@ pub(super) enum Call {
     TimesOut,
     /// Fails, and asks for a delay of ten minutes.
     RetriesLater,
+    /// Asks to be called again in ten seconds, without failing.
+    Postpones,
     /// Must wait for held messages.
     IsBehind,
 }
@@ -245,6 +247,11 @@ impl Run {
             Call::RetriesLater => {
                 (2, Outcome::Failed, JobReport { retry_after: Some(Millis(600_000)), ..report })
             }
+            Call::Postpones => (
+                2,
+                Outcome::Cancelled,
+                JobReport { is_postponed: true, retry_after: Some(Millis(10_000)), ..report },
+            ),
             Call::IsBehind => (2, Outcome::Cancelled, JobReport { is_behind_stored: true, ..report }),
         };
         self.running.insert((self.now + took, job), (outcome, report));

@@ -149,3 +149,38 @@ fn retries_that_succeed_get_every_slot() {
         );
     }
 }
+
+#[test]
+fn postponed_messages_use_no_attempt_and_do_not_stop_the_others() {
+    let call = |now, message| if message % 5 == 0 && now < 15_000 { Call::Postpones } else { Call::Works };
+    let workload = Workload { call, attempts: 1, duration: 60_000, ..WORKLOAD };
+    assert_good_messages_apply(workload, 1_000);
+    for (source, order) in paths() {
+        let history = Workload { order, ..workload }.run(source);
+        assert_eq!(
+            (history.applied.len() + history.stored.len(), history.parked),
+            (400, 0),
+            "{source:?}, {order:?}"
+        );
+        assert!(history.attempts.iter().all(|attempt| attempt.number == 1), "{source:?}, {order:?}");
+    }
+}
+
+#[test]
+fn a_postponed_message_waits_for_its_delay_and_is_not_reported() {
+    for (source, order) in paths() {
+        let history = Workload { order, messages: 1, call: |_, _| Call::Postpones, ..WORKLOAD }.run(source);
+        assert_eq!((history.attempts.len(), history.is_retrying), (3, false), "{source:?}, {order:?}");
+    }
+}
+
+#[test]
+fn a_postponement_ends_the_report_of_an_earlier_failure() {
+    let call = |now, _| if now == 0 { Call::Fails } else { Call::Postpones };
+    for (source, order) in paths() {
+        assert!(
+            !Workload { order, messages: 1, call, ..WORKLOAD }.run(source).is_retrying,
+            "{source:?}, {order:?}"
+        );
+    }
+}
