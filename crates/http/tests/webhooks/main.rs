@@ -3,6 +3,7 @@
 
 mod arrays;
 mod cloudevents;
+mod endpoints;
 mod fixture;
 mod forms;
 mod parsers;
