@@ -11,6 +11,7 @@ mod duplicates;
 pub mod handlers;
 mod heartbeats;
 mod hooks;
+pub mod jobs;
 mod late;
 mod outbox;
 mod parking;
@@ -20,6 +21,7 @@ mod progress;
 mod registry;
 mod replays;
 mod repositories;
+pub mod requests;
 mod results;
 mod retention;
 mod schema;
@@ -27,6 +29,7 @@ mod sea_orm;
 mod sequence_model;
 mod stats;
 mod testing;
+pub mod timers;
 mod upgrades;
 mod version_forms;
 mod versions;
@@ -41,4 +44,19 @@ use super::{
 /// Ends the scheduled retries, which a worker would run before any later message with their key.
 async fn end_retries(database: &crate::database::Database<Store>) {
     execute(database, "UPDATE {dead_letters} SET replay_at = NULL").await;
+}
+
+/// Reads one number, with the inbox's tables in braces.
+pub async fn number(database: &crate::database::Database<Store>, sql: &str) -> i64 {
+    sqlx::query_scalar(sqlx::AssertSqlSafe(in_dialect(sql, ""))).fetch_one(&database.pool).await.unwrap()
+}
+
+/// Waits until `rows`, a table with an optional condition, has this many.
+pub async fn until_count(database: &crate::database::Database<Store>, rows: &str, expected: i64) {
+    handstamp_tests::eventually(crate::database::WAIT_TIMEOUT, async || {
+        let found = number(database, &format!("SELECT count(*) FROM {rows}")).await;
+        anyhow::ensure!(found == expected, "{rows} has {found} rows, not {expected}");
+        Ok(())
+    })
+    .await;
 }

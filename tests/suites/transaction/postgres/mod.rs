@@ -16,6 +16,7 @@ mod effects_differential;
 mod embedding;
 mod event_order;
 mod faults;
+mod follow_up;
 mod held_scan;
 mod hidden_errors;
 mod key_order;

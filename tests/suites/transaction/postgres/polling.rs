@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use handstamp::{Outbox, Record};
+use handstamp::{Outbox, Record, Timer, TimerName};
 use handstamp_flow::Millis;
 use handstamp_flow::poll::{IdFloors, RecentRows};
 use handstamp_flow::queue::HeldSearch;
@@ -11,7 +11,7 @@ use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::held::{self, LeaseRequest};
 use handstamp_inbox::store::outbox::{self, LockedEvents, Round};
 use handstamp_inbox::store::{
-    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, waiting,
+    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, timers, waiting,
 };
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgConnection, PgPool};
@@ -282,4 +282,43 @@ async fn a_poll_passes_no_dead_letters_or_future_retries() {
         .await;
     let read = fixture.reads(fixture.poll(None)).await;
     assert!(read < 100, "{read}");
+}
+
+#[tokio::test]
+async fn timers_pass_neither_waiting_ones_nor_those_that_a_snapshot_keeps() {
+    let fixture = Fixture::new().await;
+    let (pool, outbox) = (&fixture.pool, Outbox::without_relay());
+    fixture.execute("ALTER TABLE handstamp.timers SET (autovacuum_enabled = off)".to_owned()).await;
+    fixture.execute("VACUUM ANALYZE handstamp.timers".to_owned()).await;
+    let round = async |recent: Option<[i64; 3]>, from: i64| {
+        assert!(fixture.poll(recent).await.work.iter().all(|(kind, _)| *kind != poll::WorkKind::Timers));
+        let mut connection = pool.acquire().await.unwrap();
+        for name in ["replaced", "replaced", "cancelled"] {
+            let timer = Timer::after(Duration::ZERO, Record::to("events")).name(name);
+            outbox.schedule(&mut *connection, timer).await.unwrap();
+        }
+        assert!(
+            outbox.cancel_timer(&mut *connection, TimerName::event("events", "cancelled")).await.unwrap()
+        );
+        drop(connection);
+        let oldest = timers::oldest_due(pool, from).await.unwrap().oldest.unwrap();
+        assert_eq!(timers::fire(pool, oldest).await.unwrap(), [oldest]);
+    };
+    let now = timers::oldest_due(pool, 0).await.unwrap().now;
+    let fill = |due: i64| {
+        fixture.execute(format!(
+            "INSERT INTO handstamp.timers (due_ms, id, name, consumer, publisher, destination, topic, event_id, headers)
+             SELECT n, n, n, 0, 0, 'kafka', 'events', n, '' FROM generate_series({due}, {due} + {ROWS}) AS n"
+        ))
+    };
+    round(None, 0).await;
+    fill(now + 3_600_000).await;
+    let read = fixture.reads(round(None, 0)).await;
+    assert!(read < 200, "{read}");
+
+    let _snapshot = fixture.snapshot().await;
+    fill(now - 3_600_000).await;
+    fixture.execute(format!("DELETE FROM handstamp.timers WHERE due_ms < {now}")).await;
+    let read = fixture.reads(round(Some([0; 3]), now)).await;
+    assert!(read < 200, "{read}");
 }
