@@ -5,6 +5,8 @@
 use std::ops::RangeBounds;
 
 use anyhow::ensure;
+use axum::body::to_bytes;
+use axum::http::StatusCode;
 use handstamp_tests::eventually;
 use tokio::task::JoinHandle;
 
@@ -23,18 +25,20 @@ pub enum Path {
     Queue,
     Stored,
     Enqueued,
+    Timer,
     Retried,
     Replayed,
     Rescued,
     Leased,
     Webhook,
+    Request,
     Apply,
 }
 
 impl Path {
     /// Returns whether the sender owns the retries.
     pub fn is_direct(self) -> bool {
-        matches!(self, Self::Webhook | Self::Apply)
+        matches!(self, Self::Webhook | Self::Request | Self::Apply)
     }
 
     pub fn starts_parked(self) -> bool {
@@ -93,6 +97,7 @@ pub struct Cell {
     requests: Vec<(Event, JoinHandle<bool>)>,
     failed: Vec<Event>,
     baseline: Metrics,
+    has_crashed: bool,
 }
 
 impl Cell {
@@ -104,7 +109,9 @@ impl Cell {
             }
             Path::Queue => Fixture::queue().await,
             Path::Rescued => Fixture::queue_with(|terms| terms.delivery_limit = Some(DELIVERY_LIMIT)).await,
-            Path::Enqueued | Path::Webhook | Path::Apply => Fixture::new(Broker::None).await,
+            Path::Enqueued | Path::Timer | Path::Webhook | Path::Request | Path::Apply => {
+                Fixture::new(Broker::None).await
+            }
         };
         let first = row.events(&mut fixture, &KEYS.repeat(2));
         if row.path.starts_parked() {
@@ -113,7 +120,16 @@ impl Cell {
         let baseline = Metrics::now();
         let worker = fixture.start(row.handler).await;
         worker.until_ready(true).await;
-        Self { worker, fixture, first, row, requests: Vec::new(), failed: Vec::new(), baseline }
+        Self {
+            worker,
+            fixture,
+            first,
+            row,
+            requests: Vec::new(),
+            failed: Vec::new(),
+            baseline,
+            has_crashed: false,
+        }
     }
 
     pub async fn send_first(&mut self) {
@@ -139,6 +155,8 @@ impl Cell {
         let request = match self.row.path {
             Path::Webhook => TestWorker::post,
             Path::Apply => TestWorker::apply,
+            Path::Request => TestWorker::request,
+            Path::Timer => return self.fixture.schedule(events).await,
             _ => return self.fixture.send(events).await,
         };
         self.requests.extend(events.iter().map(|event| (event.clone(), request(&self.worker, event))));
@@ -169,6 +187,7 @@ impl Cell {
 
     pub async fn crash_and_restart(&mut self) {
         self.worker.crash();
+        self.has_crashed = true;
         self.fixture.expire_leases().await;
         self.fixture.script.set_all(Behaviour::Succeed);
         self.worker = self.fixture.start(self.row.handler).await;
@@ -210,5 +229,49 @@ impl Cell {
             self.until_metric(gauge, 0..=0).await;
         }
         self.until_metric("handstamp_handler_duration_seconds_count", 1..).await;
+        match path {
+            Path::Request => self.assert_replies_repeat().await,
+            Path::Timer => self.assert_timers_fired().await,
+            _ => {}
+        }
+    }
+
+    /// Checks that a retry of each request gets the reply of the call that committed, without another call.
+    async fn assert_replies_repeat(&self) {
+        let calls = self.fixture.script.calls();
+        for event in &self.fixture.events {
+            let response = self.worker.respond(event).await.expect("a response");
+            assert_eq!(response.status(), StatusCode::CREATED);
+            let body = to_bytes(response.into_body(), usize::MAX).await.expect("a body");
+            let committed = format!("SELECT transaction FROM effects WHERE event = {}", event.number);
+            assert_eq!(body, self.fixture.count(&committed).await.to_string());
+        }
+        assert_eq!(self.fixture.script.calls(), calls, "a retry reached the handler");
+        assert_eq!(
+            self.fixture.count("SELECT count(*) FROM handstamp.dead_letters").await,
+            0,
+            "a request was parked"
+        );
+        self.until_each_counted(r#"handstamp_requests_total{result="applied"}"#).await;
+        let retries = self.fixture.events.len() as u64;
+        self.until_metric(r#"handstamp_requests_total{result="repeated"}"#, retries..).await;
+    }
+
+    async fn assert_timers_fired(&self) {
+        self.fixture.until_timers_fired().await;
+        self.until_each_counted("handstamp_timers_fired_total").await;
+        eventually(SOON, async || {
+            let overdue = Metrics::now().gauge("handstamp_timers_overdue_seconds");
+            ensure!(overdue == Some(0.0), "timers are reported as {overdue:?} s overdue");
+            Ok(())
+        })
+        .await;
+    }
+
+    /// Waits until a counter has grown by one per event. A crash can come between a commit and its count.
+    async fn until_each_counted(&self, selector: &str) {
+        let events = self.fixture.events.len() as u64;
+        let least = if self.has_crashed { 1 } else { events };
+        self.until_metric(selector, least..=events).await;
     }
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use anyhow::ensure;
 use handstamp::source::Terms;
 use handstamp::testing::MemoryQueue;
-use handstamp::{Message, MessageBuilder, Outbox};
+use handstamp::{Job, Message, MessageBuilder, Outbox, Timer};
 use handstamp_inbox::store::dead_letters::{self, Selection};
 use handstamp_inbox::store::replays;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Record, TestDatabase, TestTopic, eventually};
 use sqlx::{AssertSqlSafe, PgPool};
 
-use crate::handlers::{CONSUMER, Consume, SCHEMA};
+use crate::handlers::{CONSUMER, Consume, SCHEMA, default_order};
 use crate::script::{Behaviour, Event, Script};
 use crate::source::QueueSource;
 use crate::worker::{Input, TestWorker, intervals};
@@ -132,6 +132,25 @@ impl Fixture {
                 transaction.commit().await.expect("a commit");
             }
         }
+    }
+
+    /// Sets a short timer for each event.
+    pub async fn schedule(&self, events: &[Event]) {
+        let mut transaction = self.pool().begin().await.expect("a transaction");
+        for event in events {
+            let timer = Timer::after(Duration::from_millis(50), Job::new::<default_order>(event));
+            Outbox::without_relay().schedule(&mut transaction, timer).await.expect("a timer");
+        }
+        transaction.commit().await.expect("a commit");
+    }
+
+    #[track_caller]
+    pub fn until_timers_fired(&self) -> impl Future<Output = ()> {
+        eventually(SOON, async move || {
+            let waiting = self.count("SELECT count(*) FROM handstamp.timers").await;
+            ensure!(waiting == 0, "{waiting} timers have not fired");
+            Ok(())
+        })
     }
 
     /// Makes every call violate a constraint. No event may have been applied yet.

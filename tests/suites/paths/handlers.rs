@@ -3,7 +3,7 @@
 //! It loads a balance and saves it plus one, so overlapping calls lose an update. It also overwrites `last_event`, so
 //! reordered calls leave an old value.
 
-use handstamp::{BoxError, Effects, Json, State, WorkerBuilder, idempotent};
+use handstamp::{BoxError, Effects, Json, Reply, State, WorkerBuilder, idempotent};
 use sqlx::{PgConnection, PgPool, Postgres};
 
 use crate::script::{Event, Script};
@@ -41,6 +41,20 @@ async fn under_lease(event: Event, service: Service, fx: &mut Effects) -> Result
     fx.execute(SAVE, (event.account, balance + 1, event.number));
     Ok(())
 }
+
+/// Replies with its transaction's id, which no second call could repeat.
+#[idempotent(consumer = "accounts", key = idempotency_key, retention = "7 days")]
+pub async fn answer(
+    event: Json<Event>,
+    service: State<Service>,
+    conn: &mut PgConnection,
+) -> Result<Reply, BoxError> {
+    in_transaction(event.0, service.0, conn).await?;
+    let transaction: i64 = sqlx::query_scalar("SELECT txid_current()").fetch_one(conn).await?;
+    Ok(Reply::new(201).json(&transaction)?)
+}
+
+pub const REQUEST: Consume = |worker, _| worker.prune::<answer>();
 
 macro_rules! handlers {
     ($body:ident, $access:ident: $($constant:ident = $name:ident($($options:tt)*);)*) => {$(

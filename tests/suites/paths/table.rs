@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use axum::http::StatusCode;
 use handstamp_inbox::store::consumers::pauses;
 use handstamp_tests::eventually;
 use tokio::time::sleep;
@@ -43,6 +44,7 @@ table! {
     stored_by_key:      Stored,   Key,       STORED;
     stored_unordered:   Stored,   None,      STORED_UNORDERED;
     enqueued:           Enqueued, None,      DEFAULT;
+    timer:              Timer,    None,      DEFAULT;
     retried:            Retried,  Partition, DEFAULT;
     retried_by_key:     Retried,  Key,       BY_KEY;
     retried_unordered:  Retried,  None,      UNORDERED;
@@ -56,6 +58,7 @@ table! {
     leased_by_key:      Leased,   Key,       LEASED_BY_KEY;
     leased_unordered:   Leased,   None,      LEASED_UNORDERED;
     webhook:            Webhook,  None,      DEFAULT;
+    request:            Request,  None,      REQUEST;
     apply:              Apply,    None,      DEFAULT;
 }
 
@@ -64,21 +67,30 @@ const PARKED_AS_FAILED: &str = r#"handstamp_parked_messages_total{reason="failed
 const NEEDS_OPERATOR: &str = "reason IN ('failed', 'rejected') AND replay_at IS NULL";
 const WILL_BE_RETRIED: &str = "reason = 'failed' AND replay_at IS NOT NULL";
 
-/// The handler rejects one event, until an operator fixes it and replays.
+/// The handler rejects one event, until an operator fixes it and replays. A request is not parked: its client resends it.
 async fn reject(row: Row) {
     let mut cell = Cell::new(row).await;
     let bad = cell.first[0].clone();
     cell.fixture.script.set(&bad, Behaviour::Reject);
     cell.send_first().await;
-    cell.fixture.until_held(NEEDS_OPERATOR, 1).await;
+    let is_request = row.path == Path::Request;
+    assert_eq!(cell.failed_requests().await, usize::from(is_request));
+    cell.fixture.until_held(NEEDS_OPERATOR, (!is_request).into()).await;
     cell.send(&KEYS).await;
     assert_contained(&cell, row).await;
 
     cell.fixture.script.set_all(Behaviour::Succeed);
-    cell.fixture.replay().await;
+    if is_request {
+        cell.resend().await;
+    } else {
+        cell.fixture.replay().await;
+    }
     cell.send(&KEYS).await;
     cell.assert_recovered(Some(&bad)).await;
-    if row.path.starts_parked() {
+    if is_request {
+        cell.until_metric(r#"handstamp_requests_total{result="rejected"}"#, 1..=1).await;
+        cell.until_metric("handstamp_parked_messages_total", 0..=0).await;
+    } else if row.path.starts_parked() {
         cell.until_metric(r#"handstamp_replays_total{result="failed"}"#, 1..=1).await;
     } else {
         cell.until_metric(r#"handstamp_parked_messages_total{reason="rejected"}"#, 1..=1).await;
@@ -100,6 +112,11 @@ async fn slow_failure(row: Row) {
     cell.fixture.script.set(&cell.first[0], Behaviour::Hang);
     cell.send_first().await;
     cell.fixture.until_running(&cell.first[..1]).await;
+    if row.path == Path::Request {
+        let copy = cell.worker.respond(&cell.first[0]).await.expect("a response");
+        assert_eq!(copy.status(), StatusCode::CONFLICT);
+        cell.until_metric(r#"handstamp_requests_total{result="in_progress"}"#, 1..=1).await;
+    }
     cell.send(&KEYS).await;
     sleep(WATCH).await;
     cell.fixture.script.set(&cell.first[0], Behaviour::FailSlowly);
@@ -228,6 +245,7 @@ async fn pause(row: Row) {
     if row.path.is_direct() {
         cell.fixture.until_applied(&cell.fixture.events).await;
     } else {
+        cell.fixture.until_timers_fired().await;
         sleep(WATCH).await;
         assert_eq!(cell.fixture.script.calls(), calls, "the handler ran during the pause");
     }

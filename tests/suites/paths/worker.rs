@@ -6,8 +6,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use axum::body::Body;
 use axum::handler::Handler as _;
-use axum::http::Request;
-use handstamp::{Health, Kafka, Signature, Webhook, Worker, apply_with_state, webhook_with_state};
+use axum::http::{Request, StatusCode};
+use axum::response::Response;
+use handstamp::{
+    Endpoint, Health, Kafka, Scope, Signature, Webhook, Worker, apply_with_state, endpoint_with_state,
+    webhook_with_state,
+};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually, kafka_brokers};
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -18,7 +22,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
 use crate::fixture::{SOON, message, payload};
-use crate::handlers::{Consume, Service, default_order};
+use crate::handlers::{Consume, Service, answer, default_order};
 use crate::script::{Event, Script};
 use crate::source::QueueSource;
 
@@ -50,6 +54,7 @@ pub struct TestWorker {
     pool: PgPool,
     service: Service,
     webhook: OnceCell<Webhook<default_order>>,
+    endpoint: OnceCell<Endpoint>,
 }
 
 impl TestWorker {
@@ -75,7 +80,15 @@ impl TestWorker {
         let health = builder.health();
         let running = Running::with_intervals(consume(builder, input), intervals);
         drop(context);
-        let this = Self { runtime: Some(runtime), running, health, pool, service, webhook: OnceCell::new() };
+        let this = Self {
+            runtime: Some(runtime),
+            running,
+            health,
+            pool,
+            service,
+            webhook: OnceCell::new(),
+            endpoint: OnceCell::new(),
+        };
         eventually(SOON, async || {
             ensure!(this.health.is_serving(), "{:?}", this.health);
             Ok(())
@@ -110,13 +123,32 @@ impl TestWorker {
         self.spawn(async move { webhook.call(request, ()).await.status().is_success() })
     }
 
+    /// Sends a request with an `Idempotency-Key`. The task returns whether it succeeded.
+    pub fn request(&self, event: &Event) -> JoinHandle<bool> {
+        let response = self.respond(event);
+        self.spawn(
+            async move { response.await.is_ok_and(|response| response.status() == StatusCode::CREATED) },
+        )
+    }
+
+    /// Like [`Self::request`], but the task returns the response.
+    pub fn respond(&self, event: &Event) -> JoinHandle<Response> {
+        let request = Request::post("/")
+            .header("Idempotency-Key", event.number)
+            .body(Body::from(payload(event)))
+            .expect("a request");
+        let create =
+            || endpoint_with_state::<answer>(&self.pool, &self.service, |_| Some(Scope::new("client")));
+        self.spawn(self.endpoint.get_or_init(create).clone().call(request, ()))
+    }
+
     /// Calls `apply`. The task returns whether it succeeded.
     pub fn apply(&self, event: &Event) -> JoinHandle<bool> {
         let (pool, service, message) = (self.pool.clone(), self.service.clone(), message(event).build());
         self.spawn(async move { apply_with_state::<default_order>(&pool, &service, &message).await.is_ok() })
     }
 
-    fn spawn(&self, request: impl Future<Output = bool> + Send + 'static) -> JoinHandle<bool> {
+    fn spawn<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         self.runtime.as_ref().expect("the worker has not crashed").spawn(request)
     }
 
