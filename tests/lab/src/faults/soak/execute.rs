@@ -9,6 +9,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::time::Instant;
 
 use super::brokers::Brokers;
+use super::clients::{Clients, WorkerSockets};
 use super::incident::{Incident, elections, trigger};
 use super::inject::Injector;
 use super::plan::Plan;
@@ -17,7 +18,7 @@ use super::report::SeedReport;
 use super::second_service::{OUTBOX_PARTITIONS, SecondService};
 use super::snapshot::LongSnapshot;
 use super::traffic::{drain, write};
-use super::webhooks::WebhookSender;
+use super::webhooks;
 use crate::faults::oracle::{
     LeftParked, ReadinessWatch, Verdict, audit_jobs, audit_webhooks, lost_updates, stale_keys,
 };
@@ -45,7 +46,8 @@ pub async fn run(
     let mut injector = Injector::start(postgres, &brokers, &testbed, plan).await?;
     let readiness =
         ReadinessWatch::start(oracle_options(&testbed.database), Arc::clone(&ledger), Arc::clone(&journal));
-    let webhooks = sockets.map(|sockets| WebhookSender::start(sockets, Arc::clone(&journal)));
+    let webhooks =
+        sockets.map(|folder| webhooks::start(WorkerSockets { folder, journal: Arc::clone(&journal) }));
     let snapshot = plan.has_snapshot().then(|| LongSnapshot::start(oracle_options(&testbed.database)));
     let second_service = match outbox {
         Some(outbox) => Some(SecondService::start(&testbed, &brokers, outbox, &logs).await?),
@@ -137,12 +139,12 @@ async fn open(
 
 /// Stops the webhooks, and checks them and the jobs.
 async fn audit_service(
-    webhooks: WebhookSender,
+    webhooks: Clients<()>,
     connection: &mut PgConnection,
     report: &mut SeedReport,
 ) -> Result<Verdict> {
-    let (sent, were_accepted) = webhooks.stop().await;
-    report.failures.extend((!were_accepted).then(|| "a webhook never got a 200".to_owned()));
+    let (sent, accepted) = webhooks.stop().await;
+    report.failures.extend((accepted.len() < sent).then(|| "a webhook never got a 200".to_owned()));
     let (jobs, mut verdict) = audit_jobs(connection).await?;
     report.failures.extend((jobs == 0).then(|| "no job was enqueued".to_owned()));
     (report.jobs, report.webhooks) = (jobs, sent);

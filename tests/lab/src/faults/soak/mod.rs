@@ -4,6 +4,7 @@
 //! the result, along with the events left parked and the workers' readiness. [`queue`] does the same on a queue.
 
 mod brokers;
+mod clients;
 mod execute;
 mod incident;
 mod inject;
