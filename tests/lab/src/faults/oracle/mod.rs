@@ -7,6 +7,7 @@ mod outbox;
 mod parked;
 mod readiness;
 mod service;
+mod timers;
 mod verdict;
 mod watch;
 
@@ -16,6 +17,7 @@ pub use self::ordering::{lost_updates, stale_keys};
 pub use self::outbox::Relayed;
 pub use self::parked::LeftParked;
 pub use self::readiness::ReadinessWatch;
-pub use self::service::{audit_jobs, audit_webhooks};
+pub use self::service::{ClientReplies, audit_jobs, audit_requests, audit_webhooks};
+pub use self::timers::audit_timers;
 pub use self::verdict::Verdict;
 pub use self::watch::{Subject, Watch, WatchPause, Watched};

@@ -1,6 +1,6 @@
-//! Checks that each job and each webhook took effect once.
+//! Checks that each job, webhook and request took effect once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sqlx::PgConnection;
@@ -10,8 +10,8 @@ use super::Verdict;
 use crate::faults::worker::Service;
 
 /// Covers the lease of a killed worker, and then a scheduled retry.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The jobs that committed deposits enqueued, and those that were applied, in one snapshot.
 const JOBS: &str =
     "SELECT ARRAY (SELECT event FROM effects WHERE account % $1 = 1), ARRAY (SELECT number FROM jobs)";
@@ -39,7 +39,34 @@ pub async fn audit_webhooks(sent: usize, connection: &mut PgConnection) -> sqlx:
     Ok(evaluate("webhook", &(1..).take(sent).collect(), &applied))
 }
 
-fn evaluate(kind: &str, expected: &BTreeSet<i64>, applied: &[i64]) -> Verdict {
+/// The final status and body of each copy of a request.
+pub struct ClientReplies {
+    pub number: i64,
+    pub replies: [(u16, String); 3],
+}
+
+/// Checks the requests with the numbers 1 to `sent`. Also returns how many got a reply other than the committed one.
+pub async fn audit_requests(
+    sent: usize,
+    clients: &[ClientReplies],
+    connection: &mut PgConnection,
+) -> sqlx::Result<(u64, Verdict)> {
+    let rows: Vec<(i64, String)> =
+        sqlx::query_as("SELECT number, transaction::text FROM requests").fetch_all(connection).await?;
+    let applied: Vec<_> = rows.iter().map(|(number, _)| *number).collect();
+    let (mut unequal, mut verdict) = (0, evaluate("request", &(1..).take(sent).collect(), &applied));
+    let committed: BTreeMap<_, _> = rows.into_iter().collect();
+    for ClientReplies { number, replies } in clients {
+        let expected = committed.get(number);
+        if replies.iter().any(|(status, body)| *status != 201 || Some(body) != expected) {
+            unequal += 1;
+            verdict.example(|| format!("request {number} committed {expected:?}, but got {replies:?}"));
+        }
+    }
+    Ok((unequal, verdict))
+}
+
+pub(super) fn evaluate(kind: &str, expected: &BTreeSet<i64>, applied: &[i64]) -> Verdict {
     let (mut verdict, mut seen) = (Verdict::default(), BTreeSet::new());
     for number in applied {
         if !expected.contains(number) {

@@ -5,23 +5,20 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use handstamp_tests::{PrivatePostgres, TestTopic};
-use sqlx::{AssertSqlSafe, PgConnection};
+use sqlx::AssertSqlSafe;
 use tokio::time::Instant;
 
 use super::brokers::Brokers;
-use super::clients::{Clients, WorkerSockets};
 use super::incident::{Incident, elections, trigger};
 use super::inject::Injector;
 use super::plan::Plan;
 use super::recovery;
 use super::report::SeedReport;
 use super::second_service::{OUTBOX_PARTITIONS, SecondService};
+use super::service::ServiceTraffic;
 use super::snapshot::LongSnapshot;
 use super::traffic::{drain, write};
-use super::webhooks;
-use crate::faults::oracle::{
-    LeftParked, ReadinessWatch, Verdict, audit_jobs, audit_webhooks, lost_updates, stale_keys,
-};
+use crate::faults::oracle::{LeftParked, ReadinessWatch, Verdict, lost_updates, stale_keys};
 use crate::faults::scenarios::stored;
 use crate::faults::testbed::{Endpoints, Setup, Testbed, oracle_options};
 use crate::faults::worker::Handler;
@@ -46,8 +43,7 @@ pub async fn run(
     let mut injector = Injector::start(postgres, &brokers, &testbed, plan).await?;
     let readiness =
         ReadinessWatch::start(oracle_options(&testbed.database), Arc::clone(&ledger), Arc::clone(&journal));
-    let webhooks =
-        sockets.map(|folder| webhooks::start(WorkerSockets { folder, journal: Arc::clone(&journal) }));
+    let traffic = sockets.map(|folder| ServiceTraffic::start(&testbed, folder));
     let snapshot = plan.has_snapshot().then(|| LongSnapshot::start(oracle_options(&testbed.database)));
     let second_service = match outbox {
         Some(outbox) => Some(SecondService::start(&testbed, &brokers, outbox, &logs).await?),
@@ -80,8 +76,8 @@ pub async fn run(
     if let Some(Incident::SwallowingTrigger { .. }) = plan.incident {
         report.record_lost_writes(trigger::lost_writes(&mut connection).await?);
     }
-    let service = match webhooks {
-        Some(webhooks) => audit_service(webhooks, &mut connection, report).await?,
+    let service = match traffic {
+        Some(traffic) => traffic.audit(&mut connection, report).await?,
         None => Verdict::default(),
     };
     if plan.handler == Handler::Stored {
@@ -135,19 +131,4 @@ async fn open(
         sqlx::query(AssertSqlSafe(alter)).execute(testbed.database.pool()).await?;
     }
     Ok(testbed)
-}
-
-/// Stops the webhooks, and checks them and the jobs.
-async fn audit_service(
-    webhooks: Clients<()>,
-    connection: &mut PgConnection,
-    report: &mut SeedReport,
-) -> Result<Verdict> {
-    let (sent, accepted) = webhooks.stop().await;
-    report.failures.extend((accepted.len() < sent).then(|| "a webhook never got a 200".to_owned()));
-    let (jobs, mut verdict) = audit_jobs(connection).await?;
-    report.failures.extend((jobs == 0).then(|| "no job was enqueued".to_owned()));
-    (report.jobs, report.webhooks) = (jobs, sent);
-    verdict += audit_webhooks(sent, connection).await?;
-    Ok(verdict)
 }

@@ -12,10 +12,13 @@ mod plan;
 mod queue;
 mod recovery;
 mod report;
+mod requests;
 mod second_service;
+mod service;
 mod slot;
 mod snapshot;
 mod theme;
+mod timers;
 mod traffic;
 mod webhooks;
 

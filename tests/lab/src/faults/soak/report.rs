@@ -34,6 +34,12 @@ pub struct Violations {
     pub false_ready: u64,
     /// Message keys whose outbox events landed in more than one partition.
     pub split_keys: u64,
+    /// Requests with a final reply other than that of the call that committed.
+    pub unequal_replies: u64,
+    /// Timers that reached their handler before their due time, by the database's clock.
+    pub fired_early: u64,
+    /// Timers that fired although they were cancelled or replaced in time.
+    pub fired_cancelled: u64,
     /// The oracle's remaining checks, such as wrong dead letters and offsets committed early.
     #[serde(rename = "other_violations")]
     pub other: u64,
@@ -50,6 +56,10 @@ pub struct SeedReport<P = Plan> {
     pub events: u64,
     pub jobs: usize,
     pub webhooks: usize,
+    pub requests: usize,
+    pub timers: usize,
+    pub timers_cancelled: usize,
+    pub timers_replaced: usize,
     /// Distinct outbox events in Kafka.
     pub relayed: usize,
     /// The greatest age that the long snapshot reached.
@@ -86,6 +96,10 @@ impl<P> SeedReport<P> {
             events: 0,
             jobs: 0,
             webhooks: 0,
+            requests: 0,
+            timers: 0,
+            timers_cancelled: 0,
+            timers_replaced: 0,
             relayed: 0,
             snapshot_seconds: 0,
             redeliveries: 0,
@@ -187,6 +201,9 @@ impl<P> SoakSummary<P> {
                 left_parked: sum(|seed| seed.violations.left_parked),
                 false_ready: sum(|seed| seed.violations.false_ready),
                 split_keys: sum(|seed| seed.violations.split_keys),
+                unequal_replies: sum(|seed| seed.violations.unequal_replies),
+                fired_early: sum(|seed| seed.violations.fired_early),
+                fired_cancelled: sum(|seed| seed.violations.fired_cancelled),
                 other: sum(|seed| seed.violations.other),
             },
             events: sum(|seed| seed.events),
@@ -214,13 +231,17 @@ impl fmt::Display for Violations {
             left_parked,
             false_ready,
             split_keys,
+            unequal_replies,
+            fired_early,
+            fired_cancelled,
             other,
         } = self;
         write!(
             f,
             "lost {lost}, twice {twice}, out of order {out_of_order}, overlapped {overlapped}, stale {stale}, \
              unrecovered {unrecovered}, stuck {stuck}, left parked {left_parked}, false ready {false_ready}, \
-             split keys {split_keys}, other {other}"
+             split keys {split_keys}, unequal replies {unequal_replies}, fired early {fired_early}, \
+             fired although cancelled {fired_cancelled}, other {other}"
         )
     }
 }

@@ -38,7 +38,7 @@ pub use self::misuse::TransactionMisuse;
 use self::pass_on::NextTopic;
 pub use self::projection::{OrderingUnit, Projection};
 pub use self::receipt::Receipts;
-pub use self::service::Service;
+pub use self::service::{Service, on_timer};
 pub use self::trigger::Trigger;
 
 /// The `application_name` of workers' connections.
@@ -74,7 +74,7 @@ pub struct WorkerArguments {
     /// Also keep a load-change-save counter per unit, and each message key's last write.
     #[arg(long, value_enum)]
     pub projection: Option<OrderingUnit>,
-    /// Also run jobs, and accept webhooks on a socket in this folder.
+    /// Also run jobs and timers, and accept webhooks and requests on a socket in this folder.
     #[arg(long)]
     pub sockets: Option<PathBuf>,
     #[arg(long)]
@@ -143,7 +143,8 @@ pub fn work(arguments: &WorkerArguments) -> ExitCode {
 async fn run(arguments: &WorkerArguments) -> Result<()> {
     tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
     Trigger::arm_from_env()?;
-    let pool = pool(&arguments.database)?;
+    // The timers' consumer reserves a connection, which the partitions must not lose.
+    let pool = pool(&arguments.database, CONNECTIONS + u32::from(arguments.sockets.is_some()))?;
     if let Some(broken) = arguments.broken {
         return plain::consume(arguments, &pool, broken).await;
     }
@@ -170,7 +171,7 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
         Handler::Stored => worker.consume::<deposit::stored>(topic),
         Handler::SecondService => worker.consume::<second_service::discard>(topic),
         Handler::Charging => {
-            let provider = Provider::new(self::pool(&arguments.database)?);
+            let provider = Provider::new(self::pool(&arguments.database, CONNECTIONS)?);
             worker.state(provider).consume::<charge::charge>(topic).state(())
         }
         Handler::PassingOn => {
@@ -182,7 +183,7 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
         Projection::enable(unit);
     }
     if let Some(sockets) = &arguments.sockets {
-        worker = Service::start(worker, &self::pool(&arguments.database)?, sockets)?;
+        worker = Service::start(worker, &self::pool(&arguments.database, CONNECTIONS)?, sockets)?;
     }
     if let Some(next) = arguments.next.as_deref().filter(|_| arguments.handler != Handler::PassingOn) {
         announcement::enable(next);
@@ -205,9 +206,9 @@ async fn report_health(health: Health) {
     }
 }
 
-fn pool(database: &str) -> Result<PgPool> {
+fn pool(database: &str, connections: u32) -> Result<PgPool> {
     let options = PgConnectOptions::from_str(database)?.application_name(APPLICATION);
-    let pool = PgPoolOptions::new().max_connections(CONNECTIONS).acquire_timeout(Duration::from_secs(5));
+    let pool = PgPoolOptions::new().max_connections(connections).acquire_timeout(Duration::from_secs(5));
     Ok(pool.connect_lazy_with(options))
 }
 

@@ -1,4 +1,4 @@
-//! The handlers that need no broker: enqueued jobs and a webhook.
+//! The handlers that need no broker: jobs, timers, a webhook and an `Idempotency-Key` endpoint.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,47 +6,57 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Result;
 use axum::Router;
 use axum::routing::post;
-use handstamp::{BoxError, Inbox, Json, Signature, WorkerBuilder, idempotent, webhook};
+use handstamp::{
+    BoxError, Inbox, Json, Reply, Scope, Signature, WorkerBuilder, endpoint, idempotent, webhook,
+};
 use sqlx::{PgConnection, PgPool, Postgres};
 use tokio::net::UnixListener;
 
 use super::dependency::Dependency;
 use super::deposit::Deposit;
 
-/// One in this many jobs and webhooks fails while the dependency is down.
+/// One in this many messages fails while the dependency is down.
 const DEPENDENT_EVERY: i64 = 3;
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 
-/// A worker's jobs and webhook endpoint.
+/// A worker's jobs, timers and HTTP endpoints.
 pub struct Service;
 
 impl Service {
-    /// The handlers' effects. No constraint prevents duplicates.
+    /// The handlers' effects, and the timers that the lab set. No constraint prevents duplicates.
     pub const TABLES: &str =
-        "CREATE TABLE jobs (number int8 NOT NULL); CREATE TABLE webhooks (number int8 NOT NULL)";
+        "CREATE TABLE jobs (number int8 NOT NULL); CREATE TABLE webhooks (number int8 NOT NULL);
+         CREATE TABLE requests (number int8 NOT NULL, transaction int8 NOT NULL DEFAULT txid_current());
+         CREATE TABLE timer_calls (number int8 NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp());
+         CREATE TABLE timer_ledger (number int8 PRIMARY KEY, due timestamptz NOT NULL, state text NOT NULL)";
     /// The key of the webhooks' signatures.
     pub const SECRET: &str = "laboratory";
     /// A deposit enqueues a job if its account, modulo this, is 1.
     pub const JOB_MODULUS: i64 = 5;
 
-    /// Returns where a process accepts webhooks. Unlike a port, no other program takes it over after a kill.
+    /// Returns where a process serves HTTP. Unlike a port, no other program takes it over after a kill.
     pub fn socket(folder: &Path, process: u32) -> PathBuf {
         folder.join(process.to_string())
     }
 
-    /// Serves the webhook on `pool`, and adds both handlers to the worker.
+    /// Serves the endpoints on `pool`, and adds all handlers to the worker.
     pub fn start(
         worker: WorkerBuilder<Postgres, ()>,
         pool: &PgPool,
         sockets: &Path,
     ) -> Result<WorkerBuilder<Postgres, ()>> {
         let listener = UnixListener::bind(Self::socket(sockets, std::process::id()))?;
-        let routes =
-            Router::new().route("/", post(webhook::<receive>(pool, Signature::github(Self::SECRET))));
+        let routes = Router::new()
+            .route("/", post(webhook::<receive>(pool, Signature::github(Self::SECRET))))
+            .route("/requests", post(endpoint::<answer>(pool, |_| Some(Scope::new("laboratory")))));
         tokio::spawn(axum::serve(listener, routes).into_future());
         IS_RUNNING.store(true, Ordering::Relaxed);
-        Ok(worker.consume_enqueued::<job>().consume_enqueued::<receive>())
+        Ok(worker
+            .consume_enqueued::<job>()
+            .consume_enqueued::<receive>()
+            .consume_enqueued::<on_timer>()
+            .prune::<answer>())
     }
 
     /// Enqueues the deposit's job, if it has one and this process runs jobs.
@@ -66,6 +76,20 @@ async fn job(Json(number): Json<i64>, connection: &mut PgConnection) -> Result<(
 #[idempotent(consumer = "webhooks", key = header("event-id"))]
 async fn receive(Json(number): Json<i64>, connection: &mut PgConnection) -> Result<(), BoxError> {
     apply("INSERT INTO webhooks VALUES ($1)", number, connection).await
+}
+
+#[idempotent(consumer = "timers", key = header("event_id"))]
+pub async fn on_timer(Json(number): Json<i64>, connection: &mut PgConnection) -> Result<(), BoxError> {
+    apply("INSERT INTO timer_calls VALUES ($1)", number, connection).await
+}
+
+/// Replies with its transaction's id, which no second call could repeat. It sleeps so that copies and kills meet it.
+#[idempotent(consumer = "requests", key = idempotency_key, retention = "7 days")]
+async fn answer(Json(number): Json<i64>, connection: &mut PgConnection) -> Result<Reply, BoxError> {
+    apply("INSERT INTO requests VALUES ($1)", number, connection).await?;
+    let transaction: i64 =
+        sqlx::query_scalar("SELECT txid_current() FROM pg_sleep(0.05)").fetch_one(connection).await?;
+    Ok(Reply::new(201).json(&transaction)?)
 }
 
 async fn apply(insert: &'static str, number: i64, connection: &mut PgConnection) -> Result<(), BoxError> {
