@@ -23,6 +23,7 @@ mod storage;
 mod stored;
 mod sweep;
 mod throughput;
+mod timers;
 mod windows;
 mod zombie;
 
@@ -44,6 +45,8 @@ pub enum Experiment {
     Stored(stored::Arguments),
     /// Measure how fast a blocked message key's backlog drains, against its live rate.
     Drain(drain::Arguments),
+    /// Measure what waiting timers cost, and how promptly due ones fire.
+    Timers(timers::Arguments),
     /// Measure storage per key, and claim time by inbox size.
     Storage(storage::Arguments),
     /// Measure latency during pruning.
@@ -78,6 +81,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Queues(arguments) => queues::run(arguments).await,
             Experiment::Stored(arguments) => stored::run(arguments).await,
             Experiment::Drain(arguments) => drain::run(arguments).await,
+            Experiment::Timers(arguments) => Box::pin(timers::run(arguments)).await,
             Experiment::Storage(arguments) => storage::run(arguments).await,
             Experiment::Sweep(arguments) => sweep::run(arguments).await,
             Experiment::Windows(arguments) => windows::run(arguments).await,

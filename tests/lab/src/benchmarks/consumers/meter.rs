@@ -52,6 +52,12 @@ impl Meter {
         stat.program.starts_with("postgres").then_some(stat.ticks * TICK_MS)
     }
 
+    /// Like [`Self::backend_ms`], in nanoseconds. An idle worker's backends use too few ticks to compare.
+    pub fn backend_ns(process: i32) -> Option<u64> {
+        Self::backend_ms(process)?;
+        fs::read_to_string(format!("/proc/{process}/schedstat")).ok()?.split(' ').next()?.parse().ok()
+    }
+
     /// Returns this process's peak memory in KiB.
     pub fn peak_kb() -> u64 {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
