@@ -163,8 +163,20 @@ impl<'a, Q: TestQueue> Scene<'a, Q> {
             .expect("the effects")
     }
 
+    /// Waits for as long as events are being applied.
     pub(super) async fn until_applied(&self, count: usize) {
-        until(&format!("{count} events are applied"), async || self.effects().await.len() >= count).await;
+        let applied = async || {
+            let rows: u32 = sqlx::query_scalar("SELECT count(*) FROM effects")
+                .fetch_one(&self.pool)
+                .await
+                .expect("the effects");
+            rows as usize
+        };
+        while let seen = applied().await
+            && seen < count
+        {
+            until(&format!("{count} events are applied"), async || applied().await > seen).await;
+        }
     }
 
     pub(super) async fn dead_letters(&self) -> Vec<DeadLetter> {
