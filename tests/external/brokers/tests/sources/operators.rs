@@ -32,7 +32,7 @@ macro_rules! action {
                     let () = $body;
                     anyhow::Ok(())
                 });
-                timeout(600 * WAIT, action).await.expect("the action ends").expect("the broker accepts the action");
+                timeout(1_200 * WAIT, action).await.expect("the action ends").expect("the broker accepts the action");
             }
         }
     };
@@ -95,7 +95,12 @@ action!(CanDeleteGroup, delete_group(queue: NatsQueue) {
 });
 
 action!(CanPurge, purge(queue: SqsQueue) {
-    queue.client.purge_queue().queue_url(&queue.url).send().await?;
+    // SQS allows one purge a minute.
+    while let Err(error) = queue.client.purge_queue().queue_url(&queue.url).send().await {
+        let error = error.into_service_error();
+        anyhow::ensure!(error.is_purge_queue_in_progress(), error);
+        sleep(10 * WAIT).await;
+    }
 });
 
 action!(CanFilter, publish_excluded(queue: SqsQueue, event_id: &str, message: Message) {
