@@ -95,6 +95,7 @@ fn in_payload(pointer: &str, expected: JsonScalar, message: &Message, is_recogni
         return Some(missing.to_string());
     }
     let (path, content) = nested::find(payload, &|document| match document {
+        Nested::Json(json) if !is_recognised && nested::is_reference(json) => Some("a reference to S3"),
         Nested::Json(json) => expected.is(descend(json, pointer)?).then_some(EXPECTED),
         Nested::Unreadable(kind) => (!is_recognised).then_some(kind),
     })?;
@@ -185,6 +186,24 @@ mod tests {
             assert!(found.contains(reason), "{payload}: {found}");
         }
         assert!(ambiguity(Filter::Json("/Type", JsonScalar::Text("paid")), SNS).is_some());
+    }
+
+    #[test]
+    fn a_reference_to_the_body_is_not_filtered() {
+        let pointer = r#"{"s3BucketName":"b","s3Key":"k"}"#;
+        let typed = format!(r#"["software.amazon.payloadoffloading.PayloadS3Pointer",{pointer}]"#);
+        let wrapped = serde_json::json!({ "Message": typed }).to_string();
+        for (payload, is_ambiguous) in [
+            (pointer, true),
+            (typed.as_str(), true),
+            (wrapped.as_str(), true),
+            (r#"{"Headers":{},"Body":"","S3BodyKey":"k"}"#, true),
+            (r#"{"Headers":{},"Body":"e30=","S3BodyKey":""}"#, false),
+            (r#"{"s3BucketName":"b","s3Key":"k","user":1}"#, false),
+            (r#"{"type":"sent","file":{"s3BucketName":"b","s3Key":"k"}}"#, false),
+        ] {
+            assert_eq!(ambiguity(PAID, payload).is_some(), is_ambiguous, "{payload}");
+        }
     }
 
     #[test]

@@ -76,6 +76,18 @@ pub(super) fn children(json: &str) -> impl Iterator<Item = (String, &str)> {
     members.into_iter().chain(elements).map(|(name, value)| (name, value.get()))
 }
 
+/// Returns whether an object stands for a body in S3. Only its members' names tell it from an event.
+pub(super) fn is_reference(json: &str) -> bool {
+    let members: Vec<_> = children(json).collect();
+    let has_text = |wanted: &str| {
+        members.iter().any(|(name, value)| {
+            name.eq_ignore_ascii_case(wanted) && value.starts_with('"') && *value != "\"\""
+        })
+    };
+    // NServiceBus's envelope, or the pointer of AWS's extended clients.
+    has_text("S3BodyKey") || (members.len() == 2 && has_text("s3BucketName") && has_text("s3Key"))
+}
+
 /// Returns the kind of content, if `text` is Base64 of a body that has no known prefix.
 fn opaque_body(text: &str) -> Option<&'static str> {
     let bytes = BASE64_STANDARD.decode(text).ok()?;
