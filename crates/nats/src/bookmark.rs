@@ -51,6 +51,11 @@ impl Bookmark {
         all.into_iter().nth(index.unwrap_or(0))
     }
 
+    /// Returns the scope of each bookmark.
+    pub fn scopes(lines: &str) -> Vec<Scope> {
+        lines.lines().filter_map(|line| Self::parse(line)?.scope).collect()
+    }
+
     fn parse(line: &str) -> Option<Self> {
         let mut words = line.split('\t').next()?.splitn(4, ' ');
         Some(Self {

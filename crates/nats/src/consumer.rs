@@ -58,7 +58,10 @@ impl Consumer {
         let existing = consumer_info::<ConsumerInfo>(&connection, &spec).await?;
         let is_recreated = existing.is_none() && demand.bookmark.is_some();
         let bookmark = demand.bookmark.as_deref().and_then(|lines| Bookmark::select(lines, &spec));
-        let position = Position { connection: &connection, spec: &spec, stream: &stream, demand, bookmark };
+        let scopes = Bookmark::scopes(demand.bookmark.as_deref().unwrap_or_default());
+        let own_scope = scopes.iter().find(|scope| scope.durable == spec.name);
+        let position =
+            Position { connection: &connection, spec: &spec, stream: &stream, demand, bookmark, own_scope };
         let opened = match existing {
             Some(info) => info,
             None => create(&position).await?,
@@ -196,7 +199,7 @@ async fn consumer_info<T: DeserializeOwned>(
 /// Returns the settings of a missing consumer, except for its start. A deleted one gets those that it had.
 fn new_config(position: &Position<'_>) -> Result<Value, SourceError> {
     let spec = position.spec;
-    if let Some(scope) = position.remembered() {
+    if let Some(scope) = position.own_scope {
         let mut config = scope.config.clone();
         config.retain(|name, _| {
             !name.starts_with("opt_start_") && (name != "filter_subject" || spec.subjects.is_empty())

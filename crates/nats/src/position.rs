@@ -16,11 +16,13 @@ pub(crate) struct Position<'a> {
     pub stream: &'a StreamInfo,
     pub demand: &'a Demand,
     pub bookmark: Option<Bookmark>,
+    /// The consumer's last settings, even if the bookmark is another's.
+    pub own_scope: Option<&'a Scope>,
 }
 
 impl Position<'_> {
     /// Returns what the bookmark knows about a durable consumer with this name.
-    pub fn remembered(&self) -> Option<&Scope> {
+    fn remembered(&self) -> Option<&Scope> {
         self.stored_scope().filter(|scope| scope.durable == self.spec.name)
     }
 
@@ -117,7 +119,7 @@ impl Position<'_> {
     /// Returns the filter of a missing consumer.
     fn new_filter(&self) -> Result<Filter, SourceError> {
         let declared = Filter::of(&self.spec.subjects);
-        match self.stored_scope().filter(|_| self.spec.subjects.is_empty()) {
+        match self.own_scope.or(self.stored_scope()).filter(|_| self.spec.subjects.is_empty()) {
             Some(scope) if scope.durable == self.spec.name => Ok(scope.filter.clone()),
             Some(scope) if !scope.filter.covers(&declared) => Err(self.refusal(&format!(
                 "does not exist, and the handler last read only {:?}; create it, or name its subjects with \

@@ -144,3 +144,21 @@ async fn each_durable_resumes_at_its_own_bookmark() -> Result<()> {
     assert_eq!(numbers(&take(&source, 1).await?), [3]);
     queue.delete().await
 }
+
+#[tokio::test]
+async fn a_deleted_consumer_keeps_its_settings_after_a_rollback() -> Result<()> {
+    let (queue, mut resumed) = filtered().await?;
+    let wider = queue.source()?.durable("all").subject(queue.subject(">"));
+    wider.open(&resumed).await?;
+    settle(&wider, &take(&wider, 2).await?, Settle::Ack).await;
+    let both = wider.backlog().await?.bookmark.zip(resumed.bookmark.take());
+    resumed.bookmark = both.map(|(all, eu)| format!("{all}\tall\n{eu}\t{DURABLE}"));
+    queue.call_consumer("DELETE", None).await?;
+    queue.publish_to("us", &numbered(2..3)).await?;
+    queue.publish_to("eu", &numbered(3..4)).await?;
+    let source = queue.source()?;
+    source.open(&resumed).await?;
+    assert_eq!(numbers(&take(&source, 1).await?), [3]);
+    assert_eq!(queue.call_consumer("INFO", None).await?["config"]["max_ack_pending"], 7);
+    queue.delete().await
+}
