@@ -140,8 +140,11 @@ pub struct Terms {
     /// the delivery limit.
     pub closes_for_free: bool,
     /// Whether groups can read different parts of the source, so that each needs its own bookmark, which must be one
-    /// line. [`Demand::bookmark`] then has a line per group, latest first: the bookmark, a tab and the group.
+    /// line without tabs. [`Demand::bookmark`] then has a line per group, latest first. Its first tab-separated field is
+    /// the bookmark, and its last is the group. The slowest group sets the retention cutoff.
     pub bookmark_per_group: bool,
+    /// The groups from which this one takes over, so that they no longer hold back the retention cutoff.
+    pub replaced_groups: Vec<String>,
     /// Set if the broker keeps no order, to the remedy, such as `use a FIFO queue`.
     pub unordered: Option<String>,
     /// Settings that can lose or reorder messages, each with its remedy. The log and `handstamp doctor` show them.

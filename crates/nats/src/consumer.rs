@@ -42,6 +42,8 @@ pub(crate) struct Consumer {
     pub is_widened: bool,
     /// The first sequence that no worker had received when it was opened.
     pub first_unread: u64,
+    /// The other durable consumers that have read some of its subjects.
+    pub predecessors: Vec<String>,
     /// The current [`Scope::reread_to`].
     pub reread_to: AtomicU64,
     scope: Scope,
@@ -77,6 +79,13 @@ impl Consumer {
         let raw = raw.ok_or_else(|| SourceError::unavailable("the JetStream consumer was just deleted"))?;
         let scope = position.scope(&opened, raw.config);
         let (is_widened, first_unread) = (position.is_widened(&opened), position.first_unread(&opened));
+        let predecessors = scopes
+            .iter()
+            .filter(|other| {
+                other.durable != spec.name && !other.filter.intersection(&scope.filter).0.is_empty()
+            })
+            .map(|other| other.durable.clone())
+            .collect();
         let reread_to = AtomicU64::new(scope.reread_to);
         let (is_deleted, is_edited) = Default::default();
         Ok(Self {
@@ -89,6 +98,7 @@ impl Consumer {
             is_recreated,
             is_widened,
             first_unread,
+            predecessors,
             reread_to,
             scope,
         })

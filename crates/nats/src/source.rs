@@ -125,6 +125,7 @@ impl Source for NatsStream {
         }
         terms.group = Some(consumer.spec.name.clone());
         terms.bookmark_per_group = true;
+        terms.replaced_groups.clone_from(&consumer.predecessors);
         terms.server.clone_from(&consumer.connection.server);
         let session = Session::new(consumer, demand).await?;
         *lock(&self.session) = Some(Arc::new(session));

@@ -5,6 +5,7 @@
 
 mod access;
 pub mod audit;
+mod bookmarks;
 pub mod consumers;
 pub mod dead_letters;
 mod dialect;

@@ -7,6 +7,7 @@ use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
 use super::SharedConnection;
+use super::bookmarks::GroupReport;
 use super::consumers::{Consumer, ConsumerId};
 use super::dialect::Dialect;
 use super::progress::TrackedPartition;
@@ -24,9 +25,6 @@ pub const NO_PARTITION: i32 = -1;
 
 /// The seconds without a report after which a queue counts as unread. Workers report twice a minute.
 pub const UNREAD_AFTER: i64 = 300;
-
-/// Bounds the bookmarks that renamed groups leave behind.
-const MAX_BOOKMARKS: usize = 64;
 
 /// A queue that a consumer reads or has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,14 +141,18 @@ pub(super) async fn write<DB: Store>(
             .await?;
     }
     let mut bookmark = backlog.and_then(|backlog| backlog.bookmark.clone());
+    let mut caught_up_at = lag.map(|lag| now.before(seconds(lag)).before(1).0);
     // If another worker replaces this meanwhile, its bookmarks stay until the next report.
     let mut merged_with: Option<String> = None;
     if terms.bookmark_per_group
-        && let (Some(own), Some(group)) = (&mut bookmark, &terms.group)
+        && let Some(group) = &terms.group
     {
         let known = read::<DB>(connection, consumer).await?;
         merged_with = known.into_iter().find(|queue| queue.source == source).and_then(|queue| queue.bookmark);
-        *own = merge_bookmarks(own, group, merged_with.as_deref().unwrap_or_default());
+        let stored = merged_with.as_deref().unwrap_or_default();
+        let own = GroupReport { group, replaced: &terms.replaced_groups, caught_up_at };
+        bookmark = bookmark.map(|bookmark| own.merge(&bookmark, stored));
+        caught_up_at = own.slowest(stored);
     }
     // An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
     let written: Vec<i32> = sql(r#"
@@ -167,7 +169,7 @@ pub(super) async fn write<DB: Store>(
     .bind(consumer.0)
     .bind(source)
     .bind(now.0)
-    .bind(lag.map(|lag| now.before(seconds(lag)).before(1).0))
+    .bind(caught_up_at)
     .bind(terms.window.map(seconds))
     .bind(serde_json::json!(terms.warnings).to_string())
     .bind(&terms.server)
@@ -183,14 +185,6 @@ pub(super) async fn write<DB: Store>(
     .await?;
     let active_at = written.first().ok_or_else(|| Failure::environment(step, sqlx::Error::RowNotFound))?;
     Ok(Duration::from_secs(now.0.saturating_sub(*active_at).try_into().unwrap_or(0)))
-}
-
-/// Puts a group's bookmark before those of the other groups. An older release reads only the start of the text.
-fn merge_bookmarks(own: &str, group: &str, stored: &str) -> String {
-    let own = format!("{own}\t{group}");
-    let others =
-        stored.lines().filter(|line| line.rsplit_once('\t').is_some_and(|(_, other)| other != group));
-    std::iter::once(own.as_str()).chain(others).take(MAX_BOOKMARKS).collect::<Vec<_>>().join("\n")
 }
 
 /// Records how many messages a worker is about to prefetch. The number never falls, because a worker may hold more.
@@ -364,15 +358,4 @@ pub async fn set_crashes<DB: Store>(
     };
     statement.execute(transaction.connection()).timed::<DB>("counting crashes").await?;
     transaction.commit().await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::merge_bookmarks;
-
-    #[test]
-    fn a_group_replaces_only_its_own_bookmark() {
-        assert_eq!(merge_bookmarks("1", "eu", "of an older release"), "1\teu");
-        assert_eq!(merge_bookmarks("3", "eu", "2\tus\n1\teu"), "3\teu\n2\tus");
-    }
 }

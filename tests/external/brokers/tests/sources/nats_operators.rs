@@ -162,3 +162,13 @@ async fn a_deleted_consumer_keeps_its_settings_after_a_rollback() -> Result<()> 
     assert_eq!(queue.call_consumer("INFO", None).await?["config"]["max_ack_pending"], 7);
     queue.delete().await
 }
+
+#[tokio::test]
+async fn a_durable_replaces_only_those_that_read_its_subjects() -> Result<()> {
+    let (queue, resumed) = filtered().await?;
+    for (name, replaced) in [("us", vec![]), ("eu", vec![DURABLE])] {
+        let source = queue.source()?.durable(name).subject(queue.subject(name));
+        assert_eq!(source.open(&resumed).await?.replaced_groups, replaced);
+    }
+    queue.delete().await
+}
