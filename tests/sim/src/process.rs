@@ -178,7 +178,10 @@ impl Process {
     /// Returns whether a job of the same sub-lane runs.
     pub(super) fn runs_sub_lane_of(&self, part: &JobPart<Record>) -> bool {
         let mut running = self.jobs.values().flat_map(|run| &run.job.parts);
-        running.any(|other| (other.lane, other.sub_lane) == (part.lane, part.sub_lane))
+        let is_served = |number: &u16| *number == part.sub_lane || part.joined.contains(number);
+        running.any(|other| {
+            other.lane == part.lane && other.joined.iter().chain([&other.sub_lane]).any(is_served)
+        })
     }
 
     /// Opens a new epoch, and begins resolving the partition's start offset.

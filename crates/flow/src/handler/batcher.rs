@@ -33,6 +33,11 @@ impl<M: Copy + Ord> Batcher<M> {
         self.sizer.limit()
     }
 
+    /// See [`BatchSizer::is_fast`].
+    pub(crate) fn is_fast(&self) -> bool {
+        self.sizer.is_fast()
+    }
+
     /// Returns how many calls take no longer than a transaction's overhead.
     pub(crate) fn brief(&self) -> usize {
         self.sizer.brief()

@@ -69,6 +69,11 @@ impl BatchSizer {
         cheapest.min(gap / 3).clamp(1, limit)
     }
 
+    /// Returns whether calls are so short that a batch holds [`STEP`] of them, or as many as it may.
+    pub(crate) fn is_fast(self) -> bool {
+        self.limit() >= self.max_records.clamp(2, STEP)
+    }
+
     pub(crate) fn brief(self) -> usize {
         self.brief
     }

@@ -98,6 +98,8 @@ pub struct JobPart<R> {
     pub lane: LaneId,
     /// The sub-lane's index within the lane.
     pub sub_lane: u16,
+    /// The other sub-lanes that it serves.
+    pub joined: Vec<u16>,
     /// The epoch it belongs to.
     pub epoch: Epoch,
     /// One or more records, in offset order. A record that has failed runs alone.

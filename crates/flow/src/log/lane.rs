@@ -78,7 +78,7 @@ impl Lane {
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = JobId> {
-        self.sub_lanes.iter().filter_map(SubLane::running)
+        self.sub_lanes.iter().filter_map(SubLane::running).collect::<BTreeSet<_>>().into_iter()
     }
 
     pub(crate) fn has_passed(&self, offset: Offset) -> bool {
@@ -166,6 +166,26 @@ impl Lane {
         self.sub_lanes.get(usize::from(sub_lane)).filter(|_| !self.needs_isolation())?.shared_limit()
     }
 
+    /// Returns whether a sub-lane is worth running in one job with others of this lane.
+    pub(crate) fn can_join(&self, sub_lane: u16) -> bool {
+        let is_worthwhile = |own: &SubLane| !own.queue.is_empty() && own.batcher.is_fast();
+        self.routing.is_shared(sub_lane)
+            && self.sub_lanes.get(usize::from(sub_lane)).is_some_and(is_worthwhile)
+    }
+
+    /// Returns the lowest offsets of these sub-lanes.
+    fn lowest_of(&self, sub_lanes: &[u16], count: usize) -> Vec<Offset> {
+        let mut queues: Vec<_> = sub_lanes
+            .iter()
+            .map(|number| self.sub_lanes[usize::from(*number)].queue.iter().peekable())
+            .collect();
+        let next = || {
+            let heads = queues.iter_mut().filter_map(|queue| Some((**queue.peek()?, queue)));
+            heads.min_by_key(|(offset, _)| *offset)?.1.next().copied()
+        };
+        std::iter::from_fn(next).take(count).collect()
+    }
+
     /// Returns how many records a sub-lane could run.
     pub(crate) fn waiting_records(&self, sub_lane: u16) -> usize {
         self.sub_lanes.get(usize::from(sub_lane)).map_or(0, |sub_lane| sub_lane.queue.len())
@@ -184,18 +204,27 @@ impl Lane {
         probation_end(crashed.times, self.options.retry.on_failure)
     }
 
-    /// Starts the next job of a ready sub-lane.
+    /// Starts the next job of a ready sub-lane, and of those that have `joined` it.
     pub(crate) fn start(
         &mut self,
         sub_lane: u16,
+        joined: &[u16],
         job: JobId,
         bytes: impl Fn(Offset) -> usize,
-        limits: JobLimits,
+        mut limits: JobLimits,
     ) -> Option<LaneJob> {
+        for number in joined {
+            limits.records = limits.records.min(self.sub_lane(*number)?.batcher.limit());
+        }
+        let others = self.lowest_of(joined, limits.records);
         let unassigned =
             if self.routing.is_shared(sub_lane) { &mut self.unassigned } else { &mut BTreeSet::new() };
         let sub_lane = self.sub_lanes.get_mut(usize::from(sub_lane))?;
-        let batch = sub_lane.start(job, unassigned, bytes, limits, self.restarts)?;
+        let batch = sub_lane.start(job, unassigned, others, bytes, limits, self.restarts)?;
+        // One that has no record in the batch waits too. Running ahead would leave gaps in the progress row.
+        for number in joined {
+            self.sub_lane(*number)?.join(job);
+        }
         // Other sub-lanes' unfinished records cap the watermark, because they may still fail.
         let watermark = self.watermark.next_without(&batch.offsets);
         Some(self.job_for(batch, watermark))

@@ -121,6 +121,7 @@ impl<R> Partition<R> {
     pub(crate) fn start(
         &mut self,
         sub_lane: SubLaneId,
+        joined: Vec<u16>,
         id: JobId,
         limits: &mut JobLimits,
         coordination: Coordination,
@@ -133,7 +134,8 @@ impl<R> Partition<R> {
         let state = self.lanes.get_mut(usize::from(lane.handler))?;
         let held = &self.held;
         let bytes = |offset| held.get(&offset).map_or(usize::MAX, |held| held.bytes);
-        let LaneJob { batch, watermark, acknowledged, ahead } = state.start(number, id, bytes, *limits)?;
+        let LaneJob { batch, watermark, acknowledged, ahead } =
+            state.start(number, &joined, id, bytes, *limits)?;
         limits.bytes =
             batch.offsets.iter().fold(limits.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
         let records = batch.offsets.iter().filter_map(|&offset| {
@@ -143,6 +145,7 @@ impl<R> Partition<R> {
         let part = JobPart {
             lane,
             sub_lane: number,
+            joined,
             epoch,
             records: records.collect(),
             watermark,

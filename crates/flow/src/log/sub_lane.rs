@@ -130,7 +130,7 @@ impl SubLane {
     }
 
     /// Starts a batch of the lowest offsets in the queue and in `unassigned`, within the size and byte limits.
-    /// Returns `None` if other sub-lanes have taken all the records.
+    /// `joined` has the offsets of the sub-lanes that join it. Returns `None` if others have taken all the records.
     ///
     /// Records left in `unassigned` have higher offsets than those taken, so a failed record stays first. A record that has
     /// crashed a process runs alone.
@@ -138,6 +138,7 @@ impl SubLane {
         &mut self,
         job: JobId,
         unassigned: &mut BTreeSet<Offset>,
+        joined: Vec<Offset>,
         bytes: impl Fn(Offset) -> usize,
         JobLimits { records, bytes: max_bytes, alone }: JobLimits,
         restarts: Restarts,
@@ -154,6 +155,7 @@ impl SubLane {
         let max_records = max_records.min(records);
         let mut offsets: Vec<_> =
             self.queue.iter().take(max_records).chain(unassigned.iter().take(max_records)).copied().collect();
+        offsets.extend(joined);
         offsets.sort_unstable();
         offsets.truncate(max_records);
         let mut left = max_bytes;
@@ -193,6 +195,17 @@ impl SubLane {
         let limit = SharedLimit { max_records: self.batcher.limit(), brief: self.batcher.brief() };
         (self.shares && self.is_ready() && self.failing_since.is_none() && !self.batcher.is_splitting())
             .then_some(limit)
+    }
+
+    /// Lets another sub-lane's job run its first records.
+    pub(crate) fn join(&mut self, job: JobId) {
+        self.state = State::Running(job);
+    }
+
+    /// Ends a job that it had joined, which has processed its records up to `last`.
+    pub(crate) fn joined_job_finished(&mut self, last: Option<&Offset>, committed: CommittedJob) {
+        let own: Vec<_> = self.queue.iter().take_while(|offset| Some(*offset) <= last).copied().collect();
+        self.finished(&own, committed);
     }
 
     pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {

@@ -66,10 +66,10 @@ struct World {
 }
 
 impl World {
-    fn new(batch: usize, order: Order) -> Self {
+    fn new(batch: usize, order: Order, shares: bool) -> Self {
         let config = Config { max_running: 2, records_high: 4, records_low: 2, ..Config::default() };
         Self {
-            driver: TestDriver { batch, order, ..TestDriver::new(config) },
+            driver: TestDriver { batch, order, shares, ..TestDriver::new(config) },
             models: BTreeMap::new(),
             running: BTreeMap::new(),
             saves: Vec::new(),
@@ -256,8 +256,9 @@ proptest! {
         events in prop::collection::vec(input(), 1..150),
         batch in prop::sample::select(vec![1_usize, 3, 100]),
         order in prop::sample::select(vec![Order::Partition, Order::Key, Order::None]),
+        shares: bool,
     ) {
-        let mut world = World::new(batch, order);
+        let mut world = World::new(batch, order, shares);
         for event in events {
             world.apply(event);
         }

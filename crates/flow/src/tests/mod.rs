@@ -9,6 +9,7 @@ mod contention;
 mod crashes;
 mod drains;
 mod handovers;
+mod joining;
 mod offsets;
 mod outages;
 mod pauses;

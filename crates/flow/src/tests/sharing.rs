@@ -285,8 +285,8 @@ fn a_job_without_a_transaction_does_not_make_round_trips_look_slow() {
 }
 
 #[test]
-fn several_keys_of_one_partition_do_not_wait_for_each_other() {
-    let (mut driver, _running) = after_round_trips(2_000, 100);
+fn several_keys_of_one_partition_wait_for_one_job() {
+    let (mut driver, running) = after_round_trips(2_000, 100);
     driver.order = Order::Key;
     driver.assign(tp(40), EPOCH, Some(0), 0);
     driver.keyed_record_of(tp(40), EPOCH, 0, Some(0));
@@ -298,5 +298,6 @@ fn several_keys_of_one_partition_do_not_wait_for_each_other() {
     driver.keyed_record_of(tp(40), EPOCH, 2, Some(0));
     assert!(driver.started().is_empty());
     driver.keyed_record_of(tp(40), EPOCH, 3, Some(1));
-    assert!(!driver.started().is_empty());
+    driver.finish(running.id, Outcome::Done);
+    assert_eq!(driver.start().offsets(), [2, 3]);
 }

@@ -127,22 +127,24 @@ impl<R: Clone> LogScheduler<R> {
                 alone,
             };
             let shared_limit = self.shared_limit(sub_lane).filter(|_| batches && mode == BatchMode::Parallel);
+            let free = max_jobs - self.jobs.len();
+            let joined = shared_limit.map_or_else(Vec::new, |limit| self.take_joining(sub_lane, limit, free));
             let id = JobId(self.next_job);
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            let Some(mut job) = partition.start(sub_lane, id, &mut limits, coordination) else {
+            let Some(mut job) = partition.start(sub_lane, joined, id, &mut limits, coordination) else {
                 // No job will write the progress row, so schedule a save.
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };
             if let Some(limit) = shared_limit {
-                self.add_parts(&mut job, limit, limits, max_jobs - self.jobs.len());
+                self.add_parts(&mut job, limit, limits, free);
             }
             if retry.is_retry() {
                 self.retry_slots.started(id);
             }
             self.next_job += 1;
-            let running = Running::new(&job, (job.parts.len() > 1).then_some(self.now + SHARED_TIMEOUT));
-            self.busy.extend(running.parts.iter().map(|part| part.sub_lane));
+            let running = Running::new(&job, self.now + SHARED_TIMEOUT);
+            self.busy.extend(running.sub_lanes());
             self.jobs.insert(id, running);
             self.handler(sub_lane.lane.handler_id()).policy.started(now, id);
             actions.push(Action::Start(job));

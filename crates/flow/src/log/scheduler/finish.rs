@@ -21,7 +21,9 @@ impl<R: Clone> LogScheduler<R> {
         };
         job.postpone(report.postponed);
         for part in &job.parts {
-            self.busy.remove(&part.sub_lane);
+            for sub_lane in part.sub_lanes() {
+                self.busy.remove(&sub_lane);
+            }
             self.saves.touch([part.sub_lane.lane]);
             self.commits.touch(part.sub_lane.lane.tp);
         }
@@ -40,7 +42,7 @@ impl<R: Clone> LogScheduler<R> {
         if let Some(reason) = stop {
             return self.halt(&job, reason, actions);
         }
-        let is_shared = job.parts.len() > 1;
+        let is_shared = job.is_shared();
         let messages = job.records();
         if is_shared && job.deadline.is_none() && report.in_handler {
             self.handler(lane.handler_id()).shares_from = now + COOLDOWN;
@@ -48,14 +50,14 @@ impl<R: Clone> LogScheduler<R> {
         job.parts.retain(|part| {
             let is_current = self.current(part).is_some();
             if !is_current {
-                self.requeue(part.sub_lane);
+                part.sub_lanes().for_each(|sub_lane| self.requeue(sub_lane));
             }
             is_current
         });
         let Some(part) = job.parts.first() else { return };
         match outcome {
             Outcome::Done | Outcome::Skipped => {}
-            // The failure may belong to any of the partitions, and recurs in that one's own job.
+            // The failure may belong to any of the sub-lanes, and recurs in that one's own job.
             _ if is_shared => return self.shared_job_failed(&job, outcome, messages),
             Outcome::WentBack => return self.reassign(lane.tp, ReassignReason::WentBack, actions),
             Outcome::Superseded => return self.reassign(lane.tp, ReassignReason::Superseded, actions),
@@ -107,14 +109,21 @@ impl<R: Clone> LogScheduler<R> {
         actions: &mut Vec<Action<R>>,
     ) {
         let mut has_backlog = false;
-        for RunningPart { sub_lane, offsets, watermark, .. } in &job.parts {
+        for part @ RunningPart { sub_lane, joined, offsets, watermark, .. } in &job.parts {
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
             let acknowledged = (outcome == Outcome::Done).then_some(*watermark);
             let freed = partition.finished(*sub_lane, offsets, committed, acknowledged);
+            for number in joined {
+                if let Some(state) = partition.lane(sub_lane.lane).and_then(|lane| lane.sub_lane(*number)) {
+                    state.joined_job_finished(offsets.last(), committed);
+                }
+            }
             self.end_isolation();
             self.free(freed, actions);
             self.apply_backpressure(sub_lane.lane.tp, actions);
-            has_backlog |= self.schedule(*sub_lane);
+            for sub_lane in part.sub_lanes() {
+                has_backlog |= self.schedule(sub_lane);
+            }
         }
         if let Some(handler) = job.lanes().next().and_then(|lane| self.handlers.get_mut(&lane.handler_id())) {
             handler.policy.measure(self.now, committed, has_backlog);
@@ -124,7 +133,7 @@ impl<R: Clone> LogScheduler<R> {
     fn halt(&mut self, job: &Running, reason: StopReason, actions: &mut Vec<Action<R>>) {
         for part in &job.parts {
             if let Some(state) = self.current(part) {
-                state.halt(part.sub_lane.number);
+                part.sub_lanes().for_each(|sub_lane| state.halt(sub_lane.number));
             }
         }
         self.stop(reason, actions);
@@ -133,10 +142,12 @@ impl<R: Clone> LogScheduler<R> {
     fn shared_job_failed(&mut self, job: &Running, outcome: Outcome, records: usize) {
         let now = self.now;
         for part in &job.parts {
-            if let Some(state) = self.current(part).and_then(|lane| lane.sub_lane(part.sub_lane.number)) {
-                state.shared_job_failed(now, outcome, records);
+            for sub_lane in part.sub_lanes() {
+                if let Some(state) = self.current(part).and_then(|lane| lane.sub_lane(sub_lane.number)) {
+                    state.shared_job_failed(now, outcome, records);
+                }
+                self.schedule(sub_lane);
             }
-            self.schedule(part.sub_lane);
         }
     }
 

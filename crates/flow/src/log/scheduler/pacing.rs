@@ -20,18 +20,19 @@ impl<R: Clone> LogScheduler<R> {
         let until = state.policy.paced_until(self.now)?;
         let mut min_records = state.policy.small_job();
         let mut waiting = 0;
-        for sub_lane in self.ready.heads().filter(|head| head.lane.handler_id() == handler) {
+        let heads = self.ready.heads().filter(|head| head.lane.handler_id() == handler);
+        for (place, sub_lane) in heads.flat_map(|head| self.ready.of(head.lane).enumerate()) {
             min_records = min_records.min(self.shared_limit(sub_lane)?.max_records);
             waiting += self.waiting_records(sub_lane);
-            // Sub-lanes of one lane cannot share a job, so waiting would gain them nothing.
-            if waiting >= min_records || self.ready.has_several(sub_lane.lane) {
+            // A sub-lane that needs a job of its own gains nothing by waiting.
+            if waiting >= min_records || (place > 0 && !self.can_join(sub_lane)) {
                 return None;
             }
         }
         (waiting > 0).then_some(until)
     }
 
-    fn waiting_records(&self, SubLaneId { lane, number }: SubLaneId) -> usize {
+    pub(crate) fn waiting_records(&self, SubLaneId { lane, number }: SubLaneId) -> usize {
         let lane = self.partitions.get(&lane.tp).and_then(|partition| partition.lane_ref(lane));
         lane.map_or(0, |lane| lane.waiting_records(number))
     }

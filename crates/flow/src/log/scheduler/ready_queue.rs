@@ -35,9 +35,19 @@ impl ReadyQueue {
             .filter_map(|&lane| Some(SubLaneId { lane, number: *self.sub_lanes.get(&lane)?.front()? }))
     }
 
-    /// Returns whether several sub-lanes of a lane are queued.
-    pub(crate) fn has_several(&self, lane: LaneId) -> bool {
-        self.sub_lanes.get(&lane).is_some_and(|sub_lanes| sub_lanes.len() > 1)
+    /// Returns a lane's queued sub-lanes.
+    pub(crate) fn of(&self, lane: LaneId) -> impl Iterator<Item = SubLaneId> {
+        self.sub_lanes.get(&lane).into_iter().flatten().map(move |&number| SubLaneId { lane, number })
+    }
+
+    /// Removes some of a lane's sub-lanes.
+    pub(crate) fn remove_of(&mut self, lane: LaneId, numbers: &[u16]) {
+        let Some(sub_lanes) = self.sub_lanes.get_mut(&lane) else { return };
+        sub_lanes.retain(|number| !numbers.contains(number));
+        if sub_lanes.is_empty() {
+            self.sub_lanes.remove(&lane);
+            self.lanes.retain(|queued| *queued != lane);
+        }
     }
 
     /// Removes the longest-waiting sub-lane of the next lane that may run.

@@ -8,27 +8,46 @@ pub(crate) struct Running {
     pub(crate) attempt: u32,
     /// Whether its epoch has closed and its keys may belong to any sub-lane now. Its whole lane then waits for it.
     pub(crate) is_rerouted: bool,
-    /// When a job of several parts is cancelled for being slow.
+    /// When a shared job is cancelled for being slow.
     pub(crate) deadline: Option<Millis>,
 }
 
 #[derive(Debug)]
 pub(crate) struct RunningPart {
     pub(crate) sub_lane: SubLaneId,
+    pub(crate) joined: Vec<u16>,
     pub(crate) epoch: Epoch,
     pub(crate) offsets: Vec<Offset>,
     pub(crate) watermark: NextOffset,
 }
 
+impl RunningPart {
+    pub(crate) fn sub_lanes(&self) -> impl Iterator<Item = SubLaneId> {
+        let joined = self.joined.iter().map(|&number| SubLaneId { number, ..self.sub_lane });
+        std::iter::once(self.sub_lane).chain(joined)
+    }
+}
+
 impl Running {
-    pub(crate) fn new<R>(job: &Job<R>, deadline: Option<Millis>) -> Self {
+    pub(crate) fn new<R>(job: &Job<R>, shared_deadline: Millis) -> Self {
         let parts = job.parts.iter().map(|part| RunningPart {
             sub_lane: SubLaneId { lane: part.lane, number: part.sub_lane },
+            joined: part.joined.clone(),
             epoch: part.epoch,
             offsets: part.records.iter().map(|record| record.offset).collect(),
             watermark: part.watermark,
         });
-        Self { parts: parts.collect(), attempt: job.attempt, is_rerouted: false, deadline }
+        let running =
+            Self { parts: parts.collect(), attempt: job.attempt, is_rerouted: false, deadline: None };
+        Self { deadline: running.is_shared().then_some(shared_deadline), ..running }
+    }
+
+    pub(crate) fn is_shared(&self) -> bool {
+        self.sub_lanes().nth(1).is_some()
+    }
+
+    pub(crate) fn sub_lanes(&self) -> impl Iterator<Item = SubLaneId> {
+        self.parts.iter().flat_map(RunningPart::sub_lanes)
     }
 
     pub(crate) fn lanes(&self) -> impl Iterator<Item = LaneId> {

@@ -1,15 +1,17 @@
-//! Lets sub-lanes of several partitions share a job, when they would otherwise wait for a connection or when
+//! Lets sub-lanes of any partitions share a job, when they would otherwise wait for a connection or when
 //! their handler calls cost less than a transaction.
 //!
 //! The job stays within every sub-lane's batch size, so only fast handlers share. If it fails or is slow, each one
-//! reruns in a job of its own at no cost in attempts. A fault therefore still blocks only its own partition.
+//! reruns in a job of its own at no cost in attempts. A fault therefore still blocks only its own sub-lane.
+
+use std::collections::BTreeSet;
 
 use super::LogScheduler;
 use super::running::Running;
 use crate::log::sub_lane::{JobLimits, SharedLimit};
 use crate::{Action, Job, Millis, SubLaneId};
 
-/// How long one partition's handler call may delay other partitions.
+/// How long one sub-lane's handler call may delay others.
 pub(crate) const SHARED_TIMEOUT: Millis = Millis(1_000);
 /// How long a handler does not share after that timeout, which made it repeat a call.
 pub(crate) const COOLDOWN: Millis = Millis(60_000);
@@ -27,6 +29,31 @@ impl<R: Clone> LogScheduler<R> {
         }
         let limit = self.partitions.get(&lane.tp)?.lane_ref(lane)?.shared_limit(number)?;
         Some(SharedLimit { brief: limit.brief.max(handler.policy.small_job()), ..limit })
+    }
+
+    /// Returns whether a sub-lane may share a job with others of its lane.
+    pub(crate) fn can_join(&self, sub_lane: SubLaneId) -> bool {
+        let lane =
+            self.partitions.get(&sub_lane.lane.tp).and_then(|partition| partition.lane_ref(sub_lane.lane));
+        lane.is_some_and(|lane| lane.can_join(sub_lane.number)) && self.shared_limit(sub_lane).is_some()
+    }
+
+    /// Dequeues the sub-lanes that join `first`: all of its lane, unless connections would stay free while records wait.
+    ///
+    /// A lane that runs as a whole keeps to offset order, which makes its claim and its guard cheaper.
+    pub(crate) fn take_joining(&mut self, first: SubLaneId, limit: SharedLimit, free: usize) -> Vec<u16> {
+        if !self.can_join(first) {
+            return Vec::new();
+        }
+        let others: BTreeSet<_> =
+            self.ready.of(first.lane).filter(|other| *other != first && self.can_join(*other)).collect();
+        let waiting: usize =
+            others.iter().chain([&first]).map(|sub_lane| self.waiting_records(*sub_lane)).sum();
+        let jobs = free.div_ceil(self.ready.len().max(1)).min(waiting.div_ceil(limit.brief.max(1)));
+        let joined: Vec<_> =
+            others.iter().take(others.len() / jobs.max(1)).map(|other| other.number).collect();
+        self.ready.remove_of(first.lane, &joined);
+        joined
     }
 
     /// Adds an even share of the waiting lanes to a job, given how many connections are free for them. Adds more while
@@ -56,12 +83,17 @@ impl<R: Clone> LogScheduler<R> {
                 continue;
             }
             limits.records = joint.max_records.saturating_sub(records);
-            let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            if limits.records == 0 || !partition.fits(sub_lane, limits.bytes) {
+            let Some(partition) = self.partitions.get(&sub_lane.lane.tp) else { continue };
+            if limits.records == 0
+                || !self.ready.of(sub_lane.lane).all(|own| partition.fits(own, limits.bytes))
+            {
                 continue;
             }
             self.ready.remove_head(sub_lane.lane);
-            let Some(started) = partition.start(sub_lane, job.id, &mut limits, job.coordination) else {
+            let joined = self.take_joining(sub_lane, joint, free);
+            let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
+            let Some(started) = partition.start(sub_lane, joined, job.id, &mut limits, job.coordination)
+            else {
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };

@@ -1,0 +1,105 @@
+//! Sub-lanes of one partition that share a job.
+
+use std::ops::Range;
+
+use super::*;
+
+/// Sets up one partition whose four keys have each finished a call of this duration.
+fn keyed(connections: usize, call: u64) -> TestDriver {
+    let mut driver = TestDriver {
+        batch: 100,
+        shares: true,
+        order: Order::Key,
+        handlers: Millis(call),
+        ..TestDriver::new(Config { max_running: connections, ..Config::default() })
+    };
+    driver.assign(TP, EPOCH, Some(0), 0);
+    for offset in 0..4 {
+        fetch(&mut driver, EPOCH, offset..offset + 1);
+        let job = driver.start();
+        driver.finish(job.id, Outcome::Done);
+    }
+    driver
+}
+
+fn fetch(driver: &mut TestDriver, epoch: Epoch, offsets: Range<i64>) {
+    let events = offsets.map(|offset| Event::Record {
+        tp: TP,
+        epoch,
+        offset: Offset(offset),
+        key: Some(OrderKey(offset.unsigned_abs() % 4)),
+        bytes: 10,
+        handle: offset,
+    });
+    driver.scheduler.step_all(driver.now, events, &mut driver.actions);
+}
+
+fn started(driver: &mut TestDriver) -> Vec<Vec<i64>> {
+    driver.started().iter().map(|job| job.offsets()).collect()
+}
+
+#[test]
+fn a_backlog_without_spare_connections_runs_in_offset_order() {
+    let mut driver = keyed(1, 2);
+    fetch(&mut driver, EPOCH, 4..300);
+    let mut applied = Vec::new();
+    while let Some(job) = driver.started().pop() {
+        assert_eq!(job.ahead, OutOfOrderOffsets::default());
+        applied.extend(job.offsets());
+        driver.finish(job.id, Outcome::Done);
+    }
+    assert_eq!(applied, Vec::from_iter(4..300));
+}
+
+#[test]
+fn keys_spread_over_free_connections_and_slow_calls_never_join() {
+    for (connections, call, expected) in [
+        (2, 2, vec![vec![4, 5], vec![6, 7]]),
+        (8, 2, vec![vec![4], vec![5], vec![6], vec![7]]),
+        (1, 10, vec![vec![4]]),
+    ] {
+        let mut driver = keyed(connections, call);
+        fetch(&mut driver, EPOCH, 4..8);
+        assert_eq!(started(&mut driver), expected);
+    }
+}
+
+#[test]
+fn after_a_slow_or_failed_job_each_key_runs_by_itself_at_no_cost() {
+    for outcome in [Outcome::Cancelled, Outcome::Failed, Outcome::Rejected, Outcome::Unknown] {
+        let mut driver = keyed(1, 2);
+        fetch(&mut driver, EPOCH, 4..12);
+        let job = driver.start();
+        driver.after(1_000);
+        assert!(driver.has(&Action::Cancel { job: job.id }));
+        driver.finish(job.id, outcome);
+        for first in 4..8 {
+            let job = driver.start();
+            assert_eq!((job.offsets(), job.attempt), (vec![first, first + 4], 1));
+            driver.finish(job.id, Outcome::Done);
+        }
+    }
+}
+
+#[test]
+fn postponed_records_stay_with_their_keys() {
+    let mut driver = keyed(1, 2);
+    fetch(&mut driver, EPOCH, 4..12);
+    let job = driver.start();
+    driver.finish_as(job.id, Outcome::Done, JobReport { postponed: 6, ..JobReport::default() });
+    assert_eq!(driver.start().offsets(), Vec::from_iter(6..12));
+}
+
+#[test]
+fn a_new_epoch_waits_for_every_key_of_an_old_job() {
+    let mut driver = keyed(1, 2);
+    fetch(&mut driver, EPOCH, 4..7);
+    let job = driver.start();
+    driver.scheduler.config.max_running = 8;
+    driver.feed(Event::Lost { tps: vec![TP] });
+    driver.assign(TP, Epoch(2), Some(4), 4);
+    fetch(&mut driver, Epoch(2), 4..8);
+    assert_eq!(started(&mut driver), [[7]]);
+    driver.finish(job.id, Outcome::Cancelled);
+    assert_eq!(started(&mut driver), [[4], [5], [6]]);
+}
