@@ -11,7 +11,7 @@ use crate::function::Function;
 use crate::handler::{Argument, CallKind, Handler};
 use crate::model::Model;
 use crate::setting::Setting;
-use crate::types::{TypeRole, mentions, type_role, with_static_lifetime};
+use crate::types::{TypeRole, is_shared_adapter, mentions, type_role, with_static_lifetime};
 
 /// Emits the function unchanged, followed by its handler implementation or by compile errors.
 pub fn idempotent(attribute: TokenStream, item: &TokenStream) -> TokenStream {
@@ -256,10 +256,22 @@ fn adapted_call(root: &Path, handler: &Handler, is_request: bool) -> TokenStream
             }
         }
     };
+    let in_savepoint = (!is_request && !is_shared_adapter(borrowed)).then(|| {
+        quote_spanned! {span=>
+            const TAKES_SAVEPOINT: ::core::primitive::bool = true;
+            async fn call_in_savepoint(
+                #pattern: Self::Arguments,
+                #access: &mut #private::Savepoint<'_, Self::Access>,
+            ) -> ::core::option::Option<Self::Output> {
+                ::core::option::Option::Some(#private::#convert(#invocation.await))
+            }
+        }
+    });
     quote! {
         type Access = <#named as #private::Adapter<'static>>::Access;
         type Output = ::core::result::Result<#value, #root::BoxError>;
         #call
+        #in_savepoint
     }
 }
 

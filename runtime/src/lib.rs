@@ -243,7 +243,7 @@ pub mod __private {
     pub use crate::worker::List;
     pub use handstamp_inbox::apply::{Hook, hook_state};
     pub use handstamp_inbox::follow_up::JobArgument;
-    pub use handstamp_inbox::handler::adapter::{Adapter, boxed, replied};
+    pub use handstamp_inbox::handler::adapter::{Adapter, Savepoint, boxed, replied};
     pub use handstamp_inbox::handler::generated::{
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
     };

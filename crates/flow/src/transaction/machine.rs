@@ -336,6 +336,12 @@ impl TransactionMachine {
         };
     }
 
+    /// Returns the message whose call directly follows a successful call for this one, if any does.
+    #[must_use]
+    pub fn call_after(&self, index: usize) -> Option<usize> {
+        if let Step::Call(next) = self.next(index + 1) { Some(next) } else { None }
+    }
+
     fn done(&mut self) -> Step {
         match self.step {
             Step::Begin(_) => Step::Claim,

@@ -1,4 +1,5 @@
 mod order;
+mod savepoint;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -507,7 +508,7 @@ impl<DB: Store> Executor<'_, DB> {
     async fn handle(
         &mut self,
         step: Step,
-        machine: &TransactionMachine,
+        machine: &mut TransactionMachine,
         inbox: &mut Inbox<DB>,
     ) -> Result<StepResult, Failure> {
         let writes = step == Step::Write || !self.handler.spec.records;
@@ -516,6 +517,9 @@ impl<DB: Store> Executor<'_, DB> {
         }
         let begun = Instant::now();
         let answer = match step {
+            Step::Call(index) if self.handler.spec.shares_savepoint && self.batch.len() > 1 => {
+                Box::pin(self.call_in_savepoint(index, machine, inbox)).await
+            }
             Step::Call(index) => self.call(index, inbox).await,
             Step::CallTogether => self.call_together(machine, inbox).await,
             _ => {

@@ -28,6 +28,8 @@ pub(super) struct BatchMonitor<'a> {
     messages: usize,
     /// See [`HandlerInstance::uncounted`].
     uncounted: &'a AtomicUsize,
+    /// How many subtransactions a batch has whatever its size.
+    fixed_subtransactions: u32,
     guard_inspects: bool,
     /// Whether a single message runs without the server's lock timeout.
     is_unobserved: bool,
@@ -51,6 +53,7 @@ impl<'a> BatchMonitor<'a> {
             coordination: job.coordination,
             messages,
             uncounted: &handler.uncounted,
+            fixed_subtransactions: handler.spec.shares_savepoint.into(),
             guard_inspects: false,
             has_entered: false,
             checked_calls: handler.checked_calls.as_ref().filter(|_| messages > 1),
@@ -83,12 +86,22 @@ impl<'a> BatchMonitor<'a> {
         Ok(())
     }
 
+    fn is_overdue(&self) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= Instant::now())
+    }
+
+    /// Returns whether [`Self::after_call`] has anything to do.
+    pub(super) fn is_check_due(&self) -> bool {
+        self.is_overdue()
+            || self.checked_calls.is_some_and(|calls| calls.load(Ordering::Relaxed) < CHECKED_CALLS)
+    }
+
     /// Returns the answer to a successful handler call.
     pub(super) async fn after_call<DB: Store>(
         &mut self,
         inbox: &mut Inbox<DB>,
     ) -> Result<StepResult, Failure> {
-        let is_overdue = self.deadline.is_some_and(|deadline| deadline <= Instant::now());
+        let is_overdue = self.is_overdue();
         let is_checked = self.checked_calls.is_some_and(|calls| {
             calls.load(Ordering::Relaxed) < CHECKED_CALLS
                 && calls.fetch_add(1, Ordering::Relaxed) < CHECKED_CALLS
@@ -130,7 +143,8 @@ impl<'a> BatchMonitor<'a> {
             return Ok(true);
         }
         let inspection = inbox.inspect_batch(is_last, cancel).await?;
-        self.report.subtransactions = inspection.subtransactions;
+        self.report.subtransactions =
+            inspection.subtransactions.map(|count| count.saturating_sub(self.fixed_subtransactions));
         self.report.left_state =
             inspection.changed.filter(|_| self.checked_calls.is_some() && !inspection.ended);
         match self.report.left_state {

@@ -37,6 +37,8 @@ pub struct HandlerSpec {
     /// Whether its statements are written after all calls of a transaction.
     pub(super) records: bool,
     pub has_hook: bool,
+    /// Whether consecutive calls of a batch run in one savepoint.
+    pub(super) shares_savepoint: bool,
     pub(super) publishes: bool,
     /// Extracts the handler's arguments from one message.
     pub(super) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,
@@ -64,10 +66,16 @@ impl HandlerSpec {
             needs_position: H::Arguments::NEEDS_POSITION,
             records: H::Access::RECORDS && H::AROUND.is_none(),
             has_hook: H::AROUND.is_some(),
+            // A hook needs the connection between calls. SQLite has no round trips to save.
+            shares_savepoint: H::TAKES_SAVEPOINT && H::AROUND.is_none() && is_remote::<DatabaseOf<H>>(),
             publishes: H::Access::PUBLISHES,
             extract: |message, key| Ok(Box::new(H::Arguments::read(message, key)?)),
         }
     }
+}
+
+const fn is_remote<DB: Store>() -> bool {
+    DB::WRITERS > 1
 }
 
 /// The arguments extracted from one message.
@@ -93,6 +101,12 @@ pub(super) trait Invoke<DB: Store>: Send + Sync {
         input: Input,
         target: Target<'a, DB>,
     ) -> BoxFuture<'a, Result<Option<Reply>, Failure>>;
+
+    fn call_in_savepoint<'a>(
+        &'a self,
+        input: Input,
+        savepoint: &'a mut sqlx::Transaction<'_, DB>,
+    ) -> BoxFuture<'a, Result<(), Failure>>;
 
     fn needs(&self) -> &(dyn Any + Send + Sync);
 
@@ -134,6 +148,17 @@ impl<H: Handler<Arguments: Arguments>> Invoke<DatabaseOf<H>> for Bound<H> {
             };
             let (arguments, access) = self.arguments(input).zip(access).ok_or_else(mismatch)?;
             H::call(arguments, access).await.into_reply()
+        })
+    }
+
+    fn call_in_savepoint<'a>(
+        &'a self,
+        input: Input,
+        savepoint: &'a mut sqlx::Transaction<'_, DatabaseOf<H>>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let arguments = self.arguments(input).ok_or_else(mismatch)?;
+            H::call_in_savepoint(arguments, savepoint).await.ok_or_else(mismatch)?.into_result()
         })
     }
 

@@ -23,6 +23,9 @@ pub trait Adapter<'c>: Sized + Send {
     fn close(self) -> BoxFuture<'c, sqlx::Result<()>>;
 }
 
+#[doc(hidden)]
+pub type Savepoint<'c, A> = Transaction<'c, <A as Access>::Database>;
+
 /// sqlx can express an open transaction only as a savepoint.
 impl<'c, DB: Database<Connection: Access>> Adapter<'c> for Transaction<'c, DB> {
     type Access = DB::Connection;
@@ -32,15 +35,18 @@ impl<'c, DB: Database<Connection: Access>> Adapter<'c> for Transaction<'c, DB> {
     }
 
     fn close(self) -> BoxFuture<'c, sqlx::Result<()>> {
-        Box::pin(async {
-            // Dropping a pending `begin()` rolls back this savepoint too, and `commit` would end the inbox transaction.
-            if DB::TransactionManager::get_transaction_depth(&self) < 2 {
-                let text = "the handler cancelled a pending `begin()`, which rolled back its earlier writes";
-                return Err(sqlx::Error::InvalidArgument(text.to_owned()));
-            }
-            self.commit().await
-        })
+        Box::pin(release(self))
     }
+}
+
+/// Releases a savepoint whose calls have succeeded.
+pub(crate) async fn release<DB: Database>(savepoint: Transaction<'_, DB>) -> sqlx::Result<()> {
+    // Dropping a pending `begin()` rolls back this savepoint too, and `commit` would end the inbox transaction.
+    if DB::TransactionManager::get_transaction_depth(&savepoint) < 2 {
+        let text = "the handler cancelled a pending `begin()`, which rolled back its earlier writes";
+        return Err(sqlx::Error::InvalidArgument(text.to_owned()));
+    }
+    savepoint.commit().await
 }
 
 /// Converts the result of a handler that takes an adapter.

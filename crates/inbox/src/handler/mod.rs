@@ -45,6 +45,10 @@ pub trait Handler: Send + Sync + 'static {
     /// The `around` hook, if any.
     #[doc(hidden)]
     const AROUND: Option<Hook<<Self::Access as Access>::Database>> = None;
+    /// Whether it takes `&mut Transaction`, and so implements [`Self::call_in_savepoint`].
+    #[doc(hidden)]
+    const TAKES_SAVEPOINT: bool = false;
+
     /// The by-value arguments, as a list `(A, (B, ()))`. It has no `Arguments` bound, so that the compiler reports an
     /// error at the offending argument.
     type Arguments: Send;
@@ -64,6 +68,16 @@ pub trait Handler: Send + Sync + 'static {
         arguments: Self::Arguments,
         access: &mut Self::Access,
     ) -> impl Future<Output = Self::Output> + Send;
+
+    /// Calls the function in a savepoint that other calls share.
+    #[doc(hidden)]
+    #[must_use]
+    fn call_in_savepoint(
+        _: Self::Arguments,
+        _: &mut adapter::Savepoint<'_, Self::Access>,
+    ) -> impl Future<Output = Option<Self::Output>> + Send {
+        std::future::ready(None)
+    }
 
     /// Checks whether an earlier external call took effect. Returns `None` if the handler has no `check`.
     #[doc(hidden)]

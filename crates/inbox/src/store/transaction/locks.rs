@@ -91,7 +91,15 @@ pub(crate) struct LockWatcher<DB: Store> {
 
 impl<DB: Store> LockWatcher<DB> {
     pub(crate) fn new(pool: &Pool<DB>, mark: &DB::Mark) -> Self {
-        let watched = DB::watched(mark).unwrap_or_default();
+        Self::of(pool, DB::watched(mark).unwrap_or_default())
+    }
+
+    /// Returns a watcher for a step that starts now, under the same limits.
+    pub(crate) fn restarted(&self) -> Self {
+        Self::of(&self.pool, self.watched)
+    }
+
+    fn of(pool: &Pool<DB>, watched: Watched) -> Self {
         Self {
             pool: pool.clone(),
             watched,
